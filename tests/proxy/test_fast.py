@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import random
 import re
 from collections import Counter
 from typing import Any
@@ -202,7 +203,8 @@ def _play(
     world = World(pooling, fast=fast, guard=guard)
     try:
         heard: list[object] = []
-        for name, arguments in events:
+        for number, (name, arguments) in enumerate(events):
+            random.seed(number)  # the jitter of refusals: the same on both ways
             getattr(world, name)(*arguments)
             heard.append(world.heard())
         return (

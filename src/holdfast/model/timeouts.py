@@ -397,7 +397,7 @@ class ProxyTimeouts(BaseModel):
     """Between two looks whether sessions of a database that a person pauses have ended what they had begun."""
 
     retry_hint_ms: int = Field(1000, ge=100, le=600_000)
-    """What a refused client is told to wait before it tries again."""
+    """What a refused client is told to wait before it tries again; spread from half to one and a half times."""
 
     sample_ms: int = Field(250, ge=10, le=10_000)
     """Between two questions to a server how far its log is, while nobody needs to know at once."""

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import random
+
 from holdfast.model.outcome import Outcome
 from holdfast.model.timeouts import ProxyTimeouts
 from holdfast.wire import messages as m
@@ -79,27 +81,25 @@ def cannot_move(loss: Loss, reason: str, pins: list[str]) -> m.Report:
 
 def none_reached(what: str, hold_max_ms: int) -> m.Report:
     """A statement was held for as long as it may; ``what`` it was held for."""
-    return m.error(CANNOT_SERVE, f"no {what} could be reached within {hold_max_ms} ms", hint=_retry_hint())
+    return _come_back(CANNOT_SERVE, f"no {what} could be reached within {hold_max_ms} ms")
 
 
 def pool_is_busy(size: int, hold_max_ms: int) -> m.Report:
     """A statement waited as long as it may for one of a pool's ``size`` connections."""
     text = f"all {size} server connections of this user and database were in use for {hold_max_ms} ms"
-    return m.error("53300", text, hint=f"{_retry_hint()} Or raise proxy.pool_size, or shorten transactions.")
+    return _come_back("53300", text, "Or raise proxy.pool_size, or shorten transactions.")
 
 
 def server_is_full(hold_max_ms: int) -> m.Report:
     """The same where the server, and not the pool, has as many connections as there may be."""
     text = f"the server had too many connections for {hold_max_ms} ms, of this user, to this database or in all"
-    return m.error("53300", text, hint=f"{_retry_hint()} Or see the CONNECTION LIMIT of both, and max_connections.")
+    return _come_back("53300", text, "Or see the CONNECTION LIMIT of both, and max_connections.")
 
 
 def is_paused(database: str, hold_max_ms: int) -> m.Report:
     """A statement was held for as long as it may, because a person has paused its database."""
     text = f'database "{database}" is paused, and the statement waited for {hold_max_ms} ms'
-    return m.error(
-        CANNOT_SERVE, text, hint=f"{_retry_hint()} RESUME in the console (database pgbouncer) ends the pause."
-    )
+    return _come_back(CANNOT_SERVE, text, "RESUME in the console (database pgbouncer) ends the pause.")
 
 
 def cannot_look_up() -> m.Report:
@@ -111,8 +111,11 @@ def cannot_look_up() -> m.Report:
 def too_many_wait(limit: int) -> m.Report:
     """A statement cannot be held beside the ``limit`` that are."""
     text = f"no server can be reached now, and {limit} clients wait already"
-    return m.error(CANNOT_SERVE, text, hint=_retry_hint())
+    return _come_back(CANNOT_SERVE, text)
 
 
-def _retry_hint() -> str:
-    return f"Nothing was executed. Try again in {ProxyTimeouts().retry_hint_ms} ms."
+def _come_back(sqlstate: str, text: str, advice: str = "") -> m.Report:
+    """A refusal that says when, to programs and to people; who are refused together do not return together."""
+    retry_ms = round(ProxyTimeouts().retry_hint_ms * (0.5 + random.random()))
+    hint = f"Nothing was executed. Try again in {retry_ms} ms. {advice}".rstrip()
+    return m.error(sqlstate, text, detail=f"retry_after_ms={retry_ms}", hint=hint)
