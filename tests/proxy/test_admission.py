@@ -7,6 +7,7 @@ import math
 import os
 import re
 import socket
+import subprocess
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from typing import Any
@@ -427,3 +428,28 @@ async def test_comments_that_name_classes_can_be_forbidden(served: Cluster) -> N
         await first.execute("/* holdfast: class=background */ begin")
         assert await fetch(second, "/* holdfast: class=background */ select 1") == 1
         await first.execute("commit")
+
+
+async def class_inside(cluster: Cluster, session: Connection, comment: str = "") -> str:
+    await session.execute(f"{comment} begin".encode())
+    (name,) = (name for name, line in admission(cluster).gate.lines.items() if line.inside)
+    await session.execute("commit")
+    return name
+
+
+async def test_a_session_names_its_class_as_it_connects_unless_that_is_forbidden(served: Cluster) -> None:
+    async with await served.connect(options="-c holdfast.class=background") as session:
+        assert await class_inside(served, session) == "background"
+        assert await class_inside(served, session, "/* holdfast: class=critical */") == "critical"
+        assert await class_inside(served, session, "/* holdfast: class=unknown */") == "background"
+        with pytest.raises(psycopg.errors.InvalidParameterValue, match="after connection start"):
+            await session.execute("set holdfast.class = critical")
+        await rule(served, class_comments=False)
+        assert await class_inside(served, session) == "normal"
+
+
+async def test_who_names_a_class_that_is_none_is_warned(served: Cluster, lasting: Server) -> None:
+    command = [f"{lasting.bin_dir}/psql", "-Xc", "select 1", served.dsn(options="-c holdfast.class=backgruond")]
+    told = (await asyncio.to_thread(subprocess.run, command, capture_output=True, text=True, check=True)).stderr
+    assert 'holdfast.class "backgruond" is ignored: the class is normal' in told
+    assert "There are background, critical, normal." in told

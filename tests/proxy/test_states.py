@@ -15,6 +15,7 @@ from holdfast.proxy.console.session import Console, Desk
 from holdfast.proxy.quarantine import Custody
 from holdfast.wire import messages as m
 from holdfast.wire.fingerprint import fingerprint
+from holdfast.wire.startup import Login
 from tests.proxy.sinks import World
 from tests.proxy.test_guard import executed, parsed
 
@@ -38,7 +39,7 @@ def on_trial(world: World) -> Custody:
     """The statement is a suspect, and another session runs it now."""
     world.suspect(SUSPECT, Standing.ALONE)
     other = Custody()
-    permit = world.lane.admission.permit("app", "app", "other")
+    permit = world.lane.admission.permit(Login(0, {"user": "app"}, ()))
     assert world.lane.quarantine.ask(other, SUSPECT, permit, may_wait=True, is_run=True) is None
     return other
 
@@ -84,7 +85,7 @@ async def test_a_suspect_that_the_gate_refuses_is_not_counted_as_let_in(asked: b
         line = admission.gate.lines["normal"]
         line.settings = line.settings.model_copy(update={"queue_max": 0})
         admission.gate.limit = 1
-        assert admission.enter(admission.permit("app", "app", "other"))
+        assert admission.enter(admission.permit(Login(0, {"user": "app"}, ())))
         world.send(asked, 0)
         assert bytes(world.sink.written).endswith(READY)
         assert told(world, SUSPECT) == 0
@@ -96,7 +97,7 @@ async def test_a_suspect_that_waits_at_the_gate_in_vain_is_not_counted_as_let_in
         world.suspect(SUSPECT, Standing.ALONE)
         admission = world.lane.admission
         admission.gate.limit = 1
-        assert admission.enter(admission.permit("app", "app", "other"))
+        assert admission.enter(admission.permit(Login(0, {"user": "app"}, ())))
         line = admission.gate.lines["normal"]
         line.settings = line.settings.model_copy(update={"wait_max_ms": 0})
         world.send(ASKED, 0)

@@ -173,7 +173,9 @@ class Policy(Wishes):
         description="how long a read waits for a standby that shows what `holdfast.wait_for` names; then the primary",
     )  # fmt: skip
     class_comments: bool = Field(
-        True, description="whether a statement may name its class in a comment, `/* holdfast: class=background */`"
+        True,
+        description="whether clients may name their class: in a comment, `/* holdfast: class=background */`, or as "
+        "they connect, `options='-c holdfast.class=background'`",
     )
     classes: dict[ClassName, TrafficClass] = Field(
         {}, max_length=32, description="classes of sessions: shares, bounds, who is in them"

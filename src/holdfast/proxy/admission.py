@@ -23,6 +23,8 @@ from holdfast.model.traffic import NORMAL, Each, class_of
 from holdfast.model.vitals import UNKNOWN_LOAD, ServerLoad
 from holdfast.proxy.door import Door
 from holdfast.wire import messages as m
+from holdfast.wire.own import CLASS, said_at_login
+from holdfast.wire.startup import Login
 
 LOOK_S = 0.1
 """Between two looks at who has waited too long, at the ramp and at the limit that is found by trial. While there is
@@ -90,15 +92,31 @@ class Admission(Door):
 
     @property
     def heeds_comments(self) -> bool:
-        """Whether statements may name their class."""
+        """Whether statements, and logins, may name their class."""
         return self._policy.class_comments
 
-    def permit(self, user: str, database: str, application_name: str, named: str = "") -> Permit:
-        """A session's permit, of the class that the policy gives it, or of the one that it has ``named``."""
-        name = named if named in self._classes else class_of(self._classes, user, database, application_name)
+    def permit(self, login: Login, named: str = "") -> Permit:
+        """A session's permit: of the class that a statement has ``named``, else its login, else the policy."""
+        name = named if named in self._classes else self._class_of(login)
         each = self._classes[name].each
-        tenant = user if each is Each.USER else database if each is Each.DATABASE else ""
+        tenant = login.user if each is Each.USER else login.database if each is Each.DATABASE else ""
         return Permit(name, tenant=tenant)
+
+    def _class_of(self, login: Login) -> str:
+        asked = said_at_login(login.parameters, CLASS)
+        if asked in self._classes and self.heeds_comments:
+            return asked
+        return class_of(self._classes, login.user, login.database, login.parameters.get("application_name", ""))
+
+    def warning_for(self, login: Login) -> m.Report | None:
+        """What a client is told who asks for a class and does not get it. No error: a class may be removed any time."""
+        asked = said_at_login(login.parameters, CLASS)
+        if not asked or asked == (given := self._class_of(login)):
+            return None
+        hint = f"There are {', '.join(sorted(self._classes))}."
+        if not self.heeds_comments:
+            hint = "The policy does not let clients name their class (class_comments)."
+        return m.Report("WARNING", "01000", f'{CLASS} "{asked}" is ignored: the class is {given}', hint=hint)
 
     def wait_max_ms(self, traffic_class: str) -> int:
         """How long a statement of a class may wait."""

@@ -401,7 +401,7 @@ class Client(asyncio.Protocol):
         else:
             own_name = login.parameters.get(_APPLICATION_NAME, "")
             parameters = {**(remembered or {}), _APPLICATION_NAME: own_name}
-        self._welcome(parameters, process_id, secret)
+        self._welcome(parameters, process_id, secret, self._lane.admission.warning_for(login))
         self._go_on(relay, server, parameters)
 
     def _take_up(self, moving: Moving) -> None:
@@ -427,8 +427,10 @@ class Client(asyncio.Protocol):
         relay.begin(server, parameters)
         self._hand_over(relay)
 
-    def _welcome(self, parameters: Mapping[str, str], process_id: int, secret: bytes) -> None:
-        welcome = [m.authentication(m.AUTH_OK)]
+    def _welcome(
+        self, parameters: Mapping[str, str], process_id: int, secret: bytes, warning: m.Report | None = None
+    ) -> None:
+        welcome = [m.authentication(m.AUTH_OK), b"" if warning is None else warning.encode(m.NOTICE)]
         welcome += [m.parameter_status(name, value) for name, value in parameters.items()]
         welcome += [m.backend_key_data(process_id, secret), m.ready_for_query(m.IDLE)]
         self.write(b"".join(welcome))

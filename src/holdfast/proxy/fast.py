@@ -151,9 +151,7 @@ class FastPath(Queued):
         """Between transactions a shared server is given back."""
 
     def _new_permit(self, named: str = "") -> Permit:
-        login = self._login
-        application_name = login.parameters.get("application_name", "")
-        permit = self.lane.admission.permit(login.user, login.database, application_name, named)
+        permit = self.lane.admission.permit(self._login, named)
         permit.holder, permit.tally = self, self._tally
         return permit
 

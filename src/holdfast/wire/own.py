@@ -20,6 +20,7 @@ from holdfast.wire.sql import Kind, Statement, split_statements
 PREFIX: Final = "holdfast."
 ROUTE: Final = "holdfast.route"
 WAIT_FOR: Final = "holdfast.wait_for"
+CLASS: Final = "holdfast.class"
 AUTO: Final = "auto"
 ROUTES: Final = ("primary", AUTO)
 MARK: Final = PREFIX.encode()
@@ -78,6 +79,8 @@ def _name(statement: Statement, at: int) -> str:
 
 def _wrong(name: str, value: str | None, *, is_local: bool) -> tuple[str, str] | None:
     """What is wrong with a SET, and how it is right."""
+    if name == CLASS:
+        return f"{name} cannot be set after connection start", f"Connect with options='-c {name}=NAME'."
     if name not in (ROUTE, WAIT_FOR):
         return f'unrecognized configuration parameter "{name}"', f"There are {ROUTE} and {WAIT_FOR}."
     if is_local:
@@ -152,13 +155,19 @@ def with_own(buffer: bytes, frames: list[Frame]) -> tuple[bytes, list[Frame]]:
 
 
 def route_at_login(parameters: Mapping[str, str]) -> str:
-    """What a start-up message says of the route, as a parameter or in ``options``; empty if it says nothing of use."""
-    said = parameters.get(ROUTE, "")
+    """What a start-up message says of the route; empty if it says nothing of use."""
+    said = said_at_login(parameters, ROUTE)
+    return said if said in ROUTES else ""
+
+
+def said_at_login(parameters: Mapping[str, str], wanted: str) -> str:
+    """The value that a start-up message gives a setting, as a parameter or in ``options``; empty if it gives none."""
+    said = parameters.get(wanted, "")
     words = parameters.get("options", "").replace("\\ ", "_").split()
     for index, word in enumerate(words):
         for flag in ("-c", "--"):
             setting = words[index + 1] if word == flag == "-c" and index + 1 < len(words) else word.removeprefix(flag)
             name, equals, value = setting.partition("=")
-            if word.startswith(flag) and equals and name.lower().replace("-", "_") == ROUTE:
+            if word.startswith(flag) and equals and name.lower().replace("-", "_") == wanted:
                 said = value
-    return said if said in ROUTES else ""
+    return said
