@@ -269,6 +269,8 @@ _WORDS = {
     "session.cancelled": "cancelled a statement of {user} in {database}, after {spent_ms} ms: {statement}{who_waited}",
     "session.ended": "ended a session of {user} in {database}, after {spent_ms} ms; its last statement: {statement}"
     "{who_waited}",
+    "session.given-up": "gave up a session of {user} in {database} that its server had not stopped, after {spent_ms} "
+    "ms; its statement: {statement}",
     "index.suggested": "misses an index on {index}, with which {statement_id} of {user} in {database} would cost "
     "{gain} times less ({how}): {statement}",
     "index.built": "built {name}, an index on {index}, in {took_ms} ms{by_whom}",

@@ -165,7 +165,7 @@ class Timeouts(BaseModel):
     """Between two looks of a primary's agent at the passwords of Holdfast's own roles."""
 
     limits_interval_ms: int = Field(500, ge=100, le=60_000)
-    """Between two looks of the primary's agent for what lasts longer than its class allows; only if one has a limit."""
+    """Between two looks of agents and proxies for what lasts longer than its class allows; only if one has a limit."""
 
     deadlocks_interval_ms: int = Field(2000, ge=100, le=600_000)
     """Between two looks of the primary's agent at whether there was a deadlock, to name both sides."""

@@ -21,6 +21,7 @@ fast       what both ways of a session share, and the fast one for common batche
 relay      one session, the full way: every message in both directions, and what happens when its server is lost
 repeats    reads that are lost with their server and asked again
 orphans    statements whose clients have gone: they keep their places
+deadlines  limits of time that neither the server nor its agent has kept
 answers    what a client is told in place of a lost server's answer
 status     the proxy's own HTTP endpoint
 files      how many files may be open

@@ -7,7 +7,7 @@ import random
 from holdfast.model.outcome import Outcome
 from holdfast.model.timeouts import ProxyTimeouts
 from holdfast.wire import messages as m
-from holdfast.wire.loss import CANNOT_SERVE, SERVER_GONE, Loss
+from holdfast.wire.loss import CANNOT_SERVE, OUTCOME_UNKNOWN, SERVER_GONE, Loss
 
 COMMITTED_UNANSWERED = "VC001"
 """A class of our own: no SQLSTATE of PostgreSQL says that something is committed and that its answer is missing."""
@@ -77,6 +77,21 @@ def cannot_move(loss: Loss, reason: str, pins: list[str]) -> m.Report:
         detail=reason + "." + outcome,
         hint="Connect again.",
     )
+
+
+def not_answered(limit: str, *, may_commit: bool) -> m.Report:
+    """The last word to a session whose server has not kept a ``limit``, which is in words."""
+    text = f"the server did not answer in time ({limit})"
+    if may_commit:
+        hint = "Connect again. Before you repeat a change, see that it has ended (pg_stat_activity) and is not there."
+        return m.fatal(OUTCOME_UNKNOWN, f"{text}: the statement may still run, and be committed", hint=hint)
+    return m.fatal("57014", f"{text}: nothing of the transaction is committed", hint="Connect again, and repeat it.")
+
+
+def idle_for_too_long(limit: str) -> m.Report:
+    """The last word to a session that has forgotten its transaction: idle_in_transaction_session_timeout."""
+    text = f"the session stood still in an open transaction ({limit}): nothing of it is committed"
+    return m.fatal("25P03", text, hint="Connect again, and repeat it.")
 
 
 def none_reached(what: str, hold_max_ms: int) -> m.Report:

@@ -15,16 +15,17 @@ import structlog
 
 from holdfast.model.errors import ProtocolViolation
 from holdfast.model.owner import Owner
+from holdfast.model.policy import Route
 from holdfast.model.timeouts import ProxyTimeouts
 from holdfast.proxy.console.commands import Refused
 from holdfast.proxy.console.session import GREETING, Desk
 from holdfast.proxy.console.shows import CONSOLE
 from holdfast.proxy.holds import HoldEnded
-from holdfast.proxy.lane import Lane
+from holdfast.proxy.lane import Lane, Purpose
 from holdfast.proxy.limits import WRITE_BUFFER_BYTES
 from holdfast.proxy.moving import Moving
 from holdfast.proxy.relay import Relay
-from holdfast.proxy.routed import heed, session_of
+from holdfast.proxy.routed import Routed, heed
 from holdfast.proxy.server import ServerConnection, ServerRefused, ServerUnavailable
 from holdfast.proxy.streams import Output, Stream
 from holdfast.proxy.tls import ShownContext, end_point, shake_hands
@@ -32,6 +33,7 @@ from holdfast.proxy.turns import Turns
 from holdfast.proxy.users import User, Users
 from holdfast.wire import messages as m
 from holdfast.wire.frames import FrameCutter
+from holdfast.wire.own import route_at_login
 from holdfast.wire.scram import AuthenticationFailed, BindingFailed, ScramServer
 from holdfast.wire.startup import (
     LOGIN_BYTES_MAX,
@@ -444,6 +446,15 @@ class Client(asyncio.Protocol):
             data = bytes(self._buffer)
             self._buffer.clear()
             session.from_client(data)
+
+
+def session_of(client: Client, lane: Lane, login: Login, process_id: int, secret: bytes) -> Relay:
+    """A session of the kind that its route asks for."""
+    if lane.purpose is Purpose.WRITE:
+        route = Route(route_at_login(login.parameters) or lane.routing.policy.route_of(login.user, login.database))
+        if route is Route.AUTO:
+            return Routed(client, lane, login, process_id, secret).follow(route)
+    return Relay(client, lane, login, process_id, secret)
 
 
 def _address_of(sock: socket.socket) -> str:

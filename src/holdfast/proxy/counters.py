@@ -34,6 +34,7 @@ class Counters:
     outcomes_unknown: int = 0
     transactions_lost: int = 0
     cancels: int = 0
+    sessions_given_up: int = 0
     classes: dict[str, ClassCounters] = field(default_factory=dict)
     """By the name of the class; of those that met anything."""
     _longest_s: dict[str, float] = field(default_factory=dict)

@@ -7,9 +7,12 @@ import time
 from abc import abstractmethod
 from collections.abc import Coroutine, Mapping
 from dataclasses import replace
+from itertools import takewhile
 from typing import TYPE_CHECKING
 
+from holdfast.core.admission.deadlines import Wait
 from holdfast.proxy.admission import Waiting
+from holdfast.proxy.answers import idle_for_too_long, not_answered
 from holdfast.proxy.fates import Fate
 from holdfast.proxy.holds import HoldEnded, release
 from holdfast.proxy.pool import Pool, Waiter
@@ -17,6 +20,7 @@ from holdfast.proxy.repeats import RepeatingPath
 from holdfast.proxy.server import ServerConnection, ServerRefused
 from holdfast.wire import messages as m
 from holdfast.wire.effects import Pin
+from holdfast.wire.loss import judge_loss
 from holdfast.wire.named import class_in
 from holdfast.wire.owed import Reply
 from holdfast.wire.replies import Replies
@@ -172,6 +176,31 @@ class Entry(RepeatingPath):
     def asked_s(self) -> float:
         """When its last statement began, in seconds since 1970; before its login if none did."""
         return time.time() - time.monotonic() + max(self._permit.since_ms, self._asked_ms) / 1000
+
+    # for `deadlines`
+
+    def wait_at_server(self) -> Wait | None:
+        """What it waits for at its server; None: nothing, or it is the proxy or a slow reader that keeps it waiting."""
+        if self.current is None or self._withheld or self._is_client_busy:
+            return None
+        ledger, began = self._ledger, (self._permit.since_ms, self._asked_ms)
+        if self._flight.data or ledger.head is not None:
+            batch = takewhile(lambda owed: owed.reply is not Reply.SYNC, ledger.pending())
+            statements = max(1, sum(owed.reply is Reply.EXECUTE for owed in batch))
+            text, _ = self.in_flight() or (b"", 0.0)
+            return Wait((began, ledger.head), statements, text)
+        is_idle = ledger.is_between_statements and self._attaching is None
+        return Wait(began, 0) if is_idle and ledger.status != m.IDLE else None
+
+    def give_up(self, limit: str, *, is_idle: bool) -> bool:
+        """End the session for a ``limit``, which is in words; False: it commits, and that has no limit."""
+        self.land()
+        if self._is_committing:
+            return False
+        may_commit = self.current is not None and self.current.target.is_primary and judge_loss(self._ledger).unknown
+        report = idle_for_too_long(limit) if is_idle else not_answered(limit, may_commit=may_commit)
+        self.end(None if self._replies.inside_frame else report)
+        return True
 
     # waiting
 

@@ -14,11 +14,12 @@ from typing import TYPE_CHECKING, Final
 
 import structlog
 
+from holdfast.core.admission.deadlines import Wait
 from holdfast.core.freshness import Mark, Reached
 from holdfast.model.errors import ProtocolViolation
 from holdfast.model.policy import Route
 from holdfast.model.timeouts import ProxyTimeouts
-from holdfast.proxy.lane import Lane, Purpose
+from holdfast.proxy.lane import Purpose
 from holdfast.proxy.limits import HELD_BYTES_MAX
 from holdfast.proxy.pools import key_of
 from holdfast.proxy.reactor import Wire
@@ -31,10 +32,9 @@ from holdfast.wire.flight import Flight
 from holdfast.wire.frames import HEADER_BYTES
 from holdfast.wire.loss import SERVER_GONE
 from holdfast.wire.owed import Owed, Reply
-from holdfast.wire.own import AUTO, ROUTE, WAIT_FOR, is_mere_setting, route_at_login, setting_of, token_of
+from holdfast.wire.own import AUTO, ROUTE, WAIT_FOR, is_mere_setting, setting_of, token_of
 from holdfast.wire.readback import Readback, Sent, are_alike, note, read_batch
 from holdfast.wire.readonly import is_read_only
-from holdfast.wire.startup import Login
 
 if TYPE_CHECKING:
     from holdfast.proxy.client import Client
@@ -94,6 +94,13 @@ class Routed(Relay):
     def cancel(self) -> ServerConnection | None:
         """A cancel request: of a read, if a standby answers one."""
         return self._reads.cancel() if self._reads.is_under_way else super().cancel()
+
+    def wait_at_server(self) -> Wait | None:
+        """What it waits for, at a standby, too."""
+        reads = self._reads
+        if reads._server is None or self._is_client_busy:
+            return super().wait_at_server()
+        return Wait(reads._sent_s, 1, reads._flight.text)
 
     def follow(self, route: Route) -> Routed:
         """Begin to look; ``route`` is that of the session unless it says something itself."""
@@ -473,15 +480,6 @@ class Reads:
             replica.give_back(self._key, server, is_fit=False)
         self._forget()
         self._held = b""
-
-
-def session_of(client: Client, lane: Lane, login: Login, process_id: int, secret: bytes) -> Relay:
-    """A session of the kind that its route asks for."""
-    if lane.purpose is Purpose.WRITE:
-        route = Route(route_at_login(login.parameters) or lane.routing.policy.route_of(login.user, login.database))
-        if route is Route.AUTO:
-            return Routed(client, lane, login, process_id, secret).follow(route)
-    return Relay(client, lane, login, process_id, secret)
 
 
 def heed(relay: Relay) -> None:

@@ -28,6 +28,7 @@ from holdfast.proxy.console.house import House
 from holdfast.proxy.console.session import Desk
 from holdfast.proxy.console.settings import reload, taken
 from holdfast.proxy.databases import Databases
+from holdfast.proxy.deadlines import Deadlines
 from holdfast.proxy.files import raise_limit
 from holdfast.proxy.garbage import collect_in_pauses
 from holdfast.proxy.impact import Impact, Toll
@@ -156,7 +157,8 @@ class Proxy:
         self._obeying = asyncio.get_running_loop().create_task(self._obedience.run())
         runs = [self._journal.run(), self._impact.run(), self._suspects.run(), self.quarantine.run()]
         climbing = self.lanes[Purpose.WRITE].admission, self.routing, self.settings.timeouts.peer_timeout_ms
-        runs.append(ask_while_climbing(*climbing))
+        deadlines = Deadlines(self._relays.values(), self.routing, lambda: self.settings.timeouts, self._tell)
+        runs += [ask_while_climbing(*climbing), deadlines.run()]
         runs += [self.replicas.run(), self.desk.orders.run(), self.desk.averages.run(), self.incumbent.run()]
         if predecessor is not None:
             predecessor.begin(self)

@@ -7,4 +7,6 @@ adaptive    the limit found from the latency that is measured
 breaker     whether a server is tried at all
 suspicion   which statements may have killed a primary
 quarantine  how such a statement is let in on trial
+overruns    what an agent stops on its server
+deadlines   what a proxy gives up where nobody has stopped it
 """

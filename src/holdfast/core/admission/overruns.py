@@ -23,6 +23,7 @@ RULES: Final = {
     "limit.cpu": "its statement has used more processor time than its class allows",
     "limit.temp": "its temporary files take more room than its class allows",
     "limit.idle": "it has stood still in an open transaction for longer than its class allows",
+    "limit.unanswered": "its server has neither answered nor stopped it, well after the time that its class allows",
 }
 
 NAMED_MAX: Final = 3
