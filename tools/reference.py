@@ -1,4 +1,4 @@
-"""Write docs/settings.md and docs/commands.md from the code they describe; ``--check`` only compares.
+"""Write docs/settings.md, commands.md and metrics.md from the code they describe; ``--check`` only compares.
 
 A setting's line comes from its pydantic field, a time's from the docstring below it, a command's from click.
 """
@@ -23,6 +23,9 @@ from pydantic import BaseModel
 from pydantic.fields import FieldInfo
 from pydantic_core import PydanticUndefined
 
+from holdfast.metrics.node import NODE
+from holdfast.metrics.policy import POLICY
+from holdfast.metrics.proxy import PROXY
 from holdfast.model.policy import NodeTags, Policy
 from holdfast.model.settings import NodeSettings, ProxySettings, WitnessSettings
 from holdfast.model.timeouts import Timeouts
@@ -243,7 +246,21 @@ def command_lines(path: str, command: click.Command) -> Iterator[str]:
         yield from table(("option", "meaning"), rows)
 
 
-# -- both -------------------------------------------------------------------------------------------------------------
+# -- metrics ----------------------------------------------------------------------------------------------------------
+
+
+def metrics_page() -> str:
+    """The text of docs/metrics.md."""
+    lines = [NOTICE, "# Metrics", "", "What is not known, or not set, is absent. See [monitoring.md](monitoring.md)."]
+    for title, metrics in (("Proxies", PROXY), ("Agents and witnesses", NODE), ("All of them", POLICY)):
+        rows = [
+            (f"`{m.name}`", "counter" if m.is_counter else "gauge", ", ".join(m.labels), m.meaning) for m in metrics
+        ]
+        lines += ["", f"## {title}", "", *table(("name", "type", "labels", "meaning"), rows)]
+    return "\n".join(lines) + "\n"
+
+
+# -- all --------------------------------------------------------------------------------------------------------------
 
 
 def table(head: tuple[str, ...], rows: list[Any]) -> Iterator[str]:
@@ -265,7 +282,12 @@ def main() -> int:
     if unknown:
         raise SystemExit(f"tools/reference.py: describe {', '.join(sorted(unknown))} in ENVIRONMENT")
     different = False
-    for name, text in (("docs/settings.md", settings_page()), ("docs/commands.md", commands_page())):
+    pages = {
+        "docs/settings.md": settings_page(),
+        "docs/commands.md": commands_page(),
+        "docs/metrics.md": metrics_page(),
+    }
+    for name, text in pages.items():
         page = ROOT / name
         committed = page.read_text() if page.exists() else ""
         if "--check" not in sys.argv[1:]:

@@ -13,8 +13,10 @@ from rich.console import Console
 
 from holdfast.cli import _COMMANDS, main
 from holdfast.cli.output import as_typed, directory_option
+from holdfast.cli.policy import parse_changes
 from holdfast.cli.status import _picture
 from holdfast.local.status import ClusterStatus, NodeStatus
+from holdfast.model.policy import DEFAULT_POLICY
 from holdfast.model.report import CacheReport
 
 PRIMARY = NodeStatus("n1", "primary", 3, "3:0/5000000", None, False, False, True, 5001, None)
@@ -95,3 +97,11 @@ def test_troubles_and_alarms_are_told_once() -> None:
 def test_what_the_proxy_keeps_back_is_told() -> None:
     words = "the proxy only probes n3, for 1.2 s now: 5 connections in a row came to nothing"
     assert words in shown(replace(NOW, held_back=(words,)))
+
+
+def test_what_was_changed_of_the_policy_is_told_as_it_was_typed() -> None:
+    typed = ("statements_adaptive=true", "quarantine=off", "n2.priority=3", "classes.background.users=[b],etl")
+    policy = DEFAULT_POLICY.changed(parse_changes(typed))
+    lines = shown(replace(NOW, policy=policy.by_name(), policy_changes=policy.unlike_defaults()))
+    assert tuple(line[12:] for line in lines if "=" in line) == typed
+    assert not any(line.startswith("policy") for line in shown(NOW)), "nobody knows it without the store"

@@ -13,10 +13,12 @@ from psycopg.conninfo import make_conninfo
 
 from holdfast.local.cluster import LocalCluster
 from holdfast.local.orders import order
+from holdfast.local.status import read_status
 from holdfast.model.event import Event
 from tests.cli.running import holdfast
 from tests.installations import oldest_and_newest, version_id
 from tests.live.conftest import another, connect, noted_by_all, the_leader
+from tests.metrics.scraping import scrape
 
 pytestmark = [
     pytest.mark.live,
@@ -199,3 +201,21 @@ def answer(cluster: LocalCluster, *arguments: str) -> Any:
     done = index(cluster, *arguments, "--json")
     assert done.returncode == 0, f"{done.stdout}\n{done.stderr}"
     return json.loads(done.stdout)
+
+
+async def test_limits_and_whom_they_stop_are_in_the_status_and_the_metrics(cluster: LocalCluster) -> None:
+    limit, cancelled = "classes.counted.statement_max_ms", ("node_events_total", "session.cancelled")
+    await order(cluster, "/policy", {"classes": {"counted": {**REPORTS, "application_names": ["counted"]}}})
+    try:
+        status, leader = await read_status(cluster), await the_leader(cluster)
+        before = await scrape(status.metrics[leader])
+        async with await connect(make_conninfo(cluster.write_dsn, application_name="counted")) as session:
+            with pytest.raises(psycopg.errors.QueryCanceled):
+                await session.execute("SELECT pg_sleep(600)")
+        await noted_by_all(cluster, lambda events: any(e.detail["application"] == "counted" for e in stopped(events)))
+        now = {name: await scrape(url) for name, url in status.metrics.items()}
+    finally:
+        await order(cluster, "/policy", {"classes": {"counted": None}})
+    assert {status.policy_changes[limit], *(said["policy_setting", limit] for said in now.values())} == {1000}
+    assert now[leader][cancelled] == before[cancelled] + 1
+    assert [name for name in cluster.nodes if now[name]["node_primary",]] == [leader]

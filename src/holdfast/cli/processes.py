@@ -107,7 +107,7 @@ def proxy(config: Path, take_over: bool) -> None:
 
 
 async def _run_proxy(settings: ProxySettings, read: Callable[[], ProxySettings], *, takes_over: bool) -> None:
-    from holdfast.proxy.run import run_proxy
+    from holdfast.proxy.process import run_proxy
     from holdfast.store.etcd import EtcdStore
 
     owner = f"proxy {settings.proxy.host}:{settings.proxy.write_port}"

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import json
 from collections.abc import Iterator
 from datetime import datetime
 from pathlib import Path
@@ -105,10 +106,12 @@ def _picture(now: ClusterStatus) -> RenderableType:
         f"durability  {now.durability or '-'}",
         f"tolerates   {now.tolerates}",
         *(Text(as_typed(f"            but {obstacle}")) for obstacle in now.obstacles),
+        *map(Text, _policy(now)),
         *_caches(now),
         *_planned(now),
         *_voters(now),
         f"write       {now.write_address}    read  {now.read_address}",
+        *_under("metrics", [f"{url}  {name}" for name, url in now.metrics.items()]),
     )
 
 
@@ -152,6 +155,21 @@ def _news(now: ClusterStatus) -> Iterator[tuple[str, str]]:
         yield f"nobody reads from {name}, as the policy says (`holdfast policy set {name}.readable=true`)", "yellow"
     if now.waiting:
         yield f"WAITS: {now.waiting}", "bold red"
+
+
+def _policy(now: ClusterStatus) -> list[str]:
+    """What somebody has changed, as it would be typed."""
+    changes = [f"{name}={_typed(value)}" for name, value in now.policy_changes.items()]
+    rest = as_typed(f"{'else ' if changes else ''}the defaults (`holdfast policy show`)")
+    return _under("policy", [*changes, rest]) if now.policy else []
+
+
+def _typed(value: object) -> str:
+    return ",".join(value) if isinstance(value, list) else value if isinstance(value, str) else json.dumps(value)
+
+
+def _under(heading: str, lines: list[str]) -> list[str]:
+    return [f"{'' if number else heading:12}{line}" for number, line in enumerate(lines)]
 
 
 def _caches(now: ClusterStatus) -> list[str]:

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from dataclasses import asdict, dataclass, replace
+from collections.abc import Iterable
+from dataclasses import asdict, dataclass, field, replace
 from typing import Any
 
 from holdfast.core.durability import is_local
@@ -104,6 +105,12 @@ class ClusterStatus:
     """What the proxy keeps from servers now, for their protection and that of its clients, and what it is short of."""
     troubles: tuple[str, ...]
     """Last words of processes that keep ending, and of nodes that do not come to take part."""
+    policy: dict[str, Any] = field(default_factory=dict)
+    """Every setting in force, by name; empty while the store cannot be asked."""
+    policy_changes: dict[str, Any] = field(default_factory=dict)
+    """Those of them that are not the defaults."""
+    metrics: dict[str, str] = field(default_factory=dict)
+    """Where each process has them."""
 
     def to_dict(self) -> dict[str, Any]:
         """The object that ``status --json`` prints."""
@@ -155,12 +162,7 @@ async def read_status(cluster: LocalCluster) -> ClusterStatus:
         tolerates=_tolerates(register, outlook, tolerated, may_lose, policy, reports, running, reachable),
         write_address=f"127.0.0.1:{ports.write}",
         read_address=f"127.0.0.1:{ports.read}",
-        healthy=supervised
-        and reachable
-        and whole
-        and not policy.paused
-        and tolerated.standbys >= 1
-        and (tolerated.primary or policy.durability is Durability.ASYNCHRONOUS),
+        healthy=supervised and reachable and whole and not policy.paused and _bears_a_loss(tolerated, policy),
         nodes=nodes,
         voters=tuple(_voter(name, reports.get(name)) for name in voters) if running else (),
         votes_needed=len(voters) // 2 + 1,
@@ -168,7 +170,19 @@ async def read_status(cluster: LocalCluster) -> ClusterStatus:
         obstacles=outlook.if_primary_died.obstacles if outlook is not None and outlook.primary is not None else (),
         held_back=await _held_back(cluster) if running else (),
         troubles=(*map(str, await troubles_of(cluster, reports)), *_sickness(reports)) if running else (),
+        policy=policy.by_name() if running and reachable else {},
+        policy_changes=policy.unlike_defaults(),
+        metrics=_metrics(cluster, reports) if running else {},
     )
+
+
+def _bears_a_loss(tolerated: Tolerance, policy: Policy) -> bool:
+    return tolerated.standbys >= 1 and (tolerated.primary or policy.durability is Durability.ASYNCHRONOUS)
+
+
+def _metrics(cluster: LocalCluster, voters: Iterable[str]) -> dict[str, str]:
+    urls = {"proxy": cluster.proxy_url, **{name: cluster.api_url(name) for name in voters}}
+    return {name: f"{url}/metrics" for name, url in urls.items()}
 
 
 async def _held_back(cluster: LocalCluster) -> tuple[str, ...]:

@@ -10,7 +10,7 @@ from pydantic import Field, ValidationError, field_validator
 from holdfast.model.errors import ConfigurationError, RegisterError
 from holdfast.model.register import NodeName
 from holdfast.model.suspect import FINGERPRINT_DIGITS
-from holdfast.model.traffic import BUILT_IN, ClassName, TrafficClass, with_changes
+from holdfast.model.traffic import BUILT_IN, ClassName, TrafficClass, default_of, with_changes
 from holdfast.model.wish import ZONE, Wishes, wish_in_words
 
 POLICY_FORMAT = 1
@@ -204,6 +204,20 @@ class Policy(Wishes):
     def traffic_classes(self) -> dict[str, TrafficClass]:
         """All classes by name: the built-in ones, as far as they are not changed, and own ones."""
         return {**BUILT_IN, **self.classes}
+
+    def by_name(self) -> dict[str, Any]:
+        """Every setting as a value of JSON, by the name that ``holdfast policy set`` has for it."""
+        values = self.model_dump(mode="json", exclude={"nodes", "classes", "format"})
+        parts: dict[str, Wishes] = {**self.nodes, **{f"classes.{n}": c for n, c in self.traffic_classes().items()}}
+        for prefix, part in parts.items():
+            values |= {f"{prefix}.{name}": value for name, value in part.model_dump(mode="json").items()}
+        return values
+
+    def unlike_defaults(self) -> dict[str, Any]:
+        """Those of `by_name` that somebody has changed."""
+        classes = {name: default_of(name) for name in self.classes}
+        defaults = Policy(nodes=dict.fromkeys(self.nodes, NodeTags()), classes=classes).by_name()
+        return {name: value for name, value in self.by_name().items() if value != defaults[name]}
 
     @property
     def bounds_sessions(self) -> bool:

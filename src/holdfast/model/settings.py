@@ -303,7 +303,9 @@ class ListenerSettings(_Section):
     host: str = Field("127.0.0.1", description="address to listen on")
     write_port: Port = Field(ge=1, le=65535, description="port that always leads to the primary")
     read_port: Port = Field(ge=1, le=65535, description="port that leads to a standby, else to the primary")
-    api_port: Port | None = Field(None, ge=1, le=65535, description="port of the proxy's own /health and /status")
+    api_port: Port | None = Field(
+        None, ge=1, le=65535, description="port of the proxy's own /health, /status and /metrics"
+    )
     hold_max_clients: int = Field(10_000, ge=0, description="clients that may wait for a primary at the same time")
     max_clients: int = Field(10_000, ge=1, description="client connections that are accepted at the same time")
     auth: Literal["scram-sha-256", "trust"] = Field("scram-sha-256", description="how clients prove who they are")

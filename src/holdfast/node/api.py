@@ -10,6 +10,9 @@ from typing import Any, Protocol
 
 from aiohttp import web
 
+from holdfast.metrics.exposition import HEADERS, exposition
+from holdfast.metrics.node import NODE, Node
+from holdfast.metrics.policy import POLICY
 from holdfast.model.asker import CLOCK_HEADER, ORIGIN_HEADER, USER_HEADER, Asker
 from holdfast.model.capture import Capture
 from holdfast.model.errors import ConfigurationError, EnvironmentFault, HoldfastError, RegisterError
@@ -104,12 +107,14 @@ class Api:
         moment: Callable[[], Stamp] | None = None,
         read_token: str | None = None,
         hot: Callable[[], str] = str,
+        *,
+        events: Mapping[str, int],
     ) -> None:
         """``accounts`` reads what was lost with divergent logs of this node; called in a thread.
 
         ``finder`` says what became of transactions; None: there is no PostgreSQL here.
         ``captures`` reads what was taken of this node; called in a thread. ``moment`` is the clock that answers carry.
-        ``hot`` is the list of hot blocks that standbys ask for.
+        ``hot`` is the list of hot blocks that standbys ask for. ``events`` counts what is noted, by kind.
         ``token`` is the cluster's; with ``read_token`` one may read what tells of clients, too, and give no orders.
         """
         self._settings = settings
@@ -121,6 +126,7 @@ class Api:
         self._captures = captures
         self._moment = moment
         self._hot = hot
+        self._event_counts = events
         self._runner: web.AppRunner | None = None
 
     async def start(self) -> None:
@@ -133,6 +139,7 @@ class Api:
                 web.get("/replica", self._status(self._subject.serves_reads)),
                 web.get("/health", self._status(self._subject.is_healthy)),
                 web.get("/node", self._node),
+                web.get("/metrics", self._metrics),
                 web.get("/events", self._for_readers(self._events)),
                 web.get("/policy", self._policy),
                 web.get("/fresh", self._fresh),
@@ -183,6 +190,11 @@ class Api:
         if not self._subject.has_looked():
             raise web.HTTPServiceUnavailable(text="the agent has not looked at its server yet\n")
         return web.Response(body=self._subject.report().to_json(), content_type="application/json")
+
+    async def _metrics(self, request: web.Request) -> web.StreamResponse:
+        subject = self._subject
+        node = Node(subject.report(), subject.serves_writes(), subject.serves_reads(), self._event_counts)
+        return web.Response(body=exposition(NODE, node) + exposition(POLICY, subject.control.policy()), headers=HEADERS)
 
     async def _events(self, request: web.Request) -> web.StreamResponse:
         lines = b"\n".join(event.to_json() for event in self._subject.recent_events())

@@ -83,8 +83,8 @@ async def run_node(settings: NodeSettings, store: Store, *, bootstrap: bool) -> 
     )
     agent.cache = lambda: warm_up.report
     try:
-        told = accounts, outcomes, captures, store.clock.stamp
-        api = Api(settings.api, token, agent, *told, _read_other_token(settings.api), lambda: warm_up.hot)
+        told = accounts, outcomes, captures, store.clock.stamp, _read_other_token(settings.api)
+        api = Api(settings.api, token, agent, *told, lambda: warm_up.hot, events=parts.journal.counts)
         await _live(agent, api, limits.run, advice.run, deadlocks.run, roles.run, warm_up.run)
     finally:
         await outcomes.close()
@@ -98,9 +98,9 @@ async def run_witness(settings: WitnessSettings, store: Store) -> None:
     sessions = SqlReach(settings.witness.replication_password_file)
     witness = Witness(settings, store, reach, sessions, journal)
     log.info("witness.started", name=settings.witness.name)
-    await _live(
-        witness, Api(settings.api, token, witness, moment=store.clock.stamp, read_token=_read_other_token(settings.api))
-    )
+    read_token = _read_other_token(settings.api)
+    api = Api(settings.api, token, witness, moment=store.clock.stamp, read_token=read_token, events=journal.counts)
+    await _live(witness, api)
 
 
 async def _live(voter: Agent | Witness, api: Api, *beside: Callable[[], Coroutine[object, object, None]]) -> None:

@@ -29,5 +29,6 @@ garbage    when Python looks for objects that only refer to each other
 ports      listening: for clients, and for who asks for the status
 moving     a session that goes on in another process
 succession one proxy takes the place of another
-run        all of it together, and its life
+run        all of it together
+process    its life: signals, and its end
 """

@@ -63,6 +63,11 @@ class Databases:
         database = self._all.get(name)
         return self.is_paused or (database is not None and database.is_paused)
 
+    def status(self) -> dict[str, dict[str, float]]:
+        """For ``/status``: what the sessions of each have had."""
+        told = "transactions", "inside_ms", "waited_ms"
+        return {each.name: {name: getattr(each.tally, name) for name in told} for each in self}
+
     def said(self) -> dict[str, list[str]]:
         """What people have said, for a proxy that takes this one's place: names, and an empty one for all."""
         paused = [""] * self.is_paused + [each.name for each in self._all.values() if each.is_paused]

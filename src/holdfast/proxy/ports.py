@@ -15,7 +15,7 @@ from holdfast.model.settings import ListenerSettings
 from holdfast.proxy.lane import Purpose
 from holdfast.proxy.limits import LISTEN_BACKLOG
 from holdfast.proxy.reactor import Reactor
-from holdfast.proxy.status import StatusReader, start_status_endpoint
+from holdfast.proxy.status import Subject, start_status_endpoint
 from holdfast.proxy.streams import Listener, listen
 
 API: Final = "api_port"
@@ -27,12 +27,10 @@ Sockets = Mapping[str, Sequence[socket.socket]]
 class Ports:
     """Use: `open`, then `accept`, and `pause`, as often as wanted; at last `close`."""
 
-    def __init__(
-        self, reactor: Reactor, accepted: Callable[[Purpose, socket.socket], None], status: StatusReader
-    ) -> None:
+    def __init__(self, reactor: Reactor, accepted: Callable[[Purpose, socket.socket], None], subject: Subject) -> None:
         self._reactor = reactor
         self._accepted = accepted
-        self._status = status
+        self._subject = subject
         self._api: web.AppRunner | None = None
         self.sockets: dict[str, Sequence[socket.socket]] = {}
         self.listeners: list[Listener] = []
@@ -66,7 +64,7 @@ class Ports:
             sockets = [sock.dup() for sock in self.sockets.get(setting, ())]
             self.listeners.append(Listener(self._reactor, sockets, _for(purpose, self._accepted)))
         if API in self.sockets:
-            self._api = await start_status_endpoint([sock.dup() for sock in self.sockets[API]], self._status)
+            self._api = await start_status_endpoint([sock.dup() for sock in self.sockets[API]], self._subject)
         self.accepting.set()
 
     async def pause(self) -> None:

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import hmac
 import itertools
-import signal
 import socket
 import uuid
 from collections import Counter
@@ -15,6 +14,9 @@ import structlog
 from pydantic import JsonValue
 
 from holdfast.core.course import Course
+from holdfast.metrics.exposition import exposition
+from holdfast.metrics.policy import POLICY
+from holdfast.metrics.proxy import PROXY
 from holdfast.model.errors import ConfigurationError, EnvironmentFault, RegisterError
 from holdfast.model.keys import Keys
 from holdfast.model.ramp import Order, RampOrder
@@ -30,7 +32,6 @@ from holdfast.proxy.console.settings import reload, taken
 from holdfast.proxy.databases import Databases
 from holdfast.proxy.deadlines import Deadlines
 from holdfast.proxy.files import raise_limit
-from holdfast.proxy.garbage import collect_in_pauses
 from holdfast.proxy.impact import Impact, Toll
 from holdfast.proxy.lane import Lane, Purpose
 from holdfast.proxy.limits import PROCESS_IDS_FROM, STATUS_CACHE_MAX, WRITE_BUFFER_BYTES
@@ -46,7 +47,7 @@ from holdfast.proxy.replicas import Replicas
 from holdfast.proxy.routing import Routing
 from holdfast.proxy.server import send_cancel
 from holdfast.proxy.streams import Stream
-from holdfast.proxy.succession import Incumbent, Predecessor, find_predecessor
+from holdfast.proxy.succession import Incumbent, Predecessor
 from holdfast.proxy.suspects import SuspectRecords
 from holdfast.proxy.testimony import Testimony
 from holdfast.proxy.tls import ServerTls, tls_context
@@ -105,7 +106,7 @@ class Proxy:
         self._remembered: dict[Hashable, dict[str, str]] = {}
         self._cancels: set[asyncio.Task[None]] = set()
         self.process_ids = itertools.count(1)
-        self.ports = Ports(self._reactor, self._let_in, self.status)
+        self.ports = Ports(self._reactor, self._let_in, self)
         self.incumbent = Incumbent(self)
         self.predecessor: Predecessor | None = None
         """The proxy whose place this one is taking."""
@@ -458,6 +459,7 @@ class Proxy:
             "clients": len(self.clients),
             "held": {purpose.value: lane.held for purpose, lane in self.lanes.items()},
             "servers": dict(servers),
+            "databases": self.databases.status(),
             "counters": {purpose.value: lane.counters.status() for purpose, lane in self.lanes.items()},
             "pools": {purpose.value: lane.pools.status() for purpose, lane in self.lanes.items()},
             "breakers": self.breakers.status(),
@@ -469,28 +471,6 @@ class Proxy:
             "admission": {purpose.value: lane.admission.status() for purpose, lane in self.lanes.items()},
         }
 
-
-async def run_proxy(
-    settings: ProxySettings, store: Store, read: Callable[[], ProxySettings], *, takes_over: bool = False
-) -> None:
-    """Serve until SIGTERM or SIGINT, or until another proxy has everything; SIGHUP makes it ``read`` its configuration
-    again. With ``takes_over`` it takes the place of the proxy that runs at the same address.
-
-    Raises ConfigurationError or EnvironmentFault before anything is served.
-    """
-    proxy = Proxy(settings, store, Users.load(settings.proxy.users_file), read)
-    stopping = asyncio.Event()
-    loop = asyncio.get_running_loop()
-    for number in (signal.SIGTERM, signal.SIGINT):
-        loop.add_signal_handler(number, stopping.set)
-    loop.add_signal_handler(signal.SIGHUP, proxy.reload)
-    await proxy.start(await find_predecessor(settings.proxy) if takes_over else None)
-    collecting = asyncio.create_task(collect_in_pauses(proxy.is_quiet))
-    replaced = asyncio.create_task(proxy.incumbent.is_over.wait())
-    replaced.add_done_callback(lambda task: stopping.set())
-    try:
-        await proxy.run_until(stopping)
-    finally:
-        replaced.cancel()
-        collecting.cancel()
-        await proxy.stop()
+    def metrics(self) -> bytes:
+        """What ``/metrics`` says."""
+        return exposition(PROXY, self.status()) + exposition(POLICY, self.routing.policy)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections import deque
+from collections import Counter, deque
 
 import structlog
 from pydantic import JsonValue
@@ -32,6 +32,8 @@ class Journal:
         self._waiting: deque[Event] = deque(maxlen=MAX_WAITING_EVENTS)
         self.recent: deque[Event] = deque(maxlen=RECENT_EVENTS)
         """For who asks while the store is away."""
+        self.counts: Counter[str] = Counter()
+        """Events of each kind, since the start."""
         self._something = asyncio.Event()
 
     def moment(self) -> Stamp:
@@ -46,6 +48,7 @@ class Journal:
         log.info(kind, epoch=epoch, rule=rule, **detail)
         self._waiting.append(event)
         self.recent.append(event)
+        self.counts[kind] += 1
         self._something.set()
 
     async def run(self) -> None:

@@ -1,0 +1,29 @@
+# Rules for Prometheus to begin with: see monitoring.md.
+groups:
+  - name: holdfast
+    rules:
+      - alert: HoldfastNoPrimary
+        expr: holdfast_proxy_serving == 0
+        for: 15s
+        annotations: {summary: "Writes wait: `holdfast status` says what for."}
+      - alert: HoldfastNeedsAPerson
+        expr: holdfast_node_alarm == 1
+        annotations: {summary: "An agent cannot go on by itself: `holdfast status` says what to do."}
+      - alert: HoldfastCriticalRefused
+        expr: increase(holdfast_proxy_statements_refused_total{class="critical"}[5m]) > 0
+        annotations: {summary: "Critical statements are refused: `holdfast ramp show` says who has the places."}
+      - alert: HoldfastPoolNearlyFull
+        expr: holdfast_proxy_pools_nearly_full > 0
+        for: 1m
+        annotations: {summary: "Raise proxy.pool_size if the server bears more, or shorten transactions."}
+      - alert: HoldfastStatementRefused
+        expr: holdfast_proxy_suspects{standing="refused"} > 0
+        annotations: {summary: "A statement may have killed a primary: `holdfast quarantine list`."}
+      - alert: HoldfastRampForgotten
+        expr: holdfast_proxy_ramp_held == 1
+        for: 30m
+        annotations: {summary: "Somebody holds the ramp: `holdfast ramp resume`."}
+      - alert: HoldfastStandbyLeftOut
+        expr: holdfast_proxy_standby_readable == 0
+        for: 5m
+        annotations: {summary: "A standby is too far behind to be read from: look at its disk and its long reads."}

@@ -1,0 +1,30 @@
+"""The policy as metrics, made from its fields: a new setting is among them without anybody's doing."""
+
+from __future__ import annotations
+
+from collections.abc import Sized
+from typing import Final
+
+from holdfast.metrics.exposition import Metric, Samples
+from holdfast.model.policy import Policy
+
+
+def _figures(policy: Policy) -> Samples:
+    for name, value in policy.by_name().items():
+        if not isinstance(value, str):
+            yield name, len(value) if isinstance(value, Sized) else value
+
+
+def _choices(policy: Policy) -> Samples:
+    return [(name, value, 1) for name, value in policy.by_name().items() if isinstance(value, str)]
+
+
+POLICY: Final[tuple[Metric[Policy], ...]] = (
+    Metric(
+        "holdfast_policy_setting",
+        "A setting in force at this process, in the unit of its name; true is 1; of a list, its length.",
+        ("name",),
+        _figures,
+    ),
+    Metric("holdfast_policy_choice", "1 for a setting in force that is a word.", ("name", "value"), _choices),
+)

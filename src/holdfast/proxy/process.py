@@ -1,0 +1,40 @@
+"""A proxy as a process: from its start to the signal, or the successor, that ends it."""
+
+from __future__ import annotations
+
+import asyncio
+import signal
+from collections.abc import Callable
+
+from holdfast.model.settings import ProxySettings
+from holdfast.proxy.garbage import collect_in_pauses
+from holdfast.proxy.run import Proxy
+from holdfast.proxy.succession import find_predecessor
+from holdfast.proxy.users import Users
+from holdfast.store.contract import Store
+
+
+async def run_proxy(
+    settings: ProxySettings, store: Store, read: Callable[[], ProxySettings], *, takes_over: bool = False
+) -> None:
+    """Serve until SIGTERM or SIGINT, or until another proxy has everything; SIGHUP makes it ``read`` its configuration
+    again. With ``takes_over`` it takes the place of the proxy that runs at the same address.
+
+    Raises ConfigurationError or EnvironmentFault before anything is served.
+    """
+    proxy = Proxy(settings, store, Users.load(settings.proxy.users_file), read)
+    stopping = asyncio.Event()
+    loop = asyncio.get_running_loop()
+    for number in (signal.SIGTERM, signal.SIGINT):
+        loop.add_signal_handler(number, stopping.set)
+    loop.add_signal_handler(signal.SIGHUP, proxy.reload)
+    await proxy.start(await find_predecessor(settings.proxy) if takes_over else None)
+    collecting = asyncio.create_task(collect_in_pauses(proxy.is_quiet))
+    replaced = asyncio.create_task(proxy.incumbent.is_over.wait())
+    replaced.add_done_callback(lambda task: stopping.set())
+    try:
+        await proxy.run_until(stopping)
+    finally:
+        replaced.cancel()
+        collecting.cancel()
+        await proxy.stop()
