@@ -10,6 +10,8 @@ import psycopg
 import pytest
 
 from holdfast.proxy.lane import Purpose
+from holdfast.proxy.server import ServerConnection
+from holdfast.wire.state import ReplayStep
 from tests.proxy.cluster import Cluster, Pair, fetch, until
 from tests.proxy.servers import USER, Server
 
@@ -254,6 +256,30 @@ async def test_reconnect_replaces_servers_as_they_come_free(room: Room) -> None:
     await waiting
     assert await fetch(busy, "select pg_backend_pid()") != old
     await console.close()
+
+
+@pytest.mark.parametrize(("pooling", "is_new"), [("transaction", False), ("transaction", True), ("session", True)])
+async def test_reconnect_replaces_a_server_that_is_just_told_a_session(
+    room: Room, pooling: str, is_new: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    client, other = await room.client(), await room.client()
+    await client.execute("set work_mem = '5MB'")
+    await other.execute("select 1")
+    if is_new:
+        await room.console.execute("reconnect; wait_close")
+    replay, told = ServerConnection.replay, list[ServerConnection]()
+
+    async def overtaken(server: ServerConnection, steps: list[ReplayStep]) -> set[bytes]:
+        if not told:
+            told.append(server)
+            await room.console.execute("reconnect app")
+        return await replay(server, steps)
+
+    monkeypatch.setattr(ServerConnection, "replay", overtaken)
+    assert await fetch(client, "show work_mem") == "5MB"
+    if pooling == "session":
+        await room.console.execute("wait_close app")
+    assert await fetch(client, "select pg_backend_pid()") != told[0].process_id
 
 
 @pytest.mark.parametrize("pooling", ["session"])

@@ -8,9 +8,10 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Iterator, Mapping
 from typing import Final
+from weakref import WeakSet
 
 from holdfast.core.admission.gate import Tally
-from holdfast.proxy.server import ServerUnavailable
+from holdfast.proxy.server import ServerConnection, ServerUnavailable
 
 NAMES_MAX: Final = 1000
 """From so many on, those are forgotten that nobody has ever used: names are what clients say they are."""
@@ -43,6 +44,8 @@ class Databases:
     def __init__(self) -> None:
         self.is_paused = False
         """Nothing begins anywhere."""
+        self.connections: WeakSet[ServerConnection] = WeakSet()
+        """Those of the ports from their login on, also while they are in nobody's hands; some may have ended."""
         self._all: dict[str, Database] = {}
         self._resumed = asyncio.Event()
 

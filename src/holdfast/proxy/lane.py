@@ -421,9 +421,8 @@ class Lane:
             with self.breakers.trying(target) as may_try:
                 if not may_try:
                     return None
-                server = await early.take(target)
-                if server is None:
-                    server = await self._log_in(target, parameters)
+                server = await early.take(target) or await self._log_in(target, parameters)
+                self.databases.connections.add(server)
                 await checked(server, self.settings.timeouts.server_connect_ms)
                 await self._tell(server, wanted)
         except ServerUnavailable as unavailable:

@@ -328,7 +328,8 @@ class Pool:
         Without a place if it is ``in_place_of_another``, which will end now.
         """
         self.open += in_place_of_another
-        server.opened_s = self._now_s()
+        if not server.is_outdated:  # else it stays too old to be given back
+            server.opened_s = self._now_s()
         if self.is_short:
             self.limits_are(self.limits)
         if server.has_ended:  # before anybody could be told

@@ -48,7 +48,12 @@ class Orders:
 
     def _is_under_way(self) -> bool:
         is_paused = self._databases.is_paused or any(database.is_paused for database in self._databases)
-        return is_paused or any(seen.server.is_outdated for seen in self._house.servers())
+        return is_paused or any(server.is_outdated for server in self._servers())
+
+    def _servers(self) -> set[ServerConnection]:
+        """Also those that are on their way to a session."""
+        standing = {server for server in self._databases.connections if server.is_open}
+        return standing.union(seen.server for seen in self._house.servers())
 
     def _must_go(self, server: ServerConnection) -> bool:
         return server.is_outdated or self._databases.holds(server.database)
@@ -123,18 +128,16 @@ class Orders:
 
     def reconnect(self, name: str | None) -> None:
         """Use no server connection any more that is there now, once its session has ended what it had begun."""
-        is_meant = self._of(name)
-        for seen in self._house.servers():
-            if is_meant(seen.server):
-                seen.server.is_outdated = True
-                seen.server.opened_s = -math.inf  # its pool closes it when it is given back
+        for server in filter(self._of(name), self._servers()):
+            server.is_outdated = True
+            server.opened_s = -math.inf  # its pool closes it when it is given back
         self._busy(lambda server: server.is_outdated)
         self._begun.set()
 
     async def wait_close(self, name: str | None) -> None:
         """Until those are closed."""
-        is_meant, servers = self._of(name), self._house.servers
-        await self._wait_until(lambda: not any(seen.server.is_outdated and is_meant(seen.server) for seen in servers()))
+        is_meant = self._of(name)
+        await self._wait_until(lambda: not any(server.is_outdated and is_meant(server) for server in self._servers()))
 
     def kill(self, name: str) -> list[str]:
         """End all sessions of a database at once, and let nobody in before RESUME."""
