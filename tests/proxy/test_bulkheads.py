@@ -13,7 +13,7 @@ import pytest
 from holdfast.model.policy import DEFAULT_POLICY
 from holdfast.proxy.lane import Lane, Purpose
 from tests.proxy.cluster import KEYS, Cluster, Pair, fetch, until
-from tests.proxy.servers import Server
+from tests.proxy.servers import USER, Server
 
 pytestmark = pytest.mark.live
 
@@ -129,3 +129,15 @@ async def test_nobody_is_refused_for_a_wait_in_which_no_primary_served(pair: Pai
         await until(lambda: time.monotonic() - began_s > 2.5)  # more than two looks at who waits
         await pair.promote()
         assert await asyncio.gather(*waiting) == [1, 1, 1]
+
+
+async def test_what_one_class_does_not_use_keeps_no_other_from_a_full_server(narrow: Cluster, lasting: Server) -> None:
+    await rule(narrow, background=REPORTS)
+    async with await narrow.connect(application_name="reports") as report:
+        await report.execute("select 1")
+        lasting.query(f"alter role {USER} connection limit 1")
+        try:
+            async with await narrow.connect() as shop:
+                assert await fetch(shop, "select 1") == 1
+        finally:
+            lasting.query(f"alter role {USER} connection limit -1")

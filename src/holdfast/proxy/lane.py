@@ -292,7 +292,7 @@ class Lane:
                     pool.failed()
                     continue
                 except ServerFull:
-                    waiter = pool.refused()
+                    waiter = self.pools.refused(pool)
                     continue
                 except BaseException:
                     pool.failed()

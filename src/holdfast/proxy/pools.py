@@ -18,7 +18,7 @@ from holdfast.model.settings import ProxySettings
 from holdfast.model.traffic import NORMAL
 from holdfast.proxy.admission import Tell
 from holdfast.proxy.footing import Footing
-from holdfast.proxy.pool import Pool, Rules
+from holdfast.proxy.pool import Pool, Rules, Waiter
 
 LOOK_S = 1.0
 """Between two looks at how long connections have been there, and how many are in use."""
@@ -96,6 +96,14 @@ class Pools:
                 pool.outdated = kin.outdated
             self._pools[key, traffic_class] = pool
         return pool
+
+    def refused(self, pool: Pool) -> Waiter:
+        """As `Pool.refused`. Another class gives up a connection that it does not use, to make room."""
+        kin = next((other for other in self if other.idle and other is not pool and other.key == pool.key), None)
+        if kin is not None:
+            unused = next(iter(kin.idle))
+            kin.close_idle(lambda server: server is unused)
+        return pool.refused()
 
     def limits_are(self, limits: PoolLimits) -> None:
         """Others are in force, for connections that are there as well."""
