@@ -141,3 +141,15 @@ async def test_what_one_class_does_not_use_keeps_no_other_from_a_full_server(nar
                 assert await fetch(shop, "select 1") == 1
         finally:
             lasting.query(f"alter role {USER} connection limit -1")
+
+
+async def test_who_gets_another_class_while_he_is_in_line_leaves_the_pool_of_the_former(narrow: Cluster) -> None:
+    async with await narrow.connect(application_name="reports") as report, await narrow.connect() as shop:
+        async with shop.transaction():
+            pid = await fetch(shop, "select pg_backend_pid()")
+            waiting = asyncio.create_task(report.execute("begin"))
+            await until(lambda: any(pool["waiting"] for pool in lane(narrow).pools.status()))
+            await rule(narrow, background=REPORTS)
+        await waiting
+        await report.execute("commit")
+        assert await fetch(report, "select pg_backend_pid()") != pid

@@ -164,8 +164,12 @@ class FastPath(Queued):
     def _keep_to_class(self) -> None:
         """The next shared server is one of its class."""
         share, traffic_class = self._share, self._permit.traffic_class
-        if share is not None and self.current is None and share.pool.traffic_class != traffic_class:
+        if share is None or share.pool.traffic_class == traffic_class:
+            return
+        if self.current is None:
             share.pool = self.lane.pools.get(share.pool.key, traffic_class)
+        else:  # that one goes back to where it came from, maybe on the fast way, which looks at the version only
+            self._permit_version = FOR_ONCE
 
     def in_flight(self) -> tuple[bytes, float] | None:
         """The text of the statement that the server works on, and since when (monotonic, milliseconds)."""
