@@ -390,3 +390,15 @@ async def test_a_standby_that_is_stopped_or_taken_out_accuses_nobody(pair: Pair,
             await running
         assert shown(cluster)[ID]["standing"] == "alone"
         await reader.execute(QUICK)
+
+
+async def test_kill_in_the_console_accuses_nobody(pair: Pair) -> None:
+    cluster = pair.cluster
+    await accuse(cluster)
+    async with await cluster.connect(read=True) as reader:
+        running = asyncio.create_task(reader.execute(DEATH))
+        await wait_until_active(pair.n2, DEATH.replace("'", "''"))
+        pair.proxy.desk.orders.kill(reader.info.dbname)
+        with pytest.raises(psycopg.OperationalError):
+            await running
+    assert (shown(cluster)[ID]["standing"], shown(cluster)[ID]["inside"]) == ("alone", 0)

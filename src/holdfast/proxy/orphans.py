@@ -59,6 +59,13 @@ class Orphans:
             if reason is not None:
                 orphan.server.abort(reason)
 
+    def kill(self, database: str) -> None:
+        """A person ends those of a database: no server is lost by that."""
+        for orphan in list(self._all):
+            if orphan.server.database == database:
+                orphan.server.drop()
+                self._ended(orphan, by_itself=False)
+
     def close(self) -> None:
         """Wait for none of them; what was sent still runs."""
         for orphan in list(self._all):

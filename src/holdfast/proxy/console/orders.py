@@ -150,7 +150,7 @@ class Orders:
             if relay.login.database == name:
                 relay.end(_KILLED)
         for lane in self._house.lanes:
-            lane.orphans.reroute(lambda server: "killed" if server.database == name else None)
+            lane.orphans.kill(name)
         self._busy(self._of(name))
         return said
 
