@@ -19,6 +19,7 @@ from holdfast.model.policy import DEFAULT_POLICY
 from holdfast.model.suspect import Standing, Suspect, Verdict
 from holdfast.proxy.lane import Purpose
 from holdfast.proxy.quarantine import Quarantine
+from holdfast.wire import messages as m
 from holdfast.wire.fingerprint import fingerprint
 from tests.proxy.cluster import KEYS, Cluster, Pair, fetch, until, wait_until_active
 from tests.proxy.reading import AUTO, settled
@@ -402,3 +403,15 @@ async def test_kill_in_the_console_accuses_nobody(pair: Pair) -> None:
         with pytest.raises(psycopg.OperationalError):
             await running
     assert (shown(cluster)[ID]["standing"], shown(cluster)[ID]["inside"]) == ("alone", 0)
+
+
+async def test_a_client_that_leaves_in_the_middle_of_a_batch_accuses_nobody(pair: Pair) -> None:
+    """Without a Sync the server keeps its answer to itself, and ends the session as silently as if it had died."""
+    cluster = pair.cluster
+    await accuse(cluster)
+    reader = await cluster.connect(read=True)
+    os.write(reader.fileno(), m.message(m.PARSE, b"\0" + QUICK.encode() + b"\0\0\0"))
+    await until(lambda: shown(cluster)[ID]["inside"] == 1)
+    await reader.close()
+    await until(lambda: shown(cluster)[ID]["inside"] == 0)
+    assert shown(cluster)[ID]["standing"] == "alone"

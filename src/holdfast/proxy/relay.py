@@ -93,6 +93,8 @@ class Relay(Entry):
         if server is not None and self._has_sent_half:
             server.drop()  # it would wait for the other half
         elif server is not None and self._permit.is_in and self._ledger.head is not None:
+            if self._ledger.in_batch:  # else the session would end without a word, like that of a server that dies
+                server.write(m.message(m.FLUSH))
             is_between = self._replies.is_between_messages
             self.lane.orphans.adopt(server, self._permit, self._leave_quarantine, is_between_messages=is_between)
             return
