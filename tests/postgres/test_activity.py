@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import threading
 
 import psycopg
 import pytest
@@ -10,6 +11,7 @@ import pytest
 from holdfast.core.admission.overruns import overruns
 from holdfast.model.activity import ClientSession
 from holdfast.model.traffic import TrafficClass
+from holdfast.postgres.disk import DiskSilent
 from holdfast.postgres.server import Server
 from tests.postgres.lab import DEADLINE_S, Lab
 
@@ -116,3 +118,15 @@ async def test_what_a_statement_uses_is_measured_with_its_parallel_workers(lab: 
     for task in (sleeping, working):
         with pytest.raises(psycopg.errors.QueryCanceled):
             await task
+
+
+async def test_sessions_are_seen_although_the_disk_does_not_tell_of_their_files(lab: Lab) -> None:
+    primary, answers = await lab.primary("a"), threading.Event()
+    idle = await lab.connect("a")
+    await idle.execute("BEGIN")
+    try:
+        with pytest.raises(DiskSilent):
+            await primary.disk.call("temporary files", answers.wait, 1)
+        assert idle.info.backend_pid in [session.id[0] for session in await primary.client_sessions(measured=True)]
+    finally:
+        answers.set()

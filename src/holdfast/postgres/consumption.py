@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 from collections import defaultdict
 from collections.abc import Iterable, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -13,6 +14,7 @@ from typing import Final
 import psutil
 
 from holdfast.model.activity import ClientSession, StatementId
+from holdfast.postgres.disk import DiskSilent
 from holdfast.postgres.instance import Instance
 
 _HELPERS: Final = "SELECT leader_pid, pid FROM pg_stat_activity WHERE backend_type = 'parallel worker'"
@@ -28,12 +30,14 @@ class Consumption:
         self._ran: dict[StatementId, _ProcessorTime] = {}
 
     async def measure(self, sessions: Sequence[ClientSession]) -> tuple[ClientSession, ...]:
-        """The same sessions with what they use; raises PostgresError, DiskSilent."""
+        """The same sessions with what they use; raises PostgresError."""
         helpers: dict[int, list[int]] = defaultdict(list)
         for leader, pid in await self._instance.session("activity").fetch(_HELPERS):
             helpers[leader].append(pid)
         look = partial(temporary_bytes, self._instance.layout.data_dir)
-        room = await self._instance.disk.call("temporary files", look, self._instance.timeouts.statement_ms)
+        room: Mapping[int, int] = {}
+        with suppress(DiskSilent, OSError):  # all other limits are needed most when the disk has too much to do
+            room = await self._instance.disk.call("temporary files", look, self._instance.timeouts.statement_ms)
         active = [session.id for session in sessions if session.is_active]
         self._ran = {statement: self._ran.get(statement) or _ProcessorTime(statement[0]) for statement in active}
         measured = []
