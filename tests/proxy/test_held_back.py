@@ -22,7 +22,9 @@ def said(proxy: Proxy) -> str:
 
 async def test_a_pool_that_is_nearly_used_up_is_named_until_it_is_not(cluster: Cluster, lasting: Server) -> None:
     await cluster.serve(lasting, 1)
-    proxy = await cluster.start(pooling="transaction", pool_size=2)
+    patient = DEFAULT_POLICY.changed({"classes": {"normal": {"wait_max_ms": 60_000}}})
+    await cluster.store.put(KEYS.policy, patient.to_json())
+    proxy = await cluster.start(hold_max_ms=60_000, pooling="transaction", pool_size=2)
     first, second, third = [await cluster.connect() for _ in range(3)]
     async with first.transaction(), second.transaction():
         await first.execute("select 1")
@@ -30,12 +32,10 @@ async def test_a_pool_that_is_nearly_used_up_is_named_until_it_is_not(cluster: C
         waiting = asyncio.create_task(fetch(third, "select 1"))
         assert not said(proxy)
         (found,) = await cluster.told("pool.")
-        assert f"POOL of {USER} in app (write port): 100 % " in said(proxy)
+        assert f"POOL of {USER} in app (class normal, write port): 100 % " in said(proxy)
         assert "over 10 s, 1 session in line; raise proxy.pool_size" in said(proxy)
-    assert (found.kind, found.detail) == (
-        "pool.nearly-full",
-        {"port": "write", "user": USER, "database": "app", "percent": 100, "places": 2, "waiting": 1},
-    )
+    whose = {"port": "write", "user": USER, "database": "app", "class": "normal"}
+    assert (found.kind, found.detail) == ("pool.nearly-full", {**whose, "percent": 100, "places": 2, "waiting": 1})
     assert await waiting == 1
     told = await cluster.told("pool.", lambda events: len(events) > 1)
     assert [event.kind for event in told] == ["pool.nearly-full", "pool.eased"]

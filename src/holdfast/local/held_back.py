@@ -67,4 +67,4 @@ def _pool(port: str, pool: dict[str, Any]) -> Iterator[str]:
         can = f"the server lets in no more than {pool['open']}: raise its max_connections, or shorten transactions"
     else:
         can = "raise proxy.pool_size if the server bears more, or shorten transactions"
-    yield f"POOL of {pool['user']} in {pool['database']} ({port} port): {used}; {can}"
+    yield f"POOL of {pool['user']} in {pool['database']} (class {pool['class']}, {port} port): {used}; {can}"
