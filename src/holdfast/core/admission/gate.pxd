@@ -70,6 +70,7 @@ cdef class Gate:
     cdef public double left_ms
     cdef double _since_ms
     cdef Py_ssize_t _done_then
+    cdef double _turns
     cdef public dict lines
 
     @cython.locals(line=Line)

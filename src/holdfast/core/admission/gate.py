@@ -129,7 +129,7 @@ class Line:
         self.short = Row()
         self.long: set[Permit] = set()
         self.turns = 0.0
-        """Places it was given, divided by its share."""
+        """When its next turn is, in the gate's virtual time: the smaller its share, the later."""
         self.refused = 0
         self.quota = Quota.of(settings)
         self.tenants: dict[str, Tenant] = {}
@@ -231,6 +231,7 @@ class Gate:
         """When the last of them ended."""
         self._since_ms = 0.0
         self._done_then = 0
+        self._turns = 0.0
         self.lines: dict[str, Line] = {}
         self.classes_are(classes)
 
@@ -364,9 +365,6 @@ class Gate:
         ahead = len(line.tenant_of(permit, now_ms).waiting) if over else line.pressing(now_ms)
         if ahead >= line.settings.queue_max:
             return self._refuse(permit, line, now_ms, None, jitter)
-        if not line.waiting:
-            others = [other.turns for other in self.lines.values() if other.waiting]
-            line.turns = max([line.turns, min(others, default=line.turns)])
         if not self.waiting:
             self._since_ms, self._done_then = now_ms, self.done
         permit.since_ms = now_ms
@@ -387,7 +385,8 @@ class Gate:
         while (going := self._next(now_ms)) is not None:
             line, permit = going
             _out_of_line(line, permit)
-            line.turns += 1 / line.settings.share
+            self._turns = max(self._turns, line.turns)  # so nobody owes, or is owed, more than one turn
+            line.turns = self._turns + 1 / line.settings.share
             self._let_in(permit, line, now_ms, False)
             yield permit
 
