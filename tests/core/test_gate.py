@@ -10,7 +10,8 @@ import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
-from holdfast.core.admission.gate import DURATIONS_MAX, LONG_MS, RETRY_MAX_MS, RETRY_MIN_MS, Gate, Line, Permit
+from holdfast.core.admission.gate import DURATIONS_MAX, LONG_MS, Gate, Line, Permit
+from holdfast.core.admission.refusal import RETRY_MAX_MS, RETRY_MIN_MS
 from holdfast.model.traffic import BUILT_IN, NORMAL, TrafficClass, class_of
 
 WIDE = {name: c.model_copy(update={"most_percent": 100}) for name, c in BUILT_IN.items()}

@@ -3,17 +3,20 @@
 from __future__ import annotations
 
 import asyncio
+import math
 import time
 from contextlib import AsyncExitStack
 from typing import Any
 
+import psutil
 import psycopg
 import pytest
 
 from holdfast.model.policy import DEFAULT_POLICY
 from holdfast.proxy.lane import Lane, Purpose
 from tests.proxy.cluster import KEYS, Cluster, Pair, fetch, until
-from tests.proxy.servers import USER, Server
+from tests.proxy.servers import USER, Server, frozen
+from tests.proxy.test_admission import rule as bound
 
 pytestmark = pytest.mark.live
 
@@ -153,3 +156,28 @@ async def test_who_gets_another_class_while_he_is_in_line_leaves_the_pool_of_the
         await waiting
         await report.execute("commit")
         assert await fetch(report, "select pg_backend_pid()") != pid
+
+
+@pytest.mark.parametrize("is_taken", [False, True], ids=["kept", "taken"])
+async def test_a_slow_login_does_not_get_a_statement_past_the_bound(narrow: Cluster, is_taken: bool) -> None:
+    """Its time inside begins with its server; if another has taken its place meanwhile, it waits for the next."""
+    await bound(narrow, statements_max=1, classes={"background": {**REPORTS, "wait_max_ms": 60_000}})
+    gate = lane(narrow).admission.gate
+    async with await narrow.connect() as shop, await narrow.connect(application_name="reports") as report:
+        await shop.execute("begin")
+        late = asyncio.create_task(report.execute("begin"))
+        await until(lambda: gate.waiting == 1)
+        lane(narrow).pools.close()
+        with frozen(psutil.Process(await fetch(shop, "select pg_backend_pid()")).ppid()):
+            await shop.execute("commit")
+            if is_taken:
+                gate.long_ms = 0
+                await shop.execute("begin")
+                gate.long_ms = math.inf
+            thawed_ms = time.monotonic() * 1000
+        if is_taken:
+            await until(lambda: late.done() or gate.waiting == 1)
+            assert gate.inside == 1
+            await shop.execute("commit")
+        await late
+        assert gate.lines["background"].short.first.since_ms >= thawed_ms

@@ -3,10 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import os
-import signal
-from collections.abc import Iterator
-from contextlib import contextmanager
 from typing import Any
 
 import psycopg
@@ -19,6 +15,7 @@ from holdfast.proxy.lane import Purpose
 from tests.proxy.cluster import Pair, fetch, until
 from tests.proxy.reading import AUTO, POOLINGS, settled
 from tests.proxy.reading import pair as pair
+from tests.proxy.servers import frozen
 from tests.proxy.test_admission import inside, rule
 
 pytestmark = pytest.mark.live
@@ -32,17 +29,6 @@ async def limit(pair: Pair, **limits: Any) -> None:
     settings = pair.proxy.settings
     pair.proxy.settings = settings.model_copy(update={"timeouts": settings.timeouts.model_copy(update=QUICK)})
     await rule(pair.cluster, classes={"background": {"application_names": ["reports"], **limits}})
-
-
-@contextmanager
-def frozen(*pids: int) -> Iterator[None]:
-    try:
-        for pid in pids:
-            os.kill(pid, signal.SIGSTOP)
-        yield
-    finally:
-        for pid in pids:
-            os.kill(pid, signal.SIGCONT)
 
 
 def test_the_agent_has_its_time_first_and_each_statement_of_a_batch_its_own() -> None:

@@ -14,9 +14,10 @@ from typing import Any
 from pydantic import JsonValue
 
 from holdfast.core.admission.adaptive import AdaptiveLimit
-from holdfast.core.admission.gate import Gate, Permit, Refusal
+from holdfast.core.admission.gate import Gate, Permit
 from holdfast.core.admission.lately import Pressure
 from holdfast.core.admission.ramp import Health, Ramp, begin, median_of, turn, usual_of
+from holdfast.core.admission.refusal import Refusal
 from holdfast.model.policy import DEFAULT_POLICY, Policy
 from holdfast.model.ramp import Order
 from holdfast.model.traffic import NORMAL, Each, class_of

@@ -145,6 +145,7 @@ class Entry(RepeatingPath):
 
     async def _attach(self, waiter: Waiter | None = None) -> None:
         server: ServerConnection | None = None
+        asked_s = time.time()
         try:
             server = await self.lane.acquire(self, waiter=waiter)
         except HoldEnded as ended:
@@ -153,6 +154,11 @@ class Entry(RepeatingPath):
             self._attaching = None
             self.end(replace(refused.report, severity="FATAL"))
             return
+        if server is not None and self._permit.is_in:
+            has_place = self._permit.begins(time.monotonic() * 1000)
+            # After a slow login it asks again. Not after a wait for others' connections: that could go on for ever.
+            if not has_place and server.since_s >= asked_s:
+                self.lane.admission.give_back(self._permit)
         self._go_on(server)
 
     # for the console

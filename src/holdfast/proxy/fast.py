@@ -372,6 +372,8 @@ class FastPath(Queued):
         )
         if share is not None and is_ready:
             self._has_at_once(share, server)
+            if self._permit.is_in:
+                self._permit.begins(now_s * 1000)
             if self._send(server, True, now_s):
                 self._place = waiter
                 return

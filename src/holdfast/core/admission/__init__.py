@@ -1,6 +1,7 @@
 """How much work is let into the database at once, whose, and how that grows again after a failover.
 
 gate        who goes in now, who waits, who is refused
+refusal     why, and when to come back
 ramp        how the limit climbs after a promotion
 strain      whether the server says itself that it was too much
 adaptive    the limit found from the latency that is measured

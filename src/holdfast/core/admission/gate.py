@@ -13,20 +13,16 @@ from __future__ import annotations
 import math
 from array import array
 from collections.abc import Iterator, Mapping
-from dataclasses import dataclass
 from typing import Any, Final
 
 from holdfast.core.admission.quota import Quota, Tenant
+from holdfast.core.admission.refusal import RETRY_MIN_MS, Refusal, retry_ms
 from holdfast.model.row import Placed, Row
 from holdfast.model.traffic import NORMAL, TrafficClass
 
 LONG_MS: Final = 1000
 """A statement or transaction that has been inside for so long gives its place to others and is counted apart, while
 there are fewer of them than may be inside: otherwise a few reports would keep a small gate shut for minutes."""
-
-RETRY_MIN_MS: Final = 200
-RETRY_MAX_MS: Final = 10_000
-"""Between which bounds a refused client is told to come back, before jitter."""
 
 TENANTS_SWEPT: Final = 1000
 """From so many users or databases of a class on, those that have all of their quotas are forgotten."""
@@ -86,6 +82,14 @@ class Permit(Placed):
         self.rests_since_ms = 0.0
         """and since when it does now, or did last."""
 
+    def begins(self, now_ms: float) -> bool:
+        """It was let in, and has a server only now: its time begins anew. False: its place is given to another."""
+        row, self.since_ms = self.row, now_ms
+        if row is not None:
+            row.remove(self)
+            row.append(self)
+        return row is not None
+
     def rests(self, now_ms: float, statements: int = 1) -> None:
         """So many statements have ended, and their transaction is still open."""
         self.rests_since_ms = now_ms
@@ -95,19 +99,6 @@ class Permit(Placed):
     def goes_on(self, now_ms: float) -> None:
         """The next statement of the transaction begins."""
         self.rest_ms += now_ms - self.rests_since_ms
-
-
-@dataclass(frozen=True, slots=True)
-class Refusal:
-    """Why a statement is not let in, and when to come back."""
-
-    traffic_class: str
-    waiting: int
-    waited_ms: int | None
-    """None: it did not wait, because too many did."""
-    retry_ms: int
-    quota: str | None = None
-    """The quota that is used up, in words; None: it is the database that is busy."""
 
 
 class Line:
@@ -464,20 +455,15 @@ class Gate:
         lacks = line.lacks(permit, now_ms)
         if lacks is None or line.quota is None:
             ahead = len(line.waiting)
-            return Refusal(permit.traffic_class, ahead, waited_ms, self._retry_ms(ahead, now_ms, jitter))
+            return Refusal(permit.traffic_class, ahead, waited_ms, retry_ms(self._pace_ms(ahead, now_ms), jitter))
         tenant = line.tenant_of(permit, now_ms)
         ahead, per_s = len(tenant.waiting), line.quota.statements_per_s
         wait_ms = self._pace_ms(ahead, now_ms) if per_s is None else (ahead + 1) * 1000 / per_s
-        retry_ms = round(min(max(wait_ms, RETRY_MIN_MS), RETRY_MAX_MS) * (0.5 + jitter))
         whose = f"{line.quota.each} {tenant.name}" if tenant.name else "its class"
-        return Refusal(permit.traffic_class, ahead, waited_ms, retry_ms, f"{whose} may have {lacks}")
-
-    def _retry_ms(self, ahead: int, now_ms: float, jitter: float) -> int:
-        """When those ahead will have gone in, at the pace seen while somebody waited; spread from 0.5 to 1.5 times."""
-        wait_ms = min(max(self._pace_ms(ahead, now_ms), RETRY_MIN_MS), RETRY_MAX_MS)
-        return round(wait_ms * (0.5 + jitter))
+        return Refusal(permit.traffic_class, ahead, waited_ms, retry_ms(wait_ms, jitter), f"{whose} may have {lacks}")
 
     def _pace_ms(self, ahead: int, now_ms: float) -> float:
+        """When those ahead will have gone in, at the pace seen while somebody waited."""
         done = self.done - self._done_then
         return ahead * ((now_ms - self._since_ms) / done if done else RETRY_MIN_MS)
 
