@@ -76,6 +76,10 @@ class Pooler:
         """utime and stime of the process and its children, so far."""
         return sum(_cpu_s(one.pid) for one in self._all())
 
+    def ran_s(self) -> float:
+        """The same of its first thread alone, and not in ticks of 10 ms (the kernel's sched-stats.rst)."""
+        return int(Path(f"/proc/{self._process.pid}/schedstat").read_text().split()[0]) / 1e9
+
     def memory_bytes(self) -> int:
         """What is theirs alone."""
         return sum(int(one.memory_full_info().uss) for one in self._all())

@@ -73,7 +73,7 @@ def test_going_in_freely_is_going_in() -> None:
     bounded = Permit("bounded")
     assert not other.enter_freely(bounded, 4)  # the class has a quota
     assert not bounded.is_in
-    other.limit = 5
+    other.limit = 1
     assert not other.enter_freely(Permit(), 4)
     other.leave(second, 5)
     assert (other.inside, other.done, list(other.durations_ms)) == (0, 1, [2])
@@ -372,3 +372,17 @@ def test_whatever_happens(classes: Mapping[str, TrafficClass], moves: list[Move]
 def _yields(g: Gate, line: Line, now_ms: float) -> bool:
     above = [other for other in g.lines.values() if other.settings.share > line.settings.share]
     return any(other.short for other in above) and now_ms - line.let_in_ms < line.settings.yield_max_ms
+
+
+@given(moves=MOVES)
+@settings(deadline=None, suppress_health_check=[HealthCheck.too_slow])
+def test_below_a_limit_the_cheap_way_lets_in_whom_the_full_one_does(moves: list[Move]) -> None:
+    cheap, full = gate(3, BUILT_IN), gate(3, BUILT_IN)
+    for what, name, number in moves:
+        if what == "limit":
+            cheap.limit = full.limit = number
+            continue
+        is_in = full.enter(Permit(name), 0)
+        assert cheap.enter_freely(Permit(name), 0) == is_in
+        for g in (cheap, full) if what == "ask" and not is_in else ():
+            g.wait(Permit(name), 0, 0.5)

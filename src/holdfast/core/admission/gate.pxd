@@ -44,6 +44,7 @@ cdef class Line:
     cdef public Py_ssize_t refused
     cdef public object quota
     cdef public dict tenants
+    cdef public Py_ssize_t most_percent
     cdef public double yield_max_ms
     cdef public double let_in_ms
 
@@ -73,7 +74,7 @@ cdef class Gate:
     cdef double _turns
     cdef public dict lines
 
-    @cython.locals(line=Line)
+    @cython.locals(line=Line, limit=Py_ssize_t)
     cpdef bint enter_freely(self, Permit permit, double now_ms) except -1
 
     @cython.locals(row=Row, tally=Tally, inside_ms=double)

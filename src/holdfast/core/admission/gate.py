@@ -106,14 +106,14 @@ class Line:
 
     __slots__ = (
         *("is_gone", "let_in_ms", "long", "quota", "refused", "settings", "short", "tenants", "turns", "waiting"),
-        "yield_max_ms",
+        *("most_percent", "yield_max_ms"),
     )
 
     def __init__(self, settings: TrafficClass) -> None:
         self.settings = settings
         self.is_gone = False
         """Its class is."""
-        self.yield_max_ms = settings.yield_max_ms
+        self.most_percent, self.yield_max_ms = settings.most_percent, settings.yield_max_ms
         self.let_in_ms = -math.inf
         """When the last one went in; only kept where somebody yields."""
         self.waiting: dict[Permit, None] = {}
@@ -133,7 +133,8 @@ class Line:
 
     def settings_are(self, settings: TrafficClass) -> None:
         """Other ones are in force; those who wait, wait by them."""
-        self.settings, self.quota, self.yield_max_ms = settings, Quota.of(settings), settings.yield_max_ms
+        self.settings, self.quota = settings, Quota.of(settings)
+        self.most_percent, self.yield_max_ms = settings.most_percent, settings.yield_max_ms
         for tenant in self.tenants.values():
             tenant.waiting.clear()
         for permit in self.waiting if self.quota is not None else ():
@@ -300,12 +301,16 @@ class Gate:
         return True
 
     def enter_freely(self, permit: Permit, now_ms: float) -> bool:
-        """The same where nothing bounds the class or all of them; False: somebody may have to wait, so ask `enter`."""
+        """The same, cheaply, where there is room and no quota; False: somebody may have to wait, so ask `enter`."""
         line = permit.line
         if line is None or line.is_gone:
             line = self._line(permit)
-        if self.limit is not None or line.quota is not None or line.yield_max_ms:
+        if line.quota is not None or line.yield_max_ms:
             return False
+        if self.limit is not None:
+            limit = self.limit
+            if line.waiting or self._short >= limit or 100 * line.short.length >= limit * line.most_percent:
+                return False
         permit.is_in = True
         permit.since_ms = now_ms
         line.short.append(permit)
