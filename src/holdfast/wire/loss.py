@@ -55,7 +55,7 @@ class _Walk:
 
     def __init__(self, ledger: Ledger) -> None:
         self.status = ledger.status
-        self.unknown = ledger.executed and ledger.status == m.IDLE
+        self.unknown = ledger.executed and (ledger.status == m.IDLE or ledger.is_status_outdated)
 
     def statement(self, control: Control) -> None:
         match control:
@@ -66,6 +66,8 @@ class _Walk:
                 self.status = m.IDLE
             case Control.ROLLBACK:
                 self.status = m.IDLE
+            case Control.ROLLBACK_TO if self.status == m.IN_FAILED_TRANSACTION:
+                self.status = m.IN_TRANSACTION
             case Control.OTHER if self.status == m.IDLE:
                 self.unknown = True
             case _:

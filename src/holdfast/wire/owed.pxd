@@ -13,3 +13,4 @@ cdef class Ledger:
     cdef public bint in_batch
     cdef public bint executed
     cdef public bint batch_failed
+    cdef public bint is_status_outdated

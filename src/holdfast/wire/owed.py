@@ -15,6 +15,8 @@ from typing import TYPE_CHECKING, Final
 from holdfast.model.errors import ProtocolViolation
 from holdfast.wire import messages as m
 from holdfast.wire.frames import describe
+from holdfast.wire.script import controls_of
+from holdfast.wire.sql import Control
 
 if TYPE_CHECKING:
     from holdfast.wire.guard import Token
@@ -214,10 +216,18 @@ _NOTHING: Final[deque[Owed]] = deque(maxlen=0)
 """What most clients are owed; a deque of its own would take each of them 600 bytes."""
 
 
+def _changes_status(done: Owed, status: int) -> bool:
+    """Of a transaction. In one that has failed nothing else is done at all."""
+    return status == m.IN_FAILED_TRANSACTION or controls_of(done.sql or b"") in ([Control.COMMIT], [Control.ROLLBACK])
+
+
 class Ledger:
     """What one server owes to one client."""
 
-    __slots__ = ("_copying", "_queue", "_swallowed_syncs", "batch_failed", "executed", "in_batch", "skipping", "status")
+    __slots__ = (
+        *("_copying", "_queue", "_swallowed_syncs", "batch_failed", "executed", "in_batch", "is_status_outdated"),
+        *("skipping", "status"),
+    )
 
     def __init__(self, status: int = m.IDLE) -> None:
         self._queue = _NOTHING
@@ -225,6 +235,8 @@ class Ledger:
         self._swallowed_syncs = 0
         self.status = status
         """Of the last ReadyForQuery."""
+        self.is_status_outdated = False
+        """An Execute has ended that transaction since, or its failure: what follows may commit."""
         self.skipping = False
         """The server failed and ignores everything until a Sync that the client has not sent yet."""
         self.in_batch = False
@@ -322,6 +334,8 @@ class Ledger:
             self.executed = True
             if not head.is_simple:
                 self._queue.popleft()
+                if self.status != m.IDLE and _changes_status(head, self.status):
+                    self.is_status_outdated = True
             self._ignore_ends_of_no_copy()
         elif step is Step.DONE:
             self._queue.popleft()
@@ -350,7 +364,7 @@ class Ledger:
         if not self._queue:
             self._queue = _NOTHING
         self.status = status
-        self.executed = self.batch_failed = False
+        self.executed = self.batch_failed = self.is_status_outdated = False
 
     def _ignore_ends_of_no_copy(self) -> None:
         while self._queue and self._queue[0].reply is Reply.COPY_END:
