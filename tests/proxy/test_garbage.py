@@ -4,9 +4,13 @@ from __future__ import annotations
 
 import asyncio
 import gc
+import time
 from typing import Any
 
-from holdfast.proxy.garbage import collect_in_pauses
+import pytest
+
+from holdfast.proxy.garbage import QUIET_S, collect_in_pauses
+from tests.proxy.cluster import Cluster, until
 
 
 async def test_the_oldest_are_looked_at_in_a_pause_or_when_it_gets_late() -> None:
@@ -41,3 +45,13 @@ async def test_the_oldest_are_looked_at_in_a_pause_or_when_it_gets_late() -> Non
         gc.callbacks.remove(note)
     assert looks[0]
     assert not looks[-1]
+
+
+@pytest.mark.live
+async def test_the_gap_between_two_statements_is_no_pause(served: Cluster) -> None:
+    assert served.proxy is not None
+    async with await served.connect() as session:
+        asked_s = time.monotonic()
+        await session.execute("select 1")
+        await until(served.proxy.is_quiet)
+        assert time.monotonic() - asked_s >= QUIET_S

@@ -14,6 +14,8 @@ from typing import Final
 EVERY_S: Final = 60.0
 LATEST_S: Final = 600.0
 """Whether or not there is such a moment."""
+QUIET_S: Final = 1.0
+"""Without a statement. A shorter gap is no such moment: a busy proxy has many of them in each second."""
 LOOK_S: Final = 0.05
 _NEVER: Final = 1 << 30
 
@@ -24,6 +26,7 @@ async def collect_in_pauses(
     """For ever: look while ``is_quiet`` says that no statement is under way. For the whole process."""
     before = gc.get_threshold()
     gc.set_threshold(*before[:2], _NEVER)
+    gc.freeze()  # modules and classes stay anyway, and are most of what there is to look at with few clients
     loop = asyncio.get_running_loop()
     since_s, pause_s = loop.time(), every_s
     try:
@@ -34,4 +37,5 @@ async def collect_in_pauses(
                 gc.collect()
                 since_s, pause_s = loop.time(), every_s
     finally:
+        gc.unfreeze()
         gc.set_threshold(*before)

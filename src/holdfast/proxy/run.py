@@ -6,6 +6,7 @@ import asyncio
 import hmac
 import itertools
 import socket
+import time
 import uuid
 from collections import Counter
 from collections.abc import Callable, Hashable, Mapping
@@ -32,6 +33,7 @@ from holdfast.proxy.console.settings import reload, taken
 from holdfast.proxy.databases import Databases
 from holdfast.proxy.deadlines import Deadlines
 from holdfast.proxy.files import raise_limit
+from holdfast.proxy.garbage import QUIET_S
 from holdfast.proxy.impact import Impact, Toll
 from holdfast.proxy.lane import Lane, Purpose
 from holdfast.proxy.limits import PROCESS_IDS_FROM, STATUS_CACHE_MAX, WRITE_BUFFER_BYTES
@@ -224,8 +226,10 @@ class Proxy:
         self._let_in(Purpose(moving.port), sock, moving)
 
     def is_quiet(self) -> bool:
-        """Whether no statement is under way."""
-        return not any(lane.admission.gate.inside for lane in self.lanes.values())
+        """Whether no statement is under way or held, nor has been for a while."""
+        lately_ms = (time.monotonic() - QUIET_S) * 1000
+        gates = [(lane.held, lane.admission.gate) for lane in self.lanes.values()]
+        return not any(held or gate.inside or gate.left_ms > lately_ms for held, gate in gates)
 
     async def run_until(self, stopping: asyncio.Event) -> None:
         """Serve; raises what ends the watch, and EnvironmentFault if the store is not heard of at all."""
