@@ -76,7 +76,7 @@ PROXY: Final = (
     _whole("store_connected", "store_connected", "1 while the store is heard."),
     _whole("epoch", "epoch", "The newest epoch that is known here."),
     _whole("clients", "clients", "Connections of clients."),
-    _database("transactions_total", "transactions", "Transactions that have ended; a statement by itself is one."),
+    _database("transactions_total", "transactions", "Transactions that have ended, without reads_on_standbys_total."),
     _database("transaction_seconds_total", _time("inside_ms"), "The time that they were in the database."),
     _database("wait_seconds_total", _time("waited_ms"), "The time that statements waited in the proxy."),
     _held("statements_on_hold", int, "Statements that are held because no server is to be had."),

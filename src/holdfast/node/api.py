@@ -187,14 +187,17 @@ class Api:
         return handler
 
     async def _node(self, request: web.Request) -> web.StreamResponse:
-        if not self._subject.has_looked():
-            raise web.HTTPServiceUnavailable(text="the agent has not looked at its server yet\n")
-        return web.Response(body=self._subject.report().to_json(), content_type="application/json")
+        return web.Response(body=self._once_it_has_looked().report().to_json(), content_type="application/json")
 
     async def _metrics(self, request: web.Request) -> web.StreamResponse:
-        subject = self._subject
+        subject = self._once_it_has_looked()
         node = Node(subject.report(), subject.serves_writes(), subject.serves_reads(), self._event_counts)
         return web.Response(body=exposition(NODE, node) + exposition(POLICY, subject.control.policy()), headers=HEADERS)
+
+    def _once_it_has_looked(self) -> Subject:
+        if not self._subject.has_looked():
+            raise web.HTTPServiceUnavailable(text="the agent has not looked at its server yet\n")
+        return self._subject
 
     async def _events(self, request: web.Request) -> web.StreamResponse:
         lines = b"\n".join(event.to_json() for event in self._subject.recent_events())
