@@ -8,7 +8,7 @@ import signal
 import subprocess
 import time
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
@@ -161,11 +161,11 @@ class Server:
 
 @contextmanager
 def frozen(*pids: int) -> Iterator[None]:
-    """These processes stand still until the block ends."""
-    try:
+    """These processes stand still until the block ends, unless they have ended."""
+    with ExitStack() as thaw:
         for pid in pids:
-            os.kill(pid, signal.SIGSTOP)
+            with suppress(ProcessLookupError):
+                os.kill(pid, signal.SIGSTOP)
+                thaw.enter_context(suppress(ProcessLookupError))
+                thaw.callback(os.kill, pid, signal.SIGCONT)
         yield
-    finally:
-        for pid in pids:
-            os.kill(pid, signal.SIGCONT)

@@ -104,15 +104,23 @@ async def test_many_short_statements_are_no_long_one(pair: Pair) -> None:
     await asyncio.gather(work("select"), work("begin"), work("select", in_one_batch=True))
 
 
+async def test_who_takes_another_name_is_not_held_to_the_limit_of_the_former(pair: Pair) -> None:
+    await limit(pair, statement_max_ms=100)
+    async with await pair.cluster.connect(application_name="reports") as session:
+        await session.execute("set application_name = etl; select pg_sleep(1.5)")
+
+
 async def test_a_read_that_was_sent_to_a_standby_has_its_limit_too(pair: Pair) -> None:
     async with await pair.cluster.connect(application_name="reports", options=AUTO) as session:
         await settled(pair, session)
         await limit(pair, statement_max_ms=2000)
-        readers = pair.n2.query("select pid from pg_stat_activity where application_name = 'reports'")
+        readers = "select pid from pg_stat_activity where application_name = 'reports'"
 
         async def read_for_ever() -> None:
+            """On a busy machine the standby may be left for a moment, and have other connections then."""
             while True:
-                await session.execute("select 1")
+                with frozen(*(pid for (pid,) in await asyncio.to_thread(pair.n2.query, readers))):
+                    await session.execute("select 1")
 
-        with frozen(*(pid for (pid,) in readers)), pytest.raises(psycopg.errors.QueryCanceled, match="not answer"):
+        with pytest.raises(psycopg.errors.QueryCanceled, match="not answer"):
             await read_for_ever()

@@ -51,7 +51,7 @@ class Deadlines:
         before, self._seen_ms = self._seen_ms, {}
         for session in list(self._sessions):
             wait = session.wait_at_server()
-            if wait is None:
+            if wait is None or b"application_name" in wait.text:  # of another name the server tells only afterwards
                 continue
             key, login = (session.process_id, wait.mark), session.login
             since_ms = self._seen_ms[key] = before.get(key, now_ms)
