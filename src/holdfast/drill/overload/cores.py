@@ -19,9 +19,10 @@ def keep_apart(server: int, others: Iterable[int]) -> None:
     first, *rest = sorted(available())
     if not rest:
         raise NotInjected("one core is not enough: the load must not take it from the server")
-    for pid in (os.getpid(), *descendants_of(*others), *others):
+    pin(server, [first])  # before its children are listed: a new primary forks all the time
+    for pid in {os.getpid(), *descendants_of(*others), *others} - {server}:
         pin(pid, rest)
-    for pid in (server, *descendants_of(server)):
+    for pid in descendants_of(server):
         pin(pid, [first])
 
 

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import secrets
+import socket
 import struct
 from dataclasses import dataclass, field
 
@@ -17,6 +18,9 @@ from holdfast.wire import messages as m
 from holdfast.wire.scram import Keys, ScramClient, derive_keys
 
 MECHANISM = "SCRAM-SHA-256"
+
+_RESET_AT_CLOSE = struct.pack("ii", 1, 0)
+"""Else the kernel goes on knocking for those who never got in, all at once, while the next half is measured."""
 
 
 class LoginFailed(Exception):
@@ -37,6 +41,7 @@ class Newcomers:
         to = conninfo_to_dict(self.dsn)
         host, port = str(to["host"]).split(",")[0], int(str(to["port"]).split(",")[0])
         reader, writer = await asyncio.open_connection(host, port)
+        writer.get_extra_info("socket").setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, _RESET_AT_CLOSE)
         self._open.append(writer)
         user = str(to["user"])
         writer.write(m.startup_message({"user": user, "database": str(to["dbname"]), "application_name": self.name}))
