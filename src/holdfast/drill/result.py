@@ -116,12 +116,58 @@ class Critical(_Part):
     p99_ms: NonNegativeFloat
 
 
+class ServerCount(_Part):
+    """The most that any server had at once, by its own count."""
+
+    active: int
+    """Statements of the drill's load."""
+    connections: int
+    connections_max: int
+    """So many there may be, but for superusers."""
+
+    @property
+    def is_full(self) -> bool:
+        """Whether one more client would have been refused."""
+        return self.connections >= self.connections_max
+
+    def __str__(self) -> str:
+        return (
+            f"a server itself counted at most {self.active} statements of clients at once, and {self.connections} of "
+            f"{self.connections_max} connections"
+        )
+
+
+class RampStep(_Part):
+    """What a proxy said that it lets in, from so long after the loss of the primary."""
+
+    after_ms: float
+    limit: int
+    counted: int | None
+    """The most that the new primary ran at once meanwhile, without long ones; None: it was not asked in that time."""
+
+
+class Climb(_Part):
+    """The loss of a primary that does all it can, with no bound in the policy: the ramp alone protects the next one."""
+
+    steps: tuple[RampStep, ...]
+    peak_tps: NonNegativeFloat
+    """Of all clients, before the loss."""
+    back_ms: NonNegativeFloat | None
+    """After the loss, when they had had 90 % of that for five seconds; None: not within a minute."""
+    critical_refused: int
+    failovers: int
+    servers: ServerCount
+
+
 class Half(_Part):
     """A drill of overload tries the same load twice, without protection and with it."""
 
     critical: Critical
     policy: dict[str, JsonValue]
     """What `holdfast policy set` was told."""
+    servers: ServerCount | None = None
+    others_tps: NonNegativeFloat | None = None
+    """What those who are not critical got done meanwhile: it is they who pay for the protection."""
 
 
 class DrillResult(_Part):
@@ -181,6 +227,7 @@ class DrillResult(_Part):
     """Of a drill of overload: what the server did at most. Critical clients ask for 30 % of it."""
     unprotected: Half | None = None
     protected: Half | None = None
+    ramp: Climb | None = None
     injection_ms: NonNegativeFloat = 0.0
     """How long the injection itself took; it is part of every time that is counted from the fault."""
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from holdfast.core.words import amount, duration, plural
-from holdfast.drill.result import Critical, DrillResult, LostTransactions
+from holdfast.drill.result import Climb, Critical, DrillResult, LostTransactions
 
 
 def headline(result: DrillResult) -> str:
@@ -129,10 +129,21 @@ def figures(result: DrillResult) -> list[tuple[str, str]]:
         wrong = f"{amount(found.wrong_rows)} wrong, {amount(found.not_brought_back)} not brought back"
         rows.insert(4, ("  their transactions / listed", listed))
         rows.insert(5, ("  rows of these", f"{amount(found.salvaged_rows)}, {wrong}"))
+    if result.ramp is not None:
+        rows[2:2] = _climbed(result.ramp)
     if result.report is not None:
         rows.append(("report", result.report))
     rows += [("retrospective", path) for path in result.retrospectives]
     return rows
+
+
+def _climbed(climb: Climb) -> list[tuple[str, str]]:
+    steps = ", ".join(f"{'?' if step.counted is None else step.counted} of {step.limit}" for step in climb.steps)
+    back = "not within a minute" if climb.back_ms is None else f"after {duration(climb.back_ms)}"
+    return [
+        ("ramp: counted by the server", steps or "there was none"),
+        ("  90% of the throughput back", f"{back}; {climb.critical_refused} critical ones refused"),
+    ]
 
 
 def _felt(critical: Critical) -> str:

@@ -7,13 +7,17 @@ import time
 from collections.abc import AsyncIterator, Mapping, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from dataclasses import dataclass, field, replace
+from itertools import chain
 from typing import Any, Final
 
+from holdfast.drill.overload.climb import BACK_S, CLOSE_LOOK_S, PEAK_S, problems_of, steps_of, throughput_back
+from holdfast.drill.overload.cold import chill_standbys
 from holdfast.drill.overload.cores import available, idle_s, keep_apart
-from holdfast.drill.overload.crowd import Answer, Crowd, Felt
-from holdfast.drill.overload.server_count import counted
+from holdfast.drill.overload.crowd import SHED, Answer, Crowd, Felt, Report
+from holdfast.drill.overload.server_count import counted, most_of
 from holdfast.drill.overload.shop import PAY, open_shop
 from holdfast.drill.overload.source import source
+from holdfast.drill.result import Climb, ServerCount
 from holdfast.drill.scenario import Action, NotInjected, Scene
 from holdfast.local.layout import APP_DATABASE, APP_USER
 from holdfast.local.orders import order
@@ -66,6 +70,10 @@ class Trouble:
     """The policy of the other half."""
     unit: str = "payments"
     """What the critical clients get."""
+    lasts_s: float = SETTLED_S + JUDGED_S
+    """All of it from `SETTLED_S` on is judged."""
+    is_peak: bool = False
+    """Whether the crowds are there before the strikes, standbys are cold, and the ramp is tried by itself as well."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -82,6 +90,9 @@ class Half:
     """Of the critical clients."""
     normal: Felt
     """Of the same clients alone, just before."""
+    servers: ServerCount | None = None
+    others_tps: float | None = None
+    """Of the crowds, since the trouble began."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -93,6 +104,7 @@ class Comparison:
     """None: the critical clients ask as fast as they are answered."""
     unprotected: Half
     protected: Half
+    climb: Climb | None = None
 
     @property
     def normal(self) -> Felt:
@@ -120,6 +132,9 @@ class Comparison:
             found.append(f"with protection on, {whole.stale} reads showed less than their client had written")
         if self.protected.failovers > self.trouble.failovers_max:
             found.append(f"with protection on, the cluster failed over {self.protected.failovers} times")
+        if self.protected.servers is not None and self.protected.servers.is_full:
+            found.append(f"with protection on, {self.protected.servers}")
+        found += problems_of(self.climb) if self.climb is not None else []
         tps_ratio, p99_ratio = self.ratios(self.unprotected)
         off = self.unprotected.whole
         if tps_ratio >= TPS_RATIO_MIN and p99_ratio <= P99_RATIO_MAX and not off.refused and not off.stale:
@@ -169,7 +184,8 @@ class Measurement:
             critical = self._at_shop(replace(self._paying, capacities=NORMAL_SHARE))
             unprotected = await self._half(critical, protected=False)
             protected = await self._half(critical, protected=True)
-        return Comparison(self.trouble, self._capacity, unprotected, protected)
+            climb = await self._climb(critical) if self.trouble.is_peak else None
+        return Comparison(self.trouble, self._capacity, unprotected, protected, climb)
 
     # -- parts ----------------------------------------------------------------------------------------------------
 
@@ -200,53 +216,87 @@ class Measurement:
         async with source(self.scene.cluster.write_dsn, [crowd], seed=1) as clients:
             clients.go(lasts_s)
             report = await clients.report()
-        if report.cpu_share > GENERATOR_SHARE_MAX:
-            raise NotInjected(f"the load generator used {report.cpu_share:.0%} of its core: it measured itself")
-        return report.answers[crowd.name]
+        return _believed(report)[crowd.name]
+
+    async def _prepare(self) -> int:
+        """A whole cluster with the default policy; returns its epoch. Raises NotInjected."""
+        await self._reset()
+        if not await self.scene.cluster.wait_until_whole(60.0):
+            raise NotInjected("the cluster was not whole again within 60 s after the trouble")
+        if self.trouble.is_peak:
+            await chill_standbys(self.scene)
+        return (await self.scene.register()).epoch
+
+    async def _strike(self) -> None:
+        for strike in self.trouble.strikes:
+            await strike.perform(self.scene)
+            self.scene.note(await strike.proof(self.scene))
 
     async def _half(self, critical: Crowd, *, protected: bool) -> Half:
-        scene, trouble = self.scene, self.trouble
-        await self._reset()
-        if not await scene.cluster.wait_until_whole(60.0):
-            raise NotInjected("the cluster was not whole again within 60 s after the half without protection")
-        epoch = (await scene.register()).epoch
+        scene, trouble, epoch = self.scene, self.trouble, await self._prepare()
         async with AsyncExitStack() as sources:
             dsn = scene.cluster.write_dsn
             paying = await sources.enter_async_context(source(dsn, [critical], seed=2))
             crowds = [self._at_shop(crowd) for crowd in trouble.crowds]
             way = await self._straight() if trouble.past_the_proxy and not protected else dsn
             others = await sources.enter_async_context(source(way, crowds, seed=3, gives_way=True))
-            count = await sources.enter_async_context(counted(scene))
+            looks = await sources.enter_async_context(counted(scene, [each.name for each in (critical, *crowds)]))
             scene.tell("nothing but the critical clients: what is normal?")
-            paying.go(NORMAL_S + BEFORE_S + SETTLED_S + JUDGED_S)
+            paying.go(NORMAL_S + BEFORE_S + trouble.lasts_s)
             normal_ms = time.time() * 1000
             await asyncio.sleep(NORMAL_S)
             await self._policy(protected=protected)
-            await asyncio.sleep(BEFORE_S)
+            ahead_s = BEFORE_S if trouble.is_peak else 0.0
+            await asyncio.sleep(BEFORE_S - ahead_s)
+            others.go(ahead_s + trouble.lasts_s)
+            await asyncio.sleep(ahead_s)
             scene.tell(f"{trouble.words}, with protection {'on' if protected else 'off'}")
             began_ms = time.time() * 1000
-            others.go(SETTLED_S + JUDGED_S)
-            for strike in trouble.strikes:
-                await strike.perform(scene)
-                scene.note(await strike.proof(scene))
-            report = await paying.report()
-            other = await others.report()
-        if report.cpu_share > GENERATOR_SHARE_MAX:
-            raise NotInjected(f"the load generator used {report.cpu_share:.0%} of its core: it measured itself")
-        answers = report.answers[critical.name]
-        judged_ms = began_ms + 1000 * SETTLED_S
-        felt = Felt.of(answers, judged_ms, judged_ms + 1000 * JUDGED_S)
-        whole = Felt.of(answers, began_ms, judged_ms + 1000 * JUDGED_S)
+            await self._strike()
+            answers = _believed(await paying.report())[critical.name]
+            other = _believed(await others.report())
+        judged_ms, ends_ms = began_ms + 1000 * SETTLED_S, began_ms + 1000 * trouble.lasts_s
+        felt, whole = Felt.of(answers, judged_ms, ends_ms), Felt.of(answers, began_ms, ends_ms)
         normal = Felt.of(answers, normal_ms + 1000 * FIRST_S, normal_ms + 1000 * NORMAL_S)
+        others_tps = round(Felt.of([*chain(*other.values())], began_ms, ends_ms).tps, 1)
         scene.note(f"normal: {_figures(normal)}")
         scene.note(
             f"protection {'on' if protected else 'off'}: {_figures(felt)}, {whole.refused} refused, "
             f"{whole.failed} failed"
         )
-        scene.note(str(count))
+        scene.note(str(servers := most_of([look for look in looks if look.at_ms >= began_ms])))
         for crowd in crowds:
-            scene.note(f"{crowd.name}: {_counted(other.answers[crowd.name])}")
-        return Half(felt, whole, await self._failovers(epoch), began_ms, answers, normal)
+            scene.note(f"{crowd.name}: {_counted(other[crowd.name])}")
+        return Half(felt, whole, await self._failovers(epoch), began_ms, answers, normal, servers, others_tps)
+
+    async def _climb(self, critical: Crowd) -> Climb:
+        """Once more, with crowds that never pause, and no bound: below a narrow one there is nothing to climb."""
+        scene, epoch = self.scene, await self._prepare()
+        await order(scene.hosted, "/policy", {"classes": {"critical": {"application_names": [critical.name]}}})
+        crowds = [critical, *(self._at_shop(replace(crowd, capacities=0)) for crowd in self.trouble.crowds)]
+        async with (
+            source(scene.cluster.write_dsn, crowds, seed=4) as clients,
+            counted(scene, [crowd.name for crowd in crowds], CLOSE_LOOK_S) as looks,
+        ):
+            scene.tell("as much load as the server bears, and no bound but the ramp")
+            clients.go(PEAK_S + BACK_S)
+            await asyncio.sleep(PEAK_S)
+            scene.tell(f"{self.trouble.words}, and a minute to see the throughput come back")
+            lost_ms = time.time() * 1000
+            await self._strike()
+            answers = _believed(await clients.report())
+        leader = (await scene.register()).committed.leader.node
+        peak_tps, back_ms = throughput_back(chain(*answers.values()), lost_ms)
+        for crowd in crowds:
+            scene.note(f"{crowd.name}: {_counted(answers[crowd.name])}")
+        return Climb(
+            steps=steps_of(await scene.cluster.events(), [look for look in looks if look.node == leader], lost_ms),
+            peak_tps=peak_tps,
+            back_ms=back_ms,
+            critical_refused=sum(answer.error in SHED for answer in answers[critical.name]),
+            failovers=await self._failovers(epoch),
+            servers=most_of(looks),
+        )
 
     async def _straight(self) -> str:
         """The application's way to the primary without a proxy."""
@@ -310,6 +360,13 @@ def without(protection: Mapping[str, object]) -> dict[str, Any]:
     classes = protection.get("classes")
     names = classes if isinstance(classes, Mapping) else {}
     return {**dict.fromkeys(protection), **({"classes": dict.fromkeys(names)} if names else {})}
+
+
+def _believed(report: Report) -> Mapping[str, Sequence[Answer]]:
+    """The answers; raises NotInjected if their generator was what bounded them."""
+    if report.cpu_share > GENERATOR_SHARE_MAX:
+        raise NotInjected(f"the load generator used {report.cpu_share:.0%} of its core: it measured itself")
+    return report.answers
 
 
 def _figures(felt: Felt) -> str:

@@ -11,7 +11,7 @@ GAVE_UP = "gave up"
 """In place of an SQLSTATE: the client had no answer within its patience."""
 CUT_OFF = "cut off"
 """In place of an SQLSTATE: the connection was lost, or could not be made."""
-SHED = frozenset({"53300", "53400", GAVE_UP})
+SHED = frozenset({"53300", "53400", "57P03", GAVE_UP})
 """Refused by who protects the server, or never served. Anything else is a connection that was lost, or an error."""
 UNFINISHED = "unfinished"
 """In place of an SQLSTATE: the load ended first."""

@@ -25,9 +25,12 @@ YIELD_MAX_MS = 1000
 """On one core whoever else is in the database makes a payment take twice as long."""
 CRITICAL_FIRST: Final = {
     "statements_max": AT_ONCE,
-    "classes": {"critical": {**CRITICAL, "share": 100}, "normal": {"share": 5, "yield_max_ms": YIELD_MAX_MS}},
+    "classes": {
+        "critical": {**CRITICAL, "share": 100},
+        "normal": {"share": 5, "most_percent": 30, "yield_max_ms": YIELD_MAX_MS},
+    },
 }
-"""Critical clients go in before nearly everybody else."""
+"""Critical clients go in before nearly everybody else, and find places that nobody else may have."""
 
 
 def overload(name: str, title: str, proves: str, scenario: str, trouble: Trouble) -> Drill:
@@ -81,9 +84,10 @@ OVERLOAD = (
         "the crowd waits in front of the database, and critical clients go past it",
         "B8",
         Trouble(
-            "ten times the usual traffic, from one second to the next",
-            (Crowd("visitors", PAY, clients=300, capacities=3.0),),
+            "ten times the usual traffic, from one second to the next and for a minute",
+            (Crowd("visitors", PAY, clients=300, capacities=3.0, patience_s=120.0),),
             CRITICAL_FIRST,
+            lasts_s=60.0,
         ),
     ),
     overload(
@@ -145,6 +149,7 @@ OVERLOAD = (
             CRITICAL_FIRST,
             strikes=(KillPostgres(Role.LEADER),),
             failovers_max=1,
+            is_peak=True,
         ),
     ),
     overload(

@@ -7,7 +7,7 @@ from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple
 
 from holdfast.core.words import duration
-from holdfast.drill.overload.compare import BEFORE_S, JUDGED_S, SETTLED_S, Comparison
+from holdfast.drill.overload.compare import BEFORE_S, SETTLED_S, Comparison
 from holdfast.drill.overload.told import over_time
 
 LEFT, WIDTH, HEIGHT = 60, 660, 150
@@ -53,7 +53,7 @@ class Picture(NamedTuple):
 
 def picture_of(found: Comparison) -> Picture:
     """Draw it."""
-    from_s, to_s = -BEFORE_S, SETTLED_S + JUDGED_S
+    from_s, to_s = -BEFORE_S, found.trouble.lasts_s
     off, on = (over_time(half, from_s, to_s) for half in (found.unprotected, found.protected))
 
     def x(at_s: float) -> float:

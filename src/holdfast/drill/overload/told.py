@@ -20,6 +20,7 @@ def in_result(found: Comparison) -> dict[str, Any]:
         "capacity_tps": None if found.capacity_tps is None else round(found.capacity_tps, 1),
         "unprotected": _half(found, found.unprotected, dict(found.trouble.unprotected)),
         "protected": _half(found, found.protected, protection),
+        "ramp": found.climb,
     }
 
 
@@ -36,7 +37,7 @@ def _half(found: Comparison, half: Half, policy: dict[str, Any]) -> HalfResult:
         p50_ms=round(felt.p50_ms, 1),
         p99_ms=round(felt.p99_ms, 1),
     )
-    return HalfResult(critical=critical, policy=policy)
+    return HalfResult(critical=critical, policy=policy, servers=half.servers, others_tps=half.others_tps)
 
 
 def over_time(half: Half, from_s: float, to_s: float) -> dict[str, list[Any]]:
