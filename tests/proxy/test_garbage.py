@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import asyncio
 import gc
+import sys
 import time
 from typing import Any
 
 import pytest
 
-from holdfast.proxy.garbage import QUIET_S, collect_in_pauses
+from holdfast.proxy.garbage import GROWTH_MAX, QUIET_S, collect_in_pauses
 from tests.proxy.cluster import Cluster, until
 
 
@@ -55,3 +56,17 @@ async def test_the_gap_between_two_statements_is_no_pause(served: Cluster) -> No
         await session.execute("select 1")
         await until(served.proxy.is_quiet)
         assert time.monotonic() - asked_s >= QUIET_S
+
+
+async def test_no_pause_is_waited_for_while_memory_grows() -> None:
+    task = asyncio.create_task(collect_in_pauses(lambda: False, every_s=0.0, latest_s=1000.0, look_s=0.0))
+    try:
+        await asyncio.sleep(0)
+        before = gc.get_stats()[2]["collections"]
+        kept = [object() for _ in range(GROWTH_MAX * sys.getallocatedblocks())]
+        async with asyncio.timeout(30):
+            await until(lambda: gc.get_stats()[2]["collections"] > before)
+        del kept
+    finally:
+        task.cancel()
+        await asyncio.wait([task])
