@@ -16,6 +16,7 @@ from holdfast.model.policy import DEFAULT_POLICY
 from holdfast.proxy.lane import Lane, Purpose
 from tests.proxy.cluster import KEYS, Cluster, Pair, fetch, until
 from tests.proxy.servers import USER, Server, frozen
+from tests.proxy.test_admission import connections
 from tests.proxy.test_admission import rule as bound
 
 pytestmark = pytest.mark.live
@@ -181,3 +182,14 @@ async def test_a_slow_login_does_not_get_a_statement_past_the_bound(narrow: Clus
             await shop.execute("commit")
         await late
         assert gate.lines["background"].short.first.since_ms >= thawed_ms
+
+
+async def test_no_connections_are_made_for_whom_a_quota_keeps_waiting(narrow: Cluster) -> None:
+    assert narrow.proxy is not None
+    narrow.proxy.configure(narrow.settings(pooling="transaction", pool_size=20))
+    await rule(narrow, normal={"statements_max": 1, "wait_max_ms": 60_000})
+    async with connections(narrow, 12) as crowd:
+        for number, session in enumerate(crowd):  # the connection that is there suits none of them as it is
+            await session.execute(f"set work_mem = {100 + number}")
+        await asyncio.gather(*(session.execute("select pg_sleep(0.01)") for session in crowd))
+        assert lane(narrow).counters.servers_opened == 1

@@ -273,8 +273,7 @@ class FastPath(Queued):
                 former, self._place = self._place, None
                 if self._surely_serves(now_s):
                     self._waiter = share.pool.stand_in_line(self, former, now_s)
-                    is_useless = not share.pool.idle and self._door.gate.is_full  # a connection made for it now
-                    if self._waiter is None and is_useless and self._stand_at_gate():
+                    if self._waiter is None and self._asks_gate_first(share) and self._stand_at_gate():
                         return True
                 else:
                     self._waiter = hold_in_line(self.lane, share.pool, self, self._permit.traffic_class)
@@ -293,6 +292,11 @@ class FastPath(Queued):
             self.current = server
         flight.forget()
         return False
+
+    def _asks_gate_first(self, share: Share) -> bool:
+        """Whether a connection that is made for it now may be of no use."""
+        gate = self._door.gate
+        return gate.has_quota(self._permit) or (gate.is_full and not share.pool.idle)
 
     def go_in(self) -> bool:
         """The batch in flight has been let in after a wait: send it, or wait for a server; False: nothing was done."""

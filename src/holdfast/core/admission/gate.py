@@ -276,6 +276,11 @@ class Gate:
         ]
         return min(times_ms, default=None)
 
+    def has_quota(self, permit: Permit) -> bool:
+        """Whether its class has one."""
+        line = self.lines.get(permit.traffic_class)
+        return line is not None and line.quota is not None
+
     def take_peak(self) -> int:
         """The most statements that were inside at once since this was last asked."""
         peak, self.peak = max(self.peak, self.inside), self.inside
