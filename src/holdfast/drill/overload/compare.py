@@ -255,6 +255,9 @@ class Measurement:
             await self._strike()
             answers = _believed(await paying.report())[critical.name]
             other = _believed(await others.report())
+        for crowd in crowds:
+            if crowd.newcomers and (came := len(other[crowd.name])) < crowd.clients:
+                raise NotInjected(f"the load generator had time for {came} of {crowd.clients} connections only")
         judged_ms, ends_ms = began_ms + 1000 * SETTLED_S, began_ms + 1000 * trouble.lasts_s
         felt, whole = Felt.of(answers, judged_ms, ends_ms), Felt.of(answers, began_ms, ends_ms)
         normal = Felt.of(answers, normal_ms + 1000 * FIRST_S, normal_ms + 1000 * NORMAL_S)

@@ -98,7 +98,7 @@ OVERLOAD = (
         Trouble(
             "5,000 new connections in 5 seconds",
             (Crowd("newcomers", "", clients=5000, rate_per_s=1000, newcomers=True),),
-            {"classes": {"critical": CRITICAL}},
+            {"classes": {"critical": CRITICAL, "normal": {"statements_max": 1}}},
             past_the_proxy=True,
         ),
     ),

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import gc
 import itertools
 import json
 import logging
@@ -179,6 +180,7 @@ async def serve() -> None:
     runs = [CrowdRun(Crowd(**each), wanted["dsn"], wanted["seed"]) for each in wanted["crowds"]]
     for run in runs:
         await run.connect()
+    gc.disable()  # its pauses would count as the server's, and this process lives for a minute
     print(READY, flush=True)
     lasts_s = await asyncio.to_thread(sys.stdin.readline)
     if lasts_s:  # else whoever started us is gone
