@@ -6,7 +6,7 @@ import tracemalloc
 from dataclasses import dataclass, field
 
 import pytest
-from hypothesis import given, settings
+from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
 from holdfast.wire import messages as m
@@ -18,6 +18,7 @@ from holdfast.wire.requests import Requests
 from holdfast.wire.sharing import SharedNames
 from holdfast.wire.state import SessionState
 
+DONE = b"a portal without rows that has run, and cannot be run again"
 BAD = b"syntax error"
 
 
@@ -104,8 +105,11 @@ class Backend:
     def _execute(self) -> bytes:
         if not self.bound:
             return self._fail(b"34000")
+        if self.bound == DONE:
+            return self._fail(b"55000")
         if self.bound.lower().startswith(b"deallocate "):
-            return self._deallocate(self.bound[11:])
+            name, self.bound = self.bound[11:], DONE
+            return self._deallocate(name)
         return m.message(m.DATA_ROW, b"\0\1" + len(self.bound).to_bytes(4, "big") + self.bound) + m.message(
             m.COMMAND_COMPLETE, b"SELECT 1\0"
         )
@@ -181,6 +185,7 @@ batch = st.one_of(
     st.sampled_from([b"DEALLOCATE a", b"deallocate b", b"DEALLOCATE all"]).map(lambda sql: [m.query(sql)]),
 )
 turns = st.lists(st.tuples(st.integers(0, 2), st.integers(0, 1), batch), max_size=25)
+RUN_TWICE = [parse(b"d", b"deallocate b"), bind(b"d"), EXECUTE, close(b"d"), parse(b"a", b"select 1"), EXECUTE]
 
 
 def kinds(data: bytes) -> list[tuple[int, bytes]]:
@@ -195,6 +200,7 @@ def kinds(data: bytes) -> list[tuple[int, bytes]]:
 
 @settings(max_examples=400, deadline=None)
 @given(turns=turns, fragments=st.integers(1, 40))
+@example(turns=[(0, 0, [parse(b"b", b"select 1"), *RUN_TWICE, m.SYNC_MESSAGE])], fragments=1)
 def test_every_client_is_answered_as_on_a_connection_of_its_own(
     turns: list[tuple[int, int, list[bytes]]], fragments: int
 ) -> None:
