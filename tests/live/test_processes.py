@@ -6,13 +6,18 @@ import asyncio
 import contextlib
 import shutil
 import signal
+import socket
+from collections.abc import AsyncIterator
 
 import psycopg
 import pytest
+from aiohttp import ClientError
 
 from holdfast.local.cluster import LocalCluster
+from holdfast.local.orders import order
 from holdfast.local.processes import Process, descendants_of, kill_postgres, postmaster_of
 from holdfast.local.supervisor import wait_until_ended
+from holdfast.model.errors import HoldfastError
 from holdfast.model.keys import Keys
 from holdfast.model.server import ServerStatus
 from holdfast.store.contract import Deleted
@@ -44,6 +49,54 @@ async def kill_process(cluster: LocalCluster, name: str) -> None:
         await wait_until_ended(before)
         while not ((now := cluster.state().processes[name]).is_alive and now.process != before):  # noqa: ASYNC110
             await asyncio.sleep(0.02)  # the supervisor says it in a file, nothing to await
+
+
+@contextlib.asynccontextmanager
+async def just_started(cluster: LocalCluster, *nodes: str) -> AsyncIterator[None]:
+    """Their agents are kept in the moment after a start: they listen, and have heard nothing of the store."""
+    paths = [cluster.layout.node_config(node) for node in nodes]
+    plain = {path: path.read_text() for path in paths}
+    with socket.socket() as nowhere:
+        nowhere.bind(("127.0.0.1", 0))
+        try:
+            for path, text in plain.items():
+                path.write_text(text.replace(f':{cluster.file.ports.etcd_client}"', f':{nowhere.getsockname()[1]}"'))
+            await asyncio.gather(*(kill_process(cluster, node) for node in nodes))
+            await asyncio.gather(*(status_at(cluster, node, "/health") for node in nodes))
+            yield
+        finally:
+            for path, text in plain.items():
+                path.write_text(text)
+            await asyncio.gather(*(kill_process(cluster, node) for node in nodes))
+
+
+async def status_at(cluster: LocalCluster, node: str, path: str) -> int:
+    """What its agent answers, once it listens."""
+    async with asyncio.timeout(WHOLE_S):
+        while True:
+            with contextlib.suppress(ClientError, TimeoutError):
+                async with cluster.http().get(cluster.api_url(node) + path) as answer:
+                    return answer.status
+            await asyncio.sleep(0.02)  # another attempt, as a client makes it
+
+
+async def test_an_agent_that_has_just_started_leaves_orders_to_the_next(cluster: LocalCluster) -> None:
+    asked_first = cluster.nodes[0]
+    async with just_started(cluster, asked_first):
+        assert "not paused" in await order(cluster, "/policy", {"paused": False})
+        assert await status_at(cluster, asked_first, "/policy") == 503
+
+
+async def test_an_order_that_no_agent_can_take_yet_says_so_and_changes_nothing(cluster: LocalCluster) -> None:
+    async with just_started(cluster, *cluster.nodes):
+        with pytest.raises(HoldfastError, match=r"nothing was done: .*\(n1, n2, n3\) .*only just started"):
+            await order(cluster, "/policy", {"paused": True})
+    assert not (await cluster.policy()).paused
+
+
+async def test_a_cluster_is_not_whole_before_the_agent_of_its_primary_is_back(cluster: LocalCluster) -> None:
+    async with just_started(cluster, await the_leader(cluster)):
+        assert not await cluster.wait_until_whole(0)
 
 
 async def test_a_killed_agent_leaves_postgresql_serving_and_picks_it_up(cluster: LocalCluster) -> None:

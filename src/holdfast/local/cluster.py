@@ -219,7 +219,8 @@ class LocalCluster:
         reports = await self.reports()
         records = await self.node_records()
         return (
-            all(
+            reports[leader.node] is not None  # its record in the store outlives an agent
+            and all(
                 report is not None
                 and report.status is ServerStatus.STANDBY
                 and report.streaming

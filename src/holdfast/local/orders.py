@@ -6,6 +6,7 @@ import json
 import socket
 import time
 from dataclasses import replace
+from http import HTTPStatus
 from typing import Any
 
 import structlog
@@ -49,11 +50,12 @@ async def note_deed(cluster: LocalCluster, kind: str, **detail: JsonValue) -> No
 
 
 async def order(cluster: LocalCluster, path: str, body: dict[str, Any]) -> str:
-    """Give one order to the first agent that answers; returns what it says, raises HoldfastError if it refuses."""
+    """Give one order to the first agent that can take it; returns what it says, raises HoldfastError if refused."""
     from aiohttp import ClientError
 
     headers = order_headers(cluster)
     in_vain: list[str] = []
+    starting: list[str] = []
     for name in cluster.nodes:
         url = f"{cluster.api_url(name)}{path}"
         try:
@@ -64,6 +66,9 @@ async def order(cluster: LocalCluster, path: str, body: dict[str, Any]) -> str:
             continue
         except (ClientError, OSError, json.JSONDecodeError):
             continue
+        if answer.status == HTTPStatus.SERVICE_UNAVAILABLE:
+            starting.append(name)
+            continue
         if isinstance(said, dict) and said.get("ok"):
             return str(said.get("message"))
         raise HoldfastError(str(said.get("message")) if isinstance(said, dict) else str(said))
@@ -71,5 +76,10 @@ async def order(cluster: LocalCluster, path: str, body: dict[str, Any]) -> str:
         raise HoldfastError(
             f"{' and '.join(in_vain)} did not answer in time, maybe because the store does not: whether the order took "
             "effect is not known. Look at `holdfast status` and `holdfast policy show` before you give it again"
+        )
+    if starting:
+        raise HoldfastError(
+            f"nothing was done: the agents that answer ({', '.join(starting)}) have only just started, or have not "
+            "reached the store since. Try again; `holdfast status` shows whether the store answers"
         )
     raise HoldfastError(f"no agent answers in {cluster.layout.root}: is the cluster up? (`holdfast status`)")

@@ -24,7 +24,7 @@ from holdfast.model.register import Member
 from holdfast.model.report import NodeReport
 from holdfast.model.settings import ApiSettings
 from holdfast.model.token import TokenAnswer, TokenQuestion, parse_token, read_questions, write_answers
-from holdfast.node.control import ASKED_BY, Control
+from holdfast.node.control import ASKED_BY, STARTED_JUST_NOW, Control
 from holdfast.node.outcome import NotPrimary
 
 
@@ -260,7 +260,7 @@ class Api:
         return web.json_response({"epoch": epoch, "fresh_for_ms": self._subject.fresh_for_ms()})
 
     async def _policy(self, request: web.Request) -> web.StreamResponse:
-        return web.Response(body=self._subject.control.policy().to_json(), content_type="application/json")
+        return web.Response(body=self._once_it_has_looked().control.policy().to_json(), content_type="application/json")
 
     def _for_readers(self, handler: Handler) -> Handler:
         """Only with one of the tokens: it tells of clients, or makes the server work."""
@@ -271,11 +271,13 @@ class Api:
         return guarded
 
     def _control(self, order: Order) -> Handler:
-        """Only with the token; 409 if the order is refused, 400 if it cannot be understood."""
+        """Only with the token; 409 if the order is refused, 400 if it cannot be understood, 503: ask another."""
 
         async def handler(request: web.Request) -> web.StreamResponse:
             if not _carries(request, (self._token,)):
                 return _without_token()
+            if not self._subject.has_looked():  # it would take what it does not know yet for what is not there
+                return web.json_response({"ok": False, "message": STARTED_JUST_NOW}, status=503)
             try:
                 wanted = json.loads(await request.text() or "{}")
             except json.JSONDecodeError:

@@ -202,7 +202,7 @@ class Control:
         o = self._last()
         register = self._registry.register
         if o is None or register is None:
-            return False, "the agent has only just started: try again"
+            return False, STARTED_JUST_NOW
         if self._registry.policy.promotion is not Promotion.APPROVED:
             return False, "failovers need no approval: the policy says promotion = automatic"
         lost = register.committed.leader.node
