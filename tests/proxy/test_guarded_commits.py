@@ -2,17 +2,20 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import AsyncIterator
 from typing import Any
 
+import asyncpg
 import psycopg
 import pytest
 
 from holdfast.model.policy import DEFAULT_POLICY
 from holdfast.proxy.lane import Purpose
-from tests.proxy.cluster import KEYS, Cluster, fetch, until
+from tests.proxy.cluster import KEYS, Cluster, Pair, fetch, until
 from tests.proxy.conftest import with_oldest_and_newest
-from tests.proxy.servers import Server
+from tests.proxy.servers import PASSWORD, USER, Server
+from tests.proxy.test_admission import rule
 
 pytestmark = pytest.mark.live
 
@@ -81,3 +84,32 @@ async def test_nor_does_a_trigger_of_the_statement_itself(guarded: Cluster, last
         for number in range(3):
             await write(connection, way, number)
         assert await fetch(connection, "select count(*) from guarded") == 3
+
+
+async def test_one_token_does_not_speak_for_two_transactions(guarded: Cluster) -> None:
+    """If it were not found, the client would be told to repeat both."""
+    async with await guarded.connect() as session:
+        for first, is_guarded in ((b"savepoint s", True), (b"commit and chain", False)):
+            await session.execute("begin; deallocate all; insert into guarded values (1)")
+            async with session.pipeline():
+                await session.execute(first)
+                await session.execute("commit")
+            made = "select exists (select from pg_prepared_statements where name = 'holdfast_guard')"
+            assert await fetch(session, made) is is_guarded
+
+
+async def test_a_write_of_which_one_row_was_fetched_is_not_called_undone(pair: Pair) -> None:
+    """Its Execute ends with PortalSuspended. No agent answers here, so its outcome stays unknown."""
+    await rule(pair.cluster, commit_guard=True)
+    port, lane = pair.cluster.write_port, pair.proxy.lanes[Purpose.WRITE]
+    session = await asyncpg.connect(host="127.0.0.1", port=port, user=USER, password=PASSWORD, database="app")
+    try:
+        await asyncio.to_thread(pair.n1.set_standby_names, "nobody")
+        writing = asyncio.create_task(session.fetchval("insert into ledger values (7, 7) returning account"))
+        await until(lambda: bool(pair.n2.query("select 1 from ledger where account = 7", "app")))
+        lane.configure(pair.cluster.settings(hold_max_ms=2000))
+        await pair.fail_over()
+        with pytest.raises(asyncpg.TransactionResolutionUnknownError):
+            await writing
+    finally:
+        session.terminate()

@@ -8,7 +8,7 @@ from typing import Any
 import psycopg
 import pytest
 
-from tests.proxy.cluster import Pair, fetch, wait_until_active
+from tests.proxy.cluster import Pair, fetch, until, wait_until_active
 from tests.proxy.conftest import with_oldest_and_newest
 from tests.proxy.servers import Server
 
@@ -218,3 +218,14 @@ async def test_writers_under_load(pair: Pair) -> None:
     assert len(outcome) - len(acknowledged) <= 8
     for connection in connections:
         await connection.close()
+
+
+async def test_who_cannot_be_moved_is_told_by_the_code_that_his_write_may_be_there(pair: Pair) -> None:
+    async with await pair.cluster.connect() as session:
+        await session.execute("create temporary table mine ()")
+        await asyncio.to_thread(pair.n1.set_standby_names, "nobody")
+        writing = asyncio.create_task(session.execute("insert into ledger values (7, 7)"))
+        await until(lambda: bool(pair.n2.query("select 1 from ledger where account = 7", "app")))
+        await pair.fail_over()
+        with pytest.raises(psycopg.errors.TransactionResolutionUnknown, match="cannot be moved"):
+            await writing

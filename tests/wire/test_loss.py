@@ -80,7 +80,11 @@ def ledger_of(status: int, *sent: str) -> Ledger:
         (IDLE, ["PB", "X:insert into t", "H"], True, (Answer(True, None),), IDLE),
         (IDLE, ["PB", "X:insert into t", "H", "<12C"], True, (Answer(True, None),), IDLE),
         (IDLE, ["PB", "X:insert into t", "H", "<1E"], False, (Answer(False, None),), IDLE),
-        (IDLE, ["Q:begin", "Q:insert into t"], False, (ERROR_AND_FAILED, ERROR_AND_FAILED), E),
+        (IDLE, ["Q:begin", "Q:insert into t"], True, (ERROR_AND_FAILED, ERROR_AND_FAILED), E),  # BEGIN may fail
+        (IDLE, ["X:begin", "X:insert into t", "S"], False, (ERROR_AND_FAILED,), E),
+        (T, ["Q:insert into t", "Q:insert into t"], False, (ERROR_AND_FAILED, ERROR_AND_FAILED), E),
+        (IDLE, ["X:insert into t returning 1", "S", "<Ds"], True, (ERROR_AND_IDLE,), IDLE),
+        (T, ["X:commit", "S", "X:insert into t", "S", "<E"], True, (Answer(False, E), ERROR_AND_FAILED), E),
         (
             IDLE,
             ["Q:begin", "Q:insert into t", "Q:commit"],

@@ -72,7 +72,7 @@ def cannot_move(loss: Loss, reason: str, pins: list[str]) -> m.Report:
     unknown = loss.unknown and any(answer.needs_error for answer in loss.answers)
     outcome = " The statement that was running may or may not have been committed." if unknown else ""
     return m.fatal(
-        SERVER_GONE,
+        OUTCOME_UNKNOWN if unknown else SERVER_GONE,
         f"the server was lost, and this session cannot be moved to another: {'; '.join(pins)}",
         detail=reason + "." + outcome,
         hint="Connect again.",

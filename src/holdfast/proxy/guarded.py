@@ -53,6 +53,11 @@ class _Batch:
     commit: Owed | None = None
     """The COMMIT among it that has a token."""
 
+    def has_ended_another(self) -> bool:
+        """Whether a transaction ended before the last statement: a token would say nothing of that one."""
+        controls = (control for owed in self.executed[:-1] for control in controls_of(owed.sql or b""))
+        return Sort.OTHER in self.sorts and not {Control.COMMIT, Control.ROLLBACK}.isdisjoint(controls)
+
     def clear(self) -> None:
         self.executed.clear()
         self.sorts.clear()
@@ -112,7 +117,11 @@ class GuardedPath(DegradedPath):
         if batch.commit is not None:  # two transactions in one batch: one token does not tell of both
             batch.commit.token = None
         elif (
-            sort is Sort.COMMIT and ledger.status == m.IN_TRANSACTION and server is not None and self._is_first_batch()
+            sort is Sort.COMMIT
+            and ledger.status == m.IN_TRANSACTION
+            and server is not None
+            and self._is_first_batch()
+            and not batch.has_ended_another()
         ):
             batch.commit = owed
             return Guarded(self._sent(self._mark(server, owed)), owed)

@@ -21,6 +21,10 @@ SERVER_GONE = "57P01"
 CANNOT_SERVE = "57P03"
 """cannot_connect_now"""
 
+_ANY_STATUS = (m.IDLE, m.IN_TRANSACTION, m.IN_FAILED_TRANSACTION)
+_OPENS = ((m.IDLE, Control.BEGIN), (m.IN_FAILED_TRANSACTION, Control.ROLLBACK_TO))
+_COMMITS = ((m.IDLE, Control.OTHER), (m.IN_TRANSACTION, Control.COMMIT))
+
 
 @dataclass(frozen=True, slots=True)
 class Answer:
@@ -50,44 +54,45 @@ class Loss:
         return OUTCOME_UNKNOWN if self.unknown else SERVER_GONE
 
 
+def _controls(owed: Owed) -> list[Control]:
+    """Of the statements that the server may have run for it."""
+    if owed.reply is Reply.QUERY_FAILED:
+        return controls_of(owed.sql or b"")[: owed.completed]
+    if owed.is_simple or owed.reply in (Reply.EXECUTE, Reply.EXECUTE_COPY_IN, Reply.EXECUTE_COPY_OUT, Reply.CALL):
+        return [Control.OTHER] if owed.sql is None else controls_of(owed.sql)
+    return []
+
+
+def _after(status: int, control: Control) -> int:
+    """The status of the transaction after a statement that went well."""
+    if control in (Control.COMMIT, Control.ROLLBACK):
+        return m.IDLE
+    return m.IN_TRANSACTION if (status, control) in _OPENS else status
+
+
+def _after_error(status: int) -> int:
+    return m.IDLE if status == m.IDLE else m.IN_FAILED_TRANSACTION
+
+
 class _Walk:
-    """The transaction as the server may have driven it, had it executed everything that was sent."""
+    """All ways that the server may have gone: any statement may have failed, and the rest of its batch been skipped."""
 
     def __init__(self, ledger: Ledger) -> None:
         self.status = ledger.status
+        """If nothing has failed: what the client expects."""
         self.unknown = ledger.executed and (ledger.status == m.IDLE or ledger.is_status_outdated)
+        self._possible = set(_ANY_STATUS) if self.unknown else {ledger.status}
+        # What failed is not owed any more, and may have been a COMMIT.
+        self._if_failed = set(_ANY_STATUS) if ledger.batch_failed else set(map(_after_error, self._possible))
 
     def statement(self, control: Control) -> None:
-        match control:
-            case Control.BEGIN if self.status == m.IDLE:
-                self.status = m.IN_TRANSACTION
-            case Control.COMMIT:
-                self.unknown = self.unknown or self.status == m.IN_TRANSACTION
-                self.status = m.IDLE
-            case Control.ROLLBACK:
-                self.status = m.IDLE
-            case Control.ROLLBACK_TO if self.status == m.IN_FAILED_TRANSACTION:
-                self.status = m.IN_TRANSACTION
-            case Control.OTHER if self.status == m.IDLE:
-                self.unknown = True
-            case _:
-                pass
+        self.status = _after(self.status, control)
+        self.unknown = self.unknown or any((status, control) in _COMMITS for status in self._possible)
+        self._possible = {_after(status, control) for status in self._possible}
+        self._if_failed.update(map(_after_error, self._possible))
 
-    def owed(self, owed: Owed) -> None:
-        if owed.reply is Reply.QUERY_FAILED:
-            for control in controls_of(owed.sql or b"")[: owed.completed]:
-                self.statement(control)
-        elif owed.is_simple or owed.reply in (Reply.EXECUTE, Reply.EXECUTE_COPY_IN, Reply.EXECUTE_COPY_OUT):
-            if owed.sql is None:
-                self.statement(Control.OTHER)
-            for control in controls_of(owed.sql or b""):
-                self.statement(control)
-        elif owed.reply is Reply.CALL:
-            self.statement(Control.OTHER)
-
-    @property
-    def status_after(self) -> int:
-        return m.IDLE if self.status == m.IDLE else m.IN_FAILED_TRANSACTION
+    def batch_ended(self) -> None:
+        self._possible |= self._if_failed
 
 
 def judge_loss(ledger: Ledger, *, commit_unconfirmed: bool = False) -> Loss:
@@ -96,21 +101,21 @@ def judge_loss(ledger: Ledger, *, commit_unconfirmed: bool = False) -> Loss:
     answers: list[Answer] = []
     failed = ledger.batch_failed
     in_batch = ledger.in_batch or ledger.skipping
-    if failed and not any(True for _ in ledger.pending()):
+    if failed and ledger.head is None:
         walk.unknown = False
     for owed in ledger.pending():
         if owed.is_hidden:
             continue
         already_failed = failed and not answers
         if already_failed and owed.reply in (Reply.SYNC, Reply.CALL):
-            walk.unknown = False  # what came before it in this batch was rolled back
-        walk.owed(owed)
+            walk.unknown = False  # of this batch the server itself has told the client
+        for control in _controls(owed):
+            walk.statement(control)
         if owed.is_simple or owed.reply in (Reply.SYNC, Reply.CALL):
-            answers.append(Answer(not already_failed, walk.status_after))
+            walk.batch_ended()
+            answers.append(Answer(not already_failed, _after_error(walk.status)))
     if in_batch:
         answers.append(Answer(not (failed and not answers), None))
-    elif not answers and ledger.status == m.IN_TRANSACTION:
-        walk.status = m.IN_FAILED_TRANSACTION
     unknown = walk.unknown or commit_unconfirmed
     token = token_of(ledger.pending()) if unknown and len(answers) == 1 else None
-    return Loss(unknown, tuple(answers), walk.status_after, in_batch, token)
+    return Loss(unknown, tuple(answers), _after_error(walk.status), in_batch, token)

@@ -323,6 +323,8 @@ class Ledger:
             if then is not None:
                 head.reply = then
             return step
+        if kind == m.PORTAL_SUSPENDED:  # only rows are left: what it writes is written, and the Sync commits it
+            self.executed = True
         self._advance(head, step, then)
         return step
 

@@ -26,6 +26,8 @@ _ESCAPED: Final = re.compile(r"'(?>(?:[^'\\]++|\\.?+|'')*)(?:'|\Z)", re.DOTALL)
 _ATOMIC: Final = b"atomic"
 """Only with this word in a text there may be statements inside of a statement."""
 _NO_END: Final = b"; \t\n\r\f\v"
+_USUAL: Final = re.compile(rb"\s*+(?:select|insert|update|delete|merge|with)\b", re.IGNORECASE)
+"""How nearly all long statements begin; what follows does not matter to their transaction."""
 _DATA: Final = ("'", "-", "/")
 
 
@@ -101,8 +103,16 @@ def code_of(sql: bytes) -> bytes:
 def controls_of(sql: bytes) -> list[Control]:
     """What each statement does to the transaction."""
     if len(sql) > LONG_BYTES:
-        return [control for text in texts_of(sql) for control in controls_of(text[:LONG_BYTES])[:1]]
+        return [control for text in texts_of(sql) for control in controls_of(_beginning(text))[:1]]
     return [control_of(statement) for statement in split_statements(sql)]
+
+
+def _beginning(text: bytes) -> bytes:
+    """Enough of one statement for `control_of`, however long the comments in front of its first words are."""
+    if len(text) <= LONG_BYTES:
+        return text
+    usual = _USUAL.match(text)
+    return b" ".join((usual.group() if usual else code_of(text)).split(maxsplit=3)[:3])[:LONG_BYTES]
 
 
 class Script:

@@ -193,9 +193,8 @@ class Control(StrEnum):
     OTHER = "other"
 
 
-_HARMLESS: Final = frozenset(
-    ("set", "show", "reset", "deallocate", "discard", "listen", "unlisten", "close", "declare", "fetch")
-)
+_HARMLESS: Final = frozenset(("set", "show", "reset", "deallocate", "discard", "listen", "unlisten", "close", "fetch"))
+"""Not DECLARE: the query of a cursor may write."""
 
 
 def control_of(statement: Statement) -> Control:
