@@ -15,6 +15,7 @@ import pytest
 from holdfast.model.policy import DEFAULT_POLICY
 from holdfast.proxy.lane import Lane, Purpose
 from tests.proxy.cluster import KEYS, Cluster, Pair, fetch, until
+from tests.proxy.conftest import ServerMaker
 from tests.proxy.servers import USER, Server, frozen
 from tests.proxy.test_admission import connections
 from tests.proxy.test_admission import rule as bound
@@ -193,3 +194,37 @@ async def test_no_connections_are_made_for_whom_a_quota_keeps_waiting(narrow: Cl
             await session.execute(f"set work_mem = {100 + number}")
         await asyncio.gather(*(session.execute("select pg_sleep(0.01)") for session in crowd))
         assert lane(narrow).counters.servers_opened == 1
+
+
+@pytest.mark.parametrize("why", ["paused", "full"])
+async def test_who_can_get_no_connection_uses_up_no_quota(cluster: Cluster, lasting: Server, why: str) -> None:
+    await cluster.serve(lasting, 1)
+    proxy = await cluster.start(pooling="transaction", hold_max_ms=120_000)
+    await bound(cluster, classes={"normal": {"statements_max": 1}})
+    async with await cluster.connect() as stuck, await cluster.connect(dbname="postgres") as other:
+        try:
+            if why == "paused":
+                await proxy.desk.orders.pause("app")
+            else:
+                lasting.query("alter database app connection limit 0")
+                lane(cluster).pools.leave("app")
+            await until(lambda: not any(pool.open for pool in lane(cluster).pools if pool.key.database == "app"))
+            held = asyncio.create_task(fetch(stuck, "select 2"))
+            await until(lambda: lane(cluster).held == 1)
+            assert await fetch(other, "select 1") == 1
+        finally:
+            lasting.query("alter database app connection limit -1")
+            if why == "paused":
+                proxy.desk.orders.resume("app")
+        assert await held == 2
+
+
+async def test_a_class_named_at_login_gives_up_what_it_does_not_use(cluster: Cluster, make_server: ServerMaker) -> None:
+    server = make_server("n1")
+    server.query(f"alter role {USER} connection limit 1")
+    await cluster.serve(server, 1)
+    await cluster.start(pooling="transaction", pool_size=1)
+    async with await cluster.connect(options="-c holdfast.class=background") as report:
+        await report.execute("select 1")
+        async with await cluster.connect() as shop:
+            assert await fetch(shop, "select 1") == 1

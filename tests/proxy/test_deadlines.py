@@ -107,7 +107,9 @@ async def test_many_short_statements_are_no_long_one(pair: Pair) -> None:
 async def test_who_takes_another_name_is_not_held_to_the_limit_of_the_former(pair: Pair) -> None:
     await limit(pair, statement_max_ms=100)
     async with await pair.cluster.connect(application_name="reports") as session:
-        await session.execute("set application_name = etl; select pg_sleep(1.5)")
+        await session.execute("SET APPLICATION_NAME = etl; SELECT pg_sleep(1.5)")
+    async with await pair.cluster.connect(application_name="reports") as session:
+        await session.execute("select set_config(%s, 'etl', false), pg_sleep(1.5)", ("application_name",))
 
 
 async def test_a_read_that_was_sent_to_a_standby_has_its_limit_too(pair: Pair) -> None:

@@ -51,13 +51,13 @@ class Deadlines:
         before, self._seen_ms = self._seen_ms, {}
         for session in list(self._sessions):
             wait = session.wait_at_server()
-            if wait is None or b"application_name" in wait.text:  # of another name the server tells only afterwards
+            if wait is None:
                 continue
             key, login = (session.process_id, wait.mark), session.login
             since_ms = self._seen_ms[key] = before.get(key, now_ms)
             name = class_of(classes, login.user, login.database, _application_of(session))
             found = overdue(wait, now_ms - since_ms, classes[name], self._timeouts())
-            if found is not None:
+            if found is not None and not session.may_take_another_name():
                 self._give_up(session, name, wait, found)
 
     def _give_up(self, session: Relay, traffic_class: str, wait: Wait, found: Overdue) -> None:

@@ -60,7 +60,7 @@ class Entry(RepeatingPath):
     def end(self, report: m.Report | None) -> None:
         """Close both sides, telling the client why, if there is a reason."""
 
-    # what it wants (`lane.Wanted`)
+    # what it wants (`holds.Wanted`)
 
     @property
     def server_parameters(self) -> dict[str, str]:
@@ -161,6 +161,10 @@ class Entry(RepeatingPath):
                 self.lane.admission.give_back(self._permit)
         self._go_on(server)
 
+    def hold_begun(self) -> None:
+        """Its place is of no use without a server, and clients of other databases may wait for it."""
+        self.lane.admission.give_back(self._permit)
+
     # for the console
 
     @property
@@ -197,6 +201,12 @@ class Entry(RepeatingPath):
             return Wait((began, ledger.head), statements, text)
         is_idle = ledger.is_between_statements and self._attaching is None
         return Wait(began, 0) if is_idle and ledger.status != m.IDLE else None
+
+    def may_take_another_name(self) -> bool:
+        """Whether what is under way may change its application_name, of which the server tells only afterwards."""
+        self.land()
+        texts = (text for owed in self._ledger.pending() for text in (owed.sql, *owed.values) if text)
+        return any(b"application_name" in text.lower() for text in texts)
 
     def give_up(self, limit: str, *, is_idle: bool) -> bool:
         """End the session for a ``limit``, which is in words; False: it commits, and that has no limit."""

@@ -6,7 +6,7 @@ import asyncio
 import time
 from collections.abc import AsyncIterator, Iterator
 from contextlib import asynccontextmanager, contextmanager, suppress
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, Protocol
 
 from holdfast.proxy.answers import too_many_wait
 from holdfast.proxy.pool import Pool, Queued, Waiter
@@ -14,6 +14,8 @@ from holdfast.wire import messages as m
 
 if TYPE_CHECKING:
     from holdfast.proxy.lane import Lane
+    from holdfast.proxy.server import ServerConnection
+    from holdfast.wire.state import ReplayStep
 
 
 VANGUARD_S: Final = 0.02
@@ -28,12 +30,42 @@ class HoldEnded(Exception):
         self.report = report
 
 
+class Wanted(Protocol):
+    """A session that needs a server."""
+
+    @property
+    def server_parameters(self) -> dict[str, str]:
+        """What to log in with."""
+
+    @property
+    def current(self) -> ServerConnection | None:
+        """The server it has, if it waits only for leave to go on."""
+
+    @property
+    def pool(self) -> Pool | None:
+        """Where its servers come from, if it shares them."""
+
+    @property
+    def traffic_class(self) -> str:
+        """The class that the policy gives it."""
+
+    def steps(self, server: ServerConnection) -> list[ReplayStep]:
+        """What to tell a server."""
+
+    def forget(self, names: set[bytes]) -> None:
+        """These prepared statements could not be made again."""
+
+    def hold_begun(self) -> None:
+        """No server is to be had for now."""
+
+
 class Hold:
     """Whether one statement counts as held."""
 
-    def __init__(self, lane: Lane, traffic_class: str) -> None:
+    def __init__(self, lane: Lane, wanted: Wanted) -> None:
         self._lane = lane
-        self._class = traffic_class
+        self._wanted = wanted
+        self._class = wanted.traffic_class
         self._is_counted = False
         self._began_s = 0.0
 
@@ -49,6 +81,7 @@ class Hold:
         self._began_s = asyncio.get_running_loop().time()
         self._lane.held += 1
         self._lane.counters.hold_begun(self._class)
+        self._wanted.hold_begun()
 
     @property
     def is_counted(self) -> bool:

@@ -8,7 +8,6 @@ from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import InitVar, dataclass, field
 from enum import StrEnum
-from typing import Protocol
 
 import structlog
 
@@ -26,7 +25,7 @@ from holdfast.proxy.databases import Databases
 from holdfast.proxy.early import Early, drop_unused
 from holdfast.proxy.footing import Footing, Trust
 from holdfast.proxy.guard import CommitGuard
-from holdfast.proxy.holds import Hold, HoldEnded, Vanguard
+from holdfast.proxy.holds import Hold, HoldEnded, Vanguard, Wanted
 from holdfast.proxy.limits import CONNECTS_AT_ONCE, FULL_AT_ONCE
 from holdfast.proxy.lookup import Lookup
 from holdfast.proxy.orphans import Orphans
@@ -44,7 +43,6 @@ from holdfast.proxy.users import Users
 from holdfast.wire import messages as m
 from holdfast.wire.loss import Loss
 from holdfast.wire.startup import Login
-from holdfast.wire.state import ReplayStep
 
 log = structlog.get_logger(__name__)
 
@@ -57,32 +55,6 @@ class Purpose(StrEnum):
 
     WRITE = "write"
     READ = "read"
-
-
-class Wanted(Protocol):
-    """A session that needs a server."""
-
-    @property
-    def server_parameters(self) -> dict[str, str]:
-        """What to log in with."""
-
-    @property
-    def current(self) -> ServerConnection | None:
-        """The server it has, if it waits only for leave to go on."""
-
-    @property
-    def pool(self) -> Pool | None:
-        """Where its servers come from, if it shares them."""
-
-    @property
-    def traffic_class(self) -> str:
-        """The class that the policy gives it."""
-
-    def steps(self, server: ServerConnection) -> list[ReplayStep]:
-        """What to tell a server."""
-
-    def forget(self, names: set[bytes]) -> None:
-        """These prepared statements could not be made again."""
 
 
 @dataclass(slots=True)
@@ -247,7 +219,7 @@ class Lane:
         ServerRefused; with ``once`` ServerUnavailable instead of waiting.
         """
         hold_max_ms = self.settings.timeouts.hold_max_ms
-        hold = Hold(self, wanted.traffic_class)
+        hold = Hold(self, wanted)
         waited_s = 0.0 if waiter is None else time.monotonic() - waiter.since_s
         try:
             async with asyncio.timeout(max(0.0, hold_max_ms / 1000 - waited_s)):

@@ -39,7 +39,7 @@ _APPLICATION_NAME: Final = "holdfast logins"
 
 
 class _Asker:
-    """Who needs a server for a question (`lane.Wanted`)."""
+    """Who needs a server for a question (`holds.Wanted`)."""
 
     current: ServerConnection | None = None
     traffic_class: str = NORMAL
@@ -58,6 +58,9 @@ class _Asker:
 
     def forget(self, names: set[bytes]) -> None:
         """There are none."""
+
+    def hold_begun(self) -> None:
+        """A question has no place to give back."""
 
 
 class _Question:

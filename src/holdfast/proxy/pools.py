@@ -99,7 +99,8 @@ class Pools:
 
     def refused(self, pool: Pool) -> Waiter:
         """As `Pool.refused`. Another class gives up a connection that it does not use, to make room."""
-        kin = next((other for other in self if other.idle and other is not pool and other.key == pool.key), None)
+        whose = pool.key.user, pool.key.database  # not the whole key: a class may be named at login
+        kin = next((p for p in self if p.idle and p is not pool and (p.key.user, p.key.database) == whose), None)
         if kin is not None:
             unused = next(iter(kin.idle))
             kin.close_idle(lambda server: server is unused)
