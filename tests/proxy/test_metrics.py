@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import gc
+
 import psycopg
 import pytest
 
@@ -9,7 +11,7 @@ from holdfast.metrics.exposition import exposition
 from holdfast.metrics.proxy import PROXY
 from holdfast.model.ramp import Order
 from tests.metrics.scraping import parsed, scrape
-from tests.proxy.cluster import Cluster, Pair
+from tests.proxy.cluster import Cluster, Pair, until
 from tests.proxy.reading import AUTO, settled
 from tests.proxy.servers import Server
 from tests.proxy.test_admission import admission, rule
@@ -45,11 +47,23 @@ async def test_a_refusal_is_counted_beside_the_bound_that_caused_it(
 async def test_reads_on_standbys_and_a_ramp_are_shown(pair: Pair) -> None:
     async with await pair.cluster.connect(options=AUTO) as session:
         await settled(pair, session)
-    now = parsed(exposition(PROXY, pair.proxy.status()).decode())
-    assert now["proxy_reads_on_standbys_total",] == now["proxy_standby_readable", "n2"] == 1
+        assert parsed(pair.proxy.metrics().decode())["proxy_reads_on_standbys_total",] == 1
+        await until(lambda: parsed(pair.proxy.metrics().decode())["proxy_standby_readable", "n2"] == 1)
     gate = admission(pair.cluster)
     gate.inherit({**gate.learned(), "peaks": [200] * 60})
     gate.serves(2)
     gate.ordered(Order.HOLD)
     now = parsed(exposition(PROXY, pair.proxy.status()).decode())
     assert [now[f"proxy_{name}", "write"] for name in ("ramp_ratio", "ramp_held", "admission_limit")] == [0.1, 1, 20]
+
+
+async def test_a_database_that_does_not_exist_is_no_label(cluster: Cluster, lasting: Server) -> None:
+    await cluster.serve(lasting, 1)
+    proxy = await cluster.start(pooling="transaction")
+    gc.disable()  # its pool lives until garbage is looked for
+    try:
+        with pytest.raises(psycopg.OperationalError, match="does not exist"):
+            await cluster.connect(dbname="nowhere")
+        assert b"nowhere" not in proxy.metrics()
+    finally:
+        gc.enable()

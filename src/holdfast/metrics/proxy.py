@@ -33,7 +33,13 @@ def _classes(status: Status) -> Samples:
 
 
 def _pools(status: Status) -> Samples:
-    return [(port, p["user"], p["database"], p["class"], p) for port, pools in status["pools"].items() for p in pools]
+    """Not of databases that were only asked for: a client could make up any number of them."""
+    return [
+        (port, p["user"], p["database"], p["class"], p)
+        for port, pools in status["pools"].items()
+        for p in pools
+        if p["database"] in status["databases"]
+    ]
 
 
 def _breakers(status: Status) -> Samples:
