@@ -36,7 +36,7 @@ class Crowd:
     patience_s: float = 30.0
     """A client that has waited for so long gives up, and asks again at once."""
     newcomers: bool = False
-    """Whether each one logs in when it is due, asks one thing and stays; ``clients`` is how many come."""
+    """Whether each one logs in when it is due, asks one thing, never gives up and stays; so many ``clients`` come."""
 
     def to_dict(self) -> dict[str, Any]:
         """A form for JSON."""

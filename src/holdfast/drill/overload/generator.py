@@ -17,12 +17,12 @@ import random
 import resource
 import sys
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 
 import psycopg
 
 from holdfast.drill.overload.crowd import CUT_OFF, GAVE_UP, UNFINISHED, Answer, Crowd, Report, percentile
-from holdfast.drill.overload.logins import LoginFailed, Newcomers
+from holdfast.drill.overload.logins import Newcomers
 
 ACCOUNTS = 100
 TICK_S = 0.02
@@ -45,7 +45,6 @@ class CrowdRun:
         self._rng = random.Random(f"{seed}/{crowd.name}")
         self._due: asyncio.Queue[float] = asyncio.Queue()
         self._connections: list[Connection] = []
-        self._newcomers = Newcomers(dsn, crowd.name)
 
     async def connect(self) -> None:
         """Open everybody's connection; raises psycopg.Error."""
@@ -63,39 +62,29 @@ class CrowdRun:
         """Until cancelled."""
         try:
             async with asyncio.TaskGroup() as tasks:
-                if self.crowd.rate_per_s:
-                    tasks.create_task(self._arrive())
-                for _ in range(self.crowd.clients if self.crowd.newcomers else 0):
+                if self.crowd.newcomers:
                     tasks.create_task(self._come())
+                elif self.crowd.rate_per_s:
+                    tasks.create_task(self._arrive(self._due.put_nowait))
                 for connection in self._connections:
                     tasks.create_task(self._client(connection))
         finally:
-            self._newcomers.close()
             while not self._due.empty():
                 self._note(self._due.get_nowait(), UNFINISHED)
 
-    async def _arrive(self) -> None:
+    async def _arrive(self, is_due: Callable[[float], None]) -> None:
         """In each interval one statement becomes due, at a random moment: queues form, and every second has as many."""
         interval_s, began_s = 1 / self.crowd.rate_per_s, time.time()
         for number in range(self.crowd.clients) if self.crowd.newcomers else itertools.count():
             due_s = began_s + (number + self._rng.random()) * interval_s
-            await asyncio.sleep(due_s - time.time())
-            self._due.put_nowait(due_s)
+            if (early_s := due_s - time.time()) > 0:  # else a turn for each would let the answers slow the load down
+                await asyncio.sleep(early_s)
+            is_due(due_s)
 
     async def _come(self) -> None:
-        due_s = await self._due.get()
-        error = ""
-        try:
-            async with asyncio.timeout(self.crowd.patience_s):
-                await self._newcomers.come()
-        except (LoginFailed, OSError) as failure:
-            error = str(failure) if isinstance(failure, LoginFailed) and str(failure) else CUT_OFF
-        except TimeoutError:
-            error = GAVE_UP
-        except asyncio.CancelledError:
-            self._note(due_s, UNFINISHED)
-            raise
-        self._note(due_s, error)
+        with contextlib.closing(Newcomers(self._dsn, self.crowd.name, self._note)) as newcomers:
+            await self._arrive(newcomers.come)
+            await asyncio.Event().wait()  # they stay
 
     async def _client(self, first: Connection) -> None:
         connection: Connection | None = first
