@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from holdfast.drill.overload.compare import Compare, Comparison, Half, Trouble, without
+from holdfast.drill.overload.compare import Compare, Comparison, Half, Trouble, with_logins, without
 from holdfast.drill.overload.crowd import GAVE_UP, STALE, UNFINISHED, Answer, Crowd, Felt, Report
 from holdfast.drill.overload.drills import OVERLOAD
 from holdfast.drill.overload.lag import Look, Membership
@@ -142,3 +142,8 @@ async def test_the_generator_asks_as_often_as_it_should(server: Server) -> None:
     assert 100 <= len(steadily) <= 201
     assert {answer.error for answer in steadily} <= {"", UNFINISHED}
     assert {answer.error for answer in report.answers["hurried"]} == {GAVE_UP, UNFINISHED}
+
+
+def test_a_critical_client_that_does_not_get_in_is_refused() -> None:
+    logins = [Answer(BEGAN_MS, 900, error) for error in ("", "53300", UNFINISHED)]
+    assert with_logins(replace(NORMAL, refused=1), logins) == replace(NORMAL, refused=3)

@@ -56,6 +56,7 @@ class Trouble:
 
     words: str
     crowds: tuple[Crowd, ...]
+    """One of the name `CRITICAL` is of critical clients that have to log in meanwhile."""
     protection: Mapping[str, object]
     """Changes of the policy, as `holdfast policy set` takes them."""
     payment: str = PAY
@@ -254,13 +255,17 @@ class Measurement:
             began_ms = time.time() * 1000
             await self._strike()
             answers = _believed(await paying.report())[critical.name]
-            other = _believed(await others.report())
+            other = dict(_believed(await others.report()))
         for crowd in crowds:
             if crowd.newcomers and (came := len(other[crowd.name])) < crowd.clients:
                 raise NotInjected(f"the load generator had time for {came} of {crowd.clients} connections only")
         judged_ms, ends_ms = began_ms + 1000 * SETTLED_S, began_ms + 1000 * trouble.lasts_s
         felt, whole = Felt.of(answers, judged_ms, ends_ms), Felt.of(answers, began_ms, ends_ms)
         normal = Felt.of(answers, normal_ms + 1000 * FIRST_S, normal_ms + 1000 * NORMAL_S)
+        if logins := other.pop(CRITICAL, ()):
+            whole = with_logins(whole, logins)
+            longest_ms = max(login.took_ms for login in logins)
+            scene.note(f"critical clients that log in: {_counted(logins)}, within {longest_ms / 1000:.1f} s")
         others_tps = round(Felt.of([*chain(*other.values())], began_ms, ends_ms).tps, 1)
         scene.note(f"normal: {_figures(normal)}")
         scene.note(
@@ -268,8 +273,8 @@ class Measurement:
             f"{whole.failed} failed"
         )
         scene.note(str(servers := most_of([look for look in looks if look.at_ms >= began_ms])))
-        for crowd in crowds:
-            scene.note(f"{crowd.name}: {_counted(other[crowd.name])}")
+        for name, theirs in other.items():
+            scene.note(f"{name}: {_counted(theirs)}")
         return Half(felt, whole, await self._failovers(epoch), began_ms, answers, normal, servers, others_tps)
 
     async def _climb(self, critical: Crowd) -> Climb:
@@ -356,6 +361,11 @@ class Measurement:
         finally:
             task.cancel()
             await asyncio.wait([task])
+
+
+def with_logins(felt: Felt, logins: Sequence[Answer]) -> Felt:
+    """A critical client that has not got in by the end is refused, whether or not he was told so."""
+    return replace(felt, refused=felt.refused + sum(bool(login.error) for login in logins))
 
 
 def without(protection: Mapping[str, object]) -> dict[str, Any]:

@@ -97,7 +97,10 @@ OVERLOAD = (
         "B6",
         Trouble(
             "5,000 new connections in 5 seconds",
-            (Crowd("newcomers", "", clients=5000, rate_per_s=1000, newcomers=True),),
+            (
+                Crowd("newcomers", "", clients=5000, rate_per_s=1000, newcomers=True),
+                Crowd("pay", "", clients=10, rate_per_s=1, newcomers=True),
+            ),
             {"classes": {"critical": CRITICAL, "normal": {"statements_max": 1}}},
             past_the_proxy=True,
         ),
