@@ -27,8 +27,13 @@ async def fates(dsn: str, count: int) -> Counter[str]:
 
 async def test_each_one_logs_in_asks_and_stays(cluster: Cluster, lasting: Server) -> None:
     await cluster.serve(lasting, 1)
-    proxy = await cluster.start(pooling="transaction", pool_size=2, max_clients=40)
-    assert await fates(cluster.dsn(), 50) == {"": 40, "53300": 10}
+    proxy = await cluster.start(pooling="transaction", pool_size=2)
+    told: list[str] = []
+    with closing(Newcomers(cluster.dsn(), "newcomers", lambda due_s, error: told.append(error))) as newcomers:
+        for _ in range(40):
+            newcomers.come(0.0)
+        await until(lambda: len(told) == 40)
+        assert (set(told), len(proxy.clients)) == ({""}, 40)
     assert b'proxy_transactions_total{database="app"} 40' in proxy.metrics()
 
 

@@ -33,11 +33,12 @@ from holdfast.drill.scenario import Action, Drill, Expectation, Load, NotInjecte
 from holdfast.local.orders import order
 from holdfast.local.ramp import read_proxy
 from holdfast.model.errors import HoldfastError
+from holdfast.model.timeouts import ProxyTimeouts
 
 LAG_MAX_MS, BACK_MS = 1000, 2000
 LATE_MS = 3000
 """A proxy looks four times a second; on a busy machine it is later."""
-EARLY_MS = 250 + PAST_STEP_MS
+EARLY_MS = ProxyTimeouts().sample_ms + PAST_STEP_MS
 """It counts lag from the last look that it remembers and the standby had all of: that was before the standby paused."""
 NORMAL_MAX_MS = 2000
 BACK_WITHIN_S = 30.0
