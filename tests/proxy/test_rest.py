@@ -166,6 +166,7 @@ def test_every_session_comes_to_rest(pooling: str) -> None:
     @example([("send", (ASKED + b"?\0\0\0\4", 0)), ("answer", (100,))])
     @example([("send", (m.query("copy t from stdin"), 0)), ("attach", ()), ("answer", (100,))])
     @example([("send", (ASKED + m.TERMINATE_MESSAGE, 0)), ("leave", ())])
+    @example([("suspect", (b"select 1", Standing.ALONE)), ("rival", (True,)), ("send", (ASKED, 0)), ("leave", ())])
     def play(events: list[Event]) -> None:
         asyncio.run(_play(pooling, events))
 

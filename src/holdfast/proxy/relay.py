@@ -89,6 +89,7 @@ class Relay(Entry):
         self._is_over = True
         if self._attaching is not None:
             self._stop_waiting(self._attaching)
+            self._attaching = None
         server, self.current = self.current, None
         if server is not None and self._has_sent_half:
             server.drop()  # it would wait for the other half
