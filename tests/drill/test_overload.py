@@ -85,8 +85,6 @@ def looks(left_s: float, back_s: float, left: int = 1) -> Membership:
 
 def test_a_standby_leaves_by_its_bound_and_comes_back_when_it_has_kept_up() -> None:
     assert looks(3, 23).problems() == []
-    assert replace(looks(2, 23), paused_ms=1100).problems() == []
-    assert "left 500 ms after" in replace(looks(2, 23), paused_ms=1500).problems()[0]
     assert "read from all the time" in looks(99, 99).problems()[0]
     assert "left 9000 ms after" in looks(10, 23).problems()[0]
     assert "before it had kept up" in looks(3, 21).problems()[0]

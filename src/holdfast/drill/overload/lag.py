@@ -13,7 +13,6 @@ from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass, field
 from typing import Final
 
-from holdfast.core.freshness import PAST_STEP_MS
 from holdfast.drill.faults.reads import CatchUp, FallBehind
 from holdfast.drill.overload.compare import (
     BEFORE_S,
@@ -33,13 +32,10 @@ from holdfast.drill.scenario import Action, Drill, Expectation, Load, NotInjecte
 from holdfast.local.orders import order
 from holdfast.local.ramp import read_proxy
 from holdfast.model.errors import HoldfastError
-from holdfast.model.timeouts import ProxyTimeouts
 
 LAG_MAX_MS, BACK_MS = 1000, 2000
 LATE_MS = 3000
 """A proxy looks four times a second; on a busy machine it is later."""
-EARLY_MS = ProxyTimeouts().sample_ms + PAST_STEP_MS
-"""It counts lag from the last look that it remembers and the standby had all of: that was before the standby paused."""
 NORMAL_MAX_MS = 2000
 BACK_WITHIN_S = 30.0
 LOOK_S = 0.1
@@ -94,7 +90,7 @@ class Membership:
         if left_ms is None:
             return ["the standby that replayed nothing was read from all the time"]
         found = []
-        if not LAG_MAX_MS - EARLY_MS <= left_ms <= LAG_MAX_MS + LATE_MS:
+        if not LAG_MAX_MS <= left_ms <= LAG_MAX_MS + LATE_MS:
             found.append(f"the standby left {left_ms:.0f} ms after it had replayed last; the bound is {LAG_MAX_MS} ms")
         if back_ms is None:
             found.append(f"the standby replayed again, and was not read from within {BACK_WITHIN_S:g} s")
