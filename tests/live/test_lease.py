@@ -4,15 +4,19 @@ from __future__ import annotations
 
 import asyncio
 import time
+from collections.abc import AsyncIterator
 
 import psycopg
 import pytest
 
 from holdfast.local.cluster import LocalCluster
+from holdfast.local.orders import order
+from holdfast.local.processes import postmaster_of
+from holdfast.local.supervisor import wait_until_ended
 from holdfast.model.server import ServerStatus
 from holdfast.model.timeouts import Timeouts
 from tests.installations import version_id
-from tests.live.conftest import children_named, until_whole
+from tests.live.conftest import children_named, connect, the_register, until_whole
 from tests.live.test_policy import (
     NEWEST,
     asynchronous,
@@ -24,7 +28,7 @@ from tests.live.test_policy import (
     process_of,
     until_reported,
 )
-from tests.live.test_processes import kill_process
+from tests.live.test_processes import kill_process, reconfigured
 
 __all__ = ["ordered"]
 pytestmark = [
@@ -35,14 +39,41 @@ LEASE_MS = 12_000
 
 
 @pytest.fixture
-async def patient(ordered: LocalCluster) -> LocalCluster:
-    """Its agents have a lease so long that one is started anew before it ends."""
-    for name in ordered.nodes:
-        with ordered.layout.node_config(name).open("a") as config:
-            config.write(f"\n[timeouts]\nlease_ms = {LEASE_MS}\n")
-        await kill_process(ordered, name)
-    await until_whole(ordered)
+async def long_lease(cluster: LocalCluster) -> AsyncIterator[None]:
+    async with reconfigured(cluster, f"[timeouts]\nlease_ms = {LEASE_MS}"):
+        await until_whole(cluster)
+        yield
+
+
+@pytest.fixture
+def patient(long_lease: None, ordered: LocalCluster) -> LocalCluster:
+    """Its agents have a lease so long that one is started anew before it ends, also on a busy machine."""
     return ordered
+
+
+async def test_a_killed_agent_finds_the_lease_of_its_former_life(patient: LocalCluster) -> None:
+    """So does one that is replaced in a pause. Only a server that outlives the former's lease shows it."""
+    before = await asynchronous(patient)
+    leader = before.committed.leader.node
+    server = postmaster(patient, leader)
+    async with await connect(patient.write_dsn) as connection:
+        await connection.execute("CREATE TABLE IF NOT EXISTS local_commits (id int)")
+        await kill_process(patient, leader)
+        await connection.execute("INSERT INTO local_commits VALUES (1)")
+    assert await outlives_a_lease(patient, leader)
+    await order(patient, "/policy", {"paused": True})
+    await until_reported(patient, leader, lambda r: r.rule == "pause.look")
+    process_of(patient, leader).terminate()
+    assert await outlives_a_lease(patient, leader)
+    await until_whole(patient)
+    after = await the_register(patient)
+    assert (after.epoch, after.committed.leader) == (before.epoch, before.committed.leader)
+    assert postmaster(patient, leader) == server
+
+
+async def outlives_a_lease(cluster: LocalCluster, node: str) -> bool:
+    server = postmaster_of(cluster.layout.data_dir(node))
+    return server is not None and not await wait_until_ended(server, LEASE_MS / 1000)
 
 
 async def test_an_agent_started_anew_without_the_store_leaves_the_guard_of_its_former_life(

@@ -36,7 +36,7 @@ from tests.live.conftest import (
     watch,
     watch_register,
 )
-from tests.live.test_processes import kill_process, postmaster_pid
+from tests.live.test_processes import postmaster_pid
 
 NEWEST = oldest_and_newest()[-1:]
 pytestmark = [
@@ -125,20 +125,6 @@ async def ended(process: psutil.Process) -> None:
     async with asyncio.timeout(WHOLE_S):
         while is_alive(process):  # noqa: ASYNC110
             await asyncio.sleep(0.01)  # another's child: nothing to await
-
-
-async def test_a_killed_agent_finds_the_lease_of_its_former_life(ordered: LocalCluster) -> None:
-    before = await asynchronous(ordered)
-    leader = before.committed.leader.node
-    pid = postmaster_pid(ordered, leader)
-    async with await connect(ordered.write_dsn) as connection:
-        await connection.execute("CREATE TABLE IF NOT EXISTS local_commits (id int)")
-        await kill_process(ordered, leader)
-        await connection.execute("INSERT INTO local_commits VALUES (1)")
-    await until_whole(ordered)
-    after = await the_register(ordered)
-    assert (after.epoch, after.committed.leader) == (before.epoch, before.committed.leader)
-    assert postmaster_pid(ordered, leader) == pid
 
 
 async def test_a_primary_whose_agent_is_frozen_is_killed_before_another_is_promoted(ordered: LocalCluster) -> None:

@@ -52,6 +52,21 @@ async def kill_process(cluster: LocalCluster, name: str) -> None:
 
 
 @contextlib.asynccontextmanager
+async def reconfigured(cluster: LocalCluster, sections: str) -> AsyncIterator[None]:
+    """All agents are started anew with these sections of TOML, and afterwards without them."""
+    plain = {node: cluster.layout.node_config(node).read_text() for node in cluster.nodes}
+    try:
+        for node, text in plain.items():
+            cluster.layout.node_config(node).write_text(f"{text}\n{sections}\n")
+            await kill_process(cluster, node)
+        yield
+    finally:
+        for node, text in plain.items():
+            cluster.layout.node_config(node).write_text(text)
+            await kill_process(cluster, node)
+
+
+@contextlib.asynccontextmanager
 async def just_started(cluster: LocalCluster, *nodes: str) -> AsyncIterator[None]:
     """Their agents are kept in the moment after a start: they listen, and have heard nothing of the store."""
     paths = [cluster.layout.node_config(node) for node in nodes]

@@ -15,7 +15,7 @@ from holdfast.model.capture import Capture
 from tests.installations import version_id
 from tests.live.conftest import children_named, connect, noted_by_all, until_whole
 from tests.live.test_policy import NEWEST, asynchronous, frozen, killed_for_good, ordered, postmaster
-from tests.live.test_processes import kill_process
+from tests.live.test_processes import reconfigured
 from tests.node.storage import KEY, FakeStorage, storage
 
 __all__ = ["ordered"]
@@ -32,23 +32,11 @@ async def place(ordered: LocalCluster, tmp_path: Path) -> AsyncIterator[FakeStor
     async with storage() as found:
         key_file = tmp_path / "key"
         key_file.write_text(f"{KEY.access_key_id} {KEY.secret}")
-        before = {node: ordered.layout.node_config(node).read_text() for node in ordered.nodes}
-        try:
-            for node, text in before.items():
-                assert "[capture]" not in text
-                assert "[timeouts]" not in text
-                capture = f'send_to = "{SENT_TO}"\ns3_endpoint = "{found.endpoint}"\ns3_key_file = "{key_file}"\n'
-                ordered.layout.node_config(node).write_text(
-                    f"{text}\n[capture]\n{capture}\n[timeouts]\ncapture_send_ms = 500\n"
-                )
-                await kill_process(ordered, node)
+        capture = f'send_to = "{SENT_TO}"\ns3_endpoint = "{found.endpoint}"\ns3_key_file = "{key_file}"\n'
+        async with reconfigured(ordered, f"[capture]\n{capture}\n[timeouts]\ncapture_send_ms = 500"):
             await until_whole(ordered)
             yield found
-        finally:
-            for node, text in before.items():
-                ordered.layout.node_config(node).write_text(text)
-                await kill_process(ordered, node)
-            await until_whole(ordered)
+        await until_whole(ordered)
 
 
 async def captured(cluster: LocalCluster) -> Capture:

@@ -341,10 +341,11 @@ class Agent:
             self._keeper.dismiss()
 
     def _leased_until_ms(self) -> int | None:
-        register, last = self._registry.register, self._last
-        if register is None or last is None:
+        """Known before the first look, too: an agent that saw no lease then would kill the server that it adopted."""
+        register, promise = self._registry.register, self._promise.current
+        if register is None or promise is None or promise.incarnation is None:
             return None
-        return self._keeper.until_ms(last.member, register.epoch)
+        return self._keeper.until_ms(Member(self._settings.node.name, promise.incarnation), register.epoch)
 
     def _is_bound(self) -> bool:
         """Whether a word given counts: with a quorum, recruits are safe without it."""

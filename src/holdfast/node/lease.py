@@ -62,9 +62,9 @@ class LeaseKeeper:
         self._found: tuple[int, str] | None = None
         """What a former agent left: until when, and for whom."""
 
-    def until_ms(self, leader: Member | None, epoch: int) -> int | None:
+    def until_ms(self, leader: Member, epoch: int) -> int | None:
         """Until when this leadership may acknowledge alone, the time for a kill taken off."""
-        if self._found is not None and leader is not None and self._found[1] == _about(leader, epoch):
+        if self._found is not None and self._found[1] == _about(leader, epoch):
             return self._found[0]
         return self._until_ms if self._held_for == (leader, epoch) else None
 

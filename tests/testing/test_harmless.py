@@ -1,0 +1,60 @@
+"""What is to be sat out is sat out. A needless failover breaks no rule of safety, so no campaign of seeds sees one."""
+
+from __future__ import annotations
+
+import random
+
+import pytest
+
+from holdfast.model.timeouts import Timeouts
+from holdfast.testing.faults import Fault
+from holdfast.testing.plan import Plan
+from holdfast.testing.run import Result, run
+from holdfast.testing.scenario import told
+
+SEEDS = range(3)
+WATCHED_MS = 2 * Timeouts().lease_ms
+
+CLUSTERS = {
+    "strict": ("at 700 policy durability=strict",),
+    "asynchronous": ("at 700 policy durability=asynchronous",),
+    "asynchronous and paused": ("at 700 policy durability=asynchronous", "at 1500 policy paused=true"),
+}
+HARMLESS = (
+    "kill-agent n1 for 100",
+    "kill-agent n1 for 1800",
+    "kill-agent n2 for 4000",
+    "freeze-agent n1 for 1500",
+    "freeze-postgres n1 for 800",
+    "freeze-host n1 for 500",
+    "isolate n1 for 400",
+    "isolate n2 for 4000",
+    "store-down for 6000",
+    "store-silent for 6000",
+)
+
+
+def played(seed: int, before: tuple[str, ...], what: str) -> Result:
+    """With the times of production; the fault comes at any moment of a heartbeat."""
+    fault = Fault.parse(f"at {4000 + random.Random(seed).randrange(1000)} {what}")
+    last_word = Fault(fault.at_ms + (fault.for_ms or 0) + WATCHED_MS, "policy", ("paused=false",))
+    return run(Plan(seed, 3, (*map(Fault.parse, before), fault, last_word)), timeouts=Timeouts())
+
+
+def harm(result: Result) -> list[str]:
+    """Each epoch that was opened, and each server that had to be started again."""
+    assert (result.violation, result.recovered) == (None, True)
+    return [line for line in told(result) if "recruiting" in line or "postgres.started" in line]
+
+
+@pytest.mark.parametrize("what", HARMLESS)
+@pytest.mark.parametrize("cluster", CLUSTERS)
+def test_the_primary_stays(cluster: str, what: str) -> None:
+    for seed in SEEDS:
+        result = played(seed, CLUSTERS[cluster], what)
+        assert not harm(result), "\n".join(told(result))
+
+
+def test_a_primary_that_acknowledges_alone_does_not_outlast_its_agent_by_a_lease() -> None:
+    result = played(0, CLUSTERS["asynchronous"], f"kill-agent n1 for {Timeouts().lease_ms}")
+    assert harm(result)
