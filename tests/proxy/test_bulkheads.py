@@ -219,6 +219,20 @@ async def test_who_can_get_no_connection_uses_up_no_quota(cluster: Cluster, last
         assert await held == 2
 
 
+async def test_a_statement_that_was_held_counts_once_towards_a_rate(cluster: Cluster, lasting: Server) -> None:
+    await cluster.serve(lasting, 1)
+    proxy = await cluster.start(pooling="transaction", hold_max_ms=120_000)
+    await bound(cluster, classes={"normal": {"statements_per_s": 0.01, "wait_max_ms": 1000}})
+    async with await cluster.connect() as session:
+        await proxy.desk.orders.pause("app")
+        held = asyncio.create_task(fetch(session, "select 2"))
+        await until(lambda: lane(cluster).held == 1)
+        proxy.desk.orders.resume("app")
+        assert await held == 2
+        with pytest.raises(psycopg.OperationalError, match=r"0\.01 a second"):
+            await session.execute("select 3")
+
+
 async def test_a_class_named_at_login_gives_up_what_it_does_not_use(cluster: Cluster, make_server: ServerMaker) -> None:
     server = make_server("n1")
     server.query(f"alter role {USER} connection limit 1")

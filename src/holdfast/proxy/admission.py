@@ -133,6 +133,12 @@ class Admission(Door):
             self.gate.give_back(permit)
             self._let_in()
 
+    def put_off(self, permit: Permit) -> None:
+        """A statement that was let in is not sent yet, and will ask again: it counts towards a rate only then."""
+        if permit.counted is not None:
+            permit.counted.refund()
+        self.give_back(permit)
+
     def lost(self, permit: Permit) -> None:
         """Its server is lost. Nobody gets the place before the next look: the others' servers may be going, too."""
         if permit.is_in:

@@ -158,12 +158,12 @@ class Entry(RepeatingPath):
             has_place = self._permit.begins(time.monotonic() * 1000)
             # After a slow login it asks again. Not after a wait for others' connections: that could go on for ever.
             if not has_place and server.since_s >= asked_s:
-                self.lane.admission.give_back(self._permit)
+                self.lane.admission.put_off(self._permit)
         self._go_on(server)
 
     def hold_begun(self) -> None:
         """Its place is of no use without a server, and clients of other databases may wait for it."""
-        self.lane.admission.give_back(self._permit)
+        self.lane.admission.put_off(self._permit)
 
     # for the console
 
@@ -313,7 +313,7 @@ class Entry(RepeatingPath):
         if self._refusal is not None:
             self.lane.counters.shed(self._permit.traffic_class)
         if self.current is None and self._share is None:
-            self.lane.admission.give_back(self._permit)
+            self.lane.admission.put_off(self._permit)
         self._go_on(None)
 
     def _note_beginning(self) -> None:

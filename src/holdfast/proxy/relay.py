@@ -164,7 +164,7 @@ class Relay(Entry):
                 self._client_cutter.push_back(buffer[start : frames[-1][2]])
                 if fate is Fate.WAIT:
                     if self._share is None or not self.lane.can_serve():
-                        self.lane.admission.give_back(self._permit)  # it was let in, and meanwhile has no server
+                        self.lane.admission.put_off(self._permit)  # it was let in, and meanwhile has no server
                     self._wait(self._attach())
                 return
         if begin < end:

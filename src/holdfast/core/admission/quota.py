@@ -68,6 +68,10 @@ class Tenant:
         if not must or (self.tokens >= _ALMOST_ONE and not self.waiting):
             self.tokens -= 1
 
+    def refund(self) -> None:
+        """A statement of it has not begun after all. The bucket holds no more for that than it ever does."""
+        self.tokens += 1
+
     def token_in_ms(self, quota: Quota, now_ms: float) -> float | None:
         """When its next statement may begin as far as the rate goes; None if that is not what it waits for."""
         if quota.statements_per_s is None:
