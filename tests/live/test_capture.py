@@ -48,7 +48,9 @@ async def test_a_killed_primary_is_captured_before_it_is_rewound(ordered: LocalC
     moments = [f for f in taken.files if f.kind is Kind.MOMENT]
     whys = [json.loads((Path(taken.directory) / FILES / f.stored).read_bytes())["why"] for f in moments]
     assert "the primary has ended" in whys
-    events = await noted_by_all(ordered, lambda events: any(e.kind == "capture.done" for e in events))
+    events = await noted_by_all(
+        ordered, lambda events: any((e.kind, e.source) == ("rewind.begun", old) for e in events)
+    )
     kinds = [e.kind for e in events if e.source == old]
     assert kinds.index("capture.done") < kinds.index("rewind.begun")
     assert any(taken.directory in words for words in incidents(events)[-1].evidence)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import json
 from collections.abc import Mapping
 
@@ -12,6 +13,7 @@ import pytest
 from holdfast.local.cluster import LocalCluster
 from holdfast.local.orders import read_headers
 from holdfast.local.outcome import find_outcome
+from holdfast.local.processes import kill_postgres
 from holdfast.model.errors import ConfigurationError
 from holdfast.model.outcome import Outcome
 from holdfast.model.register import Phase, Register
@@ -19,7 +21,7 @@ from tests.cli.running import assert_refused, holdfast
 from tests.installations import version_id
 from tests.live.conftest import connect, the_leader, the_register, until_whole
 from tests.live.test_lost import until_there, walsender
-from tests.live.test_policy import NEWEST, asynchronous, frozen, ordered, postmaster, process_of, until
+from tests.live.test_policy import NEWEST, asynchronous, frozen, ordered, process_of, until
 
 __all__ = ["ordered"]
 pytestmark = [
@@ -61,12 +63,11 @@ async def fail_over(cluster: LocalCluster, before: Register, *, ends: tuple[str,
     await until_recorded(cluster, "epoch.serving", before.epoch)
     standbys = [node for node in cluster.nodes if node != old]
     unable = [await walsender(cluster, old, node) for node in standbys]
-    async with frozen(*unable, process_of(cluster, old)):
+    async with frozen(*unable), contextlib.AsyncExitStack() as later:
         async with await connect(cluster.superuser_dsn(old, "app")) as connection:
             xids = [await written(connection, end) for end in ends]
-        server = postmaster(cluster, old)
-        for process in [server, *server.children(recursive=True)]:
-            process.kill()
+        await later.enter_async_context(frozen(process_of(cluster, old)))  # its lease ends within moments now
+        kill_postgres(cluster.layout.data_dir(old))
         after = await until(cluster, lambda r: r.phase is Phase.SERVING and r.epoch > before.epoch)
         answer = await find_outcome(cluster, xids[0], before.epoch)
         assert (answer.outcome, answer.rule, answer.is_there) == (Outcome.UNKNOWN, "unknown.not-listed", False)

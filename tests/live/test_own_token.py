@@ -16,6 +16,7 @@ from holdfast.local.cluster import LocalCluster
 from holdfast.local.lost import read_lost
 from holdfast.local.orders import order, read_headers
 from holdfast.local.outcome import find_own_token
+from holdfast.local.processes import kill_postgres
 from holdfast.model.lsn import Lsn
 from holdfast.model.outcome import Outcome, OutcomeAnswer, OwnQuestion
 from holdfast.model.register import Phase, Register
@@ -23,7 +24,7 @@ from tests.cli.running import assert_refused, holdfast
 from tests.installations import version_id
 from tests.live.conftest import connect, the_leader, the_register, until_whole
 from tests.live.test_lost import walsender
-from tests.live.test_policy import NEWEST, asynchronous, frozen, ordered, postmaster, process_of, until
+from tests.live.test_policy import NEWEST, asynchronous, frozen, ordered, process_of, until
 
 __all__ = ["ordered"]
 pytestmark = [
@@ -165,13 +166,12 @@ async def fail_over(cluster: LocalCluster, before: Register) -> None:
     """Lose the primary with what no standby has: a commit with a token, and one that is rolled back."""
     old = before.committed.leader.node
     unable = [await walsender(cluster, old, node) for node in cluster.nodes if node != old]
-    async with frozen(*unable, process_of(cluster, old)):
+    async with frozen(*unable), contextlib.AsyncExitStack() as later:
         async with await connect(cluster.superuser_dsn(old, "app")) as connection:
             await written(connection, "lost", "COMMIT")
             await written(connection, "undone", "ROLLBACK")
-        server = postmaster(cluster, old)
-        for process in [server, *server.children(recursive=True)]:
-            process.kill()
+        await later.enter_async_context(frozen(process_of(cluster, old)))  # its lease ends within moments now
+        kill_postgres(cluster.layout.data_dir(old))
         await until(cluster, lambda r: r.phase is Phase.SERVING and r.epoch > before.epoch)
         answer = await said(cluster, "lost", before.epoch)  # the log of the old primary is not listed yet
         assert (answer.rule, answer.is_there) == ("unknown.token-may-be-lost", False)

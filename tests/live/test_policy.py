@@ -15,6 +15,7 @@ from holdfast.core.choice import ChoiceReason
 from holdfast.core.incident import incidents
 from holdfast.local.cluster import LocalCluster
 from holdfast.local.orders import order
+from holdfast.local.processes import kill_postgres
 from holdfast.model.errors import HoldfastError
 from holdfast.model.event import Event
 from holdfast.model.keys import Keys
@@ -108,10 +109,8 @@ async def killed_for_good(cluster: LocalCluster, before: Register) -> Register:
     What is to be lost with it must have been written before: without its agent its lease ends within moments.
     """
     old = before.committed.leader.node
-    server = postmaster(cluster, old)
     async with frozen(process_of(cluster, old)):
-        for process in (server, *server.children(recursive=True)):
-            process.kill()
+        kill_postgres(cluster.layout.data_dir(old))
         return await until(cluster, lambda r: r.phase is Phase.SERVING and r.epoch > before.epoch)
 
 
@@ -240,13 +239,15 @@ async def test_a_paused_cluster_is_left_alone(ordered: LocalCluster) -> None:
     for node in ordered.nodes:
         await until_reported(ordered, node, lambda r: r.duty == "paused")
     await clients_notice_no_pause(ordered)
+    before = await the_register(ordered)
     await ordered.kill_postgres(standby)
     await ordered.kill_postgres(leader)
+    await asyncio.sleep(1.5 * Timeouts().leader_restart_grace_ms / 1000)  # in which nothing is to happen
     for node in (leader, standby):
         report = await until_reported(ordered, node, lambda r: r.status is ServerStatus.STOPPED)
         assert report.rule == "pause.look"
-    before = await the_register(ordered)
-    assert before.phase is Phase.SERVING
+    after = await the_register(ordered)
+    assert (after.epoch, after.phase) == (before.epoch, Phase.SERVING)
     await order(ordered, "/policy", {"paused": False})
     await until_whole(ordered)
     async with await connect(ordered.write_dsn) as connection:

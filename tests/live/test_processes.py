@@ -197,6 +197,9 @@ async def test_who_starts_while_the_primarys_agent_is_away_finds_the_primary(clu
             await connection.execute("CREATE TABLE IF NOT EXISTS found_again (id int)")
             cursor = await connection.execute("SELECT inet_server_port()")
             assert await cursor.fetchone() == (cluster.file.ports.nodes[leader].postgres,)
+        async with asyncio.timeout(WHOLE_S):
+            while await status_at(cluster, another(cluster, leader), "/replica") != 200:  # noqa: ASYNC110
+                await asyncio.sleep(0.05)  # an agent is asked, it does not call
     finally:
         agent.send(signal.SIGCONT)
     await until_whole(cluster)

@@ -31,10 +31,11 @@ async def lose_primary(cluster: LocalCluster, *, spoil: bool) -> tuple[str, int]
 
     ``spoil``: pg_rewind will refuse its directory, in which a directory lies where the source has a file.
     """
+    async with await connect(cluster.superuser_dsn(await the_leader(cluster), "app")) as connection:
+        await connection.execute("CREATE TABLE IF NOT EXISTS rejoining (i int)")  # while a standby confirms it
     before = await asynchronous(cluster)
     old = before.committed.leader.node
     async with await connect(cluster.superuser_dsn(old, "app")) as connection:
-        await connection.execute("CREATE TABLE IF NOT EXISTS rejoining (i int)")
         senders = children_named(postmaster(cluster, old), "walsender")
         assert senders
         async with frozen(*senders):

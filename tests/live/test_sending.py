@@ -36,6 +36,8 @@ async def place(ordered: LocalCluster, tmp_path: Path) -> AsyncIterator[FakeStor
         async with reconfigured(ordered, f"[capture]\n{capture}\n[timeouts]\ncapture_send_ms = 500"):
             await until_whole(ordered)
             yield found
+            await order(ordered, "/policy", {"durability": "strict"})  # then a primary can be without its agent
+            await until_whole(ordered)
         await until_whole(ordered)
 
 

@@ -150,13 +150,16 @@ class Control:
 
     async def cancel_planned(self) -> tuple[bool, str]:
         """Drop the planned switchover."""
-        if self._registry.planned is None:
+        plan = self._registry.planned
+        if plan is None:
             return False, "no switchover is planned"
         moment = self._journal.moment()
         try:
             await self._store.delete(self._keys.planned)
         except StoreUnavailable as error:
             return False, str(error)
+        if self._registry.planned is plan:  # the watch will say so later
+            self._registry.planned = None
         register = self._registry.register
         self._note("handover.unplanned", register.epoch if register else 0, moment)
         return True, "the planned switchover is dropped"
