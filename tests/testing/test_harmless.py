@@ -58,3 +58,13 @@ def test_the_primary_stays(cluster: str, what: str) -> None:
 def test_a_primary_that_acknowledges_alone_does_not_outlast_its_agent_by_a_lease() -> None:
     result = played(0, CLUSTERS["asynchronous"], f"kill-agent n1 for {Timeouts().lease_ms}")
     assert harm(result)
+
+
+def test_who_stood_still_together_with_the_primary_asks_it_before_calling_it_silent() -> None:
+    """As on a host of virtual machines; for less than `silence_ms`, but the last answers were not new either."""
+    for seed, at_ms in enumerate(range(6500, 7500, 50)):
+        everybody = ("freeze-host n2", "freeze-agent w1", "freeze-host n1")
+        frozen = (f"at {at_ms} {what} for 1300" for what in everybody)
+        script = ("at 700 policy durability=degrading", *frozen, "at 10000 policy paused=false")
+        result = run(Plan(seed, 2, tuple(map(Fault.parse, script)), witnesses=1), timeouts=Timeouts())
+        assert not harm(result), "\n".join(map(str, result.timeline))

@@ -149,6 +149,8 @@ def _refused(case: Case) -> str | None:
 
 def _silence(case: Case) -> str | None:
     s = case.sight
+    if s.agent.answered_last:
+        return None  # however long ago: then it is the observer that stood still
     heard_ms = s.now_ms - s.replication_age_ms if s.replication_age_ms is not None else 0
     signs_ms = (s.agent.answered_ms, s.sql.answered_ms, s.sql.held_ms, heard_ms, s.since_ms, s.awake_since_ms)
     silent_ms = s.now_ms - max(ms or 0 for ms in signs_ms)

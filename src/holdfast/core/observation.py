@@ -61,6 +61,8 @@ class Peer:
     asked_ms: int | None = None
     primary_ms: int | None = None
     """When it last said that its PostgreSQL runs as a primary."""
+    answered_last: bool = False
+    """Whether the last question that has come to an end was answered."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -75,21 +75,22 @@ class Peers:
         await self._reach.close()
 
     async def _ask(self, name: str, api_url: str) -> None:
-        before = self.known.get(name, Peer())
+        peer = before = replace(self.known.get(name, Peer()), answered_last=False)
         try:
             peer = await self._answer(before, api_url)
         except ConnectionRefusedError:
             peer = replace(before, refused_ms=monotonic_ms())
         except (OSError, TimeoutError, RegisterError):
-            peer = before
-        self.known[name] = replace(peer, asked_ms=monotonic_ms())
+            pass
+        finally:  # whatever went wrong, it has not answered
+            self.known[name] = replace(peer, asked_ms=monotonic_ms())
         self._on_news()
 
     async def _answer(self, before: Peer, api_url: str) -> Peer:
         report = await self._reach.ask(api_url)
         now_ms = monotonic_ms()
         primary_ms = now_ms if report.status is ServerStatus.PRIMARY else before.primary_ms
-        return replace(before, report=report, answered_ms=now_ms, primary_ms=primary_ms)
+        return replace(before, report=report, answered_ms=now_ms, primary_ms=primary_ms, answered_last=True)
 
 
 SESSIONS_MAX = 4
