@@ -114,7 +114,7 @@ def care(o: Observation, *, leads: bool = True, in_doubt: bool = False) -> Lease
 
 
 def test_the_guard_stays_with_a_server_that_may_acknowledge_alone() -> None:
-    """Only who surely waits for others, or cannot be replaced by anybody, goes without."""
+    """Only who surely waits for others goes without."""
     alone, reg = leader(Quorum(BOTH.members, 0), NO_QUORUM, N2, N3)
     silent = replace(alone, server=ServerView(ServerStatus.UNRESPONSIVE))
     assert care(alone) is LeaseCare.RENEW
@@ -123,7 +123,7 @@ def test_the_guard_stays_with_a_server_that_may_acknowledge_alone() -> None:
     assert care(alone, leads=False) is LeaseCare.LAPSE
     replaced = replace(reg, epoch=reg.epoch + 1, phase=Phase.RECRUITING)
     assert care(replace(alone, register=replaced)) is LeaseCare.LAPSE
-    assert care(replace(alone, register=None)) is LeaseCare.DISMISS
+    assert care(replace(alone, register=None)) is LeaseCare.BY_PLEDGES
     quorum, _ = leader(BOTH, BOTH, N2, N3)
     assert care(quorum) is LeaseCare.DISMISS
     assert care(quorum, in_doubt=True) is LeaseCare.RENEW

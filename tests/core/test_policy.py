@@ -107,3 +107,8 @@ def test_a_word_is_given_to_the_leader_of_the_register_only() -> None:
     assert not may_pledge(observation(), N3, 1)
     assert not may_pledge(observation(), N1, 2)
     assert not may_pledge(observation(promised=2), N1, 1)
+
+
+def test_without_a_register_a_word_is_given_by_who_has_joined_no_later_epoch() -> None:
+    assert may_pledge(observation(register=None, promised=2), N3, 2)
+    assert not may_pledge(observation(register=None, promised=3), N3, 2)

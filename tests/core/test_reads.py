@@ -9,10 +9,11 @@ import pytest
 from holdfast.core import actions as a
 from holdfast.core.leadership import decide
 from holdfast.core.observation import Observation
-from holdfast.core.reads import old_reads_are_over
+from holdfast.core.reads import old_reads_are_over, vouches_for_ms
 from holdfast.model.lsn import Lsn
 from holdfast.model.register import Phase, Quorum, Recruit, Register
-from holdfast.model.server import ServerStatus
+from holdfast.model.server import ServerStatus, ServerView
+from holdfast.model.vitals import Commits
 from tests.core.builders import (
     BARRIER,
     BOTH,
@@ -98,3 +99,13 @@ def test_local_commits_were_fenced_by_the_lease() -> None:
 def test_a_new_cluster_has_no_old_leader() -> None:
     first = replace(new_register(), committed=replace(new_register().committed, epoch=0))
     assert over(candidate(recruits=(), obeying={"p": 0}), first)
+
+
+def test_a_leader_vouches_for_no_longer_than_a_candidate_waits() -> None:
+    """It has a lease also before commits become local, and after: that one nobody waits for."""
+    alone = observation(server=ServerView(ServerStatus.PRIMARY, synchronous_names=""))
+    waiting = observation(server=ServerView(ServerStatus.PRIMARY, synchronous_names=str(BOTH)))
+    confirmed = Commits(age_ms=300, latency_ms=10)
+    assert [vouches_for_ms(alone, ms, confirmed) for ms in (-1, 400, 9000)] == [0, 400, TIMEOUTS.freshness_ms]
+    assert vouches_for_ms(waiting, 9000, confirmed) == TIMEOUTS.freshness_ms - 310
+    assert vouches_for_ms(waiting, 9000, Commits()) == 0

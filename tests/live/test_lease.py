@@ -13,10 +13,11 @@ from holdfast.local.cluster import LocalCluster
 from holdfast.local.orders import order
 from holdfast.local.processes import postmaster_of
 from holdfast.local.supervisor import wait_until_ended
+from holdfast.model.keys import Keys
 from holdfast.model.server import ServerStatus
 from holdfast.model.timeouts import Timeouts
 from tests.installations import version_id
-from tests.live.conftest import children_named, connect, the_register, until_whole
+from tests.live.conftest import another, children_named, connect, the_register, until_whole
 from tests.live.test_policy import (
     NEWEST,
     asynchronous,
@@ -28,7 +29,8 @@ from tests.live.test_policy import (
     process_of,
     until_reported,
 )
-from tests.live.test_processes import kill_process, reconfigured
+from tests.live.test_processes import kill_process, reconfigured, status_at
+from tests.live.test_recover import recovered, wait_until_alarmed
 
 __all__ = ["ordered"]
 pytestmark = [
@@ -86,12 +88,31 @@ async def test_an_agent_started_anew_without_the_store_leaves_the_guard_of_its_f
     began = time.monotonic()
     async with frozen(process_of(patient, "etcd")):
         await kill_process(patient, leader)
+        await status_at(patient, leader, "/health")
         assert is_alive(server)
         await ended(server)
-        assert time.monotonic() - began < LEASE_MS / 1000
+        assert LEASE_MS / 2000 < time.monotonic() - began < LEASE_MS / 1000
     await until_whole(patient)
     async with await psycopg.AsyncConnection.connect(patient.write_dsn, autocommit=True) as connection:
         await connection.execute("CREATE TABLE after_the_guard (id int)")
+
+
+async def test_without_a_register_local_commits_go_on_by_the_word_of_all_others(ordered: LocalCluster) -> None:
+    """One that says nothing may have a register, and take over by it."""
+    leader = (await asynchronous(ordered)).committed.leader.node
+    server = postmaster(ordered, leader)
+    async with await connect(ordered.write_dsn) as connection:
+        await ordered.store().delete(Keys(ordered.name).register)
+        await wait_until_alarmed(ordered)
+        await asyncio.sleep(1.5 * Timeouts().lease_ms / 1000)  # nothing is to happen for longer than a lease
+        await connection.execute("CREATE TABLE by_their_word AS SELECT 1 AS id")
+    async with frozen(process_of(ordered, another(ordered, leader))):
+        await ended(server)
+    await until_reported(ordered, leader, lambda r: r.status is ServerStatus.STOPPED and r.position is not None)
+    await recovered(ordered, "--yes")
+    await until_whole(ordered)
+    async with await connect(ordered.write_dsn) as connection:
+        assert await (await connection.execute("TABLE by_their_word")).fetchall() == [(1,)]
 
 
 async def test_the_guard_stays_with_a_server_that_does_not_answer(ordered: LocalCluster) -> None:

@@ -52,14 +52,14 @@ def test_the_countdown_is_started_renewed_and_stopped_with_the_magic_close(machi
 def test_a_device_that_is_not_there_is_told_at_the_start(tmp_path: Path) -> None:
     settings = FencingSettings(watchdog_device=tmp_path / "none")
     with pytest.raises(ConfigurationError, match=r"fencing\.watchdog_device"):
-        Watchdog(settings, lambda: True).check()
-    Watchdog(FencingSettings(), lambda: True).check()
+        Watchdog(settings, tmp_path, lambda: True).check()
+    Watchdog(FencingSettings(), tmp_path, lambda: True).check()
 
 
 async def test_it_is_armed_only_beside_a_primary_and_starves_with_the_agent(machine: Machine) -> None:
     guards = True
     settings = FencingSettings(watchdog_device=machine.path, watchdog_timeout_s=5)
-    watchdog = Watchdog(settings, lambda: guards)
+    watchdog = Watchdog(settings, machine.path.parent, lambda: guards)
     running = asyncio.create_task(watchdog.run())
     try:
         watchdog.turned()
@@ -76,6 +76,24 @@ async def test_it_is_armed_only_beside_a_primary_and_starves_with_the_agent(mach
         running.cancel()
         await asyncio.gather(running, return_exceptions=True)
         watchdog.close()
+
+
+async def test_the_countdown_of_a_killed_agent_is_the_next_ones(machine: Machine, tmp_path: Path) -> None:
+    settings = FencingSettings(watchdog_device=machine.path, watchdog_timeout_s=5)
+    killed, heir = (Watchdog(settings, tmp_path, lambda: True) for _ in range(2))
+    (tmp_path / "watchdog-armed").write_text("of another boot")
+    assert (killed.adopt(), machine.told()) == (False, b"")
+    running = asyncio.create_task(killed.run())  # without a turn, as while the store is away
+    try:
+        await _until(heir.adopt, turning=heir)
+        running.cancel()
+        heir.close()
+        assert machine.told().endswith(b"V")
+        assert not heir.adopt()
+    finally:
+        running.cancel()
+        await asyncio.gather(running, return_exceptions=True)
+        killed.close()
 
 
 async def _until(condition: object, turning: Watchdog) -> None:

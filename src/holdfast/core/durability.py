@@ -10,6 +10,7 @@ from holdfast.model.lease import LeaseRecord
 from holdfast.model.lsn import Lsn
 from holdfast.model.policy import Durability, Policy
 from holdfast.model.register import Member, Quorum, Register
+from holdfast.model.timeouts import Timeouts
 
 CLOCK_DRIFT_PERCENT = 2
 """How much faster or slower the clocks of two machines may run."""
@@ -59,11 +60,24 @@ def may_take(record: LeaseRecord | None, epoch: int) -> bool:
 
 
 def may_pledge(o: Observation, leader: Member, epoch: int) -> bool:
-    """Whether this node may promise a leader that is cut off from the store to join no epoch for a moment."""
+    """Whether this node may promise a leader that cannot use the store to join no epoch for a moment.
+
+    Without a register that it can obey, its own promise is all that it knows against that leader.
+    """
     register = o.register
-    if register is None or o.trouble is not None or o.promised > epoch:
+    if o.promised > epoch:
         return False
-    return register.leader == leader and register.epoch == epoch
+    return register is None or o.trouble is not None or (register.leader, register.epoch) == (leader, epoch)
+
+
+def lease_length_ms(record: LeaseRecord | None, timeouts: Timeouts) -> int:
+    """How long a lease must be taken to last by who does not hold it."""
+    return max(timeouts.lease_ms, record.length_ms if record is not None else 0)
+
+
+def may_have_pledged(node: str, register: Register | None) -> bool:
+    """Whether a former agent of this node may have given a word that counts: not to itself, nor under a quorum."""
+    return register is not None and is_local(register.committed.quorum) and register.committed.leader.node != node
 
 
 def is_revoked(o: Observation, register: Register) -> bool:
@@ -75,7 +89,7 @@ def lease_is_over(o: Observation, register: Register) -> bool:
     """Whether the lost leader's lease has ended on every clock."""
     if not is_revoked(o, register) or o.lease_renewed_ms is None:
         return False
-    lease_ms = o.timeouts.lease_ms * (100 + CLOCK_DRIFT_PERCENT) // 100
+    lease_ms = lease_length_ms(o.lease, o.timeouts) * (100 + CLOCK_DRIFT_PERCENT) // 100
     return o.now_ms - o.lease_renewed_ms >= lease_ms
 
 

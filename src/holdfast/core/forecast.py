@@ -7,7 +7,7 @@ from dataclasses import dataclass, field, replace
 
 from holdfast.core.choice import Wishes, choose
 from holdfast.core.coordination import prevote_passes, would_join
-from holdfast.core.durability import Allowance, confirmations, is_local
+from holdfast.core.durability import Allowance, confirmations, is_local, lease_length_ms
 from holdfast.core.observation import Observation, Peer
 from holdfast.model.lease import LeaseRecord
 from holdfast.model.policy import Policy, Promotion
@@ -204,7 +204,8 @@ def _waits(now: Standing) -> list[str]:
     if now.policy.promotion is Promotion.APPROVED:
         found.append("the policy asks for approval: a failover waits for `holdfast approve`")
     if not now.register.committed.quorum.k:
-        found.append(f"commits are local: who takes over waits until the lease ends ({now.timeouts.lease_ms} ms)")
+        length_ms = lease_length_ms(now.lease, now.timeouts)
+        found.append(f"commits are local: who takes over waits until the lease ends ({length_ms} ms)")
     return found
 
 

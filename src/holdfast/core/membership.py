@@ -65,6 +65,8 @@ class LeaseCare(Enum):
     """This leader acknowledges alone, or is about to."""
     GO_ON = auto()
     """It does not answer, and may acknowledge as soon as it does: what was done for its lease is still done."""
+    BY_PLEDGES = auto()
+    """It has no register to obey, but others may have one, and replace it: only their word lengthens its lease."""
     LAPSE = auto()
     """It leads no more: the guard stays until the server has ended."""
     DISMISS = auto()
@@ -75,7 +77,7 @@ def lease_care(o: Observation, *, leads: bool, in_doubt: bool) -> LeaseCare:
     """``leads``: whether this node's duty is that of a serving leader; ``in_doubt``: a swap to k = 0 may have been."""
     register, status = o.register, o.server.status
     if register is None or o.trouble is not None:
-        return LeaseCare.DISMISS  # nobody can be promoted without a register, so writes go on
+        return LeaseCare.BY_PLEDGES
     if not leads or register.phase is not Phase.SERVING:
         return LeaseCare.LAPSE
     if status is ServerStatus.UNRESPONSIVE:

@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 from holdfast.core.durability import CLOCK_DRIFT_PERCENT, is_local
+from holdfast.core.membership import in_effect
 from holdfast.core.observation import Observation
 from holdfast.model.register import Register
 from holdfast.model.server import ServerStatus
+from holdfast.model.vitals import Commits
 
 _NO_PRIMARY = (ServerStatus.STOPPED, ServerStatus.ABSENT, ServerStatus.STARTING, ServerStatus.STANDBY)
 
@@ -26,6 +28,18 @@ def old_reads_are_over(o: Observation, register: Register) -> bool:
     silent_ms = [r.silent_ms for r in o.recruits if r.epoch == register.epoch and r.member in members]
     freshness_ms = o.timeouts.freshness_ms * (100 + CLOCK_DRIFT_PERCENT) // 100
     return o.now_ms - o.phase_since_ms + min(silent_ms, default=0) >= freshness_ms
+
+
+def vouches_for_ms(o: Observation, lease_left_ms: int, confirmed: Commits) -> int:
+    """For how long a leader is surely the only one: by its lease if its commits are local, else by its quorum's word.
+
+    Never for longer than ``freshness_ms``: as soon as a quorum is in force again, a candidate waits for no more.
+    """
+    if is_local(in_effect(o.server.synchronous_names)):
+        return max(0, min(lease_left_ms, o.timeouts.freshness_ms))
+    if confirmed.age_ms is None or confirmed.latency_ms is None:
+        return 0
+    return max(0, o.timeouts.freshness_ms - confirmed.age_ms - confirmed.latency_ms)
 
 
 def is_fenced(o: Observation, register: Register) -> bool:

@@ -25,6 +25,8 @@ class LeaseRecord:
     revoked: bool = False
     renewed_revision: int = 0
     """Of a revoked lease: the revision of its last renewal, so that others can tell whether they have seen that."""
+    length_ms: int = 0
+    """For how long the holder may rely on this renewal: its ``lease_ms`` need not be that of who waits for it."""
 
     __pydantic_config__ = ConfigDict(extra="forbid")
 

@@ -80,7 +80,9 @@ class Timeouts(BaseModel):
     """A member that has not streamed for this long leaves S: with it, the next loss could block the cluster."""
 
     freshness_ms: int = Field(1000, ge=200, le=60_000)
-    """Without the store, a proxy trusts the primary this long after the primary's quorum last confirmed a commit."""
+    """Without the store, a proxy trusts the primary this long after the primary's quorum last confirmed a commit.
+
+    Give all nodes the same: a candidate waits for its own."""
 
     proxy_lease_s: int = Field(2, ge=1, le=60)
     """With the store, a proxy trusts the register this long; a new primary waits for a silent proxy as long."""

@@ -14,6 +14,7 @@ from holdfast.core.durability import may_pledge
 from holdfast.core.leadership import Decision, Duty, Situation, decide
 from holdfast.core.membership import LeaseCare, change_of, lease_care
 from holdfast.core.observation import Observation
+from holdfast.core.reads import vouches_for_ms
 from holdfast.model.errors import (
     ConfigurationError,
     EnvironmentFault,
@@ -35,7 +36,7 @@ from holdfast.node.control import Control
 from holdfast.node.fencing import Fencing
 from holdfast.node.hooks import Hooks
 from holdfast.node.isolation import Isolation
-from holdfast.node.lease import Leadership, LeaseKeeper
+from holdfast.node.lease import Leadership, LeaseKeeper, Pledge
 from holdfast.node.observer import Look, Observer
 from holdfast.node.pace import is_urgent
 from holdfast.node.parts import Parts
@@ -88,7 +89,7 @@ class Agent:
         )  # fmt: skip
         self._performer.creating = bootstrap
         self._keeper = LeaseKeeper(
-            parts.server, parts.store, self._registry, keys, timeouts, self._ask_members, self._wake.set
+            parts.server, parts.store, self._registry, keys, timeouts, self._peers, self._wake.set
         )
         self.control = Control(
             parts.server, parts.store, self._registry, keys, parts.journal, timeouts, lambda: self._last
@@ -99,9 +100,9 @@ class Agent:
         self._hooks = Hooks(settings.hooks, settings.cluster.name, name, parts.journal, timeouts.kill_ms)
         self._fencing = Fencing(settings.fencing, settings.cluster.name, name, parts.journal, timeouts.kill_ms)
         self._isolation = Isolation(settings, parts.gate, parts.store, parts.journal, self._wake.set)
-        self._watchdog = Watchdog(settings.fencing, lambda: self._guards_primary)
+        self._watchdog = Watchdog(settings.fencing, settings.node.state_dir, lambda: self._guards_primary)
         self._guards_primary = False
-        self._pledged_until_ms = monotonic_ms() + timeouts.lease_ms  # a former life may have given its word
+        self._pledge = Pledge(name, self._registry, timeouts)
         self._last: Observation | None = None
         self._decision: Decision | None = None
         self._rule_noted: str | None = None
@@ -127,6 +128,7 @@ class Agent:
             self._performer.creating = self._performer.creating and promise.epoch == 0
         if self._server.system_identifier() is not None and not self._is_spoken_for():
             await self._name_directory()
+        self._guards_primary = self._watchdog.adopt()
 
     async def run(self) -> None:
         """Observe, decide and apply until `stop`; raises ConfigurationError or EnvironmentFault before the start."""
@@ -143,8 +145,8 @@ class Agent:
                 endpoints = self._settings.store.endpoints
                 await self._registry.wait_for_store(endpoints, limit_ms, self._wake, lambda: self._stopping)
                 while not self._stopping:
-                    await self._turn()
                     self._watchdog.turned()
+                    await self._turn()
                     await self._rest()
             finally:
                 for helper in helpers:
@@ -324,7 +326,7 @@ class Agent:
             lease=self._registry.lease,
             lease_renewed_ms=self._registry.lease_renewed_ms,
             leased_until_ms=self._leased_until_ms(),
-            pledged_until_ms=self._pledged_until_ms if self._is_bound() else None,
+            pledged_until_ms=self._pledge.until_ms(),
         )
 
     # ---- the lease --------------------------------------------------------------------------------------------
@@ -334,7 +336,9 @@ class Agent:
         care = lease_care(o, leads=leads, in_doubt=self._performer.in_doubt)
         if care is LeaseCare.RENEW and o.member is not None and o.register is not None:
             lsn = o.server.position.lsn if o.server.position else None
-            self._keeper.want(Leadership(o.member, o.register.epoch, lsn))
+            self._keeper.want(Leadership(o.member, o.register.epoch, lsn, o.register.voters))
+        elif care is LeaseCare.BY_PLEDGES:
+            self._keeper.distrust_store()
         elif care is LeaseCare.LAPSE:
             self._keeper.want(None)
         elif care is LeaseCare.DISMISS:
@@ -347,23 +351,12 @@ class Agent:
             return None
         return self._keeper.until_ms(Member(self._settings.node.name, promise.incarnation), register.epoch)
 
-    def _is_bound(self) -> bool:
-        """Whether a word given counts: with a quorum, recruits are safe without it."""
-        register = self._registry.register
-        return register is not None and register.committed.quorum.k == 0
-
-    async def _ask_members(self, leadership: Leadership) -> bool:
-        register = self._registry.register
-        if register is None or register.phase is not Phase.SERVING or register.epoch != leadership.epoch:
-            return False
-        return await self._peers.pledges(register.voters, leadership.leader, leadership.epoch)
-
-    def pledge(self, leader: Member, epoch: int) -> bool:
-        """Promise a leader that is cut off from the store to join no epoch for the length of a lease; if possible."""
+    def pledge(self, leader: Member, epoch: int, for_ms: int) -> bool:
+        """Promise a leader that cannot use the store to join no epoch for the length of its lease; if possible."""
         o = self._last
         if o is None or not may_pledge(o, leader, epoch) or self._registry.register != o.register:
             return False
-        self._pledged_until_ms = monotonic_ms() + self._timeouts.lease_ms
+        self._pledge.give(for_ms)
         return True
 
     def _leading_record(self) -> NodeRecord | None:
@@ -458,15 +451,10 @@ class Agent:
 
     def fresh_for_ms(self) -> int:
         """For how long the primary here is surely the only one: by its quorum's last word, or by its lease."""
-        now_ms, leased_until_ms = monotonic_ms(), self._leased_until_ms()
-        if not self.serves_writes():
+        if self._last is None or not self.serves_writes():
             return 0
-        if leased_until_ms is not None:
-            return max(0, leased_until_ms - now_ms)
-        confirmed = self._pulse.vitals().quorum
-        if confirmed.age_ms is None or confirmed.latency_ms is None:
-            return 0
-        return max(0, self._timeouts.freshness_ms - confirmed.age_ms - confirmed.latency_ms)
+        lease_left_ms = (self._leased_until_ms() or 0) - monotonic_ms()
+        return vouches_for_ms(self._last, lease_left_ms, self._pulse.vitals().quorum)
 
     def is_healthy(self) -> bool:
         """Whether PostgreSQL answers its agent."""

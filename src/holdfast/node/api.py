@@ -59,7 +59,7 @@ class Subject(Protocol):
         """Whether PostgreSQL answers its agent."""
         ...
 
-    def pledge(self, leader: Member, epoch: int) -> bool:
+    def pledge(self, leader: Member, epoch: int, for_ms: int) -> bool:
         """Promise a leader that is cut off from the store to join no epoch for a moment; whether that was possible."""
         ...
 
@@ -317,9 +317,12 @@ class Api:
 
     async def _pledge(self, wanted: dict[str, Any]) -> Answer:
         leader, epoch = Member.parse(str(wanted.get("leader"))), wanted.get("epoch")
-        if leader is None or not isinstance(epoch, int):
-            raise ConfigurationError('the body must be JSON such as {"leader": "n1_0123abcd", "epoch": 3}')
-        given = self._subject.pledge(leader, epoch)
+        for_ms = wanted.get("for_ms", 0)
+        if leader is None or not isinstance(epoch, int) or not isinstance(for_ms, int):
+            raise ConfigurationError(
+                'the body must be JSON such as {"leader": "n1_0123abcd", "epoch": 3, "for_ms": 3000}'
+            )
+        given = self._subject.pledge(leader, epoch, for_ms)
         return given, "promised" if given else "this node knows of another leader or epoch"
 
 

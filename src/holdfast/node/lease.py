@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable
+from collections.abc import Callable
 from dataclasses import dataclass
 
 import structlog
 
-from holdfast.core.durability import may_take
+from holdfast.core.durability import lease_length_ms, may_have_pledged, may_take
 from holdfast.model.errors import PostgresError, StoreUnavailable
 from holdfast.model.keys import Keys
 from holdfast.model.lease import LeaseRecord
@@ -17,6 +17,7 @@ from holdfast.model.register import Member
 from holdfast.model.timeouts import Timeouts
 from holdfast.node.clock import monotonic_ms
 from holdfast.node.parts import LocalServer
+from holdfast.node.peers import Peers
 from holdfast.node.registry import Registry
 from holdfast.store.contract import Entry, Store
 
@@ -25,11 +26,33 @@ log = structlog.get_logger(__name__)
 
 @dataclass(frozen=True, slots=True)
 class Leadership:
-    """Whose lease it is: a leader, its epoch, and where its log ends now."""
+    """Whose lease it is: a leader, its epoch, where its log ends now, and who could replace it."""
 
     leader: Member
     epoch: int
     lsn: Lsn | None
+    voters: tuple[str, ...]
+
+
+class Pledge:
+    """The word that this node has given a leader: to join no epoch for a while."""
+
+    def __init__(self, node: str, registry: Registry, timeouts: Timeouts) -> None:
+        self._node = node
+        self._registry = registry
+        self._timeouts = timeouts
+        self._started_ms = self._given_until_ms = monotonic_ms()
+
+    def give(self, for_ms: int) -> None:
+        """For as long as the leader asks, and at least for the length of a lease here."""
+        until_ms = monotonic_ms() + max(for_ms, self._timeouts.lease_ms)
+        self._given_until_ms = max(self._given_until_ms, until_ms)
+
+    def until_ms(self) -> int:
+        """When it ends; so does one that a former agent may have given."""
+        if not may_have_pledged(self._node, self._registry.register):
+            return self._given_until_ms
+        return max(self._given_until_ms, self._started_ms + lease_length_ms(self._registry.lease, self._timeouts))
 
 
 class LeaseKeeper:
@@ -42,20 +65,20 @@ class LeaseKeeper:
         registry: Registry,
         keys: Keys,
         timeouts: Timeouts,
-        ask_members: Callable[[Leadership], Awaitable[bool]],
+        peers: Peers,
         on_change: Callable[[], None],
     ) -> None:
-        """``ask_members``: whether every other voter pledges to join no epoch for the length of a lease."""
         self._server = server
         self._store = store
         self._registry = registry
         self._keys = keys
         self._timeouts = timeouts
-        self._ask_members = ask_members
+        self._peers = peers
         self._on_change = on_change
         self._wanted: Leadership | None = None
         self._is_needed = True
         """Whether the server may acknowledge alone, for all that is known: then its guard is left alone."""
+        self._trusts_store = True
         self._kick = asyncio.Event()
         self._held_for: tuple[Member, int] | None = None
         self._until_ms: int | None = None
@@ -74,10 +97,14 @@ class LeaseKeeper:
 
     def want(self, leadership: Leadership | None) -> None:
         """Keep this lease from now on; None: let it run out, and the guard end the server that still runs then."""
-        self._is_needed = True
+        self._is_needed = self._trusts_store = True
         before, self._wanted = self._wanted, leadership
         if (before and _whose(before)) != (leadership and _whose(leadership)):
             self._kick.set()
+
+    def distrust_store(self) -> None:
+        """Until the next `want`, a renewal there proves nothing: the store may not be the one that others obey."""
+        self._trusts_store = False
 
     def dismiss(self) -> None:
         """Nothing is acknowledged without others any more: neither lease nor guard is needed."""
@@ -114,14 +141,10 @@ class LeaseKeeper:
 
     async def _extend(self, wanted: Leadership) -> None:
         began_ms = monotonic_ms()
-        try:
-            async with asyncio.timeout(2 * self._timeouts.heartbeat_interval_ms / 1000):
-                extended = await self._renew(wanted)
-        except (StoreUnavailable, TimeoutError) as error:
-            # Members can lengthen what the store has granted, and only for as long as the store is away.
-            log.warning("lease.store_away", error=str(error))
-            began_ms, held_ms = monotonic_ms(), self.until_ms(*_whose(wanted))
-            extended = held_ms is not None and held_ms > began_ms and await self._ask_members(wanted)
+        extended = await self._ask_store(wanted) if self._trusts_store else None
+        if extended is None:  # voters can lengthen what the store has granted, but grant nothing
+            began_ms = monotonic_ms()
+            extended = self._left_ms(wanted) > 0 and await self._peers.pledges(wanted.voters, *_whose(wanted))
         if not extended:
             return
         until_ms = began_ms + self._timeouts.lease_ms - self._timeouts.lease_margin_ms
@@ -133,11 +156,25 @@ class LeaseKeeper:
         self._held_for, self._until_ms = _whose(wanted), until_ms
         self._found = None
 
+    def _left_ms(self, wanted: Leadership) -> int:
+        return (self.until_ms(*_whose(wanted)) or 0) - monotonic_ms()
+
+    async def _ask_store(self, wanted: Leadership) -> bool | None:
+        """Whether it has renewed the lease; None if it is away."""
+        try:
+            async with asyncio.timeout(2 * self._timeouts.heartbeat_interval_ms / 1000):
+                return await self._renew(wanted)
+        except (StoreUnavailable, TimeoutError) as error:
+            log.warning("lease.store_away", error=str(error))
+            return None
+
     async def _renew(self, wanted: Leadership) -> bool:
         record, revision = self._registry.lease, self._registry.lease_revision
         if not may_take(record, wanted.epoch):
             return False
-        new = LeaseRecord(wanted.leader, wanted.epoch, wanted.lsn)
+        # The guard may still have the later deadline of a former agent, whose leases were longer.
+        length_ms = max(self._timeouts.lease_ms, self._left_ms(wanted) + self._timeouts.lease_margin_ms)
+        new = LeaseRecord(wanted.leader, wanted.epoch, wanted.lsn, length_ms=length_ms)
         swapped = await self._store.compare_and_swap(self._keys.lease, new.to_json(), revision)
         if swapped is not None:
             self._registry.lease_is_now(Entry(self._keys.lease, new.to_json(), swapped))

@@ -82,7 +82,7 @@ class HttpReach:
     async def pledge(self, api_url: str, leader: Member, epoch: int) -> bool:
         """See `PeerReach.pledge`."""
         headers = {"Authorization": f"Bearer {self._token}"}
-        body = {"leader": leader.application_name, "epoch": epoch}
+        body = {"leader": leader.application_name, "epoch": epoch, "for_ms": self._timeouts.lease_ms}
         try:
             async with self._open().post(f"{api_url}/pledge", json=body, headers=headers) as response:
                 self._follow_clock(response)

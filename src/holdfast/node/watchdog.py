@@ -7,6 +7,7 @@ a "V" just before the close stops it (magic close).
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import fcntl
 import os
 import struct
@@ -18,6 +19,7 @@ import structlog
 from holdfast.model.errors import ConfigurationError
 from holdfast.model.settings import FencingSettings
 from holdfast.node.clock import monotonic_ms
+from holdfast.postgres.disk import BOOT_ID
 
 log = structlog.get_logger(__name__)
 
@@ -72,40 +74,67 @@ class WatchdogDevice:
 
 
 class Watchdog:
-    """Armed while there is a primary here; kept alive while the agent turns."""
+    """Armed while there is a primary here; kept alive while the agent turns.
 
-    def __init__(self, settings: FencingSettings, guards_primary: Callable[[], bool]) -> None:
+    The countdown of an agent that was killed goes on, and the device cannot be asked whether it does without starting
+    one. So a note in ``state_dir`` names the boot in which it was armed.
+    """
+
+    def __init__(self, settings: FencingSettings, state_dir: Path, guards_primary: Callable[[], bool]) -> None:
         device = settings.watchdog_device
         self._device = WatchdogDevice(device, settings.watchdog_timeout_s) if device is not None else None
         self._timeout_ms = settings.watchdog_timeout_s * 1000
         self._guards_primary = guards_primary
         self._turned_ms: int | None = None
+        self._note = state_dir / "watchdog-armed"
+        self._noted: bool | None = None
+        self._noting: asyncio.Task[None] | None = None
 
     def check(self) -> None:
         """Raises ConfigurationError if there is a device and it cannot be used."""
         if self._device is not None:
             self._device.check()
 
+    def adopt(self) -> bool:
+        """Go on with the countdown that a former agent has left running; False if there is none."""
+        if self._device is None:
+            return False
+        with contextlib.suppress(OSError):  # no note; a device that fails is told of when it is needed
+            if self._note.read_bytes() == BOOT_ID.read_bytes():
+                self._device.keep_alive()
+        return self._device.armed
+
     def turned(self) -> None:
-        """The agent has looked, decided and acted."""
+        """The agent begins a turn. Before its first it waits for the store, which is no reason for a reset."""
         self._turned_ms = monotonic_ms()
 
     async def run(self) -> None:
         """Keep the device as it should be, for ever. The countdown goes on after that, until `close`."""
         while self._device is not None:
             self._once(self._device)
+            if self._noted != self._device.armed and (self._noting is None or self._noting.done()):
+                # Not waited for: the disk may hang.
+                self._noting = asyncio.create_task(asyncio.to_thread(self._write_note, self._device.armed))
             await asyncio.sleep(self._timeout_ms / _KEEP_ALIVES_PER_TIMEOUT / 1000)
 
     def close(self) -> None:
         """The server has been stopped for certain: stop the countdown."""
         if self._device is not None:
             self._device.disarm()
+            self._write_note(armed=False)
+
+    def _write_note(self, armed: bool) -> None:
+        try:
+            self._note.write_bytes(BOOT_ID.read_bytes() if armed else b"")
+            self._noted = armed
+        except OSError as error:
+            log.warning("watchdog.not_noted", reason=error.strerror)
 
     def _once(self, device: WatchdogDevice) -> None:
         try:
             if not self._guards_primary():
                 device.disarm()
-            elif self._turned_ms is not None and monotonic_ms() - self._turned_ms < self._timeout_ms // 2:
+            elif self._turned_ms is None or monotonic_ms() - self._turned_ms < self._timeout_ms // 2:
                 device.keep_alive()
             else:
                 log.error("watchdog.starving", reason="the agent does not turn any more")

@@ -188,7 +188,7 @@ class Witness:
         """Whether it can vote."""
         return self._registry.connected and self._hands.alarm is None
 
-    def pledge(self, leader: Member, epoch: int) -> bool:
+    def pledge(self, leader: Member, epoch: int, for_ms: int) -> bool:
         """Promise a leader that is cut off from the store to join no epoch: a witness joins none anyway."""
         return self._last is not None and may_pledge(self._last, leader, epoch)
 

@@ -25,7 +25,7 @@ _PROBE_FILE = "storage-probe"
 _PROBE_BYTES = 4096
 _COMPLETED = (4, 15)
 """Fields of a device's ``stat``: writes completed, and flushes (since Linux 5.5)."""
-_BOOT_ID = Path("/proc/sys/kernel/random/boot_id")
+BOOT_ID = Path("/proc/sys/kernel/random/boot_id")
 
 
 class DiskSilent(PostgresError):
@@ -104,7 +104,7 @@ def space_of(directory: Path) -> Space | None:
     """Room on the file system of a directory; None if there is no such directory."""
     try:
         found, device = os.statvfs(directory), os.stat(directory).st_dev
-        boot_id = _BOOT_ID.read_text().strip()
+        boot_id = BOOT_ID.read_text().strip()
     except OSError:
         return None
     free, total = found.f_bavail * found.f_frsize, found.f_blocks * found.f_frsize

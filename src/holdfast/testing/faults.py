@@ -6,6 +6,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
+from holdfast.model.timeouts import Timeouts
 from holdfast.testing.loop import Process
 from holdfast.testing.store import HOST as STORE
 
@@ -239,6 +240,13 @@ def _policy(world: World, args: tuple[str, ...]) -> None:
             return
 
 
+def _timeouts(world: World, args: tuple[str, ...]) -> None:
+    """``timeouts n1 lease_ms=9000``: in that node's file, so for its next agent."""
+    host, changes = world.hosts[args[0]], dict(arg.split("=", 1) for arg in args[1:])
+    timeouts = Timeouts.model_validate({**host.settings.timeouts.model_dump(), **changes})
+    host.settings = host.settings.model_copy(update={"timeouts": timeouts})
+
+
 KINDS: dict[str, Act] = {
     "kill-postgres": _kill_postgres,
     "kill-agent": _kill_agent,
@@ -268,5 +276,6 @@ KINDS: dict[str, Act] = {
     "slow-replay": _slow_replay,
     "switchover": _switchover,
     "policy": _policy,
+    "timeouts": _timeouts,
 }
 """Every kind of fault, by the name under which it is written down."""

@@ -220,6 +220,7 @@ class PeersAtDistance:
     def __init__(self, host: Machine, timeouts: Timeouts) -> None:
         self._host = host
         self._deadline_s = timeouts.peer_timeout_ms / 1000
+        self._lease_ms = timeouts.lease_ms
 
     async def ask(self, api_url: str) -> NodeReport:
         """See `PeerReach.ask`."""
@@ -266,7 +267,7 @@ class PeersAtDistance:
             self._host.world.loop.call_soon(self._pledge, target, voter, leader, epoch, answer)
 
     def _pledge(self, target: Machine, voter: Voter, leader: Member, epoch: int, answer: asyncio.Future[bool]) -> None:
-        given = voter.pledge(leader, epoch)
+        given = voter.pledge(leader, epoch, self._lease_ms)
         self._host.world.network.send(target.name, self._host.name, _settle, answer, given)
 
     async def close(self) -> None:

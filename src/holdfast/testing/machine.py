@@ -27,7 +27,7 @@ class Voter(Protocol):
 
     def report(self) -> NodeReport: ...  # noqa: D102
 
-    def pledge(self, leader: Member, epoch: int) -> bool: ...  # noqa: D102
+    def pledge(self, leader: Member, epoch: int, for_ms: int) -> bool: ...  # noqa: D102
 
 
 class Machine(ABC):
