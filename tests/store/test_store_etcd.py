@@ -205,6 +205,20 @@ async def test_a_watch_moves_to_another_member_and_misses_nothing(
     assert at_the_last.count(Resync) == 1
 
 
+async def test_leases_are_in_the_files_of_which_a_backup_is_made(
+    own_etcd: EtcdProcess, keys: Keys, etcd_store: MakeStore
+) -> None:
+    store = etcd_store(own_etcd.settings())
+    lease = await store.grant_lease(300)
+    await store.put(keys.register, b"leased", lease)
+    own_etcd.stop()
+    own_etcd.start()
+    store = etcd_store(own_etcd.settings())
+    assert await store.keep_alive(lease)
+    await store.revoke_lease(lease)
+    assert await store.get(keys.register) is None
+
+
 async def test_a_store_restored_from_a_backup_is_resynced(
     own_etcd: EtcdProcess, keys: Keys, etcd_store: MakeStore, watching: Watching, tmp_path: Path
 ) -> None:

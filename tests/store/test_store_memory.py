@@ -95,3 +95,16 @@ async def test_a_restored_backup_is_a_resync(watching: Watching) -> None:
     assert watcher.count(Resync) == 2
     await store.put("/x", b"newer")
     await watcher.until(lambda w: w.now == {"/x": b"newer"})
+
+
+async def test_the_leases_of_a_backup_come_back_with_it_and_end_as_in_etcd() -> None:
+    now_s = 0.0
+    backend = MemoryBackend(lambda: now_s)
+    store = MemoryStore("main", backend)
+    await store.put("/x", b"leased", await store.grant_lease(2))
+    backup = backend.backup()
+    now_s = 100.0
+    backend.restore(backup)
+    assert await store.get("/x") is not None
+    now_s = 102.0
+    assert await store.get("/x") is None

@@ -72,9 +72,10 @@ class _Granted:
 
 @dataclass(frozen=True, slots=True)
 class Backup:
-    """A copy of all keys, as `MemoryBackend.backup` made it."""
+    """A copy of all keys and leases, as `MemoryBackend.backup` made it."""
 
     state: _State
+    leases: dict[int, _Granted]
 
 
 class MemoryBackend:
@@ -109,12 +110,15 @@ class MemoryBackend:
 
     def backup(self) -> Backup:
         """A copy of all keys now."""
-        return Backup(copy.deepcopy(self._state))
+        return Backup(copy.deepcopy(self._state), copy.deepcopy(self._leases))
 
     def restore(self, backup: Backup) -> None:
-        """Put an older copy in place, as an operator would after a disaster; leases are gone with it."""
+        """Put an older copy in place, as an operator would after a disaster; its leases begin anew, as in etcd."""
         self._state = copy.deepcopy(backup.state)
-        self._leases.clear()
+        self._leases = copy.deepcopy(backup.leases)
+        for granted in self._leases.values():
+            granted.ends_at_s = self._now() + granted.ttl_s
+        self._arm()
         self._generation += 1
         self._wake()
 
