@@ -44,7 +44,7 @@ async def test_every_client_is_told_the_truth_about_its_commit(ordered: LocalClu
     for _ in range(CRASHES):
         before, rows = await the_register(ordered), len(truths.told)
         async with asyncio.timeout(60):
-            while len(truths.told) < rows + 40:  # noqa: ASYNC110 - under load
+            while len(truths.told) < rows + 80:  # noqa: ASYNC110 - under load
                 await asyncio.sleep(0.02)
         await ordered.kill_postgres(await the_leader(ordered))
         await until(ordered, lambda r, e=before.epoch: r.phase is Phase.SERVING and r.epoch > e)  # type: ignore[misc]

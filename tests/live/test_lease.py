@@ -101,6 +101,7 @@ async def test_without_a_register_local_commits_go_on_by_the_word_of_all_others(
     """One that says nothing may have a register, and take over by it."""
     leader = (await asynchronous(ordered)).committed.leader.node
     server = postmaster(ordered, leader)
+    await until_reported(ordered, leader, lambda r: r.synchronous_names == "")
     async with await connect(ordered.write_dsn) as connection:
         await ordered.store().delete(Keys(ordered.name).register)
         await wait_until_alarmed(ordered)

@@ -25,6 +25,7 @@ from holdfast.model.errors import ConfigurationError
 from holdfast.postgres.installation import Installation
 from tests.cli import running
 from tests.live.conftest import WHOLE_S, another, connect, the_leader, until_whole
+from tests.live.test_policy import until_reported
 
 pytestmark = pytest.mark.live
 BLOCK_BYTES = 8192
@@ -165,6 +166,7 @@ async def forged(cluster: LocalCluster, installation: Installation, table: str, 
         await connection.execute(f"SELECT count(*) FROM {table} WHERE v > 0")
     await written_out(cluster, await the_leader(cluster), victim)
     await order(cluster, "/policy", {"paused": True})
+    await until_reported(cluster, victim, lambda r: r.duty == "paused")
     row = RowPlace(str(file), int(str(block)), int(str(offset)))
     await asyncio.to_thread(take_away, installation, cluster.layout.data_dir(victim), row, seal=seal)
     await order(cluster, "/policy", {"paused": False})

@@ -92,6 +92,8 @@ async def test_what_writes_behind_a_view_is_not_done_twice(sharing: Pair) -> Non
             "$$begin update bumped set n = n + 1; return (select count(*) from ledger); end$$"
         )
         await connection.execute("create table bumped as select 0 as n; create view innocent as select bump()")
+        ((flushed,),) = sharing.n1.query("select pg_current_wal_flush_lsn()")
+        await asyncio.to_thread(sharing.n2.wait_for, f"select pg_last_wal_receive_lsn() >= '{flushed}'")
         running = await lost_while_it_waits(sharing, query, lambda: connection.execute(query))
         await sharing.promote()
         with pytest.raises(psycopg.errors.TransactionResolutionUnknown):

@@ -19,7 +19,7 @@ from holdfast.proxy.run import Proxy
 from holdfast.proxy.succession import Channel, Predecessor, _address_of, find_predecessor
 from holdfast.proxy.users import Users
 from tests.ports import free_port
-from tests.proxy.cluster import KEYS, Cluster, fetch, until
+from tests.proxy.cluster import KEYS, Cluster, fetch, until, wait_until_active
 from tests.proxy.servers import USER, Server
 
 pytestmark = pytest.mark.live
@@ -108,7 +108,7 @@ async def test_clients_at_work_notice_nothing_and_nobody_is_refused(change: Chan
 
 
 @both_poolings
-async def test_a_session_has_all_that_it_had(change: Change) -> None:
+async def test_a_session_has_all_that_it_had(change: Change, lasting: Server) -> None:
     connection = await change.cluster.connect(application_name="mover")
     await connection.execute("set statement_timeout = '77s'")
     await connection.execute("prepare by_sql (int) as select $1 + 1")
@@ -124,6 +124,7 @@ async def test_a_session_has_all_that_it_had(change: Change) -> None:
     assert connection.info.backend_pid == before
     sleeping = asyncio.create_task(connection.execute("select pg_sleep(60)"))
     await until(lambda: any(lane.admission.gate.inside for lane in new.lanes.values()))
+    await wait_until_active(lasting, "select pg_sleep(60)")  # an earlier cancel is dropped
     await connection.cancel_safe()
     with pytest.raises(psycopg.errors.QueryCanceled):
         await sleeping
@@ -178,13 +179,14 @@ async def test_an_older_version_does_not_say_what_is_usual(change: Change) -> No
 
 
 @both_poolings
-async def test_who_cannot_move_stays_and_is_cancelled_through_the_new_one(change: Change) -> None:
+async def test_who_cannot_move_stays_and_is_cancelled_through_the_new_one(change: Change, lasting: Server) -> None:
     listening, busy = await change.cluster.connect(), await change.cluster.connect()
     await listening.execute("listen news")
     running = asyncio.create_task(busy.execute("select pg_sleep(60)"))
     await until(lambda: change.old.lanes[Purpose.WRITE].admission.gate.inside == 1)
     new = await change.take_over()
     await until(lambda: bool(new.ports.listeners) and not change.old.ports.listeners)
+    await wait_until_active(lasting, "select pg_sleep(60)")
     await busy.cancel_safe()
     with pytest.raises(psycopg.errors.QueryCanceled):
         await running
