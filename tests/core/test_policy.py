@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import pytest
 
-from holdfast.core.durability import confirmations, may_pledge, may_take
+from holdfast.core.durability import confirmations, may_have_pledged, may_pledge, may_take
 from holdfast.core.policy import objections
 from holdfast.model.errors import ConfigurationError, RegisterError
 from holdfast.model.lease import LeaseRecord
 from holdfast.model.lsn import Lsn
 from holdfast.model.policy import DEFAULT_POLICY, Durability, NodeTags, Policy
-from tests.core.builders import N1, N3, observation
+from holdfast.model.register import Phase, Quorum
+from tests.core.builders import N1, N3, observation, register
 
 VOTERS = ("n1", "n2", "n3")
 
@@ -112,3 +113,12 @@ def test_a_word_is_given_to_the_leader_of_the_register_only() -> None:
 def test_without_a_register_a_word_is_given_by_who_has_joined_no_later_epoch() -> None:
     assert may_pledge(observation(register=None, promised=2), N3, 2)
     assert not may_pledge(observation(register=None, promised=3), N3, 2)
+
+
+def test_only_who_has_renewed_the_lease_has_surely_given_no_word() -> None:
+    local = register(2, Phase.RECRUITING).requorumed(Quorum(frozenset({N3}), 0))
+    renewed, never_seen = LeaseRecord(N1, 1, Lsn(100)), LeaseRecord(N1, 0, None).withdrawn(2, 0)
+    assert not may_have_pledged("n1", local, renewed)
+    assert may_have_pledged("n3", local, renewed)
+    for after_recovery in (None, never_seen, LeaseRecord(N3, 1, Lsn(100))):
+        assert may_have_pledged("n1", local, after_recovery)

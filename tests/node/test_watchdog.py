@@ -78,22 +78,28 @@ async def test_it_is_armed_only_beside_a_primary_and_starves_with_the_agent(mach
         watchdog.close()
 
 
+async def short_life(machine: Machine, *, beside_primary: bool = True, turns: bool = False) -> bytes:
+    """What the machine is told by an agent that is killed soon after its start."""
+    watchdog = Watchdog(FencingSettings(watchdog_device=machine.path), machine.path.parent, lambda: beside_primary)
+    watchdog.adopt()
+    if turns:
+        watchdog.turned()
+    others = asyncio.all_tasks()
+    running = asyncio.create_task(watchdog.run())
+    await asyncio.sleep(0)
+    running.cancel()
+    await asyncio.wait(asyncio.all_tasks() - others)
+    return machine.told()
+
+
 async def test_the_countdown_of_a_killed_agent_is_the_next_ones(machine: Machine, tmp_path: Path) -> None:
-    settings = FencingSettings(watchdog_device=machine.path, watchdog_timeout_s=5)
-    killed, heir = (Watchdog(settings, tmp_path, lambda: True) for _ in range(2))
     (tmp_path / "watchdog-armed").write_text("of another boot")
-    assert (killed.adopt(), machine.told()) == (False, b"")
-    running = asyncio.create_task(killed.run())  # without a turn, as while the store is away
-    try:
-        await _until(heir.adopt, turning=heir)
-        running.cancel()
-        heir.close()
-        assert machine.told().endswith(b"V")
-        assert not heir.adopt()
-    finally:
-        running.cancel()
-        await asyncio.gather(running, return_exceptions=True)
-        killed.close()
+    assert await short_life(machine, beside_primary=False) == b""
+    assert await short_life(machine, turns=True) == b"\0"
+    assert await short_life(machine) == b"\0", "it waits for the store"
+    assert await short_life(machine) == b"", "agents that never turn keep nothing alive"
+    assert await short_life(machine, beside_primary=False) == b"\0V"
+    assert await short_life(machine, beside_primary=False) == b""
 
 
 async def _until(condition: object, turning: Watchdog) -> None:

@@ -25,6 +25,7 @@ PLEDGED = "at 3000 part n1 store for 22000"
 CASES = {
     "the leader alone distrusts the register": ONLY_THE_LEADER_KNOWS_A_NEWER_REGISTER,
     "the leader has a longer lease than the others": LONGER,
+    "the store is put back to a shorter one": ("at 1900 back-up-store", *LONGER, "at 10100 restore-store"),
     "that lease lives by pledges": (*LONGER, PLEDGED),
     "who pledged is started anew": (*LONGER, PLEDGED, "at 10100 kill-agent n2 for 50", "at 10100 kill-agent n3 for 50"),
 }

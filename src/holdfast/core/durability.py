@@ -75,9 +75,15 @@ def lease_length_ms(record: LeaseRecord | None, timeouts: Timeouts) -> int:
     return max(timeouts.lease_ms, record.length_ms if record is not None else 0)
 
 
-def may_have_pledged(node: str, register: Register | None) -> bool:
-    """Whether a former agent of this node may have given a word that counts: not to itself, nor under a quorum."""
-    return register is not None and is_local(register.committed.quorum) and register.committed.leader.node != node
+def may_have_pledged(node: str, register: Register | None, lease: LeaseRecord | None) -> bool:
+    """Whether a former agent of this node may have given a word that counts: not to itself, nor under a quorum.
+
+    Only a lease that it has renewed shows that it led: a recovered register may call a standby the leader.
+    """
+    if register is None or not is_local(register.committed.quorum):
+        return False
+    has_renewed = lease is not None and lease.holder.node == node and lease.lsn is not None
+    return not (has_renewed and register.committed.leader.node == node)
 
 
 def is_revoked(o: Observation, register: Register) -> bool:

@@ -6,6 +6,8 @@ from typing import Self
 
 from pydantic import BaseModel, ConfigDict, Field, model_validator
 
+LEASE_MAX_MS = 120_000
+
 
 class Timeouts(BaseModel):
     """Times that the protocol and its adapters keep; ``[timeouts]`` in the configuration overrides them."""
@@ -87,7 +89,7 @@ class Timeouts(BaseModel):
     proxy_lease_s: int = Field(2, ge=1, le=60)
     """With the store, a proxy trusts the register this long; a new primary waits for a silent proxy as long."""
 
-    lease_ms: int = Field(3000, ge=500, le=120_000)
+    lease_ms: int = Field(3000, ge=500, le=LEASE_MAX_MS)
     """While commits are local, a candidate waits this long after the leader's last sign of life in the store."""
 
     lease_margin_ms: int = Field(500, ge=50, le=60_000)

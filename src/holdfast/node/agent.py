@@ -128,7 +128,7 @@ class Agent:
             self._performer.creating = self._performer.creating and promise.epoch == 0
         if self._server.system_identifier() is not None and not self._is_spoken_for():
             await self._name_directory()
-        self._guards_primary = self._watchdog.adopt()
+        self._guards_primary = self._watchdog.adopt() and self._ever_started
 
     async def run(self) -> None:
         """Observe, decide and apply until `stop`; raises ConfigurationError or EnvironmentFault before the start."""
@@ -144,9 +144,10 @@ class Agent:
                 limit_ms = None if self._ever_started else self._timeouts.store_first_ms
                 endpoints = self._settings.store.endpoints
                 await self._registry.wait_for_store(endpoints, limit_ms, self._wake, lambda: self._stopping)
+                self._watchdog.heard_store()
                 while not self._stopping:
-                    self._watchdog.turned()
                     await self._turn()
+                    self._watchdog.turned()
                     await self._rest()
             finally:
                 for helper in helpers:

@@ -23,6 +23,7 @@ from holdfast.model.plan import PlannedSwitchover
 from holdfast.model.register import Member
 from holdfast.model.report import NodeReport
 from holdfast.model.settings import ApiSettings
+from holdfast.model.timeouts import LEASE_MAX_MS
 from holdfast.model.token import TokenAnswer, TokenQuestion, parse_token, read_questions, write_answers
 from holdfast.node.control import ASKED_BY, STARTED_JUST_NOW, Control
 from holdfast.node.outcome import NotPrimary
@@ -322,6 +323,8 @@ class Api:
             raise ConfigurationError(
                 'the body must be JSON such as {"leader": "n1_0123abcd", "epoch": 3, "for_ms": 3000}'
             )
+        if for_ms > LEASE_MAX_MS:
+            raise ConfigurationError(f"for_ms: no lease is longer than {LEASE_MAX_MS}")
         given = self._subject.pledge(leader, epoch, for_ms)
         return given, "promised" if given else "this node knows of another leader or epoch"
 

@@ -50,7 +50,7 @@ class Pledge:
 
     def until_ms(self) -> int:
         """When it ends; so does one that a former agent may have given."""
-        if not may_have_pledged(self._node, self._registry.register):
+        if not may_have_pledged(self._node, self._registry.register, self._registry.lease):
             return self._given_until_ms
         return max(self._given_until_ms, self._started_ms + lease_length_ms(self._registry.lease, self._timeouts))
 

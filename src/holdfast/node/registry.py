@@ -53,6 +53,8 @@ class Registry:
         self.lease_revision = ABSENT
         self.lease_renewed_ms: int | None = None
         """When the last renewal was seen; one that may have been missed counts from when it was looked for again."""
+        self._lease_ends_ms = 0
+        """The latest end of any lease that was seen: a store that is put back shortens none."""
 
     async def wait_for_store(
         self, endpoints: Sequence[str], limit_ms: int | None, woken: asyncio.Event, is_over: Callable[[], bool]
@@ -119,7 +121,9 @@ class Registry:
             return
         if not lease.revoked or lease.renewed_revision != self.lease_revision:
             self.lease_renewed_ms = monotonic_ms()
-        self.lease, self.lease_revision = lease, entry.revision
+        renewed_ms = self.lease_renewed_ms or monotonic_ms()
+        self._lease_ends_ms = max(self._lease_ends_ms, renewed_ms + lease.length_ms)
+        self.lease, self.lease_revision = replace(lease, length_ms=self._lease_ends_ms - renewed_ms), entry.revision
 
     def lease_is_gone(self) -> None:
         """There is no lease."""

@@ -27,6 +27,7 @@ _SET_TIMEOUT = 0xC0045706
 """WDIOC_SETTIMEOUT: _IOWR('W', 6, int)."""
 _KEEP_ALIVE, _MAGIC_CLOSE = b"\0", b"V"
 _KEEP_ALIVES_PER_TIMEOUT = 5
+_UNPROVEN = b"inherited, and no turn since\n"
 
 
 class WatchdogDevice:
@@ -87,7 +88,8 @@ class Watchdog:
         self._guards_primary = guards_primary
         self._turned_ms: int | None = None
         self._note = state_dir / "watchdog-armed"
-        self._noted: bool | None = None
+        self._noted = self._boot = b""
+        self._is_inherited = self._may_wait = False
         self._noting: asyncio.Task[None] | None = None
 
     def check(self) -> None:
@@ -96,45 +98,61 @@ class Watchdog:
             self._device.check()
 
     def adopt(self) -> bool:
-        """Go on with the countdown that a former agent has left running; False if there is none."""
+        """Take over the countdown that a former agent has left running; False if there is none.
+
+        Its first heir may wait for the store. Later ones must turn first: else agents that keep crashing would feed it.
+        """
         if self._device is None:
             return False
-        with contextlib.suppress(OSError):  # no note; a device that fails is told of when it is needed
-            if self._note.read_bytes() == BOOT_ID.read_bytes():
-                self._device.keep_alive()
-        return self._device.armed
+        with contextlib.suppress(OSError):
+            self._boot = BOOT_ID.read_bytes()
+            self._noted = self._note.read_bytes()
+            self._is_inherited, self._may_wait = self._noted.startswith(self._boot), self._noted == self._boot
+        return self._is_inherited
+
+    def heard_store(self) -> None:
+        """From now on the agent has to turn."""
+        self._may_wait = False
 
     def turned(self) -> None:
-        """The agent begins a turn. Before its first it waits for the store, which is no reason for a reset."""
+        """The agent has looked, decided and acted."""
         self._turned_ms = monotonic_ms()
 
     async def run(self) -> None:
         """Keep the device as it should be, for ever. The countdown goes on after that, until `close`."""
         while self._device is not None:
             self._once(self._device)
-            if self._noted != self._device.armed and (self._noting is None or self._noting.done()):
-                # Not waited for: the disk may hang.
-                self._noting = asyncio.create_task(asyncio.to_thread(self._write_note, self._device.armed))
+            counts = self._device.armed or self._is_inherited
+            note = self._boot + (_UNPROVEN if self._turned_ms is None else b"") if counts else b""
+            if note != self._noted and (self._noting is None or self._noting.done()):
+                self._noting = asyncio.create_task(asyncio.to_thread(self._write, note))  # the disk may hang
             await asyncio.sleep(self._timeout_ms / _KEEP_ALIVES_PER_TIMEOUT / 1000)
 
     def close(self) -> None:
         """The server has been stopped for certain: stop the countdown."""
         if self._device is not None:
-            self._device.disarm()
-            self._write_note(armed=False)
+            self._disarm(self._device)
+            self._write(b"")
 
-    def _write_note(self, armed: bool) -> None:
+    def _write(self, note: bytes) -> None:
         try:
-            self._note.write_bytes(BOOT_ID.read_bytes() if armed else b"")
-            self._noted = armed
+            self._note.write_bytes(note)
+            self._noted = note
         except OSError as error:
             log.warning("watchdog.not_noted", reason=error.strerror)
 
+    def _disarm(self, device: WatchdogDevice) -> None:
+        if self._is_inherited:
+            device.keep_alive()  # only who has it open can stop it
+            self._is_inherited = False
+        device.disarm()
+
     def _once(self, device: WatchdogDevice) -> None:
+        turns = self._turned_ms is not None and monotonic_ms() - self._turned_ms < self._timeout_ms // 2
         try:
             if not self._guards_primary():
-                device.disarm()
-            elif self._turned_ms is None or monotonic_ms() - self._turned_ms < self._timeout_ms // 2:
+                self._disarm(device)
+            elif turns or self._may_wait:
                 device.keep_alive()
             else:
                 log.error("watchdog.starving", reason="the agent does not turn any more")
