@@ -135,7 +135,7 @@ OVERLOAD = (
         "B10",
         Trouble(
             "kill -9 of the primary's PostgreSQL, and a new one that is slow for 6 s",
-            (Crowd("visitors", PAY, clients=300, capacities=0.5),),
+            (Crowd("visitors", PAY, clients=300, capacities=0.65),),
             CRITICAL_FIRST,
             strikes=(SlowServer(6.0), KillPostgres(Role.LEADER)),
             failovers_max=1,
