@@ -55,8 +55,10 @@ async def kill_process(cluster: LocalCluster, name: str) -> None:
 async def reconfigured(cluster: LocalCluster, sections: str) -> AsyncIterator[None]:
     """All agents are started anew with these sections of TOML, and afterwards without them."""
     plain = {node: cluster.layout.node_config(node).read_text() for node in cluster.nodes}
+    headings = [line for line in sections.splitlines() if line.startswith("[")]
     try:
         for node, text in plain.items():
+            assert not [heading for heading in headings if heading in text]
             cluster.layout.node_config(node).write_text(f"{text}\n{sections}\n")
             await kill_process(cluster, node)
         yield

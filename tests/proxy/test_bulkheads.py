@@ -46,7 +46,7 @@ async def narrow(cluster: Cluster, lasting: Server) -> Cluster:
 
 
 async def test_one_class_does_not_use_up_the_connections_of_another(narrow: Cluster) -> None:
-    await rule(narrow, background={**REPORTS, "wait_max_ms": 60_000})
+    await rule(narrow, background=REPORTS)
     async with AsyncExitStack() as opened:
         report, other, shop = [
             await opened.enter_async_context(await narrow.connect(application_name=name))
