@@ -13,6 +13,7 @@ import click
 
 from holdfast.cli.failures import FAILED, run
 from holdfast.cli.output import as_typed, directory_option, json_option, print_json
+from holdfast.model.health import Severity
 
 if TYPE_CHECKING:
     from rich.console import RenderableType
@@ -141,6 +142,9 @@ def _news(now: ClusterStatus) -> Iterator[tuple[str, str]]:
             yield f"{node.name}: {node.progress}", ""
         if node.isolated:
             yield f"ISOLATED {node.name}: {node.isolated}", "yellow"
+        for finding in node.findings:
+            style = "bold red" if finding.severity is Severity.ALARM else "yellow"
+            yield f"{finding.severity.name} {node.name}: {finding}", style
     for words in sorted({words for node in now.nodes if node.cache is not None for words in node.cache.missing}):
         yield f"caches are not kept warm: {words}", "yellow"
     for words in now.held_back:

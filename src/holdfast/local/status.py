@@ -17,6 +17,7 @@ from holdfast.local.ramp import read_proxy
 from holdfast.local.switchover import planned
 from holdfast.local.troubles import troubles_of
 from holdfast.model.errors import HoldfastError, StoreUnavailable
+from holdfast.model.health import HealthFinding, Severity
 from holdfast.model.plan import PlannedSwitchover
 from holdfast.model.policy import DEFAULT_POLICY, Durability, Policy
 from holdfast.model.register import NO_QUORUM, NodeRecord, Phase, Quorum, Register
@@ -44,6 +45,7 @@ class NodeStatus:
     """Who is kept out of its PostgreSQL, and why, while it is cut off."""
     cache: CacheReport | None = None
     """How near its cache is to the primary's; None while nobody keeps it warm."""
+    findings: tuple[HealthFinding, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)
@@ -142,7 +144,7 @@ async def read_status(cluster: LocalCluster) -> ClusterStatus:
     tolerated = _tolerance(register, reports, outlook, policy)
     quorum = register.committed.quorum if register else None
     may_lose = policy.maximum_lag_bytes if quorum and is_local(quorum) else None
-    whole = leader is not None and all((n.streaming and n.isolated is None) or n.name == leader.node for n in nodes)
+    whole = leader is not None and all(_is_healthy(node, leader.node) for node in nodes)
     return ClusterStatus(
         directory=str(cluster.layout.root),
         running=running,
@@ -174,6 +176,12 @@ async def read_status(cluster: LocalCluster) -> ClusterStatus:
         policy_changes=policy.unlike_defaults(),
         metrics=_metrics(cluster, reports) if running else {},
     )
+
+
+def _is_healthy(node: NodeStatus, primary: str) -> bool:
+    if any(finding.severity is Severity.ALARM for finding in node.findings):
+        return False
+    return node.name == primary or (node.streaming and node.isolated is None)
 
 
 def _bears_a_loss(tolerated: Tolerance, policy: Policy) -> bool:
@@ -366,4 +374,5 @@ def _node(
         progress=report.progress,
         isolated=report.isolated,
         cache=report.cache,
+        findings=report.findings,
     )

@@ -8,6 +8,7 @@ from enum import StrEnum
 from pydantic import TypeAdapter, ValidationError
 
 from holdfast.model.errors import RegisterError
+from holdfast.model.health import HealthFinding
 from holdfast.model.lsn import History, Lsn, Position
 from holdfast.model.register import Member
 from holdfast.model.server import ServerStatus
@@ -189,6 +190,7 @@ class NodeReport:
     """Who is kept out of its PostgreSQL, and why, while it is cut off."""
     cache: CacheReport | None = None
     """None: the policy does not have caches kept warm."""
+    findings: tuple[HealthFinding, ...] = ()
 
     def to_json(self) -> bytes:
         """The form on the wire."""

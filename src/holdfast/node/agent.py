@@ -34,6 +34,7 @@ from holdfast.node.appointment import Appointment
 from holdfast.node.clock import monotonic_ms
 from holdfast.node.control import Control
 from holdfast.node.fencing import Fencing
+from holdfast.node.findings import HealthFindings
 from holdfast.node.hooks import Hooks
 from holdfast.node.isolation import Isolation
 from holdfast.node.lease import Leadership, LeaseKeeper, Pledge
@@ -82,6 +83,7 @@ class Agent:
         self._probe = PrimaryProbe(parts.sessions, timeouts)
         self._pulse = Pulse(parts.server, timeouts, self.serves_writes, self._epoch)
         self._journal = parts.journal
+        self.findings = HealthFindings(parts.journal, self._epoch)
         self._publisher = Publisher(parts.store, keys, timeouts)
         self._performer = Performer(
             settings, parts.server, parts.store, self._registry, self._peers, self._promise, self._names,
@@ -477,5 +479,5 @@ class Agent:
         vitals, identifier = self._pulse.vitals(), self._server.system_identifier()
         return report_of(
             self._settings.node.name, self._last, self._decision, self._registry, self._performer, vitals, identifier,
-            self._isolation.told, self.cache(),
+            self._isolation.told, self.cache(), self.findings.current,
         )  # fmt: skip

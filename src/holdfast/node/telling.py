@@ -5,6 +5,7 @@ from __future__ import annotations
 from holdfast import __version__
 from holdfast.core.leadership import Decision, Duty, Situation
 from holdfast.core.observation import Observation
+from holdfast.model.health import HealthFinding
 from holdfast.model.register import Member, NodeRecord, NodeState
 from holdfast.model.report import CacheReport, NodeReport, ReplicaReport
 from holdfast.model.server import ABSENT_SERVER, ServerStatus
@@ -46,6 +47,7 @@ def report_of(
     system_identifier: str | None,
     isolated: str | None = None,
     cache: CacheReport | None = None,
+    findings: tuple[HealthFinding, ...] = (),
 ) -> NodeReport:
     """The node, as its agent last saw it."""
     server = o.server if o is not None else ABSENT_SERVER
@@ -78,6 +80,7 @@ def report_of(
         waiting_ms=_waited_ms(hands, o),
         isolated=isolated,
         cache=cache,
+        findings=findings,
     )
 
 
