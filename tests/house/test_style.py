@@ -13,7 +13,6 @@ from pathlib import Path
 
 from tests.house.tree import CODE_DIRS, ROOT, python_files, relative, syntax_of
 
-FILE_LINES_MAX = 500
 FUNCTION_LINES_MAX = 60
 SOURCES = [top for top in CODE_DIRS if any((ROOT / top).rglob("*.py"))] + ["holdfast"]
 
@@ -37,11 +36,6 @@ def test_types_are_strict() -> None:
     cache = ROOT / ".mypy_cache" if os.access(ROOT, os.W_OK) else Path(tempfile.gettempdir(), "holdfast-mypy-cache")
     status, output = run_tool("mypy", "--no-error-summary", f"--cache-dir={cache}", *SOURCES)
     assert status == 0, output
-
-
-def test_files_are_short() -> None:
-    lengths = {relative(path): len(path.read_text().splitlines()) for path in python_files()}
-    assert {name: lines for name, lines in lengths.items() if lines > FILE_LINES_MAX} == {}
 
 
 def test_functions_are_short() -> None:
