@@ -13,6 +13,7 @@ import psycopg
 from psycopg.conninfo import make_conninfo
 
 from holdfast.model.errors import PostgresError
+from holdfast.model.session_options import TRANSACTION_TIMEOUT_MAJOR, build_options
 
 APPLICATION_NAME = "holdfast_agent"
 USUAL_DEADLINE = -1.0
@@ -34,6 +35,27 @@ class NoAnswer(PostgresError):
 
 class LockedOut(NoAnswer):
     """The server does not take the agent for who it is: the role has another password by now, or none."""
+
+
+async def connect(
+    conninfo: str = "", settings: Mapping[str, str] | None = None, *, major: int | None = None, **keywords: Any
+) -> psycopg.AsyncConnection[tuple[Any, ...]]:
+    """Open an autocommit connection that does not depend on server, database or role defaults.
+
+    ``settings`` override those of `holdfast.model.session_options`. Passing the server's ``major`` version saves a
+    round trip. ``keywords`` go to psycopg. Raises psycopg.Error.
+    """
+    # PGCLIENTENCODING would take precedence over the options.
+    keywords.setdefault("client_encoding", (settings or {}).get("client_encoding", "UTF8"))
+    options = build_options(settings, major=major)
+    connection = await psycopg.AsyncConnection.connect(conninfo, autocommit=True, options=options, **keywords)
+    if major is None and connection.info.server_version // 10000 >= TRANSACTION_TIMEOUT_MAJOR:
+        try:
+            await connection.execute("SET transaction_timeout = 0")
+        except BaseException:
+            await connection.close()
+            raise
+    return connection
 
 
 class Session:

@@ -1,0 +1,69 @@
+"""Run-time parameters of every connection that Holdfast opens for its own use.
+
+Parameters in the startup packet take precedence over ``postgresql.conf``, ``ALTER SYSTEM``, ``ALTER DATABASE`` and
+``ALTER ROLE`` (PostgreSQL manual, "Setting Parameters"), and ``RESET`` returns to them.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Mapping
+from typing import Final
+
+SAFE_SEARCH_PATH: Final = "pg_catalog,pg_temp"
+"""The temporary schema is searched first unless it is listed."""
+TRANSACTION_TIMEOUT_MAJOR: Final = 17
+"""The first version that has ``transaction_timeout``. Older ones reject a connection that names it."""
+
+_PARAMETERS: Final[Mapping[str, str]] = {
+    # Identity and name resolution
+    "role": "none",
+    "search_path": SAFE_SEARCH_PATH,
+    "row_security": "off",  # fail rather than run a policy or omit rows
+    "local_preload_libraries": "",
+    # Transactions
+    "default_transaction_read_only": "off",
+    "default_transaction_isolation": "read committed",  # a standby rejects serializable
+    "default_transaction_deferrable": "off",
+    "exit_on_error": "off",
+    # Callers apply their own deadlines
+    "statement_timeout": "0",
+    "lock_timeout": "0",
+    "idle_session_timeout": "0",
+    "idle_in_transaction_session_timeout": "0",
+    "jit": "off",
+    # Syntax
+    "standard_conforming_strings": "on",
+    "backslash_quote": "safe_encoding",
+    "array_nulls": "on",
+    "transform_null_equals": "off",
+    "quote_all_identifiers": "off",
+    "xmloption": "content",
+    # Output formats
+    "client_encoding": "UTF8",
+    "client_min_messages": "warning",
+    "datestyle": "ISO,MDY",
+    "intervalstyle": "postgres",
+    "timezone": "UTC",
+    "extra_float_digits": "1",
+    "bytea_output": "hex",
+    "xmlbinary": "base64",
+    "lc_monetary": "C",
+}
+
+
+def build_parameters(overrides: Mapping[str, str] | None = None, *, major: int | None = None) -> dict[str, str]:
+    """Return the parameters by lower-case name, with ``overrides`` applied. Any role may set them.
+
+    Without the server's ``major`` version, the caller must disable ``transaction_timeout`` after connecting.
+    """
+    parameters = dict(_PARAMETERS)
+    if major is not None and major >= TRANSACTION_TIMEOUT_MAJOR:
+        parameters["transaction_timeout"] = "0"
+    return parameters | {name.lower(): value for name, value in (overrides or {}).items()}
+
+
+def build_options(overrides: Mapping[str, str] | None = None, *, major: int | None = None) -> str:
+    """Return `build_parameters` as a value for libpq's ``options`` keyword or ``PGOPTIONS``."""
+    parameters = build_parameters(overrides, major=major)
+    return " ".join("-c " + re.sub(r"([\s\\])", r"\\\1", f"{name}={value}") for name, value in parameters.items())
