@@ -8,6 +8,7 @@ Rooms, from the ground up (imports go downward only; a test enforces it):
     store     the register's home: contract, etcd, an in-memory twin     one outside thing
     postgres  one server: process, settings, probes, rewind, clone       one outside thing
     metrics   what processes say of themselves, for Prometheus           one outside thing
+    runtime   background services, listeners and their limits
     proxy     the stable endpoint: pools, holds, routes
     node      the agent: observe, decide, apply, record
     local     a whole cluster on one machine: files, secrets, supervisor

@@ -30,6 +30,7 @@ from holdfast.model.settings import (
     PostgresSettings,
     StoreSettings,
 )
+from holdfast.model.timeouts import Timeouts
 from holdfast.node.observer import Observer
 from holdfast.node.peers import Peers
 from holdfast.node.performer import Performer
@@ -38,6 +39,7 @@ from holdfast.node.reach import HttpReach
 from holdfast.node.registry import Registry
 from holdfast.postgres.disk import Disk
 from holdfast.postgres.server import Server
+from holdfast.runtime.services import OptionalServices
 from holdfast.store.clock import Clock
 from holdfast.store.contract import Change, Entry, Put, Resync
 from holdfast.store.journal import Journal
@@ -161,6 +163,7 @@ async def test_a_swap_is_of_the_register_that_was_decided_on(
         settings(tmp_path), cast(Server, None), store, registry,
         Peers("n2", TIMEOUTS, HttpReach(TIMEOUTS, "token"), dict, changes),
         PromiseFile(tmp_path, Disk(), 1000), Names(), Observer("n2", TIMEOUTS), Journal(store, "n2", TIMEOUTS), changes,
+        OptionalServices(Timeouts()),
     )  # fmt: skip
     revision = await put_register(store, register())
     decided_on = observation(register=register(), register_revision=revision)
@@ -187,6 +190,7 @@ async def test_a_lost_answer_is_learnt_before_postgresql_is_told_anything(
         settings(tmp_path), cast(Server, None), store, registry,
         Peers("n2", TIMEOUTS, HttpReach(TIMEOUTS, "token"), dict, changes),
         PromiseFile(tmp_path, Disk(), 1000), Names(), Observer("n2", TIMEOUTS), Journal(store, "n2", TIMEOUTS), changes,
+        OptionalServices(Timeouts()),
     )  # fmt: skip
     revision = await put_register(store, register())
     while registry.register != register():
@@ -214,6 +218,7 @@ async def test_what_a_register_leads_to_is_noted_after_it_whatever_the_clocks_sa
         settings(tmp_path), cast(Server, None), store, registry,
         Peers("n2", TIMEOUTS, HttpReach(TIMEOUTS, "token"), dict, changes),
         PromiseFile(tmp_path, Disk(), 1000), Names(), Observer("n2", TIMEOUTS), journal, changes,
+        OptionalServices(Timeouts()),
     )  # fmt: skip
     other, theirs = Journal(behind, "n3", TIMEOUTS), Registry(behind, KEYS, changes)
     watching = [asyncio.create_task(registry.run()), asyncio.create_task(theirs.run())]

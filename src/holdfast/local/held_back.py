@@ -12,6 +12,7 @@ from holdfast.core.words import plural
 def held_back(said: Mapping[str, Any]) -> tuple[str, ...]:
     """By what the proxy says of itself (``/status``)."""
     return (
+        *(f"WARNING proxy: {finding}" for finding in said.get("findings", ())),
         *_probed(said["breakers"]),
         *_suspected(said["quarantine"]),
         *_behind(said["reads"]["standbys"]),

@@ -50,6 +50,7 @@ from holdfast.node.slots import SlotKeeper
 from holdfast.node.telling import record_of, report_of
 from holdfast.node.verdicts import VerdictNotes
 from holdfast.node.watchdog import Watchdog
+from holdfast.runtime.services import OptionalServices
 
 log = structlog.get_logger(__name__)
 
@@ -84,10 +85,11 @@ class Agent:
         self._pulse = Pulse(parts.server, timeouts, self.serves_writes, self._epoch)
         self._journal = parts.journal
         self.findings = HealthFindings(parts.journal, self._epoch)
+        self.services = OptionalServices(timeouts, lambda failed: self.findings.replace("services", failed))
         self._publisher = Publisher(parts.store, keys, timeouts)
         self._performer = Performer(
             settings, parts.server, parts.store, self._registry, self._peers, self._promise, self._names,
-            self._observer, self._journal, self._wake.set,
+            self._observer, self._journal, self._wake.set, self.services,
         )  # fmt: skip
         self._performer.creating = bootstrap
         self._keeper = LeaseKeeper(
@@ -139,7 +141,8 @@ class Agent:
                 self._registry.run, self._peers.run, self._journal.run, self._publisher.run, self._pulse.run,
                 self._keeper.run, self._appointment.run, self._hooks.run, self._watchdog.run, self._slots.run,
             )  # fmt: skip
-            helpers = [group.create_task(run()) for run in beside]
+            optional = self._journal.run, self._appointment.run, self._hooks.run
+            helpers = [group.create_task(self.services.run(run) if run in optional else run()) for run in beside]
             helpers.append(group.create_task(self._probe.run(self._leading_record, self._wake.set)))
             try:
                 # For ever only if there is a server to look after.

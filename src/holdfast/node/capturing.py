@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
+from functools import partial
 
 import structlog
 from pydantic import JsonValue
@@ -18,6 +19,7 @@ from holdfast.node.clock import monotonic_ms
 from holdfast.node.commands import run_command
 from holdfast.node.parts import LocalServer
 from holdfast.node.sending import Sender, sender_for
+from holdfast.runtime.services import OptionalServices
 from holdfast.store.journal import Journal
 
 Progress = Callable[[str, float | None], None]
@@ -29,15 +31,18 @@ QUIET_MS = 10_000
 class Capturing:
     """Knows whether the stopped directory was captured since somebody last touched it."""
 
-    def __init__(self, settings: NodeSettings, server: LocalServer, journal: Journal) -> None:
+    def __init__(
+        self, settings: NodeSettings, server: LocalServer, journal: Journal, services: OptionalServices
+    ) -> None:
         """Raises ConfigurationError for a destination that cannot be."""
         self._settings = settings
         self._timeouts = settings.timeouts
         self._node = settings.node.name
         self._server = server
         self._journal = journal
+        self._services = services
         self._sender = sender_for(settings.capture, settings.node.state_dir, settings.node.name)
-        self._sending: asyncio.Task[None] | None = None
+        self._sending: asyncio.Task[bool] | None = None
         self._next_send_ms = 0
         self._settled = False
         """Captured, or given up: the directory may be touched."""
@@ -46,7 +51,7 @@ class Capturing:
         self._before: Observation | None = None
         self._noted_ms: dict[str, int] = {}
         """Each kind of trouble → when it was last noted."""
-        self._noting: set[asyncio.Task[None]] = set()
+        self._noting: set[asyncio.Task[bool]] = set()
         self._one_by_one = asyncio.Lock()
         self.underway = False
         self._short = False
@@ -75,7 +80,9 @@ class Capturing:
         try:
             if self._noting and not self._short:  # what is being written down belongs to it
                 await asyncio.wait(set(self._noting), timeout=self._timeouts.moment_ms / 1000)
-            await self._until_settled(occasion, o, rule, say)
+            if not await self._services.run_once(partial(self._until_settled, occasion, o, rule, say), "capture"):
+                self._journal.record("capture.failed", o.promised, rule, reason="internal error; see the agent's log")
+                self._settled = True
         finally:
             self.underway = False
 
@@ -107,7 +114,8 @@ class Capturing:
             if taken is not None:
                 self._tell(taken, epoch, rule, monotonic_ms() - began_ms)
                 if self._sender is not None and not short:
-                    await self._send_in_time(self._sender, taken, epoch, rule, give_up_ms, say)
+                    upload = partial(self._send_in_time, self._sender, taken, epoch, rule, give_up_ms, say)
+                    await self._services.run_once(upload, "capture upload")
             break
         self._settled = True
 
@@ -153,7 +161,8 @@ class Capturing:
         now_ms = monotonic_ms()
         if now_ms >= self._next_send_ms:
             self._next_send_ms = now_ms + self._timeouts.capture_send_ms
-            self._sending = asyncio.create_task(self._send_rest(self._sender))
+            upload = partial(self._send_rest, self._sender)
+            self._sending = asyncio.create_task(self._services.run_once(upload, "capture upload"))
 
     # ---- snapshots --------------------------------------------------------------------------------------------
 
@@ -205,7 +214,7 @@ class Capturing:
         if trouble in self._noted_ms:
             return
         self._noted_ms[trouble] = o.now_ms
-        noting = asyncio.create_task(self._note(why, o.promised))
+        noting = asyncio.create_task(self._services.run_once(partial(self._note, why, o.promised), "diagnostics"))
         self._noting.add(noting)
         noting.add_done_callback(self._noting.discard)
 

@@ -27,6 +27,7 @@ from holdfast.node.parts import LocalServer
 from holdfast.node.peers import Peers
 from holdfast.node.promise import Names, Promise, PromiseKeeper
 from holdfast.node.registry import Registry
+from holdfast.runtime.services import OptionalServices
 from holdfast.store.contract import ABSENT, Store
 from holdfast.store.journal import Journal
 
@@ -48,6 +49,7 @@ class Performer(Coordinator):
         observer: Observer,
         journal: Journal,
         on_done: Callable[[], None],
+        services: OptionalServices,
     ) -> None:
         self._settings = settings
         self._timeouts = settings.timeouts
@@ -57,7 +59,7 @@ class Performer(Coordinator):
         self._promise = promise
         self._names = names
         self._observer = observer
-        self.capturing = Capturing(settings, server, journal)
+        self.capturing = Capturing(settings, server, journal, services)
         self._on_done = on_done
         self._job: asyncio.Task[None] | None = None
         self._detached: Position | None = None

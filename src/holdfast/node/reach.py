@@ -118,7 +118,8 @@ class HttpReach:
     async def close(self) -> None:
         """See `PeerReach.close`."""
         if self._session is not None:
-            await self._session.close()
+            session, self._session = self._session, None
+            await session.close()
 
 
 class SqlReach:

@@ -104,14 +104,14 @@ async def run_witness(settings: WitnessSettings, store: Store) -> None:
 
 
 async def _live(voter: Agent | Witness, api: Api, *beside: Callable[[], Coroutine[object, object, None]]) -> None:
-    """Run the voter until it ends, and what is to be done beside it."""
+    """Run the voter until it ends, with the optional services ``beside``, which are restarted if they fail."""
     await api.start()
     loop = asyncio.get_running_loop()
     for number in (signal.SIGTERM, signal.SIGINT):
         loop.add_signal_handler(number, voter.stop)
     try:
         async with asyncio.TaskGroup() as group:
-            helpers = [group.create_task(work()) for work in beside]
+            helpers = [group.create_task(voter.services.run(work)) for work in beside]
             try:
                 await voter.run()
             finally:

@@ -29,6 +29,7 @@ from holdfast.node.reach import PeerReach, SessionReach
 from holdfast.node.registry import Registry
 from holdfast.node.telling import NO_INCARNATION, report_of
 from holdfast.node.verdicts import VerdictNotes
+from holdfast.runtime.services import OptionalServices
 from holdfast.store.contract import Store
 from holdfast.store.journal import Journal
 
@@ -53,6 +54,7 @@ class Witness:
         self._peers = Peers(name, timeouts, peers, lambda: self._registry.nodes, self._wake.set)
         self._probe = PrimaryProbe(sessions, timeouts)
         self._journal = journal
+        self.services = OptionalServices(timeouts)
         self._publisher = Publisher(store, keys, timeouts)
         self._hands = Coordinator(store, self._registry, self._peers, keys, journal)
         self._fencing = Fencing(settings.fencing, settings.cluster.name, name, journal, timeouts.kill_ms)
@@ -71,7 +73,7 @@ class Witness:
                 group.create_task(self._registry.run()),
                 group.create_task(self._peers.run()),
                 group.create_task(self._probe.run(self._leading_record, self._wake.set)),
-                group.create_task(self._journal.run()),
+                group.create_task(self.services.run(self._journal.run)),
                 group.create_task(self._publisher.run()),
             ]
             try:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import signal
 from collections.abc import Callable
+from functools import partial
 
 from holdfast.model.settings import ProxySettings
 from holdfast.proxy.garbage import collect_in_pauses
@@ -29,7 +30,7 @@ async def run_proxy(
         loop.add_signal_handler(number, stopping.set)
     loop.add_signal_handler(signal.SIGHUP, proxy.reload)
     await proxy.start(await find_predecessor(settings.proxy) if takes_over else None)
-    collecting = asyncio.create_task(collect_in_pauses(proxy.is_quiet))
+    collecting = asyncio.create_task(proxy.services.run(partial(collect_in_pauses, proxy.is_quiet)))
     replaced = asyncio.create_task(proxy.incumbent.is_over.wait())
     replaced.add_done_callback(lambda task: stopping.set())
     try:

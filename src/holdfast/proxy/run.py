@@ -10,6 +10,7 @@ import time
 import uuid
 from collections import Counter
 from collections.abc import Callable, Hashable, Mapping
+from functools import partial
 
 import structlog
 from pydantic import JsonValue
@@ -55,6 +56,7 @@ from holdfast.proxy.testimony import Testimony
 from holdfast.proxy.tls import ServerTls, tls_context
 from holdfast.proxy.turns import Turns
 from holdfast.proxy.users import Users
+from holdfast.runtime.services import OptionalServices, Service
 from holdfast.store.contract import Change, Put, Resync, Store
 from holdfast.store.journal import Journal
 from holdfast.store.leased import LeasedRecord
@@ -86,6 +88,7 @@ class Proxy:
             self._look_again,
         )
         self._journal = Journal(store, f"proxy {name}", settings.timeouts)
+        self.services = OptionalServices(settings.timeouts)
         self._reactor = Reactor()
         shared = self._reactor, self.routing, users, settings, testimony.saw, self._obedience.trust
         connect_ms = settings.timeouts.server_connect_ms
@@ -156,19 +159,18 @@ class Proxy:
         if predecessor is None:
             await self.ports.accept()
         self._watch = asyncio.get_running_loop().create_task(self._follow_store())
-        self._telling = asyncio.get_running_loop().create_task(self._record.run())
+        self._telling = asyncio.get_running_loop().create_task(self.services.run(self._record.run))
         self._obeying = asyncio.get_running_loop().create_task(self._obedience.run())
-        runs = [self._journal.run(), self._impact.run(), self._suspects.run(), self.quarantine.run()]
+        runs: list[Service] = [self._journal.run, self._impact.run, self._suspects.run, self.quarantine.run]
         climbing = self.lanes[Purpose.WRITE].admission, self.routing, self.settings.timeouts.peer_timeout_ms
         deadlines = Deadlines(self._relays.values(), self.routing, lambda: self.settings.timeouts, self._tell)
-        runs += [ask_while_climbing(*climbing), deadlines.run()]
-        runs += [self.replicas.run(), self.desk.orders.run(), self.desk.averages.run(), self.incumbent.run()]
+        runs += [partial(ask_while_climbing, *climbing), deadlines.run]
+        runs += [self.replicas.run, self.desk.orders.run, self.desk.averages.run, self.incumbent.run]
         if predecessor is not None:
             predecessor.begin(self)
-        self._accounting = list(map(asyncio.create_task, runs))
         for lane in self.lanes.values():
-            pools = lane.pools.run(lane.purpose, self._tell)
-            self._accounting += map(asyncio.create_task, (lane.admission.run(), pools, lane.probe_standbys()))
+            runs += [lane.admission.run, partial(lane.pools.run, lane.purpose, self._tell), lane.probe_standbys]
+        self._accounting = [asyncio.create_task(self.services.run(run)) for run in runs]
         log.info("proxy.listening", host=proxy.host, write_port=proxy.write_port, read_port=proxy.read_port)
 
     async def stop(self) -> None:
@@ -460,6 +462,7 @@ class Proxy:
             "epoch": self.routing.epoch,
             "primary": register.leader.node if register is not None and register.leader is not None else None,
             "handover": register.handover if register is not None else None,
+            "findings": [str(finding) for finding in self.services.findings],
             "clients": len(self.clients),
             "held": {purpose.value: lane.held for purpose, lane in self.lanes.items()},
             "servers": dict(servers),

@@ -201,7 +201,7 @@ class Incumbent:
             self._end_consoles()
             await channel.tell({"said": proxy.databases.said()})  # also what was said since
             await self._pass_on(channel, hearing)
-        except OSError:
+        except Exception:
             for sock, moving in self._leaving.values():
                 proxy.take_in(sock, moving)
             self._leaving.clear()

@@ -101,6 +101,7 @@ class Host(Machine):
             names=world.wiring.names(world, self.name),
         )
         self.agent = agent = Agent(self.settings, parts, bootstrap=bootstrap)
+        agent.services.propagates = True
         return self._live(agent)
 
     async def _live(self, agent: Agent) -> None:

@@ -1,0 +1,1 @@
+"""Process infrastructure shared by the agent, the witness and the proxy."""
