@@ -224,7 +224,7 @@ def test_a_person_decides_about_suspects(running: Running) -> None:
         holdfast("quarantine", "release", "0123456789ab", *place), "0123456789ab", "quarantine list", status=1
     )
     found = fingerprint(b"select 1 from quarantined")
-    suspect = Suspect(found.id, found.text, (1,), Standing.ALONE, "suspect.unusual", 3, 1200, time.time() * 1000)
+    suspect = Suspect(found.id, found.text, (1,), Standing.ALONE, "suspect.crashed", 3, 1200, time.time() * 1000)
 
     async def accuse() -> None:
         cluster = LocalCluster.open(running.root)
@@ -238,7 +238,9 @@ def test_a_person_decides_about_suspects(running: Running) -> None:
     until(lambda: "QUARANTINE" in "".join(running.status()["held_back"]), "status shows it", deadline_s=DEADLINE_S)
     assert "kept" in answer("quarantine", "keep", suspect.id, *place)["message"]
     text = holdfast("quarantine", "list", *place).stdout
-    assert re.search(rf"{suspect.id}  refused .*select \? from quarantined\n.*a person said so\n.*3 sessions", text)
+    assert re.search(
+        rf"{suspect.id}  refused .*select \? from quarantined\n.*the operator decided so\n.*3 sessions", text
+    )
     assert "released" in holdfast("quarantine", "release", suspect.id, *place).stdout
     until(lambda: not running.status()["held_back"], "nobody is held", deadline_s=DEADLINE_S)
     assert_refused(holdfast("policy", "set", "quarantine=maybe", *place), "policy quarantine", "'maybe'", status=1)

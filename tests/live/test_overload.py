@@ -10,7 +10,6 @@ from pathlib import Path
 import psycopg
 import pytest
 
-from holdfast.core.admission.suspicion import LOOKS_MIN
 from holdfast.local.cluster import LocalCluster
 from holdfast.local.layout import remove
 from holdfast.local.machine import server_user, temporary_root
@@ -19,7 +18,6 @@ from holdfast.local.quarantine import read_suspects
 from holdfast.model.report import VerdictKind
 from holdfast.model.suspect import Standing
 from holdfast.model.timeouts import Timeouts
-from holdfast.proxy.quarantine import LOOK_S
 from tests.live.conftest import connect, the_leader, the_register, until_whole
 from tests.live.test_verdicts import wait_until_held
 from tests.ports import next_window
@@ -74,8 +72,8 @@ async def test_a_primary_that_lets_nobody_in_for_want_of_room_is_overloaded(smal
         await reopened.close()
 
 
-KILL = "COPY (SELECT 1) TO PROGRAM 'cat; kill -KILL $(head -1 postmaster.pid); sleep 3'"
-"""The postmaster, whose process id is in the directory in which its children run; the statement outlives it."""
+KILL = "COPY (SELECT 1) TO PROGRAM 'cat; kill -SEGV $PPID'"
+"""Crashes the backend that executes it."""
 
 
 async def test_a_statement_that_kills_the_primary_and_is_tried_again_kills_one_and_not_two(small: Path) -> None:
@@ -99,7 +97,6 @@ async def test_a_statement_that_kills_the_primary_and_is_tried_again_kills_one_a
 
         async with asyncio.TaskGroup() as group:
             working = [group.create_task(work(number)) for number in range(len(done))]
-            await asyncio.sleep(LOOKS_MIN * LOOK_S + 3)  # so that the proxy knows what is usual; nothing tells of it
             killer, refused = await connect(cluster.write_dsn), 0
             while refused < 20:
                 try:
@@ -119,6 +116,6 @@ async def test_a_statement_that_kills_the_primary_and_is_tried_again_kills_one_a
         assert after.epoch == before.epoch + 1
         (suspect,) = await read_suspects(cluster)
         assert suspect.text == "copy (select ?) to program ?"
-        assert (suspect.standing, suspect.rule, suspect.sessions) == (Standing.REFUSED, "suspect.unusual", 1)
+        assert (suspect.standing, suspect.rule, suspect.sessions) == (Standing.REFUSED, "suspect.crashed", 1)
         assert "released" in await order(cluster, "/suspect", {"suspect": suspect.id, "verdict": "release"})
         await order(cluster, "/policy", {"quarantine": "alone"})

@@ -286,7 +286,7 @@ class World:
     def suspect(self, sql: bytes, standing: Standing) -> None:
         """A statement is suspected of the loss of a primary, and of no other one."""
         key, text = fingerprint(sql)
-        self.lane.quarantine.are([Suspect(key, text, (1,), standing, "suspect.unusual", 1, 1, 0)])
+        self.lane.quarantine.are([Suspect(key, text, (1,), standing, "suspect.crashed", 1, 1, 0)])
 
     def busy(self, busy: bool) -> None:
         """The client reads slowly, or does not any more."""

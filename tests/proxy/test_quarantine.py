@@ -8,13 +8,15 @@ import os
 import socket
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
+from dataclasses import replace
 from functools import partial
 from typing import Any
 
 import psycopg
 import pytest
 
-from holdfast.core.admission.suspicion import LOOKS_MIN, judged
+from holdfast.core.admission.suspicion import judged
+from holdfast.model.crash import BackendEvidence, CrashReport
 from holdfast.model.policy import DEFAULT_POLICY
 from holdfast.model.suspect import Standing, Suspect, Verdict
 from holdfast.proxy.lane import Purpose
@@ -55,7 +57,7 @@ async def record(cluster: Cluster) -> Suspect | None:
 async def accuse(cluster: Cluster, standing: Standing = Standing.ALONE, sessions: int = 1, sql: str = DEATH) -> Suspect:
     """As another proxy would."""
     key = fingerprint(sql.encode()).id
-    suspect = Suspect(key, "select …", (1,), standing, "suspect.unusual", sessions, 1, 4e12)
+    suspect = Suspect(key, "select …", (1,), standing, "suspect.crashed", sessions, 1, 4e12)
     await cluster.store.put(KEYS.suspect(key), suspect.to_json())
     await until(lambda: (key in shown(cluster)) is suspect.is_held)
     return suspect
@@ -63,7 +65,7 @@ async def accuse(cluster: Cluster, standing: Standing = Standing.ALONE, sessions
 
 @asynccontextmanager
 async def busy(cluster: Cluster, sessions: int = 4) -> AsyncIterator[None]:
-    """Ordinary work, seen often enough to be usual."""
+    """Run ordinary work in the background."""
 
     async def work(connection: Connection) -> None:
         with suppress(psycopg.OperationalError):
@@ -73,10 +75,6 @@ async def busy(cluster: Cluster, sessions: int = 4) -> AsyncIterator[None]:
     made = [await cluster.connect() for _ in range(sessions)]
     working = [asyncio.create_task(work(connection)) for connection in made]
     try:
-        usual = quarantine(cluster).usual
-        while len(usual.looks) < LOOKS_MIN:
-            await asyncio.sleep(0.02)
-            quarantine(cluster).look()
         yield
     finally:
         for task in working:
@@ -86,22 +84,38 @@ async def busy(cluster: Cluster, sessions: int = 4) -> AsyncIterator[None]:
             await connection.close()
 
 
+async def report_crash(cluster: Cluster, server: Server, pid: int) -> None:
+    """Attribute a crash to a backend, as the agent does."""
+    report = CrashReport("crash", server.name, BackendEvidence(pid, "suspect.crashed", f"backend {pid} crashed"))
+    await cluster.store.put(KEYS.crashes + server.name, report.to_json())
+
+
+async def find_backend(server: Server, sql: str) -> int:
+    """Wait until a backend executes the statement, and return its process ID."""
+    quoted = sql.replace("'", "''")
+    await wait_until_active(server, quoted)
+    ((pid,),) = await asyncio.to_thread(server.query, f"select pid from pg_stat_activity where query = '{quoted}'")
+    return int(str(pid))
+
+
 async def lost(running: asyncio.Task[Any]) -> None:
     with pytest.raises(psycopg.OperationalError):
         await running
 
 
-async def test_what_ran_when_the_primary_died_is_let_in_alone_and_the_normal_work_at_once(pair: Pair) -> None:
+async def test_statement_of_the_crashed_backend_is_put_on_probation_and_others_are_not(pair: Pair) -> None:
     cluster = pair.cluster
     async with busy(cluster):
         killers = [await cluster.connect() for _ in range(3)]
         running = asyncio.create_task(killers[0].execute(DEATH))
-        await wait_until_active(pair.n1, DEATH.replace("'", "''"))
-        await pair.fail_over()
+        pid = await find_backend(pair.n1, DEATH)
+        await pair.lose_primary()
         await lost(running)
+        await report_crash(cluster, pair.n1, pid)
+        await pair.promote()
         assert list(shown(cluster)) == [ID]
         known = await until_recorded(cluster)
-        assert (known.standing, known.epochs, known.rule) == (Standing.ALONE, (1,), "suspect.unusual")
+        assert (known.standing, known.epochs, known.rule) == (Standing.ALONE, (1,), "suspect.crashed")
         assert "death" not in known.text
         running = asyncio.create_task(killers[0].execute(DEATH))
         await wait_until_active(pair.n2, DEATH.replace("'", "''"))
@@ -138,7 +152,7 @@ async def test_a_second_primary_that_dies_under_a_suspect_on_trial_keeps_it_refu
     killer = await cluster.connect()
     await accuse(cluster)
     running = asyncio.create_task(killer.execute(DEATH))
-    await wait_until_active(pair.n1, DEATH.replace("'", "''"))
+    await report_crash(cluster, pair.n1, await find_backend(pair.n1, DEATH))  # the report may precede the loss
     await pair.fail_over()
     await lost(running)
     known = await until_changed(cluster, Standing.REFUSED)
@@ -298,12 +312,12 @@ async def test_a_switchover_suspects_nobody_and_the_policy_may_do_without(pair: 
     cluster = pair.cluster
     await cluster.store.put(KEYS.policy, DEFAULT_POLICY.changed({"quarantine": "off"}).to_json())
     await until(lambda: pair.proxy.routing.policy.quarantine.value == "off")
-    suspect = Suspect(ID, "select …", (1,), Standing.REFUSED, "suspect.again", 1, 1, 0)
+    suspect = Suspect(ID, "select …", (1,), Standing.REFUSED, "suspect.again", 1, 1, 4e12)
     await cluster.store.put(KEYS.suspect(ID), suspect.to_json())
     killer = await cluster.connect()
     await killer.execute(QUICK)
     running = asyncio.create_task(killer.execute(DEATH))
-    await wait_until_active(pair.n1, DEATH.replace("'", "''"))
+    await report_crash(cluster, pair.n1, await find_backend(pair.n1, DEATH))
     await pair.fail_over()
     await lost(running)
     assert shown(cluster) == {}
@@ -311,17 +325,37 @@ async def test_a_switchover_suspects_nobody_and_the_policy_may_do_without(pair: 
     await killer.close()
 
 
-async def test_records_that_are_over_are_forgotten_and_others_stay(cluster: Cluster, lasting: Server) -> None:
+async def test_automatic_ban_expires_and_ban_by_the_operator_remains(cluster: Cluster, lasting: Server) -> None:
     await cluster.serve(lasting, 1)
-    proxy = await cluster.start()
-    proxy._suspects.lasts_ms = math.inf
-    await accuse(cluster)
-    proxy._suspects._sweep()
-    assert not proxy._suspects._changes
-    proxy._suspects.lasts_ms = -math.inf
-    proxy._suspects._sweep()
-    await until(lambda: shown(cluster) == {})
+    await cluster.start()
+    kept = judged(await accuse(cluster, sql=LONG), Verdict.KEEP, 0)
+    await cluster.store.put(KEYS.suspect(kept.id), kept.to_json())
+    recent = await accuse(cluster, sql=NORMAL)
+    banned = await accuse(cluster, Standing.REFUSED)
+    await cluster.store.put(KEYS.suspect(ID), replace(banned, at_ms=0).to_json())
+    (released,) = await cluster.told("suspect.released")
+    assert (released.rule, released.detail["suspect"]) == ("suspect.expired", ID)
+    assert set(shown(cluster)) == {kept.id, recent.id}
     assert await record(cluster) is None
+    async with await cluster.connect() as connection:
+        await connection.execute(QUICK)
+
+
+async def test_statement_running_during_an_unrelated_crash_is_neither_quarantined_nor_banned(pair: Pair) -> None:
+    cluster = pair.cluster
+    await accuse(cluster)
+    async with await cluster.connect() as on_probation, await cluster.connect() as harmless:
+        pid = await fetch(harmless, "select pg_backend_pid()")
+        running = [asyncio.create_task(on_probation.execute(DEATH))]
+        running.append(asyncio.create_task(harmless.execute("select pg_sleep(60)")))
+        await wait_until_active(pair.n1, DEATH.replace("'", "''"))
+        await wait_until_active(pair.n1, "select pg_sleep(60)")
+        await pair.lose_primary()
+        await report_crash(cluster, pair.n1, 1)
+        await report_crash(cluster, pair.n2, pid)
+        await pair.promote()
+        await asyncio.gather(*map(lost, running))
+        assert {key: entry["standing"] for key, entry in shown(cluster).items()} == {ID: "alone"}
 
 
 async def test_both_ports_hold_the_same_suspects(pair: Pair) -> None:
@@ -364,10 +398,12 @@ async def test_a_suspect_that_takes_a_standby_with_it_gets_no_other_server(pair:
     await accuse(cluster, sql=LONG)
     async with await cluster.connect(read=True) as reader:
         running = asyncio.create_task(reader.execute(LONG))
-        await wait_until_active(pair.n2, LONG)
+        pid = await find_backend(pair.n2, LONG)
         await asyncio.to_thread(pair.n2.kill)
         with pytest.raises(psycopg.errors.TransactionResolutionUnknown):
             await running
+        await report_crash(cluster, pair.n2, pid)
+        await cluster.told("suspect.accused")
         with pytest.raises(psycopg.errors.ConfigurationLimitExceeded, match="is refused"):
             await reader.execute(LONG)
         assert await fetch(reader, "select inet_server_port()") == pair.n1.port

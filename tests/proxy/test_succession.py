@@ -141,11 +141,10 @@ async def test_the_next_promotion_has_its_ramp_at_the_new_one(change: Change, la
                 await connection.execute("select pg_sleep(0.1)")
 
     tasks = [asyncio.create_task(ask()) for _ in range(12)]
-    await until(lambda: old.status()["usual"] > FLOOR and bool(change.old.quarantine.usual.looks))
+    await until(lambda: old.status()["usual"] > FLOOR)
     stop.set()
     await asyncio.gather(*tasks)
     new = await change.take_over()
-    assert new.quarantine.usual.looks
     await change.old.incumbent.is_over.wait()
     admission = new.lanes[Purpose.WRITE].admission
     assert (admission.epoch, admission.ramp) == (1, None)

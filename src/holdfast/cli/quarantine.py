@@ -20,11 +20,11 @@ if TYPE_CHECKING:
 
 @click.group()
 def quarantine() -> None:
-    """List, release or keep statements that may have killed a primary.
+    """List, release or ban statements that crashed a server.
 
-    What was in flight when a primary was lost, and is not always in flight, is a suspect. Proxies let it in one at a
-    time after that, and with others step by step as it does no harm; if a second server is lost under it, it is
-    refused until a person releases it. The policy says what becomes of suspects (`quarantine`, `quarantine_s`).
+    A statement is quarantined if its backend crashed the server or used excessive memory at the time of a crash. The
+    proxies admit it on probation, one execution at a time, and refuse it after a second crash. Automatic quarantine
+    expires after `quarantine_s`; see also the policy setting `quarantine`.
     """
 
 
@@ -76,7 +76,7 @@ def release(suspect: str, directory: Path, as_json: bool) -> None:
 @directory_option
 @json_option
 def keep(suspect: str, directory: Path, as_json: bool) -> None:
-    """Let nobody run it until it is released."""
+    """Refuse the statement until the operator releases it. This ban does not expire."""
     _judge(directory, suspect, "keep", as_json)
 
 
@@ -99,6 +99,7 @@ def _lines(suspect: Suspect) -> Iterator[str]:
     since = datetime.fromtimestamp(suspect.at_ms / 1000).astimezone()
     epochs = ", ".join(map(str, suspect.epochs))
     yield f"{suspect.id}  {suspect.standing.value:8}  since {since:%Y-%m-%d %H:%M:%S %Z}  {suspect.text}"
-    yield f"              {suspect.rule}: {RULES[suspect.rule]}"
-    ran = f"in flight in {suspect.sessions} sessions, for {suspect.ran_ms} ms at most"
-    yield f"              lost with it: the primary of epoch {epochs}; {ran}"
+    yield f"              {suspect.rule}: {RULES.get(suspect.rule, 'recorded by another version')}"
+    yield f"              epoch {epochs}; running in {suspect.sessions} sessions, for {suspect.ran_ms} ms"
+    if suspect.evidence:
+        yield f"              evidence: {suspect.evidence}"

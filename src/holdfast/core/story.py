@@ -255,6 +255,7 @@ _WORDS = {
     "node.rejoined": "is back: it streams from {upstream}",
     "clients.held": "had {held} statements wait, the longest for {longest_ms} ms; {refused} of them were refused, "
     "{unknown} have an unknown outcome, and {undone} transactions were undone",
+    "crash.attributed": "attributes the crash to a backend: {evidence}",
     "suspect.accused": "suspects {suspect} of it, in flight in {sessions} sessions, for {ran_ms} ms at most "
     "({standing} from now on): {statement}",
     "suspect.released": "lets everybody run {suspect} again: {statement}",

@@ -26,6 +26,7 @@ class Keys:
         self.approval = f"{self.prefix}approval"
         self.announced = f"{self.prefix}announced-switchover"
         self.suspects = f"{self.prefix}suspects/"
+        self.crashes = f"{self.prefix}crashes/"
         self.cut_off = f"{self.prefix}cut-off/"
         self.ramp_order = f"{self.prefix}ramp-order"
 

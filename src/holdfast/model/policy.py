@@ -119,11 +119,9 @@ class Policy(Wishes):
     )
     quarantine: Quarantining = Field(
         Quarantining.ALONE,
-        description="what becomes of statements that may have killed a primary: alone (one at a time), refused, off",
+        description="treatment of a statement that crashed a server: alone (probation), refused, off",
     )
-    quarantine_s: int = Field(
-        3600, ge=1, le=2_592_000, description="how long such a statement is remembered, unless it is refused"
-    )
+    quarantine_s: int = Field(3600, ge=1, le=2_592_000, description="time after which automatic quarantine expires")
     stale_answers_mib: int = Field(
         0, ge=0, le=65_536,
         description="memory of each port of a proxy for the last good answers to reads that say how old theirs may be; "

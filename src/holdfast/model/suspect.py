@@ -20,7 +20,7 @@ class Standing(StrEnum):
     ALONE = "alone"
     """Each proxy lets one in at a time, and more step by step as they do no harm."""
     REFUSED = "refused"
-    """Nobody may run it until a person releases it."""
+    """Rejected until the record expires or the operator releases the statement."""
     RELEASED = "released"
 
 
@@ -40,16 +40,25 @@ class Suspect:
     text: str
     """The statement without its literals."""
     epochs: tuple[int, ...]
-    """Those that ended while it was in flight, the newest last."""
+    """The epochs of the crashes attributed to it, oldest first."""
     standing: Standing
     rule: str
     """By which it has this standing: one of `suspicion.RULES`."""
     sessions: int
-    """In which it was in flight when the last of those primaries was lost, at the proxy that saw most."""
+    """Sessions of the reporting proxy that were executing it during the last crash."""
     ran_ms: int
-    """For how long at most, when that primary last answered."""
+    """Time for which the responsible backend had been executing it."""
     at_ms: float
     """When it got this standing: wall clock, Unix time."""
+    crashes: tuple[str, ...] = ()
+    """The ids of the crash reports."""
+    evidence: str = ""
+    """The agent's observation of the last crash."""
+
+    @property
+    def is_permanent(self) -> bool:
+        """True if the operator has banned the statement with ``holdfast quarantine keep``."""
+        return self.standing is Standing.REFUSED and self.rule == "suspect.person"
 
     @property
     def is_held(self) -> bool:

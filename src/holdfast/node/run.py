@@ -16,6 +16,7 @@ from holdfast.model.settings import ApiSettings, NodeSettings, WitnessSettings
 from holdfast.node.advice import IndexAdvice
 from holdfast.node.agent import Agent
 from holdfast.node.api import Api
+from holdfast.node.crashes import CrashReporter
 from holdfast.node.deadlocks import DeadlockWatch
 from holdfast.node.outcome import Outcomes
 from holdfast.node.overruns import ClassLimits
@@ -77,6 +78,7 @@ async def run_node(settings: NodeSettings, store: Store, *, bootstrap: bool) -> 
     )  # fmt: skip
     deadlocks = DeadlockWatch(server, parts.journal, settings.timeouts, agent.serves_writes, lambda: control.epoch)
     roles = RoleKeeper(server, parts.journal, settings.timeouts, control.leads, lambda: control.epoch)
+    crashes = CrashReporter(name, server.crashes, store, keys, parts.journal, lambda: control.epoch)
     reach = HttpReach(settings.timeouts, token)
     warm_up = WarmUp(
         name, server.caches, reach, parts.journal, settings.timeouts, control, agent.serves_writes, agent.serves_reads
@@ -85,7 +87,7 @@ async def run_node(settings: NodeSettings, store: Store, *, bootstrap: bool) -> 
     try:
         told = accounts, outcomes, captures, store.clock.stamp, _read_other_token(settings.api)
         api = Api(settings.api, token, agent, *told, lambda: warm_up.hot, events=parts.journal.counts)
-        await _live(agent, api, limits.run, advice.run, deadlocks.run, roles.run, warm_up.run)
+        await _live(agent, api, limits.run, advice.run, deadlocks.run, roles.run, warm_up.run, crashes.run)
     finally:
         await outcomes.close()
 

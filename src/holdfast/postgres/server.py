@@ -31,6 +31,7 @@ from holdfast.postgres import activity, bootstrap, indexes, rejoin, replication,
 from holdfast.postgres.caches import Caches
 from holdfast.postgres.capture.taking import Captures
 from holdfast.postgres.consumption import Consumption
+from holdfast.postgres.crashes import CrashMonitor
 from holdfast.postgres.deadlocks import DeadlockLog
 from holdfast.postgres.disk import Disk, pressure, space_of, write_probe, writes_completed
 from holdfast.postgres.installation import Installation
@@ -62,6 +63,7 @@ class Server:
         self._deadlocks = DeadlockLog(self._instance)
         self._consumption = Consumption(self._instance)
         self._captures = Captures(self._instance, capture or CaptureSettings())
+        self.crashes = CrashMonitor(self._instance)
         self.caches = Caches(self._instance)
         self._device: int | None = None
         """What the data directory is on, as of the last look at it that came back."""

@@ -203,12 +203,9 @@ class Lane:
         if (told := self.counters.lost(traffic_class, loss, held_open)) is not None:
             self.owners.lost(owner, target, told)
 
-    def note_in_flight(self, server: ServerConnection, permit: Permit, *, is_told: bool = False) -> None:
-        """A session loses its server, which said why if ``is_told``; what it has in flight is not forgotten yet."""
-        if self.purpose is Purpose.WRITE and server.target.is_primary and not self.routing.is_handing_over():
-            self.quarantine.lost(permit)
-        elif self.purpose is Purpose.READ and not is_told and self.must_drop(server) is None:
-            self.quarantine.lost_on_trial(permit)
+    def note_in_flight(self, server: ServerConnection, permit: Permit) -> None:
+        """Pass the statement of a lost backend to the quarantine."""
+        self.quarantine.lost(server.target, server.process_id, permit)
 
     # waiting
 

@@ -1,8 +1,7 @@
-"""The suspects of a proxy: noted when a primary is lost, and let in on trial afterwards, at both ports together.
+"""Quarantine of statements that crashed a server, shared by both ports of a proxy.
 
-What a session of the writable port has in flight is looked at about once a second, and again when its server is lost;
-the statements themselves are never held up for it. Only while there are suspects is each statement's fingerprint asked
-for.
+The proxy remembers the statement of each backend that it loses. When an agent attributes a crash to one of those
+backends, that statement is put on probation. Fingerprints are computed only while a statement is quarantined.
 """
 
 from __future__ import annotations
@@ -14,32 +13,29 @@ from collections import Counter, deque
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 from functools import partial
-from itertools import chain
 from typing import Any, Protocol
 
 from pydantic import JsonValue
 
 from holdfast.core.admission.gate import Permit
 from holdfast.core.admission.quarantine import Trial
-from holdfast.core.admission.suspicion import Accusation, InFlight, Usual, accuse, accused, proven
+from holdfast.core.admission.suspicion import add_crash, is_over, proven
+from holdfast.model.crash import CrashReport
 from holdfast.model.policy import DEFAULT_POLICY, Policy, Quarantining
 from holdfast.model.suspect import Standing, Suspect
 from holdfast.proxy.admission import Admission, Waiting
 from holdfast.proxy.footing import Switched
+from holdfast.proxy.routing import Target
 from holdfast.wire import messages as m
-from holdfast.wire.fingerprint import does_work, fingerprint
+from holdfast.wire.fingerprint import READ_BYTES_MAX, does_work, fingerprint
 
-LOOK_S = 1.0
-"""Between two looks at what is in flight."""
-SEEN_MAX = 10
-"""Sessions that one look sees: an even sample of them."""
+EXPIRY_INTERVAL_S = 1.0
 LOST_MAX = 20_000
-"""Statements that are remembered from the loss of a primary."""
-ANSWERED_SINCE_MS = 1000
-"""If any statement has ended so long after a loss, that was not the loss of the primary."""
+"""Interrupted statements that are remembered."""
+MATCH_WINDOW_MS = 120_000
+"""Longest time between the loss of a backend and its crash report, in either order. Process IDs are reused."""
 FINGERPRINTS_MAX = 200
-"""Different texts that are looked at then, those that ran longest first: a fingerprint costs up to a tenth of a
-millisecond, and clients wait."""
+"""Distinct texts fingerprinted per crash. Each costs up to 0.1 ms while clients wait."""
 WAITING_MAX = 1000
 """Sessions that wait for one suspect; more are refused."""
 RETRY_MS = 1000
@@ -84,6 +80,23 @@ class _Cell:
     refused: int = 0
 
 
+@dataclass(frozen=True, slots=True)
+class _LostStatement:
+    """A statement that was interrupted by the loss of its backend. Times are monotonic."""
+
+    target: Target
+    pid: int
+    sql: bytes
+    began_ms: float
+    lost_ms: float
+
+    def matches(self, report: CrashReport) -> bool:
+        if self.target.node != report.node:
+            return False
+        wanted = report.backend.fingerprint
+        return self.pid == report.backend.pid if wanted is None else fingerprint(self.sql).id == wanted
+
+
 class Quarantine(Switched):
     """The suspects, for all ports."""
 
@@ -101,10 +114,9 @@ class Quarantine(Switched):
         self._policy: Policy = DEFAULT_POLICY
         self._suspects: dict[str, Suspect] = {}
         self._cells: dict[str, _Cell] = {}
-        self.usual = Usual()
-        """What is in flight in ordinary times."""
-        self._lost: deque[tuple[bytes, float]] = deque(maxlen=LOST_MAX)
-        self._lost_ms = 0.0
+        self._lost: deque[_LostStatement] = deque(maxlen=LOST_MAX)
+        self._unmatched: dict[str, tuple[CrashReport, float]] = {}
+        """By node, the report whose backend has not been lost yet, and its time of arrival."""
 
     # what is known of suspects
 
@@ -141,7 +153,7 @@ class Quarantine(Switched):
                 _answer(custody, None)
         for key, suspect in held.items():
             known = self._cells.get(key)
-            if known is None or suspect.epochs != known.suspect.epochs:
+            if known is None or suspect.crashes != known.suspect.crashes:
                 line, refused = (known.line, known.refused) if known is not None else (deque[Custody](), 0)
                 known = self._cells[key] = _Cell(suspect, Trial(suspect.sessions, _now_ms()), line, refused)
             known.suspect = suspect
@@ -178,7 +190,7 @@ class Quarantine(Switched):
             return None
         if cell.suspect.standing is Standing.REFUSED:
             cell.refused += 1
-            return _report_refused(cell.suspect)
+            return _report_refused(cell.suspect, self._policy.quarantine_s)
         if custody.cell is not None:
             return None  # two suspects in one batch: one at a time is enough
         if cell.trial.has_room and not cell.line:
@@ -237,75 +249,70 @@ class Quarantine(Switched):
                 continue
             if cell.suspect.standing is Standing.REFUSED:
                 cell.refused += 1
-                _answer(custody, _report_refused(cell.suspect))
+                _answer(custody, _report_refused(cell.suspect, self._policy.quarantine_s))
             else:
                 _enter(custody, cell, is_run=custody.is_run)
                 _answer(custody, None)
 
     # losses
 
-    def lost(self, permit: Permit) -> None:
-        """The server that a session had is lost, and what it has in flight with it."""
-        found = _in_flight(permit)
-        if found is None:
+    def lost(self, target: Target, pid: int, permit: Permit) -> None:
+        """Remember the statement that backend ``pid`` was executing when its connection was lost."""
+        holder: Holder | None = permit.holder
+        found = holder.in_flight() if holder is not None else None
+        if found is None or not self._is_wanted:
             return
-        if self._lost and self._admission.gate.left_ms > self._lost_ms + ANSWERED_SINCE_MS:
-            self._lost.clear()
-        self._lost_ms = _now_ms()
-        self._lost.append(found)
+        # One byte more than a fingerprint reads, so that it still sees that the text was longer.
+        statement = _LostStatement(target, pid, found[0][: READ_BYTES_MAX + 1], found[1], _now_ms())
+        self._lost.append(statement)
+        report, _ = self._unmatched.get(target.node, (None, 0))
+        if report is not None and statement.matches(report):
+            self._quarantine(statement, report)
 
-    def primary_lost(self, epoch: int) -> None:
-        """The primary of this epoch is lost: say who may have done it."""
-        lost = list(self._lost)
-        self._lost.clear()
-        answered_ms = self._admission.gate.left_ms
-        if not lost or not self._is_wanted or answered_ms > self._lost_ms + ANSWERED_SINCE_MS:
-            return
-        known_ms = max(answered_ms, min(began_ms for _, began_ms in lost))
-        spent: Counter[bytes] = Counter()
-        for sql, began_ms in lost:
-            spent[sql] += max(1, round(known_ms - began_ms))
-        prints = {sql: fingerprint(sql) for sql, _ in spent.most_common(FINGERPRINTS_MAX)}
-        on_trial = {key for key, cell in self._cells.items() if cell.suspect.standing is Standing.ALONE}
-        in_flight = []
-        for sql, began_ms in lost:
-            if sql in prints:
-                key, ran_ms = prints[sql].id, known_ms - began_ms
-                in_flight.append(InFlight(key, max(ran_ms, 0.0) if key in on_trial else ran_ms))
-        texts = {found.id: found for found in prints.values()}
-        for accusation in accuse(in_flight, self.usual, on_trial):
-            self._accuse(accusation, texts[accusation.id].text, epoch)
+    def crashed(self, report: CrashReport, *, is_recent: bool = True) -> None:
+        """Quarantine the statement of the reported backend, if that backend served this proxy.
 
-    def lost_on_trial(self, permit: Permit) -> None:
-        """A server of the read-only port is lost and did not say why: a suspect on trial there is refused from now on.
-
-        Nobody else is suspected of it: what is usual there is not known.
+        A recent report also applies to a backend that is lost later: a backend can outlive its postmaster.
         """
-        found = _in_flight(permit) if self.is_on else None
-        cell = self._cells.get(fingerprint(found[0]).id) if found is not None else None
-        if found is None or cell is None or not cell.trial.inside or cell.suspect.standing is Standing.REFUSED:
-            return
-        suspect, ran_ms = cell.suspect, round(_now_ms() - found[1])
-        accusation = Accusation(suspect.id, "suspect.again", cell.trial.inside, ran_ms)
-        self._accuse(accusation, suspect.text, suspect.epochs[-1])
+        statement = next((lost for lost in reversed(self._lost) if lost.matches(report)), None)
+        if statement is not None:
+            self._quarantine(statement, report)
+        elif is_recent:
+            self._unmatched[report.node] = report, _now_ms()
 
-    def _accuse(self, accusation: Accusation, text: str, epoch: int) -> None:
-        refuse = accusation.rule == "suspect.again" or self._policy.quarantine is Quarantining.REFUSED
-        standing = Standing.REFUSED if refuse else Standing.ALONE
-        change = partial(accused, text=text, by=accusation, epoch=epoch, standing=standing, at_ms=_wall_ms())
-        self._told("suspect.accused", self._change(accusation.id, change), accusation.rule)
+    def _quarantine(self, statement: _LostStatement, report: CrashReport) -> None:
+        texts = Counter(lost.sql for lost in self._lost if lost.target.node == report.node)
+        self._lost = deque((lost for lost in self._lost if lost.target.node != report.node), LOST_MAX)
+        self._unmatched.pop(report.node, None)
+        if not does_work(statement.sql):
+            return  # restricting COMMIT would stop every transaction
+        found = fingerprint(statement.sql)
+        new = Suspect(
+            id=found.id,
+            text=found.text,
+            epochs=(statement.target.epoch,),
+            standing=Standing.REFUSED if self._policy.quarantine is Quarantining.REFUSED else Standing.ALONE,
+            rule=report.backend.rule,
+            sessions=sum(n for sql, n in texts.most_common(FINGERPRINTS_MAX) if fingerprint(sql).id == found.id) or 1,
+            ran_ms=round(statement.lost_ms - statement.began_ms),
+            at_ms=_wall_ms(),
+            crashes=(report.id,),
+            evidence=f"on {report.node}, {report.backend.detail}",
+        )
+        suspect = self._change(found.id, partial(add_crash, new=new)) or new
+        self._told("suspect.accused", suspect, suspect.rule)
 
     def _change(self, key: str, change: Change) -> Suspect | None:
         """In force here at once, and soon everywhere."""
         suspect = change(self._suspects.get(key))
         if suspect is not None:
             self.heard(suspect)
+        else:
+            self.forgotten(key)
         self._update(key, change)
         return suspect
 
-    def _told(self, kind: str, suspect: Suspect | None, rule: str) -> None:
-        if suspect is None:
-            return
+    def _told(self, kind: str, suspect: Suspect, rule: str) -> None:
         detail: dict[str, JsonValue] = {
             "suspect": suspect.id,
             "statement": suspect.text,
@@ -318,21 +325,21 @@ class Quarantine(Switched):
     # time
 
     async def run(self) -> None:
-        """Look at what is in flight, for ever."""
+        """Expire records and interrupted statements until cancelled. This does not depend on the DCS."""
         while True:
-            await asyncio.sleep(LOOK_S)
-            self.look()
+            await asyncio.sleep(EXPIRY_INTERVAL_S)
+            oldest_ms = _now_ms() - MATCH_WINDOW_MS
+            while self._lost and self._lost[0].lost_ms < oldest_ms:
+                self._lost.popleft()
+            self._unmatched = {node: entry for node, entry in self._unmatched.items() if entry[1] >= oldest_ms}
+            for suspect in list(self._suspects.values()):
+                if self._unless_expired(suspect) is None:
+                    self._change(suspect.id, self._unless_expired)
+                    if suspect.is_held:
+                        self._told("suspect.released", suspect, "suspect.expired")
 
-    def look(self) -> None:
-        """See what is in flight now, if the primary answers."""
-        if not self._is_wanted or self._admission.is_disturbed():
-            return
-        inside = self._admission.gate.lines.values()
-        permits = list(chain.from_iterable(chain(line.short, line.long) for line in inside))
-        now_ms = _now_ms()
-        step = -(-len(permits) // SEEN_MAX) or 1
-        seen = [found for permit in permits[::step] if (found := _in_flight(permit)) is not None]
-        self.usual.look([InFlight(fingerprint(sql).id, now_ms - began_ms) for sql, began_ms in seen])
+    def _unless_expired(self, known: Suspect | None) -> Suspect | None:
+        return None if known is None or is_over(known, _wall_ms(), 1000 * self._policy.quarantine_s) else known
 
     def status(self) -> list[dict[str, Any]]:
         """What ``/status`` says: one entry for each suspect that is held."""
@@ -366,12 +373,6 @@ def _answer(custody: Custody, report: m.Report | None) -> None:
         waiting.set_result(report)
 
 
-def _in_flight(permit: Permit) -> tuple[bytes, float] | None:
-    holder: Holder | None = permit.holder
-    found = holder.in_flight() if holder is not None else None
-    return found if found is not None and does_work(found[0]) else None
-
-
 def _report_alone(suspect: Suspect) -> m.Report:
     retry_ms = round(RETRY_MS * (0.5 + random.random()))
     return m.error(
@@ -383,13 +384,14 @@ def _report_alone(suspect: Suspect) -> m.Report:
     )
 
 
-def _report_refused(suspect: Suspect) -> m.Report:
-    epochs = ", ".join(map(str, suspect.epochs))
+def _report_refused(suspect: Suspect, quarantine_s: int) -> m.Report:
+    left_s = max(1, round(quarantine_s - (_wall_ms() - suspect.at_ms) / 1000))
+    expiry = "The operator has made the ban permanent." if suspect.is_permanent else f"The ban expires in {left_s} s."
     return m.error(
         REFUSED,
-        f"statement {suspect.id} is refused: it is suspected of the loss of the primary of epoch {epochs}",
+        f"statement {suspect.id} is refused because a server crash was attributed to it",
         detail=f"suspect={suspect.id} standing=refused",
-        hint=f"Nothing was executed. `holdfast quarantine release {suspect.id}` lets it in again.",
+        hint=f"Nothing was executed. {expiry} To lift it, run `holdfast quarantine release {suspect.id}`.",
     )
 
 

@@ -461,7 +461,7 @@ class Relay(Entry):
         if server is None:
             return
         server.drop()
-        self.lane.note_in_flight(server, self._permit, is_told=self._replies.given_up is not None)
+        self.lane.note_in_flight(server, self._permit)
         may_repeat = self._may_repeat(server) and not commit_unconfirmed
         if self._attaching is None:  # else it keeps the places of what waits, and has none of what is lost
             self._leave_quarantine()

@@ -98,6 +98,8 @@ class RepeatingPath(GuardedPath):
         batch = Flight()
         if not batch.begin(data, self._requests.texts) or not is_read_only(batch.text):
             return False
+        if self.lane.quarantine.holds(batch.text):
+            return False  # the retry would reach the next server before the crash report arrives
         return not (batch.is_simple and has_parameters(batch.text))  # that is another error when it is asked so
 
     def _ask_again(self, lost: ServerConnection, reason: str) -> None:

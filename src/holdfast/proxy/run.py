@@ -262,13 +262,11 @@ class Proxy:
             self._obey(change)
 
     def _obey(self, change: Change) -> None:
-        was_handing_over, epoch = self.routing.is_handing_over(), self.routing.epoch
+        was_handing_over = self.routing.is_handing_over()
         self._suspects.hear(change, self.quarantine)
         if self.routing.apply(change):
             self._admit_by_policy()
             self._reroute()
-            if self.routing.epoch > epoch > 0 and not was_handing_over:
-                self.quarantine.primary_lost(epoch)
             if self.routing.is_handing_over() and not was_handing_over:
                 self._let_go_of_idle()
             if isinstance(change, Resync):
@@ -287,7 +285,6 @@ class Proxy:
         self.quarantine.policy_is(self.routing.policy)
         self.lanes[Purpose.WRITE].guard.is_on = self.routing.policy.commit_guard
         register = self.routing.register
-        self._suspects.lasts_ms = self.routing.policy.quarantine_s * 1000
         self.breakers.policy_is(self.routing.policy)
         self.breakers.heard(register.committed.epoch if register is not None else 0)
         if register is not None and register.phase is Phase.SERVING:

@@ -189,7 +189,6 @@ class Incumbent:
             },
             "said": proxy.databases.said(),
             "usual": {purpose.value: lane.admission.learned() for purpose, lane in proxy.lanes.items()},
-            "in_flight": proxy.quarantine.usual.learned(),
         }
         await channel.tell(word, [file for files in ports.values() for file in files])
         serves, _ = await channel.hear()
@@ -286,8 +285,6 @@ class Predecessor:
         proxy.databases.heard(self._word["said"])
         for port, usual in self._word.get("usual", {}).items():  # an older version does not tell
             proxy.lanes[Purpose(port)].admission.inherit(usual)
-        if "in_flight" in self._word:
-            proxy.quarantine.usual.inherit(self._word["in_flight"])
         for user, keys in self.learned():
             if user in proxy.users or proxy.settings.proxy.auth_user is not None:
                 proxy.users.inherit(user, keys)
