@@ -9,6 +9,27 @@ groups:
       - alert: HoldfastNeedsAPerson
         expr: holdfast_node_alarm == 1
         annotations: {summary: "An agent cannot go on by itself: `holdfast status` says what to do."}
+      - alert: HoldfastHealthAlarm
+        expr: holdfast_node_findings{severity="alarm"} > 0
+        for: 15s
+        annotations: {summary: "Alarm {{ $labels.code }}: `holdfast status` shows the cause and the fix."}
+      - alert: HoldfastHealthWarning
+        expr: holdfast_node_findings{severity="warning"} > 0
+        for: 15m
+        annotations: {summary: "Warning {{ $labels.code }}: `holdfast status` shows the cause and the fix."}
+      - alert: HoldfastProcessDown
+        expr: up{job="holdfast"} == 0
+        for: 15s
+        annotations: {summary: "An agent, witness or proxy does not answer: check its process and its log."}
+      - alert: HoldfastProxyWithoutEtcd
+        expr: holdfast_proxy_store_connected == 0
+        for: 15s
+        annotations: {summary: "A proxy cannot reach etcd and would not learn of a failover."}
+      - alert: HoldfastStandbyNotStreaming
+        # Only nodes with PostgreSQL report free space, which excludes witnesses.
+        expr: holdfast_node_primary + holdfast_node_streaming == 0 and on (instance) holdfast_node_disk_free_bytes
+        for: 1m
+        annotations: {summary: "A standby does not stream: `holdfast status` shows why."}
       - alert: HoldfastCriticalRefused
         expr: increase(holdfast_proxy_statements_refused_total{class="critical"}[5m]) > 0
         annotations: {summary: "Critical statements are refused: `holdfast ramp show` says who has the places."}

@@ -104,6 +104,7 @@ def _picture(now: ClusterStatus) -> RenderableType:
         f"{now.directory}: {_state(now)}",
         table,
         *(Text(as_typed(words), style=style) for words, style in _news(now)),
+        Text("health      ok") if now.healthy else Text("health      NOT OK", style="bold red"),
         f"durability  {now.durability or '-'}",
         f"tolerates   {now.tolerates}",
         *(Text(as_typed(f"            but {obstacle}")) for obstacle in now.obstacles),
@@ -142,9 +143,10 @@ def _news(now: ClusterStatus) -> Iterator[tuple[str, str]]:
             yield f"{node.name}: {node.progress}", ""
         if node.isolated:
             yield f"ISOLATED {node.name}: {node.isolated}", "yellow"
-        for finding in node.findings:
+    for name, findings in (*((node.name, node.findings) for node in now.nodes), *now.findings.items()):
+        for finding in findings:
             style = "bold red" if finding.severity is Severity.ALARM else "yellow"
-            yield f"{finding.severity.name} {node.name}: {finding}", style
+            yield f"{finding.severity.name} {name}: {finding}", style
     for words in sorted({words for node in now.nodes if node.cache is not None for words in node.cache.missing}):
         yield f"caches are not kept warm: {words}", "yellow"
     for words in now.held_back:

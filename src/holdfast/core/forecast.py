@@ -8,7 +8,9 @@ from dataclasses import dataclass, field, replace
 from holdfast.core.choice import Wishes, choose
 from holdfast.core.coordination import prevote_passes, would_join
 from holdfast.core.durability import Allowance, confirmations, is_local, lease_length_ms
+from holdfast.core.health import CANNOT_TAKE_PART, CANNOT_VOTE, find, is_receiving
 from holdfast.core.observation import Observation, Peer
+from holdfast.model.health import Severity
 from holdfast.model.lease import LeaseRecord
 from holdfast.model.policy import Policy, Promotion
 from holdfast.model.register import Member, Phase, Quorum, Recruit, Register
@@ -108,7 +110,7 @@ def _held_for_lost(now: Standing) -> str | None:
 def _without_standby(now: Standing, lost: str) -> StandbyLoss:
     committed = now.register.committed
     quorum = committed.quorum
-    streaming = {r.member for r in now.reports.values() if r is not None and r.streaming and r.node != lost}
+    streaming = {r.member for r in now.reports.values() if r is not None and is_receiving(r) and r.node != lost}
     present = len(quorum.members & streaming)
     writes_go_on = present >= quorum.k or now.policy.local_commits_allowed
     remaining = frozenset(m for m in quorum.members if m.node != lost)
@@ -126,7 +128,8 @@ def _without_primary(now: Standing, gone: frozenset[str]) -> Takeover:
     obstacles = [words for name, report in left.items() for words in _objections(name, report, now)]
     bars = _bars(now, left)
     obstacles += _waits(now)
-    recruits = _recruits_of(now, left)
+    impaired = {name: f for name, r in left.items() if r is not None and (f := find(r, CANNOT_TAKE_PART)) is not None}
+    recruits = [r for r in _recruits_of(now, left) if r.member.node not in impaired]
     willing = _willing(now, recruits)
     lead = now.reports.get(committed.leader.node)
     end = lead.position if lead is not None else None
@@ -135,7 +138,8 @@ def _without_primary(now: Standing, gone: frozenset[str]) -> Takeover:
     )
     choice = choose(committed, recruits, Wishes(policy=now.policy, allowance=allowance))
     if choice is None or not prevote_passes(_as_seen_by_nobody(now, left), register, willing):
-        return Takeover(None, _why_nobody(now, willing), None, None, (*obstacles, *bars))
+        causes = (f"{name}: {finding.message}" for name, finding in impaired.items())
+        return Takeover(None, "; ".join((*causes, _why_nobody(now, willing))), None, None, (*obstacles, *bars))
     if bars:
         return Takeover(None, bars[0], None, None, (*obstacles, *bars[1:]))
     candidate = choice.candidate
@@ -186,7 +190,7 @@ def _bars(now: Standing, left: Reports) -> list[str]:
     """What forbids a failover although somebody could take over."""
     found = []
     voters = now.register.voters
-    voting = [name for name, report in left.items() if report is not None and report.store_connected]
+    voting = [name for name, r in left.items() if r is not None and r.store_connected and find(r, CANNOT_VOTE) is None]
     majority = len(voters) // 2 + 1
     if now.policy.paused:
         found.append("the cluster is paused by policy: nobody would take over before `holdfast resume`")
@@ -243,6 +247,7 @@ def _objections(name: str, report: NodeReport | None, now: Standing) -> list[str
         found.append(f"{name}: alarm: {report.alarm}")
     if not report.store_connected:
         found.append(f"{name}: cannot reach the store")
+    found += [f"{name}: {finding.message}" for finding in report.findings if finding.severity is Severity.ALARM]
     if name in now.register.witnesses:
         return found
     if report.progress is not None:

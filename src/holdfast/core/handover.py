@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from holdfast.core.health import CANNOT_TAKE_PART, STALE_DATA, find
 from holdfast.core.membership import CATCH_UP_BYTES
 from holdfast.core.observation import Observation
 from holdfast.model.register import Phase
@@ -63,7 +64,8 @@ def unfitness(o: Observation, node: str) -> str | None:
         return f"has not answered for {silent_ms} ms"
     if not report.store_connected:
         return "cannot reach the store, so it could not take over"
-    return None
+    finding = find(report, CANNOT_TAKE_PART | STALE_DATA)
+    return None if finding is None else f"raises an alarm: {finding}"
 
 
 def steps(o: Observation, target: str) -> tuple[str, ...]:

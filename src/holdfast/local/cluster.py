@@ -252,20 +252,21 @@ class LocalCluster:
 
     async def reports(self) -> dict[str, NodeReport | None]:
         """What each agent says now; None for one that does not answer."""
-        return await self._ask_reports(self.nodes)
+        return await self._ask_reports(self.nodes, Timeouts().peer_timeout_ms)
 
     async def voter_reports(self) -> dict[str, NodeReport | None]:
-        """The same, and what the witness says."""
-        return await self._ask_reports((*self.nodes, *((self.file.witness,) if self.file.witness else ())))
+        """Return the reports of the agents and the witness, waiting long enough not to take a busy one for silent."""
+        voters = (*self.nodes, *((self.file.witness,) if self.file.witness else ()))
+        return await self._ask_reports(voters, Timeouts().probe_timeout_ms)
 
-    async def _ask_reports(self, names: tuple[str, ...]) -> dict[str, NodeReport | None]:
-        answers = await asyncio.gather(*(self._report(name) for name in names))
+    async def _ask_reports(self, names: tuple[str, ...], timeout_ms: int) -> dict[str, NodeReport | None]:
+        answers = await asyncio.gather(*(self._report(name, timeout_ms) for name in names))
         return dict(zip(names, answers, strict=True))
 
-    async def _report(self, name: str) -> NodeReport | None:
+    async def _report(self, name: str, timeout_ms: int) -> NodeReport | None:
         from aiohttp import ClientError, ClientTimeout
 
-        limit = ClientTimeout(total=Timeouts().peer_timeout_ms / 1000)
+        limit = ClientTimeout(total=timeout_ms / 1000)
         try:
             async with self.http().get(f"{self.api_url(name)}/node", timeout=limit) as answer:
                 return NodeReport.from_json(await answer.read()) if answer.status == 200 else None

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+import sys
+from collections.abc import Collection, Iterable
 from dataclasses import asdict, dataclass, field, replace
 from typing import Any
 
 from holdfast.core.durability import is_local
-from holdfast.core.forecast import Forecast, Standing, forecast
+from holdfast.core.forecast import Forecast, Reports, Standing, forecast
+from holdfast.core.health import Condition, is_receiving
 from holdfast.core.impasse import impasse, uncreated
 from holdfast.core.membership import in_effect
 from holdfast.core.quorum import Tolerance, tolerance
@@ -113,6 +115,8 @@ class ClusterStatus:
     """Those of them that are not the defaults."""
     metrics: dict[str, str] = field(default_factory=dict)
     """Where each process has them."""
+    findings: dict[str, tuple[HealthFinding, ...]] = field(default_factory=dict)
+    """Findings about the proxy, witnesses and silent agents, by name. The others are in ``nodes``."""
 
     def to_dict(self) -> dict[str, Any]:
         """The object that ``status --json`` prints."""
@@ -144,7 +148,8 @@ async def read_status(cluster: LocalCluster) -> ClusterStatus:
     tolerated = _tolerance(register, reports, outlook, policy)
     quorum = register.committed.quorum if register else None
     may_lose = policy.maximum_lag_bytes if quorum and is_local(quorum) else None
-    whole = leader is not None and all(_is_healthy(node, leader.node) for node in nodes)
+    restrictions, proxy_alarm = await _check_proxy(cluster, serving=leader is not None) if running else ((), None)
+    findings = _collect_findings(reports, cluster.nodes) | ({"proxy": (proxy_alarm,)} if proxy_alarm else {})
     return ClusterStatus(
         directory=str(cluster.layout.root),
         running=running,
@@ -164,13 +169,14 @@ async def read_status(cluster: LocalCluster) -> ClusterStatus:
         tolerates=_tolerates(register, outlook, tolerated, may_lose, policy, reports, running, reachable),
         write_address=f"127.0.0.1:{ports.write}",
         read_address=f"127.0.0.1:{ports.read}",
-        healthy=supervised and reachable and whole and not policy.paused and _bears_a_loss(tolerated, policy),
+        healthy=supervised and reachable and proxy_alarm is None and standing is not None and is_healthy(standing),
         nodes=nodes,
         voters=tuple(_voter(name, reports.get(name)) for name in voters) if running else (),
         votes_needed=len(voters) // 2 + 1,
         planned_switchover=plan,
         obstacles=outlook.if_primary_died.obstacles if outlook is not None and outlook.primary is not None else (),
-        held_back=await _held_back(cluster) if running else (),
+        held_back=restrictions,
+        findings=findings if running else {},
         troubles=(*map(str, await troubles_of(cluster, reports)), *_sickness(reports)) if running else (),
         policy=policy.by_name() if running and reachable else {},
         policy_changes=policy.unlike_defaults(),
@@ -178,14 +184,37 @@ async def read_status(cluster: LocalCluster) -> ClusterStatus:
     )
 
 
-def _is_healthy(node: NodeStatus, primary: str) -> bool:
-    if any(finding.severity is Severity.ALARM for finding in node.findings):
+def is_healthy(standing: Standing) -> bool:
+    """Return whether the primary serves, all voters take part without an alarm, and any one node may be lost."""
+    register, reports, policy = standing.register, standing.reports, standing.policy
+    if register.leader is None or policy.paused or _sickness(reports) or impasse(standing) is not None:
         return False
-    return node.name == primary or (node.streaming and node.isolated is None)
-
-
-def _bears_a_loss(tolerated: Tolerance, policy: Policy) -> bool:
+    if not all(report is not None and _takes_part(report, register) for report in reports.values()):
+        return False
+    # Under load, positions sampled at different moments differ by more than the limit. Lasting lag is a finding.
+    outlook = forecast(replace(standing, policy=policy.model_copy(update={"maximum_lag_bytes": sys.maxsize})))
+    if outlook.primary_lost is not None or outlook.if_primary_died.candidate is None:
+        return False
+    tolerated = _tolerance(register, reports, outlook, policy)
     return tolerated.standbys >= 1 and (tolerated.primary or policy.durability is Durability.ASYNCHRONOUS)
+
+
+def _takes_part(report: NodeReport, register: Register) -> bool:
+    alarmed = report.alarm is not None or any(finding.severity is Severity.ALARM for finding in report.findings)
+    if alarmed or not report.store_connected:
+        return False
+    if report.node == register.committed.leader.node:
+        return report.status is ServerStatus.PRIMARY
+    return report.node in register.witnesses or (report.streaming and report.isolated is None)
+
+
+def _collect_findings(reports: Reports, nodes: Collection[str]) -> dict[str, tuple[HealthFinding, ...]]:
+    """Return the findings that `NodeStatus` does not carry: those of witnesses, and one for each silent agent."""
+    return {
+        name: (Condition.AGENT_UNREACHABLE.describe(),) if report is None else report.findings
+        for name, report in reports.items()
+        if report is None or (name not in nodes and report.findings)
+    }
 
 
 def _metrics(cluster: LocalCluster, voters: Iterable[str]) -> dict[str, str]:
@@ -193,11 +222,18 @@ def _metrics(cluster: LocalCluster, voters: Iterable[str]) -> dict[str, str]:
     return {name: f"{url}/metrics" for name, url in urls.items()}
 
 
-async def _held_back(cluster: LocalCluster) -> tuple[str, ...]:
+async def _check_proxy(cluster: LocalCluster, *, serving: bool) -> tuple[tuple[str, ...], HealthFinding | None]:
+    """Return the restrictions that the proxy applies, and an alarm if it could not serve or follow a failover."""
     try:
-        return held_back(await read_proxy(cluster))
+        proxy = await read_proxy(cluster)
     except HoldfastError:
-        return ()  # that it does not answer is told elsewhere
+        return (), Condition.PROXY_UNAVAILABLE.describe("It does not answer.")
+    alarm = None
+    if not proxy["store_connected"]:
+        alarm = Condition.PROXY_UNAVAILABLE.describe("It cannot reach etcd, so it would not learn of a failover.")
+    elif serving and not proxy["serving"] and proxy["handover"] is None:
+        alarm = Condition.PROXY_UNAVAILABLE.describe("It has no route to the primary.")
+    return held_back(proxy), alarm
 
 
 def _waiting(standing: Standing | None, reports: dict[str, NodeReport | None], *, store: bool) -> str | None:
@@ -209,7 +245,7 @@ def _waiting(standing: Standing | None, reports: dict[str, NodeReport | None], *
     return f"{words} (for {longest_ms // 1000} s so far)" if words is not None and longest_ms >= 1000 else words
 
 
-def _sickness(reports: dict[str, NodeReport | None]) -> list[str]:
+def _sickness(reports: Reports) -> list[str]:
     """What is wrong with the primary that no failover would mend: people have to."""
     held = [r.verdict for r in reports.values() if r is not None and r.verdict is not None]
     found = {v.kind: v for v in held if not v.calls_for_failover and v.kind in _FOR_PEOPLE}
@@ -239,10 +275,8 @@ def _voter(name: str, report: NodeReport | None) -> VoterStatus:
     )
 
 
-def _tolerance(
-    register: Register | None, reports: dict[str, NodeReport | None], outlook: Forecast | None, policy: Policy
-) -> Tolerance:
-    streaming = [r.member for r in reports.values() if r is not None and r.streaming and r.member is not None]
+def _tolerance(register: Register | None, reports: Reports, outlook: Forecast | None, policy: Policy) -> Tolerance:
+    streaming = [r.member for r in reports.values() if r is not None and is_receiving(r) and r.member is not None]
     if register is None:
         names = [r.synchronous_names for r in reports.values() if r is not None and r.status is ServerStatus.PRIMARY]
         quorum = in_effect(names[0]) if names else None
@@ -366,7 +400,7 @@ def _node(
         epoch=record.epoch if record else report.register_epoch,
         position=f"{report.position.timeline}:{report.position.lsn}" if report.position else None,
         lag_bytes=lag,
-        streaming=report.streaming,
+        streaming=is_receiving(report),
         member=name in members,
         agent_alive=True,
         postgres_port=postgres_port,

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from typing import Final
 
+from holdfast.core.health import is_receiving
 from holdfast.metrics.exposition import Metric, Samples, seconds
 from holdfast.model.report import NodeReport, VerdictKind
 from holdfast.model.vitals import UNKNOWN_LOAD, ServerLoad, Vitals
@@ -60,16 +62,28 @@ def _free(node: Node) -> Samples:
     return [(name, space.free_bytes) for name, space in spaces.items() if space is not None]
 
 
+def _count_findings(node: Node) -> Samples:
+    counts = Counter((finding.code, finding.severity.value) for finding in node.report.findings)
+    return [(code, severity, count) for (code, severity), count in counts.items()]
+
+
+def _measure_replay_backlog(node: Node) -> int | None:
+    position, replay_lsn = node.report.position, node.report.replay_lsn
+    return None if position is None or replay_lsn is None else max(0, position.lsn - replay_lsn)
+
+
 def _events(node: Node) -> Samples:
     return {**dict.fromkeys(_ALWAYS_COUNTED, 0), **node.events}.items()
 
 
 NODE: Final[tuple[Metric[Node], ...]] = (
     _one("primary", lambda n: n.serves_writes, "1 on the primary that serves."),
-    _one("streaming", lambda n: n.serves_reads, "1 on a standby that streams from it."),
+    _one("streaming", lambda n: n.serves_reads and is_receiving(n.report), "1 on a standby that streams from it."),
     _one("epoch", lambda n: n.report.register_epoch, "The newest epoch that is known here."),
     _one("store_connected", lambda n: n.report.store_connected, "1 while the store is heard."),
     _one("alarm", lambda n: n.report.alarm is not None, "1 while a person is needed: `holdfast status` says what for."),
+    Metric("holdfast_node_findings", "Current health findings.", ("code", "severity"), _count_findings),
+    _one("replay_backlog_bytes", _measure_replay_backlog, "On a standby: WAL received but not yet replayed."),
     Metric("holdfast_node_verdict", "1 for what this voter holds of the primary.", ("verdict",), _verdicts),
     Metric("holdfast_node_standby_lag_bytes", "On the primary: log that a standby has not flushed.", ("node",), _lags),
     _one("sessions", lambda n: n.vitals.sessions, "Sessions of clients on its server."),

@@ -33,3 +33,38 @@ class HealthFinding:
         detail = f" DETAIL: {self.detail}" if self.detail else ""
         hint = f" HINT: {self.hint}" if self.hint else ""
         return f"{self.message}.{detail}{hint}"
+
+
+@dataclass(frozen=True, slots=True)
+class RecoveryState:
+    """Progress of a standby. ``wait_event`` is that of the startup process, as ``type/name`` (pg_stat_activity)."""
+
+    received_lsn: int
+    replayed_lsn: int
+    paused: bool = False
+    apply_delay_ms: int = 0
+    wait_event: str = ""
+
+
+@dataclass(frozen=True, slots=True)
+class ArchiverState:
+    """An archiver that has files to archive. ``failed`` is true if its most recent attempt failed."""
+
+    oldest_file: str
+    ready_files: int
+    archived_count: int
+    failed: bool
+
+
+@dataclass(frozen=True, slots=True)
+class ServerSample:
+    """The input of the health checks of a running server."""
+
+    recovery: RecoveryState | None = None
+    """None on a primary."""
+    archiver: ArchiverState | None = None
+    """None if the server does not archive, or no file is ready."""
+    stopped_processes: tuple[tuple[str, int], ...] = ()
+    """Type and PID of each essential process that a signal or a debugger has stopped."""
+    configuration_error: str | None = None
+    """An error in a configuration file that makes PostgreSQL reject every reload."""

@@ -28,6 +28,8 @@ class Keys:
         self.suspects = f"{self.prefix}suspects/"
         self.crashes = f"{self.prefix}crashes/"
         self.cut_off = f"{self.prefix}cut-off/"
+        self.write_probe = f"{self.prefix}write-probe"
+        """Never exists; the target of the health check's failing compare-and-swap."""
         self.ramp_order = f"{self.prefix}ramp-order"
 
     def node(self, name: str) -> str:

@@ -38,6 +38,17 @@ class Timeouts(BaseModel):
     standbys_fault_ms: int = Field(3000, ge=500, le=120_000)
     """When a heartbeat row waits for the standbys for this long while local ones commit, the standbys are at fault."""
 
+    health_stall_ms: int = Field(6000, ge=1000, le=600_000)
+    """Time without progress (WAL receipt, replay, the HA loop, a peer) before a health check raises an alarm; half of
+    it for etcd. Longer than the default `max_standby_streaming_delay`, so that ordinary conflicts raise none."""
+
+    catch_up_max_ms: int = Field(30_000, ge=1000, le=86_400_000)
+    """A standby that would need longer to receive or replay its WAL backlog raises an alarm. With the default of
+    `hold_max_ms`, held statements would fail before its promotion completes."""
+
+    archive_stall_ms: int = Field(10_000, ge=1000, le=86_400_000)
+    """Time that the archiver may spend on one WAL segment before a health check raises an alarm."""
+
     slow_session_ms: int = Field(500, ge=10, le=60_000)
     """A fresh session that takes longer than this is slow; while commits go on that is an overload, no failure."""
 

@@ -431,6 +431,11 @@ class Agent:
         """What this agent noted lately, oldest first."""
         return tuple(self._journal.recent)
 
+    @property
+    def observation(self) -> Observation | None:
+        """The input of the latest HA loop iteration; None before the first."""
+        return self._last
+
     def has_looked(self) -> bool:
         """Whether there is anything to tell yet: before the first look, "absent" would depose a healthy primary."""
         return self._last is not None

@@ -5,11 +5,12 @@ from __future__ import annotations
 import asyncio
 import hmac
 import json
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 from typing import Any, Protocol
 
 from aiohttp import web
 
+from holdfast.core.health import STALE_DATA, Condition, find
 from holdfast.metrics.exposition import HEADERS, exposition
 from holdfast.metrics.node import NODE, Node
 from holdfast.metrics.policy import POLICY
@@ -137,8 +138,8 @@ class Api:
         app.add_routes(
             [
                 web.get("/primary", self._status(self._subject.serves_writes)),
-                web.get("/replica", self._status(self._subject.serves_reads)),
-                web.get("/health", self._status(self._subject.is_healthy)),
+                web.get("/replica", self._status(self._subject.serves_reads, STALE_DATA)),
+                web.get("/health", self._status(self._subject.is_healthy, {Condition.HA_LOOP_STALLED})),
                 web.get("/node", self._node),
                 web.get("/metrics", self._metrics),
                 web.get("/events", self._for_readers(self._events)),
@@ -179,11 +180,11 @@ class Api:
         if self._moment is not None:
             response.headers[CLOCK_HEADER] = str(self._moment())
 
-    def _status(self, holds: Callable[[], bool]) -> Handler:
+    def _status(self, holds: Callable[[], bool], unless: Collection[Condition] = ()) -> Handler:
         async def handler(request: web.Request) -> web.StreamResponse:
             report = self._subject.report()
             body = {"node": report.node, "status": report.status.value, "epoch": report.register_epoch}
-            return web.json_response(body, status=200 if holds() else 503)
+            return web.json_response(body, status=200 if holds() and find(report, unless) is None else 503)
 
         return handler
 

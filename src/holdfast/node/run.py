@@ -18,6 +18,7 @@ from holdfast.node.agent import Agent
 from holdfast.node.api import Api
 from holdfast.node.crashes import CrashReporter
 from holdfast.node.deadlocks import DeadlockWatch
+from holdfast.node.health import HealthChecker
 from holdfast.node.outcome import Outcomes
 from holdfast.node.overruns import ClassLimits
 from holdfast.node.parts import Parts
@@ -83,11 +84,12 @@ async def run_node(settings: NodeSettings, store: Store, *, bootstrap: bool) -> 
     warm_up = WarmUp(
         name, server.caches, reach, parts.journal, settings.timeouts, control, agent.serves_writes, agent.serves_reads
     )
+    health = HealthChecker(settings, agent, store, server.sample_health)
     agent.cache = lambda: warm_up.report
     try:
         told = accounts, outcomes, captures, store.clock.stamp, _read_other_token(settings.api)
         api = Api(settings.api, token, agent, *told, lambda: warm_up.hot, events=parts.journal.counts)
-        await _live(agent, api, limits.run, advice.run, deadlocks.run, roles.run, warm_up.run, crashes.run)
+        await _live(agent, api, limits.run, advice.run, deadlocks.run, roles.run, warm_up.run, health.run, crashes.run)
     finally:
         await outcomes.close()
 
@@ -102,7 +104,7 @@ async def run_witness(settings: WitnessSettings, store: Store) -> None:
     log.info("witness.started", name=settings.witness.name)
     read_token = _read_other_token(settings.api)
     api = Api(settings.api, token, witness, moment=store.clock.stamp, read_token=read_token, events=journal.counts)
-    await _live(witness, api)
+    await _live(witness, api, HealthChecker(settings, witness, store).run)
 
 
 async def _live(voter: Agent | Witness, api: Api, *beside: Callable[[], Coroutine[object, object, None]]) -> None:

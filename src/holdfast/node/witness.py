@@ -22,6 +22,7 @@ from holdfast.node.clock import monotonic_ms
 from holdfast.node.control import Control
 from holdfast.node.coordinator import Coordinator
 from holdfast.node.fencing import Fencing
+from holdfast.node.findings import HealthFindings
 from holdfast.node.observer import Look, Observer
 from holdfast.node.peers import Peers, PrimaryProbe
 from holdfast.node.publisher import Publisher
@@ -60,6 +61,7 @@ class Witness:
         self._fencing = Fencing(settings.fencing, settings.cluster.name, name, journal, timeouts.kill_ms)
         self._verdicts = VerdictNotes(journal)
         self.control = Control(self, store, self._registry, keys, journal, timeouts, lambda: self._last)
+        self.findings = HealthFindings(journal, lambda: self.control.epoch)
         self._last: Observation | None = None
         self._retry_after_ms = 0
 
@@ -164,11 +166,18 @@ class Witness:
 
     def report(self) -> NodeReport:
         """This voter now."""
-        return report_of(self._name, self._last, None, self._registry, self._hands, None, None)
+        return report_of(
+            self._name, self._last, None, self._registry, self._hands, None, None, findings=self.findings.current
+        )
 
     def recent_events(self) -> tuple[Event, ...]:
         """What this witness noted lately, oldest first."""
         return tuple(self._journal.recent)
+
+    @property
+    def observation(self) -> Observation | None:
+        """The input of the latest HA loop iteration; None before the first."""
+        return self._last
 
     def has_looked(self) -> bool:
         """Whether there is anything to tell yet."""

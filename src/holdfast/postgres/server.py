@@ -18,6 +18,7 @@ from holdfast.core.token import Found, Stretch
 from holdfast.model.activity import ClientSession, Deadlock, StatementId
 from holdfast.model.capture import Capture, CaptureOrder
 from holdfast.model.errors import HoldfastError, PostgresError
+from holdfast.model.health import ServerSample
 from holdfast.model.index import IndexProposal
 from holdfast.model.lost import LostLog, Unaccounted
 from holdfast.model.lsn import History, Lsn, Position
@@ -34,6 +35,7 @@ from holdfast.postgres.consumption import Consumption
 from holdfast.postgres.crashes import CrashMonitor
 from holdfast.postgres.deadlocks import DeadlockLog
 from holdfast.postgres.disk import Disk, pressure, space_of, write_probe, writes_completed
+from holdfast.postgres.health import sample_health
 from holdfast.postgres.installation import Installation
 from holdfast.postgres.instance import Instance
 from holdfast.postgres.look import position_of, take_look, view_of
@@ -295,6 +297,10 @@ class Server:
     async def survey(self) -> Survey:
         """How busy the server is, and what it has of the heartbeat rows. Raises PostgresError."""
         return await survey.take_survey(self._instance)
+
+    async def sample_health(self) -> ServerSample:
+        """Sample recovery, archiver and process state. Raise PostgresError if the server does not answer."""
+        return await sample_health(self._instance)
 
     async def restore_roles(self, *, leads: bool) -> tuple[str, ...]:
         """See `Roles.restore`."""

@@ -1,0 +1,56 @@
+"""Sampling of the server state that the health checks in `holdfast.core.health` evaluate."""
+
+from __future__ import annotations
+
+import psutil
+
+from holdfast.model.health import ArchiverState, RecoveryState, ServerSample
+from holdfast.postgres.config import REPLICATION_ROLE
+from holdfast.postgres.instance import Instance
+
+# A setting that merely awaits a restart is listed in pg_file_settings as an error too, but does not block a reload.
+_SAMPLE = f"""
+SELECT pg_is_in_recovery(),
+       current_setting('archive_mode'),
+       (SELECT json_agg(json_build_array(backend_type, pid) ORDER BY pid) FROM pg_stat_activity
+         WHERE backend_type IN ('startup', 'walreceiver', 'checkpointer', 'walwriter', 'archiver')
+            OR backend_type = 'walsender' AND usename = '{REPLICATION_ROLE}'),
+       (SELECT concat(error, ' in ' || sourcefile, ', line ' || sourceline) FROM pg_file_settings
+         WHERE error !~ 'could not be applied|without restarting' ORDER BY seqno LIMIT 1),
+       (greatest(pg_last_wal_receive_lsn(), pg_last_wal_replay_lsn()) - '0/0')::bigint,
+       (pg_last_wal_replay_lsn() - '0/0')::bigint,
+       CASE WHEN pg_is_in_recovery() THEN pg_is_wal_replay_paused() END,
+       (1000 * extract(epoch FROM current_setting('recovery_min_apply_delay')::interval))::bigint,
+       (SELECT coalesce(max(wait_event_type || '/' || wait_event), '') FROM pg_stat_activity
+         WHERE backend_type = 'startup')
+"""
+# pg_stat_archiver alone misses a command that hangs, is not found or is killed (manual, "Setting Up WAL Archiving").
+_ARCHIVER = """
+SELECT oldest, files, archived_count, coalesce(last_failed_time > coalesce(last_archived_time, '-infinity'), false)
+  FROM pg_stat_archiver,
+       (SELECT min(left(name, -6) COLLATE "C") AS oldest, count(*) AS files
+          FROM pg_ls_dir('pg_wal/archive_status') AS name WHERE right(name, 6) = '.ready') AS ready
+ WHERE files > 0
+"""
+
+
+async def sample_health(instance: Instance) -> ServerSample:
+    """Sample a running server. Raise PostgresError if it does not answer."""
+    session = instance.session("survey")
+    ((standby, archive_mode, children, configuration_error, *recovery),) = await session.fetch(_SAMPLE)
+    archives = archive_mode == "always" or (archive_mode == "on" and not standby)
+    archiver = await session.fetch(_ARCHIVER) if archives else []
+    processes = [("postmaster", instance.postmaster_pid), *(children or ())]
+    return ServerSample(
+        recovery=RecoveryState(*recovery) if standby and None not in recovery else None,
+        archiver=ArchiverState(*archiver[0]) if archiver else None,
+        stopped_processes=tuple((kind, pid) for kind, pid in processes if pid is not None and _is_stopped(pid)),
+        configuration_error=configuration_error,
+    )
+
+
+def _is_stopped(pid: int) -> bool:
+    try:
+        return psutil.Process(pid).status() in (psutil.STATUS_STOPPED, psutil.STATUS_TRACING_STOP)
+    except psutil.Error:
+        return False

@@ -1,0 +1,57 @@
+"""The overall health of a cluster, given the reports of its voters."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import Any
+
+import pytest
+
+from holdfast.core.forecast import Standing
+from holdfast.core.health import Condition
+from holdfast.local.status import is_healthy
+from holdfast.model.health import HealthFinding, Severity
+from holdfast.model.policy import DEFAULT_POLICY
+from holdfast.model.register import Configuration, Quorum
+from holdfast.model.report import ReplicaReport, VerdictKind
+from holdfast.model.server import ServerStatus
+from tests.core.builders import BOTH, N1, N2, N3, at, register, report, verdict
+
+REPLICAS = tuple(ReplicaReport(member, "streaming", None) for member in (N2, N3))
+WITNESS = replace(report(N1), member=None, status=ServerStatus.ABSENT, streaming=False)
+REPORTS = {
+    "n1": report(N1, status=ServerStatus.PRIMARY, streaming=False, replicas=REPLICAS, position=at(1, 10**10)),
+    "n2": report(N2),
+    "n3": report(N3),
+    "w1": replace(WITNESS, node="w1"),
+    "w2": replace(WITNESS, node="w2"),
+}
+HEALTHY = Standing(replace(register(), voters=tuple(REPORTS), witnesses=("w1", "w2")), REPORTS, DEFAULT_POLICY)
+FAULTS: dict[str, dict[str, Any] | None] = {
+    "silent": None,
+    "alarm": {"alarm": "the cluster state cannot be read"},
+    "disconnected": {"store_connected": False},
+    "finding": {"findings": (Condition.HA_LOOP_STALLED.describe(),)},
+    "commits wait": {"verdict": verdict(VerdictKind.STANDBYS_AT_FAULT)},
+}
+
+
+@pytest.mark.parametrize("name", ["n1", "n2", "w1"])
+@pytest.mark.parametrize("fault", FAULTS)
+def test_fault_on_any_voter_makes_cluster_unhealthy(name: str, fault: str) -> None:
+    changes = FAULTS[fault]
+    faulty = None if changes is None else replace(REPORTS[name], **changes)
+    assert not is_healthy(replace(HEALTHY, reports={**REPORTS, name: faulty}))
+
+
+def test_warning_and_overload_leave_cluster_healthy() -> None:
+    busy = report(N2, findings=(HealthFinding("x", Severity.WARNING, "x"),), verdict=verdict(VerdictKind.OVERLOADED))
+    assert is_healthy(replace(HEALTHY, reports={**REPORTS, "n2": busy}))
+
+
+def test_asynchronous_cluster_needs_a_candidate_but_tolerates_momentary_lag() -> None:
+    state = replace(HEALTHY.register, committed=Configuration(N1, 1, Quorum(BOTH.members, 0)))
+    policy = DEFAULT_POLICY.changed({"durability": "asynchronous"})
+    assert is_healthy(Standing(state, REPORTS, policy))
+    barred = policy.changed({"nodes": {name: {"promotable": False} for name in ("n2", "n3")}})
+    assert not is_healthy(Standing(state, REPORTS, barred))
