@@ -378,6 +378,15 @@ class ProxyTimeouts(BaseModel):
     retry_first_ms: int = Field(10, ge=1, le=1000)
     """First pause after a server refused a connection; doubled up to the next. A change of the register ends it."""
 
+    slow_commit_ms: int = Field(50, ge=1, le=60_000)
+    """A commit that may have waited this long for its standbys is verified, in case the wait was cancelled."""
+
+    commit_verification_interval_ms: int = Field(10, ge=1, le=1000)
+    """Pause between requests for the primary's replication progress; bounds the load on its agent."""
+
+    commit_verification_timeout_ms: int = Field(500, ge=100, le=60_000)
+    """Timeout of one such request, and so the longest delay that a frozen agent adds to an ordinary commit."""
+
     outcomes_ms: int = Field(10_000, ge=1000, le=600_000)
     """For one question of what became of guarded commits: the agent reads up to a quarter of a gigabyte of log."""
 

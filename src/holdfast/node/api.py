@@ -22,6 +22,7 @@ from holdfast.model.lost import LostLog
 from holdfast.model.outcome import OutcomeAnswer, OwnQuestion, parse_epoch, parse_position, parse_xid
 from holdfast.model.plan import PlannedSwitchover
 from holdfast.model.register import Member
+from holdfast.model.replication_progress import ReplicationProgress
 from holdfast.model.report import NodeReport
 from holdfast.model.settings import ApiSettings
 from holdfast.model.timeouts import LEASE_MAX_MS
@@ -111,12 +112,14 @@ class Api:
         hot: Callable[[], str] = str,
         *,
         events: Mapping[str, int],
+        progress: Callable[[], Awaitable[ReplicationProgress]] | None = None,
     ) -> None:
         """``accounts`` reads what was lost with divergent logs of this node; called in a thread.
 
         ``finder`` says what became of transactions; None: there is no PostgreSQL here.
         ``captures`` reads what was taken of this node; called in a thread. ``moment`` is the clock that answers carry.
         ``hot`` is the list of hot blocks that standbys ask for. ``events`` counts what is noted, by kind.
+        ``progress`` samples replication for proxies that verify commits.
         ``token`` is the cluster's; with ``read_token`` one may read what tells of clients, too, and give no orders.
         """
         self._settings = settings
@@ -128,6 +131,7 @@ class Api:
         self._captures = captures
         self._moment = moment
         self._hot = hot
+        self._progress = progress
         self._event_counts = events
         self._runner: web.AppRunner | None = None
 
@@ -145,6 +149,7 @@ class Api:
                 web.get("/events", self._for_readers(self._events)),
                 web.get("/policy", self._policy),
                 web.get("/fresh", self._fresh),
+                web.get("/replication", self._replication),
                 web.get("/lost", self._for_readers(self._lost)),
                 web.get("/captures", self._for_readers(self._list_captures)),
                 web.get("/hot", self._for_readers(self._hot_blocks)),
@@ -256,6 +261,15 @@ class Api:
         except HoldfastError as error:
             return _not_told(error)
         return web.Response(body=write_answers(answers), content_type="application/json")
+
+    async def _replication(self, request: web.Request) -> web.StreamResponse:
+        try:
+            if self._progress is None:
+                raise NotPrimary("a witness has no WAL: ask the agent of the primary")
+            progress = await self._progress()
+        except HoldfastError as error:
+            return _not_told(error)
+        return web.json_response(text=progress.model_dump_json())
 
     async def _fresh(self, request: web.Request) -> web.StreamResponse:
         epoch = self._subject.report().register_epoch

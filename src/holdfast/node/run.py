@@ -87,8 +87,9 @@ async def run_node(settings: NodeSettings, store: Store, *, bootstrap: bool) -> 
     health = HealthChecker(settings, agent, store, server.sample_health)
     agent.cache = lambda: warm_up.report
     try:
+        sample = server.commit_waits.sample
         told = accounts, outcomes, captures, store.clock.stamp, _read_other_token(settings.api)
-        api = Api(settings.api, token, agent, *told, lambda: warm_up.hot, events=parts.journal.counts)
+        api = Api(settings.api, token, agent, *told, lambda: warm_up.hot, events=parts.journal.counts, progress=sample)
         await _live(agent, api, limits.run, advice.run, deadlocks.run, roles.run, warm_up.run, health.run, crashes.run)
     finally:
         await outcomes.close()

@@ -31,6 +31,7 @@ from holdfast.model.vitals import Room, Survey
 from holdfast.postgres import activity, bootstrap, indexes, rejoin, replication, survey, tokens, transactions
 from holdfast.postgres.caches import Caches
 from holdfast.postgres.capture.taking import Captures
+from holdfast.postgres.commit_waits import CommitWaits
 from holdfast.postgres.consumption import Consumption
 from holdfast.postgres.crashes import CrashMonitor
 from holdfast.postgres.deadlocks import DeadlockLog
@@ -66,6 +67,7 @@ class Server:
         self._consumption = Consumption(self._instance)
         self._captures = Captures(self._instance, capture or CaptureSettings())
         self.crashes = CrashMonitor(self._instance)
+        self.commit_waits = CommitWaits(self._instance)
         self.caches = Caches(self._instance)
         self._device: int | None = None
         """What the data directory is on, as of the last look at it that came back."""

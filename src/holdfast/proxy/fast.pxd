@@ -18,6 +18,8 @@ from holdfast.wire.requests cimport Requests
 
 
 cdef int _IDLE
+cdef int _HIDES_WARNINGS
+cdef double _SLOW_COMMIT_S
 
 
 cdef class FastPath(Queued):
@@ -45,6 +47,7 @@ cdef class FastPath(Queued):
     cdef public bint _may_fly
     cdef public bint _is_quiet
     cdef public double _asked_ms
+    cdef public double _sent_s
     cdef public object _custody
     cdef public object _keeping
     cdef public Flight _flight
@@ -60,6 +63,9 @@ cdef class FastPath(Queued):
 
     @cython.locals(flight=Flight, now_s=double, answer=bytes)
     cdef _hear_server(self, bytes data)
+
+    @cython.locals(server=Link)
+    cdef bint _may_need_verification(self, double now_s) except -1
 
     cdef bint _surely_serves(self, double now_s) except -1
 

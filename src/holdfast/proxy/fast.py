@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING
 
 from holdfast.core.admission.gate import Permit
 from holdfast.proxy import syscalls
+from holdfast.proxy.commit_verifier import SLOW_COMMIT_S, Requirement
 from holdfast.proxy.door import Door
 from holdfast.proxy.fates import FROM_CLIENT
 from holdfast.proxy.footing import Switched
@@ -26,6 +27,7 @@ from holdfast.proxy.server import ServerConnection
 from holdfast.proxy.sharing import Share
 from holdfast.proxy.stale import Keeping
 from holdfast.wire import messages as m
+from holdfast.wire.commit_settings import HIDES_WARNINGS
 from holdfast.wire.flight import Flight
 from holdfast.wire.frames import HEADER_BYTES, FrameCutter
 from holdfast.wire.guard import may_need_guard
@@ -36,6 +38,8 @@ from holdfast.wire.startup import Login
 from holdfast.wire.state import SessionState
 
 _IDLE = m.IDLE  # a constant of C where this is compiled
+_HIDES_WARNINGS = HIDES_WARNINGS
+_SLOW_COMMIT_S = SLOW_COMMIT_S
 FOR_ONCE = -1
 """No version of the classes: the next statement gets another permit."""
 
@@ -54,7 +58,7 @@ class FastPath(Queued):
         *("_asked_ms", "_at_gate", "_client", "_client_cutter", "_commit_guard", "_custody", "_door", "_flight"),
         *("_footing", "_is_client_busy", "_is_quiet", "_is_unused", "_keeping", "_login", "_may_fly", "_permit"),
         *("_permit_version", "_place", "_quarantine", "_replies", "_requests", "_share", "_stale", "_state", "_tally"),
-        *("_unanswered", "_waiter", "current", "hears_answers", "lane", "wire"),
+        *("_unanswered", "_waiter", "current", "hears_answers", "lane", "wire", "_sent_s"),
     )
 
     def __init__(self, client: Client, lane: Lane, login: Login) -> None:
@@ -87,6 +91,7 @@ class FastPath(Queued):
         self._may_fly = True  # but for tests that compare
         self._is_quiet = False  # as far as is known; `land` ends it
         self._asked_ms = 0.0  # when the last statement of an open transaction began
+        self._sent_s = 0.0  # when a request last went to a server that owed nothing
         self._custody = Custody()
         self._keeping: Keeping | None = None  # of the answer to the batch in flight
         self._waiter: Waiter | None = None  # the batch in flight is not sent yet: it waits for a shared server
@@ -134,6 +139,10 @@ class FastPath(Queued):
     @abstractmethod
     def _refuse_fully(self, data: bytes) -> None:
         """Take bytes of the client, the beginning of a statement that has waited in vain for a shared server."""
+
+    @abstractmethod
+    def _choose_requirement(self) -> Requirement | None:
+        """Return the evidence that a commit in the arriving response needs, if any (`commit_verifier`)."""
 
     def answered(self) -> None:
         """A batch is answered; called if ``hears_answers``."""
@@ -213,7 +222,7 @@ class FastPath(Queued):
     def _hear_server(self, data: bytes) -> None:
         self._tally.sent_bytes += len(data)
         flight, now_s = self._flight, syscalls.monotonic()
-        if flight.data and self._footing.trust.is_fresh_at(now_s):
+        if flight.data and self._footing.trust.is_fresh_at(now_s) and not self._may_need_verification(now_s):
             answer = flight.answer(data)
             if answer is not None:
                 if answer:
@@ -230,6 +239,16 @@ class FastPath(Queued):
                 return
         self.land()
         self._from_server_fully(data)
+
+    def _may_need_verification(self, now_s: float) -> bool:
+        server = self.current
+        if server is None or (
+            now_s - self._sent_s < _SLOW_COMMIT_S
+            and server.cancelled_s < self._sent_s
+            and not (server.commit_flags | self._requests.commit_flags) & _HIDES_WARNINGS
+        ):
+            return False
+        return self._choose_requirement() is not None
 
     def _looks_quiet(self) -> bool:
         """Whether nothing is under way, and nothing about the session needs to be followed closely."""
@@ -336,6 +355,7 @@ class FastPath(Queued):
         if not is_idle:
             self._asked_ms = now_s * 1000
             permit.goes_on(self._asked_ms)
+        self._sent_s = now_s
         flight.keeps_uncommitted = not is_idle and self._state.has_uncommitted
         self._is_unused = False
         self._keeping = self._begin_keeping() if is_idle and self._stale.is_on else None

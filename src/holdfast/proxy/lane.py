@@ -20,6 +20,7 @@ from holdfast.model.timeouts import ProxyTimeouts
 from holdfast.proxy.admission import Admission
 from holdfast.proxy.answers import is_paused, none_reached, pool_is_busy, server_is_full
 from holdfast.proxy.breakers import Breakers
+from holdfast.proxy.commit_verifier import CommitVerifier
 from holdfast.proxy.counters import Counters
 from holdfast.proxy.databases import Databases
 from holdfast.proxy.early import Early, drop_unused
@@ -80,6 +81,7 @@ class Lane:
     counters: Counters = field(default_factory=Counters)
     owners: Owners = field(default_factory=Owners)
     guard: CommitGuard = field(init=False)
+    verifier: CommitVerifier = field(init=False)
     stale: StaleAnswers = field(default_factory=StaleAnswers)
     orphans: Orphans = field(init=False)
     footing: Footing = field(init=False)
@@ -98,6 +100,7 @@ class Lane:
     def __post_init__(self, standbys: Replicas | None) -> None:
         self.replicas = standbys or Replicas(self.reactor, self.routing, self.users)
         self.guard = CommitGuard(self.routing)
+        self.verifier = CommitVerifier(self.routing)
         self.orphans = Orphans(self.admission, self.note_in_flight)
         # Who reads at the read-only port has agreed to what may be no longer true.
         self.footing = Footing(self.routing, self.trust if self.purpose is Purpose.WRITE else Trust())

@@ -16,6 +16,8 @@ cdef class Link(Placed):
     cdef public double opened_s
     cdef public int cancels
     cdef public bint is_doubtful
+    cdef public double cancelled_s
+    cdef public int commit_flags
     cdef public long long fit_version
     cdef public bint is_full
     cdef public object output

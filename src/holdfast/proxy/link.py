@@ -49,6 +49,10 @@ class Link(Placed):
         """Requests to cancel that are under way: whoever uses the connection next must not meet one."""
         self.is_doubtful = False
         """A request to cancel was sent, and may still arrive."""
+        self.cancelled_s = -1.0
+        """Monotonic time until which a forwarded cancel request may have reached the backend."""
+        self.commit_flags = 0
+        """The `wire.commit_settings` flags of the backend's settings at login."""
         self.fit_version = -1
         """The routing's last version that spoke in no way against it (`Lane.is_fit`)."""
         self.is_full = False

@@ -13,6 +13,7 @@ from holdfast.proxy.relay import Relay
 from holdfast.proxy.routed import Routed
 from holdfast.proxy.streams import Stream
 from holdfast.wire import messages as m
+from holdfast.wire.commit_settings import scan_settings
 from holdfast.wire.startup import Login
 
 
@@ -62,6 +63,7 @@ class Moving:
         """Give a fresh session all that this one had."""
         state = relay._state
         state.settings.update(self.settings)
+        relay._requests.commit_flags = scan_settings(";".join(self.settings.values()).encode())
         state.own.update(self.own)
         state.prepared.update({name.encode("latin-1"): text.encode("latin-1") for name, text in self.prepared.items()})
         state.prepared_by_sql = frozenset(name.encode("latin-1") for name in self.prepared_by_sql)

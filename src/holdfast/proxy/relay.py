@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import time
+from functools import partial
 from typing import TYPE_CHECKING
 
 import structlog
@@ -15,6 +16,7 @@ import structlog
 from holdfast.model.errors import ProtocolViolation
 from holdfast.model.report import ProxyOutcome
 from holdfast.proxy.answers import answers_to, cannot_move, transaction_lost
+from holdfast.proxy.commit_verifier import Requirement
 from holdfast.proxy.entry import Entry
 from holdfast.proxy.fates import BEGINS_WORK, IGNORED_WHEN_IDLE, WHOLE_STATEMENTS, Fate
 from holdfast.proxy.lane import Lane
@@ -25,8 +27,9 @@ from holdfast.wire import messages as m
 from holdfast.wire.databases import database_to_leave
 from holdfast.wire.frames import CONTINUED
 from holdfast.wire.loss import judge_loss
-from holdfast.wire.owed import Ledger
+from holdfast.wire.owed import Ledger, Reply
 from holdfast.wire.own import with_own
+from holdfast.wire.readonly import is_read_only
 from holdfast.wire.script import controls_of
 from holdfast.wire.sql import Control
 from holdfast.wire.startup import Login
@@ -42,7 +45,7 @@ class Relay(Entry):
 
     __slots__ = (
         *("_is_forwarding", "_is_over", "_lost_transaction", "_translation", "_withheld"),
-        *("_reads", "process_id", "secret"),
+        *("_reads", "_verifying", "process_id", "secret"),
     )
 
     def __init__(self, client: Client, lane: Lane, login: Login, process_id: int, secret: bytes) -> None:
@@ -55,6 +58,7 @@ class Relay(Entry):
         self._is_forwarding = False  # the message that continues goes to the server
         self._translation = b""  # what goes to the server in place of the message at hand
         self._withheld = b""  # said by a server that may not be the primary any more
+        self._verifying: ServerConnection | None = None  # its response is withheld until its commit is verified
         self._lost_transaction: str | None = None  # why it was lost; its owner does not know yet
         self._last_word: m.Report | None = None  # why the session ends; None: the client said goodbye
 
@@ -93,7 +97,12 @@ class Relay(Entry):
         server, self.current = self.current, None
         if server is not None and self._has_sent_half:
             server.drop()  # it would wait for the other half
-        elif server is not None and self._permit.is_in and self._ledger.head is not None:
+        elif (
+            server is not None
+            and server is not self._verifying
+            and self._permit.is_in
+            and self._ledger.head is not None
+        ):
             if self._ledger.in_batch:  # else the session would end without a word, like that of a server that dies
                 server.write(m.message(m.FLUSH))
             is_between = self._replies.is_between_messages
@@ -127,6 +136,8 @@ class Relay(Entry):
         if self._is_over:
             return
         self._is_unused = False
+        if self._ledger.head is None:
+            self._sent_s = time.monotonic()
         if data:
             self._note_asked(data)
         if self._attaching is not None:
@@ -408,19 +419,57 @@ class Relay(Entry):
 
     # from the server
 
-    def _from_server_fully(self, data: bytes) -> None:
+    def _from_server_fully(self, data: bytes, is_verified: bool = False) -> None:
         """What may be no longer true is kept back until it is known to be."""
         server = self.current
-        if server is not None and self.lane.must_withhold(server):
-            self._withheld += data
-            server.pause_reading(True)
-            return
         try:
+            if server is not None and (
+                self.lane.must_withhold(server) or (not is_verified and self._verify_commit(server, data))
+            ):
+                self._withheld += data
+                server.pause_reading(True)
+                return
             self._answer(data)
         except ProtocolViolation as violation:
             log.error("server.malformed", port=self.lane.purpose, reason=str(violation))
             if self.current is not None:
                 self.current.abort(f"protocol violation: {violation}")
+
+    def _choose_requirement(self) -> Requirement | None:
+        server, flags = self.current, self._requests.commit_flags
+        if server is None:
+            return None
+        return self.lane.verifier.choose_requirement(server, flags, self._sent_s, self._is_reading_only)
+
+    def _is_reading_only(self) -> bool:
+        if self._flight.data:
+            return is_read_only(self._flight.text)
+        pending = (owed for owed in self._ledger.pending() if not owed.is_hidden)
+        texts = [owed.sql for owed in pending if owed.sql is not None or owed.reply in (Reply.EXECUTE, Reply.CALL)]
+        return not self._ledger.executed and all(is_read_only(text or b"") for text in texts)
+
+    def _verify_commit(self, server: ServerConnection, data: bytes) -> bool:
+        """Start verifying a commit that ``data`` may acknowledge, if necessary; return whether ``data`` must wait."""
+        if self._verifying is server:
+            return True
+        requirement = self._choose_requirement()
+        if requirement is None or not (self._replies.reports_success(data) and judge_loss(self._ledger).unknown):
+            return False
+        on_result = partial(self._finish_verification, server, len(data))
+        if self.lane.verifier.verify(server, requirement, self.lane.settings.timeouts.hold_max_ms, on_result):
+            self._verifying = server
+        return self._verifying is server
+
+    def _finish_verification(self, server: ServerConnection, verified_bytes: int, is_durable: bool) -> None:
+        if server is not self.current:
+            return
+        self._verifying = None
+        if not is_durable:
+            self._lose("could not confirm that the synchronous standbys have the commit", commit_unconfirmed=True)
+            return
+        withheld, self._withheld = self._withheld, b""
+        server.pause_reading(self._is_client_busy)
+        self._from_server_fully(withheld, is_verified=len(withheld) == verified_bytes)
 
     def _answer(self, data: bytes) -> None:
         replies = self._replies

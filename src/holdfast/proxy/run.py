@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import hmac
 import itertools
+import math
 import socket
 import time
 import uuid
@@ -189,6 +190,7 @@ class Proxy:
             lane.orphans.close()
             lane.pools.close()
             await lane.guard.close()
+            await lane.verifier.close()
         if self._watch is not None:
             self._watch.cancel()
             await asyncio.gather(self._watch, return_exceptions=True)
@@ -392,12 +394,15 @@ class Proxy:
             relay.lane.counters.cancels += 1
             connect_ms = self.settings.timeouts.server_connect_ms
             server.cancels += 1
+            server.cancelled_s = math.inf
             is_told = False
             try:
                 is_told = await send_cancel(server.target, server.process_id, server.secret, connect_ms)
             finally:
                 server.cancels -= 1
                 server.is_doubtful |= not is_told
+                if not (server.cancels or server.is_doubtful):
+                    server.cancelled_s = time.monotonic()
                 relay.settle()
 
     def remembered(self, key: Hashable) -> dict[str, str] | None:

@@ -25,6 +25,7 @@ from holdfast.proxy.streams import Stream, connect, connect_unix
 from holdfast.proxy.tls import ask_to_encrypt, end_point
 from holdfast.proxy.users import KeysMissing, Users
 from holdfast.wire import messages as m
+from holdfast.wire.commit_settings import FLAGS_SQL, scan_settings
 from holdfast.wire.frames import FrameCutter
 from holdfast.wire.loss import SERVER_GONE
 from holdfast.wire.scram import AuthenticationFailed, ScramClient
@@ -33,10 +34,10 @@ from holdfast.wire.state import ReplayStep
 CHECK: Final = (
     "select pg_catalog.pg_is_in_recovery(), case when pg_catalog.pg_is_in_recovery() then null "
     "else pg_catalog.pg_walfile_name(pg_catalog.pg_current_wal_lsn()) end, "
-    "case when pg_catalog.pg_is_in_recovery() then null else pg_catalog.pg_current_wal_lsn() end"
+    "case when pg_catalog.pg_is_in_recovery() then null else pg_catalog.pg_current_wal_lsn() end, " + FLAGS_SQL
 )
 """One round trip: is it a primary, of which timeline (the first eight digits of the file's name), and how long is its
-log?"""
+log? The last column has the settings that affect commits."""
 
 SILENCE_MS: Final = ProxyTimeouts().server_silence_ms
 
@@ -301,9 +302,10 @@ class ServerConnection(Link, asyncio.Protocol):
     async def check(self) -> None:
         """Refuse a server that is not what the register says; raises ServerNotReady, ServerUnavailable."""
         rows, report = await self._ask(m.query(CHECK))
-        if report is not None or len(rows) != 1 or len(rows[0]) != 3:
+        if report is not None or len(rows) != 1 or len(rows[0]) != 4:
             raise ServerNotReady(report.text if report is not None else "the server's check has no answer")
-        in_recovery, wal_file, position = rows[0]
+        in_recovery, wal_file, position, settings = rows[0]
+        self.commit_flags = scan_settings(settings or b"")
         if in_recovery == b"t":
             if self.target.is_primary:
                 raise ServerNotReady(f"{self.target.node} is still a standby")

@@ -88,6 +88,14 @@ class FrameCutter:
             self._keep(data, position, HEADER_BYTES)
         return data, frames
 
+    def peek(self, data: bytes) -> tuple[bytes, list[Frame]]:
+        """Return what `feed` would return, without consuming anything."""
+        if len(self._rest) + len(data) < self._needed and self._rest:
+            return b"", []
+        copy = FrameCutter(self._passable, self._size_max)
+        copy._remaining = self._remaining
+        return copy.feed(bytes(self._rest) + data)
+
     def _keep(self, data: bytes, position: int, needed: int) -> None:
         self._rest += data[position:]
         self._needed = needed

@@ -98,6 +98,19 @@ class Replies:
         if data:
             self._cutter.hold(data)
 
+    def reports_success(self, data: bytes) -> bool:
+        """Return whether `take` would complete a statement or a batch without an error. Raises ProtocolViolation."""
+        buffer, frames = self._cutter.peek(data)
+        has_failed = self.ledger.batch_failed
+        for kind, start, end in frames:
+            if kind == m.COMMAND_COMPLETE or (kind == m.READY_FOR_QUERY and not has_failed):
+                return True
+            if kind == m.NOTICE and m.read_report(buffer[start + 5 : end]).routine == _ACK_HOLE:
+                break
+            if kind in (m.ERROR, m.READY_FOR_QUERY):
+                has_failed = kind == m.ERROR
+        return False
+
     def take(self, data: bytes) -> bytes:
         """Walk what came; returns what the client gets of it. Raises ProtocolViolation."""
         buffer, frames = self._cutter.feed(data)

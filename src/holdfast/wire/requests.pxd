@@ -5,6 +5,7 @@ cimport cython
 
 @cython.final
 cdef class Requests:
+    cdef public int commit_flags
     cdef public dict texts
     cdef public dict portals
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Final
 
 from holdfast.wire import messages as m
+from holdfast.wire.commit_settings import scan_settings
 from holdfast.wire.owed import Owed, Reply
 from holdfast.wire.state import Dropped, SessionState
 
@@ -15,9 +16,11 @@ _PARSE: Final = bytes((m.PARSE,))
 class Requests:
     """Follows Parse, Bind and Execute, so that each execution's text is known."""
 
-    __slots__ = ("portals", "texts")
+    __slots__ = ("commit_flags", "portals", "texts")
 
     def __init__(self) -> None:
+        self.commit_flags = 0
+        """The `commit_settings` flags of all statements so far."""
         self.texts: dict[bytes, bytes] = {}
         """Name of a prepared statement → its text."""
         self.portals: dict[bytes, tuple[bytes | None, tuple[bytes | None, ...]]] = {}
@@ -27,10 +30,12 @@ class Requests:
         """What the message at ``start`` asks for, if more than its type matters. Raises ProtocolViolation."""
         body = start + 5
         if kind == m.QUERY:
+            self.commit_flags |= scan_settings(buffer[body:end])
             return Owed(Reply.QUERY, buffer[body : end - 1])
         if kind == m.EXECUTE:
             (portal,), _ = m.read_strings(buffer, 1, body)
             sql, values = self.portals.get(portal, (None, ()))
+            self.commit_flags |= scan_settings(b",".join(filter(None, (sql, *values))) if values else sql or b"")
             return Owed(Reply.EXECUTE, sql, values=values)
         if kind == m.BIND:
             (portal, name), _ = m.read_strings(buffer, 2, body)

@@ -1,0 +1,129 @@
+"""Replication progress of a primary, and the backends whose wait for synchronous replication was cancelled.
+
+The server logs a cancelled wait whatever ``client_min_messages`` is, and does so before it responds to the client.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import re
+import time
+from pathlib import Path
+from typing import Final
+
+import psutil
+
+from holdfast.model.errors import PostgresError
+from holdfast.model.register import Quorum
+from holdfast.model.replication_progress import ReplicationProgress
+from holdfast.postgres.config import REPLICATION_ROLE
+from holdfast.postgres.instance import Instance
+
+_PROGRESS: Final = f"""
+SELECT pg_walfile_name(pg_current_wal_flush_lsn()), (pg_current_wal_flush_lsn() - '0/0')::bigint,
+       (SELECT json_object_agg(application_name, flush_lsn - '0/0')
+          FROM pg_stat_replication JOIN pg_replication_slots ON active_pid = pid
+         WHERE usename = '{REPLICATION_ROLE}' AND slot_type = 'physical' AND flush_lsn IS NOT NULL),
+       current_setting('log_min_messages') NOT IN ('error', 'log', 'fatal', 'panic')
+         AND current_setting('log_destination') = 'stderr' AND current_setting('lc_messages') = 'C',
+       current_setting('log_line_prefix'), current_setting('log_directory')
+"""
+_MESSAGE: Final = b"canceling wait for synchronous replication"
+# Continuation lines, which a client can fill with any text, begin with a tab.
+_LINE: Final = re.compile(rb"^(?!\t)((?:(?!:  ).)*)WARNING:  (?:01000: )?" + _MESSAGE, re.MULTILINE)
+_BACKLOG_BYTES: Final = 8 * 1024 * 1024
+"""How far back a log file is read. The entry that a proxy asks about is milliseconds old."""
+_COLLECTOR_POLLS: Final = 50
+_COLLECTOR_POLL_S: Final = 0.001
+
+
+class CommitWaits:
+    """Sampler of `ReplicationProgress`. Concurrent callers share one sample, which bounds the work."""
+
+    def __init__(self, instance: Instance) -> None:
+        self._instance = instance
+        self._lock = asyncio.Lock()
+        self._started = 0
+        self._last: tuple[int, ReplicationProgress] | None = None
+        self._collector: psutil.Process | None = None
+        self._offsets: dict[Path, int] = {}
+        self._prefixes: list[bytes] = []
+        """Line prefixes of log entries that are not in ``_interrupted`` yet."""
+        self._interrupted: dict[int, tuple[int, int]] = {}
+        """Process ID → timeline and an LSN at or after its commit record."""
+
+    async def sample(self) -> ReplicationProgress:
+        """Return a sample that began after this call. Raises PostgresError, also on a standby."""
+        started = self._started
+        async with self._lock:
+            if self._last is None or self._last[0] <= started:
+                self._started += 1
+                self._last = self._started, await self._take_sample()
+            return self._last[1]
+
+    async def _take_sample(self) -> ReplicationProgress:
+        instance, is_read = self._instance, False
+        with contextlib.suppress(PostgresError, OSError, psutil.Error):
+            offsets, prefixes, is_read = await instance.disk.call(
+                "commit waits", self._read_log, instance.timeouts.statement_ms
+            )
+            self._offsets = offsets
+            self._prefixes += prefixes
+        (row,) = await instance.session("commit waits").fetch(_PROGRESS)
+        wal_file, flush_lsn, standbys, is_logged, line_prefix, log_dir = row
+        epoch = int(wal_file[:8], 16)
+        quorum_lsn = _find_quorum_lsn(instance.runtime.synchronous_names, standbys or {}, flush_lsn)
+        # In a custom prefix, any number may be the process ID.
+        pids = re.findall(rb"\[(\d+)\]" if "[%p]" in line_prefix else rb"\d+", b" ".join(self._prefixes))
+        self._prefixes = []
+        found = self._interrupted | {int(pid): (epoch, flush_lsn) for pid in pids}
+        self._interrupted = {pid: position for pid, position in found.items() if position > (epoch, quorum_lsn)}
+        is_known = is_read and is_logged and "%p" in line_prefix and log_dir == str(instance.layout.log_dir)
+        interrupted = frozenset(self._interrupted) if is_known else None
+        return ReplicationProgress(
+            epoch=epoch, flush_lsn=flush_lsn, quorum_lsn=quorum_lsn, interrupted_pids=interrupted
+        )
+
+    def _read_log(self) -> tuple[dict[Path, int], list[bytes], bool]:
+        """Return the new offsets, the prefixes of new entries, and whether the files were up to date."""
+        is_complete = self._wait_for_collector()
+        offsets, prefixes = {}, []
+        # Two files, because the log may just have been rotated.
+        for path in sorted(self._instance.layout.log_dir.glob("*.log"), key=lambda p: p.stat().st_mtime)[-2:]:
+            size, offset = path.stat().st_size, self._offsets.get(path, 0)
+            start = max(offset if offset <= size else 0, size - _BACKLOG_BYTES)
+            with path.open("rb") as file:
+                file.seek(start)
+                text = file.read(size - start)
+            offsets[path] = start + text.rfind(b"\n") + 1
+            if _MESSAGE in text:
+                prefixes += _LINE.findall(text)
+        return offsets, prefixes, is_complete and bool(offsets)
+
+    def _wait_for_collector(self) -> bool:
+        """Wait until the logging collector sleeps, which it does only when its pipe is empty (syslogger.c)."""
+        postmaster_pid = self._instance.running_postmaster().pid
+        if self._collector is None or not self._collector.is_running() or self._collector.ppid() != postmaster_pid:
+            self._collector = None
+            title = f"postgres: {self._instance.node}: logger"
+            for child in psutil.Process(postmaster_pid).children():
+                with contextlib.suppress(psutil.NoSuchProcess):
+                    if " ".join(child.cmdline()).strip() == title:
+                        self._collector = child
+        if self._collector is None:
+            return False
+        for _ in range(_COLLECTOR_POLLS):
+            if self._collector.status() == psutil.STATUS_SLEEPING:
+                return True
+            time.sleep(_COLLECTOR_POLL_S)
+        return False
+
+
+def _find_quorum_lsn(names: str, standbys: dict[str, int], flush_lsn: int) -> int:
+    if not names:
+        return flush_lsn
+    quorum = Quorum.parse(names)
+    if quorum is None:
+        return 0
+    return sorted(standbys.get(member.application_name, 0) for member in quorum.members)[-quorum.k]

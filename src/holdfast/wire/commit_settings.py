@@ -1,0 +1,42 @@
+"""Session settings that hide an interrupted wait for synchronous replication, or skip the wait.
+
+The findings are bit flags, so that the fast path can test them as C integers.
+"""
+
+from __future__ import annotations
+
+import re
+from typing import Final
+
+HIDES_WARNINGS: Final = 1
+"""The server may not send warnings to the client."""
+HIDES_FROM_LOG: Final = 2
+"""The server may not log warnings, or not in English."""
+SKIPS_WAIT: Final = 4
+"""Commits do not wait until the synchronous standbys have flushed them."""
+
+FLAGS_SQL: Final = (
+    "pg_catalog.concat('client_min_messages=', pg_catalog.current_setting('client_min_messages'), "
+    "';log_min_messages=', pg_catalog.current_setting('log_min_messages'), "
+    "';lc_messages=', pg_catalog.current_setting('lc_messages'), "
+    "';synchronous_commit=', pg_catalog.current_setting('synchronous_commit'))"
+)
+"""An expression that returns the effective settings as input for `scan_settings`."""
+
+_ASSIGNED: Final = rb"""["']?\s*(?:=|to\b|,)\s*["']?"""
+_PATTERNS: Final = (
+    (HIDES_WARNINGS, re.compile(rb"client_min_messages(?!%b(?:warning|notice|log|info|debug|default))" % _ASSIGNED)),
+    (HIDES_FROM_LOG, re.compile(rb"log_min_messages(?!%b(?:warning|notice|info|debug|default))" % _ASSIGNED)),
+    (HIDES_FROM_LOG, re.compile(rb"lc_messages(?!%b(?:c\b|posix|en_|default))" % _ASSIGNED)),
+    (SKIPS_WAIT, re.compile(rb"synchronous_commit%b(?:off|local|remote_write|false|no|0)" % _ASSIGNED)),
+)
+_HARMLESS: Final = re.compile(rb"\b(?:show\s+|reset\s+|current_setting\(')\w+")
+
+
+def scan_settings(text: bytes) -> int:
+    """Return the flags for SQL text. A message setting that is named without a harmless value counts as changed."""
+    text = text.lower()
+    if b"_messages" not in text and b"synchronous_commit" not in text:
+        return 0
+    text = _HARMLESS.sub(b"", text)
+    return sum({flag for flag, pattern in _PATTERNS if pattern.search(text)})

@@ -1,0 +1,201 @@
+"""A commit whose wait for synchronous replication is interrupted is not acknowledged through the proxy."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator, Awaitable, Callable
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+import psycopg
+import pytest
+from aiohttp import web
+
+from holdfast.model.register import Configuration, Member, NodeRecord, NodeState, Phase, Quorum, Register
+from holdfast.postgres.server import Server
+from holdfast.proxy import commit_verifier
+from tests.ports import free_port
+from tests.postgres.lab import PARAMETERS, Lab
+from tests.proxy.cluster import KEYS, Cluster, fetch, member
+from tests.proxy.servers import PASSWORD
+
+pytestmark = pytest.mark.live
+
+Connection = psycopg.AsyncConnection[tuple[Any, ...]]
+Commit = Callable[[Connection], Awaitable[object]]
+
+INSERT = "INSERT INTO t VALUES (1)"
+QUIET = "SET client_min_messages = error"
+WAITING = "FROM pg_stat_activity WHERE wait_event = 'SyncRep'"
+SCHEMA = f"""
+CREATE ROLE app SUPERUSER LOGIN PASSWORD '{PASSWORD}';
+CREATE ROLE quiet SUPERUSER LOGIN PASSWORD '{PASSWORD}';
+ALTER ROLE quiet SET client_min_messages = error;
+CREATE TABLE t (n int);
+CREATE FUNCTION hide() RETURNS void LANGUAGE plpgsql
+    AS $$ BEGIN SET LOCAL client_min_messages = error; {INSERT}; END $$;
+CREATE PROCEDURE store() LANGUAGE plpgsql AS $$ BEGIN {INSERT}; COMMIT; END $$;
+"""
+
+
+@dataclass
+class Setup:
+    """A proxy, and a primary whose only synchronous standby does not run yet."""
+
+    lab: Lab
+    primary: Server
+    standby: Member
+    cluster: Cluster
+    agent: web.AppRunner
+
+    async def connect(self, **options: str) -> Connection:
+        return await self.cluster.connect(read=False, dbname="postgres", **options)
+
+    async def cancel_on_server(self, after_s: float = 0) -> None:
+        waited = f"{WAITING} AND clock_timestamp() - query_start >= interval '{after_s} s'"
+        await self.lab.until_rows("a", f"SELECT pg_cancel_backend(pid) {waited}")
+
+    async def cancel_through_proxy(self, connection: Connection) -> None:
+        await self.lab.until_rows("a", f"SELECT 1 {WAITING}")
+        await connection.cancel_safe()
+
+    def limit_hold(self, hold_max_ms: int) -> None:
+        assert self.cluster.proxy is not None
+        self.cluster.proxy.configure(self.cluster.settings(hold_max_ms=hold_max_ms))
+
+
+@pytest.fixture
+async def setup(lab: Lab, tmp_path: Path, request: pytest.FixtureRequest) -> AsyncIterator[Setup]:
+    parameters = {**PARAMETERS, "max_prepared_transactions": "2"}
+    primary = await lab.primary(parameters=parameters, hba=("host all all 127.0.0.1/32 scram-sha-256",))
+    await lab.execute("a", SCHEMA)
+    lab.settings_of("b", parameters=parameters)
+    quorum = Quorum(frozenset({member("b")}), 1)
+    await primary.set_quorum(quorum)
+    await lab.until(primary, lambda view: view.names_taken and view.synchronous_names == str(quorum))
+
+    async def report(_: web.Request) -> web.Response:
+        return web.Response(text=(await primary.commit_waits.sample()).model_dump_json())
+
+    app, port, cluster = web.Application(), free_port(), Cluster(tmp_path)
+    app.router.add_get("/replication", report)
+    agent = web.AppRunner(app)
+    await agent.setup()
+    await web.TCPSite(agent, "127.0.0.1", port).start()
+    await primary.commit_waits.sample()
+    url = f"http://127.0.0.1:{port}"
+    record = NodeRecord(member("a"), NodeState.PRIMARY, 1, "127.0.0.1", lab.upstream("a").port, url)
+    await cluster.store.put(KEYS.node("a"), record.to_json())
+    committed = Configuration(member("a"), 1, quorum)
+    await cluster.write(Register("main", "c" * 32, "1", 1, Phase.SERVING, None, ("a", "b"), committed))
+    await cluster.start(users=f'app "{PASSWORD}"\nquiet "{PASSWORD}"\n', pooling=getattr(request, "param", "session"))
+    yield Setup(lab, primary, member("b"), cluster, agent)
+    await cluster.close()
+    await agent.cleanup()
+
+
+@pytest.fixture(autouse=True)
+def tolerate_slow_agent(monkeypatch: pytest.MonkeyPatch) -> None:
+    timeouts = commit_verifier._TIMEOUTS.model_copy(update={"commit_verification_timeout_ms": 30_000})
+    monkeypatch.setattr(commit_verifier, "_TIMEOUTS", timeouts)
+
+
+@pytest.fixture
+def never_slow(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Keep the verification of slow commits from standing in for the rule under test."""
+    monkeypatch.setattr(commit_verifier, "SLOW_COMMIT_S", 3600)
+
+
+def statements(*texts: str) -> Commit:
+    async def run(connection: Connection) -> None:
+        for text in texts:
+            await connection.execute(text.encode())
+
+    return run
+
+
+async def copy(connection: Connection) -> None:
+    async with connection.cursor().copy("COPY t FROM STDIN") as stream:
+        await stream.write("1\n")
+
+
+async def pipeline(connection: Connection) -> None:
+    async with connection.pipeline():
+        await statements("BEGIN", INSERT, "COMMIT", "SELECT 1")(connection)
+
+
+async def bound_set_config(connection: Connection) -> None:
+    await connection.execute("INSERT INTO t SELECT length(set_config(%s, %s, true))", ("client_min_messages", "error"))
+
+
+AS_QUIET = {"user": "quiet"}
+CASES: dict[str, tuple[dict[str, str], Commit]] = {
+    "SET": ({}, statements(QUIET, INSERT)),
+    "SET in the same query": ({}, statements(f"{QUIET}; {INSERT}")),
+    "SET LOCAL": ({}, statements("BEGIN", "SET LOCAL client_min_messages TO 'ERROR'", INSERT, "COMMIT")),
+    "set_config": ({}, bound_set_config),
+    "DO": ({}, statements(f"DO $$ BEGIN SET LOCAL client_min_messages = error; {INSERT}; COMMIT; END $$")),
+    "startup option": ({"options": "-c client_min_messages=error"}, statements(INSERT)),
+    "extended protocol": (AS_QUIET, lambda connection: connection.execute("INSERT INTO t VALUES (%s)", (1,))),
+    "COMMIT AND CHAIN": (AS_QUIET, statements("BEGIN", INSERT, "COMMIT AND CHAIN")),
+    "procedure": (AS_QUIET, statements("CALL store()")),
+    "PREPARE TRANSACTION": (AS_QUIET, statements("BEGIN", INSERT, "PREPARE TRANSACTION 'p'")),
+    "COMMIT PREPARED": (AS_QUIET, statements("COMMIT PREPARED 'p'")),
+    "COPY": (AS_QUIET, copy),
+    "pipeline": (AS_QUIET, pipeline),
+}
+
+
+async def assert_unknown(commit: Awaitable[object], interruption: Awaitable[None], case: str = "") -> None:
+    result, failure = await asyncio.gather(commit, interruption, return_exceptions=True)
+    assert failure is None
+    assert isinstance(result, psycopg.errors.TransactionResolutionUnknown), f"{case}: {result!r}"
+
+
+@pytest.mark.usefixtures("never_slow")
+@pytest.mark.parametrize("setup", ["session", "transaction"], indirect=True)
+async def test_commit_cancelled_on_server_is_unknown_when_warnings_are_suppressed(setup: Setup) -> None:
+    for case, (options, commit) in CASES.items():
+        connection = await setup.connect(**options)
+        await assert_unknown(commit(connection), setup.cancel_on_server(), case)
+        await connection.close()
+    async with await setup.connect(user="quiet", options="-c statement_timeout=500") as connection:
+        with pytest.raises(psycopg.errors.TransactionResolutionUnknown):
+            await connection.execute("CALL store()")
+
+
+async def test_slow_cancelled_commit_is_unknown_when_function_suppresses_warning(setup: Setup) -> None:
+    async with await setup.connect() as connection:
+        await assert_unknown(connection.execute("SELECT hide()"), setup.cancel_on_server(commit_verifier.SLOW_COMMIT_S))
+
+
+@pytest.mark.usefixtures("never_slow")
+async def test_interrupted_commit_is_unknown_without_server_log_or_agent(setup: Setup) -> None:
+    setup.limit_hold(1000)
+    async with await setup.connect() as connection:
+        await assert_unknown(connection.execute("SELECT hide()"), setup.cancel_through_proxy(connection))
+        async with await setup.connect(user="quiet", options="-c log_min_messages=panic") as unlogged:
+            await assert_unknown(unlogged.execute(INSERT), setup.cancel_on_server())
+        await setup.agent.cleanup()
+        await assert_unknown(connection.execute("SELECT hide()"), setup.cancel_through_proxy(connection))
+        assert await fetch(connection, "SELECT 1") == 1
+
+
+async def test_verification_does_not_fail_reads_opt_outs_or_replicated_commits(setup: Setup) -> None:
+    async with await setup.connect(user="quiet") as connection:
+        await connection.execute("SELECT pg_sleep(0.1)")
+        await connection.execute(f"SET LOCAL synchronous_commit = local; {INSERT}")
+        await connection.execute("SET log_min_messages = panic")
+        withheld = asyncio.create_task(connection.execute(INSERT))
+        await setup.cancel_through_proxy(connection)
+        standby = setup.lab.server("b")
+        await setup.lab.make("b", standby)
+        assert not withheld.done()
+        await setup.lab.join(standby, "a", setup.standby)
+        assert (await withheld).rowcount == 1
+        await pipeline(connection)
+        await copy(connection)
+    await setup.agent.cleanup()
+    async with await setup.connect() as connection:
+        await connection.execute("INSERT INTO t SELECT 1 FROM pg_sleep(0.1)")
