@@ -88,7 +88,7 @@ def test_five_lines_say_it() -> None:
         "n1 was lost, and n2 took over.",
         "From its first sign to an epoch that serves it took 190 ms; the longest part was promote, 60 ms.",
         "1 statement had to wait, the longest for 240 ms; none failed.",
-        "Nothing that was acknowledged is lost: that is proved.",
+        "Nothing that was acknowledged is lost: proved from the WAL of the former primary.",
         "n1 was back as a standby after 900 ms.",
     )
 
@@ -97,15 +97,15 @@ def test_each_incident_has_its_own_losses() -> None:
     local = [*BEFORE, *failover(0, "n1", "n2", 2, quorum=LOCAL), *failover(90_000, "n2", "n1", 3)]
     first, second = incidents(local, [lost(2, 4)])
     assert (first.losses.proved, first.losses.transactions) == (False, 4)
-    assert first.summary[3] == "4 transactions did not make it; their clients may have been told of them."
+    assert first.summary[3].endswith("n1 may have acknowledged 4 transactions that are not in epoch 2.")
     assert (second.losses.proved, second.losses.transactions, second.losses.doubts) == (True, 0, ())
     assert any("durability=strict" in g.command for g in first.guardrails)
     assert not any("durability=strict" in g.command for g in second.guardrails)
 
 
 def test_without_a_list_nothing_is_proved() -> None:
-    incident = only([*BEFORE, *failover(0, "n1", "n2", 2, quorum=LOCAL)])
-    assert incident.summary[3].startswith("It is not proved that nothing is lost: ")
+    incident = only([*BEFORE, *failover(0, "n1", "n2", 2, quorum=LOCAL)[:-1]])
+    assert incident.summary[3].startswith("It is unknown whether acknowledged commits were lost: ")
 
 
 def test_the_likeliest_cause_comes_first_with_who_saw_it_and_where_to_look() -> None:

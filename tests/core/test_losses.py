@@ -6,7 +6,8 @@ from dataclasses import replace
 
 import pytest
 
-from holdfast.core.losses import covered, is_unacknowledged, opened_under, proof
+from holdfast.core.choice import ChoiceReason
+from holdfast.core.losses import covered, opened_under, proof, required_quorum
 from holdfast.model.event import Event
 from holdfast.model.lost import LostLog, LostTransaction, Salvage, Tuples
 from holdfast.model.lsn import Lsn
@@ -29,20 +30,37 @@ def account(*lost: LostTransaction, node: str = "n1", timeline: int = 1, epoch: 
     return LostLog(Member(node, "0000000c"), epoch, timeline, Lsn(100), Lsn(200), "", lost, unread=unread)
 
 
+def of_n1(kind: str, epoch: int = 2, reason: str = "") -> Event:
+    return Event(3, "n1", kind, epoch, None, {"reason": reason})
+
+
 BEGAN = serving(1, "n1")
+FAILOVER = [BEGAN, opened(2, QUORUM), serving(2, "n2")]
+BACK = of_n1("node.rejoined")
+WEAKENED = of_n1("durability.weakened", 1, "fsync is off")
 
 
 @pytest.mark.parametrize(
     ("events", "accounts", "silent", "epoch", "doubt"),
     [
         ([BEGAN], [], [], 1, None),
-        ([BEGAN, opened(2, QUORUM), serving(2, "n2")], [], [], 2, None),
-        ([BEGAN, opened(2, QUORUM), serving(2, "n2")], [account(CLIENTS)], [], 2, None),
-        ([BEGAN, opened(2, QUORUM), opened(3, QUORUM)], [account(CLIENTS, epoch=3)], [], 3, None),
+        (FAILOVER, [], [], 2, "n1 has not rejoined"),
+        ([*FAILOVER, BACK], [], [], 2, None),
+        ([BEGAN, opened(2, QUORUM), serving(2, "n1")], [], [], 2, None),
+        (FAILOVER, [account(OWN)], [], 2, None),
+        (FAILOVER, [account(CLIENTS)], [], 2, "only to sessions that did not wait for the quorum"),
+        (FAILOVER, [account(OWN, unread="broken")], [], 2, "not read to its end: broken"),
+        ([*FAILOVER, of_n1("clone.begun"), BACK], [], [], 2, "no list of its divergent WAL"),
+        ([*FAILOVER, of_n1("rewind.begun"), BACK], [], [], 2, "no list of its divergent WAL"),
+        ([*FAILOVER, of_n1("log.unaccounted", reason="disk full"), BACK], [], [], 2, "be listed: disk full"),
+        ([*FAILOVER, WEAKENED], [account(OWN)], [], 2, "weakened in epoch 1: fsync is off"),
+        ([*FAILOVER, WEAKENED, of_n1("candidate.chosen", 2, ChoiceReason.NAMED.value)], [], [], 2, None),
+        ([*FAILOVER, of_n1("durability.weakened", 2)], [account(OWN)], [], 2, None),
+        ([BEGAN, opened(2, QUORUM), opened(3, QUORUM)], [account(OWN, epoch=3)], [], 3, None),
         ([BEGAN, opened(2, LOCAL), serving(2, "n2")], [account(OWN)], [], 2, None),
         ([BEGAN, opened(2, LOCAL), serving(2, "n2")], [account(OWN, CLIENTS)], [], 2, "n1 may have acknowledged 1"),
         ([BEGAN, opened(2, LOCAL), serving(2, "n2")], [], [], 2, "commits were local before epoch 2"),
-        ([BEGAN, opened(2, LOCAL)], [account(OWN, unread="a record is broken")], [], 2, "n1 may have acknowledged"),
+        ([BEGAN, opened(2, LOCAL)], [account(OWN, unread="a record is broken")], [], 2, "not read to its end"),
         ([BEGAN, opened(2, LOCAL)], [account(OWN, node="n3")], [], 2, "commits were local before epoch 2"),
         ([BEGAN, opened(2, QUORUM), opened(3, LOCAL)], [account(CLIENTS, epoch=3)], [], 3, "n1 may have"),
         ([BEGAN, opened(2, None), serving(2, "n2")], [], [], 2, "does not tell its quorum before epoch 2"),
@@ -68,7 +86,7 @@ def test_proof(events: list[Event], accounts: list[LostLog], silent: list[str], 
 
 
 def test_a_log_of_the_same_timeline_proves_nothing() -> None:
-    assert not is_unacknowledged(account(CLIENTS, timeline=2, epoch=2), opened_under([opened(2, QUORUM)]))
+    assert not required_quorum(account(CLIENTS, timeline=2, epoch=2), opened_under([opened(2, QUORUM)]))
 
 
 def test_what_two_nodes_list_is_brought_back_once() -> None:

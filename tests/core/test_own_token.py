@@ -96,6 +96,8 @@ def absent(question: OwnQuestion, found: dict[int, OwnFound] = READ, **changes: 
 def test_absence_tells_only_of_an_epoch_that_is_over_and_wholly_read() -> None:
     of_1 = OwnQuestion("a", 1)
     assert absent(of_1, events=(*SERVED, opened(2, QUORUM))).rule == "aborted.token-absent"
+    weakened = replace(opened(1, QUORUM), kind="durability.weakened")
+    assert absent(of_1, events=(*SERVED, weakened, opened(2, QUORUM))).rule == "unknown.token-may-be-lost"
     assert absent(of_1, accounts=(account(lost(1005)),)).rule == "aborted.token-absent"
     assert absent(of_1, events=(*SERVED, joined(2, "n1", 1, "0/F0"))).rule == "aborted.token-absent"
     assert absent(of_1, events=(*SERVED, opened(2, LOCAL))).rule == "unknown.token-may-be-lost"

@@ -22,6 +22,10 @@ def directories_of(pid: int) -> list[Path]:
     return sorted(Path(tempfile.gettempdir()).glob(f"{DIRECTORY_PREFIX}{pid}-*"))
 
 
+IN_FLIGHT = "only to sessions that did not wait for the quorum"
+"""The only acceptable doubt: whether commits are in flight at the crash is a matter of chance."""
+
+
 def start(report: Path, *arguments: str) -> subprocess.Popen[str]:
     return subprocess.Popen(
         [sys.executable, "-m", "holdfast.cli", "drill", "run", *arguments, "--plain", "--report", str(report)],
@@ -42,7 +46,7 @@ def check_retrospective(result: dict[str, Any], scratch: Path) -> None:
     if (browser := find_browser()) is not None:
         document = shown(browser, page, scratch)
         assert headline in document
-        assert "Nothing that was acknowledged is lost: that is proved." in document
+        assert ("is lost: proved" if result["nothing_lost_proved"] else IN_FLIGHT) in document
         assert picture(browser, page, scratch).stat().st_size > 20_000
 
 
@@ -59,7 +63,9 @@ def test_a_host_is_lost(tmp_path: Path) -> None:
     assert (result["drill"], result["passed"], result["injected"]) == ("host-loss", True, True)
     assert (result["writes"]["lost"], result["writes"]["duplicated"], result["stale_reads"]) == (0, 0, 0)
     assert (result["two_leaders"], result["failovers"]) == (0, 1)
-    assert (result["nothing_lost_proved"], result["lost_transactions"]) == (True, None)
+    doubts = [words for words in result["evidence"] if "does not say that nothing is lost" in words]
+    assert (result["nothing_lost_proved"], result["lost_transactions"]) == (not doubts, None)
+    assert all(IN_FLIGHT in doubt for doubt in doubts), doubts
     assert any("refused" in words for words in result["evidence"])
     assert directories_of(drill.pid) == []
     check_retrospective(result, tmp_path)

@@ -15,7 +15,7 @@ from holdfast.model.event import Event
 from holdfast.model.lost import LostLog, LostTransaction, Tuples
 from holdfast.model.lsn import Lsn
 from holdfast.model.register import Member
-from holdfast.pages.incident import LISTED_MAX, UNTOLD, incident_markdown, incident_page
+from holdfast.pages.incident import LISTED_MAX, incident_markdown, incident_page
 from holdfast.pages.page import write_whole
 from tests.browser import picture, shown, the_browser
 from tests.core.histories import CREATED, SERVING, event, failover
@@ -114,14 +114,14 @@ def test_what_was_lost_is_listed_up_to_a_bound() -> None:
     assert "up to 203" in page
 
 
-def test_transactions_that_nobody_was_told_of_are_called_so() -> None:
+def test_report_says_unknown_when_divergent_wal_has_client_transactions() -> None:
     account = an_account(2)
-    proved = incidents([CREATED, SERVING, *failover(0, "n1", "n2", 2)], [account])[-1]
+    synchronous = incidents([CREATED, SERVING, *failover(0, "n1", "n2", 2)], [account])[-1]
     doubted = incidents([CREATED, SERVING, *failover(0, "n1", "n2", 2, quorum=LOCAL)], [account])[-1]
     for tell in (incident_page, incident_markdown):
-        assert UNTOLD in tell(proved, "shop", [account])
-        assert UNTOLD not in tell(doubted, "shop", [account])
-        assert UNTOLD not in tell(proved, "shop")
+        assert "It is unknown whether acknowledged commits were lost" in tell(synchronous, "shop", [account])
+        assert "did not wait for the quorum" in tell(synchronous, "shop", [account])
+        assert "did not wait for the quorum" not in tell(doubted, "shop", [account])
 
 
 def test_markdown_keeps_its_tables_whatever_the_journal_holds() -> None:

@@ -199,3 +199,18 @@ async def test_verification_does_not_fail_reads_opt_outs_or_replicated_commits(s
     await setup.agent.cleanup()
     async with await setup.connect() as connection:
         await connection.execute("INSERT INTO t SELECT 1 FROM pg_sleep(0.1)")
+
+
+async def test_sessions_that_lower_synchronous_commit_are_reported(setup: Setup) -> None:
+    proxy = setup.cluster.proxy
+    assert proxy is not None
+    async with await setup.connect() as connection:
+        await statements("SHOW synchronous_commit", "SET synchronous_commit = remote_apply")(connection)
+        assert proxy.status()["durability_opt_outs"] == []
+        await statements("BEGIN", "SET LOCAL synchronous_commit TO OFF", INSERT, "COMMIT")(connection)
+    await (await setup.connect(user="quiet", options="--synchronous-commit=local")).close()
+    events = await setup.cluster.told("durability.weakened", lambda found: len(found) == 2)
+    expected = [
+        f"sessions of role '{r}' in database 'postgres' have lowered synchronous_commit" for r in ("app", "quiet")
+    ]
+    assert proxy.status()["durability_opt_outs"] == [event.detail["reason"] for event in events] == expected

@@ -58,13 +58,13 @@ def show(ctx: click.Context, directory: Path, as_json: bool) -> None:
         accounts, silent = await read_lost(cluster)
         return accounts, silent, *await read_proof(cluster, accounts, silent), await read_whose(cluster)
 
-    accounts, silent, proof, unacknowledged, unanswered = with_cluster(directory, work)
+    accounts, silent, proof, synchronous, unanswered = with_cluster(directory, work)
     if as_json:
-        listed = [_as_json(a, is_unacknowledged=a in unacknowledged) for a in accounts]
+        listed = [_as_json(a, quorum_required=a in synchronous) for a in accounts]
         proved = {"nothing_lost": proof.nothing_lost, "doubts": proof.doubts}
         print_json({"accounts": listed, "silent": silent, **proved, "unanswered": asdict(unanswered)})
     else:
-        _tell(accounts, silent, proof, unacknowledged)
+        _tell(accounts, silent, proof, synchronous)
         _tell_whose(unanswered)
     ctx.exit(FAILED if silent else 0)
 
@@ -143,8 +143,8 @@ def _one_with_rows(directory: Path, node: str | None, epoch: int | None) -> Lost
 # -- in words ---------------------------------------------------------------------------------------------------------
 
 
-def _tell(accounts: list[LostLog], silent: list[str], proof: Proof, unacknowledged: list[LostLog]) -> None:
-    from holdfast.core.losses import covered
+def _tell(accounts: list[LostLog], silent: list[str], proof: Proof, synchronous: list[LostLog]) -> None:
+    from holdfast.core.losses import NOT_CHECKED, covered
 
     doubles = covered(accounts)
     for i, account in enumerate(accounts):
@@ -157,8 +157,8 @@ def _tell(accounts: list[LostLog], silent: list[str], proof: Proof, unacknowledg
             click.echo(f"  {_in_words(transaction)}")
         if i in doubles:
             click.echo(f"  {_as_covered(doubles[i])}")
-        if account in unacknowledged and account.of_clients:
-            click.echo("  no client was told of them: they needed a quorum that they did not get")
+        if account in synchronous and account.of_clients:
+            click.echo("  the quorum never confirmed them, so a session that waited for it received no acknowledgement")
         if account.unread:
             click.echo(f"  not listed to the end: {account.unread}")
         for words in account.left_out:
@@ -166,13 +166,14 @@ def _tell(accounts: list[LostLog], silent: list[str], proof: Proof, unacknowledg
         _tell_rows(account)
         click.echo(f"  evidence: {account.evidence_dir}")
     if not accounts:
-        click.echo("no old primary had log of its own when it was taken back")
+        click.echo("no divergent WAL has been listed")
     if silent:
         click.echo(f"no answer from {', '.join(silent)}: what they know is missing here", err=True)
     if proof.nothing_lost:
-        click.echo("Nothing that was acknowledged is lost: proved for every change of leadership.")
+        click.echo("Nothing that was acknowledged is lost: proved from the WAL of every former primary.")
+        click.echo(f"Not checked: {NOT_CHECKED}.")
     for doubt in proof.doubts:
-        click.echo(f"Not proved that nothing is lost: {doubt}.")
+        click.echo(f"It is unknown whether acknowledged commits were lost: {doubt}.")
 
 
 def _tell_whose(unanswered: Whose) -> None:
@@ -244,7 +245,9 @@ def _counts(tuples: object) -> dict[str, int]:
     return {kind: n for kind in ("inserted", "updated", "deleted") if (n := getattr(tuples, kind))}
 
 
-def _as_json(account: LostLog, *, is_unacknowledged: bool) -> dict[str, object]:
+def _as_json(account: LostLog, *, quorum_required: bool) -> dict[str, object]:
+    from holdfast.core.losses import is_empty
+
     return {
         "node": account.member.node,
         "incarnation": account.member.incarnation,
@@ -256,7 +259,8 @@ def _as_json(account: LostLog, *, is_unacknowledged: bool) -> dict[str, object]:
         "evidence_dir": account.evidence_dir,
         "left_out": list(account.left_out),
         "unread": account.unread,
-        "proved_unacknowledged": is_unacknowledged,
+        "proved_unacknowledged": is_empty(account),
+        "quorum_required": quorum_required,
         "rows": None if account.salvage is None else asdict(account.salvage),
         "transactions": [
             {

@@ -21,7 +21,7 @@ from holdfast.core.cost import (
     reach_back_ms,
 )
 from holdfast.core.course import Course, together
-from holdfast.core.losses import proof
+from holdfast.core.losses import opened_under, proof, required_quorum
 from holdfast.core.phases import APPROVAL_MEANING, PHASE_MEANING, PHASES, approval_wait_ms, phase_durations
 from holdfast.core.playbook import Scene, Standing, playbook
 from holdfast.core.story import Story, chapters
@@ -182,7 +182,9 @@ def _losses(
     found = proof(events, accounts, silent, max(opened), only=opened)
     replaced = [a for a in accounts if not opened.isdisjoint(a.replaced_by)]
     lost = [t for a in replaced for t in a.of_clients]
-    reach_ms = 0 if found.nothing_lost else reach_back_ms([t.committed_at for t in lost], story.began_at_ms)
+    # Under a quorum these are normally commits in flight, so the RPO is unknown rather than missed.
+    local = [t for a in replaced if not required_quorum(a, opened_under(events)) for t in a.of_clients]
+    reach_ms = 0 if found.nothing_lost else reach_back_ms([t.committed_at for t in local], story.began_at_ms)
     return Losses(found.nothing_lost, len(lost), found.doubts, reach_ms)
 
 
@@ -227,12 +229,8 @@ def _clients(impact: Impact | None) -> str:
 
 def _lost(losses: Losses) -> str:
     if losses.proved:
-        return "Nothing that was acknowledged is lost: that is proved."
-    if losses.transactions:
-        return (
-            f"{plural(losses.transactions, 'transaction')} did not make it; their clients may have been told of them."
-        )
-    return f"It is not proved that nothing is lost: {losses.doubts[0]}."
+        return "Nothing that was acknowledged is lost: proved from the WAL of the former primary."
+    return f"It is unknown whether acknowledged commits were lost: {losses.doubts[0]}."
 
 
 def _whole(story: Story) -> str:

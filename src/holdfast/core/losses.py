@@ -6,17 +6,26 @@ from collections import defaultdict
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
 
+from holdfast.core.choice import ChoiceReason
 from holdfast.model.event import Event
 from holdfast.model.lost import LostLog
 from holdfast.model.register import Quorum
 
+_ONLY_IF = (
+    "but only to sessions that did not wait for the quorum (lowered synchronous_commit, or a cancelled wait on a "
+    "direct connection), which the WAL does not record"
+)
+NOT_CHECKED = "commits that never reached the WAL, from sessions that set synchronous_commit = off unseen by the proxy"
+"""The part that no accounting can cover."""
+
 
 @dataclass(frozen=True, slots=True)
 class Proof:
-    """``nothing_lost``: every change of leadership so far lost nothing that was acknowledged; else ``doubts`` say why
-    that is not proved.
+    """Result of the accounting: ``nothing_lost`` if every premise was checked, otherwise ``doubts`` say why not.
 
-    Commits of sessions that lowered ``synchronous_commit`` are not meant: they were acknowledged without a quorum.
+    The premises are that the WAL of each replaced primary was examined to its end and has no client transaction beyond
+    the divergence point, and that no weakened durability was recorded. A required quorum is not sufficient, because
+    the WAL does not record whether a session waited for it.
     """
 
     nothing_lost: bool
@@ -36,8 +45,8 @@ def opened_under(events: Sequence[Event]) -> dict[int, Quorum | None]:
     return {epoch: quorums[0] if len(quorums) == 1 else None for epoch, quorums in found.items()}
 
 
-def is_unacknowledged(account: LostLog, opened: Mapping[int, Quorum | None]) -> bool:
-    """Whether it is proved that nobody was told of any commit in a divergent log."""
+def required_quorum(account: LostLog, opened: Mapping[int, Quorum | None]) -> bool:
+    """Return whether synchronous replication was in force for the commits in a divergent WAL."""
     epochs = account.replaced_by
     return len(epochs) > 0 and all(_needed_quorum(opened, epoch) for epoch in epochs)
 
@@ -82,22 +91,59 @@ def proof(
     opened = opened_under(events)
     meant = range(2, epoch + 1) if only is None else only
     for account in (a for a in accounts if only is None or not set(a.replaced_by).isdisjoint(only)):
-        if not is_unacknowledged(account, opened) and not is_empty(account):
-            what = f"{len(account.of_clients)} transactions" if account.of_clients else "transactions"
-            doubts.append(f"{account.member.node} may have acknowledged {what} that are not in epoch {account.epoch}")
+        node = account.member.node
+        if account.unread:
+            doubts.append(f"the WAL of {node} was not read to its end: {account.unread}")
+        if count := len(account.of_clients):
+            doubt = f"{node} may have acknowledged {count} transactions that are not in epoch {account.epoch}"
+            doubts.append(f"{doubt}, {_ONLY_IF}" if required_quorum(account, opened) else doubt)
     doubts += unlisted(events, accounts, meant)
+    planned = _find_switchovers(events)
+    doubts += find_weakenings(events, {number - 1 for number in meant if number not in planned})
     return Proof(not doubts, tuple(doubts))
 
 
+def find_weakenings(events: Sequence[Event], epochs: Collection[int]) -> list[str]:
+    """Describe the weakened durability recorded in ``epochs``; such commits may not even have reached the WAL."""
+    found = (e for e in events if e.kind == "durability.weakened" and e.epoch in epochs)
+    return list(dict.fromkeys(f"durability was weakened in epoch {e.epoch}: {e.detail.get('reason')}" for e in found))
+
+
 def unlisted(events: Sequence[Event], accounts: Sequence[LostLog], meant: Collection[int]) -> list[str]:
-    """The epochs, of those meant, whose former primary may have acknowledged what no list tells of; why, for people."""
-    opened, examined = opened_under(events), _examined(events, accounts)
-    found = []
-    for number in (n for n in meant if not _needed_quorum(opened, n) and n not in examined):
+    """Describe each accounting step that was skipped, has failed or is pending for the epochs ``meant``."""
+    opened, examined = opened_under(events), _examined(events, accounts) | _find_switchovers(events)
+    leaders = {e.epoch: str(e.detail.get("leader")) for e in events if e.kind == "epoch.serving"}
+    listed = {(account.member.node, number) for account in accounts for number in account.replaced_by}
+    found = [
+        f"the divergent WAL of {e.source} could not be listed: {e.detail.get('reason')}"
+        for e in events
+        if e.kind == "log.unaccounted" and e.epoch in meant and (e.source, e.epoch) not in listed
+    ]
+    for number in (n for n in meant if n not in examined):
+        former = leaders.get(max((served for served in leaders if served < number), default=0))
         quorum = opened.get(number)
-        why = "the journal does not tell its quorum" if quorum is None else "commits were local"
-        found.append(f"{why} before epoch {number}, and there is no list of the log of the primary that it replaced")
+        if former is None or quorum is None:
+            found.append(f"the event log does not name the primary or does not tell its quorum before epoch {number}")
+        elif why := _explain_unexamined(events, former, number):
+            mode = "required a quorum" if quorum.k else "were local"
+            found.append(f"commits {mode} before epoch {number}, and the former primary {former} {why}")
     return found
+
+
+def _find_switchovers(events: Sequence[Event]) -> set[int]:
+    """Return the epochs served by a successor that the stopped primary named after seeing it flush all of its WAL."""
+    chosen = (e for e in events if e.kind == "candidate.chosen" and e.detail.get("reason") == ChoiceReason.NAMED.value)
+    return {e.epoch for e in chosen} & {e.epoch for e in events if e.kind == "epoch.serving"}
+
+
+def _explain_unexamined(events: Sequence[Event], node: str, epoch: int) -> str | None:
+    """Return why there is no list for the primary that ``epoch`` replaced; None if its WAL had not diverged."""
+    for event in (e for e in events if e.source == node and e.epoch >= epoch):
+        if event.kind in ("node.rejoined", "epoch.serving"):
+            return None
+        if event.kind in ("rewind.begun", "clone.begun"):
+            return "was rewound or cloned, but no list of its divergent WAL is available"
+    return "has not rejoined, so its WAL has not been examined"
 
 
 def gaps(events: Sequence[Event], accounts: Sequence[LostLog], silent: Sequence[str], epoch: int) -> list[str]:

@@ -10,7 +10,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Final
 
-from holdfast.core.losses import opened_under
+from holdfast.core.losses import find_weakenings, opened_under
 from holdfast.core.whose import of_unknown, whose
 from holdfast.model.errors import ConfigurationError
 from holdfast.model.event import Event
@@ -35,7 +35,7 @@ RULES: Final[Mapping[str, tuple[Outcome, str]]] = {
     "aborted.here": (Outcome.ABORTED, "it was given away in the present epoch, whose primary says so"),
     "aborted.before-fork": (
         Outcome.ABORTED,
-        "the present primary says so, and no old one committed it beyond the fork for a client",
+        "the present primary says so, and no old one acknowledged it to a session that waited for its commit",
     ),
     "aborted.not-listed": (
         Outcome.ABORTED,
@@ -299,7 +299,10 @@ class _Case:
             return [f"the agent of {leader}, which led epoch {epoch}, does not answer"]
         unread = [a.unread for a in self._known.accounts if a.timeline == epoch and a.member.node == leader]
         why = f"is not whole: {unread[0]}" if unread and unread[0] else "is not there"
-        return [f"the list of the log of {leader}, which led epoch {epoch}, {why}"]
+        return [
+            f"the list of the log of {leader}, which led epoch {epoch}, {why}",
+            *find_weakenings(self._known.events, {epoch}),
+        ]
 
     def _leader(self, epoch: int) -> str | None:
         served = (e.detail.get("leader") for e in self._known.events if e.kind == "epoch.serving" and e.epoch == epoch)
@@ -309,8 +312,11 @@ class _Case:
         after = next(e for e in self._line if e > epoch)
         opened = opened_under(self._known.events)
         quorums = [opened.get(e) for e in range(epoch + 1, after + 1)]
-        if all(quorum is not None and quorum.k > 0 for quorum in quorums):
-            return f"commits needed a quorum, which nobody had beyond the fork from epoch {epoch} to {after}"
+        if all(q is not None and q.k > 0 for q in quorums) and not find_weakenings(self._known.events, {epoch}):
+            return (
+                f"commits needed a quorum, which confirmed nothing beyond the fork from epoch {epoch} to {after}; "
+                "not checked: whether the session waited for it"
+            )
         return None
 
     # -- words -----------------------------------------------------------------------------------------------------

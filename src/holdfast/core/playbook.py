@@ -189,7 +189,9 @@ class Verified:
     def says(self) -> str:
         """In words."""
         lost = "nothing acknowledged is lost: proved"
-        if not self.nothing_lost:
+        if not (self.nothing_lost or self.transactions):
+            lost = "unknown whether acknowledged commits were lost: `holdfast lost show` says why"
+        elif not self.nothing_lost:
             lost = f"{plural(self.transactions, 'transaction')} did not make it, {plural(self.rows, 'row')} salvaged"
         log = f"; {amount(self.lost_bytes)} bytes of log beyond {self.fork}" if self.fork is not None else ""
         return "; ".join((lost + log, *(self.compared or ("contents not compared: `holdfast parity`",))))

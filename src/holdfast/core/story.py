@@ -293,6 +293,7 @@ _WORDS = {
     "capture.sent": "sent its capture to {to}: {files} files in {took_ms} ms",
     "capture.unsent": "could not send its capture to {to}, and tries again later: {reason}",
     "snapshot.done": "ran the command for a snapshot of its volume: {outcome}",
+    "durability.weakened": "found weakened durability: {reason}",
     "log.unaccounted": "could not list what lies in its log beyond the fork: {reason}",
     "rows.salvaged": "read {rows} rows of lost transactions",
     "rows.salvaged-in-part": "read {rows} rows of lost transactions, and not all: {missing}",

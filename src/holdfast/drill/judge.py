@@ -267,7 +267,7 @@ class Judge:
             return
         self._proved = proof.nothing_lost
         self._evidence += [f"the cluster does not say that nothing is lost: {doubt}" for doubt in proof.doubts]
-        if proof.nothing_lost and verdict.lost:
+        if proof.nothing_lost and (verdict.lost or verdict.lost_by_choice):
             self._problems.append("the cluster says that nothing acknowledged is lost, and that is not true")
 
     def _hold_against_expectation(self, verdict: Verdict, failovers: int) -> None:

@@ -23,6 +23,8 @@ def headline(result: DrillResult) -> str:
     if writes.lost:
         verb = "write is" if writes.lost == 1 else "writes are"
         return f"{stall} {amount(writes.lost)} acknowledged {verb} lost{_listed(result.lost_transactions)}."
+    if writes.lost_by_choice:
+        return f"{stall} Sessions that lowered synchronous_commit lost {plural(writes.lost_by_choice, 'write')}."
     if writes.duplicated:
         return f"{stall} Nothing was lost, but {amount(writes.duplicated)} rows are there more than once."
     if not result.rejoined:

@@ -10,7 +10,7 @@ from typing import Any
 
 from pydantic import TypeAdapter, ValidationError
 
-from holdfast.core.losses import Proof, covered, is_unacknowledged, opened_under, proof
+from holdfast.core.losses import Proof, covered, opened_under, proof, required_quorum
 from holdfast.core.whose import Whose, whose
 from holdfast.local.cluster import LocalCluster
 from holdfast.local.orders import read_headers
@@ -49,14 +49,14 @@ def without_doubles(accounts: list[LostLog]) -> list[LostLog]:
 
 
 async def read_proof(cluster: LocalCluster, accounts: list[LostLog], silent: list[str]) -> tuple[Proof, list[LostLog]]:
-    """Whether nothing acknowledged is lost, and the accounts of which nobody was told of any commit."""
+    """Return the result of the accounting, and the accounts whose commits required a quorum."""
     try:
         register, events = await cluster.register(), await cluster.events()
     except StoreUnavailable:
         return proof((), accounts, silent, None), []
     opened = opened_under(events)
-    unacknowledged = [a for a in accounts if is_unacknowledged(a, opened)]
-    return proof(events, accounts, silent, None if register is None else register.epoch), unacknowledged
+    synchronous = [a for a in accounts if required_quorum(a, opened)]
+    return proof(events, accounts, silent, None if register is None else register.epoch), synchronous
 
 
 async def read_whose(cluster: LocalCluster) -> Whose:

@@ -148,8 +148,9 @@ async def read_status(cluster: LocalCluster) -> ClusterStatus:
     tolerated = _tolerance(register, reports, outlook, policy)
     quorum = register.committed.quorum if register else None
     may_lose = policy.maximum_lag_bytes if quorum and is_local(quorum) else None
-    restrictions, proxy_alarm = await _check_proxy(cluster, serving=leader is not None) if running else ((), None)
-    findings = _collect_findings(reports, cluster.nodes) | ({"proxy": (proxy_alarm,)} if proxy_alarm else {})
+    restrictions, of_proxy = await _check_proxy(cluster, serving=leader is not None) if running else ((), ())
+    proxy_alarm = any(finding.severity is Severity.ALARM for finding in of_proxy)
+    findings = _collect_findings(reports, cluster.nodes) | ({"proxy": of_proxy} if of_proxy else {})
     return ClusterStatus(
         directory=str(cluster.layout.root),
         running=running,
@@ -169,7 +170,7 @@ async def read_status(cluster: LocalCluster) -> ClusterStatus:
         tolerates=_tolerates(register, outlook, tolerated, may_lose, policy, reports, running, reachable),
         write_address=f"127.0.0.1:{ports.write}",
         read_address=f"127.0.0.1:{ports.read}",
-        healthy=supervised and reachable and proxy_alarm is None and standing is not None and is_healthy(standing),
+        healthy=supervised and reachable and not proxy_alarm and standing is not None and is_healthy(standing),
         nodes=nodes,
         voters=tuple(_voter(name, reports.get(name)) for name in voters) if running else (),
         votes_needed=len(voters) // 2 + 1,
@@ -222,18 +223,22 @@ def _metrics(cluster: LocalCluster, voters: Iterable[str]) -> dict[str, str]:
     return {name: f"{url}/metrics" for name, url in urls.items()}
 
 
-async def _check_proxy(cluster: LocalCluster, *, serving: bool) -> tuple[tuple[str, ...], HealthFinding | None]:
-    """Return the restrictions that the proxy applies, and an alarm if it could not serve or follow a failover."""
+async def _check_proxy(cluster: LocalCluster, *, serving: bool) -> tuple[tuple[str, ...], tuple[HealthFinding, ...]]:
+    """Return the restrictions that the proxy applies, and the findings about it and its sessions."""
     try:
         proxy = await read_proxy(cluster)
     except HoldfastError:
-        return (), Condition.PROXY_UNAVAILABLE.describe("It does not answer.")
+        return (), (Condition.PROXY_UNAVAILABLE.describe("It does not answer."),)
     alarm = None
     if not proxy["store_connected"]:
         alarm = Condition.PROXY_UNAVAILABLE.describe("It cannot reach etcd, so it would not learn of a failover.")
     elif serving and not proxy["serving"] and proxy["handover"] is None:
         alarm = Condition.PROXY_UNAVAILABLE.describe("It has no route to the primary.")
-    return held_back(proxy), alarm
+    warnings = tuple(
+        HealthFinding("durability_opt_out", Severity.WARNING, message, "Their commits can be lost in a failover.")
+        for message in proxy.get("durability_opt_outs", ())
+    )
+    return held_back(proxy), (alarm, *warnings) if alarm else warnings
 
 
 def _waiting(standing: Standing | None, reports: dict[str, NodeReport | None], *, store: bool) -> str | None:

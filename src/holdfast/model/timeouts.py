@@ -179,6 +179,9 @@ class Timeouts(BaseModel):
     roles_interval_ms: int = Field(1000, ge=100, le=600_000)
     """Between two looks of a primary's agent at the passwords of Holdfast's own roles."""
 
+    durability_interval_ms: int = Field(1000, ge=100, le=600_000)
+    """Interval at which an agent checks the settings that affect durability."""
+
     limits_interval_ms: int = Field(500, ge=100, le=60_000)
     """Between two looks of agents and proxies for what lasts longer than its class allows; only if one has a limit."""
 
@@ -378,7 +381,10 @@ class ProxyTimeouts(BaseModel):
     retry_first_ms: int = Field(10, ge=1, le=1000)
     """First pause after a server refused a connection; doubled up to the next. A change of the register ends it."""
 
-    slow_commit_ms: int = Field(50, ge=1, le=60_000)
+    opt_out_shown_ms: int = Field(600_000, ge=1000, le=86_400_000)
+    """How long a session that lowered synchronous_commit is reported after it was last seen."""
+
+    commit_verification_after_ms: int = Field(50, ge=1, le=60_000)
     """A commit that may have waited this long for its standbys is verified, in case the wait was cancelled."""
 
     commit_verification_interval_ms: int = Field(10, ge=1, le=1000)

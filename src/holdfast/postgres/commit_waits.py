@@ -26,7 +26,7 @@ SELECT pg_walfile_name(pg_current_wal_flush_lsn()), (pg_current_wal_flush_lsn() 
           FROM pg_stat_replication JOIN pg_replication_slots ON active_pid = pid
          WHERE usename = '{REPLICATION_ROLE}' AND slot_type = 'physical' AND flush_lsn IS NOT NULL),
        current_setting('log_min_messages') NOT IN ('error', 'log', 'fatal', 'panic')
-         AND current_setting('log_destination') = 'stderr' AND current_setting('lc_messages') = 'C',
+         AND current_setting('log_destination') = 'stderr',
        current_setting('log_line_prefix'), current_setting('log_directory')
 """
 _MESSAGE: Final = b"canceling wait for synchronous replication"

@@ -27,7 +27,7 @@ from holdfast.wire.commit_settings import HIDES_FROM_LOG, HIDES_WARNINGS
 log = structlog.get_logger(__name__)
 
 _TIMEOUTS: Final = ProxyTimeouts()
-SLOW_COMMIT_S: Final = _TIMEOUTS.slow_commit_ms / 1000
+SLOW_COMMIT_S: Final = _TIMEOUTS.commit_verification_after_ms / 1000
 _SAMPLES_MAX: Final = 16
 
 

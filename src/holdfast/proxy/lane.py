@@ -29,6 +29,7 @@ from holdfast.proxy.guard import CommitGuard
 from holdfast.proxy.holds import Hold, HoldEnded, Vanguard, Wanted
 from holdfast.proxy.limits import CONNECTS_AT_ONCE, FULL_AT_ONCE
 from holdfast.proxy.lookup import Lookup
+from holdfast.proxy.opt_outs import OptOuts
 from holdfast.proxy.orphans import Orphans
 from holdfast.proxy.owners import Owners
 from holdfast.proxy.pool import Pool, Waiter
@@ -82,6 +83,7 @@ class Lane:
     owners: Owners = field(default_factory=Owners)
     guard: CommitGuard = field(init=False)
     verifier: CommitVerifier = field(init=False)
+    opt_outs: OptOuts = field(default_factory=OptOuts)
     stale: StaleAnswers = field(default_factory=StaleAnswers)
     orphans: Orphans = field(init=False)
     footing: Footing = field(init=False)

@@ -24,6 +24,7 @@ from holdfast.proxy.limits import HELD_BYTES_MAX
 from holdfast.proxy.server import ServerConnection
 from holdfast.proxy.sharing import Share
 from holdfast.wire import messages as m
+from holdfast.wire.commit_settings import SKIPS_WAIT, scan_settings
 from holdfast.wire.databases import database_to_leave
 from holdfast.wire.frames import CONTINUED
 from holdfast.wire.loss import judge_loss
@@ -79,9 +80,17 @@ class Relay(Entry):
     def begin(self, server: ServerConnection | None, parameters: dict[str, str]) -> None:
         """The client was told ``parameters`` and that it may go on."""
         self._replies.knows(parameters)
+        startup = ";".join(map("=".join, self._login.parameters.items())).replace("-", "_")
+        self._requests.commit_flags |= scan_settings(startup.encode(errors="replace")) & SKIPS_WAIT
+        self.report_opt_out()
         if server is not None:
             self._adopt(server)
             self.settle()
+
+    def report_opt_out(self) -> None:
+        """Tell the port if this session has ever lowered synchronous_commit."""
+        if self._requests.commit_flags & SKIPS_WAIT:
+            self.lane.opt_outs.add(self._login, self.lane.routing.epoch)
 
     def client_lost(self) -> None:
         """The client is gone: end its server session. What was sent still runs, as on a direct connection. Idempotent:
@@ -480,6 +489,8 @@ class Relay(Entry):
             if self._repeat is not None:
                 out = self._told_of_repeated(out)
             self._client.write(out)
+        if self._requests.commit_flags:
+            self.report_opt_out()
         if replies.guard_row is not None:
             self._note_guard(replies.guard_row)
         if replies.given_up is not None:

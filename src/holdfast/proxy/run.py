@@ -41,6 +41,7 @@ from holdfast.proxy.lane import Lane, Purpose
 from holdfast.proxy.limits import PROCESS_IDS_FROM, STATUS_CACHE_MAX, WRITE_BUFFER_BYTES
 from holdfast.proxy.moving import Moving
 from holdfast.proxy.obedience import Obedience
+from holdfast.proxy.opt_outs import OptOuts
 from holdfast.proxy.pools import PoolLimits
 from holdfast.proxy.ports import Ports
 from holdfast.proxy.primary_load import ask_while_climbing
@@ -103,6 +104,9 @@ class Proxy:
         databases = Databases()
         each = {purpose: (admissions[purpose], self.breakers, self.quarantine) for purpose in Purpose}
         self.lanes = {purpose: Lane(purpose, *shared, *each[purpose], self.replicas, databases) for purpose in Purpose}
+        self.lanes[Purpose.WRITE].opt_outs = OptOuts(
+            lambda why: self._tell("durability.weakened", None, {"reason": why})
+        )
         self._impact = Impact(self.lanes.values(), self._tell_impact)
         self._store = store
         self.databases = databases
@@ -264,11 +268,13 @@ class Proxy:
             self._obey(change)
 
     def _obey(self, change: Change) -> None:
-        was_handing_over = self.routing.is_handing_over()
+        was_handing_over, epoch = self.routing.is_handing_over(), self.routing.epoch
         self._suspects.hear(change, self.quarantine)
         if self.routing.apply(change):
             self._admit_by_policy()
             self._reroute()
+            if self.routing.epoch > epoch:
+                self._collect_opt_outs()
             if self.routing.is_handing_over() and not was_handing_over:
                 self._let_go_of_idle()
             if isinstance(change, Resync):
@@ -279,6 +285,11 @@ class Proxy:
             is_letting_go = self._letting_go is not None and not self._letting_go.done()
             if change.entry.value == str(self.routing.epoch).encode() and not is_letting_go:
                 self._letting_go = asyncio.get_running_loop().create_task(self._let_go())
+
+    def _collect_opt_outs(self) -> list[str]:
+        for relay in self._relays.values():
+            relay.report_opt_out()
+        return self.lanes[Purpose.WRITE].opt_outs.list_recent()
 
     def _admit_by_policy(self) -> None:
         for lane in self.lanes.values():
@@ -476,6 +487,7 @@ class Proxy:
             "breakers_opened": self.breakers.opened,
             "reads": self.replicas.status(),
             "stale_answers": {purpose.value: lane.stale.status() for purpose, lane in self.lanes.items()},
+            "durability_opt_outs": self._collect_opt_outs(),
             "commit_guard": self.lanes[Purpose.WRITE].guard.status(),
             "admission": {purpose.value: lane.admission.status() for purpose, lane in self.lanes.items()},
         }
