@@ -27,6 +27,7 @@ from pathlib import Path
 MODULES = (
     "holdfast/core/admission/gate",
     "holdfast/model/row",
+    "holdfast/wire/activity",
     "holdfast/wire/flight",
     "holdfast/wire/held",
     "holdfast/wire/owed",

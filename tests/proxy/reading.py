@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import math
 from collections.abc import AsyncIterator
 from dataclasses import replace
 from typing import Any
@@ -105,6 +106,8 @@ class RoutedWorld(World):
         self.replica.sampler.target = self.replica.target
         replicas._members.append(self.replica)
         self.standby = self.new_reader()
+        catalog = self.lane.databases.get_catalog("app", "standby n2")
+        catalog.due_s = catalog.affordable_s = math.inf  # these servers have no catalog
         self.relay.__class__ = RoutedSession
         assert isinstance(self.relay, Routed)
         self.reads = self.relay.follow(Route.AUTO)._reads

@@ -45,6 +45,11 @@ class Session(Relay):
         self.place = waiter
         super()._wait_fully(data, waiter)
 
+    def _begin_state_check(self, response: bytes) -> bool:
+        """Skip it: these servers have no catalog."""
+        self._activity.clear()
+        return False
+
     def leave_place(self) -> None:
         """What comes once the task has ended."""
         place, self.place = self.place, None
@@ -108,6 +113,7 @@ class World:
         login = Login(0, {"user": "app", "database": "app", "application_name": "test"}, ())
         self.relay = Session(self.client, self.lane, login, 1, b"key!")
         self.relay._may_fly = self._fast
+        self.relay._catalog.due_s = self.relay._catalog.affordable_s = math.inf
         land = self.relay.land
 
         def count() -> None:

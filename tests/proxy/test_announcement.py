@@ -56,7 +56,7 @@ async def test_an_unused_session_is_let_go_and_has_all_it_had_at_its_next_statem
         "create temp table t (n int)",
         "declare c cursor with hold for select 1",
         "select pg_advisory_lock(7)",
-        "select set_config('work_mem', (7 * 1024)::text, false)",
+        "select set_config('my.' || 'computed', '7', false)",
         "begin",
     ],
 )

@@ -218,11 +218,14 @@ async def test_kill_ends_sessions_and_lets_nobody_in(room: Room) -> None:
     for ended in (asked, idle.execute("select 1")):
         with pytest.raises(psycopg.OperationalError, match="ended by KILL"):
             await ended
-    coming = asyncio.create_task(room.client())
+    coming = asyncio.create_task(fetch(await room.client(), "select 1"))
+    proxy = room.cluster.proxy
+    assert proxy is not None
+    await until(lambda: any(relay.waits_since_s for relay in proxy._relays.values()))
     assert await fetch(elsewhere, "select 1") == 1
     assert not coming.done()
     await room.console.execute("resume app")
-    assert await fetch(await coming, "select 1") == 1
+    assert await coming == 1
     end = "select pg_terminate_backend(pid) from pg_stat_activity where query = 'select pg_sleep(60)'"
     await asyncio.to_thread(room.server.query, end)
 

@@ -178,6 +178,17 @@ async def test_an_older_version_does_not_say_what_is_usual(change: Change) -> No
 
 
 @both_poolings
+async def test_indirect_settings_survive_online_restart(change: Change) -> None:
+    async with await change.cluster.connect() as client:
+        await client.execute("do $$ begin set role pg_signal_backend; set my.tenant = 'a'; end $$")
+        await change.take_over()
+        await change.old.incumbent.is_over.wait()
+        assert (
+            await fetch(client, "select current_user || ' ' || current_setting('my.tenant')") == "pg_signal_backend a"
+        )
+
+
+@both_poolings
 async def test_who_cannot_move_stays_and_is_cancelled_through_the_new_one(change: Change, lasting: Server) -> None:
     listening, busy = await change.cluster.connect(), await change.cluster.connect()
     await listening.execute("listen news")

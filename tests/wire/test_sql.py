@@ -114,11 +114,17 @@ def test_control(sql: str, control: Control) -> None:
         ("deallocate all", [Effect(Verb.DEALLOCATE_ALL)]),
         ("set schema 'a'", [Effect(Verb.SET, "search_path", "set schema 'a'")]),
         ("discard all", [Effect(Verb.DISCARD_ALL)]),
-        ("select set_config('a.b', 'x', false)", [Effect(Verb.SET, "a.b", "select set_config(E'a.b', E'x', false)")]),
-        ("select set_config('a.b', $2, 'f')", [Effect(Verb.SET, "a.b", "select set_config(E'a.b', E'v''2', false)")]),
+        (
+            "select set_config('a.b', 'x', false)",
+            [Effect(Verb.SET, "a.b", "select pg_catalog.set_config(E'a.b', E'x', false)")],
+        ),
+        (
+            "select set_config('a.b', $2, 'f')",
+            [Effect(Verb.SET, "a.b", "select pg_catalog.set_config(E'a.b', E'v''2', false)")],
+        ),
         (
             r"select set_config('a.b', E'X\\y\'s\x41\n', false)",
-            [Effect(Verb.SET, "a.b", "select set_config(E'a.b', E'X\\\\y''sA\n', false)")],
+            [Effect(Verb.SET, "a.b", "select pg_catalog.set_config(E'a.b', E'X\\\\y''sA\n', false)")],
         ),
         ("select set_config('a.b', 'x', true)", []),
         ("select set_config('a.b', lower('X'), false)", [Effect(Verb.PIN, pin=Pin.SETTING)]),

@@ -20,6 +20,8 @@ fates      what becomes of a client's messages
 fast       what both ways of a session share, and the fast one for common batches
 relay      one session, the full way: every message in both directions, and what happens when its server is lost
 repeats    reads that are lost with their server and asked again
+catalog    cached analysis of a database's objects
+state_check  checking a session's state against the server
 orphans    statements whose clients have gone: they keep their places
 deadlines  limits of time that neither the server nor its agent has kept
 answers    what a client is told in place of a lost server's answer

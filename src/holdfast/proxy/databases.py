@@ -11,6 +11,7 @@ from typing import Final
 from weakref import WeakSet
 
 from holdfast.core.admission.gate import Tally
+from holdfast.proxy.catalog import Catalog
 from holdfast.proxy.server import ServerConnection, ServerUnavailable
 
 NAMES_MAX: Final = 1000
@@ -20,11 +21,12 @@ NAMES_MAX: Final = 1000
 class Database:
     """One of them."""
 
-    __slots__ = ("is_disabled", "is_paused", "is_used", "name", "tally")
+    __slots__ = ("catalogs", "is_disabled", "is_paused", "is_used", "name", "tally")
 
     def __init__(self, name: str) -> None:
         self.name = name
         self.tally = Tally()
+        self.catalogs: dict[str, Catalog] = {}
         self.is_used = False
         """A client has had a session there."""
         self.is_paused = False
@@ -60,6 +62,13 @@ class Databases:
                 self._all = {known.name: known for known in self}
             database = self._all[name] = Database(name)
         return database
+
+    def get_catalog(self, name: str, source: str) -> Catalog:
+        """Return a database's catalog as seen from ``source``, a port or a standby: standbys may lag."""
+        catalogs = self.get(name).catalogs
+        if source not in catalogs:
+            catalogs[source] = Catalog(name, self.connections)
+        return catalogs[source]
 
     def holds(self, name: str) -> bool:
         """Whether a person has said that nothing may begin there."""

@@ -16,8 +16,8 @@ from holdfast.proxy.answers import idle_for_too_long, not_answered
 from holdfast.proxy.fates import Fate
 from holdfast.proxy.holds import HoldEnded, release
 from holdfast.proxy.pool import Pool, Waiter
-from holdfast.proxy.repeats import RepeatingPath
 from holdfast.proxy.server import ServerConnection, ServerRefused
+from holdfast.proxy.state_check import StateCheckingPath
 from holdfast.wire import messages as m
 from holdfast.wire.effects import Pin
 from holdfast.wire.loss import judge_loss
@@ -33,7 +33,7 @@ if TYPE_CHECKING:
 _RUNS = frozenset((m.QUERY, m.EXECUTE))
 
 
-class Entry(RepeatingPath):
+class Entry(StateCheckingPath):
     """The waiting of a session, for whatever it may be."""
 
     __slots__ = ("_attaching", "_began_to_wait_s", "_last_word", "_refusal")
@@ -55,10 +55,6 @@ class Entry(RepeatingPath):
     @abstractmethod
     def _go_on(self, server: ServerConnection | None) -> None:
         """The wait is over."""
-
-    @abstractmethod
-    def end(self, report: m.Report | None) -> None:
-        """Close both sides, telling the client why, if there is a reason."""
 
     # what it wants (`holds.Wanted`)
 
@@ -194,7 +190,7 @@ class Entry(RepeatingPath):
         if self.current is None or self._withheld or self._is_client_busy:
             return None
         ledger, began = self._ledger, (self._permit.since_ms, self._asked_ms)
-        if self._flight.data or ledger.head is not None:
+        if self._flight.data or ledger.head is not None or self._deferred:
             batch = takewhile(lambda owed: owed.reply is not Reply.SYNC, ledger.pending())
             statements = max(1, sum(owed.reply is Reply.EXECUTE for owed in batch))
             text, _ = self.in_flight() or (b"", 0.0)
@@ -337,7 +333,7 @@ class Entry(RepeatingPath):
         server = self.current
         if server is None:
             return True
-        if self._flight.data or not self._ledger.is_idle or self._withheld or not server.is_settled:
+        if self._flight.data or not self._ledger.is_idle or self._withheld or self._inspection or not server.is_settled:
             return False
         self.land()
         if self._state.pins or self._replies.inside_frame:

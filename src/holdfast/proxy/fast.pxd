@@ -10,6 +10,8 @@ from holdfast.proxy.link cimport Link
 from holdfast.proxy.pool cimport Pool, Queued, Waiter
 from holdfast.proxy.reactor cimport Wire
 from holdfast.proxy.sharing cimport Share
+from holdfast.wire cimport heads
+from holdfast.wire.activity cimport Activity
 from holdfast.wire.flight cimport Flight
 from holdfast.wire.held cimport Kept
 from holdfast.wire.owed cimport Ledger
@@ -36,6 +38,7 @@ cdef class FastPath(Queued):
     cdef public Share _share
     cdef public Requests _requests
     cdef public Kept _state
+    cdef public Activity _activity
     cdef public Tally _tally
     cdef public Replies _replies
     cdef public object _client_cutter
@@ -56,6 +59,7 @@ cdef class FastPath(Queued):
 
     cdef public Waiter _place
     cdef public object _at_gate
+    cdef public object _catalog
 
     cdef hear(self, Wire wire, bytes data)
 

@@ -26,7 +26,9 @@ from holdfast.proxy.reactor import Wire
 from holdfast.proxy.server import ServerConnection
 from holdfast.proxy.sharing import Share
 from holdfast.proxy.stale import Keeping
+from holdfast.wire import heads
 from holdfast.wire import messages as m
+from holdfast.wire.activity import Activity
 from holdfast.wire.commit_settings import HIDES_WARNINGS
 from holdfast.wire.flight import Flight
 from holdfast.wire.frames import HEADER_BYTES, FrameCutter
@@ -59,6 +61,7 @@ class FastPath(Queued):
         *("_footing", "_is_client_busy", "_is_quiet", "_is_unused", "_keeping", "_login", "_may_fly", "_permit"),
         *("_permit_version", "_place", "_quarantine", "_replies", "_requests", "_share", "_stale", "_state", "_tally"),
         *("_unanswered", "_waiter", "current", "hears_answers", "lane", "wire", "_sent_s"),
+        *("_activity", "_catalog"),
     )
 
     def __init__(self, client: Client, lane: Lane, login: Login) -> None:
@@ -79,6 +82,8 @@ class FastPath(Queued):
         self._share: Share | None = lane.share(login, self._permit.traffic_class)
         self._requests = Requests()
         self._state = SessionState()
+        self._catalog = lane.databases.get_catalog(login.database, lane.purpose)
+        self._activity = Activity(self._catalog)
         self._replies = Replies(self._requests, self._state, self._share.names if self._share is not None else None)
         self._client_cutter = FrameCutter(FROM_CLIENT)
         self._is_client_busy = False
@@ -224,6 +229,13 @@ class FastPath(Queued):
         flight, now_s = self._flight, syscalls.monotonic()
         if flight.data and self._footing.trust.is_fresh_at(now_s) and not self._may_need_verification(now_s):
             answer = flight.answer(data)
+            if flight.is_done and flight.status == _IDLE and answer is not None and self.current is not None:
+                if self._activity.dismiss(now_s):
+                    self.current.held.unchecked_s = now_s
+                else:  # the general path verifies the session's state first
+                    if self._keeping is not None and self._keeping.add(answer):
+                        self._keeping.done()
+                    answer = None
             if answer is not None:
                 if answer:
                     if self.wire is not None:
@@ -363,6 +375,7 @@ class FastPath(Queued):
             server.wire.write(data)
         else:
             server.output.write(data)
+        self._activity.add(heads.cut(data, 5, len(data) - 1) if flight.is_simple else flight.sql)
         return True
 
     def _borrow_at_once(self, share: Share, now_s: float) -> ServerConnection | None:

@@ -397,6 +397,7 @@ class Lane:
                     return None
                 server = await early.take(target) or await self._log_in(target, parameters)
                 self.databases.connections.add(server)
+                server.catalog = self.databases.get_catalog(server.database, self.purpose)
                 await checked(server, self.settings.timeouts.server_connect_ms)
                 await self._tell(server, wanted)
         except ServerUnavailable as unavailable:

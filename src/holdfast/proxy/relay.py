@@ -65,6 +65,7 @@ class Relay(Entry):
 
     def _is_in_order(self) -> bool:
         is_waiting = self._attaching is not None or self._refusal is not None or self._is_discarding
+        is_waiting |= self._inspection is not None
         return not (is_waiting or self._is_over or self._withheld or self._lost_transaction is not None)
 
     def is_at_rest(self) -> bool:
@@ -100,6 +101,7 @@ class Relay(Entry):
             return
         self.land()
         self._is_over = True
+        self._end_state_check()
         if self._attaching is not None:
             self._stop_waiting(self._attaching)
             self._attaching = None
@@ -149,7 +151,7 @@ class Relay(Entry):
             self._sent_s = time.monotonic()
         if data:
             self._note_asked(data)
-        if self._attaching is not None:
+        if self._attaching is not None or self._inspection is not None:
             self._client_cutter.hold(data)
             if self._client_cutter.waiting_bytes > HELD_BYTES_MAX:
                 self._client.pause_reading(True)
@@ -230,6 +232,7 @@ class Relay(Entry):
             self._note_beginning()
         guarded = self._only_read(kind, buffer, start) if self._repeat is not None else None
         owed = self._requests.read(kind, buffer, start, end)
+        self._record(kind, owed, buffer, start)
         if owed is not None and owed.sql is not None and self._share is not None:
             left = database_to_leave(owed.sql)
             if left is not None:
@@ -350,7 +353,7 @@ class Relay(Entry):
     def settle(self) -> None:
         """Between transactions a shared server is given back, unless the session has something on it."""
         server, share = self.current, self._share
-        if server is None or share is None or self._flight.data:
+        if server is None or share is None or self._flight.data or self._inspection is not None:
             return
         if not self._ledger.is_idle or self._withheld or not server.is_settled:
             return
@@ -378,7 +381,7 @@ class Relay(Entry):
 
         Only between statements, outside of a transaction, and if all of the session can be told to another server.
         """
-        if self.current is None:
+        if self.current is None or self._inspection is not None:
             return
         self.land()
         server = self.current
@@ -430,6 +433,9 @@ class Relay(Entry):
 
     def _from_server_fully(self, data: bytes, is_verified: bool = False) -> None:
         """What may be no longer true is kept back until it is known to be."""
+        if self._inspection is not None:
+            self._continue_state_check(self._inspection, data)
+            return
         server = self.current
         try:
             if server is not None and (
@@ -488,6 +494,8 @@ class Relay(Entry):
                 self._note_told(out)
             if self._repeat is not None:
                 out = self._told_of_repeated(out)
+        is_deferred = replies.is_over and replies.given_up is None and self._begin_state_check(out)
+        if out and not is_deferred:
             self._client.write(out)
         if self._requests.commit_flags:
             self.report_opt_out()
@@ -496,7 +504,7 @@ class Relay(Entry):
         if replies.given_up is not None:
             self._lose(replies.given_up, commit_unconfirmed=replies.is_unconfirmed)
             return
-        if replies.is_over or replies.ended:
+        if (replies.is_over or replies.ended) and not is_deferred:
             self._note_end(replies)
         if self._custody.cell is not None and self._ledger.is_between_statements and self._attaching is None:
             self.lane.quarantine.ended(self._custody, failed=replies.has_failed)
@@ -521,6 +529,7 @@ class Relay(Entry):
         if server is None:
             return
         server.drop()
+        self._abandon_state_check(server)
         self.lane.note_in_flight(server, self._permit)
         may_repeat = self._may_repeat(server) and not commit_unconfirmed
         if self._attaching is None:  # else it keeps the places of what waits, and has none of what is lost

@@ -19,6 +19,7 @@ from holdfast.core.freshness import Mark, Reached
 from holdfast.model.errors import ProtocolViolation
 from holdfast.model.policy import Route
 from holdfast.model.timeouts import ProxyTimeouts
+from holdfast.proxy.catalog import Catalog
 from holdfast.proxy.lane import Purpose
 from holdfast.proxy.limits import HELD_BYTES_MAX
 from holdfast.proxy.pools import key_of
@@ -28,8 +29,10 @@ from holdfast.proxy.replicas import Replica
 from holdfast.proxy.server import ServerConnection
 from holdfast.proxy.unwanted import Unwanted
 from holdfast.wire import messages as m
+from holdfast.wire.activity import Activity
 from holdfast.wire.flight import Flight
 from holdfast.wire.frames import HEADER_BYTES
+from holdfast.wire.inspection import Inspection, Steps
 from holdfast.wire.loss import SERVER_GONE
 from holdfast.wire.owed import Owed, Reply
 from holdfast.wire.own import AUTO, ROUTE, WAIT_FOR, is_mere_setting, setting_of, token_of
@@ -140,6 +143,8 @@ class Reads:
         self._server: ServerConnection | None = None
         self._readback: Readback | None = None
         self._sent: Sent | None = None
+        self._inspection: Inspection | None = None
+        self._is_stateless = False
         self._waiting: asyncio.Task[None] | None = None
 
     @property
@@ -203,6 +208,7 @@ class Reads:
         quarantine = relay.lane.quarantine
         return (
             not relay._state.pins
+            and not relay._catalog.hazards.is_named_in(text)
             and relay._replies.reported.get("standard_conforming_strings") == "on"  # else texts are cut in other ways
             and not relay.lane.databases.holds(relay.login.database)
             and not self._verdicts.is_refused(text)
@@ -258,7 +264,27 @@ class Reads:
         replica.reading[server] = self._readback
         server.attach(self)
         server.pause_reading(self._relay._is_client_busy)
-        server.output.write(sent.data)
+        catalog = self._relay.lane.databases.get_catalog(self._key.database, f"standby {replica.target.node}")
+        self._inspection = Inspection(self._check_catalog(catalog), server.write)
+        self._send_if_checked(server, self._inspection)
+
+    def _check_catalog(self, catalog: Catalog) -> Steps:
+        """Find out whether the read can leave state on the standby's shared connection, for example through a view."""
+        activity, text = Activity(catalog), self._flight.text
+        activity.add(text)
+        is_current = not activity.is_check_due(time.monotonic()) or (yield from catalog.refresh())
+        self._is_stateless = is_current and not catalog.hazards.is_named_in(text)
+
+    def _send_if_checked(self, server: ServerConnection, inspection: Inspection) -> None:
+        readback, sent = self._readback, self._sent
+        if not inspection.is_done or readback is None or sent is None:
+            return
+        self._inspection = None
+        if self._is_stateless and not (inspection.unrelated or readback.passes_errors or readback.has_failed):
+            server.output.write(sent.data)
+        else:
+            readback.is_unfit = True  # nothing was sent, so there is no response to drain
+            self._redo(readback)
 
     async def _wait(self) -> None:
         """Until a standby shows what a token names, or no longer than the policy says."""
@@ -287,6 +313,10 @@ class Reads:
         if server is None or readback is None:
             return
         try:
+            if self._inspection is not None:
+                self._inspection.take(data)
+                self._send_if_checked(server, self._inspection)
+                return
             out = readback.take(data)
         except ProtocolViolation as violation:
             server.abort(f"protocol violation: {violation}")
@@ -398,7 +428,7 @@ class Reads:
     # home
 
     def _forget(self) -> None:
-        self._server = self._replica = self._readback = self._sent = None
+        self._server = self._replica = self._readback = self._sent = self._inspection = None
         self._data = b""
 
     def _go_home(self, data: bytes) -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import math
 import secrets
 import socket
 import struct
@@ -97,6 +98,10 @@ class ServerConnection(Link, asyncio.Protocol):
         self.since_s = time.time()
         self.is_outdated = False
         """It is to be closed as soon as nobody uses it."""
+        self.catalog: object = None
+        """The `catalog.Catalog` by which its transactions are rated."""
+        self.is_distrusted = False
+        """It may have run code that changes session state before the proxy knew of that code."""
         self.process_id = 0
         self.secret = b""
         self.position = Lsn(0)
@@ -176,6 +181,19 @@ class ServerConnection(Link, asyncio.Protocol):
         return self._transport
 
     # for the session
+
+    def distrust(self) -> None:
+        """Have the state of its session verified, and never give the connection to another client."""
+        self.is_distrusted, self.opened_s = True, -math.inf
+        if self._session is None or self._session is self.rest:
+            self.close()
+        else:
+            self.verify_session()
+
+    def verify_session(self) -> bool:
+        """Ask the client session that uses the connection to verify its state; return whether it has begun to."""
+        verify = getattr(self._session, "verify_if_idle", None)
+        return verify is not None and bool(verify())
 
     def detach(self) -> None:
         """From now on nobody uses it: it may be told another session's state (`replay`)."""

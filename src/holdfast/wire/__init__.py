@@ -10,6 +10,9 @@
     sql        tokens and statements, as far as a session's state depends on them
     script     long texts, read without taking all of them apart
     state      what a session holds, and how it is replayed on another server
+    hazards    database objects that may change session state
+    activity   statements that are not verified yet, and the schedule of catalog checks
+    inspection queries for the catalog and for a session's state
     loss       what a client is told when its server connection is lost
 
 Facts about messages are from the PostgreSQL manual, chapter "Frontend/Backend Protocol".

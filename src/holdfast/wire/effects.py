@@ -20,6 +20,10 @@ class Pin(StrEnum):
     CURSOR = "it has cursors WITH HOLD"
     ADVISORY_LOCK = "it took session-level advisory locks"
     SETTING = "it changed a setting in a DO block, or by set_config() with values that are not known"
+    UNNAMED_SETTING = "it ran code that may have changed a setting whose name is computed"
+    PRIVILEGED_SETTING = "a function changed a setting that requires privileges"
+    PREPARED = "it has statements that a function prepared"
+    UNVERIFIED = "it ran code that may have changed its role, settings or locks, and the server could not be asked"
 
 
 class Verb(StrEnum):
@@ -195,7 +199,7 @@ def _set_config(tokens: Sequence[Token], values: Sequence[bytes | None]) -> Effe
     if name is None or value is None or is_local not in ("false", "f", "off", "0"):
         return unknown
     quoted = [part.replace("\\", "\\\\").replace("'", "''") for part in (name, value)]
-    text = f"select set_config(E'{quoted[0]}', E'{quoted[1]}', false)"
+    text = f"select pg_catalog.set_config(E'{quoted[0]}', E'{quoted[1]}', false)"
     return Effect(Verb.SET, name.lower(), text)
 
 

@@ -63,3 +63,13 @@ cdef inline bint may_have_word(bytes text) noexcept:
                 return True
         at += 1
     return False
+
+
+cdef inline Py_ssize_t hash_shape(bytes sql) noexcept:
+    cdef const unsigned char* at = <const unsigned char*>PyBytes_AS_STRING(sql)
+    cdef unsigned int value = 0
+    while at[0]:
+        if at[0] < c'-' or at[0] > c'9':
+            value = value * 33 + at[0]
+        at += 1
+    return (value ^ (value >> 12)) & 4095

@@ -43,3 +43,11 @@ def may_have_word(text: bytes) -> bool:
         or "database" in words
         or "holdfast" in words
     )
+
+
+SHAPES = 4096
+
+
+def hash_shape(sql: bytes) -> int:
+    """Return a number below `SHAPES` that is the same for texts that differ only in their numbers."""
+    return hash(sql.translate(None, b"-./0123456789")) & 4095

@@ -10,6 +10,7 @@ cdef class Held:
     cdef public dict settings
     cdef public dict prepared
     cdef public Py_ssize_t outdated_seen
+    cdef public double unchecked_s
 
 
 cdef class Kept:

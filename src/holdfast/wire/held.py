@@ -24,6 +24,8 @@ class Held:
         self.prepared: dict[bytes, None] = {}
         """Shared names of statements that are there for certain, in the order of their last use once
         they are many."""
+        self.unchecked_s = 0.0
+        """Monotonic time of the last transaction that was not followed by a catalog check; 0 if there was none."""
         self.outdated_seen = 0
         """How many findings of `sharing.Outdated` it was told."""
 

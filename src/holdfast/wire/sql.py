@@ -2,7 +2,7 @@
 
 This is no parser. It knows strings, comments, quoting and where statements end, and it recognises by their first words
 (and a few function names) the statements that change what a session holds. Of a DO block the text is searched for the
-same; what a function does inside the server is not seen. Text is decoded as Latin-1, which keeps every byte.
+same; the effects of functions are left to `hazards`. Text is decoded as Latin-1, which keeps every byte.
 """
 
 from __future__ import annotations

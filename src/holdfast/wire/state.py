@@ -8,17 +8,20 @@ from dataclasses import dataclass, field
 from typing import Final
 
 from holdfast.wire import messages as m
-from holdfast.wire.effects import Effect, Pin, Verb, body_of, effects_of, executes, may_have_effect
+from holdfast.wire.effects import Effect, Pin, Verb, body_of, effects_of, executes, may_have_effect, names_temporary
 from holdfast.wire.frames import HEADER_BYTES
 from holdfast.wire.held import NONE, Held, Kept
 from holdfast.wire.own import PREFIX
 from holdfast.wire.script import Script, code_of, texts_of
 from holdfast.wire.sql import LONG_BYTES, Control, Kind, Statement, control_of, savepoint_of, split_statements
+from holdfast.wire.startup import Login
 
 LOST_SAVEPOINT = "holdfast_transaction_lost_with_its_server"
 """Rolling back to it, which does not exist, makes a fresh transaction a failed one; the server's log shows the name."""
 
 
+_PINS: Final = {b"lock": Pin.ADVISORY_LOCK, b"temporary": Pin.TEMPORARY, b"listen": Pin.LISTEN, b"cursor": Pin.CURSOR}
+_OF_TRANSACTION: Final = frozenset(("transaction_isolation", "transaction_read_only", "transaction_deferrable"))
 _taints = itertools.count(1)
 _ABOUT_TRANSACTIONS: Final = frozenset(
     (Control.COMMIT, Control.ROLLBACK, Control.SAVEPOINT, Control.ROLLBACK_TO, Control.RELEASE)
@@ -50,12 +53,14 @@ class Dropped:
 class SessionState(Kept):
     """The part of a session that its server keeps and that another server must be told again."""
 
-    __slots__ = ("_cursors", "_dropped", "_script", "own")
+    __slots__ = ("_cursors", "_dropped", "_script", "has_run_ddl", "own")
 
     def __init__(self) -> None:
         super().__init__()
         self.own: dict[str, str] = {}
         """As ``settings``, those that are meant for the proxy (`wire.own`): no other server needs to be told."""
+        self.has_run_ddl = False
+        """A permanent object was created or altered; reset by the reader."""
         self._dropped = Dropped()
         self._cursors: frozenset[str] = NONE
         """Names of those WITH HOLD that are open."""
@@ -69,6 +74,8 @@ class SessionState(Kept):
             sql, index = self._script.text_of(index), 0
         if not may_have_effect(tag, sql):
             return
+        if tag.startswith((b"CREATE", b"ALTER")) and not (tag == b"CREATE TABLE" and names_temporary(sql.lower())):
+            self.has_run_ddl = True
         if tag in (b"SET", b"RESET") or b"set_config" in sql.lower():
             self._taint = b"%d" % next(_taints)
         statements = split_statements(sql)
@@ -144,11 +151,42 @@ class SessionState(Kept):
     def failed(self, sql: bytes) -> None:
         """A statement failed. A session-level advisory lock that it took before is kept nevertheless."""
         code = code_of(sql)
-        executed = [text for text in texts_of(sql) if executes(code_of(text))] if executes(code) else []
-        statements = [statement for text in executed for statement in split_statements(text)]
-        texts = [each.text.lower() for statement in statements for each in self._executed_by(statement)]
-        if b"advisory" in code or any("advisory" in text for text in texts):
+        texts = self.find_executed(sql) if executes(code) else []
+        if b"advisory" in code or any(b"advisory" in text.lower() for text in texts):
             self.pins |= {Pin.ADVISORY_LOCK}
+
+    def find_executed(self, sql: bytes) -> list[bytes]:
+        """Return the texts of the prepared statements that ``sql`` runs with EXECUTE."""
+        statements = [each for text in texts_of(sql) if executes(code_of(text)) for each in split_statements(text)]
+        return [each.text.encode("latin-1") for statement in statements for each in self._executed_by(statement)]
+
+    def reconcile(self, rows: Sequence[Sequence[bytes]], login: Login) -> None:
+        """Replace the state inferred from SQL text with the server's rows (`inspection.build_state_query`)."""
+        pins = {_PINS[kind] for kind, _, _ in rows if kind in _PINS} | (self.pins & {Pin.UNNAMED_SETTING})
+        self._cursors = frozenset(name.decode("latin-1") for kind, name, _ in rows if kind == b"cursor") or NONE
+        prepared = {name for kind, name, _ in rows if kind == b"prepared"}
+        if prepared - self.prepared_by_sql:
+            pins.add(Pin.PREPARED)
+        self._drop_prepared(self.prepared_by_sql - prepared)
+        initial = {
+            "application_name": login.parameters.get("application_name", "").encode(errors="surrogateescape"),
+            "session authorization": login.user.encode(errors="surrogateescape"),
+            "role": next(value for kind, _, value in rows if kind == b"initial role"),
+        }
+        for kind, name, value in rows:
+            key = "session authorization" if name == b"session_authorization" else name.decode("latin-1")
+            if key in _OF_TRANSACTION or key.startswith(PREFIX):
+                continue
+            if kind == b"default" or (kind in (b"identity", b"set") and initial.get(key) == value):
+                self.settings.pop(key, None)
+                self.has_reset_name |= key == "application_name" and initial[key] != value
+            elif kind in (b"identity", b"set") or (kind in (b"initial", b"privileged") and key in self.settings):
+                if key == "session authorization" and key not in self.settings:
+                    self.settings.pop("role", None)  # the role follows in the next row, and must be replayed later
+                self.settings[key] = _build_set(name, value)
+            elif kind == b"privileged":
+                pins.add(Pin.PRIVILEGED_SETTING)
+        self.pins, self._settings_mark = frozenset(pins) or NONE, None
 
     def lost(self) -> None:
         """The server is gone, and what was not committed with it."""
@@ -181,6 +219,7 @@ class SessionState(Kept):
                 self.has_reset_name |= effect.key == "application_name"
             case Verb.RESET_ALL:
                 self.has_reset_name = True
+                self.pins -= {Pin.UNNAMED_SETTING}
                 whose = ("session authorization", "role")
                 self.settings = {key: sql for key, sql in self.settings.items() if key in whose}
                 self.own.clear()
@@ -247,7 +286,7 @@ class SessionState(Kept):
             named or held.application_name == application_name
         ):
             if held.settings:
-                steps.append(ReplayStep(m.query("RESET SESSION AUTHORIZATION; RESET ALL")))
+                steps.append(ReplayStep(m.query("RESET SESSION AUTHORIZATION; RESET ROLE; RESET ALL")))
             if not named:
                 quoted = application_name.replace("'", "''")
                 steps.append(ReplayStep(m.query(f"SET application_name = '{quoted}'")))
@@ -260,6 +299,12 @@ class SessionState(Kept):
     def _prepared_steps(self, names: Iterable[bytes]) -> list[ReplayStep]:
         messages = [(name, self.prepared[name]) for name in names]
         return [ReplayStep(msg if msg[0] == m.QUERY else msg + m.SYNC_MESSAGE, name) for name, msg in messages]
+
+
+def _build_set(name: bytes, value: bytes) -> str:
+    """Return SQL that sets a parameter to bytes in the database encoding, whatever the session's other settings are."""
+    text = "pg_catalog.convert_from(pg_catalog.decode('{}', 'hex'), pg_catalog.getdatabaseencoding())"
+    return f"select pg_catalog.set_config({text.format(name.hex())}, {text.format(value.hex())}, false)"
 
 
 def _transaction_steps(status: int) -> list[ReplayStep]:

@@ -1,0 +1,272 @@
+"""Database objects whose use may change session state, and the statements that can reach them.
+
+The analysis only decides when the proxy asks the server for a session's state (`inspection`). It therefore
+overestimates: objects are identified by name, regardless of schema, signature and case.
+
+An object's key is ``name(`` for a call, ``name=`` for a write to a relation, and ``name`` for any mention.
+"""
+
+from __future__ import annotations
+
+import re
+import string
+from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import dataclass, field
+from enum import IntEnum
+from functools import lru_cache
+from typing import Final
+
+from holdfast.wire.script import code_of, texts_of
+from holdfast.wire.sql import LONG_BYTES, Kind, split_statements
+
+
+class Risk(IntEnum):
+    """The effect that a piece of code may have on session state."""
+
+    NONE = 0
+    POSSIBLE = 1
+    """The server must be asked, for example after dynamic SQL."""
+    LIKELY = 2
+    """The code has a command that changes session state. The session ends if the server cannot be asked."""
+    OPAQUE = 3
+    """It may set a parameter of unknown name. PostgreSQL cannot list custom parameters, so asking is not enough."""
+
+
+_LETTERS: Final = (string.ascii_letters + string.digits + "_").encode()
+_TO_WORDS: Final = bytes(byte if byte in _LETTERS else 32 for byte in range(256)).lower()
+_WRITES: Final = frozenset((b"insert", b"update", b"delete", b"merge", b"copy", b"truncate", b"alter"))
+_CALL: Final = re.compile(rb'\b(\w++)"?\s*+\(|\.\s*+"?(\w++)')  # t.f is a call of f(t)
+_COMMENT: Final = re.compile(rb"('[^']*+')|--[^\n\r]*+|/\*.*?(?:\*/|\Z)", re.DOTALL)
+_DYNAMIC: Final = re.compile(rb"\b(?:execute\b|spi_(?:exec|query|prepare)|query_to_xml|ts_stat\b)")
+_QUOTED_COMMAND: Final = re.compile(
+    rb"""['"$][\s(]*+(?:select|insert|update|delete|merge|with|values|table|create|alter|drop|truncate|grant|revoke"""
+    rb"|comment|analyze|refresh|reindex|cluster|lock|copy|call|explain|show|notify|(?:re)?set|(?:un)?listen|declare"
+    rb"|fetch|close|prepare|execute|deallocate|discard)\b"
+)
+_COMMAND: Final = re.compile(
+    rb"""(?:\A|;|\b(?:begin|then|else|loop)\b|(?P<joined>\|\|\s*+e?)?(?P<quoted>['$]|\("++))\s*+"""
+    rb"(?P<verb>set|reset|listen|unlisten|prepare|deallocate|discard)\b\s*+(?>(?:session\s++)?)"
+    rb"""(?=(?P<name>[\w."\x80-\xff]*+)(?P<next>.?))"""
+)
+_LASTING: Final = re.compile(rb"pg_(?:try_)?advisory_(?:un)?lock|\bwith\s++hold\b|\bupdate\s[\s\w.\"]{0,20}pg_settings")
+_TEMPORARY: Final = re.compile(rb"\b(?:create|replace|local|global|into)\s++temp(?:orary)?\s|\bpg_temp\"?\s*+\.")
+_SET_CONFIG: Final = re.compile(rb'\bset_config"?\s*+\(')
+_ARGUMENT_EDGE: Final = re.compile(rb"'[^']*+'|[][(),]")
+_NAME: Final = re.compile(rb"\s*+e?'++([\w.$]++)'++(?:\s*+:\s*+:\s*+\w++)?\s*+")
+_TRUE: Final = re.compile(rb"\s*+'*+(?:true|t|on|1)'*+(?:\s*+:\s*+:\s*+bool\w*+)?\s*+")
+_READ_SETTING: Final = re.compile(rb"current_setting\s*+\(\s*+'++(\w++\.[\w.]++)'")
+_PLAIN_SET_CONFIG: Final = re.compile(
+    rb"select (?:pg_catalog\.)?set_config \( '[\w.]++' , '[\w.]*+' , false \)(?: as \w++)?"
+)
+_SHORT_STRING: Final = re.compile(r"[\w.$]{1,200}", re.ASCII)
+_NOTABLE: Final = frozenset(
+    (
+        *(b"do", b"set_config", b"pg_settings", b"query_to_xml", b"query_to_xml_and_xmlschema", b"ts_stat"),
+        *(b"pg_advisory_lock", b"pg_try_advisory_lock", b"pg_advisory_lock_shared", b"pg_try_advisory_lock_shared"),
+        *(b"pg_advisory_unlock", b"pg_advisory_unlock_shared", b"pg_advisory_unlock_all"),
+    )
+)
+_UNICODE_NAME: Final = re.compile(rb'[uU]&"')
+_DEFINITIONS: Final = frozenset(("create", "alter", "drop", "grant", "revoke", "comment"))
+_WORDS_MAX: Final = 20_000
+
+
+def split_words(text: bytes) -> list[bytes]:
+    """Return the ASCII words of a text, in lower case."""
+    return text.translate(_TO_WORDS).split()
+
+
+def _find_keys(code: bytes) -> set[bytes]:
+    words = set(split_words(code))
+    written = () if _WRITES.isdisjoint(words) else [word + b"=" for word in words]
+    return words.union(written, ((called or member) + b"(" for called, member in _CALL.findall(code)))
+
+
+def _normalize_key(key: bytes) -> bytes:
+    """Reduce an unusual name to its longest word; without one, to the empty key, which matches every statement."""
+    name = key[:-1] if key.endswith((b"(", b"=")) else key
+    if key.startswith(b" "):  # an operator
+        return key
+    words = split_words(name)
+    return key.lower() if words == [name.lower()] else max(words, key=len, default=b"")
+
+
+def _split_arguments(code: bytes, start: int) -> Iterator[bytes]:
+    depth = 0
+    for edge in _ARGUMENT_EDGE.finditer(code, start, start + LONG_BYTES):
+        sign = edge.group()
+        if not depth and sign in (b",", b")"):
+            yield code[start : edge.start()]
+            if sign == b")":
+                return
+            start = edge.end()
+        depth += (sign in (b"(", b"[")) - (sign in (b")", b"]"))
+
+
+def _scan_calls(code: bytes, settings: set[bytes]) -> Risk:
+    """Rate the use of built-in functions in lower-case code, and add the parameters it sets to ``settings``."""
+    risk = Risk.LIKELY if _LASTING.search(code) else Risk.NONE
+    for call in _SET_CONFIG.finditer(code):
+        arguments = list(_split_arguments(code, call.end()))
+        if len(arguments) == 3 and _TRUE.fullmatch(arguments[2]):
+            continue
+        name = _NAME.fullmatch(arguments[0]) if arguments else None
+        if name is None:
+            return Risk.OPAQUE
+        settings.add(name[1])
+        risk = Risk.LIKELY
+    return risk
+
+
+def _scan_body(code: bytes, settings: set[bytes]) -> Risk:
+    """Rate the lower-case body of a routine, and add the parameters it names to ``settings``."""
+    risks = [_scan_calls(code, settings)]
+    settings.update(_READ_SETTING.findall(code))
+    is_dynamic = _DYNAMIC.search(code) is not None
+    if is_dynamic:  # without a command in a string, the caller decides what runs
+        risks.append(Risk.POSSIBLE if _QUOTED_COMMAND.search(code) else Risk.OPAQUE)
+    if _TEMPORARY.search(code):
+        risks.append(Risk.POSSIBLE if b"on commit drop" in code else Risk.LIKELY)
+    has_set_clause = b"update" in code or b"alter" in code
+    for command in _COMMAND.finditer(code):
+        name = command["name"].replace(b'"', b"")
+        if command["quoted"] and (not is_dynamic or (command["joined"] and has_set_clause)):
+            continue
+        if command["verb"] != b"set":
+            risks.append(Risk.LIKELY)
+        elif not name or not name.isascii() or command["next"] in (b"'", b"%", b"$", b"{"):
+            risks.append(Risk.OPAQUE)
+        elif name not in (b"local", b"transaction", b"constraints"):
+            settings.add(name)
+            risks.append(Risk.LIKELY)
+    return max(risks)
+
+
+def _strip_comments(body: bytes) -> bytes:
+    return _COMMENT.sub(lambda found: found[1] or b" ", body.lower())
+
+
+@dataclass(slots=True)
+class Usage:
+    """The objects that a client's statements name, and the risk of the statements themselves."""
+
+    risk: Risk = Risk.NONE
+    words: set[bytes] = field(default_factory=set)
+    settings: set[bytes] = field(default_factory=set)
+
+    def add(self, sql: bytes, hazards: Hazards) -> None:
+        """Add the statements of one text."""
+        words = set(split_words(sql if len(sql) <= LONG_BYTES else code_of(sql)))
+        if b"conflict" in words and sql[:7].lower() == b"insert " and b";" not in sql[:-1]:
+            words.discard(b"do")
+        if b"u" in words and _UNICODE_NAME.search(sql):
+            self.risk = max(self.risk, Risk.POSSIBLE)
+        if _NOTABLE.isdisjoint(words) and not hazards.is_named_in(sql, words):
+            if len(self.words) < _WORDS_MAX:  # the catalog may be read again before the transaction is rated
+                self.words |= words
+            return
+        for text in texts_of(sql):
+            risk, settings = (_rate_cached if len(text) <= LONG_BYTES else _rate_statement)(text, hazards)
+            self.risk = max(self.risk, risk)
+            self.settings |= settings
+
+    def rate(self, hazards: Hazards) -> Risk:
+        """Return the highest risk; ``hazards`` may be newer than those that the statements were added with."""
+        named = self.words & hazards.words
+        return max((self.risk, *(hazards.risks.get(word + end, Risk.NONE) for word in named for end in (b"", b"("))))
+
+
+def _shorten(literal: str) -> str:
+    """Quote a string constant, emptied unless it can be a parameter name or a Boolean."""
+    return f"'{literal}'" if _SHORT_STRING.fullmatch(literal) else "''"
+
+
+def _rate_statement(text: bytes, hazards: Hazards) -> tuple[Risk, set[bytes]]:
+    settings: set[bytes] = set()
+    code = code_of(text)
+    if len(text) > LONG_BYTES and b"set_config" not in code and not code.lstrip().startswith((b"do", b"create")):
+        return max(_scan_calls(code, settings), hazards.rate(code, text)), settings  # mostly data: not tokenized
+    risk = Risk.NONE
+    for statement in split_statements(text):
+        strings = [token.text for token in statement.tokens if token.kind is Kind.STRING]
+        body = _strip_comments(";".join(strings).encode("latin-1"))
+        parts = (_shorten(token.text) if token.kind is Kind.STRING else token.text for token in statement.tokens)
+        code = " ".join(parts).replace(" . ", ".").encode("latin-1").lower()
+        if _PLAIN_SET_CONFIG.fullmatch(code):  # `effects` knows all of it
+            continue
+        own = _scan_calls(code, settings)
+        risk = hazards.rate(re.sub(rb"'[^']*+'", b"", code), text)
+        if own:  # `effects` pins the session for these calls
+            risk = max(risk, own if own is Risk.OPAQUE else Risk.POSSIBLE)
+        if statement.word(0) == "do" or b"query_to_xml" in code or b"ts_stat" in code:
+            risk = max(risk, Risk.POSSIBLE, _scan_body(body, settings), hazards.rate(body, body))
+        elif risk:  # an argument may become part of dynamic SQL
+            _scan_body(body, settings)
+        head = {statement.word(index) for index in range(1, 4)}
+        runs_query = not head.isdisjoint(("table", "materialized")) and statement.has_word("select")
+        if statement.word(0) in _DEFINITIONS and not (statement.word(0) == "create" and runs_query):
+            risk = min(risk, Risk.POSSIBLE)
+    return risk, settings
+
+
+_rate_cached = lru_cache(maxsize=1024)(_rate_statement)
+
+
+class Hazards:
+    """The objects of one database that may change session state, directly or through other objects."""
+
+    def __init__(self, risks: dict[bytes, Risk], settings: Iterable[bytes] = ()) -> None:
+        self.risks = risks
+        self.settings = frozenset(settings)
+        """Names of the parameters that routines set or read."""
+        self._symbols = [(key.strip(), risk) for key, risk in risks.items() if key[:1] in (b"", b" ")]
+        self.words = frozenset(key.rstrip(b"(=") for key in risks if not key.endswith(b"="))
+        self._written = frozenset(key[:-1] for key in risks if key.endswith(b"="))
+
+    def is_named_in(self, sql: bytes, words: Iterable[bytes] | None = None) -> bool:
+        """Return False if the text certainly reaches none of the objects. This is much cheaper than `rate`."""
+        if not self.risks:
+            return False
+        words = split_words(sql) if words is None else words
+        if not self.words.isdisjoint(words) or not (self._written.isdisjoint(words) or _WRITES.isdisjoint(words)):
+            return True
+        return bool(self._symbols) and any(symbol in sql for symbol, _ in self._symbols)
+
+    def rate(self, code: bytes, text: bytes) -> Risk:
+        """Return the highest risk of the names in lower-case ``code`` and the operators in ``text``."""
+        named = (self.risks[key] for key in _find_keys(code) & self.risks.keys())
+        return max((Risk.NONE, *named, *(risk for symbol, risk in self._symbols if symbol in text)))
+
+
+NO_HAZARDS: Final = Hazards({})
+
+
+class HazardsBuilder:
+    """The analysis of `inspection.DEFINITIONS_SQL`, row by row so that a large catalog does not stall the proxy."""
+
+    def __init__(self) -> None:
+        self._pending: list[tuple[bytes, Risk]] = []
+        self._users: dict[bytes, list[bytes]] = {}
+        self._bodies: list[tuple[bytes, bytes]] = []
+        self._settings: set[bytes] = set()
+
+    def add(self, row: Sequence[bytes]) -> None:
+        """Add an object's key with the key of an object that it uses, or with its source text."""
+        key, used, body = _normalize_key(row[0]), row[1], _strip_comments(row[2])
+        for each in (_normalize_key(used),) if used else _find_keys(body):
+            self._users.setdefault(each, []).append(key)
+        if body:
+            self._bodies.append((key, body))
+            self._pending.append((key, _scan_body(body, self._settings)))
+
+    def build(self) -> Hazards:
+        """Propagate each risk to the objects that use its source."""
+        risks: dict[bytes, Risk] = {}
+        while self._pending:
+            key, risk = self._pending.pop()
+            if risk > risks.get(key, Risk.NONE):
+                risks[key] = risk
+                self._pending += ((user, risk) for user in self._users.get(key, ()))
+                if key.startswith(b" "):
+                    self._pending += ((user, risk) for user, body in self._bodies if key[1:] in body)
+        return Hazards(risks, self._settings)
