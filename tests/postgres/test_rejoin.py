@@ -195,7 +195,7 @@ async def test_what_a_failed_rewind_left_makes_room_for_the_copy_if_the_disk_is_
     old._instance.installation = replace(old._instance.installation, bin_dir=programs)
     with pytest.raises(EnvironmentFault, match="disk"):
         await old.clone(lab.upstream("b"), Member("a", new_incarnation()), nothing)
-    assert lab.data_dir("a").exists() is not is_half_done
+    assert (lab.data_dir("a") / "base").exists() is not is_half_done
 
 
 async def test_another_clusters_directory_is_refused(lab: Lab) -> None:

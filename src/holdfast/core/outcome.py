@@ -174,6 +174,8 @@ class _Case:
 
     def of_epoch(self, epoch: int) -> OutcomeAnswer:
         """The answer for one epoch."""
+        if epoch in self._line[1:] and epoch not in self._starts:
+            return self.answer("unknown.no-record", epoch)  # the ID may be this epoch's or an earlier one's
         if epoch in self._line:
             epoch = self._home(epoch)
         listed = self._listed(epoch)

@@ -250,6 +250,7 @@ _WORDS = {
     "clone.begun": "copies the data of {source}",
     "clone.done": "has a copy of {source}'s data, and is the new member {incarnation}",
     "walsender.ended": "ended a broken connection of {node}, which kept it from connecting again",
+    "objects.restored": "restored {objects}",
     "role.restored": "gave {role} the password of its file again: somebody had changed it, or its right to log in",
     "walsender.killed": "killed a connection of {node} that stood still, while every commit waited for standbys",
     "node.rejoined": "is back: it streams from {upstream}",

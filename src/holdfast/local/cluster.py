@@ -417,9 +417,11 @@ class LocalCluster:
         import psycopg
         from psycopg import sql
 
+        from holdfast.postgres.session import connect
+
         dsn = self.superuser_dsn(primary, "postgres")
         try:
-            async with await psycopg.AsyncConnection.connect(dsn, autocommit=True, connect_timeout=10) as connection:
+            async with await connect(dsn, connect_timeout=10) as connection:
                 verifier = connection.pgconn.encrypt_password(
                     self.layout.read_secret("app").encode(), APP_USER.encode(), b"scram-sha-256"
                 ).decode()

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 from collections.abc import Callable
 from pathlib import Path
 from typing import Protocol
@@ -17,8 +18,17 @@ from holdfast.model.event import Stamp
 from holdfast.model.register import Member, NodeRecord
 from holdfast.model.report import NodeReport
 from holdfast.model.timeouts import Timeouts
+from holdfast.postgres.schema import FIRST_NORMAL_OID
+from holdfast.postgres.session import connect
 
 log = structlog.get_logger(__name__)
+
+_SLOW_LOGIN_S = 0.3
+_LOGIN_WAITS_FOR_LOCK = f"""
+SELECT EXISTS (SELECT FROM pg_lock_status()
+                WHERE NOT granted AND (relation < {FIRST_NORMAL_OID} OR classid = 1262))
+"""
+"""A login locks system catalogs and its database (1262 is pg_database). The query itself locks nothing."""
 
 
 class PeerReach(Protocol):
@@ -128,11 +138,28 @@ class SqlReach:
     def __init__(self, password_file: Path) -> None:
         self._password_file = password_file
         self._held: tuple[NodeRecord, psycopg.AsyncConnection[tuple[object, ...]]] | None = None
+        self._login_waits = False
 
     async def answers(self, record: NodeRecord) -> bool:
-        """See `SessionReach.answers`. The session is kept if none is held yet."""
-        if await self._session_answers(record):
+        """See `SessionReach.answers`. The session is kept if none is held yet.
+
+        A login that waits for a lock counts as an answer: VACUUM FULL, REINDEX SYSTEM and CREATE or DROP DATABASE
+        delay logins on a working server. No further login is queued until that wait ends.
+        """
+        if self._login_waits and await self._find_lock_wait(record):
             return True
+        login = asyncio.create_task(self._session_answers(record))
+        checks = [login]
+        try:
+            await asyncio.wait(checks, timeout=_SLOW_LOGIN_S)
+            if not login.done():
+                checks.append(asyncio.create_task(self._find_lock_wait(record)))
+                await asyncio.wait(checks, return_when=asyncio.FIRST_COMPLETED)
+            if self._login_waits or await login:
+                return True
+        finally:
+            for check in checks:
+                check.cancel()
         _, writer = await asyncio.open_connection(record.postgres_host, record.postgres_port)
         writer.close()
         return False
@@ -159,24 +186,35 @@ class SqlReach:
         if held is not None:
             await held[1].close()
 
+    async def _find_lock_wait(self, record: NodeRecord) -> bool:
+        """Ask through the held session whether logins wait for a lock."""
+        self._login_waits = False
+        if self._held is not None and _is_same(self._held[0], record):
+            with contextlib.suppress(psycopg.Error):
+                cursor = await self._held[1].execute(_LOGIN_WAITS_FOR_LOCK.encode())
+                self._login_waits = await cursor.fetchone() == (True,)
+        return self._login_waits
+
     async def _session_answers(self, record: NodeRecord) -> bool:
         connection: psycopg.AsyncConnection[tuple[object, ...]] | None = None
         try:
-            connection = await psycopg.AsyncConnection.connect(
+            connection = await connect(
                 host=record.postgres_host,
                 port=record.postgres_port,
                 user="holdfast_replication",
                 password=self._password_file.read_text().strip(),
                 dbname="postgres",
                 application_name="holdfast_probe",
-                autocommit=True,
             )
             await connection.execute("SELECT 1")
+            if self._held is None:
+                with contextlib.suppress(psycopg.ProgrammingError):  # fill the catalog caches while no lock is held
+                    await connection.execute(_LOGIN_WAITS_FOR_LOCK.encode())
             if self._held is None:
                 self._held, connection = (record, connection), None
         except psycopg.Error as error:
             # The server itself turned the session down (too many of them, say): it answers.
-            return "FATAL" in str(error) and "starting up" not in str(error)
+            return (error.sqlstate is not None or "FATAL" in str(error)) and "starting up" not in str(error)
         finally:
             if connection is not None:
                 await connection.close()

@@ -25,6 +25,7 @@ from holdfast.node.parts import Parts
 from holdfast.node.promise import Names, PromiseFile
 from holdfast.node.reach import HttpReach, SqlReach
 from holdfast.node.roles import RoleKeeper
+from holdfast.node.upkeep import UpkeepService
 from holdfast.node.warming import WarmUp
 from holdfast.node.witness import Witness
 from holdfast.postgres.accounting import read_accounts
@@ -80,6 +81,9 @@ async def run_node(settings: NodeSettings, store: Store, *, bootstrap: bool) -> 
     deadlocks = DeadlockWatch(server, parts.journal, settings.timeouts, agent.serves_writes, lambda: control.epoch)
     roles = RoleKeeper(server, parts.journal, settings.timeouts, control.leads, lambda: control.epoch)
     crashes = CrashReporter(name, server.crashes, store, keys, parts.journal, lambda: control.epoch)
+    upkeep = UpkeepService(
+        server.upkeep, parts.journal, agent.findings, settings.timeouts, agent.serves_writes, lambda: control.epoch
+    )
     reach = HttpReach(settings.timeouts, token)
     warm_up = WarmUp(
         name, server.caches, reach, parts.journal, settings.timeouts, control, agent.serves_writes, agent.serves_reads
@@ -90,7 +94,18 @@ async def run_node(settings: NodeSettings, store: Store, *, bootstrap: bool) -> 
         sample = server.commit_waits.sample
         told = accounts, outcomes, captures, store.clock.stamp, _read_other_token(settings.api)
         api = Api(settings.api, token, agent, *told, lambda: warm_up.hot, events=parts.journal.counts, progress=sample)
-        await _live(agent, api, limits.run, advice.run, deadlocks.run, roles.run, warm_up.run, health.run, crashes.run)
+        await _live(
+            agent,
+            api,
+            limits.run,
+            advice.run,
+            deadlocks.run,
+            roles.run,
+            upkeep.run,
+            warm_up.run,
+            health.run,
+            crashes.run,
+        )
     finally:
         await outcomes.close()
 

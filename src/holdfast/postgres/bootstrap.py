@@ -2,20 +2,17 @@
 
 from __future__ import annotations
 
-import asyncio
-import os
-import shutil
-
 import structlog
 
 from holdfast.model.errors import ConfigurationError, EnvironmentFault, HoldfastError, PostgresError
 from holdfast.postgres.config import REPLICATION_ROLE, read_secret
 from holdfast.postgres.faults import explain
-from holdfast.postgres.files import sync_directory
 from holdfast.postgres.instance import Instance
-from holdfast.postgres.layout import Layout
+from holdfast.postgres.layout import Layout, system_identifier_of
 from holdfast.postgres.programs import Outcome, run_program
-from holdfast.postgres.shared_memory import remove_shared_memory, shared_memory_left_in
+from holdfast.postgres.salvage.trees import on_thread
+from holdfast.postgres.schema import BOOTSTRAP, FIRST_NORMAL_OID
+from holdfast.postgres.volumes import Volumes, discard_staging, install_staged, is_empty, prepare_staging
 
 _log = structlog.get_logger(__name__)
 
@@ -23,20 +20,9 @@ _SQL = """
 SET password_encryption = 'scram-sha-256';
 ALTER ROLE postgres PASSWORD {superuser_password};
 CREATE ROLE {role} LOGIN REPLICATION PASSWORD {replication_password};
-GRANT EXECUTE ON FUNCTION pg_catalog.pg_ls_dir(text, boolean, boolean) TO {role};
-GRANT EXECUTE ON FUNCTION pg_catalog.pg_stat_file(text, boolean) TO {role};
-GRANT EXECUTE ON FUNCTION pg_catalog.pg_read_binary_file(text) TO {role};
-GRANT EXECUTE ON FUNCTION pg_catalog.pg_read_binary_file(text, bigint, bigint, boolean) TO {role};
-CREATE SCHEMA holdfast;
-CREATE TABLE holdfast.epochs
-  (epoch bigint PRIMARY KEY, fork_lsn pg_lsn NOT NULL, next_xid text NOT NULL, at timestamptz NOT NULL);
-CREATE TABLE holdfast.heartbeat (id int PRIMARY KEY, epoch bigint NOT NULL, at timestamptz NOT NULL);
-CREATE FUNCTION holdfast.request_checkpoint() RETURNS void LANGUAGE plpgsql SECURITY DEFINER
-  SET search_path = pg_catalog AS 'BEGIN CHECKPOINT; END';
-REVOKE ALL ON FUNCTION holdfast.request_checkpoint() FROM PUBLIC;
-GRANT USAGE ON SCHEMA holdfast TO {role};
-GRANT EXECUTE ON FUNCTION holdfast.request_checkpoint() TO {role};
+{objects};
 """
+_MARK = b"initdb\n"
 _LOCALES = ("C.UTF-8", "C")
 _INITDB_OPTIONS = (
     *("--username=postgres", "--auth=trust", "--data-checksums", "--encoding=UTF8", "--lc-collate=C"),
@@ -57,9 +43,14 @@ async def initialize(instance: Instance) -> None:
     layout.prepare()
     await instance.remove_leftovers()
     try:
+        await on_thread(prepare_staging, layout)
         await _initdb(instance)
+        await _skip_system_oids(instance)
         sql = _SQL.format(
-            role=REPLICATION_ROLE, superuser_password=_quoted(superuser), replication_password=_quoted(replication)
+            role=REPLICATION_ROLE,
+            objects=BOOTSTRAP,
+            superuser_password=_quoted(superuser),
+            replication_password=_quoted(replication),
         )
         outcome = await run_program(
             instance.installation,
@@ -70,10 +61,12 @@ async def initialize(instance: Instance) -> None:
         )
         if outcome.status != 0 or "ERROR:" in outcome.said:
             raise _failure("cannot make Holdfast's roles and schema", outcome)
-        await asyncio.to_thread(swap_in, layout)
-    except BaseException:
-        await asyncio.shield(asyncio.to_thread(shutil.rmtree, layout.staging_dir, ignore_errors=True))
-        raise
+        volumes = Volumes(system_identifier_of(layout.staging_dir), None, {})
+        await on_thread(install_staged, layout, volumes, instance.installation.major, _MARK)
+    except OSError as error:
+        raise EnvironmentFault(f"could not create postgres.data_dir = {str(layout.data_dir)!r}: {error}") from error
+    finally:
+        await on_thread(discard_staging, layout)
     _log.info("initialized", node=instance.node, system_identifier=layout.system_identifier())
 
 
@@ -94,40 +87,17 @@ async def _initdb(instance: Instance) -> None:
     raise _failure("initdb fails", outcome)
 
 
-def swap_in(layout: Layout) -> None:
-    """Put the staged directory into the data directory's place, and remove the old one.
-
-    Raises EnvironmentFault if it cannot be moved there.
-    """
-    data_dir = layout.data_dir
-    if data_dir.is_mount():
-        raise EnvironmentFault(
-            f"postgres.data_dir = {str(data_dir)!r} is a mount point, which cannot be replaced: "
-            "set postgres.data_dir to a directory below it"
-        )
-    try:
-        if data_dir.exists():
-            data_dir.rename(layout.retired_dir)
-        layout.staging_dir.rename(data_dir)
-        sync_directory(data_dir.parent)
-        sync_directory(layout.side_dir)
-    except OSError as error:
-        raise EnvironmentFault(
-            f"cannot move a new data directory to postgres.data_dir = {str(data_dir)!r}: {error.strerror}; "
-            "the directory above it must be on the same file system and writable"
-        ) from error
-    layout.half_done_mark.unlink(missing_ok=True)
-    sync_directory(layout.side_dir)
-    remove_shared_memory(shared_memory_left_in(layout.retired_dir))
-    shutil.rmtree(layout.retired_dir, ignore_errors=True)
+async def _skip_system_oids(instance: Instance) -> None:
+    """Make single-user mode assign the OIDs that a normal session would, which pg_upgrade requires."""
+    command = ["pg_resetwal", f"--next-oid={FIRST_NORMAL_OID}", "-D", str(instance.layout.staging_dir)]
+    outcome = await run_program(instance.installation, command, instance.user, working_dir=instance.layout.side_dir)
+    if outcome.status != 0:
+        raise _failure("could not set the next OID", outcome)
 
 
 def _require_empty(layout: Layout) -> None:
-    try:
-        there = os.listdir(layout.data_dir)
-    except FileNotFoundError:
-        return
-    if there:
+    was_interrupted = layout.half_done_mark.exists() and layout.half_done_mark.read_bytes() == _MARK
+    if not was_interrupted and not is_empty(layout.data_dir):
         raise ConfigurationError(
             f"postgres.data_dir = {str(layout.data_dir)!r} is not empty: a new cluster is made only in an empty "
             "directory; name another one, or move its content away"

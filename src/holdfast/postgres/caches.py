@@ -7,6 +7,7 @@ files under the same numbers. PostgreSQL manual: pg_buffercache, pg_prewarm.
 
 from __future__ import annotations
 
+import time
 from dataclasses import dataclass
 from typing import Any, Final
 
@@ -20,6 +21,9 @@ PORTION_BLOCKS: Final = 128
 """Read at once, 1 MB: whoever needs the disk, or a lock on the table, does not wait long."""
 SESSIONS_MAX: Final = 4
 """Databases in which a session is held at the same time."""
+
+SESSION_LIFETIME_S: Final = 1.0
+"""DROP DATABASE and CREATE DATABASE wait only five seconds for other sessions to leave the database or template."""
 
 _SCHEMA = "SELECT quote_ident(nspname) FROM pg_extension JOIN pg_namespace n ON n.oid = extnamespace WHERE extname = %s"
 _CACHED = """
@@ -132,6 +136,7 @@ class Caches:
         self._instance = instance
         self._sessions: dict[str, tuple[Session, str]] = {}
         """In each database: a session, and the schema of pg_prewarm."""
+        self._release_at_s = 0.0
 
     async def hot(self, bytes_max: int) -> str:
         """The list of what is cached and in use. PostgreSQL looks at every buffer: a second for eight gigabytes."""
@@ -144,6 +149,9 @@ class Caches:
 
     async def read(self, portion: Portion) -> int:
         """Read a portion into the cache; how many blocks were there to be read."""
+        if time.monotonic() >= self._release_at_s:
+            await self.release()
+            self._release_at_s = time.monotonic() + SESSION_LIFETIME_S
         session, schema = await self._session_in(portion.database)
         return int((await session.fetch(_READ.format(schema=schema), (portion.lines,)))[0][0])
 

@@ -74,9 +74,11 @@ _FIXED: Mapping[str, str] = {
 }
 """What the protocol, or the agent's own reading of the server, stands on."""
 
-_WALSENDER_OPTIONS = "-c wal_sender_timeout=5s -c tcp_user_timeout=5s"
+_WALSENDER_OPTIONS = "-c wal_sender_timeout=5s -c tcp_user_timeout=5s -c idle_session_timeout=0"
 """What a standby asks of its own walsender, whatever the upstream's settings: that it gives a broken connection up when
-the walreceiver does (wal_receiver_timeout), for it holds the slot, also while nobody takes its output."""
+the walreceiver does (wal_receiver_timeout), for it holds the slot, also while nobody takes its output.
+A physical walsender runs no SQL and ignores role and database defaults. The full set of session options could exceed
+the 1024 bytes that PostgreSQL keeps of ``primary_conninfo``."""
 
 _COMPUTED = frozenset(
     {"listen_addresses", "port", "unix_socket_directories", "cluster_name", "log_directory"}
@@ -155,11 +157,12 @@ class Configuration:
         strip_owned(data_dir / "postgresql.auto.conf", self._layout)
         write_if_changed(data_dir / CONF_FILE, self.render(runtime), owner)
 
-    def write_passfile(self, path: Path) -> None:
-        """Write a password file for the replication role, whatever the host."""
-        password = read_secret(self._settings.replication_password_file, "postgres.replication_password_file")
+    def write_passfile(self, path: Path, *, superuser: bool = False) -> None:
+        """Write a password file for the replication role or the ``superuser``, whatever the host."""
+        role, kind = ("postgres", "superuser") if superuser else (REPLICATION_ROLE, "replication")
+        password = read_secret(getattr(self._settings, f"{kind}_password_file"), f"postgres.{kind}_password_file")
         escaped = password.replace("\\", "\\\\").replace(":", "\\:")
-        write_if_changed(path, f"*:*:*:{REPLICATION_ROLE}:{escaped}\n", self._layout.owner)
+        write_if_changed(path, f"*:*:*:{role}:{escaped}\n", self._layout.owner)
 
     def render(self, runtime: Runtime) -> str:
         """The text of ``holdfast.conf``."""

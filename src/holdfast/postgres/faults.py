@@ -20,12 +20,6 @@ _OF_ITS_OWN = re.compile(r"\] (?:FATAL|PANIC):\s+(.*)").search
 
 _KNOWN: tuple[tuple[re.Pattern[str], type[HoldfastError], str], ...] = (
     (
-        re.compile(r"directory \".*\" exists but is not empty"),
-        EnvironmentFault,
-        "it is a tablespace's and still has what the node had before: empty it, unless another server of this machine "
-        "uses it, and the node is copied at the next attempt",
-    ),
-    (
         re.compile(r"No space left on device|Disk quota exceeded"),
         EnvironmentFault,
         "the disk below postgres.data_dir is full: free some space",

@@ -15,7 +15,7 @@ from holdfast.model.errors import ConfigurationError, EnvironmentFault
 from holdfast.postgres.account import OsUser, run_as
 
 OLDEST_MAJOR = 14
-PROGRAMS = ("initdb", "postgres", "pg_basebackup", "pg_rewind", "pg_waldump", "pg_controldata")
+PROGRAMS = ("initdb", "postgres", "pg_basebackup", "pg_rewind", "pg_waldump", "pg_controldata", "pg_resetwal")
 ENVIRONMENT_VARIABLE = "HOLDFAST_PG_BINDIR"
 SYSTEM_PLACES = ("usr/lib/postgresql/*/bin", "usr/pgsql-*/bin")
 """Of Debian's packages and of PostgreSQL's own RPMs; others are on PATH."""

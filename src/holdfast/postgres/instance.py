@@ -19,6 +19,7 @@ import structlog
 
 from holdfast.model.errors import ConfigurationError, EnvironmentFault, HoldfastError, PostgresError
 from holdfast.model.lsn import History, Position
+from holdfast.model.outcome import EpochStart
 from holdfast.model.settings import PostgresSettings
 from holdfast.model.timeouts import Timeouts
 from holdfast.postgres.account import run_as
@@ -87,6 +88,8 @@ class Instance:
         """The system identifier of a complete data directory, as of the last look at it."""
         self.own_history: tuple[int, History] | None = None
         """The timeline that this life of the server leads, with its history, which does not change any more."""
+        self.epoch_starts: dict[int, EpochStart] = {}
+        """The epoch records seen since the server started, from which deleted rows are restored."""
         self._sessions: dict[str, Session] = {}
         self.password = ""
         """The superuser's, as its file had it last: read beside the loop, which a silent disk must not hold up."""
@@ -205,7 +208,7 @@ class Instance:
         await self.disk.call(_LEFTOVERS, partial(remove_leftovers, self.layout), None)
 
     async def _tidy(self) -> None:
-        with contextlib.suppress(DiskSilent):
+        with contextlib.suppress(DiskSilent, OSError):
             await self.disk.call(_LEFTOVERS, partial(tidy, self.layout), None)
 
     @property
@@ -306,10 +309,15 @@ class Instance:
 
     # -- sessions ----------------------------------------------------------------------------------------------------
 
-    def session(self, purpose: str, synchronous_commit: Literal["local", "on"] = "local") -> Session:
+    def session(
+        self,
+        purpose: str,
+        synchronous_commit: Literal["local", "on"] = "local",
+        settings: Mapping[str, str] | None = None,
+    ) -> Session:
         """The held session for a purpose; a statement that hangs holds up only its own purpose."""
         if purpose not in self._sessions:
-            self._sessions[purpose] = self.new_session(synchronous_commit)
+            self._sessions[purpose] = self.new_session(synchronous_commit, settings=settings)
         return self._sessions[purpose]
 
     def new_session(
@@ -331,6 +339,7 @@ class Instance:
             synchronous_commit,
             database,
             settings,
+            self.installation.major,
         )
 
     def _session_host(self) -> str:
@@ -448,6 +457,7 @@ class Instance:
         self.accepted = False
         self.promoting_to = None
         self.own_history = None
+        self.epoch_starts = {}
         self._hba_unread = False
         self._tidying = asyncio.create_task(self._tidy())
 

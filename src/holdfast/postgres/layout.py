@@ -7,11 +7,15 @@ import struct
 from dataclasses import dataclass
 from pathlib import Path
 
+import psutil
+
 from holdfast.model.errors import EnvironmentFault
 from holdfast.model.register import INCARNATION
 from holdfast.postgres.account import OsUser
 from holdfast.postgres.files import make_directory, remove_durably, write_durably
 
+WORK_DIR = "pgsql_tmp.holdfast"
+"""Holds staged and replaced files inside a directory. Base backups and pg_rewind do not copy names with this prefix."""
 _INCARNATION_FILE = "holdfast.incarnation"
 
 
@@ -55,12 +59,21 @@ class Layout:
     @property
     def staging_dir(self) -> Path:
         """Where a data directory is made before it takes its place."""
-        return self.side_dir / "staging"
+        return self._work_dir / "staging"
 
     @property
     def retired_dir(self) -> Path:
         """Where a replaced data directory waits for its removal."""
-        return self.side_dir / "retired"
+        return self._work_dir / "retired"
+
+    @property
+    def _work_dir(self) -> Path:
+        return self.data_dir / WORK_DIR if is_mount_point(self.data_dir) else self.side_dir
+
+    @property
+    def aside_dir(self) -> Path:
+        """Directory that holds the operator's files while they would break a rewind or a clone."""
+        return self.side_dir / "set-aside"
 
     @property
     def wal_dir(self) -> Path:
@@ -130,6 +143,11 @@ def system_identifier_of(data_dir: Path) -> str | None:
     except OSError:
         return None
     return str(struct.unpack("=Q", raw)[0]) if len(raw) == 8 and any(raw) else None
+
+
+def is_mount_point(path: Path) -> bool:
+    """Return whether ``path`` is a mount point. `Path.is_mount` alone misses a bind mount within one file system."""
+    return path.is_mount() or any(mount.mountpoint == str(path) for mount in psutil.disk_partitions(all=True))
 
 
 def free_bytes(path: Path) -> int:

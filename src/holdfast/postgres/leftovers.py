@@ -2,24 +2,23 @@
 
 from __future__ import annotations
 
-import shutil
 from pathlib import Path
 
 import psutil
 
 from holdfast.postgres.layout import Layout
+from holdfast.postgres.volumes import discard_staging, list_work_directories
 
 
 def remove_leftovers(layout: Layout) -> None:
     """Remove them, and end who still writes there, or into the data directory: somebody is about to make a new one."""
     _end_programs_in(layout.side_dir)
-    for leftover in (layout.staging_dir, layout.retired_dir):
-        shutil.rmtree(leftover, ignore_errors=True)
+    discard_staging(layout)
 
 
 def tidy(layout: Layout) -> None:
     """The same if there are any, beside a server that was just started: then nobody needs them."""
-    if layout.staging_dir.exists() or layout.retired_dir.exists():
+    if any(path.exists() for path in list_work_directories(layout)):
         remove_leftovers(layout)
 
 

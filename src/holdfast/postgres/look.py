@@ -19,6 +19,7 @@ from holdfast.postgres.session import Session
 from holdfast.postgres.timelines import history_before, located, read_history
 
 # What tells that the log's end is known is read before the positions: a CTE's row is made before the select list.
+# The views pg_stat_activity and pg_stat_replication would wait for a lock on pg_authid or pg_database.
 _LOOK = f"""
 WITH seen AS MATERIALIZED (
   SELECT pg_is_in_recovery() AS standby,
@@ -31,7 +32,7 @@ WITH seen AS MATERIALIZED (
            FILTER (WHERE backend_type = 'checkpointer'
                       OR pid IN (SELECT pid FROM pg_stat_get_wal_senders() WHERE state IN ('streaming', 'stopping')))
            AS releasers
-    FROM pg_stat_activity
+    FROM pg_stat_get_activity(NULL)
 )
 SELECT standby, startup_waits_for, walreceivers,
        (SELECT status FROM pg_stat_wal_receiver),
@@ -46,7 +47,9 @@ SELECT standby, startup_waits_for, walreceivers,
        pg_size_bytes(current_setting('wal_segment_size')),
        extract(epoch FROM pg_conf_load_time())::text,
        (SELECT json_agg(json_build_array(application_name, state, flush_lsn::text, sync_priority))
-          FROM pg_stat_replication WHERE usename = '{REPLICATION_ROLE}'),
+          FROM pg_stat_get_wal_senders()
+          JOIN (SELECT pid, application_name, usesysid FROM pg_stat_get_activity(NULL)) AS activity USING (pid)
+         WHERE usesysid = to_regrole('{REPLICATION_ROLE}')),
        CASE WHEN pg_is_in_recovery() THEN pg_is_wal_replay_paused() ELSE false END,
        standby AND coalesce(replay_blocked, false), current_setting('primary_slot_name'), releasers
   FROM seen

@@ -34,6 +34,7 @@ _LIMITS: Final[Mapping[str, str]] = {
     "statement_timeout": "1s",
     "lock_timeout": "100ms",
     "idle_in_transaction_session_timeout": "10s",
+    "row_security": "on",
     "plan_cache_mode": "force_generic_plan",
     "standard_conforming_strings": "on",
     "jit": "off",

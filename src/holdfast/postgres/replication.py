@@ -8,7 +8,6 @@ import os
 import re
 import signal
 from collections.abc import Collection, Mapping
-from functools import partial
 
 import structlog
 
@@ -21,9 +20,11 @@ from holdfast.postgres.config import BARRIER, SLOT_PREFIX, Runtime, slot_of
 from holdfast.postgres.instance import Instance
 from holdfast.postgres.look import Look, position_of, take_look
 from holdfast.postgres.process import child_titles
+from holdfast.postgres.schema import NO_LOCK_WAIT, commit
 from holdfast.postgres.session import APPLICATION_NAME
 from holdfast.postgres.survey import HEARTBEAT, LOCAL_ROW
-from holdfast.postgres.timelines import read_history, write_placeholders
+from holdfast.postgres.timelines import write_placeholders
+from holdfast.postgres.transactions import record_epoch_start
 
 _log = structlog.get_logger(__name__)
 _POLL_S = 0.003
@@ -31,17 +32,6 @@ _PROMOTION_WATCH_S = 0.05
 """For as long the agent looks at nothing else; a session that comes in the way of replay is seen after it."""
 _WALRECEIVER = re.compile(r"\Apostgres: .*\bwalreceiver\b")
 
-_EPOCH_RECORD = """
-INSERT INTO holdfast.epochs (epoch, fork_lsn, next_xid, at)
-SELECT %s, %s::pg_lsn,
-       coalesce((SELECT min(running::text::bigint) FROM pg_snapshot_xip(pg_current_snapshot()) AS running
-                  WHERE running::xid NOT IN (SELECT transaction FROM pg_prepared_xacts)),
-                pg_snapshot_xmax(pg_current_snapshot())::text::bigint)::text,
-       clock_timestamp()
-ON CONFLICT (epoch) DO NOTHING
-"""
-"""The end of recovery sets xmax to the next xid. What runs already, and was not prepared before, are sessions that were
-opened on the standby: the first of their ids is the next xid then. xmin would be that of the oldest prepared one."""
 _ACTIVE_TRANSACTIONS = f"""
 SELECT count(*) FROM pg_stat_activity
  WHERE backend_type = 'client backend' AND pid <> pg_backend_pid()
@@ -242,10 +232,7 @@ async def set_quorum(instance: Instance, quorum: Quorum | None) -> None:
 
 async def write_epoch_record(instance: Instance, epoch: int) -> Lsn:
     """Write the record of an epoch's start. See ``Server.write_epoch_record``."""
-    find = partial(read_history, instance.layout.wal_dir, epoch)
-    history = await instance.disk.call("history", find, instance.timeouts.statement_ms)
-    fork = history[-1].switch_lsn if history else Lsn(0)
-    await instance.session("work").fetch(_EPOCH_RECORD, (epoch, str(fork)))
+    await record_epoch_start(instance, epoch)
     return await flushed_lsn(instance)
 
 
@@ -257,7 +244,9 @@ async def flushed_lsn(instance: Instance) -> Lsn:
 
 async def heartbeat(instance: Instance, epoch: int, deadline_ms: float | None) -> None:
     """Commit the heartbeat row."""
-    await instance.session("heartbeat").fetch(HEARTBEAT, (LOCAL_ROW, epoch), deadline_ms=deadline_ms)
+    await commit(
+        instance.session("heartbeat", settings=NO_LOCK_WAIT), HEARTBEAT, (LOCAL_ROW, epoch), deadline_ms=deadline_ms
+    )
 
 
 async def active_transactions(instance: Instance) -> int:

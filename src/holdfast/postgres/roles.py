@@ -22,9 +22,9 @@ SUPERUSER: Final = "postgres"
 _ROLES = """
 SELECT rolname, coalesce(rolpassword, ''),
        rolcanlogin AND (rolsuper OR rolreplication) AND rolconnlimit = -1 AND coalesce(rolvaliduntil > now(), true)
-  FROM pg_authid WHERE rolname = ANY(%s) ORDER BY rolname = 'postgres' DESC
+  FROM unnest(%s::name[]) AS wanted (rolname) LEFT JOIN pg_authid USING (rolname) ORDER BY rolname = 'postgres' DESC
 """
-_UNLOGGED = ("log_statement = 'none'", "log_min_duration_statement = -1", "log_min_error_statement = 'panic'")
+_UNLOGGED = {"log_statement": "none", "log_min_duration_statement": "-1", "log_min_error_statement": "panic"}
 
 
 class Roles:
@@ -77,7 +77,8 @@ class Roles:
 
     async def _locked_out(self, passwords: Mapping[str, str]) -> list[str]:
         found = []
-        for role, stored, may_log_in in await self._instance.session("roles").fetch(_ROLES, (list(passwords),)):
+        session = self._instance.session("roles", settings=_UNLOGGED)
+        for role, stored, may_log_in in await session.fetch(_ROLES, (list(passwords),)):
             pair = stored, passwords[role]
             if may_log_in and (self._fitting.get(role) == pair or await asyncio.to_thread(_fits, *pair)):
                 self._fitting[role] = pair
@@ -86,12 +87,12 @@ class Roles:
         return found
 
     async def _let_in(self, role: str, password: str) -> None:
-        session = self._instance.session("roles")
-        for setting in _UNLOGGED:
-            await session.fetch(f"SET {setting}")
+        session = self._instance.session("roles", settings=_UNLOGGED)
+        ((exists,),) = await session.fetch("SELECT to_regrole(%s) IS NOT NULL", (role,))
+        verb = "ALTER" if exists else "CREATE"
         made = await asyncio.to_thread(derive_keys, password, secrets.token_bytes(16), ITERATIONS)
         await session.fetch(
-            f"ALTER ROLE {role} LOGIN REPLICATION CONNECTION LIMIT -1 VALID UNTIL 'infinity' "
+            f"{verb} ROLE {role} LOGIN REPLICATION CONNECTION LIMIT -1 VALID UNTIL 'infinity' "
             f"PASSWORD '{made.secret().to_stored()}'"
         )
 

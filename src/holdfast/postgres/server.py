@@ -44,6 +44,7 @@ from holdfast.postgres.process import processor_turns, runnable_ms
 from holdfast.postgres.roles import Roles
 from holdfast.postgres.session import LockedOut, NoAnswer, NotAccepting
 from holdfast.postgres.timelines import read_history
+from holdfast.postgres.upkeep import Upkeep
 
 _log = structlog.get_logger(__name__)
 
@@ -68,6 +69,7 @@ class Server:
         self._captures = Captures(self._instance, capture or CaptureSettings())
         self.crashes = CrashMonitor(self._instance)
         self.commit_waits = CommitWaits(self._instance)
+        self.upkeep = Upkeep(self._instance)
         self.caches = Caches(self._instance)
         self._device: int | None = None
         """What the data directory is on, as of the last look at it that came back."""

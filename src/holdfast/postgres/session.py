@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import os
+import re
 import socket
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Literal
@@ -16,9 +17,23 @@ from holdfast.model.errors import PostgresError
 from holdfast.model.session_options import TRANSACTION_TIMEOUT_MAJOR, build_options
 
 APPLICATION_NAME = "holdfast_agent"
+DATABASE = "postgres"
 USUAL_DEADLINE = -1.0
 """The deadline that the session was made with."""
 _SHUT_S = 1.0
+_SUPERUSER_SETTINGS = {
+    "session_replication_role": "replica",  # no triggers or event triggers
+    "session_preload_libraries": "",
+    "lc_messages": "C",
+    "default_tablespace": "",
+    "client_connection_check_interval": "1s",  # an abandoned statement must not keep waiting for a lock
+}
+_FALLBACK_DATABASE = "template1"
+_DATABASE_UNAVAILABLE = re.compile(
+    rf'database "{DATABASE}" (does not exist|is not currently accepting)|invalid database "{DATABASE}"'
+)
+_SERVER_FAULTS = ("08", "53", "57", "58", "XX")
+"""SQLSTATE classes: connection, resources, operator intervention, system error, internal error."""
 
 
 class NotAccepting(PostgresError):
@@ -65,6 +80,7 @@ class Session:
     others by then.
 
     Commits are local unless asked for: what the agent writes must not wait for the quorum that it establishes.
+    While database ``postgres`` is unavailable, each statement meant for it runs in ``template1``.
     """
 
     def __init__(
@@ -74,20 +90,15 @@ class Session:
         password: Callable[[], str],
         deadline_ms: int,
         synchronous_commit: Literal["local", "on"] = "local",
-        database: str = "postgres",
+        database: str = DATABASE,
         settings: Mapping[str, str] | None = None,
+        major: int | None = None,
     ) -> None:
-        # The search path: another database's owner may have set one in which other things have the same names.
-        own = {"synchronous_commit": synchronous_commit, "lock_timeout": "0", "statement_timeout": "0"}
-        own |= {"search_path": "pg_catalog", **(settings or {})}
+        self._settings = {"synchronous_commit": synchronous_commit, **_SUPERUSER_SETTINGS, **(settings or {})}
+        self._major = major
+        self._database = database
         self._conninfo = make_conninfo(
-            "",
-            port=port,
-            user="postgres",
-            dbname=database,
-            application_name=APPLICATION_NAME,
-            options=" ".join(f"-c {name}={value}" for name, value in own.items()),
-            gssencmode="disable",
+            "", port=port, user="postgres", application_name=APPLICATION_NAME, gssencmode="disable"
         )
         self._host = host
         self._password = password
@@ -157,12 +168,25 @@ class Session:
 
     async def _execute(self, query: str, parameters: Sequence[Any]) -> list[tuple[Any, ...]]:
         if self._connection is None:
-            connect = psycopg.AsyncConnection.connect
-            self._connection = await connect(
-                self._conninfo, host=self._host(), password=self._password(), autocommit=True
-            )
-        cursor = await self._connection.execute(query.encode(), parameters or None)
-        return await cursor.fetchall() if cursor.description else []
+            try:
+                self._connection = await self._connect(self._database)
+            except psycopg.OperationalError as error:
+                if not _DATABASE_UNAVAILABLE.search(str(error)):
+                    raise
+                self._connection = await self._connect(_FALLBACK_DATABASE)
+        is_fallback = not self._connection.closed and self._connection.info.dbname != self._database
+        try:
+            cursor = await self._connection.execute(query.encode(), parameters or None)
+            return await cursor.fetchall() if cursor.description else []
+        finally:
+            if is_fallback:  # a connection to the template blocks CREATE DATABASE
+                await self._close()
+
+    async def _connect(self, database: str) -> psycopg.AsyncConnection[tuple[Any, ...]]:
+        host, password = self._host(), self._password()
+        return await connect(
+            self._conninfo, self._settings, major=self._major, host=host, password=password, dbname=database
+        )
 
     async def _abandon(self, task: asyncio.Task[list[tuple[Any, ...]]]) -> None:
         """End a statement that is still under way, without asking a server that may be frozen."""
@@ -192,6 +216,12 @@ def _refusal(error: psycopg.Error) -> PostgresError:
     if "authentication failed" in text:
         return LockedOut(f"PostgreSQL does not let its agent in: {text}")
     return NoAnswer(f"the session with PostgreSQL broke: {text}")
+
+
+def is_rejection(error: PostgresError) -> bool:
+    """Return whether a working server rejected the statement, for example because a table is locked or missing."""
+    sqlstate = error.__cause__.sqlstate if isinstance(error.__cause__, psycopg.Error) else None
+    return sqlstate is not None and not sqlstate.startswith(_SERVER_FAULTS)
 
 
 def message_of(error: psycopg.Error) -> str:

@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+from holdfast.model.errors import PostgresError
 from holdfast.model.vitals import Survey
 from holdfast.postgres.instance import Instance
+from holdfast.postgres.schema import NO_LOCK_WAIT, commit
+from holdfast.postgres.session import is_rejection
 
 LOCAL_ROW, QUORUM_ROW = 1, 2
 
@@ -17,9 +20,7 @@ SELECT count(*) FILTER (WHERE backend_type = 'client backend'),
        CASE WHEN current_setting('server_version_num')::int >= 150000 THEN
            (SELECT ARRAY[coalesce(sum(blks_hit), 0), coalesce(sum(blks_read), 0)]::bigint[] FROM pg_stat_database) END,
        (SELECT (1000 * extract(epoch FROM clock_timestamp() - last_msg_receipt_time))::bigint
-          FROM pg_stat_wal_receiver),
-       (SELECT at::text FROM holdfast.heartbeat WHERE id = 1),
-       (SELECT at::text FROM holdfast.heartbeat WHERE id = 2)
+          FROM pg_stat_wal_receiver)
   FROM pg_stat_activity
 """
 # Before PostgreSQL 15 who asks for counters waits for a process that writes them into a file.
@@ -27,13 +28,22 @@ HEARTBEAT = """
 INSERT INTO holdfast.heartbeat (id, epoch, at) VALUES (%s, %s, clock_timestamp())
 ON CONFLICT (id) DO UPDATE SET epoch = excluded.epoch, at = excluded.at
 """
+_HEARTBEATS = "SELECT id, at::text FROM holdfast.heartbeat"
 
 
 async def take_survey(instance: Instance) -> Survey:
     """Ask the server; raises PostgresError."""
     deadline_ms = instance.timeouts.heartbeat_interval_ms * 2
-    (row,) = await instance.session("survey").fetch(_SURVEY, deadline_ms=deadline_ms)
-    sessions, active, sessions_max, log_waits, io_waits, blocks, upstream_age_ms, local, quorum = row
+    session = instance.session("survey", settings=NO_LOCK_WAIT)
+    try:
+        heartbeats = dict(await session.fetch(_HEARTBEATS, deadline_ms=deadline_ms))
+    except PostgresError as error:
+        if not is_rejection(error):
+            raise
+        heartbeats = {}
+    local, quorum = heartbeats.get(LOCAL_ROW), heartbeats.get(QUORUM_ROW)
+    (row,) = await session.fetch(_SURVEY, deadline_ms=deadline_ms)
+    sessions, active, sessions_max, log_waits, io_waits, blocks, upstream_age_ms = row
     age_ms = None if upstream_age_ms is None else max(0, int(upstream_age_ms))
     found = None if blocks is None else (blocks[0], blocks[1])
     return Survey(sessions, active, sessions_max, log_waits, age_ms, io_waits, found, (local, quorum))
@@ -45,5 +55,5 @@ async def confirm(instance: Instance, epoch: int) -> None:
     A session that waits for them cannot be ended by closing it (the server looks at its socket only later), so a new
     one for each try would pile them up: there is one, and it waits.
     """
-    session = instance.session("confirm", synchronous_commit="on")
-    await session.fetch(HEARTBEAT, (QUORUM_ROW, epoch), deadline_ms=None)
+    session = instance.session("confirm", synchronous_commit="on", settings=NO_LOCK_WAIT)
+    await commit(session, HEARTBEAT, (QUORUM_ROW, epoch), deadline_ms=None)

@@ -61,21 +61,34 @@ def timelines_on_disk(wal_dir: Path) -> list[int]:
 def write_placeholders(wal_dir: Path, epoch: int, owner: OsUser | None, *, archived: bool) -> list[int]:
     """Fill every gap below ``epoch``, so that PostgreSQL picks it; durable. Returns the timelines filled.
 
-    ``archived`` marks them for the archiver too, which takes history files in ascending order and before segments.
+    A clone has only the current history file: those of its ancestors are derived from it, and all other gaps get
+    placeholders. ``archived`` queues the timelines that this promotion skips for the archiver, which takes history
+    files first and in ascending order. Older ones were queued by earlier promotions.
     Raises PostgresError if ``epoch`` or a later timeline is there already.
     """
     there = timelines_on_disk(wal_dir)
     newest = there[-1] if there else 1  # the first one has no history file
     if newest >= epoch:
         raise PostgresError(f"cannot promote to epoch {epoch}: timeline {newest} exists already in {wal_dir}")
-    missing = [t for t in range(2, epoch) if t not in there]
+    current = next((t for t in reversed(there) if not is_placeholder(wal_dir, t)), 1)
+    ancestors = _derive_ancestors((wal_dir / history_name(current)).read_bytes()) if current > 1 else {}
+    missing = [t for t in range(2, epoch) if t not in there or (t in ancestors and is_placeholder(wal_dir, t))]
     for timeline in missing:
-        write_atomically(wal_dir / history_name(timeline), placeholder(timeline), owner, synced=True)
-        if archived:
+        content = ancestors.get(timeline) or placeholder(timeline)
+        write_atomically(wal_dir / history_name(timeline), content, owner, synced=True)
+        if archived and timeline > current:
             write_atomically(wal_dir / "archive_status" / f"{history_name(timeline)}.ready", b"", owner, synced=True)
     if missing:
         sync_directory(wal_dir)
     return missing
+
+
+def _derive_ancestors(history: bytes) -> dict[int, bytes]:
+    """Return the exact history files of a timeline's ancestors.
+
+    PostgreSQL writes a history file as the parent's file, a newline, and an entry that names the parent.
+    """
+    return {int(entry[1]): history[: entry.start()] for entry in re.finditer(rb"\n(\d+)\t", history)}
 
 
 def remove_histories_above(wal_dir: Path, timeline: int) -> list[int]:

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from functools import partial
+
 import psycopg
 import structlog
 
@@ -9,12 +11,28 @@ from holdfast.model.errors import PostgresError
 from holdfast.model.lsn import Lsn
 from holdfast.model.outcome import EpochStart, XactStatus
 from holdfast.postgres.instance import Instance
+from holdfast.postgres.schema import EMPTY_COMMIT, NO_LOCK_WAIT, commit
+from holdfast.postgres.session import is_rejection
+from holdfast.postgres.timelines import read_history
 
 _log = structlog.get_logger(__name__)
 
 _STATUS = "SELECT pg_xact_status(%s::text::xid8)"
 _NEXT_XID = "SELECT pg_snapshot_xmax(pg_current_snapshot())::text"
 _STARTS = "SELECT epoch, fork_lsn::text, next_xid::bigint FROM holdfast.epochs ORDER BY epoch"
+_FIRST_XID = """
+SELECT coalesce((SELECT min(running::text::bigint) FROM pg_snapshot_xip(pg_current_snapshot()) AS running
+                  WHERE running::xid NOT IN (SELECT transaction FROM pg_prepared_xact())),
+                pg_snapshot_xmax(pg_current_snapshot())::text::bigint)
+"""
+"""The end of recovery sets xmax to the next xid. Running transactions that are not prepared belong to sessions opened
+on the standby, and the lowest of their IDs is then the epoch's first. xmin would be the oldest prepared one."""
+# One implicit transaction. The timeout is local because a promotion uses an open session, which has none.
+_RECORD = """
+SET LOCAL lock_timeout = '{lock_timeout}';
+DELETE FROM holdfast.epochs WHERE epoch = {0.epoch:d};
+INSERT INTO holdfast.epochs VALUES ({0.epoch:d}, '{0.fork_lsn!s}', '{0.next_xid:d}', clock_timestamp())
+"""
 _INVALID_PARAMETER_VALUE = "22023"
 """What ``pg_xact_status`` says of an id that is not given away yet."""
 _UNREADABLE = ("58", "XX")
@@ -44,5 +62,61 @@ async def next_xid(instance: Instance) -> int:
 
 async def epoch_starts(instance: Instance) -> tuple[EpochStart, ...]:
     """The records of all epochs that the server's log holds, oldest first; raises PostgresError."""
-    rows = await instance.session("outcome").fetch(_STARTS)
-    return tuple(EpochStart(epoch, Lsn.parse(fork), next_xid) for epoch, fork, next_xid in rows)
+    await _read_records(instance)
+    return tuple(start for _, start in sorted(instance.epoch_starts.items()))
+
+
+async def record_epoch_start(instance: Instance, epoch: int) -> None:
+    """Ensure that a commit exists in ``epoch``, if possible that of its record. Raises PostgresError."""
+    session, known = instance.session("work"), instance.epoch_starts
+    is_new = instance.promoting_to == epoch and epoch not in known
+    if not is_new and epoch in await _read_records(instance):
+        return
+    forks = await _read_forks(instance, epoch)
+    # If the preceding record is missing too, the rows were deleted, and the current xid is not the epoch's first.
+    previous = max((each for each in forks if each < epoch), default=None)
+    if epoch not in known and (is_new or previous is None or previous in known):
+        ((first_xid,),) = await session.fetch(_FIRST_XID)
+        known[epoch] = EpochStart(epoch, forks[epoch], first_xid)
+    await commit(session, _RECORD.format(known[epoch], **NO_LOCK_WAIT) if epoch in known else EMPTY_COMMIT, ())
+
+
+async def restore_epoch_records(instance: Instance) -> list[str]:
+    """Insert the known records that a primary's table lacks, and return their descriptions. Raises PostgresError."""
+    stored = await _read_records(instance)
+    missing = [start for epoch, start in sorted(instance.epoch_starts.items()) if epoch not in stored]
+    for start in missing:
+        await instance.session("objects", settings=NO_LOCK_WAIT).fetch(_RECORD.format(start, **NO_LOCK_WAIT))
+    return ["rows of holdfast.epochs"] if missing else []
+
+
+async def _read_records(instance: Instance) -> set[int]:
+    """Add the table's records to ``instance.epoch_starts`` and return their epochs; none if it is locked or missing.
+
+    Rows that do not match the timeline history were restored from another cluster's dump, and are ignored.
+    """
+    session, known = instance.session("objects", settings=NO_LOCK_WAIT), instance.epoch_starts
+    try:
+        rows = await session.fetch(_STARTS)
+        ((segment,),) = await session.fetch("SELECT pg_walfile_name(pg_current_wal_insert_lsn())")
+    except PostgresError as error:
+        if not is_rejection(error):
+            raise
+        return set()
+    forks = await _read_forks(instance, int(segment[:8], 16))
+    starts = (EpochStart(epoch, Lsn.parse(fork), first_xid) for epoch, fork, first_xid in rows)
+    valid = {start.epoch: start for start in starts if forks.get(start.epoch) == start.fork_lsn}
+    known.update(valid)
+    return set(valid)
+
+
+async def _read_forks(instance: Instance, timeline: int) -> dict[int, Lsn]:
+    """Return the LSN at which ``timeline`` and each of its ancestors began."""
+    if instance.own_history is not None and instance.own_history[0] == timeline:
+        history = instance.own_history[1]
+    else:
+        find = partial(read_history, instance.layout.wal_dir, timeline)
+        found = await instance.disk.call("history", find, instance.timeouts.statement_ms)
+        history = found or ()
+    timelines = [*(switch.timeline for switch in history), timeline]
+    return dict(zip(timelines, [Lsn(0), *(switch.switch_lsn for switch in history)], strict=True))

@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Final
 import structlog
 
 from holdfast.model.errors import ConfigurationError
+from holdfast.model.session_options import build_parameters
 from holdfast.model.timeouts import ProxyTimeouts
 from holdfast.model.traffic import NORMAL
 from holdfast.proxy.answers import cannot_look_up
@@ -48,7 +49,10 @@ class _Asker:
         proxy = lane.settings.proxy
         user, database = proxy.auth_user or "", proxy.auth_dbname
         own_name = {"application_name": _APPLICATION_NAME}
-        self.server_parameters = {"user": user, "database": database, "client_encoding": "UTF8", **own_name}
+        self.server_parameters = {**build_parameters(), "user": user, "database": database, **own_name}
+        if proxy.auth_query != type(proxy).model_fields["auth_query"].default:
+            for name in ("search_path", "row_security"):  # the operator's own query may rely on them
+                del self.server_parameters[name]
         # No session's key has a name in it: so none can have left anything on these connections.
         self.pool: Pool = lane.pools.get(PoolKey(user, database, frozenset(own_name.items())))
 

@@ -23,6 +23,7 @@ from holdfast.core.freshness import Bounds, Choice, Mark, Pages, Primary, Reache
 from holdfast.model.lsn import Lsn
 from holdfast.model.policy import Policy
 from holdfast.model.report import ProxyOutcome
+from holdfast.model.session_options import build_parameters
 from holdfast.model.timeouts import ProxyTimeouts
 from holdfast.proxy.pools import PoolKey, PoolLimits
 from holdfast.proxy.reactor import Reactor
@@ -247,7 +248,7 @@ class Replicas:
 
     def log_in_as(self, user: str, database: str) -> None:
         """A user who may log in: the servers are asked in his name."""
-        self._login = {"user": user, "database": database, "application_name": _APPLICATION_NAME}
+        self._login = {**build_parameters(), "user": user, "database": database, "application_name": _APPLICATION_NAME}
         if not self._has_login.is_set():
             self._has_login.set()
             self.reroute()

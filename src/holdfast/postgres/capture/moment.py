@@ -46,7 +46,7 @@ _VIEWS: Mapping[str, str] = {
     "archiver": "SELECT * FROM pg_stat_archiver",
     "progress_vacuum": "SELECT * FROM pg_stat_progress_vacuum",
     "settings": "SELECT name, setting, source, pending_restart FROM pg_settings WHERE source NOT IN ('default', "
-    "'override') AND name NOT IN ('primary_conninfo', 'ssl_passphrase_command')",
+    "'override', 'client') AND name NOT IN ('primary_conninfo', 'ssl_passphrase_command')",
 }
 _TABLES = (
     "SELECT schemaname, relname, seq_scan, seq_tup_read, idx_scan, n_live_tup, n_dead_tup, last_analyze, "

@@ -1,0 +1,68 @@
+"""Service that runs the periodic repairs of `holdfast.postgres.upkeep` and reports on them."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from dataclasses import dataclass
+from typing import Final
+
+from holdfast.model.errors import PostgresError
+from holdfast.model.health import HealthFinding, Severity
+from holdfast.model.timeouts import Timeouts
+from holdfast.node.findings import HealthFindings
+from holdfast.postgres.upkeep import Upkeep
+from holdfast.store.journal import Journal
+
+FAILURES_REPORTED: Final = 5
+"""Consecutive failures after which a repair is reported. A restart or a short lock causes fewer."""
+
+
+@dataclass(frozen=True, slots=True)
+class UpkeepService:
+    """Runs each repair once per ``roles_interval_ms``. ``serves`` tells whether the node is a writable primary."""
+
+    upkeep: Upkeep
+    journal: Journal
+    findings: HealthFindings
+    timeouts: Timeouts
+    serves: Callable[[], bool]
+    epoch: Callable[[], int]
+
+    async def run(self) -> None:
+        """Run until cancelled."""
+        async with asyncio.TaskGroup() as group:
+            group.create_task(self._repeat("maintain Holdfast's database objects", self._restore_objects))
+            group.create_task(self._repeat("prepare the data directory for cloning", self._check_files))
+            group.create_task(self._repeat("check the archiving of history files", self._unblock_archiver))
+
+    async def _repeat(self, purpose: str, repair: Callable[[], Awaitable[None]]) -> None:
+        failures = 0
+        while True:
+            found = []
+            try:
+                await repair()
+                failures = 0
+            except (PostgresError, OSError) as error:
+                failures += 1
+                if failures >= FAILURES_REPORTED:
+                    found = [HealthFinding("upkeep_failed", Severity.WARNING, f"could not {purpose}", str(error))]
+            self.findings.replace(purpose, found)
+            await asyncio.sleep(self.timeouts.roles_interval_ms / 1000)
+
+    async def _restore_objects(self) -> None:
+        if self.serves() and (restored := await self.upkeep.restore_objects()):
+            self.journal.record("objects.restored", self.epoch(), None, objects="; ".join(restored))
+
+    async def _unblock_archiver(self) -> None:
+        if self.serves():
+            await self.upkeep.unblock_archiver()
+
+    async def _check_files(self) -> None:
+        detail = "Base backups of this node fail. The agent sets the file aside while another node rejoins."
+        hint = "Move the file out of the server's directories, or change its owner."
+        found = [
+            HealthFinding("unreadable_file", Severity.WARNING, f'PostgreSQL cannot read "{path}"', detail, hint)
+            for path in await self.upkeep.check_files()
+        ]
+        self.findings.replace("unreadable files", found)

@@ -1,0 +1,136 @@
+"""Holdfast's objects in database ``postgres``: their definitions, their repair, and writes that do not depend on them.
+
+An administrator can lock, truncate, drop or restore these objects at any time, so neither the heartbeat nor a
+promotion requires them (docs/decisions/2026-12-25-own-objects-and-files.md).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from typing import Any, Final
+
+from holdfast.model.errors import PostgresError
+from holdfast.postgres.config import REPLICATION_ROLE
+from holdfast.postgres.session import DATABASE, USUAL_DEADLINE, Session, is_rejection
+
+FIRST_NORMAL_OID: Final = 16384
+"""pg_upgrade takes relations with a lower OID for system catalogs. Single-user mode assigns such OIDs."""
+NO_LOCK_WAIT: Final[Mapping[str, str]] = {"lock_timeout": "50ms"}
+"""Settings of a session that uses these objects."""
+
+_TABLES: Final[Mapping[str, str]] = {
+    "epochs": "epoch bigint PRIMARY KEY, fork_lsn pg_lsn NOT NULL, next_xid text NOT NULL, at timestamptz NOT NULL",
+    "heartbeat": "id int PRIMARY KEY, epoch bigint NOT NULL, at timestamptz NOT NULL",
+}
+_FUNCTIONS: Final = (
+    # pg_rewind (PostgreSQL manual, "pg_rewind", Notes)
+    "pg_ls_dir(text, boolean, boolean)", "pg_stat_file(text, boolean)", "pg_read_binary_file(text)",
+    "pg_read_binary_file(text, bigint, bigint, boolean)", "pg_tablespace_location(oid)",
+    "pg_current_wal_insert_lsn()", "pg_is_in_recovery()", "set_config(text, text, boolean)",
+    # Other agents
+    "pg_control_system()", "pg_control_checkpoint()", "pg_current_wal_lsn()", "pg_current_wal_flush_lsn()",
+    "pg_walfile_name(pg_lsn)", "pg_filenode_relation(oid, oid)", "current_database()", "pg_lock_status()",
+    "holdfast.request_checkpoint()",
+)  # fmt: skip
+_PRIVILEGES: Final = (
+    ("CONNECT", "database", DATABASE),
+    *(("USAGE", "schema", name) for name in ("pg_catalog", "holdfast")),
+    *(("SELECT", "table", name) for name in ("pg_class", "pg_database", "pg_namespace", "pg_tablespace")),
+    *(("EXECUTE", "function", name) for name in _FUNCTIONS),
+)
+
+_OBJECTS: Final[Mapping[str, tuple[str, str]]] = {
+    "schema holdfast": ("to_regnamespace('holdfast') IS NOT NULL", "CREATE SCHEMA holdfast"),
+    **{
+        f"table holdfast.{name}": (
+            f"to_regclass('holdfast.{name}') IS NOT NULL",
+            f"CREATE TABLE holdfast.{name} ({columns}) USING heap",
+        )
+        for name, columns in _TABLES.items()
+    },
+    "function holdfast.request_checkpoint": (
+        "to_regprocedure('holdfast.request_checkpoint()') IS NOT NULL",
+        "CREATE FUNCTION holdfast.request_checkpoint() RETURNS void LANGUAGE sql SECURITY DEFINER "
+        "SET search_path = pg_catalog, pg_temp AS 'CHECKPOINT'; "
+        "REVOKE ALL ON FUNCTION holdfast.request_checkpoint() FROM PUBLIC",
+    ),
+}
+"""By description: a condition that is true if the object exists, and the statements that create it."""
+_GRANTS: Final[Mapping[str, tuple[str, str]]] = {
+    f"{privilege} on {kind} {name} for {REPLICATION_ROLE}": (
+        f"has_{kind}_privilege('{REPLICATION_ROLE}', '{name}', '{privilege}')",
+        f"GRANT {privilege} ON {kind} {name} TO {REPLICATION_ROLE}",
+    )
+    for privilege, kind, name in _PRIVILEGES
+}
+
+BOOTSTRAP: Final = "DO $$ BEGIN {} END $$".format(
+    " ".join(f"IF NOT ({exists}) THEN {create}; END IF;" for exists, create in (*_OBJECTS.values(), *_GRANTS.values()))
+)
+"""One statement that creates all objects and privileges."""
+HAS_PRIVILEGES: Final = "SELECT " + " AND ".join(is_granted for is_granted, _ in _GRANTS.values())
+"""Query for whether the replication role has all privileges that a rewind needs."""
+
+_LOW_OIDS = f"""
+SELECT name, (SELECT min(pubname::text) FROM pg_publication WHERE puballtables)
+  FROM unnest(%s::text[]) AS name WHERE to_regclass('holdfast.' || name)::oid < {FIRST_NORMAL_OID}
+"""
+_RECREATE = """
+LOCK TABLE holdfast.{name};
+CREATE TEMPORARY TABLE saved ON COMMIT DROP AS TABLE holdfast.{name};
+DROP TABLE holdfast.{name};
+CREATE TABLE holdfast.{name} ({columns}) USING heap;
+INSERT INTO holdfast.{name} TABLE pg_temp.saved
+"""
+EMPTY_COMMIT: Final = "SELECT pg_logical_emit_message(true, 'heartbeat.holdfast', '')"
+
+
+async def commit(
+    session: Session, statement: str, parameters: Sequence[Any], deadline_ms: float | None = USUAL_DEADLINE
+) -> None:
+    """Commit a write to one of the tables or, if the server rejects it, a WAL record that needs no table.
+
+    Both are flushed and replicated like any commit. Raises PostgresError.
+    """
+    try:
+        await session.fetch(statement, parameters, deadline_ms=deadline_ms)
+    except PostgresError as error:
+        if not is_rejection(error):
+            raise
+        await session.fetch(EMPTY_COMMIT, deadline_ms=deadline_ms)
+
+
+async def restore_objects(session: Session) -> list[str]:
+    """Create the objects and privileges that a primary lacks, and return their descriptions. Raises PostgresError."""
+    if await session.fetch("SELECT current_database()") != [(DATABASE,)]:
+        if await session.fetch("SELECT 1 FROM pg_database WHERE datname = %s", (DATABASE,)):
+            await session.fetch(f"ALTER DATABASE {DATABASE} ALLOW_CONNECTIONS true")
+        else:
+            await session.fetch(f"CREATE DATABASE {DATABASE} TEMPLATE template0", deadline_ms=None)
+        return [f"database {DATABASE}"]
+    restored = []
+    for wanted in (_OBJECTS, _GRANTS):
+        (present,) = await session.fetch("SELECT " + ", ".join(exists for exists, _ in wanted.values()))
+        missing = [name for name, is_present in zip(wanted, present, strict=True) if not is_present]
+        if missing:
+            await session.fetch("; ".join(wanted[name][1] for name in missing))
+        restored += missing
+    return restored
+
+
+async def migrate_oids(session: Session) -> list[str]:
+    """Recreate the tables that an earlier version created with system OIDs, keeping their rows.
+
+    Returns their descriptions. Raises PostgresError, also if a publication would begin to include the tables, which
+    would stop its subscribers.
+    """
+    migrated = []
+    for name, publication in await session.fetch(_LOW_OIDS, (list(_TABLES),)):
+        if publication is not None:
+            raise PostgresError(
+                f'table holdfast.{name} must be recreated before pg_upgrade, but publication "{publication}" '
+                "(FOR ALL TABLES) would then include it"
+            )
+        await session.fetch(_RECREATE.format(name=name, columns=_TABLES[name]))
+        migrated.append(f"table holdfast.{name} (new OID)")
+    return migrated

@@ -1,0 +1,97 @@
+"""Periodic repairs on a running server that keep it usable for the next failover, rewind or clone."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import signal
+from functools import partial
+from pathlib import Path
+
+from holdfast.postgres import foreign_files, schema, transactions
+from holdfast.postgres.anchor import ANCHOR
+from holdfast.postgres.files import write_atomically
+from holdfast.postgres.instance import Instance
+from holdfast.postgres.timelines import is_placeholder
+from holdfast.postgres.volumes import remember_volumes
+
+_IS_NODE_MISSING = r"""
+SELECT NOT pg_is_in_recovery() AND EXISTS (
+    SELECT FROM pg_replication_slots WHERE slot_name LIKE 'holdfast\_%%' AND slot_name <> %s AND NOT active)
+"""
+_ARCHIVER = """
+SELECT archived_count, failed_count, coalesce(last_failed_wal, ''), pid
+  FROM pg_stat_get_activity(NULL), pg_stat_archiver
+ WHERE backend_type = 'archiver' AND current_setting('archive_mode') <> 'off'
+"""
+
+
+class Upkeep:
+    """Repairs of one server. Every method may raise PostgresError and OSError."""
+
+    def __init__(self, instance: Instance) -> None:
+        self._instance = instance
+        self._failed_count = 0
+        self._postponed: dict[str, int] = {}
+        """Placeholders that the archiver failed on, with its count of archived files at that time."""
+        self._retried: set[str] = set()
+
+    async def restore_objects(self) -> list[str]:
+        """Repair Holdfast's database objects on a primary that serves, and describe what was repaired."""
+        session = self._instance.session("objects", settings=schema.NO_LOCK_WAIT)
+        return (
+            await schema.restore_objects(session)
+            or await transactions.restore_epoch_records(self._instance)
+            or await schema.migrate_oids(session)
+        )
+
+    async def check_files(self) -> list[Path]:
+        """Record the server's directories, and return the files in them that the server cannot read.
+
+        On a primary these files are set aside while any node is not streaming, since it may need a rewind or a clone.
+        """
+        instance, layout = self._instance, self._instance.layout
+        if not instance.running:
+            return []
+
+        def scan() -> tuple[list[Path], bool]:
+            remember_volumes(layout)
+            return foreign_files.find_unreadable(layout, instance.installation.major), any(layout.aside_dir.glob("*"))
+
+        unreadable, is_any_aside = await instance.disk.call("files", scan, None)
+        if unreadable or is_any_aside:
+            ((is_needed,),) = await instance.session("upkeep").fetch(_IS_NODE_MISSING, (ANCHOR,))
+            set_aside = partial(foreign_files.set_aside, layout, unreadable)
+            put_back = partial(foreign_files.put_back, layout, replace=False)
+            await instance.disk.call("files", set_aside if is_needed else put_back, None)
+        return unreadable
+
+    async def unblock_archiver(self) -> None:
+        """Keep a placeholder history file from stopping the archiver.
+
+        The archive may have a file of that name from an abandoned promotion, and a correct ``archive_command`` refuses
+        to overwrite it. An outage looks the same, so the placeholder is tried again after another file was archived.
+        """
+        instance = self._instance
+        for archived_count, failed_count, name, pid in await instance.session("upkeep").fetch(_ARCHIVER):
+            failed = name if failed_count != self._failed_count and name.endswith(".history") else None
+            if await instance.disk.call("archiver", partial(self._requeue, failed, archived_count), None):
+                with contextlib.suppress(ProcessLookupError):
+                    os.kill(pid, signal.SIGUSR1)  # after three failures it would sleep for a minute
+            self._failed_count = failed_count
+
+    def _requeue(self, failed: str | None, archived_count: int) -> bool:
+        """Update the archiver's queue, and return whether it changed."""
+        wal_dir = self._instance.layout.wal_dir
+        due = [name for name, count in self._postponed.items() if count != archived_count]
+        for name in due:
+            if (wal_dir / name).exists() and not (wal_dir / "archive_status" / f"{name}.done").exists():
+                write_atomically(wal_dir / "archive_status" / f"{name}.ready", b"", self._instance.user)
+            del self._postponed[name]
+            self._retried.add(name)
+        if failed is None or failed in due or not is_placeholder(wal_dir, int(failed[:8], 16)):
+            return bool(due)
+        (wal_dir / "archive_status" / f"{failed}.ready").unlink(missing_ok=True)
+        if failed not in self._retried:
+            self._postponed[failed] = archived_count
+        return True
