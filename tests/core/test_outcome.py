@@ -110,6 +110,7 @@ ABORTED, COMMITTED, IN_PROGRESS = XactStatus.ABORTED, XactStatus.COMMITTED, Xact
         (1000, 1, replace(NOT_LISTED, events=(*SERVED, joined(2, "n1", 2, "0/100"))), "unknown.not-listed"),
         (1000, 1, replace(NOT_LISTED, events=(*SERVED, joined(2, "n1", 1, "?"))), "unknown.not-listed"),
         (1000, 1, NO_RECORD, "unknown.no-record"),
+        (1000, 2, replace(FORKED, starts=(), accounts=(account(lost(1000)),)), "unknown.no-record"),
         (999, 1, FORKED, "committed.confirmed"),
         (999, 1, NOT_LISTED, "committed.confirmed"),
         (999, 1, NOT_CONFIRMED, "unknown.unconfirmed"),

@@ -78,6 +78,18 @@ async def test_a_user_of_the_servers_logs_in_as_the_docs_say(cluster: Cluster, l
 
 
 @pytest.mark.live
+async def test_authentication_query_ignores_role_defaults(cluster: Cluster, lasting: Server) -> None:
+    lasting.query(f"alter role {ASKER} set role = other")
+    try:
+        await cluster.serve(lasting, 1)
+        await cluster.start(auth_user=ASKER)
+        async with await cluster.connect(**OTHER) as client:
+            assert await fetch(client, "select current_user") == "other"
+    finally:
+        lasting.query(f"alter role {ASKER} reset role")
+
+
+@pytest.mark.live
 async def test_what_is_changed_counts_at_once(cluster: Cluster, counting: Server) -> None:
     await cluster.serve(counting, 1)
     await cluster.start(auth_user=ASKER, auth_cache_s=0)

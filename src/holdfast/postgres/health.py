@@ -7,6 +7,7 @@ import psutil
 from holdfast.model.health import ArchiverState, RecoveryState, ServerSample
 from holdfast.postgres.config import REPLICATION_ROLE
 from holdfast.postgres.instance import Instance
+from holdfast.postgres.schema import NO_LOCK_WAIT
 
 # A setting that merely awaits a restart is listed in pg_file_settings as an error too, but does not block a reload.
 _SAMPLE = f"""
@@ -36,7 +37,7 @@ SELECT oldest, files, archived_count, coalesce(last_failed_time > coalesce(last_
 
 async def sample_health(instance: Instance) -> ServerSample:
     """Sample a running server. Raise PostgresError if it does not answer."""
-    session = instance.session("survey")
+    session = instance.session("survey", settings=NO_LOCK_WAIT)
     ((standby, archive_mode, children, configuration_error, *recovery),) = await session.fetch(_SAMPLE)
     archives = archive_mode == "always" or (archive_mode == "on" and not standby)
     archiver = await session.fetch(_ARCHIVER) if archives else []
