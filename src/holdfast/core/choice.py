@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from enum import StrEnum
 
 from holdfast.core.durability import Allowance
@@ -43,17 +43,39 @@ class Wishes:
     leader_failed: bool = False
     policy: Policy = DEFAULT_POLICY
     allowance: Allowance | None = None
+    failed: tuple[Member, ...] = ()
+    """Earlier candidates of this failover, the most recent last."""
 
 
 def choose(committed: Configuration, recruits: Sequence[Recruit], wishes: Wishes) -> Choice | None:
-    """The candidate, or None while none that may be promoted is among the recruits.
+    """Return the candidate, or None while no participant can be promoted safely.
+
+    A candidate that has failed is chosen again only if no other qualifies; if all have failed, they take turns.
+    """
+    choice = _choose_among(committed, recruits, wishes)
+    if choice is None or choice.candidate not in wishes.failed:
+        return choice
+    for oldest in range(wishes.failed.index(choice.candidate) + 1):
+        other = _choose_among(committed, recruits, replace(wishes, leader_may_lead=True), wishes.failed[oldest:])
+        if other is not None:
+            return other
+    return choice
+
+
+def _choose_among(
+    committed: Configuration, recruits: Sequence[Recruit], wishes: Wishes, excluded: Sequence[Member] = ()
+) -> Choice | None:
+    """Return the best safe candidate that is not ``excluded``.
 
     The leader that was lost is chosen only as the last resort: what killed it may kill it again. Among equal logs
     what has been replayed decides, since the rest delays the promotion.
     """
     others = [r for r in recruits if r.member != committed.leader]
-    able = [r for r in others if wishes.policy.promotable(r.member.node)]
+    able = [r for r in others if wishes.policy.promotable(r.member.node) and r.member not in excluded]
     best = max(able, key=lambda r: _rank(r, committed, wishes), default=None)
+    if best is not None:
+        # An excluded standby with more WAL counts as absent. If the rest suffice, that WAL was never acknowledged.
+        others = [r for r in others if r.member not in excluded or r.position <= best.position]
     newest = max((r.position for r in others), default=None)
     led = next((r for r in recruits if r.member == committed.leader), None)
     reason = None
@@ -68,9 +90,13 @@ def choose(committed: Configuration, recruits: Sequence[Recruit], wishes: Wishes
         return Choice(best.member, ChoiceReason.WITHIN_LAG)
     # The best of the others is safe, but its barrier could never be passed; with the leader the others fit.
     stranded = reason is not None and led is not None and _has_follower(led, recruits, wishes.policy)
-    if led is not None and (wishes.leader_may_lead or committed.quorum.k == 0 or stranded):
+    if (
+        led is not None
+        and led.member not in excluded
+        and (wishes.leader_may_lead or committed.quorum.k == 0 or stranded)
+    ):
         return Choice(led.member, ChoiceReason.LEADER_ITSELF)
-    if best is not None and reason is not None and wishes.leader_may_lead:
+    if best is not None and reason is not None and wishes.leader_may_lead and not excluded:
         return Choice(best.member, reason)
     return None
 

@@ -186,6 +186,7 @@ def best_choice(o: Observation, register: Register) -> Choice | None:
         leader_failed=register.epoch - register.committed.epoch > 2,
         policy=o.policy,
         allowance=allowance_of(o, register),
+        failed=register.failed_candidates,
     )
     return choose(register.committed, recruits, wishes)
 
@@ -199,10 +200,13 @@ def _choose(o: Observation, register: Register) -> tuple[Action, ...]:
     if choice is None:
         return ()
     recent_ms = o.now_ms - 2 * o.timeouts.heartbeat_interval_ms
-    expected = willing_members(o, register, recent_ms) - {register.committed.leader}
-    missing = expected - {r.member for r in o.recruits}
+    leader, failed = register.committed.leader, register.failed_candidates
+    missing = willing_members(o, register, recent_ms) - {r.member for r in o.recruits}
     waited_ms = o.now_ms - (o.enough_since_ms if o.enough_since_ms is not None else o.now_ms)
-    grace_ms = o.timeouts.recruit_grace_ms if missing else 0
+    grace_ms = o.timeouts.recruit_grace_ms if missing - {leader} else 0
+    unpolled = set(register.data_nodes) - {o.node, *o.peers, *(r.member.node for r in o.recruits)}  # after a restart
+    if failed and choice.candidate in (*failed, leader) and (unpolled or missing.difference(failed)):
+        grace_ms = o.timeouts.leader_restart_grace_ms  # a node that is about to join may allow a better choice
     if choice.candidate != o.member:
         grace_ms += o.timeouts.recruit_grace_ms
     if waited_ms < grace_ms:

@@ -132,6 +132,8 @@ class Register:
     generation: int = 0
     """How many swaps came before; within an epoch it tells a register put back from a backup from the newest one."""
     format: int = REGISTER_FORMAT
+    failed_candidates: tuple[Member, ...] = ()
+    """Candidates since the committed epoch that did not come to serve, the most recent last."""
 
     __pydantic_config__ = ConfigDict(extra="forbid")
 
@@ -158,7 +160,10 @@ class Register:
 
     def opened(self) -> Register:
         """The next epoch, recruiting; the committed configuration stays in force, also the wish for a successor."""
-        return self._next(epoch=self.epoch + 1, phase=Phase.RECRUITING, candidate=None)
+        failed = self.failed_candidates
+        if self.candidate is not None:
+            failed = (*(member for member in failed if member.node != self.candidate.node), self.candidate)
+        return self._next(epoch=self.epoch + 1, phase=Phase.RECRUITING, candidate=None, failed_candidates=failed)
 
     def chosen(self, candidate: Member) -> Register:
         """The same epoch, promoting ``candidate``; the wish for a successor has been heard."""
@@ -180,6 +185,7 @@ class Register:
             candidate=None,
             committed=Configuration(leader, self.epoch, quorum),
             handover=None,
+            failed_candidates=(),
         )
 
     def handing_over(self, target: str | None) -> Register:
@@ -195,7 +201,8 @@ class Register:
 
     def to_json(self) -> bytes:
         """The stored form."""
-        return _REGISTER.dump_json(self)
+        # Omitted when empty: earlier versions reject unknown fields, and must keep working during a rolling upgrade.
+        return _REGISTER.dump_json(self, exclude=None if self.failed_candidates else {"failed_candidates"})
 
     @classmethod
     def from_json(cls, raw: bytes) -> Register:

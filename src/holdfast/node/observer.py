@@ -83,6 +83,8 @@ class Observer:
     _phase_since_ms: int = 0
     _progress_ms: int = 0
     _progress_mark: object = None
+    _candidate_states: set[str] = field(default_factory=set)
+    _candidate_replay_lsn: int = 0
     _enough_since_ms: int | None = None
     _suspected_since_ms: int | None = None
     _last_failover_ms: int | None = None
@@ -233,9 +235,14 @@ class Observer:
                 self._last_failover_ms = look.now_ms
             self._phase, self._phase_since_ms = phase, look.now_ms
             self._enough_since_ms = self._suspected_since_ms = None
+            self._candidate_states, self._candidate_replay_lsn = set(), 0
+        if (progress := _candidate_progress(look)) is not None:
+            # Only new states and new WAL are progress, or a candidate in a crash loop would never time out.
+            self._candidate_states.add(progress[0])
+            self._candidate_replay_lsn = max(self._candidate_replay_lsn, progress[1] or 0)
         revoked = look.lease is not None and look.lease.revoked
         handover = register.handover if register else None
-        mark = (phase, handover, len(look.recruits), revoked, _candidate_progress(look))
+        mark = (phase, handover, len(look.recruits), revoked, len(self._candidate_states), self._candidate_replay_lsn)
         if mark != self._progress_mark:
             self._progress_mark, self._progress_ms = mark, look.now_ms
 
@@ -333,7 +340,7 @@ def _address(look: Look) -> str | None:
     return None if record is None else f"{record.postgres_host}:{record.postgres_port}"
 
 
-def _candidate_progress(look: Look) -> object:
+def _candidate_progress(look: Look) -> tuple[str, Lsn | None] | None:
     if look.register is None or look.register.phase is not Phase.PROMOTING or look.register.candidate is None:
         return None
     peer = look.peers.get(look.register.candidate.node)

@@ -223,6 +223,17 @@ def _slow(world: World, args: tuple[str, ...]) -> Undo:
     return undo
 
 
+def _fail_at(world: World, args: tuple[str, ...]) -> Undo:
+    """Make a node's postmaster exit at every start or every promotion: ``fail-at n2 start``."""
+    postgres = world.servers[args[0]]
+    postgres.fails_at = args[1]
+
+    def undo() -> None:
+        postgres.fails_at = None
+
+    return undo
+
+
 def _switchover(world: World, args: tuple[str, ...]) -> None:
     register = world.store.register()
     leader = register.leader if register is not None else None
@@ -272,6 +283,7 @@ KINDS: dict[str, Act] = {
     "duplicate": _duplicate,
     "break-stream": _break_stream,
     "pause-replay": _pause_replay,
+    "fail-at": _fail_at,
     "slow": _slow,
     "slow-replay": _slow_replay,
     "switchover": _switchover,

@@ -71,6 +71,8 @@ class Postgres:
         self.frozen = False
         self.life = 0
         self.slowness = 1.0
+        self.fails_at: str | None = None
+        """The step at which the postmaster exits every time: ``start`` or ``promotion``."""
         """How many times slower than usual its disk and its replay are."""
         self.names = BARRIER
         self.real_names: Names | None = None
@@ -144,6 +146,9 @@ class Postgres:
     def _recovered(self, standby: bool) -> None:
         directory = self.directory
         assert directory is not None
+        if self.fails_at == "start":
+            self.end()
+            return
         directory.flushed = self._own_log = len(directory.log)
         if standby:
             self.status = ServerStatus.STANDBY
@@ -423,6 +428,9 @@ class Postgres:
         assert directory is not None
         if self.replayed < directory.flushed:
             self.soon(_REPLAY_POLL_MS, self._promoted, timeline)
+            return
+        if self.fails_at == "promotion":
+            self.end()
             return
         self.end_receiver()
         self.promoting, self._replayed = False, None
