@@ -45,16 +45,8 @@ async def run_node(settings: NodeSettings, store: Store, *, bootstrap: bool) -> 
     ``bootstrap`` lets this node create the cluster if there is none; it never creates a second one.
     """
     token = _read_token(settings.api.token_file)
-    try:
-        settings.node.state_dir.mkdir(parents=True, exist_ok=True)
-    except OSError as error:
-        raise ConfigurationError(
-            f"node.state_dir: {settings.node.state_dir} cannot be made ({error.strerror}): choose another directory"
-        ) from error
-    name, state_dir, postgres = settings.node.name, settings.node.state_dir, settings.postgres
-    major = Layout(postgres.data_dir, postgres.socket_dir, None).major_version()
-    installation = find_installation(postgres.bin_dir, state_dir / "postgresql", postgres.os_user, major)
-    server = Server(postgres, name, installation, settings.timeouts, state_dir, settings.capture)
+    name = settings.node.name
+    server, version = _create_server(settings)
     parts = Parts(
         server=server,
         store=store,
@@ -67,7 +59,7 @@ async def run_node(settings: NodeSettings, store: Store, *, bootstrap: bool) -> 
     )
     agent = Agent(settings, parts, bootstrap=bootstrap)
     await agent.prepare()
-    log.info("agent.started", node=settings.node.name, postgresql=".".join(map(str, installation.version)))
+    log.info("agent.started", node=settings.node.name, postgresql=version)
     accounts = partial(read_accounts, settings.node.state_dir)
     keys = Keys(settings.cluster.name)
     captures = partial(read_captures, server.captures_dir, name)
@@ -94,20 +86,25 @@ async def run_node(settings: NodeSettings, store: Store, *, bootstrap: bool) -> 
         sample = server.commit_waits.sample
         told = accounts, outcomes, captures, store.clock.stamp, _read_other_token(settings.api)
         api = Api(settings.api, token, agent, *told, lambda: warm_up.hot, events=parts.journal.counts, progress=sample)
-        await _live(
-            agent,
-            api,
-            limits.run,
-            advice.run,
-            deadlocks.run,
-            roles.run,
-            upkeep.run,
-            warm_up.run,
-            health.run,
-            crashes.run,
-        )
+        services = limits, advice, deadlocks, roles, upkeep, warm_up, health, crashes
+        await _live(agent, api, *(service.run for service in services))
     finally:
         await outcomes.close()
+
+
+def _create_server(settings: NodeSettings) -> tuple[Server, str]:
+    """Create the state directory, and return the node's server with its PostgreSQL version."""
+    try:
+        settings.node.state_dir.mkdir(parents=True, exist_ok=True)
+    except OSError as error:
+        raise ConfigurationError(
+            f"node.state_dir: {settings.node.state_dir} cannot be made ({error.strerror}): choose another directory"
+        ) from error
+    name, state_dir, postgres = settings.node.name, settings.node.state_dir, settings.postgres
+    major = Layout(postgres.data_dir, postgres.socket_dir, None).major_version()
+    installation = find_installation(postgres.bin_dir, state_dir / "postgresql", postgres.os_user, major)
+    server = Server(postgres, name, installation, settings.timeouts, state_dir, settings.capture)
+    return server, ".".join(map(str, installation.version))
 
 
 async def run_witness(settings: WitnessSettings, store: Store) -> None:
