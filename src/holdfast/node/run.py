@@ -18,6 +18,7 @@ from holdfast.node.agent import Agent
 from holdfast.node.api import Api
 from holdfast.node.crashes import CrashReporter
 from holdfast.node.deadlocks import DeadlockWatch
+from holdfast.node.durability import DurabilityMonitor
 from holdfast.node.health import HealthChecker
 from holdfast.node.outcome import Outcomes
 from holdfast.node.overruns import ClassLimits
@@ -81,12 +82,13 @@ async def run_node(settings: NodeSettings, store: Store, *, bootstrap: bool) -> 
         name, server.caches, reach, parts.journal, settings.timeouts, control, agent.serves_writes, agent.serves_reads
     )
     health = HealthChecker(settings, agent, store, server.sample_health)
+    durability = DurabilityMonitor(server.durability, agent, parts.journal, settings.timeouts)
     agent.cache = lambda: warm_up.report
     try:
         sample = server.commit_waits.sample
         told = accounts, outcomes, captures, store.clock.stamp, _read_other_token(settings.api)
         api = Api(settings.api, token, agent, *told, lambda: warm_up.hot, events=parts.journal.counts, progress=sample)
-        services = limits, advice, deadlocks, roles, upkeep, warm_up, health, crashes
+        services = limits, advice, deadlocks, roles, upkeep, warm_up, health, crashes, durability
         await _live(agent, api, *(service.run for service in services))
     finally:
         await outcomes.close()

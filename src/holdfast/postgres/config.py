@@ -94,6 +94,7 @@ _RESTRICTED: Mapping[str, frozenset[str]] = {
     "synchronous_commit": frozenset({"on", "remote_apply"}),
 }
 """What may be set, but not to anything: below these, an acknowledged commit may be nowhere else."""
+_PINNED = ("synchronous_commit", "fsync", "full_page_writes", "wal_log_hints")
 _IDENT_MAP = "holdfast"
 _DELAYS = ("max_standby_streaming_delay", "max_standby_archive_delay")
 
@@ -177,10 +178,15 @@ class Configuration:
             "primary_slot_name": slot_of(self._node) if runtime.uses_slot else "",
         }
         delays = dict.fromkeys(_DELAYS, "0") if runtime.quick_replay else {}
-        wal_level = {"wal_level": "replica"}
-        merged = {**DEFAULTS, **wal_level, **self._parameters, **_FIXED, **computed, **delays}
+        restricted = {"wal_level": "replica", "synchronous_commit": "on"}
+        merged = {**DEFAULTS, **restricted, **self._parameters, **_FIXED, **computed, **delays}
         lines = "".join(f"{name} = {quote(value)}\n" for name, value in merged.items())
         return f"# Written by Holdfast, whole, whenever something changes. Use postgres.parameters instead.\n{lines}"
+
+    def build_pinned_options(self) -> list[str]:
+        """Return postmaster options for the durability settings; they take precedence over ALTER SYSTEM."""
+        values = {"synchronous_commit": "on", **self._parameters, **_FIXED}
+        return [f"--{name}={values[name].strip().lower()}" for name in _PINNED]
 
     def render_hba(self) -> str:
         """The text of ``pg_hba.conf``: Holdfast's own lines first, then those of the settings."""

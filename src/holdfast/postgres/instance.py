@@ -121,7 +121,8 @@ class Instance:
         await self.end_orphans()
         await self._drop_foreign_histories()
         runtime = Runtime()
-        self.postmaster = await self.spawn(runtime, self.exited, standby=standby)
+        options = self.configuration.build_pinned_options()
+        self.postmaster = await self.spawn(runtime, self.exited, standby=standby, options=options)
         self._new_life(runtime)
         await self._wait_until_it_exists()
 

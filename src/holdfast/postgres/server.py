@@ -36,6 +36,7 @@ from holdfast.postgres.consumption import Consumption
 from holdfast.postgres.crashes import CrashMonitor
 from holdfast.postgres.deadlocks import DeadlockLog
 from holdfast.postgres.disk import Disk, pressure, space_of, write_probe, writes_completed
+from holdfast.postgres.durability import DurabilityCheck
 from holdfast.postgres.health import sample_health
 from holdfast.postgres.installation import Installation
 from holdfast.postgres.instance import Instance
@@ -68,6 +69,7 @@ class Server:
         self._consumption = Consumption(self._instance)
         self._captures = Captures(self._instance, capture or CaptureSettings())
         self.crashes = CrashMonitor(self._instance)
+        self.durability = DurabilityCheck(self._instance)
         self.commit_waits = CommitWaits(self._instance)
         self.upkeep = Upkeep(self._instance)
         self.caches = Caches(self._instance)

@@ -1,0 +1,156 @@
+"""Inspection of everything on a server that can weaken the durability of acknowledged commits."""
+
+from __future__ import annotations
+
+import contextlib
+import re
+from pathlib import Path
+from typing import Final
+
+from holdfast.model.errors import PostgresError
+from holdfast.model.health import HealthFinding, Severity
+from holdfast.postgres.config import SLOT_PREFIX
+from holdfast.postgres.instance import Instance
+from holdfast.wire.commit_settings import HIDES_WARNINGS, SKIPS_WAIT, scan_settings
+
+WEAKENING_CODES: Final = frozenset({"durability_setting", "durability_opt_out", "impostor_standby"})
+"""Findings under which a commit may be acknowledged before it is safe."""
+
+_REQUIRED: Final = {
+    "fsync": "on",
+    "full_page_writes": "on",
+    "wal_log_hints": "on",
+    "restart_after_crash": "off",
+    "data_sync_retry": "off",
+    "ignore_invalid_pages": "off",
+}
+_SETTINGS: Final = "SELECT name, setting, coalesce(sourcefile, source) FROM pg_settings WHERE name = ANY(%s)"
+_IN_FILES: Final = """
+SELECT lower(setting), sourcefile FROM pg_file_settings WHERE lower(name) = 'synchronous_commit' ORDER BY seqno
+"""
+_DEFAULTS: Final = """
+SELECT coalesce('role ' || quote_ident(rolname), 'all roles') || coalesce(' in database ' || quote_ident(datname), ''),
+       setrole = 0 AND setdatabase = 0, setting
+  FROM pg_db_role_setting LEFT JOIN pg_roles r ON r.oid = setrole LEFT JOIN pg_database d ON d.oid = setdatabase,
+       unnest(setconfig) AS setting
+ WHERE setting ILIKE 'synchronous_commit=%' ORDER BY 1
+"""
+# A member streams through its own slot, which only one connection can hold.
+_IMPOSTORS: Final = f"""
+SELECT application_name, coalesce(host(client_addr), 'a Unix socket') FROM pg_stat_replication r
+ WHERE sync_priority > 0 AND state IN ('catchup', 'streaming') AND NOT EXISTS (
+       SELECT FROM pg_replication_slots WHERE active_pid = r.pid AND slot_type = 'physical'
+          AND slot_name = '{SLOT_PREFIX}' || regexp_replace(application_name, '_[^_]*$', ''))
+"""
+_DATABASES: Final = "SELECT datname FROM pg_database WHERE datallowconn AND NOT datistemplate"
+_FUNCTIONS: Final = """
+SELECT pronamespace::regnamespace || '.' || quote_ident(proname), body, coalesce(array_to_string(proconfig, ';'), ''),
+       EXISTS (SELECT FROM pg_depend WHERE classid = 'pg_proc'::regclass AND objid = p.oid AND deptype = 'e')
+  FROM pg_proc p,
+       concat(prosrc, CASE WHEN prosqlbody IS NOT NULL THEN replace(pg_get_function_sqlbody(p.oid), '::text', '') END)
+         AS body
+ WHERE p.oid >= 16384 AND concat(body, proconfig) ~* 'synchronous_commit|client_min_messages' ORDER BY 1 LIMIT 1000
+"""
+_NAMED_MAX: Final = 10
+_AT_RISK: Final = "Acknowledged commits can be lost in a crash or failover."
+
+
+class DurabilityCheck:
+    """Periodic check of one server, primary or standby."""
+
+    def __init__(self, instance: Instance) -> None:
+        self._instance = instance
+        self._unconfirmed: list[HealthFinding] = []
+        self._by_database: dict[str, list[HealthFinding]] = {}
+        """Findings about functions; the database that was scanned longest ago comes first."""
+
+    async def inspect(self, *, scan_functions: bool) -> list[HealthFinding]:
+        """Return the current findings; ``scan_functions`` refreshes one database. Raises PostgresError and OSError."""
+        if not self._instance.running:
+            return []
+        session = self._instance.session("durability")
+        rows = await session.fetch(_SETTINGS, (list(_REQUIRED),))
+        findings = [_describe_setting(name, value, source) for name, value, source in rows if value != _REQUIRED[name]]
+        findings += await self._check_synchronous_commit()
+        ((standby, names),) = await session.fetch(
+            "SELECT pg_is_in_recovery(), current_setting('synchronous_standby_names')"
+        )
+        if standby:  # the primary reports what is in the catalogs
+            return findings
+        findings += await self._check_standbys(names)
+        for scope, is_global, setting in await session.fetch(_DEFAULTS):
+            if scan_settings(setting.encode()) & SKIPS_WAIT:
+                severity = Severity.ALARM if is_global else Severity.WARNING
+                hint = "If this is not intended, reset it with ALTER ROLE or ALTER DATABASE and reconnect the sessions."
+                message = f"{setting} is the default for {scope}"
+                findings.append(HealthFinding("durability_opt_out", severity, message, _AT_RISK, hint))
+        if scan_functions:
+            await self._scan_next_database()
+        return findings + [finding for found in self._by_database.values() for finding in found]
+
+    async def _check_synchronous_commit(self) -> list[HealthFinding]:
+        """Derive the server-wide value from its sources, because the agent's sessions override it."""
+        in_files = await self._instance.session("durability").fetch(_IN_FILES)
+        value, source = in_files[-1] if in_files else ("on", "default")
+        if option := _read_options(self._instance.running_postmaster().pid).get("synchronous_commit"):
+            value, source = option, "command line"
+        if scan_settings(f"synchronous_commit={value}".encode()) & SKIPS_WAIT:
+            return [_describe_setting("synchronous_commit", value, source)]
+        if (value == "remote_apply") != any(setting == "remote_apply" for setting, _ in in_files):
+            message = f"synchronous_commit is {value}, which differs from the configuration files"
+            hint = "Set it in postgres.parameters and let the agent restart PostgreSQL."
+            return [HealthFinding("setting_overridden", Severity.WARNING, message, hint=hint)]
+        return []
+
+    async def _check_standbys(self, names: str) -> list[HealthFinding]:
+        """Report what two consecutive checks find; a quorum change or a disconnecting standby looks the same once."""
+        found = []
+        if self._instance.in_force and names != self._instance.runtime.synchronous_names:
+            found.append(_describe_setting("synchronous_standby_names", names, "a change outside Holdfast"))
+        for name, address in await self._instance.session("durability").fetch(_IMPOSTORS):
+            message = f'a replication client at {address} uses the name of synchronous standby "{name}"'
+            hint = "Give the client another application_name; PostgreSQL counts it towards the quorum."
+            found.append(HealthFinding("impostor_standby", Severity.ALARM, message, _AT_RISK, hint))
+        before, self._unconfirmed = self._unconfirmed, found
+        return [finding for finding in found if finding in before]
+
+    async def _scan_next_database(self) -> None:
+        names = {name for (name,) in await self._instance.session("durability").fetch(_DATABASES)}
+        known = {name: found for name, found in self._by_database.items() if name in names}
+        self._by_database = known
+        if not names:
+            return
+        database = min(names - known.keys(), default=None) or next(iter(known))
+        known[database] = known.pop(database, [])
+        session = self._instance.new_session(database=database)
+        try:
+            with contextlib.suppress(PostgresError):  # one database must not keep the others from being checked
+                known[database] = _describe_functions(database, await session.fetch(_FUNCTIONS))
+        finally:
+            await session.close()
+
+
+def _read_options(pid: int) -> dict[str, str]:
+    text = Path(f"/proc/{pid}/cmdline").read_text(errors="replace").lower()
+    return {name.replace("-", "_"): value for name, value in re.findall(r"\0(?:--|-c\0?)([\w-]+)=([^\0]*)", text)}
+
+
+def _describe_setting(name: str, value: str, source: str) -> HealthFinding:
+    detail, hint = f"{_AT_RISK} Source: {source}.", "Remove the setting, then reload or restart PostgreSQL."
+    return HealthFinding("durability_setting", Severity.ALARM, f"{name} is set to '{value}'", detail, hint)
+
+
+def _describe_functions(database: str, rows: list[tuple[str, str, str, bool]]) -> list[HealthFinding]:
+    findings = []
+    if names := [name for name, body, clauses, _ in rows if scan_settings(f"{body};{clauses}".encode()) & SKIPS_WAIT]:
+        message = f'functions in database "{database}" lower synchronous_commit'
+        detail = f"{_AT_RISK} Functions: {', '.join(names[:_NAMED_MAX])}."
+        findings.append(HealthFinding("durability_opt_out", Severity.WARNING, message, detail))
+    # The operator cannot change the functions of an extension.
+    own = [(name, body) for name, body, _, in_extension in rows if not in_extension]
+    if names := [name for name, body in own if scan_settings(body.encode()) & HIDES_WARNINGS]:
+        message = f'functions in database "{database}" can suppress the warning about a cancelled commit'
+        detail = f"They change client_min_messages: {', '.join(names[:_NAMED_MAX])}."
+        hint = "Use the SET clause of CREATE FUNCTION instead, which ends before the commit."
+        findings.append(HealthFinding("commit_warning_hidden", Severity.WARNING, message, detail, hint))
+    return findings
