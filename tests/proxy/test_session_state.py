@@ -80,6 +80,7 @@ WAYS = [
         "select a + 1 from t",
     ),
     ("", "select set_config('my.tenant', lower('A'), false)"),
+    ("", ENTER + "select enter(); drop function enter"),
     ("", f"create table t as select {SET}"),
 ]
 # A function body that pins the session, the statement that releases it, and a word of the error after a failover.
@@ -238,6 +239,8 @@ async def test_known_function_is_verified_without_budget(pooled: Cluster, lastin
         await owner.execute("select enter()")
         for _ in range(10):
             await owner.execute(b"select '%b'" % (b"x" * 3000))
+    await owner.execute("update pg_settings set setting = '1234' where name = 'work_mem'")
+    assert [await fetch(each, "show work_mem") for each in (other, owner)] == ["4MB", "1234kB"]
     assert (await fetch(other, TENANT), await fetch(owner, TENANT)) == ("", "a")
 
 

@@ -15,6 +15,7 @@ from holdfast.wire.hazards import HazardsBuilder, Risk
         ("begin set local role x; set constraints all deferred; end -- ; set role x", Risk.NONE),
         ("select set_config(k, f(a, ')'), true), pg_advisory_xact_lock(1)", Risk.NONE),
         ("begin execute 'update ' || t || ' set ' || c || ' = 1'; end", Risk.POSSIBLE),
+        ("begin grant execute on function f to x; raise 'cannot execute this'; end", Risk.POSSIBLE),
         ("begin if a then /* c */ RESET ROLE; end if; end", Risk.LIKELY),
         ("begin execute 'set role ' || r; end", Risk.LIKELY),
         ("select set_config('a.b', v, is_local)", Risk.LIKELY),

@@ -83,6 +83,8 @@ class Activity:
             counts[shape] = count + 1
             if count < _FREQUENT:
                 self.is_infrequent = True
+                if sql.lower().find(b"pg_settings") >= 0:  # an UPDATE of this view is a SET
+                    counts[shape], self.needs_review = 0, True
             elif count == _FREQUENT:
                 self._schedule.samples[shape] = sql[:_TEXTS_BYTES_MAX]
 

@@ -37,7 +37,10 @@ _TO_WORDS: Final = bytes(byte if byte in _LETTERS else 32 for byte in range(256)
 _WRITES: Final = frozenset((b"insert", b"update", b"delete", b"merge", b"copy", b"truncate", b"alter"))
 _CALL: Final = re.compile(rb'\b(\w++)"?\s*+\(|\.\s*+"?(\w++)')  # t.f is a call of f(t)
 _COMMENT: Final = re.compile(rb"('[^']*+')|--[^\n\r]*+|/\*.*?(?:\*/|\Z)", re.DOTALL)
-_DYNAMIC: Final = re.compile(rb"\b(?:execute\b|spi_(?:exec|query|prepare)|query_to_xml|ts_stat\b)")
+_STRING: Final = re.compile(rb"'[^']*+'")
+_DYNAMIC: Final = re.compile(
+    rb"\b(?:execute\b(?!\s++(?:on|function|procedure)\s)|spi_(?:exec|query|prepare)|query_to_xml|ts_stat\b)"
+)
 _QUOTED_COMMAND: Final = re.compile(
     rb"""['"$][\s(]*+(?:select|insert|update|delete|merge|with|values|table|create|alter|drop|truncate|grant|revoke"""
     rb"|comment|analyze|refresh|reindex|cluster|lock|copy|call|explain|show|notify|(?:re)?set|(?:un)?listen|declare"
@@ -63,7 +66,7 @@ _NOTABLE: Final = frozenset(
     (
         *(b"do", b"set_config", b"pg_settings", b"query_to_xml", b"query_to_xml_and_xmlschema", b"ts_stat"),
         *(b"pg_advisory_lock", b"pg_try_advisory_lock", b"pg_advisory_lock_shared", b"pg_try_advisory_lock_shared"),
-        *(b"pg_advisory_unlock", b"pg_advisory_unlock_shared", b"pg_advisory_unlock_all"),
+        *(b"pg_advisory_unlock", b"pg_advisory_unlock_shared", b"pg_advisory_unlock_all", b"function", b"procedure"),
     )
 )
 _UNICODE_NAME: Final = re.compile(rb'[uU]&"')
@@ -124,7 +127,8 @@ def _scan_body(code: bytes, settings: set[bytes]) -> Risk:
     settings.update(_READ_SETTING.findall(code))
     is_dynamic = _DYNAMIC.search(code) is not None
     if is_dynamic:  # without a command in a string, the caller decides what runs
-        risks.append(Risk.POSSIBLE if _QUOTED_COMMAND.search(code) else Risk.OPAQUE)
+        is_known = _QUOTED_COMMAND.search(code) or not _DYNAMIC.search(_STRING.sub(b" ", code))
+        risks.append(Risk.POSSIBLE if is_known else Risk.OPAQUE)
     if _TEMPORARY.search(code):
         risks.append(Risk.POSSIBLE if b"on commit drop" in code else Risk.LIKELY)
     has_set_clause = b"update" in code or b"alter" in code
@@ -195,9 +199,12 @@ def _rate_statement(text: bytes, hazards: Hazards) -> tuple[Risk, set[bytes]]:
         if _PLAIN_SET_CONFIG.fullmatch(code):  # `effects` knows all of it
             continue
         own = _scan_calls(code, settings)
-        risk = hazards.rate(re.sub(rb"'[^']*+'", b"", code), text)
+        risk = hazards.rate(_STRING.sub(b"", code), text)
         if own:  # `effects` pins the session for these calls
             risk = max(risk, own if own is Risk.OPAQUE else Risk.POSSIBLE)
+        # A routine that is created, called and dropped in one transaction never appears in the catalog.
+        if statement.word(0) == "create" and statement.has_word("function", "procedure"):
+            risk = max(risk, min(Risk.POSSIBLE, _scan_body(body, settings)))
         if statement.word(0) == "do" or b"query_to_xml" in code or b"ts_stat" in code:
             risk = max(risk, Risk.POSSIBLE, _scan_body(body, settings), hazards.rate(body, body))
         elif risk:  # an argument may become part of dynamic SQL
