@@ -414,7 +414,7 @@ class ProxyTimeouts(BaseModel):
     server_silence_ms: int = Field(5000, ge=500, le=600_000)
     """A server's host that acknowledges no bytes for this long is gone, should the register not say so before."""
 
-    catalog_check_ms: int = Field(250, ge=1, le=60_000)
+    catalog_check_ms: int = Field(500, ge=1, le=60_000)
     """Interval at which a busy database is checked for new objects that change session state."""
 
     unused_ms: int = Field(150, ge=0, le=10_000)

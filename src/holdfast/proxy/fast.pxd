@@ -11,7 +11,7 @@ from holdfast.proxy.pool cimport Pool, Queued, Waiter
 from holdfast.proxy.reactor cimport Wire
 from holdfast.proxy.sharing cimport Share
 from holdfast.wire cimport heads
-from holdfast.wire.activity cimport Activity
+from holdfast.wire.activity cimport Activity, Schedule
 from holdfast.wire.flight cimport Flight
 from holdfast.wire.held cimport Kept
 from holdfast.wire.owed cimport Ledger
@@ -39,6 +39,7 @@ cdef class FastPath(Queued):
     cdef public Requests _requests
     cdef public Kept _state
     cdef public Activity _activity
+    cdef public Schedule _catalog
     cdef public Tally _tally
     cdef public Replies _replies
     cdef public object _client_cutter
@@ -59,17 +60,18 @@ cdef class FastPath(Queued):
 
     cdef public Waiter _place
     cdef public object _at_gate
-    cdef public object _catalog
 
     cdef hear(self, Wire wire, bytes data)
 
     cdef _hear_client(self, bytes data)
 
-    @cython.locals(flight=Flight, now_s=double, answer=bytes)
+    @cython.locals(flight=Flight, now_s=double, answer=bytes, catalog=Schedule, activity=Activity, shape=Py_ssize_t, is_exempt=bint)
     cdef _hear_server(self, bytes data)
 
     @cython.locals(server=Link)
     cdef bint _may_need_verification(self, double now_s) except -1
+
+    cdef bint _record_flight(self, Link server, bytes answer, double now_s) except -1
 
     cdef bint _surely_serves(self, double now_s) except -1
 

@@ -229,12 +229,14 @@ class FastPath(Queued):
         flight, now_s = self._flight, syscalls.monotonic()
         if flight.data and self._footing.trust.is_fresh_at(now_s) and not self._may_need_verification(now_s):
             answer = flight.answer(data)
-            if flight.is_done and flight.status == _IDLE and answer is not None and self.current is not None:
-                if self._activity.dismiss(now_s):
+            if flight.is_done and answer is not None and self.current is not None:
+                # A frequent statement in a database without hazards is not even recorded.
+                catalog, activity = self._catalog, self._activity
+                shape = heads.hash_shape(flight.data, 5) if flight.is_simple else heads.hash_shape(flight.sql, 0)
+                is_exempt = catalog.counts[shape] == 255 and now_s < catalog.due_s and not catalog.has_hazards
+                if is_exempt and not (activity.texts or activity.needs_review):
                     self.current.held.unchecked_s = now_s
-                else:  # the general path verifies the session's state first
-                    if self._keeping is not None and self._keeping.add(answer):
-                        self._keeping.done()
+                elif not self._record_flight(self.current, answer, now_s):
                     answer = None
             if answer is not None:
                 if answer:
@@ -251,6 +253,18 @@ class FastPath(Queued):
                 return
         self.land()
         self._from_server_fully(data)
+
+    def _record_flight(self, server: ServerConnection, answer: bytes, now_s: float) -> bool:
+        """Record the completed batch; return False if the general path must check the session's state first."""
+        self._activity.add(self._flight.text)
+        if self._flight.status != _IDLE:
+            return True
+        if self._activity.dismiss(now_s):
+            server.held.unchecked_s = now_s
+            return True
+        if self._keeping is not None and self._keeping.add(answer):
+            self._keeping.done()
+        return False
 
     def _may_need_verification(self, now_s: float) -> bool:
         server = self.current
@@ -375,7 +389,6 @@ class FastPath(Queued):
             server.wire.write(data)
         else:
             server.output.write(data)
-        self._activity.add(heads.cut(data, 5, len(data) - 1) if flight.is_simple else flight.sql)
         return True
 
     def _borrow_at_once(self, share: Share, now_s: float) -> ServerConnection | None:
@@ -508,6 +521,8 @@ class FastPath(Queued):
         self._keeping = None
         data, server, ledger = flight.data, self.current, self._replies.ledger
         self._unanswered = data if ledger.status == _IDLE and flight.has_told_nothing else b""
+        if not flight.is_done:
+            self._activity.add(flight.text)
         messages, seen, rest = flight.told()
         flight.forget()
         for kind, start, end in messages:

@@ -21,7 +21,7 @@ _HALF_LIFE_S: Final = 5
 _HALVED: Final = bytes(count // 2 for count in range(256))
 
 # C constants in the compiled module, hence without annotations.
-_FREQUENT = 100
+_FREQUENT = 50
 _TEXTS_BYTES_MAX = 16384
 
 
@@ -51,8 +51,7 @@ class Schedule:
         spent_s = max(self.affordable_s, now_s - CHECKS_BURST / CHECKS_PER_S)
         self.affordable_s = min(spent_s, now_s) + self.cost / CHECKS_PER_S
         if now_s - self._halved_s >= _HALF_LIFE_S:
-            was_idle = now_s - self._halved_s >= 2 * _HALF_LIFE_S
-            self.counts = bytearray(heads.SHAPES) if was_idle else self.counts.translate(_HALVED)
+            self.counts = self.counts.translate(_HALVED)
             self._halved_s = now_s
 
 
@@ -77,7 +76,7 @@ class Activity:
             self.usage, self.texts, self._bytes, self.needs_review = self.summarize(), [], 0, True
         self.texts.append(sql)
         self._bytes += len(sql) + 1
-        counts, shape = self._schedule.counts, heads.hash_shape(sql)
+        counts, shape = self._schedule.counts, heads.hash_shape(sql, 0)
         count = counts[shape]
         if count < 255:
             counts[shape] = count + 1

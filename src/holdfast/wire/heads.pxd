@@ -65,8 +65,8 @@ cdef inline bint may_have_word(bytes text) noexcept:
     return False
 
 
-cdef inline Py_ssize_t hash_shape(bytes sql) noexcept:
-    cdef const unsigned char* at = <const unsigned char*>PyBytes_AS_STRING(sql)
+cdef inline Py_ssize_t hash_shape(bytes data, Py_ssize_t start) noexcept:
+    cdef const unsigned char* at = <const unsigned char*>PyBytes_AS_STRING(data) + start
     cdef unsigned int value = 0
     while at[0]:
         if at[0] < c'-' or at[0] > c'9':

@@ -48,6 +48,6 @@ def may_have_word(text: bytes) -> bool:
 SHAPES = 4096
 
 
-def hash_shape(sql: bytes) -> int:
-    """Return a number below `SHAPES` that is the same for texts that differ only in their numbers."""
-    return hash(sql.translate(None, b"-./0123456789")) & 4095
+def hash_shape(data: bytes, start: int) -> int:
+    """Hash the text from ``start`` on, ignoring the numbers in it, to a value below `SHAPES`."""
+    return hash(data[start:].translate(None, b"\0-./0123456789")) & 4095
