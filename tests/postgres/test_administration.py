@@ -147,6 +147,14 @@ async def test_probe_counts_a_login_that_waits_for_a_catalog_lock_as_an_answer(l
         await reach.close()
 
 
+async def test_primary_at_the_barrier_recreates_dropped_slots(lab: Lab) -> None:
+    candidate = await lab.primary("a", quorum=None)
+    await candidate.ensure_slots(["a", "b"])
+    await lab.execute("a", "SELECT pg_drop_replication_slot('holdfast_b')")
+    await candidate.upkeep.restore_slots()
+    assert ("holdfast_b",) in await lab.execute("a", "SELECT slot_name FROM pg_replication_slots")
+
+
 async def test_new_cluster_has_no_objects_with_system_oids(lab: Lab) -> None:
     await lab.primary("a")
     query = "SELECT min(oid) >= 16384 FROM pg_class WHERE relnamespace = 'holdfast'::regnamespace"

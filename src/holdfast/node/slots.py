@@ -81,9 +81,7 @@ class SlotKeeper:
                     await self._end_stale(o)
                 # A slot that is moved cannot be taken at that moment, so none is while others may begin to follow.
                 serving = o.register is not None and o.register.phase is Phase.SERVING
-                if not serving:
-                    await self._make(self._made_for)  # a dropped slot would keep its node from following the candidate
-                elif monotonic_ms() - self._looked_ms >= self._timeouts.slot_interval_ms:
+                if serving and monotonic_ms() - self._looked_ms >= self._timeouts.slot_interval_ms:
                     await self._make(self._made_for)
                     if o.server.status is ServerStatus.STANDBY:
                         await self._server.advance_slots(self._peer_positions())

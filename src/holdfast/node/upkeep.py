@@ -51,6 +51,7 @@ class UpkeepService:
             await asyncio.sleep(self.timeouts.roles_interval_ms / 1000)
 
     async def _restore_objects(self) -> None:
+        await self.upkeep.restore_slots()
         if self.serves() and (restored := await self.upkeep.restore_objects()):
             self.journal.record("objects.restored", self.epoch(), None, objects="; ".join(restored))
 

@@ -396,6 +396,7 @@ class Server:
         (max_slot_wal_keep_size) is made anew. One more slot, on a primary, keeps log back to the last checkpoint that
         all of them have, from which a rewind would begin. Raises PostgresError.
         """
+        self.upkeep.slot_nodes = tuple(nodes)
         await replication.ensure_slots(self._instance, nodes)
 
     async def advance_slots(self, flushed: Mapping[str, Lsn]) -> None:

@@ -8,8 +8,9 @@ import signal
 from functools import partial
 from pathlib import Path
 
-from holdfast.postgres import foreign_files, schema, transactions
+from holdfast.postgres import foreign_files, replication, schema, transactions
 from holdfast.postgres.anchor import ANCHOR
+from holdfast.postgres.config import BARRIER
 from holdfast.postgres.files import write_atomically
 from holdfast.postgres.instance import Instance
 from holdfast.postgres.timelines import is_placeholder
@@ -31,6 +32,8 @@ class Upkeep:
 
     def __init__(self, instance: Instance) -> None:
         self._instance = instance
+        self.slot_nodes: tuple[str, ...] = ()
+        """The nodes for which replication slots were last requested."""
         self._failed_count = 0
         self._postponed: dict[str, int] = {}
         """Placeholders that the archiver failed on, with its count of archived files at that time."""
@@ -44,6 +47,13 @@ class Upkeep:
             or await transactions.restore_epoch_records(self._instance)
             or await schema.migrate_oids(session)
         )
+
+    async def restore_slots(self) -> None:
+        """Recreate dropped replication slots on a primary at the barrier, which no standby could follow without."""
+        instance = self._instance
+        is_primary = instance.running and instance.own_history is not None
+        if is_primary and instance.runtime.synchronous_names == BARRIER and self.slot_nodes:
+            await replication.ensure_slots(instance, self.slot_nodes)
 
     async def check_files(self) -> list[Path]:
         """Record the server's directories, and return the files in them that the server cannot read.
