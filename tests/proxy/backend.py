@@ -134,7 +134,11 @@ class Backend:
             self._say(m.message(m.BIND_COMPLETE))
         elif kind == m.DESCRIBE:
             parameters = m.message(m.PARAMETER_DESCRIPTION, b"\0\0") if body[:1] == b"S" else b""
-            self._say(parameters + (_DESCRIPTION if len(body) % 2 else m.message(m.NO_DATA)))
+            described = self._texts.get(body[1:-1], b"") if parameters else body
+            self._say(
+                parameters
+                + (_DESCRIPTION if described.startswith(b"select") or len(described) % 2 else m.message(m.NO_DATA))
+            )
         elif kind == m.CLOSE:
             if body[:1] == b"S":
                 self._texts.pop(body[1:-1], None)

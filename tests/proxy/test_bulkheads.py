@@ -84,7 +84,6 @@ async def test_a_session_takes_its_connections_where_its_class_has_them(narrow: 
 
 
 async def test_a_change_of_a_table_is_known_to_the_connections_of_all_classes(narrow: Cluster) -> None:
-    """One session meets it, in whatever class, and nobody else."""
     text = "select * from of_all_classes"
     await rule(narrow, background=REPORTS)
     async with await narrow.connect() as shop, await narrow.connect(application_name="reports") as report:
@@ -93,9 +92,11 @@ async def test_a_change_of_a_table_is_known_to_the_connections_of_all_classes(na
             await session.execute(text, prepare=True)
         async with await narrow.connect() as owner:  # psycopg forgets the statements of who changes a table
             await owner.execute("alter table of_all_classes add two int")
-        with pytest.raises(psycopg.errors.FeatureNotSupported, match="cached plan"):
-            await shop.execute(text, prepare=True)
-        cursor = await report.execute(text, prepare=True)
+        for session in (shop, report):
+            with pytest.raises(psycopg.errors.FeatureNotSupported, match="cached plan"):
+                await session.execute(text, prepare=True)
+        async with await narrow.connect(application_name="reports") as later:
+            cursor = await later.execute(text, prepare=True)
         assert cursor.description is not None
         assert len(cursor.description) == 2
 

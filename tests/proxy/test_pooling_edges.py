@@ -212,7 +212,7 @@ async def test_one_text_is_another_statement_where_settings_differ(pooled: Poole
 
 
 @with_oldest_and_newest
-async def test_a_statement_whose_columns_have_changed_is_refused_once(pooled: Pooled) -> None:
+async def test_changed_columns_fail_for_earlier_clients_only(pooled: Pooled) -> None:
     await pooled.start(2)
     clients = [await pooled.connect() for _ in range(3)]
     holder, *others = clients
@@ -235,8 +235,10 @@ async def test_a_statement_whose_columns_have_changed_is_refused_once(pooled: Po
     try:
         assert await ask() == await ask() == [1] * 4
         await holder.execute("alter table altered add b int")
-        with pytest.raises(psycopg.errors.FeatureNotSupported, match="cached plan"):
-            await others[0].execute(sql, prepare=True)
+        for client in others:
+            with pytest.raises(psycopg.errors.FeatureNotSupported, match="cached plan"):
+                await client.execute(sql, prepare=True)
+        others = [await pooled.connect(), await pooled.connect()]
         assert await ask() == await ask() == [2] * 4
     finally:
         await holder.execute("drop table altered")

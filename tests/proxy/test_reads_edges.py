@@ -245,7 +245,7 @@ async def test_a_connection_that_may_meet_a_late_cancel_is_used_by_nobody_else(w
 
 async def test_a_statement_that_was_closed_in_front_of_a_failed_read_is_not_taken_for_there(world: RoutedWorld) -> None:
     held = world.standby.connection.held
-    held.prepared.update((b"holdfast_%d" % n, None) for n in range(PREPARED_MAX))
+    held.prepared.update((b"holdfast_%d" % n, b"") for n in range(PREPARED_MAX))
     assert world.ask(parse(b"select 1/0")) is world.primary
     world.sampled()
     assert world.ask(RUN) is world.primary

@@ -204,8 +204,9 @@ async def test_who_has_a_server_and_a_place_is_not_given_an_older_answer() -> No
             backend.connection.held.prepared.clear()
         world.send(executed(b"p") + m.SYNC_MESSAGE, 0)
         assert lane.stale.given == 0
-        world.heard()
-        world.answer(100)
+        for _ in ("verification of the shape", "execution"):
+            world.heard()
+            world.answer(100)
         assert (lane.admission.gate.inside, world.relay.current) == (0, None)
 
 

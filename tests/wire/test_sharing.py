@@ -49,7 +49,6 @@ class Backend:
     bound: bytes = b""
     is_skipping: bool = False
     parsed: int = 0
-    outdated: set[bytes] = field(default_factory=set)
 
     def take(self, data: bytes) -> bytes:
         out = b""
@@ -75,8 +74,6 @@ class Backend:
                 (_, name), _ = m.read_strings(body, 2)
                 if name not in self.statements:
                     return self._fail(b"26000")
-                if name in self.outdated:
-                    return self._fail(b"0A000", b"RRevalidateCachedQuery\0")
                 self.bound = self.statements[name]
                 return m.message(m.BIND_COMPLETE)
             case m.DESCRIBE:
@@ -85,7 +82,6 @@ class Backend:
                 return m.message(m.PARAMETER_DESCRIPTION, b"\0\0") + m.message(m.NO_DATA)
             case m.CLOSE:
                 self.statements.pop(body[1:-1], None)
-                self.outdated.discard(body[1:-1])
                 return m.message(m.CLOSE_COMPLETE)
             case m.EXECUTE:
                 return self._execute()
@@ -131,23 +127,23 @@ class Backend:
         del self.statements[name]
         return m.message(m.COMMAND_COMPLETE, b"DEALLOCATE\0")
 
-    def _fail(self, sqlstate: bytes, more: bytes = b"") -> bytes:
+    def _fail(self, sqlstate: bytes) -> bytes:
         self.is_skipping = True
-        return m.message(m.ERROR, b"SERROR\0VERROR\0C" + sqlstate + b"\0Mfailed\0" + more + b"\0")
+        return m.message(m.ERROR, b"SERROR\0VERROR\0C" + sqlstate + b"\0Mfailed\0\0")
 
 
 class Client:
     """A client of a proxy that shares connections, and what it sees."""
 
-    def __init__(self, outdated: sharing.Outdated | None = None) -> None:
+    def __init__(self) -> None:
         self.state = SessionState()
         self.requests = Requests()
-        self.names = SharedNames(outdated)
+        self.names = SharedNames()
         self.replies = Replies(self.requests, self.state, self.names)
 
     def attach(self, held: Held) -> None:
         self.replies.begin(m.IDLE, Parameters(), held)
-        self.names.attached(held)
+        self.names.attached()
         self.requests.ended()
 
     def send(self, messages: list[bytes], held: Held) -> bytes:
@@ -368,32 +364,6 @@ def test_who_makes_a_statement_makes_room_for_it(monkeypatch: pytest.MonkeyPatch
         assert m.ERROR not in [kind for kind, _ in heard]
         assert len(backend.statements) <= 3
         assert set(held.prepared) == {name for name in backend.statements if name}
-
-
-def test_a_statement_whose_results_have_changed_is_refused_once_and_then_made_again() -> None:
-    outdated = sharing.Outdated()
-    clients = [Client(outdated) for _ in range(2)]
-    backends, held = [Backend(), Backend()], [Held(), Held()]
-    ask = [bind(b"s"), EXECUTE, m.SYNC_MESSAGE]
-
-    def asked(who: int, where: int) -> list[int]:
-        clients[who].attach(held[where])
-        return [kind for kind, _ in kinds(clients[who].hear(backends[where].take(clients[who].send(ask, held[where]))))]
-
-    for who, client in enumerate(clients):
-        client.attach(held[who])
-        client.hear(backends[who].take(client.send([parse(b"s", b"select * from t"), m.SYNC_MESSAGE], held[who])))
-        assert m.DATA_ROW in asked(who, 0)
-        assert m.DATA_ROW in asked(who, 1)
-    for backend in backends:
-        backend.outdated = set(backend.statements)  # somebody altered the table
-    assert asked(0, 0) == [m.ERROR, m.READY_FOR_QUERY]
-    for who, where in ((0, 0), (0, 1), (1, 0), (1, 1)):
-        assert m.DATA_ROW in asked(who, where)
-    made = [backend.parsed for backend in backends]
-    for who, where in ((0, 0), (0, 1), (1, 0), (1, 1)):
-        assert m.DATA_ROW in asked(who, where)
-    assert [backend.parsed for backend in backends] == made
 
 
 def test_long_statements_are_not_remembered_for_ever() -> None:

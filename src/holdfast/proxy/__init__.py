@@ -19,6 +19,7 @@ turns      of those who log in, so that nobody else waits for all of them
 fates      what becomes of a client's messages
 fast       what both ways of a session share, and the fast one for common batches
 relay      one session, the full way: every message in both directions, and what happens when its server is lost
+preflight  checks that need a response before a message is forwarded: shapes of prepared statements
 repeats    reads that are lost with their server and asked again
 catalog    cached analysis of a database's objects
 state_check  checking a session's state against the server

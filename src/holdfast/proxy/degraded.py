@@ -44,7 +44,8 @@ class DegradedPath(FastPath):
 
     def _question(self, flight: Flight) -> tuple[Hashable, ...] | None:
         asked = question_of(flight, self._state.prepared)
-        return None if asked is None else (self._asker, self._state.mark, asked)
+        shape = self._state.shapes.get(flight.name) if flight.bind_end and not flight.parse_end else None
+        return None if asked is None else (self._asker, self._state.mark, asked, shape)
 
     def _answer_stale(self, data: bytes) -> bool:
         is_quiet = self._is_in_order() and self._client_cutter.is_empty and self._replies.is_between_messages

@@ -20,6 +20,7 @@ from holdfast.proxy.server import ServerConnection, ServerRefused
 from holdfast.proxy.state_check import StateCheckingPath
 from holdfast.wire import messages as m
 from holdfast.wire.effects import Pin
+from holdfast.wire.held import NONE
 from holdfast.wire.loss import judge_loss
 from holdfast.wire.named import class_in
 from holdfast.wire.owed import Reply
@@ -79,10 +80,9 @@ class Entry(StateCheckingPath):
             return self._share.steps(self._state, server, self._ledger.status)
         return self._state.replay(self._ledger.status)
 
-    def forget(self, names: set[bytes]) -> None:
-        """These prepared statements could not be made again."""
-        for name in names:
-            self._state.closed(name)
+    def mark_stale(self, names: set[bytes]) -> None:
+        """Record the prepared statements that the new server could not prepare with their original shape."""
+        self._state.stale = self._state.substituted = frozenset(names) or NONE
 
     # for a server
 

@@ -300,6 +300,13 @@ class FastPath(Queued):
         is_borrowed = False
         if not flight.begin(data, self._requests.texts):
             return False
+        if flight.parse_end:
+            if flight.name or not flight.bind_end:  # prepared for later use: its shape must be recorded
+                flight.forget()
+                return False
+        elif self._state.stale and flight.bind_end and flight.name in self._state.stale:
+            flight.forget()
+            return False
         now_s = syscalls.monotonic()
         if (self._quarantine.is_on or self._commit_guard.is_on) and self._needs_full_way():
             flight.forget()
@@ -372,7 +379,7 @@ class FastPath(Queued):
         flight, share, permit, door = self._flight, self._share, self._permit, self._door
         data: bytes | None = flight.data
         if share is not None and not flight.is_simple:
-            data = share.names.translate_at_once(flight, server.held, self._state.mark_now())
+            data = share.names.translate_at_once(flight, server.held, self._state.mark_now(), self._state.shapes)
         if data is None:
             return False
         may_enter = permit.is_in or (is_idle and self._permit_version == door.version)
@@ -401,7 +408,7 @@ class FastPath(Queued):
         return server
 
     def _has_at_once(self, share: Share, server: ServerConnection) -> None:
-        share.names.attached(server.held)
+        share.names.attached()
         server.on_hold = False
         self.current = server
         server.hand_to(self)

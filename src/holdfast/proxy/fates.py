@@ -23,5 +23,7 @@ class Fate(Enum):
     """For a server."""
     QUEUE = auto()
     """To be let in."""
+    STALL = auto()
+    """It waits for the pending responses of the server (`preflight`)."""
     END = auto()
     """The session ends before it; what was sent ahead of it still runs."""

@@ -52,8 +52,8 @@ class Wanted(Protocol):
     def steps(self, server: ServerConnection) -> list[ReplayStep]:
         """What to tell a server."""
 
-    def forget(self, names: set[bytes]) -> None:
-        """These prepared statements could not be made again."""
+    def mark_stale(self, names: set[bytes]) -> None:
+        """Record the prepared statements that the new server could not prepare with their original shape."""
 
     def hold_begun(self) -> None:
         """No server is to be had for now."""

@@ -440,7 +440,7 @@ class Lane:
         """Make the server's session the wanted one, or drop it; raises ServerUnavailable, ServerRefused."""
         try:
             async with asyncio.timeout(ProxyTimeouts().replay_ms / 1000):
-                wanted.forget(await server.replay(wanted.steps(server)))
+                wanted.mark_stale(await server.replay(wanted.steps(server)))
         except (TimeoutError, ProtocolViolation) as error:
             server.drop()
             reason = str(error) or "not in time"

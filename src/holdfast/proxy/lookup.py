@@ -60,7 +60,7 @@ class _Asker:
         """A connection is used as it is."""
         return []
 
-    def forget(self, names: set[bytes]) -> None:
+    def mark_stale(self, names: set[bytes]) -> None:
         """There are none."""
 
     def hold_begun(self) -> None:

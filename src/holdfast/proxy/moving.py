@@ -7,7 +7,7 @@ that lets a session go on with another server after a failover.
 from __future__ import annotations
 
 import socket
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 from holdfast.proxy.relay import Relay
 from holdfast.proxy.routed import Routed
@@ -35,6 +35,7 @@ class Moving:
     prepared_by_sql: list[str]
     since_s: float
     """When the client came, in seconds since 1970."""
+    shapes: dict[str, str] = field(default_factory=dict)
 
     @classmethod
     def of(cls, relay: Relay, since_s: float) -> Moving:
@@ -52,6 +53,7 @@ class Moving:
             {_text(name): _text(message) for name, message in state.prepared.items()},
             [_text(name) for name in state.prepared_by_sql],
             since_s,
+            {_text(name): _text(shape) for name, shape in state.shapes.items()},
         )
 
     @property
@@ -66,6 +68,7 @@ class Moving:
         relay._requests.commit_flags = scan_settings(";".join(self.settings.values()).encode())
         state.own.update(self.own)
         state.prepared.update({name.encode("latin-1"): text.encode("latin-1") for name, text in self.prepared.items()})
+        state.shapes.update({name.encode("latin-1"): shape.encode("latin-1") for name, shape in self.shapes.items()})
         state.prepared_by_sql = frozenset(name.encode("latin-1") for name in self.prepared_by_sql)
         for name, message in state.prepared.items():
             if message[0] == m.PARSE:

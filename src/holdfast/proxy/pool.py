@@ -13,7 +13,6 @@ from holdfast.proxy.footing import Footing
 from holdfast.proxy.reactor import Hearer, Wire
 from holdfast.wire import messages as m
 from holdfast.wire.frames import FrameCutter
-from holdfast.wire.sharing import Outdated
 
 if TYPE_CHECKING:
     from holdfast.proxy.pools import PoolKey, PoolLimits
@@ -172,7 +171,6 @@ class Pool:
         self.clock = clock
         self.open = 0
         """Connections that are there or being made."""
-        self.outdated = Outdated()
         self.idle = Row()
         """Connections that nobody uses, in the order in which they were given back; each has a `Rest`."""
         self._waiting = Row()

@@ -91,9 +91,6 @@ class Pools:
         pool = self._pools.get((key, traffic_class))
         if pool is None:
             pool = Pool(key, self._limits, self._port, footing=self._footing, traffic_class=traffic_class)
-            kin = next((other for other in self if other.key == key), None)
-            if kin is not None:  # a session that changes its class keeps the names of its prepared statements
-                pool.outdated = kin.outdated
             self._pools[key, traffic_class] = pool
         return pool
 

@@ -17,10 +17,10 @@ from holdfast.model.errors import ProtocolViolation
 from holdfast.model.report import ProxyOutcome
 from holdfast.proxy.answers import answers_to, cannot_move, transaction_lost
 from holdfast.proxy.commit_verifier import Requirement
-from holdfast.proxy.entry import Entry
 from holdfast.proxy.fates import BEGINS_WORK, IGNORED_WHEN_IDLE, WHOLE_STATEMENTS, Fate
 from holdfast.proxy.lane import Lane
 from holdfast.proxy.limits import HELD_BYTES_MAX
+from holdfast.proxy.preflight import PreflightPath
 from holdfast.proxy.server import ServerConnection
 from holdfast.proxy.sharing import Share
 from holdfast.wire import messages as m
@@ -41,11 +41,11 @@ if TYPE_CHECKING:
 log = structlog.get_logger(__name__)
 
 
-class Relay(Entry):
+class Relay(PreflightPath):
     """A session between a logged-in client and the server of the moment: the full way."""
 
     __slots__ = (
-        *("_is_forwarding", "_is_over", "_lost_transaction", "_translation", "_withheld"),
+        *("_is_forwarding", "_is_over", "_lost_transaction", "_withheld"),
         *("_reads", "_verifying", "process_id", "secret"),
     )
 
@@ -57,7 +57,6 @@ class Relay(Entry):
         self._refusal: m.Report | None = None
         self._is_over = False
         self._is_forwarding = False  # the message that continues goes to the server
-        self._translation = b""  # what goes to the server in place of the message at hand
         self._withheld = b""  # said by a server that may not be the primary any more
         self._verifying: ServerConnection | None = None  # its response is withheld until its commit is verified
         self._lost_transaction: str | None = None  # why it was lost; its owner does not know yet
@@ -151,7 +150,7 @@ class Relay(Entry):
             self._sent_s = time.monotonic()
         if data:
             self._note_asked(data)
-        if self._attaching is not None or self._inspection is not None:
+        if self._attaching is not None or self._inspection is not None or self._stall is not None:
             self._client_cutter.hold(data)
             if self._client_cutter.waiting_bytes > HELD_BYTES_MAX:
                 self._client.pause_reading(True)
@@ -181,6 +180,11 @@ class Relay(Entry):
             begin = end
             if fate is Fate.END:
                 self.end(self._last_word)
+                return
+            if fate is Fate.STALL:
+                own, self._translation = self._translation, b""
+                self._client_cutter.push_back(buffer[end : frames[-1][2]])
+                self._to_server(own)
                 return
             if fate is Fate.WAIT or fate is Fate.QUEUE:
                 self._client_cutter.push_back(buffer[start : frames[-1][2]])
@@ -230,6 +234,14 @@ class Relay(Entry):
             if fate is not Fate.FORWARD:
                 return fate
             self._note_beginning()
+            if self.current is not None and (self._share is not None or self._state.stale) and kind != m.EXECUTE:
+                fate = self._verify_shape(buffer[start:end], self.current.held)
+                if fate is not Fate.FORWARD:
+                    return fate
+        return self._forward(kind, buffer, start, end)
+
+    def _forward(self, kind: int, buffer: bytes, start: int, end: int) -> Fate:
+        self._is_own_batch = False
         guarded = self._only_read(kind, buffer, start) if self._repeat is not None else None
         owed = self._requests.read(kind, buffer, start, end)
         self._record(kind, owed, buffer, start)
@@ -247,6 +259,8 @@ class Relay(Entry):
             self._translation, owed = guarded.data + own, guarded.owed
         if guarded is None or not guarded.is_whole:
             self._ledger.sent(kind, owed)
+        if owed is not None and kind in (m.PARSE, m.DESCRIBE):
+            self._record_shape(owed, buffer, start, end)
         self._is_forwarding = True
         return Fate.FORWARD
 
@@ -513,6 +527,11 @@ class Relay(Entry):
             self.settle()
         if self._state.own:
             self._client.heed(self)
+        if self._stall is not None and self._ledger.head is None:
+            self._end_stall(self._stall)
+            self._resume()
+        elif self._state.prepared_by_sql and self._ledger.is_idle and self._is_in_order():
+            self._record_sql_shapes()
 
     # loss
 
@@ -524,6 +543,16 @@ class Relay(Entry):
             self._lose(reason)
 
     def _lose(self, reason: str, *, commit_unconfirmed: bool = False) -> None:
+        stall, repeat = self._stall, self._repeat
+        if stall is not None:
+            self._abandon_stall(stall)
+        self._report_loss(reason, commit_unconfirmed=commit_unconfirmed)
+        if stall is not None:
+            if repeat is not None and not repeat.is_sent:
+                self._repeat = repeat  # the retry must still be read-only
+            self._resume()
+
+    def _report_loss(self, reason: str, *, commit_unconfirmed: bool) -> None:
         server, self.current = self.current, None
         self._withheld = b""
         if server is None:

@@ -30,6 +30,7 @@ from holdfast.wire.commit_settings import FLAGS_SQL, scan_settings
 from holdfast.wire.frames import FrameCutter
 from holdfast.wire.loss import SERVER_GONE
 from holdfast.wire.scram import AuthenticationFailed, ScramClient
+from holdfast.wire.shapes import PLACEHOLDER, compute_shape
 from holdfast.wire.state import ReplayStep
 
 CHECK: Final = (
@@ -112,6 +113,7 @@ class ServerConnection(Link, asyncio.Protocol):
         self._cutter = FrameCutter()
         self._frames: deque[tuple[int, bytes]] = deque()
         self._waiter: asyncio.Future[None] | None = None
+        self._shape = b""  # of the statement described last
         self._silence = Silence()
         self._next_look: asyncio.TimerHandle | None = None
 
@@ -335,14 +337,24 @@ class ServerConnection(Link, asyncio.Protocol):
             self.position = Lsn.parse(position.decode())
 
     async def replay(self, steps: Sequence[ReplayStep]) -> set[bytes]:
-        """Make this server's session another one; returns the prepared statements that failed.
+        """Make this server's session another one; returns the stale statements, which get a placeholder.
 
         Raises ServerUnavailable, or ServerRefused if a setting cannot be restored.
         """
-        forgotten: set[bytes] = set()
+        # Steps after the last statement may leave a failed transaction, in which no placeholder can be prepared.
+        split = max((index + 1 for index, step in enumerate(steps) if step.name is not None), default=0)
+        stale = await self._run_steps(steps[:split]) if split else set()
+        placeholders = [m.close_statement(name) + m.parse(name, PLACEHOLDER) + m.SYNC_MESSAGE for name in stale]
+        await self._run_steps([*map(ReplayStep, placeholders), *steps[split:]])
+        return stale
+
+    async def _run_steps(self, steps: Sequence[ReplayStep]) -> set[bytes]:
+        stale: set[bytes] = set()
         self.write(b"".join(step.message for step in steps))
         for step in steps:
             _, report = await self._answer()
+            if step.name is not None and step.shape and step.shape != self._shape:
+                stale.add(step.name)
             if report is None or step.may_fail:
                 continue
             if step.name is None:
@@ -354,8 +366,8 @@ class ServerConnection(Link, asyncio.Protocol):
                         hint="Connect again.",
                     )
                 )
-            forgotten.add(step.name)
-        return forgotten
+            stale.add(step.name)
+        return stale
 
     async def ask(self, sql: str, *values: str) -> list[list[bytes | None]]:
         """Ask a question of the proxy's own; returns the rows. Raises ServerUnavailable, also for an error."""
@@ -372,6 +384,7 @@ class ServerConnection(Link, asyncio.Protocol):
     async def _answer(self) -> tuple[list[list[bytes | None]], m.Report | None]:
         rows: list[list[bytes | None]] = []
         report: m.Report | None = None
+        parameters = b""
         while True:
             kind, body = await self._next()
             if kind == m.READY_FOR_QUERY:
@@ -379,6 +392,10 @@ class ServerConnection(Link, asyncio.Protocol):
                 return rows, report
             if kind == m.DATA_ROW:
                 rows.append(m.read_data_row(body))
+            elif kind == m.PARAMETER_DESCRIPTION:
+                parameters = body
+            elif parameters and kind in (m.ROW_DESCRIPTION, m.NO_DATA):
+                self._shape = compute_shape(parameters, body)
             elif kind == m.ERROR:
                 report = m.read_report(body)
                 if report.is_fatal:

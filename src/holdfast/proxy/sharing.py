@@ -18,7 +18,7 @@ class Share:
 
     def __init__(self, pool: Pool, application_name: str) -> None:
         self.pool = pool
-        self.names = SharedNames(pool.outdated)
+        self.names = SharedNames()
         self._application_name = sys.intern(application_name)  # nearly all have one and the same
 
     def steps(self, state: SessionState, server: ServerConnection, status: int) -> list[ReplayStep]:
@@ -69,7 +69,7 @@ class Share:
 
     def has(self, state: SessionState, server: ServerConnection) -> None:
         """The session has the connection, and its state is on it."""
-        self.names.attached(server.held)
+        self.names.attached()
         self._note(state, server)
 
     @staticmethod

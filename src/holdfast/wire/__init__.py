@@ -13,6 +13,7 @@
     hazards    database objects that may change session state
     activity   statements that are not verified yet, and the schedule of catalog checks
     inspection queries for the catalog and for a session's state
+    shapes     parameter and result types of prepared statements
     loss       what a client is told when its server connection is lost
 
 Facts about messages are from the PostgreSQL manual, chapter "Frontend/Backend Protocol".

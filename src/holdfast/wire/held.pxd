@@ -9,13 +9,14 @@ cdef class Held:
     cdef public object process_id
     cdef public dict settings
     cdef public dict prepared
-    cdef public Py_ssize_t outdated_seen
     cdef public double unchecked_s
 
 
 cdef class Kept:
     cdef public dict settings
     cdef public dict prepared
+    cdef public dict shapes
+    cdef public frozenset stale
     cdef public bytes noted
     cdef public frozenset pins
     cdef public frozenset prepared_by_sql
@@ -27,3 +28,5 @@ cdef class Kept:
     cdef bytes mark_now(self)
 
     cdef bint has_all_on(self, Held held) except -1
+
+    cdef _forget_shape(self, bytes name)

@@ -21,13 +21,11 @@ class Held:
         """Of the server's process."""
         self.settings: dict[str, str] = {}
         """As `Kept.settings`."""
-        self.prepared: dict[bytes, None] = {}
-        """Shared names of statements that are there for certain, in the order of their last use once
-        they are many."""
+        self.prepared: dict[bytes, bytes] = {}
+        """Shared name → shape (`wire.shapes`) of the statements that are there for certain, in the order of their
+        last use once they are many."""
         self.unchecked_s = 0.0
         """Monotonic time of the last transaction that was not followed by a catalog check; 0 if there was none."""
-        self.outdated_seen = 0
-        """How many findings of `sharing.Outdated` it was told."""
 
 
 class Kept:
@@ -38,7 +36,7 @@ class Kept:
 
     __slots__ = (
         *("_settings_mark", "_taint", "_uncommitted", "has_reset_name", "noted", "pins", "prepared", "prepared_by_sql"),
-        "settings",
+        *("settings", "shapes", "stale"),
     )
 
     def __init__(self) -> None:
@@ -48,6 +46,10 @@ class Kept:
         self.pins: frozenset[Pin] = NONE
         self.prepared_by_sql: frozenset[bytes] = NONE
         """Those of ``prepared`` that a PREPARE made."""
+        self.shapes: dict[bytes, bytes] = {}
+        """Name of a prepared statement → its shape when the client prepared it (`wire.shapes`)."""
+        self.stale: frozenset[bytes] = NONE
+        """Statements that could not be replayed with their shape; the server has a placeholder for each."""
         self.noted: bytes | None = None
         """The Parse by which the fast way (`flight`) last saw a statement made, unless anything has changed since."""
         self.has_reset_name = False
@@ -86,6 +88,8 @@ class Kept:
         """ParseComplete for a message that made the statement ``name``."""
         self.noted = None
         self.prepared[name] = parse
+        if self.shapes or self.stale:
+            self._forget_shape(name)
 
     def closed(self, name: bytes) -> None:
         """CloseComplete for a statement."""
@@ -93,3 +97,9 @@ class Kept:
         if self.prepared:
             self.prepared.pop(name, None)
             self.prepared_by_sql -= {name}
+            self._forget_shape(name)
+
+    def _forget_shape(self, name: bytes) -> None:
+        self.shapes.pop(name, None)
+        if name in self.stale:
+            self.stale -= {name}

@@ -71,6 +71,21 @@ def query(sql: str | bytes) -> bytes:
     return message(QUERY, (sql.encode() if isinstance(sql, str) else sql) + b"\0")
 
 
+def parse(name: bytes, definition: bytes) -> bytes:
+    """Build a Parse; ``definition`` is the zero-terminated text followed by the parameter types."""
+    return message(PARSE, name + b"\0" + definition)
+
+
+def describe_statement(name: bytes) -> bytes:
+    """Build a Describe for a prepared statement."""
+    return message(DESCRIBE, b"S" + name + b"\0")
+
+
+def close_statement(name: bytes) -> bytes:
+    """Build a Close for a prepared statement."""
+    return message(CLOSE, b"S" + name + b"\0")
+
+
 SYNC_MESSAGE: Final = message(SYNC)
 
 

@@ -160,6 +160,7 @@ class Owed:
         "body",
         "called",
         "completed",
+        "describes",
         "drops",
         "is_guard",
         "is_hidden",
@@ -169,6 +170,7 @@ class Owed:
         "makes",
         "name",
         "reply",
+        "shape",
         "sql",
         "token",
         "uses",
@@ -200,6 +202,9 @@ class Owed:
         self.drops = drops
         self.uses: bytes | None = None
         self.called = b""
+        self.describes: tuple[bytes | None, bytes | None] | None = None
+        """For a Describe that yields a ``shape``: the client's name and the shared name to record it under."""
+        self.shape = b""
         self.is_guard = is_guard
         self.is_plain = is_plain
         self.is_kept = False

@@ -16,6 +16,7 @@ from holdfast.wire import messages as m
 from holdfast.wire.flight import Flight
 from holdfast.wire.frames import HEADER_BYTES, FrameCutter
 from holdfast.wire.held import Held
+from holdfast.wire.shapes import build_definition, compute_shape
 from holdfast.wire.sharing import PREPARED_MAX
 from holdfast.wire.state import ReplayStep, SessionState
 
@@ -55,6 +56,8 @@ class Sent:
     """The prepared statement that the standby has then,"""
     closes: bytes | None = None
     """and the one that it has not any more, because there were as many as may be."""
+    shape: bytes = b""
+    """The shape that the statement must have, if one of the completions describes it."""
 
 
 def read_batch(flight: Flight, state: SessionState, held: Held, application_name: str) -> Sent | None:
@@ -75,29 +78,31 @@ def _translated(flight: Flight, state: SessionState, held: Held) -> Sent | None:
     """The batch with the names that the standby knows, after what makes sure that it does."""
     data = flight.data
     if flight.is_simple or flight.parse_end:
-        is_kept = bool(flight.parse_end) and flight.name != _UNNAMED  # it is to be there for the next batch, too
+        is_kept = bool(flight.parse_end) and (flight.name != _UNNAMED or not flight.bind_end)  # for a later batch
         return None if is_kept else Sent(data, 0, 0)
     parse = state.prepared.get(flight.name)
     if parse is None or parse[0] != m.PARSE:
         return None
-    tail = parse[HEADER_BYTES + 1 + len(flight.name) :]
+    shape = state.shapes.get(flight.name, b"")
+    tail = build_definition(parse, shape)
     if flight.name == _UNNAMED:
-        return Sent(m.message(m.PARSE, b"\0" + tail) + data, 0, 1)
-    name = b"holdfast_" + blake2b(tail + state.mark, digest_size=16).hexdigest().encode()
+        before = _prepare(_UNNAMED, tail, shape)
+        return Sent(b"".join(before) + data, 0, len(before), shape=shape)
+    name = b"holdfast_" + blake2b(tail + state.mark + shape, digest_size=16).hexdigest().encode()
     bind_body = data[flight.bind_at + HEADER_BYTES + len(flight.portal) + 1 + len(flight.name) : flight.bind_end]
     bind = m.message(m.BIND, flight.portal + b"\0" + name + bind_body)
     batch = data[: flight.bind_at] + bind + data[flight.bind_end :]
     if name in held.prepared:
         return Sent(batch, 0, 0, name)
     closes = next(iter(held.prepared)) if len(held.prepared) >= PREPARED_MAX else None
-    before = [_close(name), m.message(m.PARSE, name + b"\0" + tail)]
+    before = [m.close_statement(name), *_prepare(name, tail, shape)]
     if closes is not None:
-        before.insert(0, _close(closes))
-    return Sent(b"".join(before) + batch, 0, len(before), name, closes)
+        before.insert(0, m.close_statement(closes))
+    return Sent(b"".join(before) + batch, 0, len(before), name, closes, shape)
 
 
-def _close(name: bytes) -> bytes:
-    return m.message(m.CLOSE, b"S" + name + b"\0")
+def _prepare(name: bytes, definition: bytes, shape: bytes) -> list[bytes]:
+    return [m.parse(name, definition), *([m.describe_statement(name)] if shape else [])]
 
 
 def note(held: Held, state: SessionState, application_name: str, made: bytes | None) -> None:
@@ -108,7 +113,7 @@ def note(held: Held, state: SessionState, application_name: str, made: bytes | N
         if made not in held.prepared and len(held.prepared) >= PREPARED_MAX:
             del held.prepared[next(iter(held.prepared))]
         held.prepared.pop(made, None)
-        held.prepared[made] = None
+        held.prepared[made] = b""
 
 
 def are_alike(parameters: dict[str, str], reported: dict[str, str]) -> bool:
@@ -141,6 +146,7 @@ class Readback:
         """What changed while the session's settings were told."""
         self._readies = sent.readies
         self._completions = sent.completions
+        self._shape, self._parameter_types = sent.shape, b""
         self._cutter = FrameCutter()  # whole messages: what the primary may say meanwhile does not come inside of one
         self._kept: list[bytes] = []
         self._kept_bytes = 0
@@ -186,6 +192,12 @@ class Readback:
                 self._fail(is_unfit=True)
             return True
         if self._completions:
+            if kind == m.PARAMETER_DESCRIPTION:
+                self._parameter_types = buffer[start + HEADER_BYTES : end]
+            elif kind in (m.ROW_DESCRIPTION, m.NO_DATA):
+                self._completions -= 1
+                if compute_shape(self._parameter_types, buffer[start + HEADER_BYTES : end]) != self._shape:
+                    self._fail()  # the standby may only be behind, so the primary decides
             self._completions -= kind in (m.PARSE_COMPLETE, m.CLOSE_COMPLETE)
             return kind != m.ERROR and kind != m.READY_FOR_QUERY
         return False

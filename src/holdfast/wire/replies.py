@@ -11,6 +11,7 @@ from holdfast.wire.held import Held
 from holdfast.wire.owed import Ledger, Owed, Reply, Step
 from holdfast.wire.parameters import Parameters, shared
 from holdfast.wire.requests import Requests
+from holdfast.wire.shapes import CHANGED_ERROR, CHANGED_MARKER, UNMATCHABLE, compute_shape, is_changed
 from holdfast.wire.sharing import SharedNames
 from holdfast.wire.state import Dropped, SessionState
 
@@ -131,6 +132,8 @@ class Replies:
                 continue
             head = ledger.head
             step = ledger.received(kind)
+            if head is not None and head.describes is not None:
+                self._note_shape(head, kind, buffer[start + 5 : end])
             if step is Step.GOES_ON:
                 if head is not None and head.is_hidden:
                     out += buffer[begin:start]
@@ -169,6 +172,19 @@ class Replies:
                         begin = end
         return out + buffer[begin:end] if out else buffer[begin:end]
 
+    def _note_shape(self, head: Owed, kind: int, body: bytes) -> None:
+        name, shared_name = head.describes or (None, None)
+        if kind == m.PARAMETER_DESCRIPTION:
+            head.shape = body
+        elif kind in (m.ROW_DESCRIPTION, m.NO_DATA):
+            head.shape = compute_shape(head.shape, body)
+            if name is not None:
+                self._state.shapes[name] = head.shape
+            if shared_name is not None:
+                self._held.prepared[shared_name] = head.shape
+        elif kind == m.ERROR and name is not None and is_changed(m.read_report(body)):
+            self._state.shapes[name] = UNMATCHABLE
+
     def _failed(self, head: Owed, error: bytes) -> None:
         """What was owed ended with an error."""
         if head.is_guard:
@@ -186,6 +202,8 @@ class Replies:
         behind = self.ledger.head
         if head.is_hidden and not head.is_guard and behind is not None and behind.is_hidden:
             return b""  # the client's own message comes behind that, and fails by itself
+        if (head.is_hidden or self._state.stale) and CHANGED_MARKER in message:
+            return CHANGED_ERROR
         if head.uses is not None:
             return m.message(m.ERROR, message[5:].replace(head.uses, head.called))
         return message
@@ -243,6 +261,6 @@ class Replies:
         if head.drops is not None:
             prepared.pop(head.drops, None)
         if head.makes is not None:
-            prepared[head.makes] = None
+            prepared[head.makes] = b""
         if dropped is not None:
             names.dropped(dropped, self._held)

@@ -11,16 +11,7 @@ cdef _note_use(Held held, bytes shared)
 
 
 @cython.final
-cdef class Outdated:
-    cdef dict _found
-    cdef public Py_ssize_t count
-
-    cpdef leave_out(self, Held held)
-
-
-@cython.final
 cdef class SharedNames:
-    cdef Outdated _outdated
     cdef public dict _made
     cdef public dict _told
     cdef public bint _unnamed_is_there
@@ -33,12 +24,12 @@ cdef class SharedNames:
     cdef bytes _last_shared
     cdef bytes _changing
 
-    cpdef attached(self, Held held)
+    cpdef attached(self)
 
     cpdef settled(self, dict prepared)
 
     @cython.locals(name_at=Py_ssize_t, tail=bytes, shared=bytes)
-    cpdef bytes translate_at_once(self, Flight flight, Held held, bytes mark)
+    cpdef bytes translate_at_once(self, Flight flight, Held held, bytes mark, dict shapes)
 
     cpdef sent_at_once(self, Flight flight, Held held, bytes mark, bint is_new)
 

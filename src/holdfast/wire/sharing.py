@@ -20,6 +20,7 @@ from holdfast.wire.flight import Flight
 from holdfast.wire.frames import HEADER_BYTES
 from holdfast.wire.held import Held
 from holdfast.wire.owed import Ledger, Owed, Reply
+from holdfast.wire.shapes import is_changed
 from holdfast.wire.sql import LONG_BYTES, split_statements
 from holdfast.wire.state import Dropped
 
@@ -43,9 +44,6 @@ _changes = itertools.count(1)
 _MAY_NAME_A_STATEMENT: Final = frozenset((m.QUERY, m.PARSE, m.BIND, m.DESCRIBE, m.CLOSE))
 
 
-_OUTDATED: Final = ("0A000", "RevalidateCachedQuery")
-"""SQLSTATE and routine of *cached plan must not change result type*."""
-
 _GONE: Final = "26000"
 """SQLSTATE of a prepared statement that does not exist: a function or a block has taken all of them away."""
 
@@ -68,48 +66,18 @@ class _Translation:
     """By the client, as in `Owed`."""
 
 
-class Outdated:
-    """The statements of a pool whose results have changed, by an ALTER TABLE, since connections were told of them.
-
-    PostgreSQL refuses them from then on. One session meets that; before any other uses a connection, they are taken
-    for unknown there, so that they are made again.
-    """
-
-    def __init__(self) -> None:
-        self._found: dict[bytes, int] = {}
-        self.count = 0
-
-    def found(self, shared: bytes) -> None:
-        """It was refused on one connection."""
-        self.count += 1
-        self._found.pop(shared, None)
-        self._found[shared] = self.count
-        if len(self._found) > PREPARED_MAX:
-            del self._found[next(iter(self._found))]
-
-    def leave_out(self, held: Held) -> None:
-        """Of a connection on which nothing is under way."""
-        if held.outdated_seen == self.count:
-            return
-        for shared, number in self._found.items():
-            if number > held.outdated_seen:
-                held.prepared.pop(shared, None)
-        held.outdated_seen = self.count
-
-
 class SharedNames:
     """One client's prepared statements, by its own names."""
 
     __slots__ = (
-        *("_changing", "_last_mark", "_last_shared", "_last_tail", "_made", "_mark", "_outdated", "_told"),
+        *("_changing", "_last_mark", "_last_shared", "_last_tail", "_made", "_mark", "_told"),
         *("_unnamed_is_there", "is_unsure"),
         *("has_made", "is_supposed"),
     )
 
-    def __init__(self, outdated: Outdated | None = None) -> None:
-        self._outdated = outdated or Outdated()
+    def __init__(self) -> None:
         self._made: dict[bytes, bytes] = {}  # its name → the rest of its Parse: text and types
-        self._told: dict[bytes, None] = {}  # names that were told to the server in this batch
+        self._told: dict[bytes, bytes] = {}  # shared name → client's name, of statements prepared in this batch
         self._unnamed_is_there = False
         self.is_supposed = False
         """What was sent since `settled` may have failed."""
@@ -120,10 +88,8 @@ class SharedNames:
         self._mark = self._last_tail = self._last_mark = self._last_shared = b""
         self._changing = b""  # the mark of what is sent while a change of settings is under way
 
-    def attached(self, held: Held) -> None:
+    def attached(self) -> None:
         """The client has another server connection."""
-        if held.outdated_seen != self._outdated.count:
-            self._outdated.leave_out(held)
         if self._told:
             self._told.clear()
         self._unnamed_is_there = False
@@ -149,9 +115,7 @@ class SharedNames:
 
         ``mark`` is `SessionState.mark`. Raises ProtocolViolation.
         """
-        if self._changing and ledger.head is None:
-            self._changing = b""  # `SessionState.mark` knows of it by now
-        self._mark = self._changing or mark
+        self._update_mark(ledger, mark)
         if kind == m.SYNC:  # what was told before it may have failed, and then the server has what another client told
             self._told.clear()
             self._unnamed_is_there = False
@@ -175,7 +139,29 @@ class SharedNames:
             owed.uses, owed.called = translation.uses, translation.called
         return b"".join(told for told, _ in translation.before) + translation.message
 
-    def translate_at_once(self, flight: Flight, held: Held, mark: bytes) -> bytes | None:
+    def _update_mark(self, ledger: Ledger, mark: bytes) -> None:
+        if self._changing and ledger.head is None:
+            self._changing = b""  # `SessionState.mark` knows of it by now
+        self._mark = self._changing or mark
+
+    def is_ready(self, name: bytes, shape: bytes, held: Held, ledger: Ledger, mark: bytes) -> bool:
+        """Tell whether the client's statement can be used on this connection without verifying its ``shape``."""
+        tail = self._made.get(name)
+        if tail is None or name == _UNNAMED:
+            return tail is None or self._unnamed_is_there
+        self._update_mark(ledger, mark)
+        shared = self._shared(tail)
+        return self._told.get(shared) == name or held.prepared.get(shared) == shape
+
+    def prepare_again(self, name: bytes, definition: bytes, held: Held) -> tuple[bytes, list[_Before]]:
+        """Return the server's name for a statement that failed `is_ready`, and the messages that prepare it."""
+        if name == _UNNAMED:
+            self._unnamed_is_there = True
+            return name, [(m.parse(name, definition), Owed(Reply.PARSE, is_hidden=True))]
+        shared = self._gone(self._made[name], held)
+        return shared, self._prepare(shared, name, definition, held)
+
+    def translate_at_once(self, flight: Flight, held: Held, mark: bytes, shapes: dict[bytes, bytes]) -> bytes | None:
         """What `send` makes of a common batch, if the server needs to be told nothing before it; nothing is noted.
 
         None: `send` must be asked.
@@ -192,7 +178,8 @@ class SharedNames:
         else:
             shared = _shared_name(tail, mark) if len(tail) <= _TAIL_BYTES_MAX else _long_name(tail, mark)
             self._last_tail, self._last_mark, self._last_shared = tail, mark, shared
-        if shared not in held.prepared:
+        shape = held.prepared.get(shared)
+        if shape is None or shape != shapes.get(flight.name, shape):
             return None
         flight.shared = shared
         name_at = flight.bind_at + HEADER_BYTES + len(flight.portal) + 1
@@ -239,10 +226,9 @@ class SharedNames:
 
     def failed(self, shared: bytes, report: m.Report, held: Held) -> None:
         """What used a statement has failed."""
-        if (report.sqlstate, report.routine) == _OUTDATED:
+        if is_changed(report):
             held.prepared.pop(shared, None)
-            self._outdated.found(shared)
-        elif report.sqlstate == _GONE:
+        elif report.sqlstate == _GONE and shared.startswith(_PREFIX):
             held.prepared.clear()
 
     def _translate(self, kind: int, message: bytes, held: Held) -> _Translation | None:
@@ -265,8 +251,8 @@ class SharedNames:
 
     def _parsed(self, name: bytes, tail: bytes, held: Held) -> _Translation | None:
         if name != _UNNAMED and name in self._made and not self.is_unsure:
-            shared, before = self._ensure(tail, held)  # made twice, so that the server refuses this one
-            return _Translation(_parse(shared, tail), before, uses=shared, called=name)
+            shared, before = self._ensure(name, tail, held)  # made twice, so that the server refuses this one
+            return _Translation(m.parse(shared, tail), before, uses=shared, called=name)
         sql = tail[: tail.find(b"\0")]
         before = []
         if (own := self._deallocated_by(sql)) is not None:
@@ -275,12 +261,12 @@ class SharedNames:
         self._made[name], self.is_supposed, self.has_made = tail, True, True
         if name == _UNNAMED:
             self._unnamed_is_there = True
-            return _Translation(_parse(name, tail), before) if own is not None else None
+            return _Translation(m.parse(name, tail), before) if own is not None else None
         shared = self._shared(tail)
         held.prepared.pop(shared, None)
         before += self._room(held)
-        self._told[shared] = None
-        return _Translation(_parse(shared, tail), (*before, _close(shared)), makes=shared)
+        self._told[shared] = name
+        return _Translation(m.parse(shared, tail), (*before, _close(shared)), makes=shared)
 
     def _executed(self, owed: Owed, held: Held) -> None:
         """A DEALLOCATE of the client's statements may be on its way."""
@@ -301,15 +287,15 @@ class SharedNames:
         if tail is None:
             return _unknown(kind, head, name, rest)
         if name != _UNNAMED:
-            shared, before = self._ensure(tail, held)
+            shared, before = self._ensure(name, tail, held)
             return _Translation(m.message(kind, head + shared + b"\0" + rest), before, uses=shared, called=name)
         if self._unnamed_is_there:
             return None
         self._unnamed_is_there = True
-        made_again = (_parse(_UNNAMED, tail), Owed(Reply.PARSE, is_hidden=True))
+        made_again = (m.parse(_UNNAMED, tail), Owed(Reply.PARSE, is_hidden=True))
         return _Translation(m.message(kind, head + b"\0" + rest), (made_again,))
 
-    def _ensure(self, tail: bytes, held: Held) -> tuple[bytes, list[_Before]]:
+    def _ensure(self, name: bytes, tail: bytes, held: Held) -> tuple[bytes, list[_Before]]:
         """The shared name of a statement, and what makes sure that the server has it."""
         shared = self._shared(tail)
         if shared in held.prepared:
@@ -317,9 +303,12 @@ class SharedNames:
             return shared, []
         if shared in self._told:
             return shared, []
-        self._told[shared] = None
-        made = _parse(shared, tail), Owed(Reply.PARSE, is_hidden=True, makes=shared)
-        return shared, [_close(shared), *self._room(held), made]
+        return shared, self._prepare(shared, name, tail, held)
+
+    def _prepare(self, shared: bytes, name: bytes, definition: bytes, held: Held) -> list[_Before]:
+        self._told[shared] = name
+        made = m.parse(shared, definition), Owed(Reply.PARSE, is_hidden=True, makes=shared)
+        return [_close(shared), *self._room(held), made]
 
     def _room(self, held: Held) -> list[_Before]:
         """What makes room on the server for one more: those that were used longest ago go."""
@@ -344,7 +333,7 @@ class SharedNames:
         """The DEALLOCATE of one of the client's statements, and what makes sure that it finds something."""
         shared = self._shared(self._made[own])
         there = shared in held.prepared or shared in self._told
-        before = [] if there else [_close(shared), (_parse(shared, _ANYTHING), Owed(Reply.PARSE, is_hidden=True))]
+        before = [] if there else [_close(shared), (m.parse(shared, _ANYTHING), Owed(Reply.PARSE, is_hidden=True))]
         self.is_supposed = True
         return b"DEALLOCATE " + shared, before
 
@@ -372,8 +361,7 @@ class SharedNames:
 
 def _note_use(held: Held, shared: bytes) -> None:
     if len(held.prepared) >= ORDERED_FROM:
-        del held.prepared[shared]
-        held.prepared[shared] = None
+        held.prepared[shared] = held.prepared.pop(shared)
 
 
 def _name_of(tail: bytes, mark: bytes) -> bytes:
@@ -413,13 +401,11 @@ def _tail_of(name: bytes, parse: bytes) -> bytes:
 
 def _unknown(kind: int, head: bytes, name: bytes, rest: bytes) -> _Translation | None:
     """The server says that there is no such statement, also if the name is that of somebody else's there."""
-    if name and not name.startswith(_PREFIX):
+    if name == _UNNAMED:
+        return _Translation(m.message(kind, head + b"\0" + rest), (_close(name),))
+    if not name.startswith(_PREFIX):
         return None
-    return _Translation(m.message(kind, head + b"no_" + name + b"\0" + rest))
-
-
-def _parse(name: bytes, tail: bytes) -> bytes:
-    return m.message(m.PARSE, name + b"\0" + tail)
+    return _Translation(m.message(kind, head + b"no_" + name + b"\0" + rest), uses=b"no_" + name, called=name)
 
 
 def _close(name: bytes) -> _Before:

@@ -139,6 +139,11 @@ def end_of_comment(sql: str, position: int) -> int:
     return position
 
 
+def text_after(sql: bytes, word: str) -> bytes:
+    """Return the text after the first unquoted occurrence of a lower-case keyword; empty if there is none."""
+    return next((sql[end:] for token, _, end in _tokens(sql.decode("latin-1")) if token == (Kind.WORD, word)), b"")
+
+
 def split_statements(sql: bytes) -> tuple[Statement, ...]:
     """The statements of a simple Query, in the order in which the server completes them; empty ones are left out."""
     return _remembered(sql) if len(sql) <= LONG_BYTES else _split(sql)

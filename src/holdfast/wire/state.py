@@ -13,6 +13,7 @@ from holdfast.wire.frames import HEADER_BYTES
 from holdfast.wire.held import NONE, Held, Kept
 from holdfast.wire.own import PREFIX
 from holdfast.wire.script import Script, code_of, texts_of
+from holdfast.wire.shapes import build_definition
 from holdfast.wire.sql import LONG_BYTES, Control, Kind, Statement, control_of, savepoint_of, split_statements
 from holdfast.wire.startup import Login
 
@@ -32,13 +33,14 @@ _ABOUT_TRANSACTIONS: Final = frozenset(
 class ReplayStep:
     """One thing to send to a fresh server before the client's next statement.
 
-    ``name`` is the prepared statement that it makes, if any: if that fails the name is forgotten, and the client is
-    told by the server when it uses it. ``may_fail`` steps are meant to.
+    ``name`` is the prepared statement that it makes, if any. The statement is stale if the step fails, or
+    describes another ``shape`` than the given one. ``may_fail`` steps are meant to.
     """
 
     message: bytes
     name: bytes | None = None
     may_fail: bool = False
+    shape: bytes = b""
 
 
 @dataclass(slots=True)
@@ -53,12 +55,14 @@ class Dropped:
 class SessionState(Kept):
     """The part of a session that its server keeps and that another server must be told again."""
 
-    __slots__ = ("_cursors", "_dropped", "_script", "has_run_ddl", "own")
+    __slots__ = ("_cursors", "_dropped", "_script", "has_run_ddl", "own", "substituted")
 
     def __init__(self) -> None:
         super().__init__()
         self.own: dict[str, str] = {}
         """As ``settings``, those that are meant for the proxy (`wire.own`): no other server needs to be told."""
+        self.substituted: frozenset[bytes] = NONE
+        """Statements that were stale on this server. It lists them as protocol-level, even if PREPARE made them."""
         self.has_run_ddl = False
         """A permanent object was created or altered; reset by the reader."""
         self._dropped = Dropped()
@@ -167,7 +171,7 @@ class SessionState(Kept):
         prepared = {name for kind, name, _ in rows if kind == b"prepared"}
         if prepared - self.prepared_by_sql:
             pins.add(Pin.PREPARED)
-        self._drop_prepared(self.prepared_by_sql - prepared)
+        self._drop_prepared(self.prepared_by_sql - prepared - self.substituted)
         initial = {
             "application_name": login.parameters.get("application_name", "").encode(errors="surrogateescape"),
             "session authorization": login.user.encode(errors="surrogateescape"),
@@ -235,7 +239,7 @@ class SessionState(Kept):
                 self.pins -= {effect.pin}
             case Verb.PREPARE:
                 name = effect.key.encode("latin-1")
-                self.prepared[name] = m.query(effect.sql.encode("latin-1"))
+                self.parsed(name, m.query(effect.sql.encode("latin-1")))
                 self.prepared_by_sql |= {name}
             case Verb.DEALLOCATE:
                 self._drop_prepared([effect.key.encode("latin-1")])
@@ -297,8 +301,16 @@ class SessionState(Kept):
         return [ReplayStep(m.query(sql.encode("latin-1"))) for sql in self.settings.values()]
 
     def _prepared_steps(self, names: Iterable[bytes]) -> list[ReplayStep]:
-        messages = [(name, self.prepared[name]) for name in names]
-        return [ReplayStep(msg if msg[0] == m.QUERY else msg + m.SYNC_MESSAGE, name) for name, msg in messages]
+        steps = []
+        for name in sorted(names, key=lambda name: not name):  # a Query would drop the unnamed statement
+            message, shape = self.prepared[name], self.shapes.get(name, b"")
+            parse = b"" if message[0] == m.QUERY else m.parse(name, build_definition(message, shape))
+            if not parse:
+                steps.append(ReplayStep(message, name))
+            if parse or shape:
+                describe = m.describe_statement(name) if shape else b""
+                steps.append(ReplayStep(parse + describe + m.SYNC_MESSAGE, name, shape=shape))
+        return steps
 
 
 def _build_set(name: bytes, value: bytes) -> str:
