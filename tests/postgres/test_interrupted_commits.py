@@ -75,7 +75,8 @@ async def setup(lab: Lab, tmp_path: Path, request: pytest.FixtureRequest) -> Asy
     await primary.set_quorum(quorum)
     await lab.until(primary, lambda view: view.names_taken and view.synchronous_names == str(quorum))
 
-    async def report(_: web.Request) -> web.Response:
+    async def report(request: web.Request) -> web.Response:
+        assert request.headers["Authorization"] == "Bearer reader"
         return web.Response(text=(await primary.commit_waits.sample()).model_dump_json())
 
     app, port, cluster = web.Application(), free_port(), Cluster(tmp_path)

@@ -67,7 +67,9 @@ class Cluster:
         if not users_file.exists():
             users_file.write_text(f'{USER} "{PASSWORD}"\ntrusted anything\n')
             users_file.chmod(0o600)
+        (token_file := self.tmp_path / "agent-token").write_text("reader")
         values: dict[str, Any] = {
+            "agent_token_file": token_file,
             "write_port": self.write_port,
             "read_port": self.read_port,
             "users_file": users_file,

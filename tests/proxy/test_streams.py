@@ -15,8 +15,9 @@ import pytest
 import pytest_asyncio
 
 from holdfast.proxy.reactor import Reactor
-from holdfast.proxy.streams import ACCEPTS_AT_ONCE, Listener, Stream, connect, listen
+from holdfast.proxy.streams import ACCEPTS_AT_ONCE, Listener, Stream, connect
 from holdfast.proxy.syscalls import READ_BYTES
+from holdfast.runtime.sockets import listen
 from tests.proxy.recorder import HIGH_BYTES, Recorder
 
 

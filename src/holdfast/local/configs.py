@@ -88,6 +88,7 @@ def proxy_settings(layout: Layout, file: ClusterFile, name: str = PROXY) -> Prox
     chosen: dict[str, Any] = {"host": file.address(name)} if file.addresses else {}
     if file.pooling != "session":
         chosen["pooling"] = file.pooling
+    token = "read-token" if layout.secret_file("read-token").exists() else "api-token"  # older clusters have only one
     return ProxySettings(
         cluster=ClusterSettings(name=file.cluster, nodes=file.nodes),
         proxy=ListenerSettings(
@@ -95,6 +96,7 @@ def proxy_settings(layout: Layout, file: ClusterFile, name: str = PROXY) -> Prox
             read_port=file.ports.read,
             api_port=file.ports.proxy_api,
             users_file=layout.users_file,
+            agent_token_file=layout.secret_file(token),
             admin_users=(APP_USER,),
             **chosen,
         ),

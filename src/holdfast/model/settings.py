@@ -306,8 +306,13 @@ class ListenerSettings(_Section):
     api_port: Port | None = Field(
         None, ge=1, le=65535, description="port of the proxy's own /health, /status and /metrics"
     )
+    agent_token_file: Path | None = Field(
+        None,
+        description="file that holds the agents' read token (`api.read_token_file`); "
+        "needed to verify interrupted commits, and by the policy `commit_guard`",
+    )
     hold_max_clients: int = Field(10_000, ge=0, description="clients that may wait for a primary at the same time")
-    max_clients: int = Field(10_000, ge=1, description="client connections that are accepted at the same time")
+    max_clients: int = Field(10_000, ge=1, description="maximum number of authenticated client connections")
     auth: Literal["scram-sha-256", "trust"] = Field("scram-sha-256", description="how clients prove who they are")
     users_file: Path = Field(description="lines of `user password-or-SCRAM-secret`; also used towards the servers")
     auth_user: str | None = Field(

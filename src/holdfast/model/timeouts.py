@@ -8,6 +8,17 @@ from pydantic import BaseModel, ConfigDict, Field, model_validator
 
 LEASE_MAX_MS = 120_000
 
+HTTP_ANONYMOUS_S = 5.0
+"""Lifetime of an HTTP connection without a token, from accept to the end of the response."""
+HTTP_DEFER_ACCEPT_S = 1
+"""Time for which the kernel holds back a silent HTTP connection, so that an ordinary request is complete at accept."""
+HTTP_KEEPALIVE_S = 75.0
+"""Idle time after which an authenticated HTTP connection is closed; longer than clients keep theirs (15 s)."""
+HTTP_ACCEPT_RETRY_S = 0.05
+"""Pause in accepting HTTP connections while no file descriptor is free; well below ``peer_timeout_ms``."""
+ABANDONED_AUTH_QUERY_S = 1.0
+"""Time that an authentication query may take to finish after its clients have left; cancelling it costs a backend."""
+
 
 class Timeouts(BaseModel):
     """Times that the protocol and its adapters keep; ``[timeouts]`` in the configuration overrides them."""

@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import asyncio
-import hmac
 import json
 from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
+from functools import partial
 from typing import Any, Protocol
 
 from aiohttp import web
@@ -29,6 +29,8 @@ from holdfast.model.timeouts import LEASE_MAX_MS
 from holdfast.model.token import TokenAnswer, TokenQuestion, parse_token, read_questions, write_answers
 from holdfast.node.control import ASKED_BY, STARTED_JUST_NOW, Control
 from holdfast.node.outcome import NotPrimary
+from holdfast.runtime.http import Handler, HttpServer, Page, Route, cache_under_load
+from holdfast.runtime.sockets import LISTEN_BACKLOG, listen
 
 
 class Subject(Protocol):
@@ -75,7 +77,6 @@ class Subject(Protocol):
 USER_LENGTH_MAX = 100
 """What is kept of the name of whoever gives an order."""
 
-Handler = Callable[[web.Request], Awaitable[web.StreamResponse]]
 Answer = tuple[bool, str]
 Order = Callable[[dict[str, Any]], Awaitable[Answer]]
 
@@ -133,41 +134,44 @@ class Api:
         self._hot = hot
         self._progress = progress
         self._event_counts = events
-        self._runner: web.AppRunner | None = None
+        self._exposition = cache_under_load(self._render_metrics)
+        self.server = HttpServer(self._list_pages(), self._list_routes(), self._clock_headers)
+
+    def _list_pages(self) -> dict[str, Page]:
+        """Return the routes that need no token. They only report state that is in memory."""
+        subject = self._subject
+        return {
+            "/primary": partial(self._status, subject.serves_writes),
+            "/replica": partial(self._status, subject.serves_reads, STALE_DATA),
+            "/health": partial(self._status, subject.is_healthy, {Condition.HA_LOOP_STALLED}),
+            "/fresh": self._fresh,
+            "/node": self._after_first_poll(lambda: web.json_response(body=subject.report().to_json())),
+            "/policy": self._after_first_poll(lambda: web.json_response(body=subject.control.policy().to_json())),
+            "/metrics": self._after_first_poll(lambda: web.Response(body=self._exposition(), headers=HEADERS)),
+        }
+
+    def _list_routes(self) -> list[Route]:
+        control, readers, operators = self._subject.control, self._readers, (self._token,)
+        return [
+            Route("GET", "/events", self._events, readers),
+            Route("GET", "/replication", self._replication, readers),
+            Route("GET", "/lost", self._lost, readers),
+            Route("GET", "/captures", self._list_captures, readers),
+            Route("GET", "/hot", self._hot_blocks, readers),
+            Route("GET", "/outcome", self._outcome, readers),
+            Route("POST", "/outcomes", self._token_outcomes, readers),
+            Route("POST", "/switchover", self._control(self._switchover), operators),
+            Route("POST", "/policy", self._control(control.set_policy), operators),
+            Route("POST", "/approve", self._control(self._approve), operators),
+            Route("POST", "/ramp", self._control(control.order_ramp), operators),
+            Route("POST", "/suspect", self._control(control.judge_suspect), operators),
+            Route("POST", "/pledge", self._control(self._pledge), operators),
+        ]
 
     async def start(self) -> None:
         """Listen; raises EnvironmentFault if the address cannot be had."""
-        app = web.Application()
-        app.on_response_prepare.append(self._tell_clock)
-        app.add_routes(
-            [
-                web.get("/primary", self._status(self._subject.serves_writes)),
-                web.get("/replica", self._status(self._subject.serves_reads, STALE_DATA)),
-                web.get("/health", self._status(self._subject.is_healthy, {Condition.HA_LOOP_STALLED})),
-                web.get("/node", self._node),
-                web.get("/metrics", self._metrics),
-                web.get("/events", self._for_readers(self._events)),
-                web.get("/policy", self._policy),
-                web.get("/fresh", self._fresh),
-                web.get("/replication", self._replication),
-                web.get("/lost", self._for_readers(self._lost)),
-                web.get("/captures", self._for_readers(self._list_captures)),
-                web.get("/hot", self._for_readers(self._hot_blocks)),
-                web.get("/outcome", self._for_readers(self._outcome)),
-                web.post("/outcomes", self._token_outcomes),
-                web.post("/switchover", self._control(self._switchover)),
-                web.post("/policy", self._control(self._subject.control.set_policy)),
-                web.post("/approve", self._control(self._approve)),
-                web.post("/ramp", self._control(self._subject.control.order_ramp)),
-                web.post("/suspect", self._control(self._subject.control.judge_suspect)),
-                web.post("/pledge", self._control(self._pledge)),
-            ]
-        )
-        self._runner = web.AppRunner(app, access_log=None, shutdown_timeout=0.5)
-        await self._runner.setup()
-        site = web.TCPSite(self._runner, self._settings.host, self._settings.port)
         try:
-            await site.start()
+            await self.server.start(await listen(self._settings.host, self._settings.port, LISTEN_BACKLOG))
         except OSError as error:
             await self.stop()
             raise EnvironmentFault(
@@ -177,34 +181,24 @@ class Api:
 
     async def stop(self) -> None:
         """Stop listening."""
-        if self._runner is not None:
-            await self._runner.cleanup()
-            self._runner = None
+        await self.server.stop()
 
-    async def _tell_clock(self, request: web.Request, response: web.StreamResponse) -> None:
-        if self._moment is not None:
-            response.headers[CLOCK_HEADER] = str(self._moment())
+    def _clock_headers(self) -> dict[str, str]:
+        return {} if self._moment is None else {CLOCK_HEADER: str(self._moment())}
 
-    def _status(self, holds: Callable[[], bool], unless: Collection[Condition] = ()) -> Handler:
-        async def handler(request: web.Request) -> web.StreamResponse:
-            report = self._subject.report()
-            body = {"node": report.node, "status": report.status.value, "epoch": report.register_epoch}
-            return web.json_response(body, status=200 if holds() and find(report, unless) is None else 503)
+    def _status(self, holds: Callable[[], bool], unless: Collection[Condition] = ()) -> web.Response:
+        report = self._subject.report()
+        body = {"node": report.node, "status": report.status.value, "epoch": report.register_epoch}
+        return web.json_response(body, status=200 if holds() and find(report, unless) is None else 503)
 
-        return handler
-
-    async def _node(self, request: web.Request) -> web.StreamResponse:
-        return web.Response(body=self._once_it_has_looked().report().to_json(), content_type="application/json")
-
-    async def _metrics(self, request: web.Request) -> web.StreamResponse:
-        subject = self._once_it_has_looked()
+    def _render_metrics(self) -> bytes:
+        subject = self._subject
         node = Node(subject.report(), subject.serves_writes(), subject.serves_reads(), self._event_counts)
-        return web.Response(body=exposition(NODE, node) + exposition(POLICY, subject.control.policy()), headers=HEADERS)
+        return exposition(NODE, node) + exposition(POLICY, subject.control.policy())
 
-    def _once_it_has_looked(self) -> Subject:
-        if not self._subject.has_looked():
-            raise web.HTTPServiceUnavailable(text="the agent has not looked at its server yet\n")
-        return self._subject
+    def _after_first_poll(self, page: Page) -> Page:
+        text = "the agent has not looked at its server yet\n"
+        return lambda: page() if self._subject.has_looked() else web.Response(status=503, text=text)
 
     async def _events(self, request: web.Request) -> web.StreamResponse:
         lines = b"\n".join(event.to_json() for event in self._subject.recent_events())
@@ -271,27 +265,14 @@ class Api:
             return _not_told(error)
         return web.json_response(text=progress.model_dump_json())
 
-    async def _fresh(self, request: web.Request) -> web.StreamResponse:
+    def _fresh(self) -> web.Response:
         epoch = self._subject.report().register_epoch
         return web.json_response({"epoch": epoch, "fresh_for_ms": self._subject.fresh_for_ms()})
 
-    async def _policy(self, request: web.Request) -> web.StreamResponse:
-        return web.Response(body=self._once_it_has_looked().control.policy().to_json(), content_type="application/json")
-
-    def _for_readers(self, handler: Handler) -> Handler:
-        """Only with one of the tokens: it tells of clients, or makes the server work."""
-
-        async def guarded(request: web.Request) -> web.StreamResponse:
-            return await handler(request) if _carries(request, self._readers) else _without_token()
-
-        return guarded
-
     def _control(self, order: Order) -> Handler:
-        """Only with the token; 409 if the order is refused, 400 if it cannot be understood, 503: ask another."""
+        """Answer 409 if the order is refused, 400 if it cannot be understood, 503: ask another."""
 
         async def handler(request: web.Request) -> web.StreamResponse:
-            if not _carries(request, (self._token,)):
-                return _without_token()
             if not self._subject.has_looked():  # it would take what it does not know yet for what is not there
                 return web.json_response({"ok": False, "message": STARTED_JUST_NOW}, status=503)
             try:
@@ -342,16 +323,6 @@ class Api:
             raise ConfigurationError(f"for_ms: no lease is longer than {LEASE_MAX_MS}")
         given = self._subject.pledge(leader, epoch, for_ms)
         return given, "promised" if given else "this node knows of another leader or epoch"
-
-
-def _carries(request: web.Request, tokens: Sequence[str]) -> bool:
-    given = request.headers.get("Authorization", "").encode()
-    return any(hmac.compare_digest(given, f"Bearer {token}".encode()) for token in tokens)
-
-
-def _without_token() -> web.Response:
-    message = "the cluster's token is missing or wrong: send it as `Authorization: Bearer TOKEN`"
-    return web.json_response({"ok": False, "message": message}, status=401)
 
 
 def _not_told(error: HoldfastError) -> web.Response:

@@ -91,10 +91,9 @@ class HttpReach:
 
     async def pledge(self, api_url: str, leader: Member, epoch: int) -> bool:
         """See `PeerReach.pledge`."""
-        headers = {"Authorization": f"Bearer {self._token}"}
         body = {"leader": leader.application_name, "epoch": epoch, "for_ms": self._timeouts.lease_ms}
         try:
-            async with self._open().post(f"{api_url}/pledge", json=body, headers=headers) as response:
+            async with self._open().post(f"{api_url}/pledge", json=body) as response:
                 self._follow_clock(response)
                 return response.status == 200
         except (aiohttp.ClientError, OSError, TimeoutError):
@@ -102,10 +101,9 @@ class HttpReach:
 
     async def hot(self, api_url: str) -> str:
         """The list of hot blocks of the agent there; raises OSError or TimeoutError."""
-        headers = {"Authorization": f"Bearer {self._token}"}
         timeout = aiohttp.ClientTimeout(total=self._timeouts.hung_ms / 1000)  # it may be long
         try:
-            async with self._open().get(f"{api_url}/hot", headers=headers, timeout=timeout) as response:
+            async with self._open().get(f"{api_url}/hot", timeout=timeout) as response:
                 response.raise_for_status()
                 return await response.text()
         except aiohttp.ClientError as error:
@@ -122,7 +120,9 @@ class HttpReach:
     def _open(self) -> aiohttp.ClientSession:
         if self._session is None:
             timeout = aiohttp.ClientTimeout(total=self._timeouts.peer_timeout_ms / 1000)
-            self._session = aiohttp.ClientSession(timeout=timeout)
+            # The token is sent to public routes too: it exempts the connection from the limits on anonymous peers.
+            headers = {"Authorization": f"Bearer {self._token}"}
+            self._session = aiohttp.ClientSession(timeout=timeout, headers=headers)
         return self._session
 
     async def close(self) -> None:

@@ -6,11 +6,10 @@ import asyncio
 import signal
 from collections.abc import Callable, Coroutine
 from functools import partial
-from pathlib import Path
 
 import structlog
 
-from holdfast.model.errors import ConfigurationError, EnvironmentFault, HoldfastError
+from holdfast.model.errors import ConfigurationError, HoldfastError
 from holdfast.model.keys import Keys
 from holdfast.model.settings import ApiSettings, NodeSettings, WitnessSettings
 from holdfast.node.advice import IndexAdvice
@@ -34,6 +33,7 @@ from holdfast.postgres.capture.keep import read_captures
 from holdfast.postgres.installation import find_installation
 from holdfast.postgres.layout import Layout
 from holdfast.postgres.server import Server
+from holdfast.runtime.http import read_token_file
 from holdfast.store.contract import Store
 from holdfast.store.journal import Journal
 
@@ -45,7 +45,7 @@ async def run_node(settings: NodeSettings, store: Store, *, bootstrap: bool) -> 
 
     ``bootstrap`` lets this node create the cluster if there is none; it never creates a second one.
     """
-    token = _read_token(settings.api.token_file)
+    token = read_token_file(settings.api.token_file, "api.token_file")
     name = settings.node.name
     server, version = _create_server(settings)
     parts = Parts(
@@ -111,7 +111,7 @@ def _create_server(settings: NodeSettings) -> tuple[Server, str]:
 
 async def run_witness(settings: WitnessSettings, store: Store) -> None:
     """Run a witness. Raises ConfigurationError and EnvironmentFault with a message for people."""
-    token = _read_token(settings.api.token_file)
+    token = read_token_file(settings.api.token_file, "api.token_file")
     journal = Journal(store, settings.witness.name, settings.timeouts)
     reach = HttpReach(settings.timeouts, token, store.clock.saw)
     sessions = SqlReach(settings.witness.replication_password_file)
@@ -155,14 +155,4 @@ def _told(group: BaseExceptionGroup[BaseException]) -> HoldfastError | None:
 
 
 def _read_other_token(api: ApiSettings) -> str | None:
-    return None if api.read_token_file is None else _read_token(api.read_token_file, "read_token_file")
-
-
-def _read_token(path: Path, setting: str = "token_file") -> str:
-    try:
-        token = path.read_text().strip()
-    except OSError as error:
-        raise ConfigurationError(f"api.{setting}: cannot read {path} ({error.strerror})") from error
-    if not token:
-        raise EnvironmentFault(f"api.{setting}: {path} is empty: put a token there")
-    return token
+    return None if api.read_token_file is None else read_token_file(api.read_token_file, "api.read_token_file")

@@ -22,7 +22,7 @@ from holdfast.proxy.console.session import GREETING, Desk
 from holdfast.proxy.console.shows import CONSOLE
 from holdfast.proxy.holds import HoldEnded
 from holdfast.proxy.lane import Lane, Purpose
-from holdfast.proxy.limits import WRITE_BUFFER_BYTES
+from holdfast.proxy.limits import PENDING_BYTES_MAX, WRITE_BUFFER_BYTES
 from holdfast.proxy.moving import Moving
 from holdfast.proxy.relay import Relay
 from holdfast.proxy.routed import Routed, heed
@@ -31,8 +31,9 @@ from holdfast.proxy.streams import Output, Stream
 from holdfast.proxy.tls import ShownContext, end_point, shake_hands
 from holdfast.proxy.turns import Turns
 from holdfast.proxy.users import User, Users
+from holdfast.runtime.log_limit import LogLimit
+from holdfast.runtime.pending import PendingConnections
 from holdfast.wire import messages as m
-from holdfast.wire.frames import FrameCutter
 from holdfast.wire.own import route_at_login
 from holdfast.wire.scram import AuthenticationFailed, BindingFailed, ScramServer
 from holdfast.wire.startup import (
@@ -44,6 +45,7 @@ from holdfast.wire.startup import (
     TlsRequest,
     UnsupportedVersion,
     cut_packet,
+    cut_sasl_message,
 )
 
 log = structlog.get_logger(__name__)
@@ -87,6 +89,8 @@ class Endpoint(Protocol):
     trust: bool
     desk: Desk
     turns: Turns
+    pending: PendingConnections
+    login_log: LogLimit
 
     def admit(self, client: Client) -> bool:
         """Whether one more client may log in."""
@@ -132,7 +136,7 @@ class Client(asyncio.Protocol):
         self._lane = lane
         self._transport: asyncio.Transport | None = None
         self._buffer = bytearray()
-        self._cutter = FrameCutter(size_max=LOGIN_BYTES_MAX)
+        self._may_send_ahead = False
         self._more_came: asyncio.Future[None] | None = None
         self._task: asyncio.Task[None] | None = None
         self._is_lost = False
@@ -168,6 +172,9 @@ class Client(asyncio.Protocol):
         if len(self._buffer) > 2 * LOGIN_BYTES_MAX:
             self.abort()
             return
+        if len(self._buffer) + len(data) > PENDING_BYTES_MAX and not (self._may_send_ahead or self._endpoint.trust):
+            self._refuse(m.fatal("08P01", "too much data received before authentication"))
+            return
         self._buffer += data
         self._wake()
 
@@ -178,6 +185,10 @@ class Client(asyncio.Protocol):
         if self._task is not None and self.relay is None:
             self._pass_last_cancel_on()
             self._task.cancel()
+            # Break the reference cycles: a flood would otherwise pile up until the next full garbage collection.
+            self._task = self._transport = None
+            self._buffer = bytearray()
+            del self.output
         if self.relay is not None:
             self.relay.client_lost()
         self._endpoint.forget(self)
@@ -243,18 +254,33 @@ class Client(asyncio.Protocol):
 
     # start-up
 
+    def evict(self) -> None:
+        """Close this unauthenticated connection in favour of a newer one."""
+        self._refuse(m.fatal("53300", "too many connections are waiting for authentication", hint="Connect again."))
+        if self._task is not None:
+            self._task.cancel()  # during a TLS handshake the task owns the socket
+        self._endpoint.forget(self)
+
+    def _refuse(self, report: m.Report | None) -> None:
+        """Send ``report`` and close without waiting for the client to read it."""
+        self.close(report)
+        self.abort()
+
     async def _start_up(self) -> None:
         report: m.Report | None = None
         try:
             async with asyncio.timeout(ProxyTimeouts().client_login_ms / 1000) as patience:
                 login = await self._receive_login()
                 if login is not None:
+                    self._endpoint.pending.advance(self)
                     await self._authenticate(login)
+                    self._check_client_limit(login)  # other clients may have authenticated meanwhile
+                    self._endpoint.pending.discard(self)
                     patience.reschedule(None)
                     await self._begin(login)
                     return
         except ProtocolViolation as violation:
-            log.info("client.malformed", port=self._lane.purpose, reason=str(violation))
+            self._endpoint.login_log.write(log.info, "client.malformed", port=self._lane.purpose, reason=str(violation))
             report = m.fatal("08P01", str(violation))
         except (_Refused, HoldEnded, ServerRefused, Refused) as refused:
             report = replace(refused.report, severity="FATAL")
@@ -265,12 +291,19 @@ class Client(asyncio.Protocol):
         except BaseException:
             self.abort()  # also for what nobody foresaw: a client that is told nothing waits for ever
             raise
-        self.close(report)
+        finally:
+            del patience  # it refers to the task, whose exception refers to this frame
+        self._refuse(report)
 
     async def _receive_login(self) -> Login | None:
         """The start-up packets; None if the client wanted no session."""
+        requested: set[type] = set()
         while True:
             packet = await self._packet()
+            # As in PostgreSQL, each kind of encryption can be requested once, and none inside TLS.
+            if type(packet) in requested or (isinstance(packet, GssRequest) and self._is_encrypted()):
+                raise ProtocolViolation("encryption was already negotiated")
+            requested.add(type(packet))
             match packet:
                 case Login():
                     if self._endpoint.must_encrypt and not self._is_encrypted():
@@ -303,6 +336,7 @@ class Client(asyncio.Protocol):
     def _wake(self) -> None:
         if self._more_came is not None and not self._more_came.done():
             self._endpoint.turns.wake(self._more_came)
+            self._more_came = None
 
     def _is_encrypted(self) -> bool:
         return self._transport is not None and self._transport.get_extra_info("ssl_object") is not None
@@ -316,49 +350,48 @@ class Client(asyncio.Protocol):
         if self._buffer:
             raise ProtocolViolation("unencrypted data after an encryption request")
         transport.write(b"S")
+        if transport.is_closing():
+            raise _Left
         sock = transport.detach()
         try:
-            encrypted = await shake_hands(self._lane.reactor, sock, self._endpoint.tls)
+            encrypted = await shake_hands(self._lane.reactor, sock, self._endpoint.tls, pace=self._endpoint.turns.mine)
             Stream(self._lane.reactor, encrypted, self, WRITE_BUFFER_BYTES)
         except OSError as error:
             raise ProtocolViolation(f"the TLS handshake failed: {error}") from error
         finally:
             if self._transport is transport:  # nobody will say that the connection is lost
                 sock.close()
-                self._is_lost = True
-                self._endpoint.forget(self)
+                self._lane.reactor.loop.call_soon(self.connection_lost, None)
 
     async def _message(self, kind: int) -> bytes:
         """The body of the next message, which must be of ``kind``."""
-        while True:
-            data = bytes(self._buffer)
-            self._buffer.clear()
-            buffer, frames = self._cutter.feed(data)
-            if frames:
-                got, start, end = frames[0]
-                self._buffer += buffer[end:]
-                if got == kind:
-                    return buffer[start + 5 : end]
-                if got == m.TERMINATE:
-                    raise _Left
-                raise ProtocolViolation(f"expected a password message, got type {got:#x}")
+        while (message := cut_sasl_message(self._buffer)) is None:
             await self._more()
+        got, body = message
+        if got == m.TERMINATE:
+            raise _Left
+        if got != kind:
+            raise ProtocolViolation(f"expected a password message, got type {got:#x}")
+        return body
 
-    async def _authenticate(self, login: Login) -> None:
+    def _check_client_limit(self, login: Login) -> None:
         if login.database != CONSOLE and not self._endpoint.admit(self):
             raise _Refused(m.fatal("53300", "too many clients", hint="Try again later, or raise proxy.max_clients."))
+
+    async def _authenticate(self, login: Login) -> None:
+        self._check_client_limit(login)
         if login.parameters.get("replication", "false").lower() not in ("false", "off", "no", "0"):
             hint = "Connect to the server itself for replication."
             raise _Refused(m.fatal("0A000", "replication connections do not go through the proxy", hint=hint))
         if login.needs_negotiation:
             self.write(m.negotiate_version(min(login.minor, NEWEST_MINOR), login.unknown_options))
-        refusal = _Refused(m.fatal("28P01", f'password authentication failed for user "{login.user}"'))
+        refusal = m.fatal("28P01", f'password authentication failed for user "{login.user}"')
         users = self._endpoint.users
         await self._lane.lookup.look_up(login.user, self._endpoint.turns)
         self._user = users.who_may_log_in(login.user)
         if self._endpoint.trust:
             if self._user is None:
-                raise refusal
+                raise _Refused(refusal)
             return
         secret, known = users.secret_of(login.user)
         scram = ScramServer(secret, secrets.token_urlsafe(18), end_point=end_point(self._transport), known=known)
@@ -367,12 +400,15 @@ class Client(asyncio.Protocol):
         try:
             first = scram.first(body[offset + 4 :], mechanism.decode("latin-1"))
             self.write(m.authentication(m.AUTH_SASL_CONTINUE, first))
+            self._may_send_ahead = True  # statements may follow the proof
             final = scram.final(await self._message(m.PASSWORD))
         except AuthenticationFailed:
-            log.info("client.refused", user=login.user, port=self._lane.purpose)
-            raise refusal from None
+            self._endpoint.login_log.write(log.info, "client.refused", user=login.user, port=self._lane.purpose)
+            raise _Refused(refusal) from None
         except BindingFailed as failed:
-            log.warning("client.not_bound", address=self._address, port=self._lane.purpose, reason=str(failed))
+            self._endpoint.login_log.write(
+                log.warning, "client.not_bound", address=self._address, port=self._lane.purpose, reason=str(failed)
+            )
             raise _Refused(m.fatal("28000", "channel binding failed", detail=str(failed), hint=_BETWEEN)) from None
         self.write(m.authentication(m.AUTH_SASL_FINAL, final))
         users.learn(login.user, scram.keys())

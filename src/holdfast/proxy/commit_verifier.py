@@ -145,10 +145,12 @@ class CommitVerifier:
     async def _fetch(self, target: Target) -> ReplicationProgress | None:
         if self._session is None:
             timeout = aiohttp.ClientTimeout(total=_TIMEOUTS.commit_verification_timeout_ms / 1000)
-            self._session = aiohttp.ClientSession(timeout=timeout, raise_for_status=True)
-        asked_s = time.monotonic()
+            self._session = aiohttp.ClientSession(timeout=timeout)
+        asked_s, token = time.monotonic(), self._routing.agent_token
         try:
-            async with self._session.get(f"{target.api_url}/replication") as response:
+            async with self._session.get(f"{target.api_url}/replication", headers=token.headers) as response:
+                token.record_response(response.status)
+                response.raise_for_status()
                 progress = ReplicationProgress.model_validate_json(await response.read())
         except (aiohttp.ClientError, TimeoutError, OSError, ValidationError) as error:
             if not self._is_agent_failing:

@@ -141,9 +141,14 @@ class CommitGuard(Switched):
         if self._session is None:
             limit = aiohttp.ClientTimeout(total=ProxyTimeouts().outcomes_ms / 1000)
             self._session = aiohttp.ClientSession(timeout=limit)
+        url, headers = f"{target.api_url}/outcomes", self.routing.agent_token.headers
         try:
-            async with self._session.post(f"{target.api_url}/outcomes", data=write_questions(questions)) as answer:
+            async with self._session.post(url, data=write_questions(questions), headers=headers) as answer:
                 raw = await answer.read()
+            self.routing.agent_token.record_response(answer.status)
+            if answer.status == 401:  # retrying cannot help, so the clients are not kept waiting
+                why = "the agent rejected the proxy's token"
+                return tuple(TokenAnswer(asked.token, Outcome.UNKNOWN, "unauthorized", why) for asked in questions)
             if answer.status == 200:
                 return read_answers(raw)
             log.debug("outcome.not_told", node=target.node, status=answer.status, said=raw[:200])

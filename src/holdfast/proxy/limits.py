@@ -17,8 +17,20 @@ HELD_BYTES_MAX: Final = 64 * 1024
 WRITE_BUFFER_BYTES: Final = 256 * 1024
 """What may wait for a slow reader before the other side is no longer read."""
 
-LISTEN_BACKLOG: Final = 1024
-"""Clients that may wait to be accepted: all of them come back at once after a network break."""
+PENDING_MIN: Final = 64
+"""Clients that may be authenticating at the same time even when file descriptors are scarce."""
+
+EVICTIONS_PER_S: Final = 1000
+"""Rate at which a flood of unauthenticated connections is replaced; a full listen queue drains in four seconds."""
+
+PENDING_BYTES_MAX: Final = 16 * 1024
+"""Unprocessed input of a client that has not been asked for its proof yet: a startup packet and a SASL message."""
+
+AUTH_QUERIES_AT_ONCE: Final = 4
+"""Concurrent authentication queries of one port for users seen before, and again for all other names."""
+
+FORWARDED_CANCELS_MAX: Final = 1024
+"""Cancel requests that may wait for the previous process during an online restart."""
 
 STATUS_CACHE_MAX: Final = 1024
 """Ways of logging in whose server parameters are remembered, for clients that come while no primary serves."""

@@ -17,12 +17,14 @@ import structlog
 
 from holdfast.model.errors import ConfigurationError
 from holdfast.model.session_options import build_parameters
-from holdfast.model.timeouts import ProxyTimeouts
+from holdfast.model.timeouts import ABANDONED_AUTH_QUERY_S, ProxyTimeouts
 from holdfast.model.traffic import NORMAL
 from holdfast.proxy.answers import cannot_look_up
 from holdfast.proxy.holds import HoldEnded
+from holdfast.proxy.limits import AUTH_QUERIES_AT_ONCE
 from holdfast.proxy.pools import PoolKey
 from holdfast.proxy.server import ServerConnection, ServerRefused, ServerUnavailable
+from holdfast.runtime.log_limit import LogLimit
 from holdfast.wire.state import ReplayStep
 
 if TYPE_CHECKING:
@@ -72,6 +74,7 @@ class _Question:
 
     task: asyncio.Task[None]
     waiting = 0
+    is_running = False
 
 
 class Lookup:
@@ -82,6 +85,9 @@ class Lookup:
         self._unsent: dict[str, _Question] = {}
         self._asker: _Asker | None = None  # keeps the pool
         self._trouble = ""
+        self._log_limit = LogLimit()
+        # Separate queues, so that users seen before do not wait behind a flood of invented names.
+        self._slots = {is_known: asyncio.Semaphore(AUTH_QUERIES_AT_ONCE) for is_known in (False, True)}
 
     @property
     def is_on(self) -> bool:
@@ -108,8 +114,23 @@ class Lookup:
             question.waiting -= 1
             if not question.waiting:  # who waits last takes it with him
                 self._begin(name, question)
-                question.task.cancel()
+                self._abandon(question)
         await turns.mine()  # many may have had the same answer
+
+    def _abandon(self, question: _Question) -> None:
+        """End a query that has no clients left. A running one may finish, or each disconnect would cost a backend."""
+        task = question.task
+        if task.done() or not question.is_running:
+            task.cancel()
+            return
+        timer = asyncio.get_running_loop().call_later(ABANDONED_AUTH_QUERY_S, task.cancel)
+
+        def finish(_: object) -> None:
+            timer.cancel()
+            if not task.cancelled():
+                task.exception()  # marks it as retrieved; there is no client to report it to
+
+        task.add_done_callback(finish)
 
     def _is_known(self, name: str) -> bool:
         """Whether an answer of before would do."""
@@ -125,7 +146,9 @@ class Lookup:
         is_known, times = self._is_known(name), self._lane.settings.timeouts
         try:
             async with asyncio.timeout((times.server_connect_ms if is_known else times.hold_max_ms) / 1000):
-                secret, valid_until_s = _read(await self._rows(name, question))
+                async with self._slots[is_known]:
+                    question.is_running = True
+                    secret, valid_until_s = _read(await self._rows(name, question))
         except (HoldEnded, TimeoutError) as ended:
             if is_known:
                 return
@@ -141,7 +164,7 @@ class Lookup:
         try:
             self._lane.users.found(name, secret, valid_until_s)
         except ConfigurationError as error:
-            log.warning("auth_query.useless", port=self._lane.purpose, reason=str(error))
+            self._log_limit.write(log.warning, "auth_query.useless", port=self._lane.purpose, reason=str(error))
 
     async def _rows(self, name: str, question: _Question) -> Rows:
         """What the query returns; raises HoldEnded, ServerRefused, or ServerUnavailable if it fails there."""
@@ -173,7 +196,7 @@ class Lookup:
         """Once, not for each client."""
         if reason != self._trouble:
             fix = "proxy.auth_query has to run as proxy.auth_user in proxy.auth_dbname, and to return name and secret"
-            log.warning("auth_query.failed", port=self._lane.purpose, reason=reason, fix=fix)
+            self._log_limit.write(log.warning, "auth_query.failed", port=self._lane.purpose, reason=reason, fix=fix)
         self._trouble = reason
 
 

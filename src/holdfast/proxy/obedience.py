@@ -133,7 +133,9 @@ class Obedience:
             self._session = aiohttp.ClientSession(timeout=limit)
         began = self.trust.now_s()
         try:
-            async with self._session.get(f"{primary.api_url}/fresh") as answer:
+            async with self._session.get(
+                f"{primary.api_url}/fresh", headers=self._routing.agent_token.headers
+            ) as answer:
                 said = await answer.json()
             if said["epoch"] == primary.epoch and self._routing.epoch == primary.epoch:
                 self._trust_until(began + DRIFT * int(said["fresh_for_ms"]) / 1000)

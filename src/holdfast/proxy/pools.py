@@ -86,6 +86,11 @@ class Pools:
     def __iter__(self) -> Iterator[Pool]:
         return iter(list(self._pools.values()))
 
+    @property
+    def capacity(self) -> int:
+        """The number of server connections that all pools together may have."""
+        return len(self._pools) * self._limits.size
+
     def get(self, key: PoolKey, traffic_class: str = NORMAL) -> Pool:
         """The pool for a key and a class."""
         pool = self._pools.get((key, traffic_class))

@@ -8,15 +8,14 @@ import socket
 from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import Final
 
-from aiohttp import web
-
 from holdfast.model.errors import EnvironmentFault
 from holdfast.model.settings import ListenerSettings
 from holdfast.proxy.lane import Purpose
-from holdfast.proxy.limits import LISTEN_BACKLOG
 from holdfast.proxy.reactor import Reactor
-from holdfast.proxy.status import Subject, start_status_endpoint
-from holdfast.proxy.streams import Listener, listen
+from holdfast.proxy.status import Subject, create_status_server
+from holdfast.proxy.streams import Listener
+from holdfast.runtime.pending import PendingConnections
+from holdfast.runtime.sockets import LISTEN_BACKLOG, listen
 
 API: Final = "api_port"
 _PURPOSES: Final = {"write_port": Purpose.WRITE, "read_port": Purpose.READ}
@@ -27,11 +26,17 @@ Sockets = Mapping[str, Sequence[socket.socket]]
 class Ports:
     """Use: `open`, then `accept`, and `pause`, as often as wanted; at last `close`."""
 
-    def __init__(self, reactor: Reactor, accepted: Callable[[Purpose, socket.socket], None], subject: Subject) -> None:
+    def __init__(
+        self,
+        reactor: Reactor,
+        accepted: Callable[[Purpose, socket.socket], None],
+        subject: Subject,
+        pending: PendingConnections,
+    ) -> None:
+        self._pending = pending
         self._reactor = reactor
         self._accepted = accepted
-        self._subject = subject
-        self._api: web.AppRunner | None = None
+        self.api = create_status_server(subject)
         self.sockets: dict[str, Sequence[socket.socket]] = {}
         self.listeners: list[Listener] = []
         """Those of clients, while they are accepted."""
@@ -62,9 +67,9 @@ class Ports:
         """Let clients in, from now on."""
         for setting, purpose in _PURPOSES.items():
             sockets = [sock.dup() for sock in self.sockets.get(setting, ())]
-            self.listeners.append(Listener(self._reactor, sockets, _for(purpose, self._accepted)))
+            self.listeners.append(Listener(self._reactor, sockets, _for(purpose, self._accepted), self._pending))
         if API in self.sockets:
-            self._api = await start_status_endpoint([sock.dup() for sock in self.sockets[API]], self._subject)
+            await self.api.start(sock.dup() for sock in self.sockets[API])
         self.accepting.set()
 
     async def pause(self) -> None:
@@ -72,9 +77,7 @@ class Ports:
         for listener in self.listeners:
             listener.close()
         self.listeners.clear()
-        if self._api is not None:
-            await self._api.cleanup()
-            self._api = None
+        await self.api.stop()
         self.accepting.clear()
 
     def keep(self, numbers: Collection[int]) -> None:

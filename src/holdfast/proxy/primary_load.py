@@ -35,7 +35,7 @@ async def _ask(session: aiohttp.ClientSession, admission: Admission, routing: Ro
     if primary is None or not primary.api_url:
         return
     try:
-        async with session.get(f"{primary.api_url}/node") as answer:
+        async with session.get(f"{primary.api_url}/node", headers=routing.agent_token.headers) as answer:
             report = NodeReport.from_json(await answer.read()) if answer.status == 200 else None
     except (aiohttp.ClientError, TimeoutError, OSError, RegisterError) as error:
         log.debug("load.not_told", node=primary.node, reason=str(error))

@@ -13,6 +13,7 @@ from holdfast.model.errors import RegisterError
 from holdfast.model.keys import Keys
 from holdfast.model.policy import DEFAULT_POLICY, Policy
 from holdfast.model.register import Member, NodeRecord, NodeState, Phase, Register
+from holdfast.proxy.agent_token import AgentToken
 from holdfast.proxy.footing import Versioned
 from holdfast.proxy.tls import ServerTls
 from holdfast.store.contract import Change, Connected, Deleted, Disconnected, Entry, Put, Resync
@@ -58,6 +59,7 @@ class Routing(Versioned):
         self._event = asyncio.Event()
         self.register: Register | None = None
         self.policy = DEFAULT_POLICY
+        self.agent_token = AgentToken()
         self.connected = False
 
     def reach(self, sockets: Mapping[str, Path], tls: ServerTls | None) -> bool:

@@ -27,6 +27,7 @@ from holdfast.model.register import Phase
 from holdfast.model.settings import ProxySettings
 from holdfast.model.timeouts import ProxyTimeouts
 from holdfast.proxy.admission import Admission
+from holdfast.proxy.agent_token import AgentToken
 from holdfast.proxy.breakers import Breakers
 from holdfast.proxy.client import Client
 from holdfast.proxy.console.house import House
@@ -34,11 +35,11 @@ from holdfast.proxy.console.session import Desk
 from holdfast.proxy.console.settings import reload, taken
 from holdfast.proxy.databases import Databases
 from holdfast.proxy.deadlines import Deadlines
-from holdfast.proxy.files import raise_limit
+from holdfast.proxy.files import SPARE, raise_limit
 from holdfast.proxy.garbage import QUIET_S
 from holdfast.proxy.impact import Impact, Toll
 from holdfast.proxy.lane import Lane, Purpose
-from holdfast.proxy.limits import PROCESS_IDS_FROM, STATUS_CACHE_MAX, WRITE_BUFFER_BYTES
+from holdfast.proxy.limits import EVICTIONS_PER_S, PENDING_MIN, PROCESS_IDS_FROM, STATUS_CACHE_MAX, WRITE_BUFFER_BYTES
 from holdfast.proxy.moving import Moving
 from holdfast.proxy.obedience import Obedience
 from holdfast.proxy.opt_outs import OptOuts
@@ -58,7 +59,11 @@ from holdfast.proxy.testimony import Testimony
 from holdfast.proxy.tls import ServerTls, tls_context
 from holdfast.proxy.turns import Turns
 from holdfast.proxy.users import Users
+from holdfast.runtime.http import anonymous_capacity
+from holdfast.runtime.log_limit import LogLimit
+from holdfast.runtime.pending import PendingConnections, read_file_limit
 from holdfast.runtime.services import OptionalServices, Service
+from holdfast.runtime.sockets import LISTEN_BACKLOG
 from holdfast.store.contract import Change, Put, Resync, Store
 from holdfast.store.journal import Journal
 from holdfast.store.leased import LeasedRecord
@@ -93,8 +98,7 @@ class Proxy:
         self.services = OptionalServices(settings.timeouts)
         self._reactor = Reactor()
         shared = self._reactor, self.routing, users, settings, testimony.saw, self._obedience.trust
-        connect_ms = settings.timeouts.server_connect_ms
-        self.breakers = Breakers(connect_ms, self._tell_breaker, self._look_again)
+        self.breakers = Breakers(settings.timeouts.server_connect_ms, self._tell_breaker, self._look_again)
         times = settings.timeouts
         limits = PoolLimits.of(settings)
         self.replicas = Replicas(self._reactor, self.routing, users, times.server_connect_ms, limits, self._look_again)
@@ -116,7 +120,9 @@ class Proxy:
         self._remembered: dict[Hashable, dict[str, str]] = {}
         self._cancels: set[asyncio.Task[None]] = set()
         self.process_ids = itertools.count(1)
-        self.ports = Ports(self._reactor, self._let_in, self)
+        self.pending = PendingConnections("postgresql", self._pending_capacity, self._pending_grace_s)
+        self.login_log = LogLimit()
+        self.ports = Ports(self._reactor, self._let_in, self, self.pending)
         self.incumbent = Incumbent(self)
         self.predecessor: Predecessor | None = None
         """The proxy whose place this one is taking."""
@@ -226,8 +232,22 @@ class Proxy:
 
     def _let_in(self, purpose: Purpose, sock: socket.socket, moving: Moving | None = None) -> None:
         client = Client(self, self.lanes[purpose], moving)
+        if moving is None:
+            self.pending.add(client)
         self.clients.add(client)
         Stream(self._reactor, sock, client, WRITE_BUFFER_BYTES)
+
+    def _pending_capacity(self) -> int:
+        """Return how many clients may be authenticating: as many as sessions and their servers leave files for."""
+        proxy = self.settings.proxy
+        sessions = servers = len(self.clients) - len(self.pending)
+        if proxy.pooling != "session" and "session" not in proxy.pooling_by.values():
+            servers = min(sessions, sum(lane.pools.capacity for lane in self.lanes.values()))
+        free = read_file_limit() - SPARE - anonymous_capacity() - sessions - servers
+        return max(PENDING_MIN, min(free, max(proxy.max_clients, LISTEN_BACKLOG)))
+
+    def _pending_grace_s(self) -> float:
+        return self._pending_capacity() / EVICTIONS_PER_S
 
     def take_in(self, sock: socket.socket, moving: Moving) -> None:
         """A client of another proxy goes on here."""
@@ -373,7 +393,7 @@ class Proxy:
 
     def admit(self, client: Client) -> bool:
         """Whether one more client may log in."""
-        return len(self.clients) <= self.settings.proxy.max_clients
+        return len(self.clients) - len(self.pending) < self.settings.proxy.max_clients
 
     def register(self, relay: Relay) -> None:
         """Make a session's cancel key known."""
@@ -383,6 +403,7 @@ class Proxy:
     def forget(self, client: Client) -> None:
         """A connection has ended."""
         self.clients.discard(client)
+        self.pending.discard(client)
         if isinstance(client.relay, Relay):
             self._relays.pop(client.relay.process_id, None)
 
@@ -460,23 +481,31 @@ class Proxy:
         """What is made of settings, all of it or nothing; returns whether servers are reached in another way now."""
         proxy = settings.proxy
         tls, towards_servers = tls_context(proxy), ServerTls.of(proxy)
+        self.routing.agent_token = AgentToken(proxy.agent_token_file)
+        self.routing.agent_token.log_findings()
         self.settings, self.tls, self.trust = settings, tls, proxy.auth == "trust"
         self.must_encrypt = proxy.tls_mode in ("require", "verify-ca")
         return self.routing.reach(proxy.server_sockets, towards_servers)
+
+    def is_serving(self) -> bool:
+        """Return whether writes can be served."""
+        return self.lanes[Purpose.WRITE].has_target()
 
     def status(self) -> dict[str, object]:
         """What ``/status`` says."""
         register = self.routing.register
         servers = Counter(r.current.target.node for r in self._relays.values() if r.current is not None)
+        findings = self.services.findings + self.routing.agent_token.findings
         return {
-            "serving": self.lanes[Purpose.WRITE].has_target(),
+            "serving": self.is_serving(),
             "store_connected": self.routing.connected,
             "phase": register.phase.value if register is not None else None,
             "epoch": self.routing.epoch,
             "primary": register.leader.node if register is not None and register.leader is not None else None,
             "handover": register.handover if register is not None else None,
-            "findings": [str(finding) for finding in self.services.findings],
+            "findings": [str(finding) for finding in findings],
             "clients": len(self.clients),
+            "unauthenticated": {"connections": len(self.pending), "evicted": self.pending.evicted},
             "held": {purpose.value: lane.held for purpose, lane in self.lanes.items()},
             "servers": dict(servers),
             "databases": self.databases.status(),

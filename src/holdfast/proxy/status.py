@@ -2,17 +2,20 @@
 
 from __future__ import annotations
 
-import socket
-from collections.abc import Iterable
+import json
 from typing import Protocol
 
 from aiohttp import web
 
 from holdfast.metrics.exposition import HEADERS
+from holdfast.runtime.http import HttpServer, cache_under_load
 
 
 class Subject(Protocol):
     """What the endpoint tells about."""
+
+    def is_serving(self) -> bool:
+        """Return whether writes can be served."""
 
     def status(self) -> dict[str, object]:
         """As an object of JSON."""
@@ -21,26 +24,19 @@ class Subject(Protocol):
         """As Prometheus reads it."""
 
 
-async def start_status_endpoint(sockets: Iterable[socket.socket], subject: Subject) -> web.AppRunner:
-    """Serve what the ``subject`` says on listening sockets. The caller cleans the runner up.
+def create_status_server(subject: Subject) -> HttpServer:
+    """Create the server. ``/health`` is 200 while the proxy can serve writes, else 503; the others are always 200."""
 
-    ``/health`` is 200 while the proxy can serve writes, else 503; the others are always 200.
-    """
+    def health() -> web.Response:
+        is_serving = subject.is_serving()
+        return web.json_response({"serving": is_serving}, status=200 if is_serving else 503)
 
-    async def health(request: web.Request) -> web.Response:
-        status = subject.status()
-        return web.json_response({"serving": status["serving"]}, status=200 if status["serving"] else 503)
-
-    async def status(request: web.Request) -> web.Response:
-        return web.json_response(subject.status())
-
-    async def metrics(request: web.Request) -> web.Response:
-        return web.Response(body=subject.metrics(), headers=HEADERS)
-
-    app = web.Application()
-    app.add_routes([web.get("/health", health), web.get("/status", status), web.get("/metrics", metrics)])
-    runner = web.AppRunner(app, access_log=None)
-    await runner.setup()
-    for sock in sockets:
-        await web.SockSite(runner, sock).start()
-    return runner
+    status = cache_under_load(lambda: json.dumps(subject.status()).encode())
+    metrics = cache_under_load(subject.metrics)
+    return HttpServer(
+        {
+            "/health": health,
+            "/status": lambda: web.json_response(body=status()),
+            "/metrics": lambda: web.Response(body=metrics(), headers=HEADERS),
+        }
+    )

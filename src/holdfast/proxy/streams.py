@@ -8,9 +8,6 @@ All else (timers, tasks, the store) stays with the event loop, and any event loo
 from __future__ import annotations
 
 import asyncio
-import contextlib
-import errno
-import ipaddress
 import socket
 import ssl
 from collections.abc import Callable
@@ -19,14 +16,16 @@ from typing import Any, Final, Protocol
 import structlog
 
 from holdfast.proxy.reactor import IN, Peer, Reactor, Wire
+from holdfast.runtime.log_limit import LogLimit
+from holdfast.runtime.pending import OUT_OF_RESOURCES, PendingConnections
+from holdfast.runtime.sockets import resolve
 
 log = structlog.get_logger(__name__)
 
 ACCEPTS_AT_ONCE: Final = 2
 """New connections that are taken at a time: logins cost more than statements."""
-ACCEPT_PAUSE_S: Final = 1.0
-"""Without a free file descriptor (or memory) no connection is accepted for so long."""
-_OUT_OF_RESOURCES: Final = (errno.EMFILE, errno.ENFILE, errno.ENOBUFS, errno.ENOMEM)
+ACCEPT_PAUSE_S: Final = 0.05
+"""Longest pause in accepting while there is no free file descriptor or too many clients are authenticating."""
 
 
 class Output(Protocol):
@@ -99,8 +98,15 @@ class Listener:
     """Accepts connections on one or more listening sockets."""
 
     def __init__(
-        self, reactor: Reactor, sockets: list[socket.socket], accepted: Callable[[socket.socket], None]
+        self,
+        reactor: Reactor,
+        sockets: list[socket.socket],
+        accepted: Callable[[socket.socket], None],
+        pending: PendingConnections | None = None,
     ) -> None:
+        """``pending`` holds the accepted connections that have not authenticated; ``accepted`` adds to it."""
+        self._pending = pending
+        self._log_limit = LogLimit(lines=1)
         self._reactor = reactor
         self._sockets = {sock.fileno(): sock for sock in sockets}
         self._accepted = accepted
@@ -125,58 +131,31 @@ class Listener:
 
     def _accept(self, descriptor: int, sock: socket.socket) -> None:
         for _ in range(ACCEPTS_AT_ONCE):
+            if self._pending is not None and (delay_s := self._pending.accept_delay_s()):
+                self._pause(descriptor, sock, min(delay_s, ACCEPT_PAUSE_S))
+                return
             try:
                 accepted, _ = sock.accept()
             except (BlockingIOError, InterruptedError, ConnectionAbortedError):
                 return
             except OSError as error:
-                if error.errno not in _OUT_OF_RESOURCES:
+                if error.errno not in OUT_OF_RESOURCES:
                     raise
-                log.error("proxy.cannot_accept", error=str(error), fix="raise the limit of open files (ulimit -n)")
-                self._reactor.wait(descriptor, 0, _nobody)
-                self._reactor.loop.call_later(ACCEPT_PAUSE_S, self._listen, descriptor, sock)
+                if self._pending is None or not self._pending.evict_one():
+                    fix = "raise the limit of open files (ulimit -n)"
+                    self._log_limit.write(log.error, "proxy.cannot_accept", error=str(error), fix=fix)
+                    self._pause(descriptor, sock, ACCEPT_PAUSE_S)
                 return
             accepted.setblocking(False)
             self._accepted(accepted)
 
+    def _pause(self, descriptor: int, sock: socket.socket, delay_s: float) -> None:
+        self._reactor.wait(descriptor, 0, _nobody)
+        self._reactor.loop.call_later(delay_s, self._listen, descriptor, sock)
+
 
 def _nobody(mask: int) -> None:
     """Whoever waits for nothing is never called."""
-
-
-async def _addresses(host: str, port: int) -> list[tuple[int, Any]]:
-    """Families and addresses of a host; raises OSError.
-
-    One that is written as numbers is not looked up, which would take a thread.
-    """
-    with contextlib.suppress(ValueError):
-        return [(socket.AF_INET if ipaddress.ip_address(host).version == 4 else socket.AF_INET6, (host, port))]
-    loop = asyncio.get_running_loop()
-    try:
-        found = await loop.getaddrinfo(host, port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE)
-    except UnicodeError as error:  # two dots in a row, say
-        raise OSError(f"{host} is no name of a host") from error
-    return list(dict.fromkeys((family, address) for family, _, _, _, address in found))
-
-
-async def listen(host: str, port: int, backlog: int) -> list[socket.socket]:
-    """Listening sockets on all addresses of a host; raises OSError."""
-    sockets: list[socket.socket] = []
-    try:
-        for family, address in await _addresses(host, port):
-            sock = socket.socket(family, socket.SOCK_STREAM)
-            sockets.append(sock)
-            sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-            if family == socket.AF_INET6:
-                sock.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 1)
-            sock.setblocking(False)
-            sock.bind(address)
-            sock.listen(backlog)
-    except BaseException:
-        for sock in sockets:
-            sock.close()
-        raise
-    return sockets
 
 
 def connect_unix(path: str) -> socket.socket | None:
@@ -195,7 +174,7 @@ async def connect(host: str, port: int) -> socket.socket:
     """A connected socket to the first address of a host that answers; raises OSError."""
     loop = asyncio.get_running_loop()
     failure: OSError | None = None
-    for family, address in await _addresses(host, port):
+    for family, address in await resolve(host, port):
         sock = socket.socket(family, socket.SOCK_STREAM)
         try:
             sock.setblocking(False)

@@ -27,7 +27,7 @@ from holdfast.model.errors import EnvironmentFault
 from holdfast.model.settings import ListenerSettings
 from holdfast.proxy.console.session import Console
 from holdfast.proxy.lane import Purpose
-from holdfast.proxy.limits import PROCESS_IDS_FROM
+from holdfast.proxy.limits import FORWARDED_CANCELS_MAX, PROCESS_IDS_FROM
 from holdfast.proxy.moving import Moving, take_leave
 from holdfast.proxy.ports import Sockets
 from holdfast.proxy.relay import Relay
@@ -148,7 +148,7 @@ class Incumbent:
         try:
             listening.setblocking(False)
             await self._bind(listening)
-            listening.listen(1)
+            listening.listen(128)
             while True:
                 try:
                     sock, _ = await asyncio.get_running_loop().sock_accept(listening)
@@ -160,6 +160,7 @@ class Incumbent:
                 if channel.is_trusted:
                     return channel
                 channel.close()
+                await asyncio.sleep(0)  # sock_accept does not yield while connections are queued
         finally:
             listening.close()
 
@@ -276,7 +277,7 @@ class Predecessor:
         left = iter(map(_socket_of, files))
         self.ports: Sockets = {name: [next(left) for _ in range(count)] for name, count in word["ports"].items()}
         self._retiring: asyncio.Task[None] | None = None
-        self._cancelling: dict[int, asyncio.Future[None]] = {}
+        self._cancelling: dict[asyncio.Future[None], int] = {}
 
     def begin(self, proxy: Proxy) -> None:
         """Go by what it knows, and begin to take over all that it has."""
@@ -340,32 +341,35 @@ class Predecessor:
                 moved += 1
 
     def _answered(self, process_id: int) -> None:
-        waiting = self._cancelling.get(process_id)
-        if waiting is not None and not waiting.done():
-            waiting.set_result(None)
+        for waiting, asked_id in self._cancelling.items():
+            if asked_id == process_id and not waiting.done():
+                waiting.set_result(None)
+                return
 
     async def cancel(self, process_id: int, secret: bytes) -> None:
         """Pass a request to cancel on: the session may be there still, unless the proxy has ended.
 
         Returns when it has reached the server, as whoever asks relies on.
         """
-        done = self._cancelling[process_id] = asyncio.get_running_loop().create_future()
+        if len(self._cancelling) >= FORWARDED_CANCELS_MAX:
+            return
+        done = asyncio.get_running_loop().create_future()
+        self._cancelling[done] = process_id
         try:
             with suppress(OSError):
                 await self._channel.tell({"cancel": process_id, "secret": secret.decode("latin-1")})
                 async with asyncio.timeout(ANSWER_S):
                     await done
         finally:
-            self._cancelling.pop(process_id, None)
+            del self._cancelling[done]
 
 
 async def find_predecessor(settings: ListenerSettings) -> Predecessor | None:
     """The proxy that runs at the same address, if one does; raises EnvironmentFault if its place cannot be taken."""
     sock = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
     try:
-        sock.settimeout(ANSWER_S)
-        sock.connect(_address_of(settings))
-    except (BlockingIOError, TimeoutError) as error:  # others wait there already
+        await _connect(sock, _address_of(settings))
+    except TimeoutError as error:  # others wait there already
         sock.close()
         raise _does_not_answer("others wait for it, too") from error
     except OSError:
@@ -386,6 +390,17 @@ async def find_predecessor(settings: ListenerSettings) -> Predecessor | None:
     if word["format"] != FORMAT:
         raise EnvironmentFault("--take-over: the proxy that runs is of another version: stop it, then start this one")
     return Predecessor(channel, word, files)
+
+
+async def _connect(sock: socket.socket, address: str) -> None:
+    """Connect, retrying while the listen queue is full: any local user can fill it. Raises OSError or TimeoutError."""
+    sock.setblocking(False)
+    async with asyncio.timeout(ANSWER_S):
+        while True:
+            with suppress(BlockingIOError):
+                sock.connect(address)
+                return
+            await asyncio.sleep(0)
 
 
 def _does_not_answer(reason: str) -> EnvironmentFault:

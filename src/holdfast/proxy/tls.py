@@ -6,7 +6,7 @@ import asyncio
 import contextlib
 import socket
 import ssl
-from collections.abc import Mapping
+from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
@@ -58,6 +58,7 @@ def _showing(proxy: ListenerSettings, certificate: Path, key: Path, named: str) 
     """A context with this certificate; ``named``: the settings that an error tells of."""
     context = ShownContext(ssl.PROTOCOL_TLS_SERVER)
     context.minimum_version = ssl.TLSVersion.TLSv1_2
+    context.options |= ssl.OP_NO_RENEGOTIATION
     try:
         context.load_cert_chain(certificate, key)
         context.end_point = end_point_of(_certificate_of(context))
@@ -154,11 +155,16 @@ async def ask_to_encrypt(reactor: Reactor, sock: socket.socket, tls: ServerTls, 
 
 
 async def shake_hands(
-    reactor: Reactor, sock: socket.socket, context: ssl.SSLContext, server_name: str | None = None
+    reactor: Reactor,
+    sock: socket.socket,
+    context: ssl.SSLContext,
+    server_name: str | None = None,
+    pace: Callable[[], Awaitable[None]] | None = None,
 ) -> ssl.SSLSocket:
     """The connection, encrypted: it takes the place of ``sock``. Raises OSError (as are the errors of TLS).
 
-    ``server_name``: who is at the other end; without it this is the server.
+    ``server_name``: who is at the other end; without it this is the server. ``pace`` is awaited between
+    steps, so that many simultaneous handshakes do not delay established sessions.
     """
     encrypted = context.wrap_socket(
         sock, server_side=server_name is None, server_hostname=server_name, do_handshake_on_connect=False
@@ -173,6 +179,8 @@ async def shake_hands(
                 await _until(reactor, encrypted.fileno(), OUT)
             else:
                 return encrypted
+            if pace is not None:
+                await pace()
     except BaseException:
         with contextlib.suppress(OSError):  # closed with something unread it is reset, and the alert is lost on the way
             socket.socket.recv(encrypted, READ_BYTES)

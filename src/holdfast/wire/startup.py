@@ -18,6 +18,9 @@ CANCEL_KEY_BYTES_MAX: Final = 256
 LOGIN_BYTES_MAX: Final = 65_535
 """PostgreSQL's own limit of a message while a client logs in (PG_MAX_AUTH_TOKEN_LENGTH)."""
 
+SASL_BYTES_MAX: Final = 4096
+"""The longest SCRAM message of a client. PostgreSQL accepts 1024 bytes (PG_MAX_SASL_MESSAGE_LENGTH)."""
+
 NEWEST_MINOR: Final = 2
 """The newest minor version of protocol 3 that is spoken."""
 
@@ -94,6 +97,23 @@ def cut_packet(buffer: bytearray) -> Packet | None:
     packet = bytes(buffer[:length])
     del buffer[:length]
     return _read_packet(packet)
+
+
+def cut_sasl_message(buffer: bytearray) -> tuple[int, bytes] | None:
+    """Remove the first message from ``buffer`` and return its type and body; None while it is incomplete.
+
+    Raises ProtocolViolation for an invalid length.
+    """
+    if len(buffer) < 5:
+        return None
+    kind, length = struct.unpack_from("!BI", buffer)
+    if not 4 <= length <= SASL_BYTES_MAX:
+        raise ProtocolViolation(f"an authentication message claims a length of {length} bytes")
+    if len(buffer) <= length:
+        return None
+    body = bytes(buffer[5 : length + 1])
+    del buffer[: length + 1]
+    return kind, body
 
 
 def _read_packet(packet: bytes) -> Packet:

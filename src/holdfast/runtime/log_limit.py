@@ -1,0 +1,36 @@
+"""Rate limit for log lines that an unauthenticated peer can cause."""
+
+from __future__ import annotations
+
+import math
+import time
+from collections import Counter
+from collections.abc import Callable
+from typing import Final
+
+WINDOW_S: Final = 10.0
+VALUE_LENGTH_MAX: Final = 300
+
+
+class LogLimit:
+    """Writer of at most ``lines`` lines per event in `WINDOW_S`. The next line written counts those suppressed."""
+
+    def __init__(self, lines: int = 20) -> None:
+        self._lines = lines
+        self._window_ends_s = -math.inf
+        self._written: Counter[str] = Counter()
+        self._suppressed: Counter[str] = Counter()
+
+    def write(self, method: Callable[..., object], event: str, **fields: object) -> None:
+        """Call the logger's ``method`` with long values truncated, unless the limit for ``event`` has been reached."""
+        now_s = time.monotonic()
+        if now_s >= self._window_ends_s:
+            self._window_ends_s = now_s + WINDOW_S
+            self._written.clear()
+        if self._written[event] >= self._lines:
+            self._suppressed[event] += 1
+            return
+        self._written[event] += 1
+        if event in self._suppressed:
+            fields["suppressed"] = self._suppressed.pop(event)
+        method(event, **{k: v[:VALUE_LENGTH_MAX] if isinstance(v, str) else v for k, v in fields.items()})

@@ -1,0 +1,47 @@
+"""Address resolution and listening sockets."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import ipaddress
+import socket
+from typing import Any, Final
+
+LISTEN_BACKLOG: Final = 4096
+"""Connections that may wait to be accepted (Linux's default net.core.somaxconn). They need no file descriptor."""
+
+
+async def resolve(host: str, port: int) -> list[tuple[int, Any]]:
+    """Families and addresses of a host; raises OSError.
+
+    One that is written as numbers is not looked up, which would take a thread.
+    """
+    with contextlib.suppress(ValueError):
+        return [(socket.AF_INET if ipaddress.ip_address(host).version == 4 else socket.AF_INET6, (host, port))]
+    loop = asyncio.get_running_loop()
+    try:
+        found = await loop.getaddrinfo(host, port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE)
+    except UnicodeError as error:  # two dots in a row, say
+        raise OSError(f"{host} is no name of a host") from error
+    return list(dict.fromkeys((family, address) for family, _, _, _, address in found))
+
+
+async def listen(host: str, port: int, backlog: int) -> list[socket.socket]:
+    """Listening sockets on all addresses of a host; raises OSError."""
+    sockets: list[socket.socket] = []
+    try:
+        for family, address in await resolve(host, port):
+            sock = socket.socket(family, socket.SOCK_STREAM)
+            sockets.append(sock)
+            sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+            if family == socket.AF_INET6:
+                sock.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 1)
+            sock.setblocking(False)
+            sock.bind(address)
+            sock.listen(backlog)
+    except BaseException:
+        for sock in sockets:
+            sock.close()
+        raise
+    return sockets
