@@ -13,6 +13,7 @@ from holdfast.local import machine
 from holdfast.local.configs import write_configs
 from holdfast.local.layout import Layout
 from holdfast.local.servers import find_servers
+from holdfast.postgres.installation import PROGRAMS
 from tests.cli.running import assert_refused, holdfast
 from tests.local.conftest import processes_below
 from tests.local.test_layout import cluster_file
@@ -82,7 +83,7 @@ def test_up_without_a_usable_postgresql(place: Path) -> None:
     assert_refused(holdfast("up", "--dir", place / "c", environment=nowhere), "HOLDFAST_PG_BINDIR", "nowhere")
     old = place / "old"
     old.mkdir()
-    for program in ("initdb", "postgres", "pg_basebackup", "pg_rewind", "pg_waldump", "pg_controldata", "pg_ctl"):
+    for program in PROGRAMS:
         script(old / program, f"{program} (PostgreSQL) 12.22")
     too_old = {"HOLDFAST_PG_BINDIR": str(old)}
     assert_refused(holdfast("up", "--dir", place / "c", environment=too_old), "HOLDFAST_PG_BINDIR", "too old", "14")
