@@ -84,7 +84,7 @@ def test_every_pair_asks_for_actions_or_is_refused(situation: Situation, duty: D
         assert all(isinstance(action, (a.Alarm, a.ReadEndOfLog)) for action in actions)
     if situation is not Situation.COVERED:
         assert not any(isinstance(action, (a.TellPostgres, a.CommitConfiguration)) for action in actions)
-    if situation not in (Situation.STOPPED, Situation.ABSENT):
+    if situation not in (Situation.STOPPED, Situation.FOREIGN_WAL, Situation.ABSENT):  # no server runs
         assert not any(isinstance(action, (a.Rewind, a.Clone, a.Initialize)) for action in actions)
 
 

@@ -183,7 +183,9 @@ async def test_a_server_that_cannot_be_reached_at_all_is_started_anew(lab: Lab) 
     await primary._instance.close_sessions()
     assert (await primary.view()).status is ServerStatus.UNRESPONSIVE
     agent = lab.server("a")
-    assert not await agent.adopt()
+    assert await agent.adopt()
+    assert "cannot connect" in str((await agent.view()).restart_reason)
+    await agent.stop("fast", 10_000)
     await agent.start(standby=False)
     await lab.until(agent, lambda v: v.status is ServerStatus.PRIMARY)
 

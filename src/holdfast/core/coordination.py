@@ -63,7 +63,7 @@ class Coordination:
     actions: tuple[Action, ...]
 
 
-_UNFIT = (Situation.ABSENT.value, Situation.REBUILDING.value, Situation.SILENT.value)
+_UNFIT = (Situation.ABSENT.value, Situation.REBUILDING.value, Situation.SILENT.value, Situation.FOREIGN_WAL.value)
 
 
 def willing_members(o: Observation, register: Register, since_ms: int) -> frozenset[Member]:
@@ -77,7 +77,8 @@ def willing_members(o: Observation, register: Register, since_ms: int) -> frozen
         and p.answered_ms >= since_ms
         and would_join(p.report, register)
     }
-    if o.member is not None and not o.rebuilding and o.server.status is not ServerStatus.UNRESPONSIVE:
+    is_unfit = o.rebuilding or o.has_foreign_wal or o.server.status is ServerStatus.UNRESPONSIVE
+    if o.member is not None and not is_unfit:
         willing.add(o.member)
     counted_on = register.committed.quorum.members | {register.committed.leader}
     return frozenset(m for m in willing if m in counted_on or _has_log_of_epoch(o, register, m))

@@ -70,8 +70,7 @@ _TEXTS = {
     _C.WAL_RECEIVE_LAG: ("the standby receives WAL too slowly", "Check the network and the standby's WAL storage."),
     _C.REPLAY_PAUSED: (
         "WAL replay is paused",
-        "Run pg_wal_replay_resume() on the standby. If its server log reports insufficient parameter settings, "
-        "it needs a restart with the primary's values instead.",
+        "Run pg_wal_replay_resume() on the standby, unless it is about to be restarted with the primary's parameters.",
     ),
     _C.REPLAY_DELAYED: ("WAL replay is delayed by recovery_min_apply_delay", "Reset the parameter and reload."),
     _C.REPLAY_CONFLICT: (

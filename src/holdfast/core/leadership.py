@@ -47,6 +47,10 @@ class Situation(StrEnum):
     """A primary that may acknowledge."""
     SILENT = "silent"
     """A postmaster that no longer answers its agent."""
+    MUST_STOP = "must-stop"
+    """A running server that cannot be used as it is: it has the wrong parameters, or was promoted externally."""
+    FOREIGN_WAL = "foreign-wal"
+    """Stopped after an external promotion. Its WAL position cannot be compared with those of other nodes."""
 
 
 class Duty(StrEnum):
@@ -98,7 +102,8 @@ class Decision:
 
 _S, _D = Situation, Duty
 _PRIMARIES = (_S.CLOSED, _S.MARKED, _S.COVERED, _S.OPEN)
-_COULD_ACKNOWLEDGE = (_S.COVERED, _S.OPEN, _S.SILENT)
+_STANDBYS = (_S.DETACHED, _S.ATTACHED, _S.ASTRAY)
+_COULD_ACKNOWLEDGE = (_S.COVERED, _S.OPEN, _S.SILENT, _S.MUST_STOP)
 
 
 _ROWS: dict[Duty, dict[Situation, str]] = {
@@ -133,12 +138,13 @@ _ROWS: dict[Duty, dict[Situation, str]] = {
     _D.LEAD: {
         _S.UNREAD: "lead.lost", _S.STOPPED: "lead.lost", _S.STARTING: "wait.busy", _S.CLOSED: "serve.mark",
         _S.MARKED: "serve.wait", _S.COVERED: "serve.open", _S.OPEN: "serve.steady", _S.SILENT: "serve.silent",
+        **dict.fromkeys(_STANDBYS, "external.stop"),
     },
-    _D.LAPSED: {_S.COVERED: "lease.await", _S.OPEN: "lease.lost", _S.SILENT: "lease.lost"},
+    _D.LAPSED: {_S.COVERED: "lease.await", _S.OPEN: "lease.lost", _S.SILENT: "lease.lost", _S.MUST_STOP: "lease.lost"},
     _D.YIELD: {
         _S.UNREAD: "read.end", _S.STOPPED: "handover.open", _S.STARTING: "wait.busy",
         _S.CLOSED: "handover.cancel", _S.MARKED: "handover.cancel", _S.COVERED: "handover.cancel",
-        _S.OPEN: "handover.stop", _S.SILENT: "wait.busy",
+        _S.OPEN: "handover.stop", _S.SILENT: "wait.busy", **dict.fromkeys(_STANDBYS, "external.stop"),
     },
     _D.FOLLOW: {
         _S.ABSENT: "follow.clone", _S.REBUILDING: "wait.busy", _S.UNREAD: "read.end", _S.STOPPED: "follow.start",
@@ -165,7 +171,21 @@ _ROWS: dict[Duty, dict[Situation, str]] = {
     _D.PAUSED: dict.fromkeys(_S, "pause.look"),
 }  # fmt: skip
 
-TABLE = {(situation, duty): RULES[rule] for duty, row in _ROWS.items() for situation, rule in row.items()}
+_EXTERNAL_CHANGES: dict[Situation, dict[Duty, str]] = {
+    _S.MUST_STOP: dict.fromkeys(
+        (_D.JOIN, _D.HOLD, _D.PROMOTE, _D.SUPPORT, _D.LEAD, _D.YIELD, _D.FOLLOW, _D.EXAMINE, _D.LEAVE, _D.REJOIN),
+        "external.stop",
+    ),
+    _S.FOREIGN_WAL: {
+        **dict.fromkeys((_D.JOIN, _D.HOLD, _D.PROMOTE), "external.abstain"),
+        _D.EXAMINE: "wait.evidence", _D.LEAVE: "leave.wait", _D.REJOIN: "rejoin.rewind",
+    },
+}  # fmt: skip
+
+TABLE = {
+    **{(situation, duty): RULES[rule] for duty, row in _ROWS.items() for situation, rule in row.items()},
+    **{(situation, duty): RULES[rule] for situation, row in _EXTERNAL_CHANGES.items() for duty, rule in row.items()},
+}
 
 
 def situation_of(o: Observation) -> Situation:
@@ -176,8 +196,12 @@ def situation_of(o: Observation) -> Situation:
     match server.status:
         case ServerStatus.ABSENT:
             return Situation.ABSENT
+        case ServerStatus.STOPPED if o.own_end is None:
+            return Situation.UNREAD
         case ServerStatus.STOPPED:
-            return Situation.UNREAD if o.own_end is None else Situation.STOPPED
+            return Situation.FOREIGN_WAL if o.has_foreign_wal else Situation.STOPPED
+        case _ if server.restart_reason is not None or o.has_foreign_wal:
+            return Situation.MUST_STOP
         case ServerStatus.STARTING:
             return Situation.STARTING
         case ServerStatus.UNRESPONSIVE:

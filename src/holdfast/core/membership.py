@@ -82,6 +82,8 @@ def lease_care(o: Observation, *, leads: bool, in_doubt: bool) -> LeaseCare:
         return LeaseCare.LAPSE
     if status is ServerStatus.UNRESPONSIVE:
         return LeaseCare.GO_ON
+    if status is ServerStatus.STARTING and o.policy.paused and acknowledges_alone(o):
+        return LeaseCare.RENEW  # started by the operator, so no barrier holds its commits back
     if status is not ServerStatus.PRIMARY:
         return LeaseCare.LAPSE
     wanted = in_doubt or acknowledges_alone(o) or is_local(_wanted(o, register))

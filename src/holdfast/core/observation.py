@@ -139,6 +139,12 @@ class Observation:
         return self.register.candidate if self.register.phase is Phase.PROMOTING else self.register.leader
 
     @property
+    def has_foreign_wal(self) -> bool:
+        """True if the standby was promoted outside Holdfast, unless the operator has rebuilt the cluster around it."""
+        is_leader = self.register is not None and self.register.committed.leader == self.member
+        return self.server.promoted_externally and not is_leader
+
+    @property
     def flushed(self) -> Mapping[Member, Lsn]:
         """For a primary: what its members have flushed."""
         return {r.member: r.flush_lsn for r in self.server.replicas if r.flush_lsn is not None}
@@ -201,4 +207,4 @@ class Observation:
         end, leading = self.own_log_end(), self.leading_log()
         if end is None or leading is None:
             return None
-        return is_on_history(end, *leading)
+        return not self.has_foreign_wal and is_on_history(end, *leading)

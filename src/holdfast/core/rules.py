@@ -236,6 +236,12 @@ def _rejoin(o: Observation) -> tuple[Action, ...]:
     return (*_promise(o), Start(standby=True) if o.fits() else Rewind(source))
 
 
+def _stop_unusable(o: Observation) -> tuple[Action, ...]:
+    """Stop cleanly, unless the server may be a primary beside another one."""
+    is_standby = o.server.status in (ServerStatus.STANDBY, ServerStatus.STARTING)
+    return (Stop(immediate=not is_standby and _register(o).leader != o.member),)
+
+
 def _nothing(o: Observation) -> tuple[Action, ...]:
     return ()
 
@@ -342,6 +348,8 @@ _ALL = (
         lambda o: (*_promise(o), Stop(immediate=False)),
     ),
     Rule("rejoin.rewind", "take the log beyond the fork back; clone what a rewind did not mend", _rejoin),
+    Rule("external.stop", "stop a server that runs in the wrong role or with unusable parameters", _stop_unusable),
+    Rule("external.abstain", "a standby that was promoted outside Holdfast takes no part in elections", _nothing),
 )
 
 RULES = {rule.id: rule for rule in _ALL}

@@ -243,6 +243,7 @@ _WORDS = {
     "postgres.stopped": "stopped its PostgreSQL {how}",
     "postgres.killed": "killed its PostgreSQL",
     "postgres.started": "started its PostgreSQL as {started_as}",
+    "postgres.adopted": "adopted a PostgreSQL server that was started outside Holdfast",
     "upstream.set": "follows {upstream}",
     "rewind.begun": "takes back its log beyond the fork (it ended at {end}), with {source} as the source",
     "rewind.failed": "could not rewind: {reason}",

@@ -12,6 +12,8 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from holdfast.core.health import find
+from holdfast.core.repairs import REPAIR_FAILING
 from holdfast.local.servers import make_plan
 from holdfast.model.errors import EnvironmentFault, StoreUnavailable
 from holdfast.model.event import Event
@@ -85,9 +87,10 @@ async def troubles_of(cluster: LocalCluster, reports: Mapping[str, NodeReport | 
 
 
 def _alarm(cluster: LocalCluster, name: str, report: NodeReport | None) -> Trouble | None:
-    if report is None or report.alarm is None:
+    alarm = None if report is None else report.alarm or find(report, {REPAIR_FAILING})
+    if alarm is None:
         return None
-    return Trouble(name, f"ALARM: {report.alarm}", cluster.layout.agent_log(name))
+    return Trouble(name, f"ALARM: {alarm}", cluster.layout.agent_log(name))
 
 
 def processes_in_trouble(cluster: LocalCluster) -> tuple[Trouble, ...]:

@@ -72,7 +72,7 @@ class ServerView:
     upstream_host: str | None = None
     """``host:port`` of the primary_conninfo in effect; None if it is empty."""
     through_slot: bool = True
-    """Whether a standby streams through a slot, if it streams: an agent of an older version lets it stream without."""
+    """False unless the standby uses its own replication slot and the connection settings that the agent wrote."""
     walreceiver: bool = False
     """Whether a walreceiver *process* exists, streaming or not."""
     streaming: bool = False
@@ -81,6 +81,10 @@ class ServerView:
     names_taken: bool = False
     """Whether no commit can end by former names any more. What ``position`` covers was before that."""
     replicas: tuple[Replica, ...] = ()
+    restart_reason: str | None = None
+    """A fault of the running server that only a restart by the agent corrects."""
+    promoted_externally: bool = False
+    """True if the standby has left recovery without its agent, until it is rewound or cloned."""
 
 
 ABSENT_SERVER = ServerView(ServerStatus.ABSENT)

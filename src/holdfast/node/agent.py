@@ -4,17 +4,17 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
-from dataclasses import dataclass
 
 import structlog
 
 from holdfast.core import actions as a
 from holdfast.core.coordination import Coordination, coordinate
-from holdfast.core.durability import may_pledge
+from holdfast.core.durability import acknowledges_alone, may_pledge
 from holdfast.core.leadership import Decision, Duty, Situation, decide
 from holdfast.core.membership import LeaseCare, change_of, lease_care
 from holdfast.core.observation import Observation
 from holdfast.core.reads import vouches_for_ms
+from holdfast.core.repairs import Backoff, find_external_changes
 from holdfast.model.errors import (
     ConfigurationError,
     EnvironmentFault,
@@ -55,12 +55,8 @@ from holdfast.runtime.services import OptionalServices
 log = structlog.get_logger(__name__)
 
 
-@dataclass(slots=True)
-class Pause:
-    """An action that failed waits before it is tried again."""
-
-    until_ms: int
-    length_ms: int
+_JOBS = (a.Initialize, a.ReadEndOfLog, a.Rewind, a.Clone, a.HandOver)
+"""Actions that run beside the HA loop; `Performer.finished` has their results."""
 
 
 class Agent:
@@ -111,7 +107,10 @@ class Agent:
         self._decision: Decision | None = None
         self._rule_noted: str | None = None
         self._verdicts = VerdictNotes(parts.journal)
-        self._pauses: dict[type[a.Action], Pause] = {}
+        self._backoff = Backoff(timeouts)
+        self._alarm_described: object = None
+        self._directory_unverified = False
+        """True while the operator may have replaced the data directory since its incarnation was compared."""
         self._ever_started = False
         self._streamed: Member | None = None
         self._exit_watch: asyncio.Task[None] | None = None
@@ -188,10 +187,12 @@ class Agent:
     # ---- one turn ---------------------------------------------------------------------------------------------
 
     async def _turn(self) -> None:
-        self._take_failure()
+        self._take_job_results()
         if self._has_nameless_directory():
             await self._name_directory()
         server = await self._look_at_server()
+        if await self._name_replaced_directory():
+            server = await self._look_at_server()
         o = self._observer.observe(self._look(server))
         self._last = o
         self._peers.hurried = o.verdict is not None and o.verdict.is_trouble
@@ -202,6 +203,7 @@ class Agent:
             await self._fence(o, violation)
             return
         self._decision = decision
+        self._backoff.observe(o, decision)
         self._note(decision, o)
         self._verdicts.note(o.verdict)
         self._performer.capturing.look(o)
@@ -228,13 +230,13 @@ class Agent:
         epoch = self._epoch() if self.serves_writes() or self.serves_reads() else 0
         self._publisher.publish(record_of(self._settings, o, epoch))
         await self._slots.ensure(o)
+        await self._report_repairs(o)
 
     async def _perform(self, actions: tuple[a.Action, ...], rule: str, o: Observation) -> bool:
         performed = False
         for action in actions:
             kind = type(action)
-            pause = self._pauses.get(kind)
-            if pause is not None and o.now_ms < pause.until_ms:
+            if not self._backoff.admit(kind, o.now_ms):
                 break
             try:
                 did = await self._performer.perform(action, rule, o)
@@ -246,7 +248,8 @@ class Agent:
             except (StoreUnavailable, PostgresError, RegisterError, OSError) as error:
                 self._failed(kind, rule, error)
                 break
-            self._pauses.pop(kind, None)
+            if did and kind not in _JOBS:
+                self._backoff.record_success(kind)
             self._ever_started |= isinstance(action, a.Start)
             if isinstance(action, a.Start):
                 self._slots.server_started()
@@ -255,22 +258,32 @@ class Agent:
         return performed
 
     def _failed(self, kind: type[a.Action], rule: str, error: HoldfastError | OSError) -> None:
-        former = self._pauses.get(kind)
-        length_ms = min(former.length_ms * 2, self._timeouts.retry_max_ms) if former else self._timeouts.retry_min_ms
-        self._pauses[kind] = Pause(monotonic_ms() + length_ms, length_ms)
-        self._journal.record(
-            "action.failed", self._epoch(), rule, action=kind.__name__, error=str(error), again_in_ms=length_ms
-        )
+        is_reported = self._backoff.is_reported(kind, str(error))
+        cause = None if isinstance(error, StoreUnavailable) else str(error)  # etcd has an alarm of its own
+        pause_ms = self._backoff.record_failure(kind, monotonic_ms(), cause)
+        if not is_reported:
+            self._journal.record(
+                "action.failed", self._epoch(), rule, action=kind.__name__, error=str(error), again_in_ms=pause_ms
+            )
 
-    def _take_failure(self) -> None:
-        if self._performer.failure is None:
-            return
-        (kind, failure), self._performer.failure = self._performer.failure, None
-        if isinstance(failure, (ConfigurationError, EnvironmentFault)) and not self._ever_started:
-            raise failure
-        if not isinstance(failure, (HoldfastError, OSError)):
-            raise failure
-        self._failed(kind, self._rule_noted or "", failure)
+    def _take_job_results(self) -> None:
+        finished, self._performer.finished = self._performer.finished, []
+        for kind, failure in finished:
+            if failure is None:
+                self._backoff.record_success(kind)
+                continue
+            is_fatal = isinstance(failure, (ConfigurationError, EnvironmentFault)) and not self._ever_started
+            if is_fatal or not isinstance(failure, (HoldfastError, OSError)):
+                raise failure
+            self._failed(kind, self._rule_noted or "", failure)
+
+    async def _report_repairs(self, o: Observation) -> None:
+        self.findings.replace("external changes", find_external_changes(o))
+        alarm = self._backoff.alarm
+        if alarm != self._alarm_described:
+            self._alarm_described = alarm
+            found = [] if alarm is None else [self._backoff.describe(await self._server.find_server_error())]
+            self.findings.replace("repairs", found)
 
     async def _fence(self, o: Observation, violation: ProtocolViolation) -> None:
         if self._performer.alarm != str(violation):
@@ -306,8 +319,36 @@ class Agent:
         if self._performer.rebuilding:
             return ABSENT_SERVER
         view = await self._server.view()
+        if view.status is ServerStatus.STOPPED and await self._server.adopt():
+            await self._take_over_server()
+            view = await self._server.view()
         self._pulse.saw(view)
         return view
+
+    async def _take_over_server(self) -> None:
+        """Manage a postmaster that the operator or a service manager has started; the rules then keep or stop it."""
+        await self._performer.cancel_job()
+        self._performer.server_started()
+        self._slots.server_started()
+        self._keeper.server_started()
+        self._ever_started = self._directory_unverified = True
+        self._journal.record("postgres.adopted", self._epoch())
+        o = self._last
+        if o is None or o.member is None or o.register is None or o.register.leader != o.member:
+            return
+        if o.policy.paused and o.trouble is None and acknowledges_alone(o):  # without a lease it would be killed
+            await self._keeper.acquire(Leadership(o.member, o.register.epoch, None, o.register.voters))
+
+    async def _name_replaced_directory(self) -> bool:
+        """Make a data directory that the operator has replaced a new member; return whether there was one."""
+        if self._registry.policy.paused:
+            self._directory_unverified = True
+        elif self._directory_unverified and not self._performer.busy:
+            self._directory_unverified = False
+            if self._server.system_identifier() is not None and not self._is_spoken_for():
+                await self._name_directory()
+                return True
+        return False
 
     def _look(self, server: ServerView) -> Look:
         return Look(

@@ -117,6 +117,11 @@ class LeaseKeeper:
         self._held_for = self._until_ms = self._found = None
         self._kick.set()
 
+    async def acquire(self, leadership: Leadership) -> None:
+        """Try to take the lease before returning, and keep it from then on."""
+        await self._extend(leadership)
+        self.want(leadership)
+
     async def run(self) -> None:
         """Take, renew and let go, for ever."""
         while True:

@@ -51,6 +51,8 @@ class LocalServer(Protocol):
 
     async def view(self) -> ServerView: ...  # noqa: D102
 
+    async def find_server_error(self) -> str | None: ...  # noqa: D102
+
     async def end_of_log(self) -> Position: ...  # noqa: D102
 
     async def detach(self) -> Position: ...  # noqa: D102

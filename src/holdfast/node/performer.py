@@ -71,8 +71,8 @@ class Performer(Coordinator):
         """The epoch that the server was told to promote in, and at which of its starts."""
         self.rebuilding = False
         self.creating = False
-        self.failure: tuple[type[a.Action], BaseException] | None = None
-        """The last job that failed, and with what; the agent takes it from here."""
+        self.finished: list[tuple[type[a.Action], BaseException | None]] = []
+        """Each job that has ended, with its error if it failed; the agent takes them from here."""
 
     @property
     def in_doubt(self) -> bool:
@@ -92,21 +92,23 @@ class Performer(Coordinator):
 
     # ---- jobs -------------------------------------------------------------------------------------------------
 
-    def _start_job(self, action: a.Action, work: Coroutine[None, None, None], *, rebuilding: bool) -> bool:
+    def _start_job(
+        self, action: a.Action, work: Coroutine[None, None, None], *, rebuilding: bool, completes: bool = True
+    ) -> bool:
+        """Run ``work`` beside the HA loop unless a job is running. ``completes`` is false for a preparation."""
         if self.busy:
             work.close()
             return False
         self.rebuilding = rebuilding
         self._job = asyncio.create_task(work)
-        self._job.add_done_callback(partial(self._job_ended, type(action)))
+        self._job.add_done_callback(partial(self._job_ended, type(action), completes))
         return True
 
-    def _job_ended(self, kind: type[a.Action], job: asyncio.Task[None]) -> None:
+    def _job_ended(self, kind: type[a.Action], completes: bool, job: asyncio.Task[None]) -> None:
         self.rebuilding = False
         self.progress = None
-        error = None if job.cancelled() else job.exception()
-        if error is not None:
-            self.failure = kind, error
+        if not job.cancelled() and (job.exception() is not None or completes):
+            self.finished.append((kind, job.exception()))
         self._on_done()
 
     def _say(self, what: str, share: float | None) -> None:
@@ -182,7 +184,7 @@ class Performer(Coordinator):
             return True
         if self.capturing.is_too_long(o):
             await self.cancel_job()
-        self._start_job(action, self.capturing.capture(occasion, o, rule, self._say), rebuilding=False)
+        self._start_job(action, self.capturing.capture(occasion, o, rule, self._say), rebuilding=False, completes=False)
         return False
 
     async def _clone_from(self, source: Upstream, rule: str) -> None:
@@ -216,11 +218,15 @@ class Performer(Coordinator):
             await self.cancel_job()
         self._observer.starts(monotonic_ms())
         await self._server.start(standby=action.standby)
+        self.server_started()
+        self._journal.record("postgres.started", o.promised, rule, standby=action.standby)
+        return True
+
+    def server_started(self) -> None:
+        """Discard what was known about the stopped data directory."""
         self._observer.started()
         self.capturing.touched()
         self._starts += 1
-        self._journal.record("postgres.started", o.promised, rule, standby=action.standby)
-        return True
 
     async def _stop(self, action: a.Stop, rule: str, o: Observation) -> bool:
         if action.immediate:

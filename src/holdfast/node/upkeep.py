@@ -16,6 +16,13 @@ from holdfast.store.journal import Journal
 
 FAILURES_REPORTED: Final = 5
 """Consecutive failures after which a repair is reported. A restart or a short lock causes fewer."""
+_HBA_EDITED: Final = HealthFinding(
+    "hba_edited",
+    Severity.WARNING,
+    "pg_hba.conf has been edited",
+    "The agent rewrites the file at the next restart, failover or change of synchronous standbys.",
+    "Put the rules into postgres.hba on every node.",
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -34,6 +41,7 @@ class UpkeepService:
         async with asyncio.TaskGroup() as group:
             group.create_task(self._repeat("maintain Holdfast's database objects", self._restore_objects))
             group.create_task(self._repeat("prepare the data directory for cloning", self._check_files))
+            group.create_task(self._repeat("check for changes made outside Holdfast", self._check_external_changes))
             group.create_task(self._repeat("check the archiving of history files", self._unblock_archiver))
 
     async def _repeat(self, purpose: str, repair: Callable[[], Awaitable[None]]) -> None:
@@ -58,6 +66,11 @@ class UpkeepService:
     async def _unblock_archiver(self) -> None:
         if self.serves():
             await self.upkeep.unblock_archiver()
+
+    async def _check_external_changes(self) -> None:
+        await self.upkeep.check_shutdown()
+        self.findings.replace("pg_hba.conf", [_HBA_EDITED] if await self.upkeep.check_hba() else [])
+        self.findings.replace("parameters", await self.upkeep.check_parameters())
 
     async def _check_files(self) -> None:
         detail = "Base backups of this node fail. The agent sets the file aside while another node rejoins."

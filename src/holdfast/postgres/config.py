@@ -5,8 +5,10 @@ from __future__ import annotations
 import re
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass, replace
+from enum import Enum, auto
 from pathlib import Path
 
+import structlog
 from psycopg import ProgrammingError
 from psycopg.conninfo import conninfo_to_dict, make_conninfo
 
@@ -17,6 +19,8 @@ from holdfast.model.settings import PostgresSettings
 from holdfast.postgres.files import write_atomically, write_if_changed
 from holdfast.postgres.installation import Installation
 from holdfast.postgres.layout import Layout
+
+_log = structlog.get_logger(__name__)
 
 CONF_FILE = "holdfast.conf"
 REPLICATION_ROLE = "holdfast_replication"
@@ -97,11 +101,22 @@ _RESTRICTED: Mapping[str, frozenset[str]] = {
 _PINNED = ("synchronous_commit", "fsync", "full_page_writes", "wal_log_hints")
 _IDENT_MAP = "holdfast"
 _DELAYS = ("max_standby_streaming_delay", "max_standby_archive_delay")
+_DYNAMIC = frozenset({"synchronous_standby_names", "primary_conninfo", "primary_slot_name", *_DELAYS})
+"""The settings that follow `Runtime`."""
 
 OWNED = _COMPUTED | _FORBIDDEN | frozenset(_FIXED)
 """What ``postgres.parameters`` may not set."""
 STRIPPED = OWNED | frozenset(_RESTRICTED) | frozenset(_DELAYS)
 """What is taken out of ``postgresql.auto.conf``, which PostgreSQL reads last."""
+
+
+class HbaState(Enum):
+    """Differences between ``pg_hba.conf`` and what the agent writes."""
+
+    AS_WRITTEN = auto()
+    EDITED = auto()
+    OWN_RULES_CHANGED = auto()
+    """The rules for the agent and for replication are missing, or other rules precede them."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -132,6 +147,7 @@ class Configuration:
         self._settings = settings
         self._node = node
         self._layout = layout
+        self._hba_file = layout.data_dir / "pg_hba.conf"
         self.peer_addresses: Collection[str] = ()
         self.only: Collection[str] | None = None
         """Lines of pg_hba.conf that stand for those of the settings while the node is isolated."""
@@ -155,8 +171,14 @@ class Configuration:
             self.write_passfile(self._layout.passfile)
         self.write_hba()
         self._include()
-        strip_owned(data_dir / "postgresql.auto.conf", self._layout)
+        if removed := strip_owned(data_dir / "postgresql.auto.conf", self._layout):
+            _log.warning("removed ALTER SYSTEM settings that Holdfast manages", names=removed, node=self._node)
         write_if_changed(data_dir / CONF_FILE, self.render(runtime), owner)
+
+    def write_barrier(self) -> None:
+        """Configure a stopped server so that, whatever starts it, it neither streams nor acknowledges commits."""
+        self._layout.passfile.unlink(missing_ok=True)
+        write_if_changed(self._layout.data_dir / CONF_FILE, self.render(Runtime()), self._layout.owner)
 
     def write_passfile(self, path: Path, *, superuser: bool = False) -> None:
         """Write a password file for the replication role or the ``superuser``, whatever the host."""
@@ -167,6 +189,22 @@ class Configuration:
 
     def render(self, runtime: Runtime) -> str:
         """The text of ``holdfast.conf``."""
+        lines = "".join(f"{name} = {quote(value)}\n" for name, value in self._merge(runtime).items())
+        return f"# Written by Holdfast, whole, whenever something changes. Use postgres.parameters instead.\n{lines}"
+
+    def build_upstream(self, runtime: Runtime) -> tuple[str, str]:
+        """Return the values of ``primary_conninfo`` and ``primary_slot_name``."""
+        return self._conninfo(runtime), slot_of(self._node) if runtime.uses_slot else ""
+
+    def find_conflicts(self, options: Mapping[str, str]) -> list[str]:
+        """Return the names of the command-line settings that keep the agent from managing the server."""
+        wanted = self._merge(Runtime())
+        return sorted(
+            name for name, value in options.items() if name in _DYNAMIC or (name in OWNED and value != wanted.get(name))
+        )
+
+    def _merge(self, runtime: Runtime) -> dict[str, str]:
+        conninfo, slot = self.build_upstream(runtime)
         computed = {
             "listen_addresses": self._settings.host,
             "port": str(self._settings.port),
@@ -174,14 +212,12 @@ class Configuration:
             "cluster_name": self._node,
             "log_directory": str(self._layout.log_dir),
             "synchronous_standby_names": runtime.synchronous_names,
-            "primary_conninfo": self._conninfo(runtime),
-            "primary_slot_name": slot_of(self._node) if runtime.uses_slot else "",
+            "primary_conninfo": conninfo,
+            "primary_slot_name": slot,
         }
         delays = dict.fromkeys(_DELAYS, "0") if runtime.quick_replay else {}
         restricted = {"wal_level": "replica", "synchronous_commit": "on"}
-        merged = {**DEFAULTS, **restricted, **self._parameters, **_FIXED, **computed, **delays}
-        lines = "".join(f"{name} = {quote(value)}\n" for name, value in merged.items())
-        return f"# Written by Holdfast, whole, whenever something changes. Use postgres.parameters instead.\n{lines}"
+        return {**DEFAULTS, **restricted, **self._parameters, **_FIXED, **computed, **delays}
 
     def build_pinned_options(self) -> list[str]:
         """Return postmaster options for the durability settings; they take precedence over ALTER SYSTEM."""
@@ -190,22 +226,38 @@ class Configuration:
 
     def render_hba(self) -> str:
         """The text of ``pg_hba.conf``: Holdfast's own lines first, then those of the settings."""
+        others = ["# postgres.hba", *self._settings.hba]
+        if self.only is not None:
+            others = ["# Isolated: postgres.hba counts again once the node is back.", *self.only]
+        return "\n".join(["# Written by Holdfast. Use postgres.hba instead.", *self._build_own_hba(), *others, ""])
+
+    def _build_own_hba(self) -> list[str]:
         peers = ["samenet", "127.0.0.1/32", "::1/128", *map(_as_network, self.peer_addresses)]
         method = "scram-sha-256" if self.agent_user is None else f"peer map={_IDENT_MAP}"
         own = [f"local all postgres {method}", f"local replication {REPLICATION_ROLE} scram-sha-256"]
         for peer in peers:
             own.append(f"host replication {REPLICATION_ROLE} {peer} scram-sha-256")
             own.append(f"host postgres {REPLICATION_ROLE} {peer} scram-sha-256")
-        others = ["# postgres.hba", *self._settings.hba]
-        if self.only is not None:
-            others = ["# Isolated: postgres.hba counts again once the node is back.", *self.only]
-        return "\n".join(["# Written by Holdfast. Use postgres.hba instead.", *own, *others, ""])
+        return own
+
+    def inspect_hba(self) -> HbaState:
+        """Compare ``pg_hba.conf`` with `render_hba`, ignoring comments. Raises OSError."""
+        own, rules = self._build_own_hba(), _list_rules(self._hba_file.read_text(errors="replace"))
+        if rules[: len(own)] != own:
+            return HbaState.OWN_RULES_CHANGED
+        return HbaState.AS_WRITTEN if rules == _list_rules(self.render_hba()) else HbaState.EDITED
+
+    def restore_own_hba(self) -> None:
+        """Put Holdfast's own rules first in ``pg_hba.conf``, keeping the operator's. Raises OSError."""
+        own = [line.encode() for line in self._build_own_hba()]
+        rest = [line for line in self._hba_file.read_bytes().splitlines() if line not in own]
+        write_atomically(self._hba_file, b"\n".join([*own, *rest, b""]), self._layout.owner)
 
     def write_hba(self) -> bool:
         """Bring ``pg_hba.conf`` alone to what it should say; returns whether it said something else."""
         if self.agent_user is not None:
             self._write_ident(self.agent_user)
-        return write_if_changed(self._layout.data_dir / "pg_hba.conf", self.render_hba(), self._layout.owner)
+        return write_if_changed(self._hba_file, self.render_hba(), self._layout.owner)
 
     def _write_ident(self, user: str) -> None:
         """Name the agent in ``pg_ident.conf``, and no other node's; the rest of it is the administrator's."""
@@ -312,7 +364,9 @@ def strip_owned(auto_conf: Path, layout: Layout) -> list[str]:
     kept, taken = [], []
     for line in lines:
         match = _SETTING_LINE.match(line)
-        if match and match[1].lower() in STRIPPED:
+        # Logical replication slots keep a server from starting without this value.
+        is_logical = match and (match[1].lower(), match[2].strip("'").lower()) == ("wal_level", "logical")
+        if match and match[1].lower() in STRIPPED and not is_logical:
             taken.append(match[1].lower())
         else:
             kept.append(line)
@@ -361,6 +415,10 @@ def _checked_parameters(parameters: Mapping[str, str]) -> dict[str, str]:
             )
         checked[name] = value
     return checked
+
+
+def _list_rules(hba: str) -> list[str]:
+    return [rule for line in hba.splitlines() if (rule := line.strip()) and not rule.startswith("#")]
 
 
 def _as_network(address: str) -> str:

@@ -18,6 +18,11 @@ _LOUD = re.compile(r"\b(FATAL|PANIC|ERROR):\s+(.*)")
 _OF_ITS_OWN = re.compile(r"\] (?:FATAL|PANIC):\s+(.*)").search
 """log_line_prefix names user and database of a client's session before that."""
 
+
+class ParametersTooLow(PostgresError):
+    """Recovery met WAL that requires higher values of `holdfast.postgres.recovery_parameters`."""
+
+
 _KNOWN: tuple[tuple[re.Pattern[str], type[HoldfastError], str], ...] = (
     (
         re.compile(r"No space left on device|Disk quota exceeded"),
@@ -72,8 +77,8 @@ _KNOWN: tuple[tuple[re.Pattern[str], type[HoldfastError], str], ...] = (
     ),
     (
         re.compile(r"recovery aborted because of insufficient parameter settings"),
-        ConfigurationError,
-        "a setting in postgres.parameters is lower here than on the primary: make them equal",
+        ParametersTooLow,
+        "a parameter is lower here than on the primary; the next start uses the primary's value",
     ),
 )
 
@@ -101,6 +106,13 @@ class LogMark:
     def fault(self) -> HoldfastError | None:
         """What the server died of, if it said so."""
         return explain(self.text())
+
+    def find_server_error(self) -> str | None:
+        """Return the last error of a server process, ignoring client sessions and requested shutdowns."""
+        lines = self.text().splitlines()
+        own = [line for line in lines if _OF_ITS_OWN(line) and "due to administrator command" not in line]
+        fault = explain("\n".join(own[-1:]))
+        return None if fault is None else str(fault)
 
 
 def last_complaint(layout: Layout, within_s: float) -> tuple[str, Path] | None:

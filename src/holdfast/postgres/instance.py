@@ -9,7 +9,7 @@ import pwd
 import shutil
 import signal
 import socket
-from collections.abc import Mapping, Sequence
+from collections.abc import AsyncIterator, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -35,8 +35,10 @@ from holdfast.postgres.installation import Installation
 from holdfast.postgres.layout import Layout
 from holdfast.postgres.leftovers import remove_leftovers, tidy
 from holdfast.postgres.process import PidFile, Postmaster, StopMode, kill_everything
+from holdfast.postgres.recovery_parameters import build_recovery_options
 from holdfast.postgres.reload import Reload
 from holdfast.postgres.session import LockedOut, Session
+from holdfast.postgres.standby_record import clear_record, is_promoted_externally, record_standby
 from holdfast.postgres.timelines import remove_histories_above, timelines_on_disk
 
 _log = structlog.get_logger(__name__)
@@ -81,6 +83,15 @@ class Instance:
         self.accepted = False
         """Whether this postmaster has ever accepted a session."""
         self.promoting_to: int | None = None
+        self.is_adopted = False
+        """True if this process did not start the postmaster."""
+        self.startup_settings: dict[str, str] | None = None
+        """Settings of this postmaster that no reload changes; None until they have been read."""
+        self.command_line: dict[str, str] = {}
+        self.smart_shutdown_pid: int | None = None
+        """The last postmaster that was found waiting for its sessions to end."""
+        self.promoted_externally = False
+        """See `is_promoted_externally`; as of the last look at the data directory."""
         self.log_mark: LogMark | None = None
         self.checkpoints = Checkpoints()
         self.disk = Disk()
@@ -123,7 +134,8 @@ class Instance:
         runtime = Runtime()
         options = self.configuration.build_pinned_options()
         self.postmaster = await self.spawn(runtime, self.exited, standby=standby, options=options)
-        self._new_life(runtime)
+        self._new_life(runtime, adopted=False)
+        self.promoted_externally = False
         await self._wait_until_it_exists()
 
     async def spawn(
@@ -135,6 +147,8 @@ class Instance:
             await self.disk.call(_SETTINGS, prepare, self.timeouts.postmaster_ms)
         except OSError as error:
             raise EnvironmentFault(f"cannot prepare the start in {self.layout.data_dir}: {error}") from error
+        if standby:
+            options = (*options, *await build_recovery_options(self.installation, self.layout.data_dir, self.user))
         return Postmaster.spawn(
             [self.installation.program("postgres"), "-D", str(self.layout.data_dir), *options],
             self.layout.startup_log,
@@ -147,22 +161,57 @@ class Instance:
         """Pick up a running postmaster; see ``Server.adopt``."""
         if self.running:
             return True
-        found = await asyncio.to_thread(PidFile.read, self.layout.data_dir)
-        if found is None:
+        try:
+            found = await self.disk.call("adoption", self._inspect_postmaster, self.timeouts.statement_ms)
+        except (DiskSilent, OSError):
             return False
-        self.postmaster = Postmaster.find(self.layout.data_dir, self.exited)
-        if self.postmaster is None:
+        postmaster = None if found is None else Postmaster.find(self.layout.data_dir, self.exited)
+        if found is None or postmaster is None:
             return False
-        if found.status in _STARTED and not await asyncio.to_thread(self.configuration.socket.exists):
-            if not await self._is_reached():
-                _log.warning("a running postmaster is stopped: its socket was removed, so it can be told nothing")
-                await self.stop("fast", self.timeouts.stop_ms, escalate=True)
-                return False
-            _log.warning("the socket was removed: PostgreSQL is reached by its port until its next start")
-        self._new_life(await asyncio.to_thread(self.configuration.read_back))
-        self.log_mark = await asyncio.to_thread(LogMark, self.layout)
-        _log.info("adopted a running postmaster", pid=self.postmaster.pid, node=self.node)
+        self.postmaster, (runtime, self.log_mark) = postmaster, found
+        self._new_life(runtime, adopted=True)
+        postmaster.signal(signal.SIGHUP)  # the files may have changed since it read them
+        await self.look_at_directory()
+        _log.info("adopted a running postmaster", pid=postmaster.pid, node=self.node)
         return True
+
+    def _inspect_postmaster(self) -> tuple[Runtime, LogMark] | None:
+        if PidFile.read(self.layout.data_dir) is None:
+            return None
+        return self.configuration.read_back(), LogMark(self.layout)
+
+    async def is_out_of_reach(self) -> bool:
+        """Return whether an adopted postmaster is stopping, or listens on neither the agent's socket nor its port."""
+        if not self.is_adopted or self.accepted:
+            return False
+
+        def is_suspect() -> bool:
+            found = PidFile.read(self.layout.data_dir)
+            status = "" if found is None else found.status
+            return status == "stopping" or (status in _STARTED and not self.configuration.socket.exists())
+
+        return await self.disk.call("socket", is_suspect, self.timeouts.statement_ms) and not await self._is_reached()
+
+    @contextlib.asynccontextmanager
+    async def excluding_postmasters(self) -> AsyncIterator[list[int]]:
+        """Kill every postmaster that is started on the data directory meanwhile; yield the list of their PIDs."""
+        killed: list[int] = []
+
+        async def watch() -> None:
+            while True:
+                with contextlib.suppress(PostgresError, OSError):
+                    found = await self.disk.call("exclusion", partial(PidFile.read, self.layout.data_dir), None)
+                    if found and (postmaster := Postmaster.find(self.layout.data_dir, asyncio.Event())):
+                        _log.warning("killing a postmaster on a data directory under repair", pid=postmaster.pid)
+                        killed.append(postmaster.pid)
+                        await kill_everything(self.layout.data_dir, postmaster, self.timeouts.kill_ms, self.disk)
+                await asyncio.sleep(self.timeouts.tick_interval_ms / 1000)
+
+        watcher = asyncio.create_task(watch())
+        try:
+            yield killed
+        finally:
+            watcher.cancel()
 
     async def _is_reached(self) -> bool:
         """Whether the agent's sessions lead to its own server, and not to whoever else may listen there."""
@@ -280,6 +329,13 @@ class Instance:
                 await asyncio.sleep(_POLL_S)
             self._hba_unread = False
 
+    async def restore_own_hba(self) -> None:
+        """See `Configuration.restore_own_hba`; reload afterwards. Raises PostgresError and OSError."""
+        async with self._changing:
+            postmaster = self.running_postmaster()
+            await self.disk.call(_SETTINGS, self.configuration.restore_own_hba, self.timeouts.statement_ms)
+            postmaster.signal(signal.SIGHUP)
+
     async def _reloaded_at(self) -> object:
         """When the server last read its files; None while it does not let the agent in."""
         try:
@@ -363,7 +419,11 @@ class Instance:
         return self.identifier is not None
 
     def _identify(self) -> str | None:
-        return self.layout.system_identifier() if self.layout.complete() else None
+        if not self.layout.complete():
+            return None
+        with contextlib.suppress(OSError):
+            self.promoted_externally = is_promoted_externally(self.layout)
+        return self.layout.system_identifier()
 
     async def close_sessions(self) -> None:
         """Close the held sessions."""
@@ -384,6 +444,9 @@ class Instance:
     async def end_of_log(self) -> Position:
         """Where the log of the stopped directory ends."""
         self.require_stopped()
+        # The position is published, so a start by the operator or a service manager must not continue this WAL.
+        with contextlib.suppress(DiskSilent, OSError):
+            await self.disk.call(_SETTINGS, self.configuration.write_barrier, self.timeouts.statement_ms)
         return await LogReader(self.installation, self.layout.data_dir, self.user).end()
 
     def require_stopped(self) -> None:
@@ -433,7 +496,9 @@ class Instance:
         remove_durably(data_dir / "recovery.signal")
         if standby:
             write_durably(data_dir / "standby.signal", b"", self.user)
+            record_standby(self.layout)
         else:
+            clear_record(self.layout)
             remove_durably(data_dir / "standby.signal")
         self.configuration.write(runtime)
         self._check_port()
@@ -452,8 +517,10 @@ class Instance:
                 "choose another port or address, or end the process that has it"
             ) from error
 
-    def _new_life(self, runtime: Runtime) -> None:
+    def _new_life(self, runtime: Runtime, *, adopted: bool) -> None:
         self.runtime, self.in_force = runtime, True
+        self.is_adopted = adopted
+        self.startup_settings, self.command_line = None, {}
         self.end_known = False
         self.accepted = False
         self.promoting_to = None

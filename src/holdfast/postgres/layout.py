@@ -85,6 +85,11 @@ class Layout:
         """Present while the data directory is being changed and must not be started."""
         return self.side_dir / "half-done"
 
+    @property
+    def standby_record(self) -> Path:
+        """The file of `holdfast.postgres.standby_record`."""
+        return self.side_dir / "standby-record"
+
     def prepare(self) -> None:
         """Make the directories that must exist; raises EnvironmentFault."""
         try:

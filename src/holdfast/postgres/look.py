@@ -147,19 +147,25 @@ async def position_of(look: Look, instance: Instance) -> tuple[Position, History
     return position, history
 
 
-def view_of(look: Look, position: Position, history: History, *, names_taken: bool) -> ServerView:
+def has_own_upstream(look: Look, instance: Instance) -> bool:
+    """Return whether a standby uses the connection and slot that the agent wrote; ALTER SYSTEM overrides them."""
+    return (look.primary_conninfo, look.primary_slot_name) == instance.configuration.build_upstream(instance.runtime)
+
+
+def view_of(look: Look, position: Position, history: History, instance: Instance) -> ServerView:
     """The view of a server whose log's end is known."""
+    pid = instance.postmaster_pid
     return ServerView(
         status=ServerStatus.STANDBY if look.standby else ServerStatus.PRIMARY,
         position=position,
         replay_lsn=look.replayed if look.standby else None,
         history=history,
         upstream_host=upstream_of(look.primary_conninfo) if look.standby else None,
-        through_slot=bool(look.primary_slot_name),
+        through_slot=bool(look.primary_slot_name) and has_own_upstream(look, instance),
         walreceiver=bool(look.walreceivers),
         streaming=look.walreceiver_status == "streaming" and look.heard,
         synchronous_names=look.synchronous_names,
-        names_taken=names_taken,
+        names_taken=pid is not None and instance.reload.is_taken(look.configured_at, look.releasers, pid),
         replicas=look.replicas,
     )
 

@@ -29,6 +29,8 @@ _SIGNALS = {"fast": signal.SIGINT, "immediate": signal.SIGQUIT}
 _POLL_S = 0.002
 _POLL_WITHOUT_PIDFD_S = 0.05
 _WATCHED_MAX = 64
+_PROCESS_NAMES = ("postgres", "postmaster")
+"""Up to PostgreSQL 15, service files may start the server through the link ``postmaster``."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -104,6 +106,7 @@ class Postmaster:
             return None
         if not process.is_running():  # the pid changed hands between the look and the watch
             found.release()
+            exited.set()
             return None
         return found
 
@@ -239,7 +242,7 @@ def processes_in(data_dir: Path) -> list[psutil.Process]:
         if name.isdigit() and int(name) != os.getpid() and _works_in(int(name), directory):
             with contextlib.suppress(psutil.NoSuchProcess):
                 process = psutil.Process(int(name))
-                if process.name().startswith("postgres"):
+                if process.name().startswith(_PROCESS_NAMES):
                     found.append(process)
     return found
 
@@ -316,13 +319,13 @@ def _is_postmaster_of(process: psutil.Process, data_dir: Path) -> bool:
 
     Its age says nothing: the time of the file is by a clock that may have been set since.
     """
-    if not _alive(process) or not process.name().startswith("postgres"):
+    if not _alive(process) or not process.name().startswith(_PROCESS_NAMES):
         return False
     directory = os.stat(data_dir)
     if not _works_in(process.pid, directory):
         return False
     parent = process.ppid()
-    is_backend = parent and _works_in(parent, directory) and psutil.Process(parent).name().startswith("postgres")
+    is_backend = parent and _works_in(parent, directory) and psutil.Process(parent).name().startswith(_PROCESS_NAMES)
     return not is_backend
 
 

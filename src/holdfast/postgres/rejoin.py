@@ -7,6 +7,7 @@ import contextlib
 import re
 from collections.abc import AsyncIterator, Callable
 from dataclasses import dataclass, replace
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -24,12 +25,13 @@ from holdfast.postgres import foreign_files, volumes
 from holdfast.postgres.accounting import account
 from holdfast.postgres.config import BARRIER, Runtime, upstream_conninfo
 from holdfast.postgres.control import read_control
-from holdfast.postgres.faults import explain
+from holdfast.postgres.faults import ParametersTooLow, explain
 from holdfast.postgres.files import remove_durably, write_durably
 from holdfast.postgres.instance import Instance
 from holdfast.postgres.layout import WORK_DIR, system_identifier_of
 from holdfast.postgres.process import kill_everything
 from holdfast.postgres.programs import Outcome, run_program
+from holdfast.postgres.recovery_parameters import read_required
 from holdfast.postgres.salvage.trees import on_thread
 from holdfast.postgres.schema import HAS_PRIVILEGES
 from holdfast.postgres.session import LockedOut, Session, connect, is_rejection
@@ -78,20 +80,28 @@ async def rewind(
             f"postgres.data_dir = {str(layout.data_dir)!r} belongs to another cluster (system identifier "
             f"{own_identifier}) than {source.node} ({found.system_identifier}): move it away, or correct [cluster]"
         )
+    if instance.promoted_externally and own_end.timeline <= found.timeline:
+        raise PostgresError(
+            f"the standby was promoted outside Holdfast and wrote WAL on timeline {own_end.timeline}, which pg_rewind "
+            "cannot tell from the cluster's: a clone is needed"
+        )
     await asyncio.to_thread(_require_same_promotion, instance, found, own_end)
     if is_on_history(own_end, found.timeline, found.history):
         progress("nothing to rewind", 1.0)
         return None
     await instance.end_orphans()
-    async with _access(instance, source) as conninfo:
+    async with instance.excluding_postmasters() as intruders, _access(instance, source) as conninfo:
         lost = await _account(instance, own_end, found, conninfo, progress)
         try:
             outcome = await _run_rewind(instance, source, conninfo, own_end, progress)
         except OSError as error:
             raise PostgresError(f"could not protect files from pg_rewind, a clone is needed: {error}") from error
+    if intruders:
+        raise PostgresError("PostgreSQL was started outside Holdfast during the rewind: a clone is needed")
     await verify_rewound(instance, outcome, found, own_end)
     progress("fetching log up to a consistent state", None)
-    await _reach_consistency(instance, source)
+    while not await _reach_consistency(instance, source):
+        _log.info("restarting the rewound server with the parameters that its WAL requires", node=instance.node)
     layout.forget_incarnation()
     remove_durably(layout.half_done_mark)
     progress("rewound", 1.0)
@@ -185,12 +195,15 @@ async def verify_rewound(instance: Instance, outcome: Outcome, found: Source, ow
         )
 
 
-async def _reach_consistency(instance: Instance, source: Upstream) -> None:
+async def _reach_consistency(instance: Instance, source: Upstream) -> bool:
     """Run the rewound directory until it accepts sessions, and stop it again.
 
     It is consistent only with log that the source wrote while pg_rewind ran; without it a start, which has no upstream,
     would never accept a session. It streams under a name that is never a member's and listens to nobody else.
+    Returns False if it must run again because replay has raised a parameter in the control file.
     """
+    required = partial(read_required, instance.installation, instance.layout.data_dir, instance.user)
+    required_before = await required()
     exited = asyncio.Event()
     runtime = Runtime(BARRIER, source, "holdfast_rewind", quick_replay=True)
     postmaster = await instance.spawn(runtime, exited, standby=True, options=("-c", "listen_addresses="))
@@ -200,6 +213,8 @@ async def _reach_consistency(instance: Instance, source: Upstream) -> None:
             while not await _accepts(session):
                 if not postmaster.alive():
                     reason = instance.why_it_ended()
+                    if isinstance(reason, ParametersTooLow) and await required() != required_before:
+                        return False
                     raise PostgresError(f"the rewound server does not run, a clone is needed: {reason}")
                 await asyncio.sleep(instance.timeouts.busy_tick_interval_ms / 1000)
         await postmaster.stop("fast", instance.timeouts.start_ms)
@@ -210,6 +225,7 @@ async def _reach_consistency(instance: Instance, source: Upstream) -> None:
         await asyncio.shield(
             kill_everything(instance.layout.data_dir, postmaster, instance.timeouts.kill_ms, instance.disk)
         )
+    return True
 
 
 async def _accepts(session: Session) -> bool:
@@ -309,7 +325,8 @@ async def clone(instance: Instance, source: Upstream, member: Member, progress: 
             )
         if layout.half_done_mark.exists():
             await on_thread(foreign_files.put_back, layout, replace=True)
-        await _copy(instance, source, member, progress)
+        async with instance.excluding_postmasters():
+            await _copy(instance, source, member, progress)
     except OSError as error:
         raise EnvironmentFault(f"could not clone {source.node} into {layout.data_dir}: {error}") from error
     _log.info("cloned", node=instance.node, source=source.node, incarnation=member.incarnation)
@@ -344,6 +361,7 @@ async def _copy(instance: Instance, source: Upstream, member: Member, progress: 
         _require_same_cluster(instance, wanted.system_identifier)
         layout.set_incarnation(member.incarnation, layout.staging_dir)
         progress("moving into place", 1.0)
+        await kill_everything(layout.data_dir, None, instance.timeouts.kill_ms, instance.disk)
         await on_thread(volumes.install_staged, layout, wanted, major, b"clone\n")
     finally:
         await on_thread(volumes.discard_staging, layout, wanted.paths)

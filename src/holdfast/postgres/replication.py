@@ -18,10 +18,11 @@ from holdfast.model.server import Upstream, WalSender
 from holdfast.postgres.anchor import ANCHOR
 from holdfast.postgres.config import BARRIER, SLOT_PREFIX, Runtime, slot_of
 from holdfast.postgres.instance import Instance
-from holdfast.postgres.look import Look, position_of, take_look
+from holdfast.postgres.look import Look, has_own_upstream, position_of, take_look
 from holdfast.postgres.process import child_titles
 from holdfast.postgres.schema import NO_LOCK_WAIT, commit
 from holdfast.postgres.session import APPLICATION_NAME
+from holdfast.postgres.standby_record import clear_record
 from holdfast.postgres.survey import HEARTBEAT, LOCAL_ROW
 from holdfast.postgres.timelines import write_placeholders
 from holdfast.postgres.transactions import record_epoch_start
@@ -170,7 +171,7 @@ async def follow(instance: Instance, upstream: Upstream, member: Member) -> None
     look = await take_look(instance.session("work"), instance.timeouts.statement_ms)
     _require_standby(look)
     wanted = Runtime(BARRIER, upstream, member.application_name, quick_replay=False)
-    if instance.runtime != wanted or not instance.in_force:
+    if instance.runtime != wanted or not instance.in_force or not has_own_upstream(look, instance):
         await instance.apply(wanted)
 
 
@@ -196,8 +197,9 @@ async def promote(instance: Instance, epoch: int) -> None:
         written = await asyncio.to_thread(
             write_placeholders, instance.layout.wal_dir, epoch, instance.user, archived=archiving
         )
+        await asyncio.to_thread(clear_record, instance.layout)
     except OSError as error:
-        raise PostgresError(f"cannot write the placeholders below timeline {epoch}: {error}") from error
+        raise PostgresError(f"could not prepare the promotion to timeline {epoch}: {error}") from error
     _log.info("promoting", epoch=epoch, placeholders=written, node=instance.node)
     ((promoted,),) = await session.fetch("SELECT pg_promote(false)")
     if not promoted:

@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import os
 import time
 from collections.abc import Callable, Collection, Mapping
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import Literal
@@ -17,7 +19,7 @@ from holdfast.core.own_token import OwnFound
 from holdfast.core.token import Found, Stretch
 from holdfast.model.activity import ClientSession, Deadlock, StatementId
 from holdfast.model.capture import Capture, CaptureOrder
-from holdfast.model.errors import HoldfastError, PostgresError
+from holdfast.model.errors import EnvironmentFault, HoldfastError, PostgresError
 from holdfast.model.health import ServerSample
 from holdfast.model.index import IndexProposal
 from holdfast.model.lost import LostLog, Unaccounted
@@ -41,6 +43,7 @@ from holdfast.postgres.health import sample_health
 from holdfast.postgres.installation import Installation
 from holdfast.postgres.instance import Instance
 from holdfast.postgres.look import position_of, take_look, view_of
+from holdfast.postgres.overrides import find_restart_reason
 from holdfast.postgres.process import processor_turns, runnable_ms
 from holdfast.postgres.roles import Roles
 from holdfast.postgres.session import LockedOut, NoAnswer, NotAccepting
@@ -48,6 +51,7 @@ from holdfast.postgres.timelines import read_history
 from holdfast.postgres.upkeep import Upkeep
 
 _log = structlog.get_logger(__name__)
+_OUT_OF_REACH = "the agent cannot connect through postgres.socket_dir or postgres.port"
 
 
 class Server:
@@ -117,7 +121,7 @@ class Server:
         await self._instance.start(standby=standby)
 
     async def adopt(self) -> bool:
-        """Pick up a postmaster that a former agent left running, with the settings it has; False if there is none."""
+        """Take over the postmaster on the data directory, whatever started it; return False if there is none."""
         return await self._instance.adopt()
 
     async def stop(self, mode: Literal["fast", "immediate"], deadline_ms: int, *, escalate: bool = True) -> None:
@@ -167,6 +171,14 @@ class Server:
         """What the server complained of in its log since its start, translated; None if it did not complain."""
         return self._instance.why_it_ended()
 
+    async def find_server_error(self) -> str | None:
+        """Return the last error that a server process has logged since the start; None if there is none to read."""
+        instance = self._instance
+        with contextlib.suppress(PostgresError):
+            if (mark := instance.log_mark) is not None:
+                return await instance.disk.call("errors", mark.find_server_error, instance.timeouts.statement_ms)
+        return None
+
     async def allow_peers(self, addresses: Collection[str]) -> None:
         """Let the replication role in from these addresses too (pg_hba.conf), beside the server's own subnets."""
         self._instance.configuration.peer_addresses = tuple(addresses)
@@ -194,18 +206,25 @@ class Server:
     async def view(self, deadline_ms: int = 1000) -> ServerView:
         """Look at the server in one statement; never raises for a sick one, the status says it.
 
-        A postmaster of a former agent is seen only after ``adopt``.
+        A postmaster that this object did not start is seen only after ``adopt``.
         """
+        view = await self._view(deadline_ms)
+        is_foreign = self._instance.promoted_externally and view.status is not ServerStatus.ABSENT
+        return replace(view, promoted_externally=True) if is_foreign else view
+
+    async def _view(self, deadline_ms: int) -> ServerView:
         instance = self._instance
         if not instance.running:
             return ServerView(ServerStatus.STOPPED) if await instance.look_at_directory() else ABSENT_SERVER
         try:
             async with asyncio.timeout(deadline_ms / 1000 + 0.1):
+                if await instance.is_out_of_reach():
+                    return ServerView(ServerStatus.UNRESPONSIVE, restart_reason=_OUT_OF_REACH)
                 return await self._look(deadline_ms)
         except NotAccepting as refusal:
             first = refusal.starting or not instance.accepted
             status = ServerStatus.STARTING if first else ServerStatus.UNRESPONSIVE
-        except (PostgresError, TimeoutError) as error:
+        except (PostgresError, EnvironmentFault, TimeoutError) as error:
             _log.debug("the server does not answer", node=instance.node, reason=str(error))
             status = ServerStatus.UNRESPONSIVE
         return ServerView(status if instance.running else ServerStatus.STOPPED)
@@ -458,7 +477,10 @@ class Server:
         incarnation. Does nothing (None) if the log is a prefix of the source's. Raises PostgresError when a clone is
         needed (the directory may be ABSENT then), ConfigurationError for another cluster's.
         """
-        return await rejoin.rewind(self._instance, source, own_end, progress)
+        try:
+            return await rejoin.rewind(self._instance, source, own_end, progress)
+        finally:
+            await self._instance.look_at_directory()
 
     async def clone(self, source: Upstream, member: Member, progress: Callable[[str, float | None], None]) -> None:
         """Replace the data directory with a copy of ``source`` that has the incarnation of ``member``.
@@ -479,6 +501,9 @@ class Server:
         instance = self._instance
         look = await take_look(instance.session("look"), deadline_ms)
         instance.accepted = True
+        reason = await find_restart_reason(instance, replay_paused=look.replay_paused, deadline_ms=deadline_ms)
+        if not look.standby and instance.own_history is None and instance.promoting_to is None:
+            await instance.look_at_directory()  # it may have been promoted by another process
         if look.standby:
             if look.walreceivers:
                 instance.hearing.somebody()
@@ -486,12 +511,10 @@ class Server:
                 instance.hearing.nobody(asyncio.get_running_loop().time(), look.end)
             instance.end_known = instance.end_known or look.shows_end
             if not instance.end_known:
-                return ServerView(ServerStatus.STARTING, replay_lsn=look.replayed)
+                return ServerView(ServerStatus.STARTING, replay_lsn=look.replayed, restart_reason=reason)
         await instance.prune_logs_sometimes()
         position, history = await position_of(look, instance)
-        pid = instance.postmaster_pid
-        names_taken = pid is not None and instance.reload.is_taken(look.configured_at, look.releasers, pid)
-        return view_of(look, position, history, names_taken=names_taken)
+        return replace(view_of(look, position, history, instance), restart_reason=reason)
 
 
 def _ahead_ms() -> int:

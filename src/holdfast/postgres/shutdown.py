@@ -18,6 +18,8 @@ from holdfast.postgres.timelines import segment_name
 _PAGE_BYTES = 8192
 _SHUT_DOWN = 1
 """``DB_SHUTDOWNED`` (catalog/pg_control.h): a primary that was stopped; a standby has a state of its own."""
+_RECOVERY_STATES = (2, 5)
+"""``DB_SHUTDOWNED_IN_RECOVERY`` and ``DB_IN_ARCHIVE_RECOVERY``."""
 _CONTROL = struct.Struct("=QIIi4xqQQI")
 """The beginning of ``ControlFileData``, the same since PostgreSQL 11: system identifier, versions of the control file
 and the catalog, state, time, checkpoint, and of its copy the redo location and the timeline."""
@@ -61,6 +63,12 @@ def clean_end(data_dir: Path) -> CleanEnd | None:
     if length is None or _may_go_on(page[length:], checkpoint):
         return None
     return CleanEnd(timeline, Lsn(checkpoint), Lsn(checkpoint + length), segment_bytes)
+
+
+def is_in_recovery(data_dir: Path) -> bool:
+    """Return whether the control file is that of a running or stopped standby. Raises OSError."""
+    raw = (data_dir / "global" / "pg_control").read_bytes()
+    return len(raw) >= _CONTROL.size and _CONTROL.unpack_from(raw)[3] in _RECOVERY_STATES
 
 
 def _segment_bytes(wal_dir: Path) -> int | None:

@@ -8,11 +8,14 @@ import signal
 from functools import partial
 from pathlib import Path
 
+from holdfast.model.health import HealthFinding
 from holdfast.postgres import foreign_files, replication, schema, transactions
 from holdfast.postgres.anchor import ANCHOR
-from holdfast.postgres.config import BARRIER
+from holdfast.postgres.config import BARRIER, HbaState
 from holdfast.postgres.files import write_atomically
 from holdfast.postgres.instance import Instance
+from holdfast.postgres.overrides import find_masked_parameters
+from holdfast.postgres.process import PidFile
 from holdfast.postgres.timelines import is_placeholder
 from holdfast.postgres.volumes import remember_volumes
 
@@ -34,6 +37,8 @@ class Upkeep:
         self._instance = instance
         self.slot_nodes: tuple[str, ...] = ()
         """The nodes for which replication slots were last requested."""
+        self._hba_state = HbaState.AS_WRITTEN
+        self._stopping_pid: int | None = None
         self._failed_count = 0
         self._postponed: dict[str, int] = {}
         """Placeholders that the archiver failed on, with its count of archived files at that time."""
@@ -54,6 +59,32 @@ class Upkeep:
         is_primary = instance.running and instance.own_history is not None
         if is_primary and instance.runtime.synchronous_names == BARRIER and self.slot_nodes:
             await replication.ensure_slots(instance, self.slot_nodes)
+
+    async def check_parameters(self) -> list[HealthFinding]:
+        """See `find_masked_parameters`."""
+        return await find_masked_parameters(self._instance)
+
+    async def check_hba(self) -> bool:
+        """Restore the rules that the agents and standbys need; return whether the operator has edited pg_hba.conf.
+
+        Only what two consecutive checks find counts, because the agent changes the rules before it writes them.
+        """
+        instance = self._instance
+        state = HbaState.AS_WRITTEN
+        if instance.running:
+            state = await instance.disk.call("hba", instance.configuration.inspect_hba, None)
+        before, self._hba_state = self._hba_state, state
+        if before is state is HbaState.OWN_RULES_CHANGED:
+            await instance.restore_own_hba()
+        return HbaState.AS_WRITTEN not in (before, state)
+
+    async def check_shutdown(self) -> None:
+        """Detect a smart shutdown: the only mode in which a stopping server still answers an established session."""
+        instance = self._instance
+        found = await instance.disk.call("shutdown", partial(PidFile.read, instance.layout.data_dir), None)
+        if found is not None and found.status == "stopping":
+            before, self._stopping_pid = self._stopping_pid, found.pid
+            instance.smart_shutdown_pid = found.pid if before == found.pid else None
 
     async def check_files(self) -> list[Path]:
         """Record the server's directories, and return the files in them that the server cannot read.

@@ -216,6 +216,7 @@ def install_staged(layout: Layout, volumes: Volumes, major: int, mark: bytes) ->
     entries = [entry for entry in list_entries(layout.data_dir) if entry != volumes.wal]
     old = [entry for entry in entries if DATA_ENTRY.fullmatch(entry.name) or entry.name in copied]
     _exchange(layout.data_dir, old, staging, layout.retired_dir)
+    remove_durably(layout.standby_record)
     remove_durably(layout.half_done_mark)
 
 

@@ -86,6 +86,10 @@ class SimulatedServer:
             self._exited.clear()
         return self.postgres.running
 
+    async def find_server_error(self) -> str | None:
+        """See `Server.find_server_error`. A simulated server has no log."""
+        return None
+
     async def stop(self, mode: Literal["fast", "immediate"], deadline_ms: int) -> None:
         """See `Server.stop`."""
         postgres = self.postgres

@@ -24,6 +24,7 @@ from holdfast.postgres.files import make_directory
 from holdfast.postgres.instance import Instance
 from holdfast.postgres.layout import free_bytes
 from holdfast.postgres.process import Postmaster, kill_everything
+from holdfast.postgres.recovery_parameters import build_recovery_options
 from holdfast.postgres.salvage.trees import can_share_blocks, copy_tree, on_thread
 from holdfast.postgres.shared_memory import remove_shared_memory, shared_memory_left_in, shared_memory_of
 from holdfast.postgres.timelines import history_name, is_placeholder, segment_name, timelines_on_disk
@@ -91,6 +92,7 @@ class IsolatedCopy:
     async def start(self) -> None:
         """Start it, and wait until it has replayed what it was shown; raises PostgresError, EnvironmentFault."""
         options = [part for name, value in self._settings().items() for part in ("-c", f"{name}={value}")]
+        options += await build_recovery_options(self._instance.installation, self._data_dir, self._instance.user)
         self._postmaster = Postmaster.spawn(
             [self._instance.installation.program("postgres"), "-D", str(self._data_dir), *options],
             self._place / "startup.log",

@@ -1,0 +1,57 @@
+"""Conditions of a running server that no reload can correct."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from holdfast.model.health import HealthFinding, Severity
+from holdfast.postgres.instance import Instance
+from holdfast.postgres.recovery_parameters import RECOVERY_PARAMETERS, read_required
+
+_STARTUP_SETTINGS: Final = """
+SELECT name, current_setting(name), source = 'command line' FROM pg_settings
+ WHERE source = 'command line' OR name = ANY(%s)
+"""
+_FILES: Final = {"config_file": "postgresql.conf", "hba_file": "pg_hba.conf"}
+_MASKED: Final = """
+SELECT name, setting, configured
+  FROM pg_settings s,
+       coalesce((SELECT f.setting FROM pg_file_settings f WHERE lower(f.name) = s.name ORDER BY seqno DESC LIMIT 1),
+                boot_val) AS configured
+ WHERE name = ANY(%s) AND source = 'command line' AND setting <> configured ORDER BY name
+"""
+
+
+async def find_restart_reason(instance: Instance, *, replay_paused: bool, deadline_ms: int) -> str | None:
+    """Return why the server must be restarted by the agent, or None. Raises PostgresError and EnvironmentFault."""
+    if instance.smart_shutdown_pid is not None and instance.smart_shutdown_pid == instance.postmaster_pid:
+        return "it refuses new connections, and its smart shutdown cannot end while Holdfast is connected"
+    if instance.startup_settings is None:
+        names = [*RECOVERY_PARAMETERS, *_FILES, "data_directory"]
+        rows = await instance.session("look").fetch(_STARTUP_SETTINGS, (names,), deadline_ms=deadline_ms)
+        instance.startup_settings = {name: value for name, value, _ in rows}
+        instance.command_line = {name: value for name, value, is_option in rows if is_option}
+    settings = instance.startup_settings
+    conflicts = instance.configuration.find_conflicts(instance.command_line)
+    if instance.is_adopted:
+        conflicts += [name for name, file in _FILES.items() if settings[name] != f"{settings['data_directory']}/{file}"]
+    if conflicts:
+        return f"it was started with its own value of {', '.join(conflicts)}, which Holdfast manages"
+    if replay_paused:
+        required = await read_required(instance.installation, instance.layout.data_dir, instance.user)
+        for name, minimum in required.items():
+            if int(settings[name]) < minimum:
+                return f"WAL replay requires {name} = {minimum}, as on the primary, but it is {settings[name]}"
+    return None
+
+
+async def find_masked_parameters(instance: Instance) -> list[HealthFinding]:
+    """Return a warning for each recovery parameter that differs from its configured value. Raises PostgresError."""
+    if not instance.running or not RECOVERY_PARAMETERS.keys() & instance.command_line.keys():
+        return []
+    detail = "The server was started as a standby, which needs at least the primary's value."
+    hint = "Configure the same value on all nodes. To lower it, restart the primary first and the standbys afterwards."
+    return [
+        HealthFinding("parameter_raised", Severity.WARNING, f"{name} is {value} instead of {configured}", detail, hint)
+        for name, value, configured in await instance.session("upkeep").fetch(_MASKED, (list(RECOVERY_PARAMETERS),))
+    ]
