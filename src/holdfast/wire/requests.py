@@ -35,7 +35,7 @@ class Requests:
         if kind == m.EXECUTE:
             (portal,), _ = m.read_strings(buffer, 1, body)
             sql, values = self.portals.get(portal, (None, ()))
-            self.commit_flags |= scan_settings(b",".join(filter(None, (sql, *values))) if values else sql or b"")
+            self.commit_flags |= scan_settings(sql or b"", values)
             return Owed(Reply.EXECUTE, sql, values=values)
         if kind == m.BIND:
             (portal, name), _ = m.read_strings(buffer, 2, body)
