@@ -7,7 +7,7 @@ from dataclasses import replace
 import pytest
 
 from holdfast.core.choice import ChoiceReason
-from holdfast.core.losses import covered, opened_under, proof, required_quorum
+from holdfast.core.losses import UNLOGGED_TABLES, covered, opened_under, proof, required_quorum
 from holdfast.model.event import Event
 from holdfast.model.lost import LostLog, LostTransaction, Salvage, Tuples
 from holdfast.model.lsn import Lsn
@@ -38,6 +38,7 @@ BEGAN = serving(1, "n1")
 FAILOVER = [BEGAN, opened(2, QUORUM), serving(2, "n2")]
 BACK = of_n1("node.rejoined")
 WEAKENED = of_n1("durability.weakened", 1, "fsync is off")
+UNLOGGED = replace(WEAKENED, detail={"code": UNLOGGED_TABLES, "reason": "unlogged tables"})
 
 
 @pytest.mark.parametrize(
@@ -55,6 +56,7 @@ WEAKENED = of_n1("durability.weakened", 1, "fsync is off")
         ([*FAILOVER, of_n1("log.unaccounted", reason="disk full"), BACK], [], [], 2, "be listed: disk full"),
         ([*FAILOVER, WEAKENED], [account(OWN)], [], 2, "weakened in epoch 1: fsync is off"),
         ([*FAILOVER, WEAKENED, of_n1("candidate.chosen", 2, ChoiceReason.NAMED.value)], [], [], 2, None),
+        ([*FAILOVER, UNLOGGED, of_n1("candidate.chosen", 2, ChoiceReason.NAMED.value)], [], [], 2, "unlogged tables"),
         ([*FAILOVER, of_n1("durability.weakened", 2)], [account(OWN)], [], 2, None),
         ([BEGAN, opened(2, QUORUM), opened(3, QUORUM)], [account(OWN, epoch=3)], [], 3, None),
         ([BEGAN, opened(2, LOCAL), serving(2, "n2")], [account(OWN)], [], 2, None),

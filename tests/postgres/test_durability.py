@@ -8,10 +8,10 @@ from pathlib import Path
 import pytest
 
 from holdfast.model.health import Severity
-from holdfast.model.register import Member, Quorum
+from holdfast.model.register import NO_QUORUM, Member, Quorum
 from holdfast.postgres.config import REPLICATION_ROLE, Configuration
 from holdfast.postgres.server import Server
-from tests.postgres.lab import PASSWORD, Lab
+from tests.postgres.lab import DEADLINE_S, PASSWORD, Lab
 
 pytestmark = pytest.mark.live
 
@@ -57,6 +57,30 @@ async def test_weak_settings_raise_alarms_on_postmasters_without_pinned_options(
     assert await inspect(primary) == {}
 
 
+async def test_emptied_standby_names_are_reported_once_even_if_undone_before_the_check(lab: Lab) -> None:
+    primary = await lab.primary(quorum=None)
+    assert await inspect(primary) == {}
+    await primary.set_quorum(NO_QUORUM)
+    await primary.set_quorum(None)
+    assert await primary.durability.inspect(scan_functions=False) == []
+    await alter_system(lab, "a", {"synchronous_standby_names": ""})
+    await primary.set_quorum(None)
+    messages: list[str] = []
+    async with asyncio.timeout(DEADLINE_S):  # the logging collector may be behind
+        while not messages:
+            messages = [finding.message for finding in await primary.durability.inspect(scan_functions=False)]
+    assert messages == ["synchronous_standby_names is set to ''"]
+    assert await inspect(primary) == {}
+
+
+async def test_follow_undoes_upstream_that_alter_system_has_overridden(lab: Lab) -> None:
+    await lab.primary()
+    standby, member = await lab.standby("b")
+    await alter_system(lab, "b", {"primary_conninfo": ""})
+    await standby.follow(lab.upstream("a"), member)
+    assert await lab.execute("b", "SHOW primary_conninfo") != [("",)]
+
+
 async def test_opt_outs_in_catalogs_are_warnings_unless_they_apply_to_all_sessions(lab: Lab) -> None:
     primary = await lab.primary()
     await lab.execute(
@@ -68,7 +92,8 @@ async def test_opt_outs_in_catalogs_are_warnings_unless_they_apply_to_all_sessio
         ALTER DATABASE postgres SET synchronous_commit = 'LOCAL';
         ALTER ROLE ALL SET synchronous_commit = off;
         CREATE FUNCTION f() RETURNS int SET synchronous_commit = off RETURN 1;
-        CREATE FUNCTION g() RETURNS text RETURN set_config('client_min_messages', 'error', true)""",
+        CREATE FUNCTION g() RETURNS text RETURN set_config('client_min_messages', 'error', true);
+        CREATE UNLOGGED TABLE cache (n int)""",
     )
     assert await inspect(primary) == {
         "synchronous_commit=off is the default for all roles": Severity.ALARM,
@@ -77,6 +102,7 @@ async def test_opt_outs_in_catalogs_are_warnings_unless_they_apply_to_all_sessio
         "synchronous_commit=remote_write is the default for role careful in database postgres": Severity.WARNING,
         'functions in database "postgres" lower synchronous_commit': Severity.WARNING,
         'functions in database "postgres" can suppress the warning about a cancelled commit': Severity.WARNING,
+        'database "postgres" has unlogged tables': Severity.WARNING,
     }
 
 
@@ -92,7 +118,8 @@ async def test_pg_receivewal_under_name_of_synchronous_standby_raises_alarm(lab:
         await lab.until_rows("a", "SELECT 1 FROM pg_stat_replication WHERE sync_state = 'quorum'")
         message = f'a replication client at 127.0.0.1 uses the name of synchronous standby "{member.application_name}"'
         assert await inspect(primary) == {message: Severity.ALARM}
-        assert (await primary.commit_waits.sample()).quorum_lsn == 0
+        progress = await primary.commit_waits.sample()
+        assert (progress.quorum_lsn, progress.is_quorum_bypassed) == (0, True)
     finally:
         receiver.kill()
         await receiver.wait()

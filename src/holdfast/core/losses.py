@@ -15,8 +15,13 @@ _ONLY_IF = (
     "but only to sessions that did not wait for the quorum (lowered synchronous_commit, or a cancelled wait on a "
     "direct connection), which the WAL does not record"
 )
-NOT_CHECKED = "commits that never reached the WAL, from sessions that set synchronous_commit = off unseen by the proxy"
+NOT_CHECKED = (
+    "changes that never reached the WAL (synchronous_commit = off unseen by the proxy, unlogged tables created in the "
+    "last seconds), and sequence values used by transactions that did not commit"
+)
 """The part that no accounting can cover."""
+UNLOGGED_TABLES = "unlogged_tables"
+"""The code of the only weakening that also loses data in a switchover."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -99,7 +104,8 @@ def proof(
             doubts.append(f"{doubt}, {_ONLY_IF}" if required_quorum(account, opened) else doubt)
     doubts += unlisted(events, accounts, meant)
     planned = _find_switchovers(events)
-    doubts += find_weakenings(events, {number - 1 for number in meant if number not in planned})
+    weakenings = [e for e in events if e.epoch + 1 not in planned or e.detail.get("code") == UNLOGGED_TABLES]
+    doubts += find_weakenings(weakenings, {number - 1 for number in meant})
     return Proof(not doubts, tuple(doubts))
 
 

@@ -15,3 +15,6 @@ class ReplicationProgress(BaseModel, frozen=True):
     interrupted_pids: frozenset[int] | None
     """Backends that stopped waiting for a commit which may lie beyond ``quorum_lsn``; None if the server log does
     not tell."""
+    is_quorum_bypassed: bool = False
+    """Any commit beyond ``quorum_lsn`` may have stopped waiting without a warning, because the synchronous standby
+    names were changed outside Holdfast or another client has confirmed WAL under a standby's name."""

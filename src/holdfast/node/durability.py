@@ -7,6 +7,7 @@ import itertools
 
 import structlog
 
+from holdfast.core.losses import UNLOGGED_TABLES
 from holdfast.model.errors import HoldfastError
 from holdfast.model.timeouts import Timeouts
 from holdfast.node.agent import Agent
@@ -17,6 +18,8 @@ log = structlog.get_logger(__name__)
 
 _CHECKS_PER_FUNCTION_SCAN = 4
 """A scan costs a new connection."""
+_CHECKS_AFTER_PROMOTION = 30
+"""Unlogged tables that are found this early in an epoch may be from the previous one, whose primary missed them."""
 
 
 class DurabilityMonitor:
@@ -30,7 +33,8 @@ class DurabilityMonitor:
 
     async def run(self) -> None:
         """Check until cancelled. The previous findings remain while the server cannot be inspected."""
-        recorded: set[tuple[int, str]] = set()
+        recorded: set[tuple[int, str, str]] = set()
+        epoch = first_number = 0
         for number in itertools.count(1):
             await asyncio.sleep(self._timeouts.durability_interval_ms / 1000)
             try:
@@ -39,7 +43,11 @@ class DurabilityMonitor:
                 log.debug("could not inspect durability settings", error=str(error))
                 continue
             self._agent.findings.replace("durability", findings)
-            current = {(self._agent.control.epoch, f.message) for f in findings if f.code in WEAKENING_CODES}
-            for epoch, message in sorted(current - recorded):
-                self._journal.record("durability.weakened", epoch, reason=message)
+            if epoch != self._agent.control.epoch:
+                epoch, first_number = self._agent.control.epoch, number
+            current = {(epoch, f.code, f.message) for f in findings if f.code in WEAKENING_CODES}
+            if epoch > 1 and number - first_number < _CHECKS_AFTER_PROMOTION:
+                current |= {(epoch - 1, f.code, f.message) for f in findings if f.code == UNLOGGED_TABLES}
+            for affected, code, message in sorted(current - recorded):
+                self._journal.record("durability.weakened", affected, code=code, reason=message)
             recorded = current

@@ -17,9 +17,16 @@ import psutil
 from holdfast.model.errors import PostgresError
 from holdfast.model.register import Quorum
 from holdfast.model.replication_progress import ReplicationProgress
-from holdfast.postgres.config import REPLICATION_ROLE
+from holdfast.postgres.config import BARRIER, REPLICATION_ROLE, SLOT_PREFIX
 from holdfast.postgres.instance import Instance
 
+# A member streams through its own slot, which only one connection can hold.
+IMPOSTORS: Final = f"""
+SELECT application_name, coalesce(host(client_addr), 'a Unix socket') FROM pg_stat_replication r
+ WHERE sync_priority > 0 AND state IN ('catchup', 'streaming') AND NOT EXISTS (
+       SELECT FROM pg_replication_slots WHERE active_pid = r.pid AND slot_type = 'physical'
+          AND slot_name = '{SLOT_PREFIX}' || regexp_replace(application_name, '_[^_]*$', ''))
+"""
 _PROGRESS: Final = f"""
 SELECT pg_walfile_name(pg_current_wal_flush_lsn()), (pg_current_wal_flush_lsn() - '0/0')::bigint,
        (SELECT json_object_agg(application_name, flush_lsn - '0/0')
@@ -27,13 +34,18 @@ SELECT pg_walfile_name(pg_current_wal_flush_lsn()), (pg_current_wal_flush_lsn() 
          WHERE usename = '{REPLICATION_ROLE}' AND slot_type = 'physical' AND flush_lsn IS NOT NULL),
        current_setting('log_min_messages') NOT IN ('error', 'log', 'fatal', 'panic')
          AND current_setting('log_destination') = 'stderr',
-       current_setting('log_line_prefix'), current_setting('log_directory')
+       current_setting('log_line_prefix'), current_setting('log_directory'),
+       current_setting('synchronous_standby_names'), EXISTS ({IMPOSTORS})
 """
 _MESSAGE: Final = b"canceling wait for synchronous replication"
 # Continuation lines, which a client can fill with any text, begin with a tab.
 _LINE: Final = re.compile(rb"^(?!\t)((?:(?!:  ).)*)WARNING:  (?:01000: )?" + _MESSAGE, re.MULTILINE)
+_NAMES_CHANGED: Final = re.compile(
+    rb'^(?!\t)(?:(?!:  ).)*LOG:  (?:00000: )?parameter "synchronous_standby_names" changed to "(.*)"', re.MULTILINE
+)
 _BACKLOG_BYTES: Final = 8 * 1024 * 1024
 """How far back a log file is read. The entry that a proxy asks about is milliseconds old."""
+_PREFIXES_MAX: Final = 100_000
 _COLLECTOR_POLLS: Final = 50
 _COLLECTOR_POLL_S: Final = 0.001
 
@@ -52,6 +64,17 @@ class CommitWaits:
         """Line prefixes of log entries that are not in ``_interrupted`` yet."""
         self._interrupted: dict[int, tuple[int, int]] = {}
         """Process ID → timeline and an LSN at or after its commit record."""
+        self._emptied = 0
+        """Times that the agent has emptied ``synchronous_standby_names`` and that were not yet read from the log."""
+        self._foreign_names: set[str] = set()
+        self._may_be_bypassed = False
+        """The quorum may have been bypassed after the previous sample."""
+        self._bypassed = 0, 0
+        """Timeline and LSN up to which commits may have been released without the quorum."""
+
+    def expect_empty_names(self) -> None:
+        """Announce that the agent is about to empty ``synchronous_standby_names``."""
+        self._emptied += bool(self._instance.runtime.synchronous_names)
 
     async def sample(self) -> ReplicationProgress:
         """Return a sample that began after this call. Raises PostgresError, also on a standby."""
@@ -62,18 +85,41 @@ class CommitWaits:
                 self._last = self._started, await self._take_sample()
             return self._last[1]
 
-    async def _take_sample(self) -> ReplicationProgress:
-        instance, is_read = self._instance, False
+    async def take_foreign_names(self) -> set[str]:
+        """Return the values of ``synchronous_standby_names`` that bypassed the quorum since the previous call."""
+        async with self._lock:
+            await self._update_from_log()
+        names, self._foreign_names = self._foreign_names, set()
+        return names
+
+    async def _update_from_log(self) -> bool:
+        """Process new log entries, and return whether the log was up to date."""
+        instance, is_read, is_backlog = self._instance, False, not self._offsets
         with contextlib.suppress(PostgresError, OSError, psutil.Error):
-            offsets, prefixes, is_read = await instance.disk.call(
+            offsets, prefixes, logged_names, is_read = await instance.disk.call(
                 "commit waits", self._read_log, instance.timeouts.statement_ms
             )
             self._offsets = offsets
-            self._prefixes += prefixes
+            self._prefixes = (self._prefixes + prefixes)[-_PREFIXES_MAX:]
+            for value in logged_names:
+                if not value and self._emptied:
+                    self._emptied -= 1
+                elif _bypasses_quorum(value):
+                    self._may_be_bypassed = True
+                    if not is_backlog:  # which has the values of an earlier agent too
+                        self._foreign_names.add(value)
+        return is_read
+
+    async def _take_sample(self) -> ReplicationProgress:
+        instance, is_read = self._instance, await self._update_from_log()
         (row,) = await instance.session("commit waits").fetch(_PROGRESS)
-        wal_file, flush_lsn, standbys, is_logged, line_prefix, log_dir = row
+        wal_file, flush_lsn, standbys, is_logged, line_prefix, log_dir, names, has_impostor = row
         epoch = int(wal_file[:8], 16)
         quorum_lsn = _find_quorum_lsn(instance.runtime.synchronous_names, standbys or {}, flush_lsn)
+        is_bypassed = has_impostor or (names != instance.runtime.synchronous_names and _bypasses_quorum(names))
+        if is_bypassed or self._may_be_bypassed:
+            self._bypassed = epoch, flush_lsn
+        self._may_be_bypassed = is_bypassed
         # In a custom prefix, any number may be the process ID.
         pids = re.findall(rb"\[(\d+)\]" if "[%p]" in line_prefix else rb"\d+", b" ".join(self._prefixes))
         self._prefixes = []
@@ -82,13 +128,17 @@ class CommitWaits:
         is_known = is_read and is_logged and "%p" in line_prefix and log_dir == str(instance.layout.log_dir)
         interrupted = frozenset(self._interrupted) if is_known else None
         return ReplicationProgress(
-            epoch=epoch, flush_lsn=flush_lsn, quorum_lsn=quorum_lsn, interrupted_pids=interrupted
+            epoch=epoch,
+            flush_lsn=flush_lsn,
+            quorum_lsn=quorum_lsn,
+            interrupted_pids=interrupted,
+            is_quorum_bypassed=self._bypassed > (epoch, quorum_lsn),
         )
 
-    def _read_log(self) -> tuple[dict[Path, int], list[bytes], bool]:
-        """Return the new offsets, the prefixes of new entries, and whether the files were up to date."""
+    def _read_log(self) -> tuple[dict[Path, int], list[bytes], list[str], bool]:
+        """Return the new offsets, the prefixes of cancelled waits, new standby names, and whether they are all."""
         is_complete = self._wait_for_collector()
-        offsets, prefixes = {}, []
+        offsets, prefixes, names = {}, [], []
         # Two files, because the log may just have been rotated.
         for path in sorted(self._instance.layout.log_dir.glob("*.log"), key=lambda p: p.stat().st_mtime)[-2:]:
             size, offset = path.stat().st_size, self._offsets.get(path, 0)
@@ -99,7 +149,10 @@ class CommitWaits:
             offsets[path] = start + text.rfind(b"\n") + 1
             if _MESSAGE in text:
                 prefixes += _LINE.findall(text)
-        return offsets, prefixes, is_complete and bool(offsets)
+            if b"synchronous_standby_names" in text:
+                values = _NAMES_CHANGED.findall(text, 0, offsets[path] - start)
+                names += [value.decode(errors="replace") for value in values]
+        return offsets, prefixes, names, is_complete and bool(offsets)
 
     def _wait_for_collector(self) -> bool:
         """Wait until the logging collector sleeps, which it does only when its pipe is empty (syslogger.c)."""
@@ -118,6 +171,11 @@ class CommitWaits:
                 return True
             time.sleep(_COLLECTOR_POLL_S)
         return False
+
+
+def _bypasses_quorum(names: str) -> bool:
+    """Return whether this ``synchronous_standby_names`` lets commits complete without a member."""
+    return names != BARRIER and Quorum.parse(names) is None
 
 
 def _find_quorum_lsn(names: str, standbys: dict[str, int], flush_lsn: int) -> int:

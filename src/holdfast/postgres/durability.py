@@ -7,13 +7,14 @@ import re
 from pathlib import Path
 from typing import Final
 
+from holdfast.core.losses import UNLOGGED_TABLES
 from holdfast.model.errors import PostgresError
 from holdfast.model.health import HealthFinding, Severity
-from holdfast.postgres.config import SLOT_PREFIX
+from holdfast.postgres.commit_waits import IMPOSTORS, CommitWaits
 from holdfast.postgres.instance import Instance
 from holdfast.wire.commit_settings import HIDES_WARNINGS, SKIPS_WAIT, scan_settings
 
-WEAKENING_CODES: Final = frozenset({"durability_setting", "durability_opt_out", "impostor_standby"})
+WEAKENING_CODES: Final = frozenset({"durability_setting", "durability_opt_out", "impostor_standby", UNLOGGED_TABLES})
 """Findings under which a commit may be acknowledged before it is safe."""
 
 _REQUIRED: Final = {
@@ -35,13 +36,6 @@ SELECT coalesce('role ' || quote_ident(rolname), 'all roles') || coalesce(' in d
        unnest(setconfig) AS setting
  WHERE setting ILIKE 'synchronous_commit=%' ORDER BY 1
 """
-# A member streams through its own slot, which only one connection can hold.
-_IMPOSTORS: Final = f"""
-SELECT application_name, coalesce(host(client_addr), 'a Unix socket') FROM pg_stat_replication r
- WHERE sync_priority > 0 AND state IN ('catchup', 'streaming') AND NOT EXISTS (
-       SELECT FROM pg_replication_slots WHERE active_pid = r.pid AND slot_type = 'physical'
-          AND slot_name = '{SLOT_PREFIX}' || regexp_replace(application_name, '_[^_]*$', ''))
-"""
 _DATABASES: Final = "SELECT datname FROM pg_database WHERE datallowconn AND NOT datistemplate"
 _FUNCTIONS: Final = """
 SELECT pronamespace::regnamespace || '.' || quote_ident(proname), body, coalesce(array_to_string(proconfig, ';'), ''),
@@ -52,20 +46,26 @@ SELECT pronamespace::regnamespace || '.' || quote_ident(proname), body, coalesce
  WHERE p.oid >= 16384 AND concat(body, proconfig) ~* 'synchronous_commit|client_min_messages' ORDER BY 1 LIMIT 1000
 """
 _NAMED_MAX: Final = 10
+_UNLOGGED: Final = f"""
+SELECT relnamespace::regnamespace || '.' || quote_ident(relname) FROM pg_class
+ WHERE oid >= 16384 AND relpersistence = 'u' AND relkind = 'r' ORDER BY 1 LIMIT {_NAMED_MAX}
+"""
+_OUTSIDE: Final = "a change outside Holdfast"
 _AT_RISK: Final = "Acknowledged commits can be lost in a crash or failover."
 
 
 class DurabilityCheck:
     """Periodic check of one server, primary or standby."""
 
-    def __init__(self, instance: Instance) -> None:
+    def __init__(self, instance: Instance, commit_waits: CommitWaits) -> None:
         self._instance = instance
+        self._commit_waits = commit_waits
         self._unconfirmed: list[HealthFinding] = []
         self._by_database: dict[str, list[HealthFinding]] = {}
-        """Findings about functions; the database that was scanned longest ago comes first."""
+        """Findings about functions and tables; the database that was scanned longest ago comes first."""
 
     async def inspect(self, *, scan_functions: bool) -> list[HealthFinding]:
-        """Return the current findings; ``scan_functions`` refreshes one database. Raises PostgresError and OSError."""
+        """Return the current findings; ``scan_functions`` rescans one database. Raises PostgresError and OSError."""
         if not self._instance.running:
             return []
         session = self._instance.session("durability")
@@ -75,8 +75,12 @@ class DurabilityCheck:
         ((standby, names),) = await session.fetch(
             "SELECT pg_is_in_recovery(), current_setting('synchronous_standby_names')"
         )
+        foreign_names = await self._commit_waits.take_foreign_names()
         if standby:  # the primary reports what is in the catalogs
+            self._by_database.clear()
             return findings
+        # The HA loop usually undoes a change before a check sees it, but the server log has it.
+        findings += [_describe_setting("synchronous_standby_names", each, _OUTSIDE) for each in sorted(foreign_names)]
         findings += await self._check_standbys(names)
         for scope, is_global, setting in await session.fetch(_DEFAULTS):
             if scan_settings(setting.encode()) & SKIPS_WAIT:
@@ -84,8 +88,7 @@ class DurabilityCheck:
                 hint = "If this is not intended, reset it with ALTER ROLE or ALTER DATABASE and reconnect the sessions."
                 message = f"{setting} is the default for {scope}"
                 findings.append(HealthFinding("durability_opt_out", severity, message, _AT_RISK, hint))
-        if scan_functions:
-            await self._scan_next_database()
+        await self._scan_next_database(rescan=scan_functions)
         return findings + [finding for found in self._by_database.values() for finding in found]
 
     async def _check_synchronous_commit(self) -> list[HealthFinding]:
@@ -106,26 +109,27 @@ class DurabilityCheck:
         """Report what two consecutive checks find; a quorum change or a disconnecting standby looks the same once."""
         found = []
         if self._instance.in_force and names != self._instance.runtime.synchronous_names:
-            found.append(_describe_setting("synchronous_standby_names", names, "a change outside Holdfast"))
-        for name, address in await self._instance.session("durability").fetch(_IMPOSTORS):
+            found.append(_describe_setting("synchronous_standby_names", names, _OUTSIDE))
+        for name, address in await self._instance.session("durability").fetch(IMPOSTORS):
             message = f'a replication client at {address} uses the name of synchronous standby "{name}"'
             hint = "Give the client another application_name; PostgreSQL counts it towards the quorum."
             found.append(HealthFinding("impostor_standby", Severity.ALARM, message, _AT_RISK, hint))
         before, self._unconfirmed = self._unconfirmed, found
         return [finding for finding in found if finding in before]
 
-    async def _scan_next_database(self) -> None:
+    async def _scan_next_database(self, *, rescan: bool) -> None:
         names = {name for (name,) in await self._instance.session("durability").fetch(_DATABASES)}
         known = {name: found for name, found in self._by_database.items() if name in names}
         self._by_database = known
-        if not names:
+        if not names or (names == known.keys() and not rescan):
             return
         database = min(names - known.keys(), default=None) or next(iter(known))
         known[database] = known.pop(database, [])
         session = self._instance.new_session(database=database)
         try:
             with contextlib.suppress(PostgresError):  # one database must not keep the others from being checked
-                known[database] = _describe_functions(database, await session.fetch(_FUNCTIONS))
+                found = _describe_functions(database, await session.fetch(_FUNCTIONS))
+                known[database] = found + _describe_unlogged(database, await session.fetch(_UNLOGGED))
         finally:
             await session.close()
 
@@ -140,6 +144,13 @@ def _describe_setting(name: str, value: str, source: str) -> HealthFinding:
     return HealthFinding("durability_setting", Severity.ALARM, f"{name} is set to '{value}'", detail, hint)
 
 
+def _describe_unlogged(database: str, rows: list[tuple[str]]) -> list[HealthFinding]:
+    message = f'database "{database}" has unlogged tables'
+    detail = f"They are empty after a failover, switchover or crash: {', '.join(name for (name,) in rows)}."
+    hint = "If this is not intended, use ALTER TABLE ... SET LOGGED."
+    return [HealthFinding(UNLOGGED_TABLES, Severity.WARNING, message, detail, hint)] if rows else []
+
+
 def _describe_functions(database: str, rows: list[tuple[str, str, str, bool]]) -> list[HealthFinding]:
     findings = []
     if names := [name for name, body, clauses, _ in rows if scan_settings(f"{body};{clauses}".encode()) & SKIPS_WAIT]:
@@ -150,7 +161,7 @@ def _describe_functions(database: str, rows: list[tuple[str, str, str, bool]]) -
     own = [(name, body) for name, body, _, in_extension in rows if not in_extension]
     if names := [name for name, body in own if scan_settings(body.encode()) & HIDES_WARNINGS]:
         message = f'functions in database "{database}" can suppress the warning about a cancelled commit'
-        detail = f"They change client_min_messages: {', '.join(names[:_NAMED_MAX])}."
+        detail = f"Their callers commit more slowly. They change client_min_messages: {', '.join(names[:_NAMED_MAX])}."
         hint = "Use the SET clause of CREATE FUNCTION instead, which ends before the commit."
         findings.append(HealthFinding("commit_warning_hidden", Severity.WARNING, message, detail, hint))
     return findings

@@ -73,8 +73,8 @@ class Server:
         self._consumption = Consumption(self._instance)
         self._captures = Captures(self._instance, capture or CaptureSettings())
         self.crashes = CrashMonitor(self._instance)
-        self.durability = DurabilityCheck(self._instance)
         self.commit_waits = CommitWaits(self._instance)
+        self.durability = DurabilityCheck(self._instance, self.commit_waits)
         self.upkeep = Upkeep(self._instance)
         self.caches = Caches(self._instance)
         self._device: int | None = None
@@ -278,6 +278,8 @@ class Server:
 
         Commits may end by the former names until ``ServerView.names_taken``. Raises PostgresError.
         """
+        if quorum is not None and not quorum.k:
+            self.commit_waits.expect_empty_names()
         await replication.set_quorum(self._instance, quorum)
 
     async def write_epoch_record(self, epoch: int) -> Lsn:
