@@ -27,6 +27,7 @@ Commit = Callable[[Connection], Awaitable[object]]
 
 INSERT = "INSERT INTO t VALUES (1)"
 QUIET = "SET client_min_messages = error"
+INVISIBLY_QUIET = f"DO $$ BEGIN PERFORM set_config('client_min' || '_messages', 'error', true); {INSERT}; END $$"
 WAITING = "FROM pg_stat_activity WHERE wait_event = 'SyncRep'"
 SCHEMA = f"""
 CREATE ROLE app SUPERUSER LOGIN PASSWORD '{PASSWORD}';
@@ -35,6 +36,9 @@ ALTER ROLE quiet SET client_min_messages = error;
 CREATE TABLE t (n int);
 CREATE FUNCTION hide() RETURNS void LANGUAGE plpgsql
     AS $$ BEGIN SET LOCAL client_min_messages = error; {INSERT}; END $$;
+CREATE TABLE audited (n int);
+CREATE FUNCTION audit() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN PERFORM hide(); RETURN new; END $$;
+CREATE TRIGGER audit BEFORE INSERT ON audited FOR EACH ROW EXECUTE FUNCTION audit();
 CREATE PROCEDURE store() LANGUAGE plpgsql AS $$ BEGIN {INSERT}; COMMIT; END $$;
 """
 
@@ -166,24 +170,65 @@ async def test_commit_cancelled_on_server_is_unknown_when_warnings_are_suppresse
             await connection.execute("CALL store()")
 
 
-async def test_slow_cancelled_commit_is_unknown_when_function_suppresses_warning(setup: Setup) -> None:
+@pytest.mark.usefixtures("never_slow")
+@pytest.mark.parametrize("setup", ["session", "transaction"], indirect=True)
+async def test_cancelled_commit_is_unknown_when_routine_or_reload_suppresses_warning(setup: Setup) -> None:
+    cases: dict[str, Commit] = {
+        "first call, before the catalog is read": statements("SELECT hide()"),
+        "earlier in the transaction": statements("BEGIN", "SELECT hide()", "COMMIT"),
+        "before the end of the batch": statements("BEGIN", "SELECT hide()", "COMMIT AND CHAIN"),
+        "trigger": lambda connection: connection.execute("INSERT INTO audited VALUES (%s)", (1,)),
+    }
+    for case, commit in cases.items():
+        async with await setup.connect() as connection:
+            await assert_unknown(commit(connection), setup.cancel_on_server(), case)
+            await connection.execute("ROLLBACK")
+    async with await setup.connect() as first, await setup.connect() as second:
+        await setup.lab.execute("a", "ALTER SYSTEM SET client_min_messages = error")
+        await setup.lab.execute("a", "SELECT pg_reload_conf()")
+        await setup.lab.until_rows("a", "SELECT 1 WHERE current_setting('client_min_messages') = 'error'")
+        await assert_unknown(first.execute(INSERT), setup.cancel_on_server(), "reload")
+        chained = statements("BEGIN", INSERT, "COMMIT AND CHAIN")
+        await assert_unknown(chained(second), setup.cancel_on_server(), "reload seen by another session")
+
+
+async def test_slow_cancelled_commit_is_unknown_when_suppression_is_invisible(setup: Setup) -> None:
     async with await setup.connect() as connection:
-        await assert_unknown(connection.execute("SELECT hide()"), setup.cancel_on_server(commit_verifier.SLOW_COMMIT_S))
+        await assert_unknown(connection.execute(INVISIBLY_QUIET), setup.cancel_on_server(commit_verifier.SLOW_COMMIT_S))
+
+
+@pytest.mark.parametrize("is_undone", [False, True])
+async def test_commit_released_by_emptied_standby_names_is_unknown(setup: Setup, is_undone: bool) -> None:
+    async def release() -> None:
+        waited = f"clock_timestamp() - query_start >= interval '{commit_verifier.SLOW_COMMIT_S} s'"
+        await setup.lab.until_rows("a", f"SELECT 1 {WAITING} AND {waited}")
+        async with setup.primary.commit_waits._lock:
+            await setup.lab.execute("a", "ALTER SYSTEM SET synchronous_standby_names = ''")
+            await setup.lab.execute("a", "SELECT pg_reload_conf()")
+            await setup.lab.until_rows("a", f"SELECT 1 {WAITING}", present=False)
+            if is_undone:
+                await setup.primary._instance.change()
+
+    setup.limit_hold(500)
+    async with await setup.connect() as connection:
+        await assert_unknown(connection.execute(INSERT), release())
 
 
 @pytest.mark.usefixtures("never_slow")
 async def test_interrupted_commit_is_unknown_without_server_log_or_agent(setup: Setup) -> None:
     setup.limit_hold(1000)
     async with await setup.connect() as connection:
-        await assert_unknown(connection.execute("SELECT hide()"), setup.cancel_through_proxy(connection))
+        await assert_unknown(connection.execute(INVISIBLY_QUIET), setup.cancel_through_proxy(connection))
         async with await setup.connect(user="quiet", options="-c log_min_messages=panic") as unlogged:
             await assert_unknown(unlogged.execute(INSERT), setup.cancel_on_server())
         await setup.agent.cleanup()
-        await assert_unknown(connection.execute("SELECT hide()"), setup.cancel_through_proxy(connection))
+        await assert_unknown(connection.execute(INVISIBLY_QUIET), setup.cancel_through_proxy(connection))
         assert await fetch(connection, "SELECT 1") == 1
 
 
 async def test_verification_does_not_fail_reads_opt_outs_or_replicated_commits(setup: Setup) -> None:
+    async with await setup.connect() as connection:
+        await connection.execute("SET LOCAL synchronous_commit = local; SELECT hide()")
     async with await setup.connect(user="quiet") as connection:
         await connection.execute("SELECT pg_sleep(0.1)")
         await connection.execute(f"SET LOCAL synchronous_commit = local; {INSERT}")

@@ -13,6 +13,7 @@ from holdfast.model.timeouts import ProxyTimeouts
 from holdfast.proxy.server import ServerConnection
 from holdfast.wire import messages as m
 from holdfast.wire.activity import OBJECTS_PER_CHECK, Schedule
+from holdfast.wire.commit_settings import HIDES_WARNINGS
 from holdfast.wire.hazards import Hazards, HazardsBuilder
 from holdfast.wire.inspection import DEFINITIONS_SQL, VERSION_SQL, Request, Row, build_catalog_query, fetch_rows
 
@@ -32,16 +33,22 @@ class Catalog(Schedule):
         self._last_error = ""
         self._timer: asyncio.TimerHandle | None = None
 
-    def refresh(self) -> Generator[Request, m.Report | None, bool]:
-        """Read the catalog version, and the definitions if it has changed; return whether ``hazards`` is current."""
+    def refresh(self, server: ServerConnection | None = None) -> Generator[Request, m.Report | None, bool]:
+        """Read the catalog version, and the definitions if it has changed; return whether ``hazards`` is current.
+
+        The ``commit_flags`` of ``server``, the connection that runs the requests, are updated as well.
+        """
         began_s = time.monotonic()
         self.charge(began_s)
         self._schedule_last_check(began_s)
         if self._version is None:
             self.due_s = -math.inf
-        version = yield from fetch_rows(build_catalog_query(VERSION_SQL))
-        if isinstance(version, m.Report):
-            return self._fail(version)
+        rows = yield from fetch_rows(build_catalog_query(VERSION_SQL))
+        if isinstance(rows, m.Report):
+            return self._fail(rows)
+        version = [row[:2] for row in rows]
+        if server is not None:
+            self._update_commit_flags(server, hides_warnings=any(b"error" in row[2:] for row in rows))
         if version != self._version:
             self.cost = max(1.0, int.from_bytes(version[0][0], "big") / OBJECTS_PER_CHECK)
             if self._loads and self.cost > 1:
@@ -58,6 +65,13 @@ class Catalog(Schedule):
                 self._install(builder, version)
         self._checked_s = max(self._checked_s, began_s)
         return True
+
+    def _update_commit_flags(self, server: ServerConnection, *, hides_warnings: bool) -> None:
+        if not hides_warnings:
+            server.commit_flags &= ~HIDES_WARNINGS
+        elif not server.commit_flags & HIDES_WARNINGS:  # a reload applies to the other backends too
+            for each in (server, *(other for other in self._connections if other.target == server.target)):
+                each.commit_flags |= HIDES_WARNINGS
 
     def _install(self, builder: HazardsBuilder, version: list[Row]) -> None:
         old, new = self.hazards, builder.build()

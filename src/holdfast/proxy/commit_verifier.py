@@ -28,6 +28,7 @@ log = structlog.get_logger(__name__)
 
 _TIMEOUTS: Final = ProxyTimeouts()
 SLOW_COMMIT_S: Final = _TIMEOUTS.commit_verification_after_ms / 1000
+UNCONFIRMED: Final = "could not confirm that the synchronous standbys have the commit"
 _SAMPLES_MAX: Final = 16
 
 
@@ -56,6 +57,8 @@ class _Verification:
             self.lsn = self.lsn or progress.flush_lsn
             if progress.quorum_lsn >= self.lsn:
                 return True
+            if progress.is_quorum_bypassed:
+                self.requirement = Requirement.REPLICATED
             if progress.interrupted_pids is not None:
                 if self.server.process_id in progress.interrupted_pids:
                     return False

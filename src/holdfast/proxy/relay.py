@@ -16,7 +16,7 @@ import structlog
 from holdfast.model.errors import ProtocolViolation
 from holdfast.model.report import ProxyOutcome
 from holdfast.proxy.answers import answers_to, cannot_move, transaction_lost
-from holdfast.proxy.commit_verifier import Requirement
+from holdfast.proxy.commit_verifier import UNCONFIRMED, Requirement
 from holdfast.proxy.fates import BEGINS_WORK, IGNORED_WHEN_IDLE, WHOLE_STATEMENTS, Fate
 from holdfast.proxy.lane import Lane
 from holdfast.proxy.limits import HELD_BYTES_MAX
@@ -24,7 +24,7 @@ from holdfast.proxy.preflight import PreflightPath
 from holdfast.proxy.server import ServerConnection
 from holdfast.proxy.sharing import Share
 from holdfast.wire import messages as m
-from holdfast.wire.commit_settings import SKIPS_WAIT, scan_settings
+from holdfast.wire.commit_settings import HIDES_WARNINGS, SKIPS_WAIT, scan_settings
 from holdfast.wire.databases import database_to_leave
 from holdfast.wire.frames import CONTINUED
 from holdfast.wire.loss import judge_loss
@@ -465,9 +465,10 @@ class Relay(PreflightPath):
                 self.current.abort(f"protocol violation: {violation}")
 
     def _choose_requirement(self) -> Requirement | None:
-        server, flags = self.current, self._requests.commit_flags
+        server = self.current
         if server is None:
             return None
+        flags = self._requests.commit_flags | (HIDES_WARNINGS if self._hides_warnings(server) else 0)
         return self.lane.verifier.choose_requirement(server, flags, self._sent_s, self._is_reading_only)
 
     def _is_reading_only(self) -> bool:
@@ -494,7 +495,7 @@ class Relay(PreflightPath):
             return
         self._verifying = None
         if not is_durable:
-            self._lose("could not confirm that the synchronous standbys have the commit", commit_unconfirmed=True)
+            self._lose(UNCONFIRMED, commit_unconfirmed=True)
             return
         withheld, self._withheld = self._withheld, b""
         server.pause_reading(self._is_client_busy)

@@ -10,14 +10,17 @@ import asyncio
 import re
 import time
 from abc import abstractmethod
+from functools import partial
 from typing import TYPE_CHECKING, Final
 
 from holdfast.model.errors import ProtocolViolation
+from holdfast.proxy.answers import outcome_unknown
+from holdfast.proxy.commit_verifier import UNCONFIRMED
 from holdfast.proxy.lane import Lane
 from holdfast.proxy.repeats import RepeatingPath
 from holdfast.proxy.server import ServerConnection
 from holdfast.wire import messages as m
-from holdfast.wire.commit_settings import scan_settings
+from holdfast.wire.commit_settings import HIDES_WARNINGS, scan_settings
 from holdfast.wire.effects import Pin, executes
 from holdfast.wire.frames import HEADER_BYTES
 from holdfast.wire.hazards import Risk
@@ -25,6 +28,7 @@ from holdfast.wire.held import NONE
 from holdfast.wire.inspection import SET_CONFIG_OID, Inspection, Steps, build_state_query, fetch_rows
 from holdfast.wire.loss import SERVER_GONE
 from holdfast.wire.owed import Owed
+from holdfast.wire.readonly import is_read_only
 from holdfast.wire.replies import Replies
 from holdfast.wire.startup import Login
 
@@ -46,13 +50,14 @@ _OWNER_UNKNOWN: Final = m.fatal(
 class StateCheckingPath(RepeatingPath):
     """The part of a session's general path that verifies its state."""
 
-    __slots__ = ("_deferred", "_inspection", "_is_catalog_stale", "_verified_pins")
+    __slots__ = ("_deferred", "_inspection", "_is_catalog_stale", "_is_commit_unverified", "_verified_pins")
 
     def __init__(self, client: Client, lane: Lane, login: Login) -> None:
         super().__init__(client, lane, login)
         self._inspection: Inspection | None = None
         self._deferred = b""  # the end of the client's response
         self._is_catalog_stale = False  # the session has run DDL since it last read the catalog
+        self._is_commit_unverified = False  # the deferred response may acknowledge a cancelled commit
         self._verified_pins: frozenset[Pin] = NONE
 
     @abstractmethod
@@ -120,8 +125,10 @@ class StateCheckingPath(RepeatingPath):
     def _check_state(self, server: ServerConnection) -> Steps:
         state, catalog, now_s = self._state, self._catalog, time.monotonic()
         must_ask = state.pins != self._verified_pins or Pin.UNVERIFIED in state.pins
+        was_hidden = self._hides_warnings(server)
         if self._needs_catalog(now_s):
-            self._is_catalog_stale = not (yield from catalog.refresh())
+            self._is_catalog_stale = not (yield from catalog.refresh(server))
+            self._detect_unverified_commit(server, was_hidden)
             must_ask |= self._is_catalog_stale or bool(state.pins)
         elif self._activity.texts:
             server.held.unchecked_s = now_s
@@ -143,6 +150,7 @@ class StateCheckingPath(RepeatingPath):
             state.reconcile(rows, self._login)
             changed = (name + b"=" + value for kind, name, value in rows if kind in (b"set", b"privileged"))
             self._requests.commit_flags |= scan_settings(b";".join(changed))
+            self._detect_unverified_commit(server, was_hidden)
             if risk is Risk.OPAQUE:
                 state.pins |= {Pin.UNNAMED_SETTING}
             if server.is_distrusted and is_shared and (state.mark != known[0] or state.pins - known[1]):
@@ -150,6 +158,42 @@ class StateCheckingPath(RepeatingPath):
             self._verified_pins, server.is_distrusted = state.pins, False
         self._activity.clear()
         self._activity.needs_review = self._is_catalog_stale
+
+    def _hides_warnings(self, server: ServerConnection) -> bool:
+        """Return whether warnings may be suppressed, and flag the session if a routine that it uses can do so."""
+        requests, activity, quiet = self._requests, self._activity, self._catalog.hazards.quiet
+        if (requests.commit_flags | server.commit_flags) & HIDES_WARNINGS:
+            return True
+        if quiet is None or (activity.usage is None and not any(map(quiet.is_named_in, activity.texts))):
+            return False
+        requests.commit_flags |= HIDES_WARNINGS
+        return True
+
+    def _detect_unverified_commit(self, server: ServerConnection, was_hidden: bool) -> None:
+        """Require a verification of the deferred response if this check has revealed that warnings are suppressed."""
+        if self._deferred and not was_hidden and self._hides_warnings(server):
+            activity = self._activity
+            self._is_commit_unverified = activity.usage is not None or not all(map(is_read_only, activity.texts))
+
+    def _verify_deferred_commit(self, inspection: Inspection) -> bool:
+        """Start the verification that the deferred response needs, if any; return whether the response must wait."""
+        server, verifier = self.current, self.lane.verifier
+        if not self._is_commit_unverified or server is None:
+            return False
+        requirement = verifier.choose_requirement(server, self._requests.commit_flags, self._sent_s, lambda: False)
+        on_result = partial(self._finish_deferred_commit, inspection, server)
+        self._is_commit_unverified = requirement is not None and verifier.verify(
+            server, requirement, self.lane.settings.timeouts.hold_max_ms, on_result
+        )
+        if self._is_commit_unverified:
+            server.pause_reading(True)
+        return self._is_commit_unverified
+
+    def _finish_deferred_commit(self, inspection: Inspection, server: ServerConnection, is_durable: bool) -> None:
+        if self._inspection is inspection:
+            self._is_commit_unverified = not is_durable
+            server.pause_reading(self._is_client_busy)
+            self._complete_state_check(inspection)
 
     def _continue_state_check(self, inspection: Inspection, data: bytes) -> None:
         try:
@@ -159,20 +203,27 @@ class StateCheckingPath(RepeatingPath):
             return
         if inspection.fatal is not None:
             self._lose(f"{inspection.fatal.severity}: {inspection.fatal.text}")
-        elif inspection.is_done and self._inspection is inspection:
-            if self._deferred:
-                self._note_end(self._replies)
-            self._end_state_check()
-            if inspection.unrelated:
-                self._from_server_fully(bytes(inspection.unrelated))
-            else:
-                self._answer(b"")
-            if not self._client_cutter.is_empty:
-                self._client.pause_reading(False)
-                self._from_client_fully(b"")
+        elif inspection.is_done and self._inspection is inspection and not self._verify_deferred_commit(inspection):
+            self._complete_state_check(inspection)
+
+    def _complete_state_check(self, inspection: Inspection) -> None:
+        if self._deferred:
+            self._note_end(self._replies)
+        self._end_state_check()
+        if inspection.unrelated:
+            self._from_server_fully(bytes(inspection.unrelated))
+        else:
+            self._answer(b"")
+        if not self._client_cutter.is_empty:
+            self._client.pause_reading(False)
+            self._from_client_fully(b"")
 
     def _end_state_check(self) -> None:
         response, self._deferred, self._inspection = self._deferred, b"", None
+        if self._is_commit_unverified:  # PostgreSQL also reports a failed commit just before ReadyForQuery
+            self._is_commit_unverified = False
+            before, ready, after = response.rpartition(m.ready_for_query(m.IDLE))
+            response = before + outcome_unknown(UNCONFIRMED).encode() + ready + after
         if response:
             self._client.write(response)
 

@@ -27,6 +27,7 @@ _END_TAGS: Final = (b"COMMIT\0", b"ROLLBACK\0")
 _END_WORDS: Final = (b"commit", b"end", b"rollback", b"abort")
 
 _WORD_BYTES: Final = 8
+_CHAIN_BYTES_MIN: Final = len("end and chain")
 
 _NEVER_PLAIN: Final = re.compile(
     rb"advisory|set_config|deallocate|database|holdfast:\s*class|holdfast_class|" + re.escape(MARK)
@@ -311,6 +312,8 @@ class Flight:
         """Whether a tag is that of a lone COMMIT or ROLLBACK which decides about nothing that the session keeps."""
         text = self.text
         is_end = tag in _END_TAGS and text[:_WORD_BYTES].lower().startswith(_END_WORDS)
+        if len(text) >= _CHAIN_BYTES_MIN and b"chain" in text.lower():
+            return False  # the status would not show that a transaction has ended
         return is_end and not self.keeps_uncommitted and text.find(b";", 0, -1) < 0
 
     def _ready(self, data: bytes, position: int, size: int) -> bytes | None:

@@ -16,6 +16,7 @@ from enum import IntEnum
 from functools import lru_cache
 from typing import Final
 
+from holdfast.wire.commit_settings import HIDES_WARNINGS, scan_settings
 from holdfast.wire.script import code_of, texts_of
 from holdfast.wire.sql import LONG_BYTES, Kind, split_statements
 
@@ -222,8 +223,10 @@ _rate_cached = lru_cache(maxsize=1024)(_rate_statement)
 class Hazards:
     """The objects of one database that may change session state, directly or through other objects."""
 
-    def __init__(self, risks: dict[bytes, Risk], settings: Iterable[bytes] = ()) -> None:
+    def __init__(self, risks: dict[bytes, Risk], settings: Iterable[bytes] = (), quiet: Hazards | None = None) -> None:
         self.risks = risks
+        self.quiet = quiet
+        """The subset that may suppress the warning about a cancelled commit; None if it is empty."""
         self.settings = frozenset(settings)
         """Names of the parameters that routines set or read."""
         self._symbols = [(key.strip(), risk) for key, risk in risks.items() if key[:1] in (b"", b" ")]
@@ -256,6 +259,7 @@ class HazardsBuilder:
         self._users: dict[bytes, list[bytes]] = {}
         self._bodies: list[tuple[bytes, bytes]] = []
         self._settings: set[bytes] = set()
+        self._quiet: list[tuple[bytes, Risk]] = []
 
     def add(self, row: Sequence[bytes]) -> None:
         """Add an object's key with the key of an object that it uses, or with its source text."""
@@ -265,15 +269,21 @@ class HazardsBuilder:
         if body:
             self._bodies.append((key, body))
             self._pending.append((key, _scan_body(body, self._settings)))
+            if scan_settings(body) & HIDES_WARNINGS:
+                self._quiet.append((key, Risk.POSSIBLE))
 
     def build(self) -> Hazards:
         """Propagate each risk to the objects that use its source."""
+        quiet = Hazards(self._propagate([*self._quiet])) if self._quiet else None
+        return Hazards(self._propagate(self._pending + self._quiet), self._settings, quiet)
+
+    def _propagate(self, pending: list[tuple[bytes, Risk]]) -> dict[bytes, Risk]:
         risks: dict[bytes, Risk] = {}
-        while self._pending:
-            key, risk = self._pending.pop()
+        while pending:
+            key, risk = pending.pop()
             if risk > risks.get(key, Risk.NONE):
                 risks[key] = risk
-                self._pending += ((user, risk) for user in self._users.get(key, ()))
+                pending += ((user, risk) for user in self._users.get(key, ()))
                 if key.startswith(b" "):
-                    self._pending += ((user, risk) for user, body in self._bodies if key[1:] in body)
-        return Hazards(risks, self._settings)
+                    pending += ((user, risk) for user, body in self._bodies if key[1:] in body)
+        return risks

@@ -31,7 +31,8 @@ _CANCELED: Final = "57014"
 # Objects created after initdb have OIDs from 16384 on (FirstNormalObjectId).
 VERSION_SQL: Final = """/* holdfast: catalog version */
 WITH temporary AS (SELECT oid FROM pg_class WHERE oid >= 16384 AND relpersistence = 't')
-SELECT int8send(count(*)), int8send(coalesce(sum(hashtext(oid || ' ' || version)), 0)) FROM (
+SELECT int8send(count(*)), int8send(coalesce(sum(hashtext(oid || ' ' || version)), 0)),
+       convert_to(set_config('client_min_messages', NULL, true), 'SQL_ASCII') FROM (
   SELECT oid, xmin::text || ctid::text FROM pg_proc
   UNION ALL SELECT oid, relname::text || relispartition FROM pg_class
     WHERE relpersistence <> 't' AND relkind NOT IN ('t', 'S')
@@ -45,7 +46,8 @@ SELECT int8send(count(*)), int8send(coalesce(sum(hashtext(oid || ' ' || version)
   UNION ALL SELECT oid, xmin::text FROM pg_cast
   UNION ALL SELECT oid, xmin::text FROM pg_event_trigger
 ) AS objects (oid, version) WHERE oid >= 16384"""
-"""One row: the number of user objects, and a checksum that changes with their definitions."""
+"""One row: the number of user objects, a checksum that changes with their definitions, and the value to which RESET
+would set ``client_min_messages``, which a configuration reload changes without notice."""
 
 # pg_depend has no entries for built-in functions, so stored expressions are searched for their OIDs. Only those
 # that match are deparsed, because deparsing locks the relations.
