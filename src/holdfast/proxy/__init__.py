@@ -20,6 +20,7 @@ fates      what becomes of a client's messages
 fast       what both ways of a session share, and the fast one for common batches
 relay      one session, the full way: every message in both directions, and what happens when its server is lost
 preflight  checks that need a response before a message is forwarded: shapes of prepared statements
+placement  the server for a token or an imported snapshot on the read-only port
 repeats    reads that are lost with their server and asked again
 catalog    cached analysis of a database's objects
 state_check  checking a session's state against the server

@@ -117,6 +117,17 @@ def is_paused(database: str, hold_max_ms: int) -> m.Report:
     return _come_back(CANNOT_SERVE, text, "RESUME in the console (database pgbouncer) ends the pause.")
 
 
+def not_replayed(token: str, wait_ms: int, *, can_move: bool) -> m.Report:
+    """Build the error for a statement whose ``holdfast.wait_for`` no usable server has reached."""
+    advice = "" if can_move else "A pinned session or an open transaction cannot move to another server."
+    return _come_back(CANNOT_SERVE, f'could not reach holdfast.wait_for position "{token}" within {wait_ms} ms', advice)
+
+
+def snapshot_is_ambiguous(snapshot: str) -> m.Report:
+    """Build the error for a snapshot identifier that more than one server has in use."""
+    return m.error("22023", f'snapshot "{snapshot}" exists on more than one server', hint="Export a new snapshot.")
+
+
 def cannot_look_up() -> m.Report:
     """A client wants to log in whom only the servers know, and they cannot be asked."""
     hint = "The proxy's log says why (proxy.auth_user, proxy.auth_query)."

@@ -14,6 +14,7 @@ from holdfast.proxy.pools import PoolKey, key_of
 from holdfast.proxy.stale import Keeping
 from holdfast.wire import messages as m
 from holdfast.wire.flight import Flight
+from holdfast.wire.own import get_token
 from holdfast.wire.stale import READY_BYTES, question_of
 from holdfast.wire.startup import Login
 
@@ -68,6 +69,8 @@ class DegradedPath(FastPath):
         state, ledger, flight = self._state, self._ledger, Flight()
         if state.pins or ledger.status != m.IDLE or not ledger.is_between_statements:
             return None
+        if get_token(state.own, self._login.parameters) is not None:
+            return None  # a cached result may be older than the token
         if not flight.begin(data, self._requests.texts) or (flight.parse_end and self.current is not None):
             return None  # the unnamed statement would not be on the server that is there
         tolerance_s = self.lane.stale.tolerance_s(flight.text)

@@ -76,9 +76,12 @@ class Entry(StateCheckingPath):
 
     def steps(self, server: ServerConnection) -> list[ReplayStep]:
         """What a server must be told."""
+        return self._steps_for(server, self._ledger.status)
+
+    def _steps_for(self, server: ServerConnection, status: int) -> list[ReplayStep]:
         if self._share is not None:
-            return self._share.steps(self._state, server, self._ledger.status)
-        return self._state.replay(self._ledger.status)
+            return self._share.steps(self._state, server, status)
+        return self._state.replay(status)
 
     def mark_stale(self, names: set[bytes]) -> None:
         """Record the prepared statements that the new server could not prepare with their original shape."""

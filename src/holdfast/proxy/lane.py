@@ -8,10 +8,12 @@ from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import InitVar, dataclass, field
 from enum import StrEnum
+from itertools import compress
 
 import structlog
 
 from holdfast.core.admission.gate import Permit
+from holdfast.core.freshness import Reached
 from holdfast.model.errors import ProtocolViolation
 from holdfast.model.owner import Owner
 from holdfast.model.report import ProxyOutcome
@@ -44,6 +46,7 @@ from holdfast.proxy.stale import StaleAnswers
 from holdfast.proxy.users import Users
 from holdfast.wire import messages as m
 from holdfast.wire.loss import Loss
+from holdfast.wire.prerequisites import build_import_probe
 from holdfast.wire.startup import Login
 
 log = structlog.get_logger(__name__)
@@ -202,6 +205,38 @@ class Lane:
         well = [target for target in in_turn if self._is_well(target)]
         last = [target for target in in_turn if target not in well]
         return well + ([primary] if primary is not None else []) + last
+
+    def find_replayed(self, needed: Reached) -> list[Target]:
+        """Return the servers that are known to have a position, the best first."""
+        return [target for target in self._targets() if self.replicas.has_replayed(target, needed)]
+
+    async def find_exporters(self, snapshot: bytes, parameters: dict[str, str]) -> list[Target]:
+        """Return the servers on which a session with these startup ``parameters`` can import a snapshot."""
+        connect_ms = self.settings.timeouts.server_connect_ms
+
+        async def can_import(target: Target) -> bool:
+            with suppress(ServerUnavailable, ServerRefused, ProtocolViolation, TimeoutError):
+                async with self._slots, asyncio.timeout(2 * connect_ms / 1000):
+                    server = await log_in(self.reactor, target, parameters, self.users, connect_ms)
+                    try:
+                        await server.ask(build_import_probe(snapshot))
+                    finally:
+                        server.close()
+                    return True
+            return False
+
+        targets = self._targets()
+        return list(compress(targets, await asyncio.gather(*map(can_import, targets))))
+
+    async def connect(self, target: Target, wanted: Wanted) -> ServerConnection | None:
+        """Open a connection for a session to one server; return None if it is unavailable. Raises ServerRefused."""
+        if not self.breakers.admits(target):
+            return None
+        early = Early(self.reactor, self.users, self.settings.timeouts.server_connect_ms)
+        async with self._slots:
+            with suppress(ServerFull):
+                return await self._try_while_named(target, wanted, early)
+        return None
 
     def lost(self, owner: Owner, traffic_class: str, target: Target, loss: Loss, *, held_open: bool) -> None:
         """A session lost its server; ``held_open``: between two statements of a transaction."""

@@ -20,7 +20,7 @@ from holdfast.proxy.commit_verifier import UNCONFIRMED, Requirement
 from holdfast.proxy.fates import BEGINS_WORK, IGNORED_WHEN_IDLE, WHOLE_STATEMENTS, Fate
 from holdfast.proxy.lane import Lane
 from holdfast.proxy.limits import HELD_BYTES_MAX
-from holdfast.proxy.preflight import PreflightPath
+from holdfast.proxy.placement import PlacementPath
 from holdfast.proxy.server import ServerConnection
 from holdfast.proxy.sharing import Share
 from holdfast.wire import messages as m
@@ -41,7 +41,7 @@ if TYPE_CHECKING:
 log = structlog.get_logger(__name__)
 
 
-class Relay(PreflightPath):
+class Relay(PlacementPath):
     """A session between a logged-in client and the server of the moment: the full way."""
 
     __slots__ = (
@@ -83,6 +83,7 @@ class Relay(PreflightPath):
         startup = ";".join(map("=".join, self._login.parameters.items())).replace("-", "_")
         self._requests.commit_flags |= scan_settings(startup.encode(errors="replace")) & SKIPS_WAIT
         self.report_opt_out()
+        self._reset_placement()
         if server is not None:
             self._adopt(server)
             self.settle()
@@ -228,7 +229,9 @@ class Relay(PreflightPath):
             if fate is not Fate.FORWARD:
                 return fate
         if kind in BEGINS_WORK:
-            fate = self._pass_quarantine(kind, buffer, start, end) if self.lane.quarantine.is_on else Fate.FORWARD
+            fate = Fate.FORWARD if server is None else self._check_placement(server, buffer, start, end)
+            if fate is Fate.FORWARD and self.lane.quarantine.is_on:
+                fate = self._pass_quarantine(kind, buffer, start, end)
             if fate is Fate.FORWARD and not self._permit.is_in:
                 fate = self._enter(kind, buffer, start)
             if fate is not Fate.FORWARD:
@@ -275,7 +278,7 @@ class Relay(PreflightPath):
             return False
         if server.on_hold or self.lane.must_withhold(server):
             return True
-        return not self._state.pins and self.lane.has_better(server)
+        return self._prefers_another(server)
 
     def _without_server(self, kind: int, buffer: bytes, start: int, end: int) -> Fate:
         """A message that finds no server, or one it must not use; nothing is owed to the client."""
@@ -297,6 +300,9 @@ class Relay(PreflightPath):
         if self._permit.is_in and self._ledger.is_idle:
             self.lane.admission.give_back(self._permit)
         self._leave_quarantine()  # it may have been let in there, and does not run
+        if self._token is not None or self._snapshot:  # it may have waited with a shared server
+            self.settle()
+            self._reset_placement()
         self._client.write(report.encode() if instead is None else instead)
         if kind in WHOLE_STATEMENTS:
             self._client.write(m.ready_for_query(self._ledger.status))
@@ -528,6 +534,7 @@ class Relay(PreflightPath):
             self.settle()
         if self._state.own:
             self._client.heed(self)
+        self._reset_placement()
         if self._stall is not None and self._ledger.head is None:
             self._end_stall(self._stall)
             self._resume()

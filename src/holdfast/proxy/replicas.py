@@ -384,6 +384,20 @@ class Replicas:
         choices = [Choice(self._load(t), *known.get(t.node, (0.0,))) for t in targets]
         return [targets[index] for index in in_order(choices, self.bounds, turn)]
 
+    def has_replayed(self, target: Target, needed: Reached, after_moment: int = 0) -> bool:
+        """Return whether a server is known to have a position; if not, ask it again.
+
+        A restarted standby may have less than before, so only a sample taken after ``after_moment`` counts.
+        """
+        if target.is_primary:
+            return target.epoch >= needed.epoch
+        for replica in self._members:
+            if replica.target.node == target.node:
+                if replica.sampler.proved > after_moment:
+                    return self.shows(replica, [needed])
+                replica.sampler.want()
+        return False
+
     def is_behind(self, target: Target) -> bool:
         """Whether a standby is known to be further behind than it may be."""
         for replica in self._members:
@@ -394,6 +408,7 @@ class Replicas:
 
     def opened(self, server: ServerConnection) -> None:
         """A session has this server, which counts if it is a standby's."""
+        server.opened_moment = next(self.moments)
         self._used.setdefault(server.target.node, WeakSet()).add(server)
 
     def _load(self, target: Target) -> int:

@@ -35,7 +35,7 @@ from holdfast.wire.frames import HEADER_BYTES
 from holdfast.wire.inspection import Inspection, Steps
 from holdfast.wire.loss import SERVER_GONE
 from holdfast.wire.owed import Owed, Reply
-from holdfast.wire.own import AUTO, ROUTE, WAIT_FOR, is_mere_setting, setting_of, token_of
+from holdfast.wire.own import AUTO, ROUTE, get_token, is_mere_setting, setting_of
 from holdfast.wire.readback import Readback, Sent, are_alike, note, read_batch
 from holdfast.wire.readonly import is_read_only
 
@@ -230,8 +230,7 @@ class Reads:
         return [reached for reached in (self._written, token) if reached is not None]
 
     def _token(self) -> Reached | None:
-        own = self._relay._state.own
-        named = token_of(setting_of(own, WAIT_FOR)) if WAIT_FOR in own else None
+        named = get_token(self._relay._state.own, self._relay._login.parameters)
         return None if named is None else Reached(*named)
 
     def _read(self, data: bytes, *, may_wait: bool) -> bool:

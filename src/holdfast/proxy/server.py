@@ -103,6 +103,8 @@ class ServerConnection(Link, asyncio.Protocol):
         """The `catalog.Catalog` by which its transactions are rated."""
         self.is_distrusted = False
         """It may have run code that changes session state before the proxy knew of that code."""
+        self.opened_moment = 0
+        """When it was opened, in `replicas.Replicas.moments`."""
         self.process_id = 0
         self.secret = b""
         self.position = Lsn(0)

@@ -14,6 +14,7 @@
     activity   statements that are not verified yet, and the schedule of catalog checks
     inspection queries for the catalog and for a session's state
     shapes     parameter and result types of prepared statements
+    prerequisites  the token or snapshot that a request needs its server to have
     loss       what a client is told when its server connection is lost
 
 Facts about messages are from the PostgreSQL manual, chapter "Frontend/Backend Protocol".

@@ -30,7 +30,8 @@ _WORD_BYTES: Final = 8
 _CHAIN_BYTES_MIN: Final = len("end and chain")
 
 _NEVER_PLAIN: Final = re.compile(
-    rb"advisory|set_config|deallocate|database|holdfast:\s*class|holdfast_class|" + re.escape(MARK)
+    rb"advisory|set_config|deallocate|database|holdfast:\s*class|holdfast_class|snapshot\s*+(?:e?'|[$/-])|"
+    + re.escape(MARK)
 )
 
 # Constants of C where this is compiled, so without annotations.
@@ -95,7 +96,7 @@ def is_plain(text: bytes) -> bool:
     """Whether a statement that ends with a plain tag surely leaves nothing behind (`effects.may_have_effect`).
 
     And it needs no translation on a shared connection (`sharing`), is not meant for the proxy (`own`), and wants no
-    database for itself (`databases`), nor a class of traffic (`named`).
+    database for itself (`databases`), nor a class of traffic (`named`), nor one server (`prerequisites`).
     """
     if not heads.may_have_word(text):
         return True

@@ -55,6 +55,9 @@ _COMMAND: Final = re.compile(
 _LASTING: Final = re.compile(rb"pg_(?:try_)?advisory_(?:un)?lock|\bwith\s++hold\b|\bupdate\s[\s\w.\"]{0,20}pg_settings")
 _TEMPORARY: Final = re.compile(rb"\b(?:create|replace|local|global|into)\s++temp(?:orary)?\s|\bpg_temp\"?\s*+\.")
 _SET_CONFIG: Final = re.compile(rb'\bset_config"?\s*+\(')
+_SET_LISTED: Final = re.compile(  # as pg_dump does; the server can list these parameters
+    rb"\s*+name\s*+,\s*+'[^']*+'\s*+,\s*+false\s*+\)\s*+from\s++(?:pg_catalog\.)?pg_settings\s++where\s"
+)
 _ARGUMENT_EDGE: Final = re.compile(rb"'[^']*+'|[][(),]")
 _NAME: Final = re.compile(rb"\s*+e?'++([\w.$]++)'++(?:\s*+:\s*+:\s*+\w++)?\s*+")
 _TRUE: Final = re.compile(rb"\s*+'*+(?:true|t|on|1)'*+(?:\s*+:\s*+:\s*+bool\w*+)?\s*+")
@@ -115,9 +118,10 @@ def _scan_calls(code: bytes, settings: set[bytes]) -> Risk:
         if len(arguments) == 3 and _TRUE.fullmatch(arguments[2]):
             continue
         name = _NAME.fullmatch(arguments[0]) if arguments else None
-        if name is None:
+        if name is not None:
+            settings.add(name[1])
+        elif not _SET_LISTED.match(code, call.end()):
             return Risk.OPAQUE
-        settings.add(name[1])
         risk = Risk.LIKELY
     return risk
 

@@ -47,19 +47,22 @@ cdef extern from *:
     """
     /* Of each word two letters that seldom follow each other: the second one by the first. */
     static const unsigned char holdfast_pairs[256] = {
-        ['v'] = 'i', ['n'] = 'f', ['l'] = 'l', ['b'] = 'a', ['d'] = 'f', ['x'] = 'e', ['m'] = 'p',
-        ['V'] = 'i', ['N'] = 'f', ['L'] = 'l', ['B'] = 'a', ['D'] = 'f', ['X'] = 'e', ['M'] = 'p'};
+        ['v'] = 'i', ['n'] = 'f', ['l'] = 'l', ['b'] = 'a', ['d'] = 'f', ['x'] = 'e', ['m'] = 'p', ['p'] = 's',
+        ['V'] = 'i', ['N'] = 'f', ['L'] = 'l', ['B'] = 'a', ['D'] = 'f', ['X'] = 'e', ['M'] = 'p', ['P'] = 's'};
+    /* The third letter, by the lower-case first one, where the pair alone is too common. */
+    static const unsigned char holdfast_thirds[256] = {['b'] = 's', ['p'] = 'h'};
     """
     const unsigned char holdfast_pairs[256]
+    const unsigned char holdfast_thirds[256]
 
 
-# adVIsory, set_coNFig, deaLLocate, dataBAse (but not every BAlance), holDFast, eXEcute, teMP
+# adVIsory, set_coNFig, deaLLocate, dataBASe, holDFast, eXEcute, teMP, snaPSHot
 cdef inline bint may_have_word(bytes text) noexcept:
     cdef const unsigned char* at = <const unsigned char*>PyBytes_AS_STRING(text)
     cdef const unsigned char* end = at + PyBytes_GET_SIZE(text)
     while at < end:  # a zero byte ends it
-        if holdfast_pairs[at[0]] and holdfast_pairs[at[0]] == (at[1] | 32):
-            if (at[1] | 32) != c'a' or (at[2] | 32) == c's':
+        if holdfast_pairs[at[0]] == (at[1] | 32):
+            if not holdfast_thirds[at[0] | 32] or holdfast_thirds[at[0] | 32] == (at[2] | 32):
                 return True
         at += 1
     return False

@@ -130,6 +130,13 @@ def token_of(text: str) -> tuple[int, Lsn] | None:
         return None
 
 
+def get_token(own: Mapping[str, str], parameters: Mapping[str, str]) -> tuple[int, Lsn] | None:
+    """Return the epoch and LSN of a session's ``holdfast.wait_for``, from SET or else from its startup parameters."""
+    if WAIT_FOR in own:
+        return token_of(setting_of(own, WAIT_FOR))
+    return token_of(said_at_login(parameters, WAIT_FOR)) if "options" in parameters or WAIT_FOR in parameters else None
+
+
 def with_own(buffer: bytes, frames: list[Frame]) -> tuple[bytes, list[Frame]]:
     """The client's messages, with those in place that go to the server instead of what is meant for the proxy."""
     if not any(kind in _TEXTS and end - start <= _MESSAGE_BYTES_MAX for kind, start, end in frames):

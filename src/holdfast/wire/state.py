@@ -11,7 +11,7 @@ from holdfast.wire import messages as m
 from holdfast.wire.effects import Effect, Pin, Verb, body_of, effects_of, executes, may_have_effect, names_temporary
 from holdfast.wire.frames import HEADER_BYTES
 from holdfast.wire.held import NONE, Held, Kept
-from holdfast.wire.own import PREFIX
+from holdfast.wire.own import PREFIX, WAIT_FOR, get_token, token_of
 from holdfast.wire.script import Script, code_of, texts_of
 from holdfast.wire.shapes import build_definition
 from holdfast.wire.sql import LONG_BYTES, Control, Kind, Statement, control_of, savepoint_of, split_statements
@@ -179,6 +179,8 @@ class SessionState(Kept):
         }
         for kind, name, value in rows:
             key = "session authorization" if name == b"session_authorization" else name.decode("latin-1")
+            if key == WAIT_FOR and kind == b"set":
+                self._raise_token(value.decode("latin-1"), login)
             if key in _OF_TRANSACTION or key.startswith(PREFIX):
                 continue
             if kind == b"default" or (kind in (b"identity", b"set") and initial.get(key) == value):
@@ -191,6 +193,12 @@ class SessionState(Kept):
             elif kind == b"privileged":
                 pins.add(Pin.PRIVILEGED_SETTING)
         self.pins, self._settings_mark = frozenset(pins) or NONE, None
+
+    def _raise_token(self, text: str, login: Login) -> None:
+        """Adopt a token that the server reports. It may be another client's, but waiting for more is safe."""
+        found, known = token_of(text), get_token(self.own, login.parameters)
+        if found is not None and (known is None or found > known):
+            self.own[WAIT_FOR] = f"SET {WAIT_FOR} = '{found[0]}:{found[1]}'"
 
     def lost(self) -> None:
         """The server is gone, and what was not committed with it."""
