@@ -14,6 +14,7 @@ import pytest_asyncio
 
 from holdfast.model.register import NodeRecord, NodeState
 from holdfast.proxy import server
+from holdfast.proxy.lane import Purpose
 from holdfast.proxy.limits import CONNECTS_AT_ONCE
 from holdfast.wire import messages as m
 from tests.proxy.cluster import KEYS, Cluster, fetch, member, until
@@ -321,12 +322,18 @@ async def test_who_has_too_many_connections_keeps_nobody_else_waiting(pooled: Po
     await pooled.cluster.serve(pooled.server, 1)
     users = f'other "other password"\n{USER} "{PASSWORD}"'
     size = 2 * CONNECTS_AT_ONCE
-    await pooled.cluster.start(users=users, pooling=pooling, pool_size=size, auth="trust", hold_max_ms=120_000)
-    pooled.server.query("alter role other connection limit 0")
+    proxy = await pooled.cluster.start(users=users, pooling=pooling, pool_size=size, auth="trust", hold_max_ms=120_000)
     crowd = [await asyncio.open_connection("127.0.0.1", pooled.cluster.write_port) for _ in range(CONNECTS_AT_ONCE)]
+    for reader, writer in crowd:
+        writer.write(m.startup_message({"user": "other", "database": "postgres"}))
+        await reader.readuntil(m.ready_for_query(m.IDLE))
+    pooled.server.query("alter role other connection limit 0")
     try:
+        assert all(relay.vacate() for relay in proxy._relays.values())
+        proxy.lanes[Purpose.WRITE].pools.close()
+        await until(lambda: not any(pool["open"] for pool in pooled.pools()))
         for _, writer in crowd:
-            writer.write(m.startup_message({"user": "other", "database": "postgres"}))
+            writer.write(m.query("select 1"))
         await until(lambda: max(pooled.held(), *(pool["waiting"] for pool in pooled.pools()), 0) == CONNECTS_AT_ONCE)
         async with asyncio.timeout(60):  # half of what a statement is held for
             assert await fetch(await pooled.connect(), "select 1") == 1

@@ -13,7 +13,7 @@ from holdfast.wire.messages import Report
 REFUSALS = partial(is_paused, "app"), partial(none_reached, "primary"), partial(pool_is_busy, 20)
 
 
-@pytest.mark.parametrize("refuse", [*REFUSALS, server_is_full, too_many_wait])
+@pytest.mark.parametrize("refuse", [*REFUSALS, partial(server_is_full, "too many clients"), too_many_wait])
 def test_who_are_refused_together_do_not_return_together(refuse: Callable[[int], Report]) -> None:
     told_ms = set()
     for report in (refuse(3000) for _ in range(200)):

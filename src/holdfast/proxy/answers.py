@@ -105,10 +105,10 @@ def pool_is_busy(size: int, hold_max_ms: int) -> m.Report:
     return _come_back("53300", text, "Or raise proxy.pool_size, or shorten transactions.")
 
 
-def server_is_full(hold_max_ms: int) -> m.Report:
-    """The same where the server, and not the pool, has as many connections as there may be."""
-    text = f"the server had too many connections for {hold_max_ms} ms, of this user, to this database or in all"
-    return _come_back("53300", text, "Or see the CONNECTION LIMIT of both, and max_connections.")
+def server_is_full(text: str, hold_max_ms: int) -> m.Report:
+    """Build the error for a statement that waited while the server refused connections with the message ``text``."""
+    advice = f"The statement waited for {hold_max_ms} ms. See CONNECTION LIMIT and max_connections."
+    return _come_back("53300", text, advice)
 
 
 def is_paused(database: str, hold_max_ms: int) -> m.Report:

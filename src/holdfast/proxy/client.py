@@ -432,14 +432,17 @@ class Client(asyncio.Protocol):
         needs_server = remembered is None or (relay.pool is None and self._lane.can_serve())
         if needs_server:
             with contextlib.suppress(ServerUnavailable):
-                server = await self._lane.acquire(relay, once=remembered is not None)
+                server = await self._lane.acquire(relay, once=remembered is not None, is_login=True)
         if server is not None:
             parameters = dict(server.parameters)
             endpoint.remember(key, parameters)
         else:
             own_name = login.parameters.get(_APPLICATION_NAME, "")
             parameters = {**(remembered or {}), _APPLICATION_NAME: own_name}
-        self._welcome(parameters, process_id, secret, self._lane.admission.warning_for(login))
+        notices = b"" if server is None else server.login_notices
+        if (warning := self._lane.admission.warning_for(login)) is not None:
+            notices += warning.encode(m.NOTICE)
+        self._welcome(parameters, process_id, secret, notices)
         self._go_on(relay, server, parameters)
 
     def _take_up(self, moving: Moving) -> None:
@@ -465,10 +468,8 @@ class Client(asyncio.Protocol):
         relay.begin(server, parameters)
         self._hand_over(relay)
 
-    def _welcome(
-        self, parameters: Mapping[str, str], process_id: int, secret: bytes, warning: m.Report | None = None
-    ) -> None:
-        welcome = [m.authentication(m.AUTH_OK), b"" if warning is None else warning.encode(m.NOTICE)]
+    def _welcome(self, parameters: Mapping[str, str], process_id: int, secret: bytes, notices: bytes = b"") -> None:
+        welcome = [m.authentication(m.AUTH_OK), notices]
         welcome += [m.parameter_status(name, value) for name, value in parameters.items()]
         welcome += [m.backend_key_data(process_id, secret), m.ready_for_query(m.IDLE)]
         self.write(b"".join(welcome))

@@ -21,12 +21,14 @@ NAMES_MAX: Final = 1000
 class Database:
     """One of them."""
 
-    __slots__ = ("catalogs", "is_disabled", "is_paused", "is_used", "name", "tally")
+    __slots__ = ("catalogs", "full", "is_disabled", "is_paused", "is_used", "name", "tally")
 
     def __init__(self, name: str) -> None:
         self.name = name
         self.tally = Tally()
         self.catalogs: dict[str, Catalog] = {}
+        self.full: dict[str, str] = {}
+        """By user: the message with which a server refused the last connection for a limit on their number."""
         self.is_used = False
         """A client has had a session there."""
         self.is_paused = False

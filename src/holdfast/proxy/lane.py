@@ -249,11 +249,14 @@ class Lane:
 
     # waiting
 
-    async def acquire(self, wanted: Wanted, *, once: bool = False, waiter: Waiter | None = None) -> ServerConnection:
+    async def acquire(
+        self, wanted: Wanted, *, once: bool = False, waiter: Waiter | None = None, is_login: bool = False
+    ) -> ServerConnection:
         """A checked server connection with the session's state on it, to be attached before anything is awaited.
 
         ``waiter`` is the place in the pool's line that the session has had for some time. Raises HoldEnded,
-        ServerRefused; with ``once`` ServerUnavailable instead of waiting.
+        ServerRefused; with ``once`` ServerUnavailable instead of waiting. A login that needs a connection of its own
+        does not wait for a connection limit: it gets ServerRefused, as on a direct connection.
         """
         hold_max_ms = self.settings.timeouts.hold_max_ms
         hold = Hold(self, wanted)
@@ -267,23 +270,27 @@ class Lane:
                         hold.begin()
                     if wanted.pool is not None and wanted.current is None:
                         return await self._acquire_shared(wanted, wanted.pool, hold, once, waiter)
-                    server = await self._acquire_own(wanted, hold, once)
+                    server = await self._acquire_own(wanted, hold, once, is_login)
                     if wanted.pool is not None and server is not wanted.current:
                         wanted.pool.made(server, in_place_of_another=True)
                     return server
         except TimeoutError:
-            database = wanted.server_parameters.get("database", "")
-            raise HoldEnded(self.waited_in_vain(wanted.pool, wanted.traffic_class, database)) from None
+            user = wanted.server_parameters["user"]
+            database = wanted.server_parameters.get("database") or user
+            raise HoldEnded(self.waited_in_vain(wanted.pool, wanted.traffic_class, database, user)) from None
 
-    def waited_in_vain(self, pool: Pool | None, traffic_class: str, database: str = "") -> m.Report:
+    def waited_in_vain(self, pool: Pool | None, traffic_class: str, database: str = "", user: str = "") -> m.Report:
         """A statement has waited as long as it may for a connection (of ``pool``); what its client is told."""
         hold_max_ms = self.settings.timeouts.hold_max_ms
         self.counters.held_in_vain(traffic_class)
-        if self.databases.holds(name := pool.key.database if pool is not None else database):
-            return is_paused(name, hold_max_ms)
+        if pool is not None:
+            database, user = pool.key.database, pool.key.user
+        if self.databases.holds(database):
+            return is_paused(database, hold_max_ms)
         wait_max_ms = min(hold_max_ms, self.admission.wait_max_ms(traffic_class))
-        if pool is not None and pool.is_short:
-            return server_is_full(wait_max_ms)
+        full = self.databases.get(database).full.get(user)
+        if full is not None and self.can_serve() and (pool is None or pool.open < pool.limits.size or pool.is_short):
+            return server_is_full(full, hold_max_ms if pool is None else wait_max_ms)
         if pool is not None and self.can_serve():
             return pool_is_busy(pool.limits.size, wait_max_ms)
         return none_reached("primary" if self.purpose is Purpose.WRITE else "server", hold_max_ms)
@@ -317,11 +324,13 @@ class Lane:
                 return server
             server.close()
 
-    async def _acquire_own(self, wanted: Wanted, hold: Hold, once: bool) -> ServerConnection:
+    async def _acquire_own(self, wanted: Wanted, hold: Hold, once: bool, is_login: bool) -> ServerConnection:
         """One that does not come from a pool. While there are too many, maybe only of this user, others are let by."""
         try:
             return await self._acquire(wanted, hold, once)
-        except ServerFull:
+        except ServerFull as full:
+            if is_login:
+                raise ServerRefused(full.report) from None
             if once:
                 raise
         async with self._aside:
@@ -426,6 +435,7 @@ class Lane:
         parameters = wanted.server_parameters
         if self.purpose is Purpose.READ and target.is_primary:
             parameters = {**parameters, "default_transaction_read_only": "on"}
+        full = self.databases.get(parameters.get("database") or parameters["user"]).full
         try:
             with self.breakers.trying(target) as may_try:
                 if not may_try:
@@ -439,11 +449,14 @@ class Lane:
             self.saw(target, unavailable.outcome)
             self._refused(target, unavailable)
             if isinstance(unavailable, ServerFull):
+                full[parameters["user"]] = unavailable.report.text
                 raise
+            full.pop(parameters["user"], None)
             return None
         except ServerRefused as refused:
             self._login_refused(target, parameters["user"], refused.report)
             raise
+        full.pop(parameters["user"], None)
         return server
 
     async def _log_in(self, target: Target, parameters: dict[str, str]) -> ServerConnection:

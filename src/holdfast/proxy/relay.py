@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import time
 from functools import partial
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Final
 
 import structlog
 
@@ -27,7 +27,7 @@ from holdfast.wire import messages as m
 from holdfast.wire.commit_settings import HIDES_WARNINGS, SKIPS_WAIT, scan_settings
 from holdfast.wire.databases import database_to_leave
 from holdfast.wire.frames import CONTINUED
-from holdfast.wire.loss import judge_loss
+from holdfast.wire.loss import concerns_session, judge_loss
 from holdfast.wire.owed import Ledger, Reply
 from holdfast.wire.own import with_own
 from holdfast.wire.readonly import is_read_only
@@ -39,6 +39,9 @@ if TYPE_CHECKING:
     from holdfast.proxy.client import Client
 
 log = structlog.get_logger(__name__)
+
+_IDLE_SESSION_TIMEOUT: Final = "57P05"
+_RECOVERY_CONFLICT: Final = "40001"
 
 
 class Relay(PlacementPath):
@@ -523,7 +526,8 @@ class Relay(PlacementPath):
         if replies.guard_row is not None:
             self._note_guard(replies.guard_row)
         if replies.given_up is not None:
-            self._lose(replies.given_up, commit_unconfirmed=replies.is_unconfirmed)
+            if not self._pass_on_fatal(replies.fatal):
+                self._lose(replies.given_up, commit_unconfirmed=replies.is_unconfirmed)
             return
         if (replies.is_over or replies.ended) and not is_deferred:
             self._note_end(replies)
@@ -542,6 +546,20 @@ class Relay(PlacementPath):
             self._record_sql_shapes()
 
     # loss
+
+    def _pass_on_fatal(self, report: m.Report | None) -> bool:
+        """End the session with the server's own error if that was meant for it; return whether it was."""
+        server = self.current
+        if report is None or server is None or not concerns_session(report):
+            return False
+        if report.sqlstate == _IDLE_SESSION_TIMEOUT and self._share is not None and not self._state.pins:
+            return False  # the connection had been idle in the pool
+        if report.sqlstate == _RECOVERY_CONFLICT and self._may_repeat(server):
+            return False
+        self.current = None
+        server.drop()
+        self.end(report)
+        return True
 
     def server_lost(self, server: ServerConnection, reason: str) -> None:
         """The connection is gone."""

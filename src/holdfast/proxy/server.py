@@ -66,6 +66,10 @@ class ServerNotReady(ServerUnavailable):
 class ServerFull(ServerNotReady):
     """It has as many connections as it may have, or as this user or this database may."""
 
+    def __init__(self, report: m.Report) -> None:
+        super().__init__(report.text)
+        self.report = report
+
 
 class ServerRefused(Exception):
     """The server answered, and its answer will not change by trying again: the client must be told."""
@@ -103,6 +107,8 @@ class ServerConnection(Link, asyncio.Protocol):
         """The `catalog.Catalog` by which its transactions are rated."""
         self.is_distrusted = False
         """It may have run code that changes session state before the proxy knew of that code."""
+        self.login_notices = b""
+        """The NoticeResponse messages that the server sent during the login."""
         self.opened_moment = 0
         """When it was opened, in `replicas.Replicas.moments`."""
         self.process_id = 0
@@ -262,7 +268,7 @@ class ServerConnection(Link, asyncio.Protocol):
         if self._waiter is not None and not self._waiter.done():
             self._waiter.set_result(None)
 
-    async def _next(self) -> tuple[int, bytes]:
+    async def _next(self, *, keep_notices: bool = False) -> tuple[int, bytes]:
         """The next message that is no ParameterStatus, notice or notification; raises ServerUnavailable."""
         while True:
             while not self._frames:
@@ -274,6 +280,8 @@ class ServerConnection(Link, asyncio.Protocol):
             if kind == m.PARAMETER_STATUS:
                 name, value = m.read_parameter_status(body)
                 self.parameters[name] = value
+            elif kind == m.NOTICE and keep_notices:
+                self.login_notices += m.message(kind, body)
             elif kind not in (m.NOTICE, m.NOTIFICATION):
                 return kind, body
 
@@ -282,13 +290,13 @@ class ServerConnection(Link, asyncio.Protocol):
         self.write(m.startup_message(parameters))
         scram = ScramClient(secrets.token_urlsafe(18), end_point(self._transport))
         while True:
-            kind, body = await self._next()
+            kind, body = await self._next(keep_notices=True)
             if kind == m.READY_FOR_QUERY:
                 return
             if kind == m.ERROR:
                 report = m.read_report(body)
                 if report.sqlstate in TRANSIENT:
-                    raise (ServerFull if report.sqlstate == _TOO_MANY else ServerNotReady)(report.text)
+                    raise ServerFull(report) if report.sqlstate == _TOO_MANY else ServerNotReady(report.text)
                 raise ServerRefused(report)
             if kind == m.BACKEND_KEY_DATA and len(body) >= 8:
                 self.process_id, self.secret = int.from_bytes(body[:4], "big"), body[4:]

@@ -21,6 +21,9 @@ SERVER_GONE = "57P01"
 CANNOT_SERVE = "57P03"
 """cannot_connect_now"""
 
+_OF_SERVER = ("53", "57P01", "57P02", "57P03", "58", "XX")
+"""Prefixes of the SQLSTATEs of a server that shuts down or fails. pg_terminate_backend() also uses 57P01."""
+
 _ANY_STATUS = (m.IDLE, m.IN_TRANSACTION, m.IN_FAILED_TRANSACTION)
 _OPENS = ((m.IDLE, Control.BEGIN), (m.IN_FAILED_TRANSACTION, Control.ROLLBACK_TO))
 _COMMITS = ((m.IDLE, Control.OTHER), (m.IN_TRANSACTION, Control.COMMIT))
@@ -52,6 +55,11 @@ class Loss:
     def sqlstate(self) -> str:
         """`OUTCOME_UNKNOWN` or `SERVER_GONE`."""
         return OUTCOME_UNKNOWN if self.unknown else SERVER_GONE
+
+
+def concerns_session(report: m.Report) -> bool:
+    """Return whether a fatal error is meant for this session, such as a timeout, and is no failure of the server."""
+    return report.severity == "FATAL" and not report.sqlstate.startswith(_OF_SERVER)
 
 
 def _controls(owed: Owed) -> list[Control]:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import struct
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Final
 
 from holdfast.model.errors import ProtocolViolation
@@ -162,6 +162,8 @@ class Report:
     detail: str | None = None
     hint: str | None = None
     routine: str | None = None
+    body: bytes = field(default=b"", compare=False, repr=False)
+    """The server's message, if it came from one. It is passed on unchanged, with all fields and in its encoding."""
 
     @property
     def is_fatal(self) -> bool:
@@ -170,6 +172,8 @@ class Report:
 
     def encode(self, kind: int = ERROR) -> bytes:
         """The message; ``kind`` is `ERROR` or `NOTICE`."""
+        if self.body:
+            return message(kind, self.body)
         fields = [("S", self.severity), ("V", self.severity), ("C", self.sqlstate), ("M", self.text)]
         fields += [(k, v) for k, v in (("D", self.detail), ("H", self.hint), ("R", self.routine)) if v is not None]
         return message(kind, b"".join(k.encode() + v.encode() + b"\0" for k, v in fields) + b"\0")
@@ -192,9 +196,8 @@ def read_report(body: bytes) -> Report:
         if part:
             fields[chr(part[0])] = part[1:].decode(errors="replace")
     severity = fields.get("V", fields.get("S", ""))
-    return Report(
-        severity, fields.get("C", "XX000"), fields.get("M", ""), fields.get("D"), fields.get("H"), fields.get("R")
-    )
+    detail, hint, routine = map(fields.get, "DHR")
+    return Report(severity, fields.get("C", "XX000"), fields.get("M", ""), detail, hint, routine, body)
 
 
 def read_strings(body: bytes, count: int, offset: int = 0) -> tuple[list[bytes], int]:

@@ -14,6 +14,7 @@ cdef class Replies:
     cdef public Ledger ledger
     cdef public Parameters reported
     cdef public object given_up
+    cdef public object fatal
     cdef public bint is_unconfirmed
     cdef public bint is_over
     cdef public Py_ssize_t ended

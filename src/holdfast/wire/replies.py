@@ -27,7 +27,7 @@ class Replies:
 
     __slots__ = (
         *("_cutter", "_held", "_kept_parts", "_names", "_parameters", "_requests", "_state", "given_up", "guard_row"),
-        *("ended", "has_failed", "is_over", "is_unconfirmed", "ledger", "process_id", "reported"),
+        *("ended", "has_failed", "is_over", "is_unconfirmed", "ledger", "process_id", "reported", "fatal"),
     )
 
     def __init__(self, requests: Requests, state: SessionState, names: SharedNames | None) -> None:
@@ -37,6 +37,8 @@ class Replies:
         """The parameters that the client was told. Shared by many: another takes its place when they change."""
         self.given_up: str | None = None
         """Why the server must be given up: what it said last is not for the client."""
+        self.fatal: m.Report | None = None
+        """The error with which it ended the session; valid only with ``given_up``."""
         self.is_unconfirmed = False
         """It was given up because it did not wait for its standbys."""
         self.is_over = False
@@ -217,10 +219,10 @@ class Replies:
         elif kind == m.ERROR:
             report = m.read_report(body)
             if report.is_fatal:
-                self.given_up = f"{report.severity}: {report.text}"
+                self.given_up, self.fatal = f"{report.severity}: {report.text}", report
         elif _ACK_HOLE.encode() in body and m.read_report(body).routine == _ACK_HOLE:
             self.given_up = "the server gave up waiting for its standbys to confirm the commit"
-            self.is_unconfirmed = True
+            self.is_unconfirmed, self.fatal = True, None
         return self.given_up is not None
 
     def _notified(self, message: bytes) -> bytes:
