@@ -9,7 +9,8 @@ from pathlib import Path
 
 import pytest
 
-from holdfast.proxy.lane import Lane
+from holdfast.core.freshness import Reached
+from holdfast.proxy.lane import Lane, Purpose
 from holdfast.proxy.routing import Target
 from tests.proxy.cluster import until
 from tests.proxy.differential import SYNC, RawClient, Trio, execute, parse, servers, sqlstates, trio, values
@@ -49,6 +50,9 @@ async def connect_reader(trio: Trio, **parameters: str) -> RawClient:
 
 
 async def test_token_is_honoured_however_it_is_set(trio: Trio) -> None:
+    trio.run("select")
+    await connect_reader(trio)
+    await until(lambda: len(trio.proxy.replicas.near()) == 2)  # else the paused standbys would be avoided anyway
     with paused(*trio.servers[1:]):
         balance, token = await write(trio, wait_ms=10)
         setting = f"set holdfast.wait_for = '{token}'"
@@ -90,6 +94,17 @@ async def test_token_waits_for_a_standby_and_can_be_cancelled(trio: Trio) -> Non
             waiting = asyncio.create_task(reader.send(READ, PORT))
             await until(lambda: relay.waits_since_s is not None)
         assert values(await waiting) == [balance, str(trio.servers[2].port)]
+
+
+async def test_new_connection_stays_on_its_standby_if_all_have_the_token(trio: Trio) -> None:
+    balance, token = await write(trio, wait_ms=0)
+    reader, lane = await connect_reader(trio), trio.proxy.lanes[Purpose.READ]
+    await reader.send(f"set holdfast.wait_for = '{token}'")
+    await until(lambda: len(lane.find_replayed(Reached.parse(token))) == len(trio.servers))
+    await trio.replace_connections()
+    opened = lane.counters.servers_opened
+    assert values(await reader.send(READ, "select pg_is_in_recovery()")) == [balance, "t"]
+    assert lane.counters.servers_opened == opened + 1
 
 
 async def test_session_that_cannot_move_gets_an_error_instead_of_old_data(trio: Trio) -> None:

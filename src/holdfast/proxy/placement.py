@@ -144,17 +144,19 @@ class PlacementPath(PreflightPath):
         """Wait for the present server, or connect to another that has the token: the primary only after the wait."""
         lane, token, preamble = self.lane, self._token, self._get_preamble()
         assert token is not None
-        wait_ms = lane.routing.policy.read_wait_ms
+        wait_ms, chase_ms = lane.routing.policy.read_wait_ms, ProxyTimeouts().chase_ms
         limit_ms = wait_ms if preamble is None else max(wait_ms, lane.settings.timeouts.hold_max_ms)
         began_s, may_stay = time.monotonic(), lane.replicas.has_replayed(server.target, token, server.opened_moment)
         while self.current is server:
             waited_ms = (time.monotonic() - began_s) * 1000
-            for target in lane.find_replayed(token):
-                if preamble is None or (target.is_same(server.target) and waited_ms < wait_ms):
+            # A new connection only lacks a sample that was taken after it was opened; so would the next one.
+            is_unproved = not may_stay and lane.replicas.has_replayed(server.target, token)
+            for target in () if preamble is None or is_unproved else lane.find_replayed(token):
+                if target.is_same(server.target):
                     break
-                if target.is_same(server.target) or (target.is_primary and waited_ms < wait_ms and not may_stay):
+                if waited_ms < (wait_ms if target.is_primary else min(wait_ms, chase_ms)) and not may_stay:
                     continue
-                if (found := await self._connect(target, preamble)) is not None:
+                if (found := await self._connect(target, preamble or _NO_PREAMBLE)) is not None:
                     return found
             if may_stay:
                 break
@@ -162,7 +164,7 @@ class PlacementPath(PreflightPath):
                 self._refusal = not_replayed(str(token), limit_ms, can_move=preamble is not None)
                 break
             with suppress(TimeoutError):
-                async with asyncio.timeout(ProxyTimeouts().chase_ms / 1000):
+                async with asyncio.timeout(chase_ms / 1000):
                     await lane.replicas.wait_heard()
             if lane.replicas.has_replayed(server.target, token, server.opened_moment):
                 break
