@@ -45,6 +45,8 @@ WAYS = [
     (ENTER, "begin; select enter(); commit"),
     (ENTER, "prepare p as select enter(); execute p; deallocate p"),
     (define("-- it's a comment\n SET my.tenant TO 'a'"), "select f()"),
+    (define("perform E'\\' --', $q$ /* $q$; /* a /* b */ c */ set my . tenant = 'a'"), "select f()"),
+    ("", "begin; set local my.tenant = 'a'; set my.tenant from current; commit"),
     (define("execute format('set my.tenant = %L', 'a')"), "select f()"),
     ("create procedure p() language sql as $$ set my.tenant = 'a' $$", "call p()"),
     (f"create function f() returns text begin atomic select {SET}; end", "select f()"),
@@ -92,6 +94,8 @@ PINS = [
     ("execute 'prepare p as select 1'", "deallocate p", "prepared"),
     ("perform set_config('my.' || 'computed', 'a', false)", "reset all", "computed"),
     ("execute reverse('1 = x.ym tes')", "discard all", "computed"),
+    ("perform setseed(0.5)", "reset all", "seed"),
+    ("set seed = 0.5", "reset all", "seed"),
 ]
 ORDINARY = (
     "create table notes (a int); create function stamp() returns trigger language plpgsql as "
@@ -99,6 +103,7 @@ ORDINARY = (
     "create trigger g before insert on notes for each row execute function stamp();"
     + define(
         "set local work_mem = '9MB'; perform set_config('my.' || 'k', lower('V'), true), pg_advisory_xact_lock(1);"
+        "declare q text := 'select 1'; begin execute q; for q in select 'select 2' loop execute q; end loop; end;"
         "create temp table brief () on commit drop; insert into notes values (1)",
         "ordinary()",
     )
@@ -169,6 +174,40 @@ async def test_connection_is_pinned_until_state_is_gone(pooled: Cluster, lasting
             assert count_idle(pooled) == 0, (body, take)
             await client.execute(release.encode())
             assert count_idle(pooled) == 1, (body, take)
+
+
+async def test_state_from_arguments_or_search_path_pins(pooled: Cluster, lasting: Server, connect: Connect) -> None:
+    install(lasting, define("execute 'select 1'; execute command", "run(command text)"))
+    client = await connect()
+    for statements in (
+        [("select run(%s)", ("set my.tenant = a",))],
+        [("set search_path = pg_temp", None), ("create table scratch ()", None)],
+        [("begin; set local search_path = pg_temp; create table scratch (); commit", None)],
+    ):
+        for sql, values in statements:
+            await client.execute(sql.encode(), values)
+        assert count_idle(pooled) == 0, statements
+        await client.execute("discard all")
+        assert count_idle(pooled) == 1, statements
+
+
+async def test_sequence_value_of_another_client_is_not_returned(
+    pooled: Cluster, lasting: Server, connect: Connect
+) -> None:
+    install(lasting, "create sequence s")
+    first, second = await connect(), await connect()
+    for sql in (b"select lastval()", b"select currval('s')"):
+        for prepare in (False, True):
+            await second.execute("select nextval('s')")
+            with pytest.raises(psycopg.errors.ObjectNotInPrerequisiteState):
+                await first.execute(sql, prepare=prepare)
+            await second.execute("select nextval('s')")
+            with pytest.raises(psycopg.errors.ObjectNotInPrerequisiteState):
+                async with first.transaction():
+                    await first.execute(sql, prepare=prepare)
+            async with first.transaction():
+                own = await fetch(first, "select nextval('s')")
+                assert await (await first.execute(sql, prepare=prepare)).fetchone() == (own,)
 
 
 async def test_lock_survives_error_but_not_disconnect(pooled: Cluster, lasting: Server, connect: Connect) -> None:

@@ -27,6 +27,7 @@ from holdfast.wire import messages as m
 from holdfast.wire.commit_settings import HIDES_WARNINGS, SKIPS_WAIT, scan_settings
 from holdfast.wire.databases import database_to_leave
 from holdfast.wire.frames import CONTINUED
+from holdfast.wire.guard import build_discard_sequences
 from holdfast.wire.loss import concerns_session, judge_loss
 from holdfast.wire.owed import Ledger, Reply
 from holdfast.wire.own import with_own
@@ -240,11 +241,20 @@ class Relay(PlacementPath):
             if fate is not Fate.FORWARD:
                 return fate
             self._note_beginning()
+            if self._share is not None and self._ledger.is_between_statements:
+                self._discard_foreign_sequences(self._share, self._requests.text_of(kind, buffer, start, end) or b"")
             if self.current is not None and (self._share is not None or self._state.stale) and kind != m.EXECUTE:
                 fate = self._verify_shape(buffer[start:end], self.current.held)
                 if fate is not Fate.FORWARD:
                     return fate
         return self._forward(kind, buffer, start, end)
+
+    def _discard_foreign_sequences(self, share: Share, sql: bytes) -> None:
+        """Keep ``currval()`` and ``lastval()`` from returning what another client left on a shared connection."""
+        lowered = sql.lower()
+        is_asked = b"currval" in lowered or b"lastval" in lowered
+        if is_asked and share.may_give_back(self._state) and self._get_preamble() is not None:
+            self._to_server(self._sent(build_discard_sequences()))
 
     def _forward(self, kind: int, buffer: bytes, start: int, end: int) -> Fate:
         self._is_own_batch = False

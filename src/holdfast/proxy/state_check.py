@@ -126,6 +126,7 @@ class StateCheckingPath(RepeatingPath):
         state, catalog, now_s = self._state, self._catalog, time.monotonic()
         must_ask = state.pins != self._verified_pins or Pin.UNVERIFIED in state.pins
         was_hidden = self._hides_warnings(server)
+        must_ask |= state.has_run_ddl and state.may_create_temporary
         if self._needs_catalog(now_s):
             self._is_catalog_stale = not (yield from catalog.refresh(server))
             self._detect_unverified_commit(server, was_hidden)
@@ -137,6 +138,7 @@ class StateCheckingPath(RepeatingPath):
         usage = self._activity.summarize()
         risk = usage.rate(catalog.hazards)
         must_ask |= catalog.has_hazards and self._activity.usage is not None
+        must_ask |= b"pg_temp" in usage.words
         must_ask |= bool(state.pins) and not _RELEASES.isdisjoint(usage.words)
         is_shared = self._share is not None and not self._verified_pins
         if risk or must_ask or (server.is_distrusted and not is_shared):

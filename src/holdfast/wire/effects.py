@@ -20,7 +20,7 @@ class Pin(StrEnum):
     CURSOR = "it has cursors WITH HOLD"
     ADVISORY_LOCK = "it took session-level advisory locks"
     SETTING = "it changed a setting in a DO block, or by set_config() with values that are not known"
-    UNNAMED_SETTING = "it ran code that may have changed a setting whose name is computed"
+    UNNAMED_SETTING = "it ran code that may have changed the random seed or a setting whose name is computed"
     PRIVILEGED_SETTING = "a function changed a setting that requires privileges"
     PREPARED = "it has statements that a function prepared"
     UNVERIFIED = "it ran code that may have changed its role, settings or locks, and the server could not be asked"
@@ -75,6 +75,10 @@ def _set(statement: Statement) -> list[Effect]:
     if word == "names":
         return [Effect(Verb.SET, "client_encoding", statement.text)]
     key = _dotted_name(statement, first)
+    if key == "seed":  # to replay it would restart the sequence of random numbers
+        return [Effect(Verb.PIN, pin=Pin.UNNAMED_SETTING)]
+    if statement.has_word("from"):  # FROM CURRENT: the pin makes the proxy ask the server for the value
+        return [Effect(Verb.SET, key, statement.text), Effect(Verb.PIN, pin=Pin.SETTING)]
     is_default = statement.word(len(statement.tokens) - 1) == "default" and word != "role"
     return [Effect(Verb.RESET, key) if is_default else Effect(Verb.SET, key, statement.text)]
 

@@ -31,7 +31,7 @@ _CHAIN_BYTES_MIN: Final = len("end and chain")
 
 _NEVER_PLAIN: Final = re.compile(
     rb"advisory|set_config|deallocate|database|holdfast:\s*class|holdfast_class|snapshot\s*+(?:e?'|[$/-])|"
-    + re.escape(MARK)
+    rb"setseed|currval|lastval|" + re.escape(MARK)
 )
 
 # Constants of C where this is compiled, so without annotations.

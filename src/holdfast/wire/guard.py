@@ -150,6 +150,17 @@ def read_only_messages() -> Told:
     ]
 
 
+def build_discard_sequences() -> Told:
+    """Return the messages that make ``currval()`` and ``lastval()`` undefined. The unnamed statement is kept."""
+    return [
+        *_made(_PLAIN, b"DISCARD SEQUENCES", b"\0\0"),
+        (m.message(m.BIND, _PLAIN + b"\0" + _PLAIN + b"\0" + bytes(6)), Owed(Reply.BIND, is_hidden=True)),
+        (m.message(m.EXECUTE, _PLAIN + b"\0" + bytes(4)), Owed(Reply.EXECUTE, is_hidden=True)),
+        (m.message(m.CLOSE, b"P" + _PLAIN + b"\0"), Owed(Reply.CLOSE, is_hidden=True)),
+        (m.SYNC_MESSAGE, Owed(Reply.SYNC, is_hidden=True)),
+    ]
+
+
 def _made(name: bytes, sql: bytes, types: bytes, *, is_guard: bool = False) -> Told:
     return [
         (m.message(m.CLOSE, b"S" + name + b"\0"), Owed(Reply.CLOSE, is_hidden=True)),

@@ -18,7 +18,7 @@ from typing import Final
 
 from holdfast.wire.commit_settings import HIDES_WARNINGS, scan_settings
 from holdfast.wire.script import code_of, texts_of
-from holdfast.wire.sql import LONG_BYTES, Kind, split_statements
+from holdfast.wire.sql import LONG_BYTES, Kind, end_of_comment, split_statements
 
 
 class Risk(IntEnum):
@@ -30,18 +30,22 @@ class Risk(IntEnum):
     LIKELY = 2
     """The code has a command that changes session state. The session ends if the server cannot be asked."""
     OPAQUE = 3
-    """It may set a parameter of unknown name. PostgreSQL cannot list custom parameters, so asking is not enough."""
+    """It may set the random seed or a parameter of unknown name. PostgreSQL can report neither."""
 
 
 _LETTERS: Final = (string.ascii_letters + string.digits + "_").encode()
 _TO_WORDS: Final = bytes(byte if byte in _LETTERS else 32 for byte in range(256)).lower()
 _WRITES: Final = frozenset((b"insert", b"update", b"delete", b"merge", b"copy", b"truncate", b"alter"))
 _CALL: Final = re.compile(rb'\b(\w++)"?\s*+\(|\.\s*+"?(\w++)')  # t.f is a call of f(t)
-_COMMENT: Final = re.compile(rb"('[^']*+')|--[^\n\r]*+|/\*.*?(?:\*/|\Z)", re.DOTALL)
+_COMMENT_OR_QUOTE: Final = re.compile(
+    r"""--[^\n\r]*+|/\*|\be'(?:[^'\\]++|\\.|'')*+'|'[^']*+'|"[^"\n]*+"|(?<![\w$])\$(?:[a-z_]\w*+)?\$""", re.DOTALL
+)
+_QUOTE_DEPTH_MAX: Final = 8
 _STRING: Final = re.compile(rb"'[^']*+'")
 _DYNAMIC: Final = re.compile(
     rb"\b(?:execute\b(?!\s++(?:on|function|procedure)\s)|spi_(?:exec|query|prepare)|query_to_xml|ts_stat\b)"
 )
+_EXECUTED_VARIABLE: Final = re.compile(rb"\bexecute\s++(\w++|\$\d++)\s*+(?:;|(?:into|using|loop)\b)")
 _QUOTED_COMMAND: Final = re.compile(
     rb"""['"$][\s(]*+(?:select|insert|update|delete|merge|with|values|table|create|alter|drop|truncate|grant|revoke"""
     rb"|comment|analyze|refresh|reindex|cluster|lock|copy|call|explain|show|notify|(?:re)?set|(?:un)?listen|declare"
@@ -50,10 +54,11 @@ _QUOTED_COMMAND: Final = re.compile(
 _COMMAND: Final = re.compile(
     rb"""(?:\A|;|\b(?:begin|then|else|loop)\b|(?P<joined>\|\|\s*+e?)?(?P<quoted>['$]|\("++))\s*+"""
     rb"(?P<verb>set|reset|listen|unlisten|prepare|deallocate|discard)\b\s*+(?>(?:session\s++)?)"
-    rb"""(?=(?P<name>[\w."\x80-\xff]*+)(?P<next>.?))"""
+    rb"""(?=(?P<name>(?:[\w"\x80-\xff]++|\s*+\.\s*+)*+)(?P<next>.?))"""
 )
 _LASTING: Final = re.compile(rb"pg_(?:try_)?advisory_(?:un)?lock|\bwith\s++hold\b|\bupdate\s[\s\w.\"]{0,20}pg_settings")
 _TEMPORARY: Final = re.compile(rb"\b(?:create|replace|local|global|into)\s++temp(?:orary)?\s|\bpg_temp\"?\s*+\.")
+_SETS_SEED: Final = re.compile(rb'\bsetseed"?\s*+\(')
 _SET_CONFIG: Final = re.compile(rb'\bset_config"?\s*+\(')
 _SET_LISTED: Final = re.compile(  # as pg_dump does; the server can list these parameters
     rb"\s*+name\s*+,\s*+'[^']*+'\s*+,\s*+false\s*+\)\s*+from\s++(?:pg_catalog\.)?pg_settings\s++where\s"
@@ -71,6 +76,7 @@ _NOTABLE: Final = frozenset(
         *(b"do", b"set_config", b"pg_settings", b"query_to_xml", b"query_to_xml_and_xmlschema", b"ts_stat"),
         *(b"pg_advisory_lock", b"pg_try_advisory_lock", b"pg_advisory_lock_shared", b"pg_try_advisory_lock_shared"),
         *(b"pg_advisory_unlock", b"pg_advisory_unlock_shared", b"pg_advisory_unlock_all", b"function", b"procedure"),
+        b"setseed",
     )
 )
 _UNICODE_NAME: Final = re.compile(rb'[uU]&"')
@@ -112,6 +118,8 @@ def _split_arguments(code: bytes, start: int) -> Iterator[bytes]:
 
 def _scan_calls(code: bytes, settings: set[bytes]) -> Risk:
     """Rate the use of built-in functions in lower-case code, and add the parameters it sets to ``settings``."""
+    if _SETS_SEED.search(code):
+        return Risk.OPAQUE
     risk = Risk.LIKELY if _LASTING.search(code) else Risk.NONE
     for call in _SET_CONFIG.finditer(code):
         arguments = list(_split_arguments(code, call.end()))
@@ -133,17 +141,17 @@ def _scan_body(code: bytes, settings: set[bytes]) -> Risk:
     is_dynamic = _DYNAMIC.search(code) is not None
     if is_dynamic:  # without a command in a string, the caller decides what runs
         is_known = _QUOTED_COMMAND.search(code) or not _DYNAMIC.search(_STRING.sub(b" ", code))
-        risks.append(Risk.POSSIBLE if is_known else Risk.OPAQUE)
+        risks.append(Risk.POSSIBLE if is_known and not _executes_argument(code) else Risk.OPAQUE)
     if _TEMPORARY.search(code):
         risks.append(Risk.POSSIBLE if b"on commit drop" in code else Risk.LIKELY)
     has_set_clause = b"update" in code or b"alter" in code
     for command in _COMMAND.finditer(code):
-        name = command["name"].replace(b'"', b"")
+        name = command["name"].translate(None, b'" \t\n\r')
         if command["quoted"] and (not is_dynamic or (command["joined"] and has_set_clause)):
             continue
         if command["verb"] != b"set":
             risks.append(Risk.LIKELY)
-        elif not name or not name.isascii() or command["next"] in (b"'", b"%", b"$", b"{"):
+        elif name in (b"", b"seed") or not name.isascii() or command["next"] in (b"'", b"%", b"$", b"{"):
             risks.append(Risk.OPAQUE)
         elif name not in (b"local", b"transaction", b"constraints"):
             settings.add(name)
@@ -152,7 +160,30 @@ def _scan_body(code: bytes, settings: set[bytes]) -> Risk:
 
 
 def _strip_comments(body: bytes) -> bytes:
-    return _COMMENT.sub(lambda found: found[1] or b" ", body.lower())
+    return "".join(_split_at_comments(body.lower().decode("latin-1"), 0)).encode("latin-1")
+
+
+def _split_at_comments(text: str, depth: int) -> Iterator[str]:
+    """Yield the text with a space for each comment. A dollar-quoted string may be code; its comments end with it."""
+    position = 0
+    while (found := _COMMENT_OR_QUOTE.search(text, position)) is not None:
+        yield text[position : found.start()]
+        mark, position = found.group(), found.end()
+        if mark == "/*":
+            position = end_of_comment(text, position)
+        yield " " if mark.startswith(("--", "/*")) else mark
+        if mark.startswith("$") and depth < _QUOTE_DEPTH_MAX and (end := text.find(mark, position)) >= 0:
+            yield from _split_at_comments(text[position:end], depth + 1)
+            yield mark
+            position = end + len(mark)
+    yield text[position:]
+
+
+def _executes_argument(code: bytes) -> bool:
+    """Return whether a PL/pgSQL body executes a variable that it never assigns, which is therefore an argument."""
+    assignment = rb"\b%b\b(?:\s*+=|[^;]{0,80}?(?::=|\sdefault\s))|\b(?:into|for|foreach)\s[\w\s,]{0,200}?\b%b\b"
+    names = set(_EXECUTED_VARIABLE.findall(_STRING.sub(b"''", code)))
+    return any(name.startswith(b"$") or not re.search(assignment % (name, name), code) for name in names)
 
 
 @dataclass(slots=True)

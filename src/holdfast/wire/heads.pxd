@@ -48,15 +48,16 @@ cdef extern from *:
     /* Of each word two letters that seldom follow each other: the second one by the first. */
     static const unsigned char holdfast_pairs[256] = {
         ['v'] = 'i', ['n'] = 'f', ['l'] = 'l', ['b'] = 'a', ['d'] = 'f', ['x'] = 'e', ['m'] = 'p', ['p'] = 's',
-        ['V'] = 'i', ['N'] = 'f', ['L'] = 'l', ['B'] = 'a', ['D'] = 'f', ['X'] = 'e', ['M'] = 'p', ['P'] = 's'};
+        ['V'] = 'i', ['N'] = 'f', ['L'] = 'l', ['B'] = 'a', ['D'] = 'f', ['X'] = 'e', ['M'] = 'p', ['P'] = 's',
+        ['e'] = 'e', ['r'] = 'r', ['t'] = 'v', ['E'] = 'e', ['R'] = 'r', ['T'] = 'v'};
     /* The third letter, by the lower-case first one, where the pair alone is too common. */
-    static const unsigned char holdfast_thirds[256] = {['b'] = 's', ['p'] = 'h'};
+    static const unsigned char holdfast_thirds[256] = {['b'] = 's', ['p'] = 'h', ['e'] = 'd', ['r'] = 'v'};
     """
     const unsigned char holdfast_pairs[256]
     const unsigned char holdfast_thirds[256]
 
 
-# adVIsory, set_coNFig, deaLLocate, dataBASe, holDFast, eXEcute, teMP, snaPSHot
+# adVIsory, set_coNFig, deaLLocate, dataBASe, holDFast, eXEcute, teMP, snaPSHot, setsEED, cuRRVal, lasTVal
 cdef inline bint may_have_word(bytes text) noexcept:
     cdef const unsigned char* at = <const unsigned char*>PyBytes_AS_STRING(text)
     cdef const unsigned char* end = at + PyBytes_GET_SIZE(text)

@@ -27,7 +27,19 @@ def renamed(data: bytes, message_at: int, name_at: int, name_end: int, name: byt
     return data[: message_at + 1] + told + data[message_at + 5 : name_at] + name + data[name_end:]
 
 
-WORDS = ("advisory", "set_config", "deallocate", "database", "holdfast", "execute", "temp", "snapshot")
+WORDS = (
+    "advisory",
+    "set_config",
+    "deallocate",
+    "database",
+    "holdfast",
+    "execute",
+    "temp",
+    "snapshot",
+    "setseed",
+    "currval",
+    "lastval",
+)
 """What a statement may leave behind in its session, or say to the proxy, needs one of these (`flight.is_plain`)."""
 
 
@@ -43,6 +55,9 @@ def may_have_word(text: bytes) -> bool:
         or "database" in words
         or "holdfast" in words
         or "snapshot" in words
+        or "setseed" in words
+        or "currval" in words
+        or "lastval" in words
     )
 
 

@@ -54,7 +54,7 @@ would set ``client_min_messages``, which a configuration reload changes without 
 DEFINITIONS_SQL: Final = """/* holdfast: catalog definitions */
 WITH builtin AS (
   SELECT oid, prosrc, proname || '(' AS call FROM pg_proc WHERE oid < 16384
-    AND proname ~ '^(set_config|pg_(try_)?advisory_(un)?lock|query_to_xml|ts_stat$)'
+    AND proname ~ '^(set_config|setseed|pg_(try_)?advisory_(un)?lock|query_to_xml|ts_stat$)'
 ), pattern AS (SELECT 'funcid (' || string_agg(oid::text, '|') || ') ' FROM builtin
 ), objects (class, oid, key, body) AS MATERIALIZED (SELECT * FROM (
   SELECT p.tableoid, p.oid, proname || '(', concat_ws(';',

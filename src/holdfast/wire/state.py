@@ -194,6 +194,12 @@ class SessionState(Kept):
                 pins.add(Pin.PRIVILEGED_SETTING)
         self.pins, self._settings_mark = frozenset(pins) or NONE, None
 
+    @property
+    def may_create_temporary(self) -> bool:
+        """Whether ``search_path`` names ``pg_temp``, so that a plain CREATE may make a temporary object."""
+        sql = self.settings.get("search_path", "")
+        return "pg_temp" in sql or b"pg_temp".hex() in sql  # see `_build_set`
+
     def _raise_token(self, text: str, login: Login) -> None:
         """Adopt a token that the server reports. It may be another client's, but waiting for more is safe."""
         found, known = token_of(text), get_token(self.own, login.parameters)
