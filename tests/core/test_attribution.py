@@ -27,6 +27,7 @@ def test_backend_logged_by_the_postmaster_is_responsible(log: str) -> None:
         pytest.param(CLIENT + SEGFAULT, id="raise-log"),
         pytest.param("ERROR:  " + POSTMASTER + SEGFAULT, id="inside-a-message"),
         pytest.param(CLIENT + "STATEMENT:  --\n\t" + POSTMASTER + SEGFAULT, id="continuation-line"),
+        pytest.param(POSTMASTER + "LOG:  ready\n" + CLIENT + "\n" + SEGFAULT, id="newline-in-a-database-name"),
         pytest.param(POSTMASTER + KILLED, id="all-processes-killed"),
         pytest.param(CLIENT + "PANIC:  could not write to file\n" + POSTMASTER + ABORTED + SHUTDOWN, id="disk-full"),
         pytest.param(POSTMASTER + SEGFAULT.replace("server", "checkpointer") + SHUTDOWN, id="checkpointer"),

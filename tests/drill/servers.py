@@ -212,6 +212,9 @@ class HandMadeCluster:
         ((before,),) = await primary.sql(rows)
         await primary.until(f"{rows} HAVING count(*) > {before} + 50")
 
+    async def reader_dsn(self, node: str) -> str:
+        return self.servers[node].dsn
+
     async def direct_dsn(self, node: str) -> str:
         return self.servers[node].dsn
 

@@ -22,10 +22,12 @@ from holdfast.local.orders import order
 from holdfast.local.parity import Pace, Progress, compare_standbys
 from holdfast.local.status import read_status
 from holdfast.model.errors import ConfigurationError
+from holdfast.model.quoting import format_name
 from holdfast.postgres.installation import Installation
 from tests.cli import running
 from tests.live.conftest import WHOLE_S, another, connect, the_leader, until_whole
 from tests.live.test_policy import until_reported
+from tests.postgres.hostile import DATABASE, SCHEMA, TABLE, HostileDatabase
 
 pytestmark = pytest.mark.live
 BLOCK_BYTES = 8192
@@ -100,6 +102,22 @@ async def test_a_table_that_is_rewritten_meanwhile_is_not_compared(cluster: Loca
         for task in moving:
             task.cancel()
         await asyncio.gather(*moving, return_exceptions=True)
+
+
+async def test_a_hostile_database_is_compared_without_elevating_its_code(cluster: LocalCluster) -> None:
+    dsn = cluster.superuser_dsn(await the_leader(cluster), "postgres")
+    database = HostileDatabase(cluster.layout.root / "hostile")
+    try:
+        await (await database.create(dsn)).close()
+        status, report = await holdfast(cluster, "parity", "--share=1", "--table", format_name(DATABASE, SCHEMA, TABLE))
+        assert status == 0
+        assert {(node["rows"], len(node["skipped"])) for node in report["nodes"]} == {(3, 0)}
+        assert database.take_evidence() == []
+    finally:
+        async with await connect(dsn) as admin:
+            await admin.execute(database.format("DROP DATABASE IF EXISTS {database} (FORCE)"))
+            await admin.execute(database.format("DROP ROLE IF EXISTS {owner}"))
+        database.directory.rmdir()
 
 
 async def test_what_cannot_be_compared_is_said(cluster: LocalCluster) -> None:

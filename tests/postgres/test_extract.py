@@ -10,6 +10,7 @@ from holdfast.model.lsn import Lsn
 from holdfast.model.rows import Column, RowChange, Table
 from holdfast.postgres.salvage import script
 from holdfast.postgres.salvage.extract import only
+from holdfast.postgres.salvage.preamble import build_preamble
 
 NASTY = [
     "-- transaction 2, committed", "\n-- transaction 1, committed then\nBEGIN;", "'", "''", '"', "\r\n", "\\connect x",
@@ -42,13 +43,13 @@ def test_only_the_chosen_transactions_are_taken(
     for xid, (database, name, found) in enumerate(transactions):
         if database != present:
             present = database
-            whole += script.in_database(database)
+            whole += build_preamble(database)
         text = block(xid, database, name, found)
         whole += text
         if xid in chosen:
             if database != written:
                 written = database
-                expected += script.in_database(database)
+                expected += build_preamble(database)
             expected += text
         elif database != written:
             written = None
@@ -57,6 +58,6 @@ def test_only_the_chosen_transactions_are_taken(
 
 
 def test_what_is_said_of_a_transaction_stands_at_its_head() -> None:
-    whole = script.in_database("app") + block(7, "app", "t", [("1", None)])
+    whole = build_preamble("app") + block(7, "app", "t", [("1", None)])
     taken = "".join(only(lines_of(whole), {7: ["it needs another"]}))
     assert "-- transaction 7, committed then\n-- it needs another\n-- a note\nBEGIN;\n" in taken

@@ -10,6 +10,7 @@ import pytest
 from holdfast.model.lost import LostTransaction, Tuples
 from holdfast.model.lsn import Lsn
 from holdfast.model.rows import Column, RowChange, Table
+from holdfast.postgres.as_owner import build_text
 from holdfast.postgres.rowwrites import ANYWHERE, Place, RowWrite, tuples_of
 from holdfast.postgres.salvage import script
 from holdfast.postgres.salvage.steps import STEP_CHANGES_MAX, Change, Changes, net_changes, steps_of
@@ -131,25 +132,31 @@ def written(change: RowChange, **more: str) -> list[str]:
 NAME = '"public"."T ""x"""'
 
 
+def call(statement: str, table: str = NAME) -> str:
+    return f"CALL pg_temp.holdfast_apply('{table}', $${statement}$$);"
+
+
 def test_statements_name_the_row_as_it_was() -> None:
     after = {**ROW, "note": None, "doc": "{}"}
     values = """("id", "note", "doc") VALUES ('1', 'it''s', NULL)"""
     assert written(RowChange(TABLE, None, ROW))[2:] == [
-        f"INSERT INTO {NAME} {values} ON CONFLICT DO NOTHING;",
+        call(f"INSERT INTO {NAME} {values} ON CONFLICT DO NOTHING"),
+        "CALL pg_temp.holdfast_finish();",
         "COMMIT;",
     ]
-    where = """WHERE "id" = '1' AND "note" = 'it''s' AND "doc" IS NULL;"""
+    where = """WHERE "id" = '1' AND "note" = 'it''s' AND "doc" IS NULL"""
     update = f"""UPDATE ONLY {NAME} SET "note" = NULL, "doc" = '{{}}' {where}"""
-    assert written(RowChange(TABLE, ROW, after))[2] == update
-    assert written(RowChange(TABLE, ROW, None))[2] == f"DELETE FROM ONLY {NAME} {where}"
-    assert written(RowChange(TABLE, after, None))[2].endswith("""AND "note" IS NULL AND "doc"::text = '{}';""")
+    assert written(RowChange(TABLE, ROW, after))[2] == call(update)
+    assert written(RowChange(TABLE, ROW, None))[2] == call(f"DELETE FROM ONLY {NAME} {where}")
+    as_text = build_text('"doc"')
+    assert written(RowChange(TABLE, after, None))[2].endswith(f"""AND "note" IS NULL AND {as_text} = '{{}}'$$);""")
 
 
 def test_of_a_table_without_a_key_one_row_is_meant() -> None:
     keyless = Table("app", "public", "k", (Column("n", "integer"),))
     inner = """SELECT tableoid, ctid FROM ONLY "public"."k" WHERE "n" = '1' LIMIT 1"""
-    assert written(RowChange(keyless, {"n": "1"}, None))[2] == (
-        f'DELETE FROM ONLY "public"."k" WHERE (tableoid, ctid) IN ({inner});'
+    assert written(RowChange(keyless, {"n": "1"}, None))[2] == call(
+        f'DELETE FROM ONLY "public"."k" WHERE (tableoid, ctid) IN ({inner})', '"public"."k"'
     )
 
 

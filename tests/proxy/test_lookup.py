@@ -78,6 +78,19 @@ async def test_a_user_of_the_servers_logs_in_as_the_docs_say(cluster: Cluster, l
 
 
 @pytest.mark.live
+async def test_custom_authentication_query_ignores_a_hostile_search_path(cluster: Cluster, lasting: Server) -> None:
+    lasting.query("create schema evil; create view evil.pg_shadow as select 'other'::name as usename, 'x' as passwd")
+    lasting.query(f"alter role {ASKER} set search_path = evil, pg_catalog")
+    try:
+        await cluster.serve(lasting, 1)
+        await cluster.start(auth_user=ASKER, auth_query="select usename, passwd from pg_shadow where usename = $1")
+        async with await cluster.connect(**OTHER, options="-c search_path=evil,pg_catalog") as client:
+            assert await fetch(client, "select current_user") == "other"
+    finally:
+        lasting.query(f"alter role {ASKER} reset search_path; drop schema evil cascade")
+
+
+@pytest.mark.live
 async def test_authentication_query_ignores_role_defaults(cluster: Cluster, lasting: Server) -> None:
     lasting.query(f"alter role {ASKER} set role = other")
     try:

@@ -10,7 +10,7 @@ import click
 
 from holdfast.cli.clusters import with_cluster
 from holdfast.cli.failures import FAILED
-from holdfast.cli.output import directory_option, json_option, print_json
+from holdfast.cli.output import directory_option, echo, json_option, print_json
 from holdfast.core.words import amount, duration, plural
 
 if TYPE_CHECKING:
@@ -45,14 +45,14 @@ def list_captures(ctx: click.Context, directory: Path, as_json: bool) -> None:
         for one in captures:
             lacks = f", lacks {plural(len(one.lacking), 'thing')}" if one.lacking else ""
             sent = f", sent to {one.sent_to}" if one.sent_to is not None else ""
-            click.echo(
+            echo(
                 f"{_at(one.begun_at_ms)}  {one.node:8} epoch {one.epoch:<5} {one.state.value:11} "
                 f"{plural(len(one.files), 'file')}, {amount(one.size_bytes)} bytes{lacks}{sent}"
             )
         if not captures:
-            click.echo("Nothing was captured: no node has failed, or the policy's capture_wait_s is 0.")
+            echo("Nothing was captured: no node has failed, or the policy's capture_wait_s is 0.")
         if silent:
-            click.echo(f"no answer from {', '.join(silent)}: their captures are missing here", err=True)
+            echo(f"no answer from {', '.join(silent)}: their captures are missing here", err=True)
     ctx.exit(FAILED if silent else 0)
 
 
@@ -99,9 +99,9 @@ def verify(
         )  # fmt: skip
     else:
         for problem in problems:
-            click.echo(f"{problem.path}: {problem.words}")
+            echo(f"{problem.path}: {problem.words}")
         verdict = "all as the manifest says" if not problems else plural(len(problems), "problem")
-        click.echo(f"{plural(len(found.files), 'file')}, {amount(found.size_bytes)} bytes ({found.state}): {verdict}")
+        echo(f"{plural(len(found.files), 'file')}, {amount(found.size_bytes)} bytes ({found.state}): {verdict}")
     ctx.exit(FAILED if problems else 0)
 
 
@@ -137,7 +137,7 @@ def decrypt(
     if as_json:
         print_json({"to": str(target.absolute()), "files": len(written)})
     else:
-        click.echo(f"{plural(len(written), 'file')} are in {target}; anybody who can read them can read your rows")
+        echo(f"{plural(len(written), 'file')} are in {target}; anybody who can read them can read your rows")
 
 
 def _one(directory: Path, node: str | None, epoch: int | None, path: Path | None) -> Capture:
@@ -150,29 +150,29 @@ def _one(directory: Path, node: str | None, epoch: int | None, path: Path | None
 
 
 def _tell(one: Capture) -> None:
-    click.echo(f"{one.node}, epoch {one.epoch}, before a {one.occasion}: {one.state}")
+    echo(f"{one.node}, epoch {one.epoch}, before a {one.occasion}: {one.state}")
     ended = "" if one.ended_at_ms is None else f", took {duration(one.ended_at_ms - one.begun_at_ms)}"
-    click.echo(f"  begun {_at(one.begun_at_ms)}{ended}" + "".join(f"; {note}" for note in one.notes))
+    echo(f"  begun {_at(one.begun_at_ms)}{ended}" + "".join(f"; {note}" for note in one.notes))
     if one.end is not None:
         fork = "" if one.fork_lsn is None else f", the fork was at {one.fork_lsn}"
-        click.echo(f"  its log ended at {one.end.lsn} of timeline {one.end.timeline}{fork}")
+        echo(f"  its log ended at {one.end.lsn} of timeline {one.end.timeline}{fork}")
     counts: dict[str, tuple[int, int]] = {}
     for file in one.files:
         files, size_bytes = counts.get(file.kind.value, (0, 0))
         counts[file.kind.value] = files + 1, size_bytes + file.size_bytes
     for kind, (files, size_bytes) in counts.items():
-        click.echo(f"  {kind:14} {plural(files, 'file')}, {amount(size_bytes)} bytes")
+        echo(f"  {kind:14} {plural(files, 'file')}, {amount(size_bytes)} bytes")
     for left in one.left_out:
         more = f" ({plural(left.files, 'file')}, {amount(left.size_bytes)} bytes)" if left.size_bytes else ""
         detail = f": {left.detail}" if left.detail else ""
-        click.echo(f"  without {left.what}{more}: {left.reason.explained}{detail}")
+        echo(f"  without {left.what}{more}: {left.reason.explained}{detail}")
     if one.snapshot is not None:
-        click.echo(f"  snapshot of the volume: {'made' if one.snapshot.ok else 'failed'}, {one.snapshot.words}")
+        echo(f"  snapshot of the volume: {'made' if one.snapshot.ok else 'failed'}, {one.snapshot.words}")
     if one.encrypted_to:
-        click.echo(f"  encrypted to {', '.join(one.encrypted_to)}")
+        echo(f"  encrypted to {', '.join(one.encrypted_to)}")
     if one.sent_to is not None:
-        click.echo(f"  sent to {one.sent_to}, as {Path(one.directory).name}")
-    click.echo(f"  in {one.directory}")
+        echo(f"  sent to {one.sent_to}, as {Path(one.directory).name}")
+    echo(f"  in {one.directory}")
 
 
 def _short(one: Capture) -> dict[str, object]:

@@ -13,7 +13,7 @@ import click
 
 from holdfast.cli.clusters import with_cluster
 from holdfast.cli.failures import FAILED
-from holdfast.cli.output import directory_option, json_option, print_json
+from holdfast.cli.output import directory_option, echo, json_option, print_json
 
 if TYPE_CHECKING:
     from holdfast.core.story import Line, Story
@@ -47,10 +47,10 @@ def explain(ctx: click.Context, last: bool, directory: Path, as_json: bool) -> N
         return
     state, seen, rule = (max(len(getattr(row, column)) for row in found) for column in ("state", "input", "rule"))
     for table, of_table in groupby(found, key=lambda row: row.table):
-        click.echo(f"{_TITLES.get(table, table)}\n")
+        echo(f"{_TITLES.get(table, table)}\n")
         for row in of_table:
-            click.echo(f"  {row.state:{state}}  {row.input:{seen}}  {row.rule:{rule}}  {row.comment}")
-        click.echo("")
+            echo(f"  {row.state:{state}}  {row.input:{seen}}  {row.rule:{rule}}  {row.comment}")
+        echo("")
 
 
 def _explain_last(directory: Path, as_json: bool) -> int:
@@ -60,7 +60,7 @@ def _explain_last(directory: Path, as_json: bool) -> int:
     if as_json:
         print_json({"source": "store" if from_store else "agents", "story": None if story is None else asdict(story)})
     elif story is None:
-        click.echo("Nobody has taken over from anybody yet.")
+        echo("Nobody has taken over from anybody yet.")
     else:
         _print_story(story, from_store)
     return FAILED if story is None else 0
@@ -68,13 +68,13 @@ def _explain_last(directory: Path, as_json: bool) -> int:
 
 def _print_story(story: Story, from_store: bool) -> None:
     began = datetime.fromtimestamp(story.began_at_ms / 1000, UTC)
-    click.echo(story.headline)
-    click.echo(f"It began on {began:%Y-%m-%d} at {began:%H:%M:%S.%f}"[:-3] + " UTC.")
+    echo(story.headline)
+    echo(f"It began on {began:%Y-%m-%d} at {began:%H:%M:%S.%f}"[:-3] + " UTC.")
     if not from_store:
-        click.echo("The store does not answer: this is what the agents that answer remember.")
-    click.echo("")
+        echo("The store does not answer: this is what the agents that answer remember.")
+    echo("")
     print_lines(story.lines)
-    click.echo("")
+    echo("")
     for name, words in (
         ("opened_ms", "an epoch was open"),
         ("chosen_ms", "a candidate was chosen"),
@@ -83,18 +83,16 @@ def _print_story(story: Story, from_store: bool) -> None:
         ("old_back_ms", f"{story.old} was back as a standby"),
     ):
         value = getattr(story, name)
-        click.echo(
-            f"{'-' if value is None else _after(value):>10}  {words if value is not None else 'not yet: ' + words}"
-        )
+        echo(f"{'-' if value is None else _after(value):>10}  {words if value is not None else 'not yet: ' + words}")
 
 
 def print_lines(lines: Sequence[Line]) -> None:
     """What happened, line by line, each with the rule and the evidence that led to it."""
     who = max(len(line.who) for line in lines)
     for line in lines:
-        click.echo(f"{_after(line.offset_ms):>10}  {line.who:{who}}  {line.says}")
+        echo(f"{_after(line.offset_ms):>10}  {line.who:{who}}  {line.says}")
         for detail in _details(line):
-            click.echo(f"{'':{who + 14}}{detail}")
+            echo(f"{'':{who + 14}}{detail}")
 
 
 def _details(line: Line) -> list[str]:

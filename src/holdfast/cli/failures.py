@@ -14,7 +14,7 @@ from typing import Any, TypeVar
 
 import click
 
-from holdfast.cli.output import as_typed
+from holdfast.cli.output import as_typed, echo
 from holdfast.model.errors import ConfigurationError, EnvironmentFault, HoldfastError, StoreUnavailable
 
 FAILED, BAD_INPUT, BUG, INTERRUPTED, TERMINATED = 1, 2, 70, 130, 143
@@ -36,7 +36,7 @@ def reported(ctx: click.Context) -> Iterator[None]:
     except (click.ClickException, click.exceptions.Exit, click.Abort):
         raise
     except KeyboardInterrupt:
-        click.echo("interrupted", err=True)
+        echo("interrupted", err=True)
         ctx.exit(INTERRUPTED)
     except Terminated:
         ctx.exit(TERMINATED)
@@ -55,14 +55,14 @@ def reported(ctx: click.Context) -> Iterator[None]:
         if ctx.invoked_subcommand in _PROCESSES:
             # Their standard error is a log already: the details belong there.
             traceback.print_exc()
-            click.echo(what, err=True)
+            echo(what, err=True)
         else:
-            click.echo(f"{what} (the details are in {_keep_traceback()})", err=True)
+            echo(f"{what} (the details are in {_keep_traceback()})", err=True)
         raise click.exceptions.Exit(BUG) from error
 
 
 def _say(error: HoldfastError) -> None:
-    click.echo(as_typed(f"Error: {error}"), err=True)
+    echo(as_typed(f"Error: {error}"), err=True)
 
 
 def _keep_traceback() -> str:

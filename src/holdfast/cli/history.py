@@ -12,7 +12,8 @@ from typing import TYPE_CHECKING
 import click
 
 from holdfast.cli.clusters import with_cluster
-from holdfast.cli.output import directory_option, json_option, print_json
+from holdfast.cli.output import directory_option, echo, json_option, print_json
+from holdfast.model.quoting import escape_for_terminal
 
 if TYPE_CHECKING:
     from holdfast.core.history import Selection
@@ -77,11 +78,11 @@ def history(
         print_json([asdict(event) for event in found])
         return
     for event in found:
-        click.echo(_line(event))
+        echo(_line(event))
     if not found:
-        click.echo("There is no such entry.")
+        echo("There is no such entry.")
     if not from_store:
-        click.echo("\nThe store does not answer: this is what the agents that answer remember.")
+        echo("\nThe store does not answer: this is what the agents that answer remember.")
 
 
 async def _follow(cluster: LocalCluster, wanted: Selection, last: int | None, as_json: bool) -> None:
@@ -91,7 +92,7 @@ async def _follow(cluster: LocalCluster, wanted: Selection, last: int | None, as
     first = True
     async for events in follow(cluster):
         for event in selected(events, wanted, last if first else None):
-            click.echo(event.to_json() if as_json else _line(event))
+            click.echo(event.to_json() if as_json else escape_for_terminal(_line(event)))
         first = False
 
 

@@ -15,7 +15,7 @@ import click
 from holdfast.cli.clusters import with_cluster
 from holdfast.cli.failures import FAILED
 from holdfast.cli.lost import print_clients
-from holdfast.cli.output import as_typed, directory_option, json_option, print_json
+from holdfast.cli.output import as_typed, directory_option, echo, json_option, print_json
 
 if TYPE_CHECKING:
     from holdfast.core.chain import Chain
@@ -75,10 +75,10 @@ def list_incidents(directory: Path, as_json: bool) -> None:
         print_json([_short(i) for i in record.incidents])
         return
     if not record.incidents:
-        click.echo("Nobody has taken over from anybody yet.")
+        echo("Nobody has taken over from anybody yet.")
     for one in record.incidents:
         stall = "-" if one.stall_ms is None else f"{one.stall_ms} ms"
-        click.echo(f"{one.number:>5}  {_at(one):%Y-%m-%d %H:%M:%S} UTC  {stall:>9}  {one.summary[0]}")
+        echo(f"{one.number:>5}  {_at(one):%Y-%m-%d %H:%M:%S} UTC  {stall:>9}  {one.summary[0]}")
     _say_who_told(record)
 
 
@@ -158,9 +158,9 @@ def report(
         print_json({"incident": one.number, **written})
         return
     for line in one.summary:
-        click.echo(line)
+        echo(line)
     for path in written.values():
-        click.echo(f"The report is in {path}")
+        echo(f"The report is in {path}")
 
 
 @incident.command("export")
@@ -209,18 +209,18 @@ def verify(ctx: click.Context, path: Path | None, directory: Path, as_json: bool
         for chain in found.chains:
             _print_chain(chain)
         for name in found.unreadable:
-            click.echo(f"cannot be read: {name}")
+            echo(f"cannot be read: {name}")
     ctx.exit(0 if found.intact else FAILED)
 
 
 def _print_chain(chain: Chain) -> None:
     span = "none of its entries" if chain.first is None else f"entries {chain.first} to {chain.last}"
     older = f", and {chain.unlinked} without a link" if chain.unlinked else ""
-    click.echo(f"{chain.source}: {span}{older}: {'intact' if chain.intact else 'BROKEN'}")
+    echo(f"{chain.source}: {span}{older}: {'intact' if chain.intact else 'BROKEN'}")
     for each in chain.breaks:
         which = f"entry {each.number}" if each.number == each.until else f"entries {each.number} to {each.until}"
         what = "" if each.event is None else f" ({each.event.kind}, {_moment(each.event.time_ms)})"
-        click.echo(f"  {each.harm.value}: {which}{what} {each.says}")
+        echo(f"  {each.harm.value}: {which}{what} {each.says}")
 
 
 async def _note_report(cluster: LocalCluster, number: int, files: list[str]) -> None:
@@ -238,7 +238,7 @@ async def _follow(cluster: LocalCluster, number: int | None) -> None:
         record = await read_record(cluster)
         one = record.one(number)
         click.clear()
-        click.echo(f"Incident {one.number}: {one.summary[0]}\n")
+        echo(f"Incident {one.number}: {one.summary[0]}\n")
         _print_steps(one)
         if all(s.is_over for s in one.steps if s.step.letter != "R"):
             return
@@ -248,7 +248,7 @@ def _print_steps(one: Incident) -> None:
     from holdfast.cli.playbook import drawn
 
     for line in drawn(one.steps, time.time() * 1000 - one.story.began_at_ms):
-        click.echo(as_typed(f"  {line}"))
+        echo(as_typed(f"  {line}"))
 
 
 def _read(directory: Path) -> Record:
@@ -271,7 +271,7 @@ def _objectives(
 
 def _say_who_told(record: Record) -> None:
     if not record.from_store:
-        click.echo("\nThe store does not answer: this is what the agents that answer remember.")
+        echo("\nThe store does not answer: this is what the agents that answer remember.")
 
 
 def _at(one: Incident) -> datetime:
@@ -307,40 +307,40 @@ def _print(one: Incident, objectives: Objectives) -> None:
     from holdfast.core.incident import against
     from holdfast.core.words import duration
 
-    click.echo(f"Incident {one.number}, {_at(one):%Y-%m-%d %H:%M:%S} UTC\n")
+    echo(f"Incident {one.number}, {_at(one):%Y-%m-%d %H:%M:%S} UTC\n")
     for line in (*one.summary, *against(objectives, one)):
-        click.echo(f"  {line}")
-    click.echo("\nHow far it is")
+        echo(f"  {line}")
+    echo("\nHow far it is")
     _print_steps(one)
-    click.echo("\nWhere the time went")
+    echo("\nWhere the time went")
     for part in one.parts:
-        click.echo(f"  {part.name:8}  {duration(part.ms):>9}  {part.meaning}")
+        echo(f"  {part.name:8}  {duration(part.ms):>9}  {part.meaning}")
     _print_classes(one, objectives)
-    click.echo("\nWhy it may have happened")
+    echo("\nWhy it may have happened")
     for cause in one.causes:
-        click.echo(f"  {cause.what}")
+        echo(f"  {cause.what}")
         for words in cause.evidence:
-            click.echo(f"      {words}")
+            echo(f"      {words}")
         if cause.look_at:
-            click.echo(f"      look at {cause.look_at}")
+            echo(f"      look at {cause.look_at}")
     if not one.causes:
-        click.echo("  The journal tells of nothing that would explain it.")
+        echo("  The journal tells of nothing that would explain it.")
     if one.losses.doubts:
-        click.echo("\nWhat is in doubt")
+        echo("\nWhat is in doubt")
         for doubt in one.losses.doubts:
-            click.echo(f"  {doubt}")
+            echo(f"  {doubt}")
     if one.whose.clients:
-        click.echo("\nWhose transactions the lost server took with it")
+        echo("\nWhose transactions the lost server took with it")
         print_clients(one.whose)
     if one.evidence:
-        click.echo("\nWhat was taken as evidence")
+        echo("\nWhat was taken as evidence")
         for words in one.evidence:
-            click.echo(f"  {words}")
+            echo(f"  {words}")
     if one.guardrails:
-        click.echo("\nWhat would make the next time better")
+        echo("\nWhat would make the next time better")
         for guardrail in one.guardrails:
-            click.echo(f"  {guardrail.what}" + as_typed(f": `{guardrail.command}`" if guardrail.command else ""))
-    click.echo("\nWhat happened")
+            echo(f"  {guardrail.what}" + as_typed(f": `{guardrail.command}`" if guardrail.command else ""))
+    echo("\nWhat happened")
     print_lines(one.story.lines)
 
 
@@ -353,7 +353,7 @@ def _print_classes(one: Incident, objectives: Objectives) -> None:
         return
     rows = [CLASS_HEAD, *class_rows(told, cost_of(objectives, one))]
     widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
-    click.echo("\nWhat clients met, by class")
+    echo("\nWhat clients met, by class")
     for first, *rest in rows:
         cells = (f"{cell:>{width}}" for cell, width in zip(rest, widths[1:], strict=True))
-        click.echo(f"  {first:{widths[0]}}  {'  '.join(cells)}")
+        echo(f"  {first:{widths[0]}}  {'  '.join(cells)}")

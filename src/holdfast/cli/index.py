@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 import click
 
 from holdfast.cli.clusters import with_cluster
-from holdfast.cli.output import Bars, as_typed, directory_option, json_option, print_json
+from holdfast.cli.output import Bars, as_typed, directory_option, echo, json_option, print_json
 from holdfast.core.words import plural
 
 if TYPE_CHECKING:
@@ -43,13 +43,13 @@ def list_indexes(directory: Path, as_json: bool) -> None:
         print_json({"suggestions": suggestions, "leftovers": left})
         return
     for suggestion in found.suggestions:
-        click.echo("\n".join(_lines(suggestion)))
+        echo("\n".join(_lines(suggestion)))
     for database, leftovers in found.leftovers.items():
         for leftover in leftovers:
             words = f"{database}.{leftover} is left of a build that did not end, and slows writes down"
-            click.echo(as_typed(f"{words}: `holdfast index drop-invalid`"))
+            echo(as_typed(f"{words}: `holdfast index drop-invalid`"))
     if not found.suggestions and not found.leftovers:
-        click.echo("no statement that was stopped is known to miss an index")
+        echo("no statement that was stopped is known to miss an index")
 
 
 @index.command("build")
@@ -79,7 +79,7 @@ def build(statement: str, directory: Path, as_json: bool) -> None:
     if as_json:
         print_json({"name": name, "took_ms": took_ms})
     else:
-        click.echo(f"{name} is built, in {took_ms / 1000:.1f} s")
+        echo(f"{name} is built, in {took_ms / 1000:.1f} s")
 
 
 @index.command("drop-invalid")
@@ -93,7 +93,7 @@ def drop_invalid(directory: Path, as_json: bool) -> None:
     if as_json:
         print_json({"dropped": dropped})
     else:
-        click.echo("\n".join(f"{name} is removed" for name in dropped) or "nothing is left of any build")
+        echo("\n".join(f"{name} is removed" for name in dropped) or "nothing is left of any build")
 
 
 def _lines(found: Suggestion) -> Iterator[str]:

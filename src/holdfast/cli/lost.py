@@ -12,7 +12,7 @@ import click
 from holdfast.cli.clusters import with_cluster
 from holdfast.cli.failures import FAILED
 from holdfast.cli.match import match
-from holdfast.cli.output import directory_option, json_option, print_json
+from holdfast.cli.output import directory_option, echo, json_option, print_json
 from holdfast.model.errors import ConfigurationError
 
 if TYPE_CHECKING:
@@ -91,9 +91,9 @@ def rows(table: str | None, node: str | None, epoch: int | None, directory: Path
         print_json({**chosen, "is_whole": not notes, "notes": notes, "rows": [asdict(row) for row in found]})
         return
     for row in found:
-        click.echo(_row_in_words(row))
+        echo(_row_in_words(row))
     for note in notes:
-        click.echo(f"not whole: {note}", err=True)
+        echo(f"not whole: {note}", err=True)
 
 
 @lost.command("sql")
@@ -117,7 +117,7 @@ def script(node: str | None, epoch: int | None, directory: Path, as_json: bool) 
         return
     click.echo(text, nl=False)
     for note in notes:
-        click.echo(f"not whole: {note}", err=True)
+        echo(f"not whole: {note}", err=True)
 
 
 def _one_with_rows(directory: Path, node: str | None, epoch: int | None) -> LostLog:
@@ -132,7 +132,7 @@ def _one_with_rows(directory: Path, node: str | None, epoch: int | None) -> Lost
     if len(found) == 1:
         other = covered(accounts).get(accounts.index(found[0]))
         if other is not None:
-            click.echo(f"{_as_covered(other)}: bring back the rows of one of them, not of both", err=True)
+            echo(f"{_as_covered(other)}: bring back the rows of one of them, not of both", err=True)
         return found[0]
     choices = ", ".join(f"--node {a.member.node} --epoch {a.epoch}" for a in there) or "none at all"
     unknown = f" ({', '.join(silent)} did not answer)" if silent else ""
@@ -149,36 +149,36 @@ def _tell(accounts: list[LostLog], silent: list[str], proof: Proof, synchronous:
     doubles = covered(accounts)
     for i, account in enumerate(accounts):
         own = len(account.transactions) - len(account.of_clients)
-        click.echo(
+        echo(
             f"{account.member.node}, replaced by epoch {account.epoch}: {account.lost_bytes:,} bytes of log beyond "
             f"{account.fork_lsn}, {len(account.of_clients)} transactions of clients ({own} of Holdfast's own)"
         )
         for transaction in account.of_clients:
-            click.echo(f"  {_in_words(transaction)}")
+            echo(f"  {_in_words(transaction)}")
         if i in doubles:
-            click.echo(f"  {_as_covered(doubles[i])}")
+            echo(f"  {_as_covered(doubles[i])}")
         if account in synchronous and account.of_clients:
-            click.echo("  the quorum never confirmed them, so a session that waited for it received no acknowledgement")
+            echo("  the quorum never confirmed them, so a session that waited for it received no acknowledgement")
         if account.unread:
-            click.echo(f"  not listed to the end: {account.unread}")
+            echo(f"  not listed to the end: {account.unread}")
         for words in account.left_out:
-            click.echo(f"  not copied: {words}")
+            echo(f"  not copied: {words}")
         _tell_rows(account)
-        click.echo(f"  evidence: {account.evidence_dir}")
+        echo(f"  evidence: {account.evidence_dir}")
     if not accounts:
-        click.echo("no divergent WAL has been listed")
+        echo("no divergent WAL has been listed")
     if silent:
-        click.echo(f"no answer from {', '.join(silent)}: what they know is missing here", err=True)
+        echo(f"no answer from {', '.join(silent)}: what they know is missing here", err=True)
     if proof.nothing_lost:
-        click.echo("Nothing that was acknowledged is lost: proved from the WAL of every former primary.")
-        click.echo(f"Not checked: {NOT_CHECKED}.")
+        echo("Nothing that was acknowledged is lost: proved from the WAL of every former primary.")
+        echo(f"Not checked: {NOT_CHECKED}.")
     for doubt in proof.doubts:
-        click.echo(f"It is unknown whether acknowledged commits were lost: {doubt}.")
+        echo(f"It is unknown whether acknowledged commits were lost: {doubt}.")
 
 
 def _tell_whose(unanswered: Whose) -> None:
     if unanswered.clients:
-        click.echo("Clients whose transaction their server took with it:")
+        echo("Clients whose transaction their server took with it:")
         print_clients(unanswered)
 
 
@@ -186,13 +186,13 @@ def print_clients(unanswered: Whose) -> None:
     """One line for each client, the newest last."""
     clients = unanswered.clients
     if len(clients) > _CLIENTS_MAX:
-        click.echo(f"  {len(clients) - _CLIENTS_MAX:,} earlier ones: --json has them")
+        echo(f"  {len(clients) - _CLIENTS_MAX:,} earlier ones: --json has them")
     for client in clients[-_CLIENTS_MAX:]:
         at = datetime.fromtimestamp(client.at_ms / 1000, UTC)
         where = f"on {client.node} in epoch {client.epoch}"
-        click.echo(f"  {at:%Y-%m-%d %H:%M:%S} UTC  {client.told.value:7}  {client.owner.in_words}, {where}")
+        echo(f"  {at:%Y-%m-%d %H:%M:%S} UTC  {client.told.value:7}  {client.owner.in_words}, {where}")
     if unanswered.unnamed:
-        click.echo(f"  and {unanswered.unnamed:,} more that their proxies did not name")
+        echo(f"  and {unanswered.unnamed:,} more that their proxies did not name")
 
 
 def _as_covered(other: LostLog) -> str:
@@ -204,9 +204,9 @@ def _tell_rows(account: LostLog) -> None:
     if found is None:
         return
     tables = f" of {len(found.files)} tables" if found.files else ""
-    click.echo(f"  rows: {found.rows} changes{tables} were read in {found.took_ms / 1000:.1f} s")
+    echo(f"  rows: {found.rows} changes{tables} were read in {found.took_ms / 1000:.1f} s")
     for note in found.notes:
-        click.echo(f"  not whole: {note}")
+        echo(f"  not whole: {note}")
 
 
 def _in_words(transaction: LostTransaction) -> str:

@@ -12,7 +12,7 @@ import click
 
 from holdfast.cli.clusters import with_cluster
 from holdfast.cli.failures import FAILED
-from holdfast.cli.output import directory_option, json_option, print_json
+from holdfast.cli.output import directory_option, echo, json_option, print_json
 from holdfast.core.words import amount, plural
 from holdfast.model.errors import ConfigurationError, EnvironmentFault
 
@@ -161,7 +161,7 @@ class _Progress:
     def end(self) -> None:
         """Leave the last line as it is."""
         if self._is_open:
-            click.echo(err=True)
+            echo(err=True)
             self._is_open = False
 
 
@@ -201,35 +201,35 @@ def _tell(matched: Matched, ledger: str) -> None:
 
     entries, rows = counted(matched.entries), counted(matched.rows)
     total = sum(matched.entries.values()), sum(matched.rows.values())
-    click.echo(f"{ledger} against {matched.table}: {_counts(*total)}")
+    echo(f"{ledger} against {matched.table}: {_counts(*total)}")
     for verdict in Verdict:
         if entries[verdict] or rows[verdict]:
-            click.echo(f"  {verdict.value:14}  {_counts(entries[verdict], rows[verdict])}")
+            echo(f"  {verdict.value:14}  {_counts(entries[verdict], rows[verdict])}")
     for rule, (verdict, why) in RULES.items():
         if verdict is not Verdict.NOTHING and rule in matched.listed:
-            click.echo(f"\n{verdict.value}: {why} ({rule})")
+            echo(f"\n{verdict.value}: {why} ({rule})")
             _tell_listed(matched, rule)
     for keys, count, what in (
         (matched.twice_in_ledger, matched.twice_in_ledger_count, "in the ledger more than once"),
         (matched.twice_lost, len(matched.twice_lost), "lost more than once, inserted each time"),
     ):
         if keys:
-            click.echo(f"\n{what}: {', '.join(_key(key) for key in list(keys)[:_SHOWN])}{_more(len(keys))}")
+            echo(f"\n{what}: {', '.join(_key(key) for key in list(keys)[:_SHOWN])}{_more(len(keys))}")
             if count > len(keys):
-                click.echo(f"  {amount(count)} entries in all repeat a key")
+                echo(f"  {amount(count)} entries in all repeat a key")
     if not matched.is_unique:
-        click.echo("\nno unique index covers the key: rows that share it cannot be told apart")
+        echo("\nno unique index covers the key: rows that share it cannot be told apart")
     for gap in matched.gaps:
-        click.echo(f"not everything that was lost is known: {gap}", err=True)
+        echo(f"not everything that was lost is known: {gap}", err=True)
 
 
 def _tell_listed(matched: Matched, rule: str) -> None:
     found = matched.listed[rule]
     for each in found[:_SHOWN]:
-        click.echo(f"  {_in_words(matched, each)}")
+        echo(f"  {_in_words(matched, each)}")
     count = matched.entries[rule] + matched.rows[rule]
     if count > _SHOWN:
-        click.echo(f"  and {amount(count - _SHOWN)} more: --list FILE writes all of them")
+        echo(f"  and {amount(count - _SHOWN)} more: --list FILE writes all of them")
 
 
 def _tell_script(matched: Matched, sql_file: Path | None, rolled_back: int) -> None:
@@ -237,28 +237,26 @@ def _tell_script(matched: Matched, sql_file: Path | None, rolled_back: int) -> N
 
     chosen = sorted(matched.selection.transactions)
     if not matched.left:
-        click.echo("\nNothing is left to be done.")
+        echo("\nNothing is left to be done.")
     if chosen:
-        click.echo(f"\n{plural(len(chosen), 'transaction')} to re-apply, each of them whole:")
+        echo(f"\n{plural(len(chosen), 'transaction')} to re-apply, each of them whole:")
     for number in chosen[:_SHOWN]:
         where = matched.transactions[number]
-        click.echo(f"  {in_words(where)}, committed {where.lost.committed_at}: {', '.join(where.lost.relations)}")
+        echo(f"  {in_words(where)}, committed {where.lost.committed_at}: {', '.join(where.lost.relations)}")
         mixed = matched.selection.mixed.get(number, {})
         if mixed:
             others = ", ".join(f"{count} to {_do(verdict)}" for verdict, count in mixed.items())
-            click.echo(f"    holds other rows of {matched.table}, too: {others}")
+            echo(f"    holds other rows of {matched.table}, too: {others}")
         for needed in matched.selection.needs.get(number, ()):
-            click.echo(f"    changed further what {in_words(matched.transactions[needed])} had lost, which is not here")
+            echo(f"    changed further what {in_words(matched.transactions[needed])} had lost, which is not here")
     if len(chosen) > _SHOWN:
-        click.echo(f"  and {amount(len(chosen) - _SHOWN)} more")
+        echo(f"  and {amount(len(chosen) - _SHOWN)} more")
     if sql_file is not None:
-        click.echo(f"The script is in {sql_file}: read it, and run it on the primary with psql -f")
+        echo(f"The script is in {sql_file}: read it, and run it on the primary with psql -f")
         if rolled_back:
-            click.echo(
-                f"  {plural(rolled_back, 'transaction')} in it ends with ROLLBACK, for you to decide; it says why"
-            )
+            echo(f"  {plural(rolled_back, 'transaction')} in it ends with ROLLBACK, for you to decide; it says why")
     elif chosen:
-        click.echo("Add --sql FILE for the script of them.")
+        echo("Add --sql FILE for the script of them.")
 
 
 def _do(verdict: Verdict) -> str:

@@ -11,7 +11,7 @@ import click
 
 from holdfast.cli.clusters import with_cluster
 from holdfast.cli.failures import FAILED
-from holdfast.cli.output import directory_option, json_option, print_json
+from holdfast.cli.output import directory_option, echo, json_option, print_json
 from holdfast.model.outcome import Outcome, OutcomeAnswer, OwnQuestion, parse_epoch, parse_position, parse_xid
 from holdfast.model.token import parse_token
 
@@ -83,10 +83,10 @@ def _tell(answer: OutcomeAnswer) -> None:
     where = "" if answer.epoch is None else f" of epoch {answer.epoch}"
     what = () if answer.token is None else (f"token {answer.token}",)
     what = what if answer.xid is None else (*what, f"transaction {answer.xid}")
-    click.echo(f"{', '.join(what)}{where}: {answer.outcome.value}")
-    click.echo(f"  {_THERE[answer.is_there]}")
-    click.echo(f"  rule {answer.rule}: {answer.why}")
+    echo(f"{', '.join(what)}{where}: {answer.outcome.value}")
+    echo(f"  {_THERE[answer.is_there]}")
+    echo(f"  rule {answer.rule}: {answer.why}")
     for words in answer.evidence:
-        click.echo(f"  {words}")
+        echo(f"  {words}")
     for epoch in answer.epochs:
-        click.echo(f"  it may be the one of epoch {epoch}: add --epoch {epoch}")
+        echo(f"  it may be the one of epoch {epoch}: add --epoch {epoch}")

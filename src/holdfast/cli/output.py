@@ -12,6 +12,8 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
+from holdfast.model.quoting import escape_for_terminal
+
 if TYPE_CHECKING:
     from click._termui_impl import ProgressBar
 
@@ -44,6 +46,11 @@ COMMAND_VARIABLE = "HOLDFAST_COMMAND"
 def command_name() -> str:
     """The command as people type it here."""
     return os.environ.get(COMMAND_VARIABLE) or "holdfast"
+
+
+def echo(text: str = "", *, err: bool = False) -> None:
+    """Print a line. Control characters are escaped, because names and statements in it come from database users."""
+    click.echo(escape_for_terminal(text), err=err)
 
 
 def as_typed(text: str) -> str:
@@ -80,7 +87,7 @@ class Steps:
     def __call__(self, words: str) -> None:
         """Tell one step."""
         if not self._quiet:
-            click.echo(f"{time.monotonic() - self._began_at:6.1f} s  {as_typed(words)}", err=self._err)
+            echo(f"{time.monotonic() - self._began_at:6.1f} s  {as_typed(words)}", err=self._err)
 
 
 class Bars:

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 import click
 
 from holdfast.cli.failures import FAILED, run
-from holdfast.cli.output import Bars, as_typed, directory_option, json_option, print_json
+from holdfast.cli.output import Bars, as_typed, directory_option, echo, json_option, print_json
 from holdfast.core.words import plural
 
 if TYPE_CHECKING:
@@ -86,22 +86,22 @@ def parity(
         for each in found:
             _tell(each)
         for node in taken_out:
-            click.echo(as_typed(f"nobody reads from {node} any more, until `holdfast policy set {node}.readable=true`"))
+            echo(as_typed(f"nobody reads from {node} any more, until `holdfast policy set {node}.readable=true`"))
     ctx.exit(0 if holds else FAILED)
 
 
 def _tell(found: Parity) -> None:
     what = f"{plural(found.rows, 'row')} of {plural(found.tables, 'table')} compared in {found.seconds:.1f} s"
     indexes = f", {found.indexes} B-trees checked" if found.indexes else ""
-    click.echo(f"{_verdict(found)} (timeline {found.timeline}, replayed {found.replayed_lsn}): {what}{indexes}")
+    echo(f"{_verdict(found)} (timeline {found.timeline}, replayed {found.replayed_lsn}): {what}{indexes}")
     for mismatch in found.mismatches:
-        click.echo(f"  {_in_words(mismatch)}")
+        echo(f"  {_in_words(mismatch)}")
     for damage in found.damage:
-        click.echo(f"  damaged on {damage.node}: {damage.what}")
+        echo(f"  damaged on {damage.node}: {damage.what}")
     if found.undecided:
-        click.echo(f"  {plural(found.undecided, 'row')} were being changed whenever they were looked at")
+        echo(f"  {plural(found.undecided, 'row')} were being changed whenever they were looked at")
     for skipped in found.skipped:
-        click.echo(f"  not compared: {skipped}")
+        echo(f"  not compared: {skipped}")
 
 
 def _verdict(found: Parity) -> str:

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 import click
 
 from holdfast.cli.clusters import with_cluster
-from holdfast.cli.output import as_typed, directory_option, json_option, print_json
+from holdfast.cli.output import as_typed, directory_option, echo, json_option, print_json
 
 if TYPE_CHECKING:
     from holdfast.local.cluster import LocalCluster
@@ -40,9 +40,9 @@ def list_suspects(directory: Path, as_json: bool) -> None:
         print_json([asdict(suspect) for suspect in suspects])
         return
     for suspect in suspects:
-        click.echo("\n".join(_lines(suspect)))
+        echo("\n".join(_lines(suspect)))
     if not suspects:
-        click.echo("no statement is suspected of anything")
+        echo("no statement is suspected of anything")
 
 
 @quarantine.command("fingerprint")
@@ -59,7 +59,7 @@ def show_fingerprint(sql: str, as_json: bool) -> None:
     if as_json:
         print_json({"id": found.id, "statement": found.text})
         return
-    click.echo(f"{found.id}  {found.text}")
+    echo(f"{found.id}  {found.text}")
 
 
 @quarantine.command("release")
@@ -90,7 +90,7 @@ def _judge(directory: Path, suspect: str, verdict: str, as_json: bool) -> None:
     if as_json:
         print_json({"ok": True, "message": message})
     else:
-        click.echo(as_typed(message))
+        echo(as_typed(message))
 
 
 def _lines(suspect: Suspect) -> Iterator[str]:

@@ -14,6 +14,7 @@ import click
 from holdfast.cli.failures import FAILED, run
 from holdfast.cli.output import as_typed, directory_option, json_option, print_json
 from holdfast.model.health import Severity
+from holdfast.model.quoting import escape_for_terminal
 
 if TYPE_CHECKING:
     from rich.console import RenderableType
@@ -103,11 +104,11 @@ def _picture(now: ClusterStatus) -> RenderableType:
     return Group(
         f"{now.directory}: {_state(now)}",
         table,
-        *(Text(as_typed(words), style=style) for words, style in _news(now)),
+        *(Text(escape_for_terminal(as_typed(words)), style=style) for words, style in _news(now)),
         Text("health      ok") if now.healthy else Text("health      NOT OK", style="bold red"),
         f"durability  {now.durability or '-'}",
         f"tolerates   {now.tolerates}",
-        *(Text(as_typed(f"            but {obstacle}")) for obstacle in now.obstacles),
+        *(Text(escape_for_terminal(as_typed(f"            but {obstacle}"))) for obstacle in now.obstacles),
         *map(Text, _policy(now)),
         *_caches(now),
         *_planned(now),

@@ -70,6 +70,10 @@ class ClusterUnderTest(Protocol):
         """SIGKILL the whole PostgreSQL process tree of ``node``; returns when (Unix milliseconds)."""
         ...
 
+    async def reader_dsn(self, node: str) -> str:
+        """Return a connection string for reading the workload's tables on a node, past the proxy."""
+        ...
+
     async def direct_dsn(self, node: str) -> str:
         """Past the proxy, straight to that node's PostgreSQL, as a role that may CHECKPOINT."""
         ...

@@ -63,7 +63,7 @@ async def verdict_of(cluster: ClusterUnderTest, workload: Workload, began_ms: fl
         raise HoldfastError("the store holds no register")
     return check(
         workload.history,
-        await workload.rows(await cluster.direct_dsn(register.committed.leader.node)),
+        await workload.rows(await cluster.reader_dsn(register.committed.leader.node)),
         fault_at_ms=began_ms,
         stopped_at_ms=workload.now_ms() if workload.stopped_at_ms is None else workload.stopped_at_ms,
         payload_of=workload.payload_of,
@@ -168,7 +168,7 @@ class Judge:
             return None
         self._new_primary = register.committed.leader.node
         try:
-            rows = await self._workload.rows(await self._cluster.direct_dsn(self._new_primary))
+            rows = await self._workload.rows(await self._cluster.reader_dsn(self._new_primary))
         except psycopg.Error as error:
             self._problems.append(f"the rows on {self._new_primary} could not be read: {str(error).strip()}")
             return None
@@ -202,7 +202,7 @@ class Judge:
         give_up_ms = self._now_ms() + self._times.replay_s * 1000
         while True:
             try:
-                rows = await self._workload.rows(await self._cluster.direct_dsn(node))
+                rows = await self._workload.rows(await self._cluster.reader_dsn(node))
                 if sorted(rows, key=_row_key) == expected:
                     return True, ""
                 problem = f"{node} has {len(rows)} rows that differ from the primary's {len(expected)}"

@@ -19,6 +19,7 @@ from holdfast.local.cluster import LocalCluster
 from holdfast.local.lost import SalvagedRow, read_lost, rows_of, script_of, without_doubles
 from holdfast.model.lost import UNDECIDED, LostLog
 from holdfast.model.rows import Row
+from holdfast.postgres.salvage.preamble import CONNECT, parse_connect
 
 WRITES = "writes"
 _UNDECIDED = f"ROLLBACK; {UNDECIDED}"
@@ -163,7 +164,7 @@ class Losses:
             for row in rows_of(account):
                 rows[account.timeline, row.xid].append(row)
         history, booked = self._workload.history, self._booked()
-        dsn = await self._cluster.direct_dsn(self._primary)
+        dsn = await self._cluster.reader_dsn(self._primary)
         async with await psycopg.AsyncConnection.connect(dsn, autocommit=True) as connection:
             await self._decide_prepared(connection)
             gone = await self._gone(connection)
@@ -246,15 +247,15 @@ class Losses:
 
     async def _run(self, text: str) -> None:
         database, part = "", list[str]()
-        for line in [*text.splitlines(keepends=True), "\\connect end\n"]:
-            if not line.startswith("\\connect "):
+        for line in [*text.splitlines(keepends=True), f"{CONNECT}end\n"]:
+            if not line.startswith(CONNECT):
                 part.append(line)
                 continue
             if database:
                 dsn = self._cluster.superuser_dsn(self._primary, database)
                 async with await psycopg.AsyncConnection.connect(dsn, autocommit=True) as connection:
                     await connection.execute("".join(part).replace(_UNDECIDED, "COMMIT;").encode())
-            database, part = line.split(None, 1)[1].strip().strip('"'), []
+            database, part = parse_connect(line), []
 
     async def _content(self, connection: Connection, table: str) -> dict[tuple[str | None, ...], Row]:
         query = sql.SQL("SELECT * FROM {}").format(sql.Identifier(self._workload.schema, table))

@@ -191,7 +191,7 @@ class Run:
         self._observer.step(Step.WARM_UP)
         await self._workload.start()
         if self._options.long_readers:
-            await self._hardship.read_for_long({n: await self._cluster.direct_dsn(n) for n in scene.standbys})
+            await self._hardship.read_for_long({n: await self._cluster.reader_dsn(n) for n in scene.standbys})
         if not self._drill.is_quiet_before:
             for step in self._drill.prepare:
                 await self._perform(scene, step)

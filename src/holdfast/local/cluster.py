@@ -12,6 +12,7 @@ from collections.abc import Callable, Mapping
 from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING
+from urllib.parse import quote
 
 from holdfast.local import layout as rooms
 from holdfast.local import machine
@@ -127,7 +128,7 @@ class LocalCluster:
     def dsn(self, port: int, user: str, secret: str, database: str, host: str = LOOPBACK) -> str:
         """A connection string with its password; never log it."""
         password = self.layout.read_secret(secret)
-        return f"postgresql://{user}:{password}@{host}:{port}/{database}"
+        return f"postgresql://{user}:{password}@{host}:{port}/{quote(database, safe='')}"
 
     @property
     def write_dsn(self) -> str:
@@ -138,6 +139,10 @@ class LocalCluster:
     def read_dsn(self) -> str:
         """The application's way to a standby, through the proxy."""
         return self.dsn(self.file.ports.read, APP_USER, "app", APP_DATABASE)
+
+    async def reader_dsn(self, node: str) -> str:
+        """Past the proxy, as the application: any query on its tables can run its code."""
+        return self.dsn(self.file.ports.nodes[node].postgres, APP_USER, "app", APP_DATABASE, self.file.address(node))
 
     async def direct_dsn(self, node: str) -> str:
         """Past the proxy, as the superuser, to the application's database."""

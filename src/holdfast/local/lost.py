@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -16,11 +17,13 @@ from holdfast.local.cluster import LocalCluster
 from holdfast.local.orders import read_headers
 from holdfast.model.errors import ConfigurationError, EnvironmentFault, StoreUnavailable
 from holdfast.model.lost import SCRIPT, LostLog
+from holdfast.model.quoting import format_name
 
 _ACCOUNTS = TypeAdapter(tuple[LostLog, ...])
+_FILE_NUMBERS = re.compile(r"\d+/\d+/\d+")
 _DATABASES = "SELECT oid, datname FROM pg_database WHERE datallowconn"
 _NAMES = """
-SELECT k.key, current_database() || '.' || n.nspname || '.' || c.relname
+SELECT k.key, current_database(), n.nspname, c.relname
   FROM unnest(%s::text[]) AS k (key)
   JOIN pg_class c ON c.oid = pg_filenode_relation(split_part(k.key, '/', 1)::oid, split_part(k.key, '/', 3)::oid)
   JOIN pg_namespace n ON n.oid = c.relnamespace
@@ -119,7 +122,7 @@ def _lines_of(account: LostLog, file: str) -> Iterator[str]:
 
 
 async def _named(cluster: LocalCluster, accounts: list[LostLog]) -> list[LostLog]:
-    numbers = {key for a in accounts for t in a.transactions for key in t.relations if key[0].isdigit()}
+    numbers = {key for a in accounts for t in a.transactions for key in t.relations if _FILE_NUMBERS.fullmatch(key)}
     names = await _names(cluster, numbers) if numbers else {}
 
     def named(account: LostLog) -> LostLog:
@@ -142,19 +145,19 @@ async def _names(cluster: LocalCluster, keys: Iterable[str]) -> dict[str, str]:
     found: dict[str, str] = {}
     leader = register.leader.node
     try:
-        databases = dict(await _ask(cluster.superuser_dsn(leader, "postgres"), _DATABASES))
-        for oid, name in databases.items():
+        databases = await _ask(cluster.superuser_dsn(leader, "postgres"), _DATABASES)
+        for oid, name in databases:
             inside = [key for key in keys if key.split("/")[1] == str(oid)]
             if inside:
-                found |= dict(await _ask(cluster.superuser_dsn(leader, name), _NAMES, inside))
+                rows = await _ask(cluster.superuser_dsn(leader, name), _NAMES, inside)
+                found |= {key: format_name(*parts) for key, *parts in rows}
     except psycopg.Error:
         return found
     return found
 
 
-async def _ask(dsn: str, query: str, *values: object) -> list[tuple[Any, Any]]:
-    import psycopg
+async def _ask(dsn: str, query: str, *values: object) -> list[tuple[Any, ...]]:
+    from holdfast.postgres.session import connect
 
-    async with await psycopg.AsyncConnection.connect(dsn, autocommit=True) as connection:
-        cursor: psycopg.AsyncCursor[Any] = await connection.execute(query.encode(), values or None)
-        return await cursor.fetchall()
+    async with await connect(dsn) as connection:
+        return await (await connection.execute(query.encode(), values or None)).fetchall()

@@ -13,6 +13,7 @@ from holdfast.local.cluster import LocalCluster
 from holdfast.local.orders import order
 from holdfast.model.errors import ConfigurationError, HoldfastError, PostgresError
 from holdfast.model.parity import Damage, Mismatch, Parity
+from holdfast.model.quoting import format_name
 from holdfast.postgres.parity import CannotCompare, Chunk, ComparedTable, Damaged, Side
 
 CHUNKS_AT_ONCE = 16
@@ -107,6 +108,7 @@ class _Comparison:
                     primary, standby = await self._sides(stack, database)
                     for table in tables:
                         await self._table(primary, standby, table)
+                        await primary.release_table()
         except PostgresError as error:
             raise HoldfastError(f"{self.node} could not be compared with {self.primary_name}: {error}") from error
         return Parity(
@@ -117,17 +119,20 @@ class _Comparison:
 
     async def _sides(self, stack: AsyncExitStack, database: str) -> tuple[Side, Side]:
         primary = await stack.enter_async_context(self._side(self.primary_name, database))
-        standby = await stack.enter_async_context(self._side(self.node, database))
+        standby = await stack.enter_async_context(self._side(self.node, database, primary))
         return primary, standby
 
-    def _side(self, node: str, database: str) -> AbstractAsyncContextManager[Side]:
-        return Side.open(node, self.cluster.superuser_dsn(node, database))
+    def _side(self, node: str, database: str, primary: Side | None = None) -> AbstractAsyncContextManager[Side]:
+        return Side.open(node, self.cluster.superuser_dsn(node, database), primary)
 
     async def _work(self, wanted: Sequence[str]) -> dict[str, list[ComparedTable]]:
         found: dict[str, list[ComparedTable]] = {}
         async with self._side(self.primary_name, "postgres") as side:
             databases, self._block_bytes = await side.databases(), await side.block_bytes()
         for database in databases:
+            if "\N{REPLACEMENT CHARACTER}" in database:
+                self._skipped.append(f"{format_name(database)}: the database name is not valid UTF-8")
+                continue
             async with self._side(self.primary_name, database) as side:
                 there = await side.tables(database)
                 found[database] = [t for t in there if not wanted or str(t) in wanted]

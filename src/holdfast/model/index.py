@@ -7,6 +7,7 @@ from dataclasses import dataclass
 from pydantic import JsonValue, TypeAdapter, ValidationError
 
 from holdfast.model.errors import RegisterError
+from holdfast.model.quoting import format_name
 
 
 @dataclass(frozen=True, slots=True)
@@ -72,7 +73,7 @@ class IndexProposal:
     @property
     def place(self) -> str:
         """For people: ``public.orders (customer, state)``."""
-        return f"{self.schema}.{self.table} ({', '.join(self.columns)})"
+        return f"{format_name(self.schema, self.table)} ({', '.join(map(format_name, self.columns))})"
 
     def to_detail(self) -> JsonValue:
         """The form in the journal."""

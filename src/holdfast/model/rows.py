@@ -5,6 +5,8 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import dataclass
 
+from holdfast.model.quoting import format_name
+
 Row = Mapping[str, str | None]
 """Values by column, as the type's output function prints them; None is NULL."""
 
@@ -37,7 +39,7 @@ class Table:
     @property
     def full_name(self) -> str:
         """Database, schema and table."""
-        return f"{self.database}.{self.schema}.{self.name}"
+        return format_name(self.database, self.schema, self.name)
 
 
 @dataclass(frozen=True, slots=True)

@@ -18,13 +18,15 @@ import structlog
 from holdfast.model.errors import PostgresError
 from holdfast.model.lost import LostLog, LostTransaction
 from holdfast.model.lsn import History, Lsn, Position
+from holdfast.model.quoting import format_name
 from holdfast.model.register import Member
 from holdfast.postgres.control import dump_arguments, read_control
-from holdfast.postgres.dump import each_line
+from holdfast.postgres.dump import each_record
 from holdfast.postgres.files import write_durably
 from holdfast.postgres.instance import Instance
 from holdfast.postgres.layout import free_bytes
 from holdfast.postgres.salvage.run import salvage
+from holdfast.postgres.session import connect
 from holdfast.postgres.timelines import read_history, segment_name
 from holdfast.postgres.waldump import DivergentLog
 
@@ -38,7 +40,7 @@ LOOK_BACK_BYTES = 64 * 1024 * 1024
 """How far before the fork is read for what a transaction wrote that was committed beyond it."""
 _SERVER_LOG_BYTES = 1024 * 1024
 _NAMES = """
-SELECT t || '/' || d || '/' || f, 'postgres.' || n.nspname || '.' || c.relname
+SELECT t || '/' || d || '/' || f, current_database(), n.nspname, c.relname
   FROM unnest(%s::oid[], %s::oid[], %s::oid[]) AS k (t, d, f)
   JOIN pg_database ON pg_database.oid = d AND datname = current_database()
   JOIN pg_class c ON c.oid = pg_filenode_relation(t, f)
@@ -158,7 +160,7 @@ async def _list(instance: Instance, fork: Fork, end: Lsn, segment_bytes: int) ->
     start = max(oldest, Lsn(max(0, fork.lsn - LOOK_BACK_BYTES)))
     log = DivergentLog(fork.lsn)
     arguments = dump_arguments(instance.layout.wal_dir, fork.timeline, start, end, segment_bytes)
-    status, words = await each_line(instance, arguments, log.take)
+    status, words = await each_record(instance.installation, instance.user, arguments, log.take)
     if status != 0 and "invalid record length" not in words and "invalid magic number" not in words:
         raise PostgresError(f"pg_waldump could not read the log beyond the fork: {words}")
     if oldest > fork.lsn:
@@ -172,9 +174,9 @@ async def _named(listed: tuple[LostTransaction, ...], conninfo: str) -> tuple[Lo
     numbers: list[list[int]] = [[int(key.split("/")[i]) for key in keys] for i in range(3)]
     names: dict[str, str] = {}
     try:
-        async with await psycopg.AsyncConnection.connect(conninfo, autocommit=True) as connection:
+        async with await connect(conninfo) as connection:
             cursor: psycopg.AsyncCursor[Any] = await connection.execute(_NAMES.encode(), numbers)
-            names = dict(await cursor.fetchall())
+            names = {key: format_name(*parts) for key, *parts in await cursor.fetchall()}
     except psycopg.Error as error:
         _log.warning("relations have no names", error=str(error))
     return tuple(

@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import asyncio
 import re
+from collections import deque
 from dataclasses import dataclass
 from pathlib import Path
 
 from holdfast.model.errors import PostgresError
 from holdfast.model.lsn import History, Lsn, Position
 from holdfast.postgres.account import OsUser
+from holdfast.postgres.dump import each_record
 from holdfast.postgres.files import sync_directory, sync_file
 from holdfast.postgres.installation import Installation
 from holdfast.postgres.programs import run_program
@@ -161,9 +163,11 @@ class LogReader:
         begin = limit
         while begin > start:
             begin = Lsn(max(int(start), begin - segment_bytes))
-            records = _records(await self._dump(timeline, begin, limit, segment_bytes))
-            if records:
-                return records[-1]
+            last: deque[str] = deque(maxlen=1)
+            where = dump_arguments(self._wal_dir, timeline, begin, limit, segment_bytes)
+            await each_record(self._installation, self._user, where, last.append)
+            if records := _records("".join(last)):
+                return records[0]
         raise PostgresError(f"the log of timeline {timeline} in {self._wal_dir} cannot be read to its end")
 
     async def _record(self, timeline: int, at: Lsn, limit: Lsn, segment_bytes: int) -> _Record | None:

@@ -1,6 +1,7 @@
 """Deadlocks with both sides: PostgreSQL tells the loser that there was one, and only its log says who was in it.
 
-The text is that of `DeadLockReport` (``lc_messages`` is C). Who took part is read from it, not from a line's prefix.
+The text is that of `DeadLockReport` (``lc_messages`` is C). A client can imitate it with RAISE, so a report counts
+only if its victim is the process in the line's prefix, where the prefix names one.
 """
 
 from __future__ import annotations
@@ -11,7 +12,10 @@ from holdfast.model.activity import Deadlock, DeadlockSide
 from holdfast.postgres.faults import LogMark
 from holdfast.postgres.instance import Instance
 
-_DETAIL = re.compile(r"DETAIL:  Process (\d+) waits for .*; blocked by process \d+\.$")
+_DETAIL = re.compile(
+    r"(?!\t)(?P<prefix>(?:(?!:  ).)*)DETAIL:  Process (?P<pid>\d+) waits for .*; blocked by process \d+\.$"
+)
+_WRITER = re.compile(r"\[(\d+)\]")
 _SIDE = re.compile(r"\tProcess (\d+): (.*)")
 _WHO = """
 SELECT pid, coalesce(usename, ''), coalesce(datname, ''), application_name FROM pg_stat_activity WHERE pid = ANY(%s)
@@ -23,10 +27,12 @@ def read_deadlocks(log: str) -> list[dict[int, str]]:
     found: list[dict[int, str]] = []
     last: int | None = None
     is_inside = False
-    for line in log.splitlines():
-        if (detail := _DETAIL.search(line)) is not None:
-            found.append({int(detail[1]): ""})
-            is_inside, last = True, None
+    for line in log.split("\n"):  # the server indents only what follows a newline, not a carriage return
+        if (detail := _DETAIL.match(line)) is not None:
+            writer = _WRITER.search(detail["prefix"])
+            is_inside, last = writer is None or writer[1] == detail["pid"], None
+            if is_inside:
+                found.append({int(detail["pid"]): ""})
         elif not line.startswith("\t"):
             is_inside = False
         elif is_inside and (side := _SIDE.match(line)) is not None:

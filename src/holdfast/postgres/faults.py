@@ -15,8 +15,12 @@ _READ_BYTES_MAX = 256 * 1024
 _KEPT_LOGS = 10
 _TAIL_BYTES = 32 * 1024
 _LOUD = re.compile(r"\b(FATAL|PANIC|ERROR):\s+(.*)")
-_OF_ITS_OWN = re.compile(r"\] (?:FATAL|PANIC):\s+(.*)").search
+_OF_ITS_OWN = re.compile(r"(?!\t)[^\]]*\] (?:FATAL|PANIC):\s+(.*)").match
 """log_line_prefix names user and database of a client's session before that."""
+_OF_A_CLIENT = re.compile(
+    r"^[^\]\n]*\[\d+\] (?![A-Z]+:  )[^\n]*?@[^\n]*? (?:(PANIC)|[A-Z]+):  .*(?:\n\t.*)*", re.MULTILINE
+)
+"""A message of a client's session, with its continuation lines. RAISE can write any text, at any level below FATAL."""
 
 
 class ParametersTooLow(PostgresError):
@@ -105,7 +109,7 @@ class LogMark:
 
     def fault(self) -> HoldfastError | None:
         """What the server died of, if it said so."""
-        return explain(self.text())
+        return explain(_OF_A_CLIENT.sub(lambda found: found[0] if found[1] else "", self.text()))
 
     def find_server_error(self) -> str | None:
         """Return the last error of a server process, ignoring client sessions and requested shutdowns."""
@@ -122,7 +126,7 @@ def last_complaint(layout: Layout, within_s: float) -> tuple[str, Path] | None:
         return None
     with contextlib.suppress(OSError), newest.open("rb") as stream:
         stream.seek(max(0, _size(newest) - _TAIL_BYTES))
-        lines = stream.read().decode(errors="replace").splitlines()
+        lines = stream.read().decode(errors="replace").split("\n")
         found = [match[1].strip() for match in map(_OF_ITS_OWN, lines) if match]
         if found:
             return found[-1], newest

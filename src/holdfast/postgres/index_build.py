@@ -20,17 +20,15 @@ from psycopg.conninfo import make_conninfo
 from holdfast.core.indexing.building import PREFIX, BuildLook, gives_way
 from holdfast.model.errors import PostgresError
 from holdfast.model.index import IndexProposal, Table
+from holdfast.model.quoting import format_name
 from holdfast.postgres.indexes import order_for, read_table
-from holdfast.postgres.session import APPLICATION_NAME, message_of
+from holdfast.postgres.session import APPLICATION_NAME, connect, message_of
 
 _LOOK_S: Final = 0.25
 _CLEANING_S: Final = 20.0
 """What is left of a build is removed at once, unless old transactions hold that up for longer."""
 # The agent's name: the limits of time for clients do not count. A server whose client is gone stops building.
-_OPTIONS = (
-    "-c search_path=pg_catalog -c statement_timeout=0 -c lock_timeout=0 -c idle_in_transaction_session_timeout=0 "
-    "-c client_connection_check_interval=2s -c default_transaction_read_only=off"
-)
+_SETTINGS = {"client_connection_check_interval": "2s"}
 _LOOK = """
 SELECT p.phase, coalesce(nullif(p.lockers_total, 0), nullif(p.blocks_total, 0), p.tuples_total),
        CASE WHEN p.lockers_total > 0 THEN p.lockers_done WHEN p.blocks_total > 0 THEN p.blocks_done
@@ -69,7 +67,7 @@ class Leftover:
     table: str
 
     def __str__(self) -> str:
-        return f"{self.schema}.{self.name}"
+        return format_name(self.schema, self.name)
 
 
 class Workshop:
@@ -160,8 +158,6 @@ class Workshop:
 
 async def _connect(place: str) -> psycopg.AsyncConnection[tuple[Any, ...]]:
     try:
-        return await psycopg.AsyncConnection.connect(
-            place, autocommit=True, connect_timeout=10, application_name=APPLICATION_NAME, options=_OPTIONS
-        )
+        return await connect(place, _SETTINGS, connect_timeout=10, application_name=APPLICATION_NAME)
     except psycopg.Error as error:
         raise PostgresError(message_of(error)) from error

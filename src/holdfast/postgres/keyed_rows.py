@@ -5,26 +5,27 @@ from __future__ import annotations
 from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import asynccontextmanager
 from dataclasses import dataclass
-from typing import Any
 
 import psycopg
-from psycopg import sql
-from psycopg.conninfo import make_conninfo
 
 from holdfast.model.errors import ConfigurationError, PostgresError
+from holdfast.model.quoting import format_name, quote_identifier, quote_literal
 from holdfast.model.rows import Row
-from holdfast.postgres.salvage.copy import SESSION
+from holdfast.postgres.as_owner import SETTINGS, Connection, OwnerReader, build_text, fetch_bound
+from holdfast.postgres.session import connect
 
-Connection = psycopg.AsyncConnection[tuple[Any, ...]]
+_SETTINGS = {**SETTINGS, "application_name": "holdfast_match", "lock_timeout": "100ms"}
 DATABASES = "SELECT datname FROM pg_catalog.pg_database WHERE datallowconn"
-_TABLE = """
+_TABLES = """
 SELECT c.oid::bigint, n.nspname, c.relname
   FROM pg_catalog.pg_class c JOIN pg_catalog.pg_namespace n ON n.oid = c.relnamespace
- WHERE c.relkind IN ('r', 'p') AND n.nspname || '.' || c.relname = %s
+ WHERE c.relkind IN ('r', 'p')
 """
+# Only superusers create base types. Any other type may have a built-in type's name, but is compared as text.
 _COLUMNS = """
-SELECT a.attname, pg_catalog.format_type(CASE WHEN t.typtype = 'd' THEN t.typbasetype ELSE t.oid END, -1)
+SELECT a.attname, pg_catalog.format_type(b.oid, -1) || CASE WHEN b.typtype = 'b' THEN '' ELSE ' (compared as text)' END
   FROM pg_catalog.pg_attribute a JOIN pg_catalog.pg_type t ON t.oid = a.atttypid
+  JOIN pg_catalog.pg_type b ON b.oid = CASE WHEN t.typtype = 'd' THEN t.typbasetype ELSE t.oid END
  WHERE a.attrelid = %s AND a.attnum > 0 AND NOT a.attisdropped
  ORDER BY a.attnum
 """
@@ -48,23 +49,24 @@ class KeyedTable:
     types: dict[str, str]
     _oid: int
     _session: Connection
+    _reader: OwnerReader
 
     @classmethod
     @asynccontextmanager
     async def open(cls, dsn: str, name: str) -> AsyncIterator[KeyedTable]:
         """``name`` is schema and table. Raises ConfigurationError if it is not there, PostgresError."""
-        conninfo = make_conninfo(dsn, application_name="holdfast_match", options=SESSION, client_encoding="UTF8")
         try:
-            session = await psycopg.AsyncConnection.connect(conninfo, autocommit=True)
+            session = await connect(dsn, _SETTINGS, prepare_threshold=None)
         except psycopg.Error as error:
             raise PostgresError(f"the primary does not take a session: {str(error).strip()}") from error
         try:
-            row = await (await session.execute(_TABLE, (name,))).fetchone()
+            tables = await (await session.execute(_TABLES)).fetchall()
+            row = next((row for row in tables if format_name(*row[1:]) == name), None)
             if row is None:
                 raise ConfigurationError(f"--table: the primary has no table {name} in {session.info.dbname} now")
             oid, schema, table = row
             types: dict[str, str] = dict(await (await session.execute(_COLUMNS, (oid,))).fetchall())
-            yield cls(schema, table, types, oid, session)
+            yield cls(schema, table, types, oid, session, OwnerReader(session))
         except psycopg.Error as error:
             raise PostgresError(f"{name} cannot be read on the primary: {str(error).strip()}") from error
         finally:
@@ -82,44 +84,28 @@ class KeyedTable:
 
         Types that are not ``is_known`` are compared as text, so that a value that is none of theirs is no error.
         """
-        tuples = sql.SQL(", ").join(sql.SQL("%s::text[]") for _ in columns)
-        names = [sql.Identifier(f"k{n}") for n in range(len(columns))]
-        wanted, given = [], []
-        for column, name in zip(columns, names, strict=True):
-            type_name = self.types[column]
-            cast = sql.SQL(f"::{type_name}" if is_known(type_name) else "")
-            given.append(sql.SQL("u.{}{}").format(name, cast))
-            own = sql.SQL("t.{}") if is_known(type_name) else sql.SQL("t.{}::text")
-            wanted.append(own.format(sql.Identifier(column)))
-        query = sql.SQL("SELECT {} FROM {} AS t WHERE ({}) IN (SELECT {} FROM unnest({}) AS u ({}))").format(
-            sql.SQL(", ").join(sql.SQL("t.{}").format(sql.Identifier(column)) for column in self.types),
-            sql.Identifier(self.schema, self.name),
-            sql.SQL(", ").join(wanted),
-            sql.SQL(", ").join(given),
-            tuples,
-            sql.SQL(", ").join(names),
+        own, given, arrays = [], [], []
+        for number, column in enumerate(columns):
+            type_name, value = self.types[column], f"t.{quote_identifier(column)}"
+            own.append(value if is_known(type_name) else build_text(value))
+            given.append(f"u.k{number}::{type_name}" if is_known(type_name) else f"u.k{number}")
+            arrays.append(f"ARRAY[{', '.join(quote_literal(key[number]) for key in keys)}]::text[]")
+        name = quote_identifier(self.schema, self.name)
+        values = ", ".join(build_text(f"t.{quote_identifier(column)}") for column in self.types)
+        aliases = ", ".join(f"k{number}" for number in range(len(columns)))
+        query = (
+            f"SELECT ARRAY[{values}] FROM {name} AS t WHERE ({', '.join(own)}) "
+            f"IN (SELECT {', '.join(given)} FROM unnest({', '.join(arrays)}) AS u ({aliases}))"
         )
-        cursor = await self._session.execute(query, [list(values) for values in zip(*keys, strict=True)])
-        return _rows(cursor, list(self.types))
-
-
-def _rows(cursor: psycopg.AsyncCursor[Any], columns: Sequence[str]) -> list[Row]:
-    result = cursor.pgresult
-    assert result is not None
-    return [
-        {column: _text(result.get_value(number, at)) for at, column in enumerate(columns)}
-        for number in range(result.ntuples)
-    ]
-
-
-def _text(raw: bytes | None) -> str | None:
-    return None if raw is None else raw.decode("utf-8", "surrogateescape")
+        found = await fetch_bound(self._session, await self._reader.bind(self._oid, (self.schema, self.name), query))
+        await self._reader.drop_views()
+        return [dict(zip(self.types, row, strict=True)) for row in found]
 
 
 async def databases(dsn: str) -> list[str]:
     """Of a server; raises PostgresError."""
     try:
-        async with await psycopg.AsyncConnection.connect(dsn, autocommit=True) as session:
+        async with await connect(dsn) as session:
             return [str(name) for (name,) in await (await session.execute(DATABASES)).fetchall()]
     except psycopg.Error as error:
         raise PostgresError(f"the primary does not take a session: {str(error).strip()}") from error

@@ -3,18 +3,21 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
 from dataclasses import dataclass
-from typing import Any, LiteralString
+from typing import Any, TypeVar
 
 import psycopg
-from psycopg import sql
 
 from holdfast.core.parity import Version
 from holdfast.model.errors import PostgresError
 from holdfast.model.lsn import Lsn
-from holdfast.postgres.session import message_of
+from holdfast.model.quoting import format_name, quote_identifier
+from holdfast.postgres.as_owner import SETTINGS, OwnerReader, build_text, fetch_bound
+from holdfast.postgres.session import connect, message_of
+
+T = TypeVar("T")
 
 CHUNK_BLOCKS = 512
 """4 MB: a standby that holds a chunk's rows up is in nobody's way for long."""
@@ -22,26 +25,13 @@ _CONFLICTS_MAX = 20
 _CONFLICT_PAUSE_S = 0.25
 _REPLAY_POLL_S = 0.01
 
-# Rows are compared as text: the same settings on both sides, whatever the database or the role has.
 _SETTINGS = {
+    **SETTINGS,
     "application_name": "holdfast_parity",
-    "search_path": "pg_catalog",
-    "default_transaction_read_only": "on",
-    "statement_timeout": "0",
     "lock_timeout": "5s",
-    "row_security": "off",
-    "jit": "off",
     "max_parallel_workers_per_gather": "0",
     "synchronize_seqscans": "off",
     "enable_seqscan": "off",
-    "datestyle": "ISO, YMD",
-    "intervalstyle": "iso_8601",
-    "timezone": "UTC",
-    "extra_float_digits": "1",
-    "bytea_output": "hex",
-    "xmlbinary": "base64",
-    "lc_monetary": "C",
-    "quote_all_identifiers": "off",
 }
 _DATABASES = "SELECT datname FROM pg_database WHERE datallowconn ORDER BY datname"
 _TABLES = """
@@ -59,19 +49,14 @@ SELECT c.oid::bigint, n.nspname, c.relname, pg_relation_filenode(c.oid)::bigint,
 """
 _OLDEST = "SELECT pg_snapshot_xmin(pg_current_snapshot())::text::bigint & 4294967295"
 _SAME = "SELECT pg_relation_filenode(%s::oid)::bigint"
-_DIGEST = 'hashtextextended((holdfast_row.*)::text COLLATE "C", 0)'
+_DIGEST = 'hashtextextended(concat(t.*) COLLATE "C", 0)'
 _SUM = (
-    "SELECT count(*), coalesce(bit_xor(hashtextextended("
-    "concat_ws(',', holdfast_row.ctid, holdfast_row.xmin, " + _DIGEST + ') COLLATE "C", 0)), 0) '
-    "FROM ONLY {table} AS holdfast_row WHERE {where}"
+    "count(*)::text, "
+    f"""coalesce(bit_xor(hashtextextended(concat_ws(',', t.ctid, t.xmin, {_DIGEST}) COLLATE "C", 0)), 0)::text"""
 )
-_ROWS = (
-    "SELECT (holdfast_row.ctid::text::point)[0]::bigint, (holdfast_row.ctid::text::point)[1]::bigint, "
-    "holdfast_row.xmin::text::bigint, holdfast_row.xmax::text::bigint, " + _DIGEST + ", {key} "
-    "FROM ONLY {table} AS holdfast_row WHERE {where}"
-)
+_ROWS = f"t.ctid::text, t.xmin::text, t.xmax::text, {_DIGEST}::text"
 _INDEXES = """
-SELECT i.indexrelid::bigint, n.nspname || '.' || c.relname,
+SELECT i.indexrelid::bigint, n.nspname, c.relname,
        (SELECT quote_ident(en.nspname) FROM pg_extension e JOIN pg_namespace en ON en.oid = e.extnamespace
          WHERE e.extname = 'amcheck')
   FROM pg_index i JOIN pg_class c ON c.oid = i.indexrelid JOIN pg_am m ON m.oid = c.relam
@@ -93,7 +78,7 @@ class ComparedTable:
     key: tuple[str, ...]
 
     def __str__(self) -> str:
-        return f"{self.database}.{self.schema}.{self.name}"
+        return format_name(self.database, self.schema, self.name)
 
     def chunks(self) -> list[Chunk]:
         """The table in parts; the last one has no end, for what comes in meanwhile."""
@@ -132,23 +117,25 @@ class Damaged(PostgresError):
 class Side:
     """One server, in one database."""
 
-    def __init__(self, node: str, connection: psycopg.AsyncConnection[tuple[Any, ...]]) -> None:
+    def __init__(self, node: str, connection: psycopg.AsyncConnection[tuple[Any, ...]], primary: Side | None) -> None:
         self._node = node
         self._connection = connection
+        self._reader: OwnerReader = OwnerReader(connection) if primary is None else primary._reader
 
     @classmethod
     @asynccontextmanager
-    async def open(cls, node: str, dsn: str) -> AsyncIterator[Side]:
-        """A session for comparing; raises PostgresError."""
-        options = " ".join(f"-c {name}={value.replace(' ', chr(92) + ' ')}" for name, value in _SETTINGS.items())
+    async def open(cls, node: str, dsn: str, primary: Side | None = None) -> AsyncIterator[Side]:
+        """Open a session for comparing; raises PostgresError.
+
+        A standby reads through functions of its ``primary``: it can read a chunk after the primary has read it and
+        `replayed` has returned.
+        """
         try:
-            connection = await psycopg.AsyncConnection.connect(
-                dsn, autocommit=True, connect_timeout=10, options=options
-            )
+            connection = await connect(dsn, _SETTINGS, connect_timeout=10, prepare_threshold=None)
         except psycopg.Error as error:
             raise PostgresError(message_of(error)) from error
         async with connection:
-            yield cls(node, connection)
+            yield cls(node, connection, primary)
 
     async def databases(self) -> list[str]:
         """The databases that take sessions."""
@@ -167,16 +154,23 @@ class Side:
 
     async def sum_up(self, table: ComparedTable, chunk: Chunk) -> Sum:
         """A digest of what is visible in a chunk."""
-        ((rows, digest),) = await self._fetch(_of(_SUM, table, chunk))
-        return Sum(rows, digest)
+        ((rows, digest),) = await self._read(_SUM, table, chunk)
+        return Sum(int(rows), int(digest))
 
     async def versions(self, table: ComparedTable, chunk: Chunk) -> tuple[list[Version], int]:
         """What is visible in a chunk, and the oldest transaction that was still running before that look."""
         ((oldest,),) = await self._fetch(_OLDEST)
-        found = await self._fetch(_of(_ROWS, table, chunk))
-        return [
-            Version(block, at, xmin, xmax, digest, key or "") for block, at, xmin, xmax, digest, key in found
-        ], oldest
+        columns = ", ".join(f"t.{quote_identifier(name)}" for name in table.key)
+        key_text = build_text(f"ROW({columns})") if table.key else "''"
+        found = []
+        for ctid, xmin, xmax, digest, key in await self._read(f"{_ROWS}, {key_text}", table, chunk):
+            block, offset = map(int, ctid.strip("()").split(","))
+            found.append(Version(block, offset, int(xmin), int(xmax), int(digest), key))
+        return found, oldest
+
+    async def release_table(self) -> None:
+        """Drop the temporary objects that depend on the table last read. Raises PostgresError."""
+        await self._retry(self._reader.drop_views)
 
     async def written_lsn(self) -> Lsn:
         """Of a primary: beyond everything that could be seen until now."""
@@ -213,22 +207,40 @@ class Side:
         """Let amcheck go through the B-trees: how many, and its words against some; None where it is not installed."""
         broken: list[str] = []
         indexes = await self._fetch(_INDEXES, (table.oid,))
-        for oid, name, schema in indexes:
+        for oid, *name, schema in indexes:
             if schema is None:
                 return None
             try:
-                await self._fetch(f"SELECT {schema}.bt_index_check(%s::oid::regclass, true)", (oid,))
+                await self._fetch(f"SELECT {schema}.bt_index_check({oid:d}::oid::regclass, true)")
             except Damaged as error:
-                broken.append(f"{table.database}.{name}: {error}")
+                broken.append(f"{format_name(table.database, *name)}: {error}")
         return len(indexes), broken
 
-    async def _fetch(self, query: str | sql.Composed, values: tuple[object, ...] = ()) -> list[tuple[Any, ...]]:
+    async def _read(self, values: str, table: ComparedTable, chunk: Chunk) -> list[list[Any]]:
+        """Select ``values``, expressions of type text, from a chunk with the privileges of the table's owner."""
+        name = quote_identifier(table.schema, table.name)
+        query = f"SELECT ARRAY[{values}] FROM ONLY {name} AS t WHERE t.ctid >= '({chunk.first},0)'::tid"
+        if chunk.end is not None:
+            query += f" AND t.ctid < '({chunk.end},0)'::tid"
+
+        async def read() -> list[list[Any]]:
+            return await fetch_bound(
+                self._connection, await self._reader.bind(table.oid, (table.schema, table.name), query)
+            )
+
+        return await self._retry(read)
+
+    async def _fetch(self, query: str, values: tuple[object, ...] = ()) -> list[tuple[Any, ...]]:
+        async def fetch() -> list[tuple[Any, ...]]:
+            return await (await self._connection.execute(query.encode(), values or None)).fetchall()
+
+        return await self._retry(fetch)
+
+    async def _retry(self, work: Callable[[], Awaitable[T]]) -> T:
         """Raises PostgresError, Damaged, CannotCompare; what a recovery conflict ended is asked again."""
         for attempt in range(_CONFLICTS_MAX):
             try:
-                text = query.encode() if isinstance(query, str) else query
-                cursor = await self._connection.execute(text, values or None)
-                return await cursor.fetchall()
+                return await work()
             except (psycopg.errors.SerializationFailure, psycopg.errors.QueryCanceled) as error:
                 if attempt == _CONFLICTS_MAX - 1:
                     raise PostgresError(message_of(error)) from error
@@ -239,12 +251,3 @@ class Side:
                 kind = CannotCompare if self._connection.closed else PostgresError
                 raise kind(message_of(error)) from error
         raise AssertionError("unreachable")
-
-
-def _of(query: LiteralString, table: ComparedTable, chunk: Chunk) -> sql.Composed:
-    where = sql.SQL("holdfast_row.ctid >= {}::tid").format(sql.Literal(f"({chunk.first},0)"))
-    if chunk.end is not None:
-        where += sql.SQL(" AND holdfast_row.ctid < {}::tid").format(sql.Literal(f"({chunk.end},0)"))
-    columns = sql.SQL(", ").join(sql.SQL("holdfast_row.{}").format(sql.Identifier(name)) for name in table.key)
-    key = sql.SQL("ROW({})::text").format(columns) if table.key else sql.SQL("NULL::text")
-    return sql.SQL(query).format(table=sql.Identifier(table.schema, table.name), where=where, key=key)

@@ -31,7 +31,8 @@ _log = structlog.get_logger(__name__)
 _POLL_S = 0.003
 _PROMOTION_WATCH_S = 0.05
 """For as long the agent looks at nothing else; a session that comes in the way of replay is seen after it."""
-_WALRECEIVER = re.compile(r"\Apostgres: .*\bwalreceiver\b")
+_WALRECEIVER = re.compile(r"\Apostgres: (?!.*(?:\(\d+\)|\[local\])).*\bwalreceiver\b", re.DOTALL)
+"""The title of a client's backend has its role and database, which can have any name, followed by its address."""
 
 _ACTIVE_TRANSACTIONS = f"""
 SELECT count(*) FROM pg_stat_activity
@@ -247,7 +248,9 @@ async def flushed_lsn(instance: Instance) -> Lsn:
 async def heartbeat(instance: Instance, epoch: int, deadline_ms: float | None) -> None:
     """Commit the heartbeat row."""
     await commit(
-        instance.session("heartbeat", settings=NO_LOCK_WAIT), HEARTBEAT, (LOCAL_ROW, epoch), deadline_ms=deadline_ms
+        instance.session("heartbeat", settings=NO_LOCK_WAIT),
+        HEARTBEAT.format(row=LOCAL_ROW, epoch=epoch),
+        deadline_ms=deadline_ms,
     )
 
 

@@ -6,8 +6,8 @@ promotion requires them (docs/decisions/2026-12-25-own-objects-and-files.md).
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
-from typing import Any, Final
+from collections.abc import Mapping
+from typing import Final
 
 from holdfast.model.errors import PostgresError
 from holdfast.postgres.config import REPLICATION_ROLE
@@ -18,6 +18,7 @@ FIRST_NORMAL_OID: Final = 16384
 NO_LOCK_WAIT: Final[Mapping[str, str]] = {"lock_timeout": "50ms"}
 """Settings of a session that uses these objects."""
 
+_BOOTSTRAP_SUPERUSER_OID: Final = 10
 _TABLES: Final[Mapping[str, str]] = {
     "epochs": "epoch bigint PRIMARY KEY, fork_lsn pg_lsn NOT NULL, next_xid text NOT NULL, at timestamptz NOT NULL",
     "heartbeat": "id int PRIMARY KEY, epoch bigint NOT NULL, at timestamptz NOT NULL",
@@ -30,12 +31,12 @@ _FUNCTIONS: Final = (
     # Other agents
     "pg_control_system()", "pg_control_checkpoint()", "pg_current_wal_lsn()", "pg_current_wal_flush_lsn()",
     "pg_walfile_name(pg_lsn)", "pg_filenode_relation(oid, oid)", "current_database()", "pg_lock_status()",
-    "holdfast.request_checkpoint()",
+    "pg_has_role(oid, oid, text)", "holdfast.request_checkpoint()",
 )  # fmt: skip
 _PRIVILEGES: Final = (
     ("CONNECT", "database", DATABASE),
     *(("USAGE", "schema", name) for name in ("pg_catalog", "holdfast")),
-    *(("SELECT", "table", name) for name in ("pg_class", "pg_database", "pg_namespace", "pg_tablespace")),
+    *(("SELECT", "table", name) for name in ("pg_class", "pg_database", "pg_namespace", "pg_proc", "pg_tablespace")),
     *(("EXECUTE", "function", name) for name in _FUNCTIONS),
 )
 
@@ -68,7 +69,21 @@ BOOTSTRAP: Final = "DO $$ BEGIN {} END $$".format(
     " ".join(f"IF NOT ({exists}) THEN {create}; END IF;" for exists, create in (*_OBJECTS.values(), *_GRANTS.values()))
 )
 """One statement that creates all objects and privileges."""
-HAS_PRIVILEGES: Final = "SELECT " + " AND ".join(is_granted for is_granted, _ in _GRANTS.values())
+_IS_FOREIGN: Final = f"""EXISTS (
+    SELECT FROM pg_namespace n, LATERAL (
+        SELECT n.nspowner
+        UNION ALL SELECT relowner FROM pg_class WHERE relnamespace = n.oid AND relname IN {tuple(_TABLES)}
+        UNION ALL SELECT proowner FROM pg_proc WHERE pronamespace = n.oid AND proname = 'request_checkpoint'
+    ) AS owners (role) WHERE n.nspname = 'holdfast' AND NOT pg_has_role(role, {_BOOTSTRAP_SUPERUSER_OID}::oid, 'USAGE'))
+"""
+"""True if one of the objects belongs to a role that is not a superuser, and so may contain that role's code."""
+REQUIRE_OWN: Final[Mapping[str, str]] = {
+    name: f"DO $$ BEGIN PERFORM 'holdfast.{name}'::regclass; IF {_IS_FOREIGN} THEN "
+    "RAISE 'schema holdfast or an object in it is not owned by a superuser'; END IF; END $$"
+    for name in _TABLES
+}
+"""By table: a statement that must precede each use of it. The server rejects it if the table is missing or foreign."""
+HAS_PRIVILEGES: Final = f"SELECT NOT {_IS_FOREIGN} AND " + " AND ".join(granted for granted, _ in _GRANTS.values())
 """Query for whether the replication role has all privileges that a rewind needs."""
 
 _LOW_OIDS = f"""
@@ -85,15 +100,13 @@ INSERT INTO holdfast.{name} TABLE pg_temp.saved
 EMPTY_COMMIT: Final = "SELECT pg_logical_emit_message(true, 'heartbeat.holdfast', '')"
 
 
-async def commit(
-    session: Session, statement: str, parameters: Sequence[Any], deadline_ms: float | None = USUAL_DEADLINE
-) -> None:
+async def commit(session: Session, statement: str, deadline_ms: float | None = USUAL_DEADLINE) -> None:
     """Commit a write to one of the tables or, if the server rejects it, a WAL record that needs no table.
 
     Both are flushed and replicated like any commit. Raises PostgresError.
     """
     try:
-        await session.fetch(statement, parameters, deadline_ms=deadline_ms)
+        await session.fetch(statement, deadline_ms=deadline_ms)
     except PostgresError as error:
         if not is_rejection(error):
             raise
@@ -109,6 +122,9 @@ async def restore_objects(session: Session) -> list[str]:
             await session.fetch(f"CREATE DATABASE {DATABASE} TEMPLATE template0", deadline_ms=None)
         return [f"database {DATABASE}"]
     restored = []
+    for (oid,) in await session.fetch(f"SELECT to_regnamespace('holdfast')::oid WHERE {_IS_FOREIGN}"):
+        await session.fetch(f"ALTER SCHEMA holdfast RENAME TO holdfast_foreign_{oid:d}; {BOOTSTRAP}")
+        restored.append(f"schema holdfast (one with another owner was renamed to holdfast_foreign_{oid})")
     for wanted in (_OBJECTS, _GRANTS):
         (present,) = await session.fetch("SELECT " + ", ".join(exists for exists, _ in wanted.values()))
         missing = [name for name, is_present in zip(wanted, present, strict=True) if not is_present]
@@ -131,6 +147,6 @@ async def migrate_oids(session: Session) -> list[str]:
                 f'table holdfast.{name} must be recreated before pg_upgrade, but publication "{publication}" '
                 "(FOR ALL TABLES) would then include it"
             )
-        await session.fetch(_RECREATE.format(name=name, columns=_TABLES[name]))
+        await session.fetch(f"{REQUIRE_OWN[name]}; {_RECREATE.format(name=name, columns=_TABLES[name])}")
         migrated.append(f"table holdfast.{name} (new OID)")
     return migrated

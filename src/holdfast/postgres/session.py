@@ -11,6 +11,8 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Literal
 
 import psycopg
+from psycopg.abc import Buffer
+from psycopg.adapt import Loader
 from psycopg.conninfo import make_conninfo
 
 from holdfast.model.errors import PostgresError
@@ -21,7 +23,7 @@ DATABASE = "postgres"
 USUAL_DEADLINE = -1.0
 """The deadline that the session was made with."""
 _SHUT_S = 1.0
-_SUPERUSER_SETTINGS = {
+SUPERUSER_SETTINGS = {
     "session_replication_role": "replica",  # no triggers or event triggers
     "session_preload_libraries": "",
     "lc_messages": "C",
@@ -52,6 +54,13 @@ class LockedOut(NoAnswer):
     """The server does not take the agent for who it is: the role has another password by now, or none."""
 
 
+class _LenientTextLoader(Loader):
+    """Shared catalogs and statistics views hold names and queries in the encoding of the database they came from."""
+
+    def load(self, data: Buffer) -> str:
+        return bytes(data).decode(errors="replace")
+
+
 async def connect(
     conninfo: str = "", settings: Mapping[str, str] | None = None, *, major: int | None = None, **keywords: Any
 ) -> psycopg.AsyncConnection[tuple[Any, ...]]:
@@ -64,6 +73,8 @@ async def connect(
     keywords.setdefault("client_encoding", (settings or {}).get("client_encoding", "UTF8"))
     options = build_options(settings, major=major)
     connection = await psycopg.AsyncConnection.connect(conninfo, autocommit=True, options=options, **keywords)
+    for text_type in ("text", "name", "varchar"):
+        connection.adapters.register_loader(text_type, _LenientTextLoader)
     if major is None and connection.info.server_version // 10000 >= TRANSACTION_TIMEOUT_MAJOR:
         try:
             await connection.execute("SET transaction_timeout = 0")
@@ -94,7 +105,7 @@ class Session:
         settings: Mapping[str, str] | None = None,
         major: int | None = None,
     ) -> None:
-        self._settings = {"synchronous_commit": synchronous_commit, **_SUPERUSER_SETTINGS, **(settings or {})}
+        self._settings = {"synchronous_commit": synchronous_commit, **SUPERUSER_SETTINGS, **(settings or {})}
         self._major = major
         self._database = database
         self._conninfo = make_conninfo(

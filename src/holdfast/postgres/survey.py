@@ -5,7 +5,7 @@ from __future__ import annotations
 from holdfast.model.errors import PostgresError
 from holdfast.model.vitals import Survey
 from holdfast.postgres.instance import Instance
-from holdfast.postgres.schema import NO_LOCK_WAIT, commit
+from holdfast.postgres.schema import NO_LOCK_WAIT, REQUIRE_OWN, commit
 from holdfast.postgres.session import is_rejection
 
 LOCAL_ROW, QUORUM_ROW = 1, 2
@@ -24,8 +24,9 @@ SELECT count(*) FILTER (WHERE backend_type = 'client backend'),
   FROM pg_stat_activity
 """
 # Before PostgreSQL 15 who asks for counters waits for a process that writes them into a file.
-HEARTBEAT = """
-INSERT INTO holdfast.heartbeat (id, epoch, at) VALUES (%s, %s, clock_timestamp())
+HEARTBEAT = f"""
+{REQUIRE_OWN["heartbeat"]};
+INSERT INTO holdfast.heartbeat (id, epoch, at) VALUES ({{row:d}}, {{epoch:d}}, clock_timestamp())
 ON CONFLICT (id) DO UPDATE SET epoch = excluded.epoch, at = excluded.at
 """
 _HEARTBEATS = "SELECT id, at::text FROM holdfast.heartbeat"
@@ -36,6 +37,7 @@ async def take_survey(instance: Instance) -> Survey:
     deadline_ms = instance.timeouts.heartbeat_interval_ms * 2
     session = instance.session("survey", settings=NO_LOCK_WAIT)
     try:
+        await session.fetch(REQUIRE_OWN["heartbeat"], deadline_ms=deadline_ms)
         heartbeats = dict(await session.fetch(_HEARTBEATS, deadline_ms=deadline_ms))
     except PostgresError as error:
         if not is_rejection(error):
@@ -56,4 +58,4 @@ async def confirm(instance: Instance, epoch: int) -> None:
     one for each try would pile them up: there is one, and it waits.
     """
     session = instance.session("confirm", synchronous_commit="on", settings=NO_LOCK_WAIT)
-    await commit(session, HEARTBEAT, (QUORUM_ROW, epoch), deadline_ms=None)
+    await commit(session, HEARTBEAT.format(row=QUORUM_ROW, epoch=epoch), deadline_ms=None)

@@ -16,12 +16,12 @@ from holdfast.core.token import Found, Stretch
 from holdfast.model.errors import PostgresError
 from holdfast.model.lsn import Lsn
 from holdfast.postgres.control import dump_arguments
-from holdfast.postgres.dump import each_line
+from holdfast.postgres.dump import each_record
 from holdfast.postgres.instance import Instance
 from holdfast.postgres.timelines import segment_name
-from holdfast.postgres.waldump import mark_in, own_token_in
+from holdfast.postgres.waldump import RECORD_HEAD, mark_in, own_token_in
 
-_COMMIT = re.compile(r"tx:\s+(?P<xid>\d+), lsn: .*?desc: COMMIT (?P<rest>.*)")
+_COMMIT = re.compile(rf"{RECORD_HEAD}COMMIT (?P<rest>.*)")
 _SUBXIDS = re.compile(r"subxacts: ([\d ]+)")
 _SEGMENT_BYTES = "SELECT setting::bigint FROM pg_settings WHERE name = 'wal_segment_size'"
 _RUNNING = "SELECT pid FROM pg_stat_activity WHERE pid = ANY(%s)"
@@ -29,7 +29,7 @@ _RUNNING = "SELECT pid FROM pg_stat_activity WHERE pid = ANY(%s)"
 
 def committed_in(line: str) -> tuple[int, ...]:
     """The xids that the COMMIT of a line is about, subtransactions too."""
-    match = _COMMIT.search(line)
+    match = _COMMIT.match(line)
     if match is None:
         return ()
     subxids = _SUBXIDS.search(match["rest"])
@@ -113,7 +113,7 @@ async def _dump(
     take: Callable[[str], None],
 ) -> None:
     arguments = dump_arguments(place, stretch.timeline, start, stretch.end, segment_bytes)
-    status, words = await each_line(instance, [f"--rmgr={kind}", *arguments], take)
+    status, words = await each_record(instance.installation, instance.user, [f"--rmgr={kind}", *arguments], take)
     if status != 0:
         raise PostgresError(f"pg_waldump could not read the log from {start} to {stretch.end}: {words}")
 

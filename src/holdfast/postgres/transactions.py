@@ -11,7 +11,7 @@ from holdfast.model.errors import PostgresError
 from holdfast.model.lsn import Lsn
 from holdfast.model.outcome import EpochStart, XactStatus
 from holdfast.postgres.instance import Instance
-from holdfast.postgres.schema import EMPTY_COMMIT, NO_LOCK_WAIT, commit
+from holdfast.postgres.schema import EMPTY_COMMIT, NO_LOCK_WAIT, REQUIRE_OWN, commit
 from holdfast.postgres.session import is_rejection
 from holdfast.postgres.timelines import read_history
 
@@ -30,6 +30,7 @@ on the standby, and the lowest of their IDs is then the epoch's first. xmin woul
 # One implicit transaction. The timeout is local because a promotion uses an open session, which has none.
 _RECORD = """
 SET LOCAL lock_timeout = '{lock_timeout}';
+{require_own};
 DELETE FROM holdfast.epochs WHERE epoch = {0.epoch:d};
 INSERT INTO holdfast.epochs VALUES ({0.epoch:d}, '{0.fork_lsn!s}', '{0.next_xid:d}', clock_timestamp())
 """
@@ -78,7 +79,7 @@ async def record_epoch_start(instance: Instance, epoch: int) -> None:
     if epoch not in known and (is_new or previous is None or previous in known):
         ((first_xid,),) = await session.fetch(_FIRST_XID)
         known[epoch] = EpochStart(epoch, forks[epoch], first_xid)
-    await commit(session, _RECORD.format(known[epoch], **NO_LOCK_WAIT) if epoch in known else EMPTY_COMMIT, ())
+    await commit(session, _build_record(known[epoch]) if epoch in known else EMPTY_COMMIT)
 
 
 async def restore_epoch_records(instance: Instance) -> list[str]:
@@ -86,8 +87,12 @@ async def restore_epoch_records(instance: Instance) -> list[str]:
     stored = await _read_records(instance)
     missing = [start for epoch, start in sorted(instance.epoch_starts.items()) if epoch not in stored]
     for start in missing:
-        await instance.session("objects", settings=NO_LOCK_WAIT).fetch(_RECORD.format(start, **NO_LOCK_WAIT))
+        await instance.session("objects", settings=NO_LOCK_WAIT).fetch(_build_record(start))
     return ["rows of holdfast.epochs"] if missing else []
+
+
+def _build_record(start: EpochStart) -> str:
+    return _RECORD.format(start, require_own=REQUIRE_OWN["epochs"], **NO_LOCK_WAIT)
 
 
 async def _read_records(instance: Instance) -> set[int]:
@@ -97,6 +102,7 @@ async def _read_records(instance: Instance) -> set[int]:
     """
     session, known = instance.session("objects", settings=NO_LOCK_WAIT), instance.epoch_starts
     try:
+        await session.fetch(REQUIRE_OWN["epochs"])
         rows = await session.fetch(_STARTS)
         ((segment,),) = await session.fetch("SELECT pg_walfile_name(pg_current_wal_insert_lsn())")
     except PostgresError as error:

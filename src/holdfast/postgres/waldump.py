@@ -18,21 +18,23 @@ from holdfast.postgres.rowwrites import PackedWrites, RelationNames, RowWrite, t
 WRITES_MAX = 300_000
 """More tuples than this are counted, but not remembered one by one: 56 bytes each."""
 
-_RECORD = re.compile(
-    r"\Armgr: (?P<rmgr>\w+)\s+len .*?, tx:\s+(?P<xid>\d+), lsn: (?P<lsn>[0-9A-F]+/[0-9A-F]+), .*?desc: (?P<desc>.*)\Z"
+RECORD_HEAD = (
+    r"\Armgr: (?P<rmgr>\w+)\s+len [^,]*, tx:\s+(?P<xid>\d+), lsn: (?P<lsn>[0-9A-F]+/[0-9A-F]+), prev [^,]*, desc: "
 )
+"""Pattern up to the description, which can contain text that a user chose, newlines included."""
+_RECORD = re.compile(rf"{RECORD_HEAD}(?P<desc>.*)\Z", re.DOTALL)
 _RELATION = re.compile(r"blkref #0: rel (\d+/\d+/\d+)")
 _ENDED = re.compile(
-    r"\A(?P<kind>COMMIT_PREPARED|COMMIT|PREPARE)(?: (?:(?P<gid>gid \S.*?|\d+): )?)(?P<at>\d{4}-\d\d-\d\d [\d:.]+ \w+)"
+    r"\A(?P<kind>COMMIT_PREPARED|COMMIT|PREPARE)(?: (?:(?P<gid>gid .*|\d+): )?)(?P<at>\d{4}-\d\d-\d\d [\d:.]+ \w+)",
+    re.DOTALL,
 )
 _ABORTED = re.compile(r"\AABORT(?:_PREPARED (?:gid )?(\d+)\b)?")
 _NEXT_XID = re.compile(r"\ARUNNING_XACTS nextXid (\d+)|\bxid \d+:(\d+); oid")
 _SUBXIDS = re.compile(r"subxacts: ([\d ]+)")
 _MANY = re.compile(r"(?:ntuples: )?(\d+)(?: tuples)?")
 _MESSAGE = re.compile(
-    rf"tx:\s+(?P<xid>\d+), lsn: (?P<lsn>[0-9A-F]+/[0-9A-F]+), .*?desc: MESSAGE (?P<non>non-)?transactional, "
-    rf'prefix "{PREFIX}"; '
-    r"payload \(\d+ bytes\): (?P<bytes>[0-9A-F ]*)"
+    rf'{RECORD_HEAD}MESSAGE (?P<non>non-)?transactional, prefix "{PREFIX}"; '
+    r"payload \(\d+ bytes\): ?(?P<bytes>[0-9A-F ]*)\Z"
 )
 _BEGINNING = Lsn(0)
 _XIDS = 1 << 32
@@ -170,7 +172,7 @@ class DivergentLog:
         gid = match["gid"]
         if match["kind"] == "COMMIT_PREPARED" and gid is not None:
             xid = int(gid)
-        subxids = _subxids(desc)
+        subxids = _subxids(desc[match.end() :])
         prepared = self._prepared.pop(xid, None)
         name = gid.removeprefix("gid ") if match["kind"] == "PREPARE" and gid is not None else None
         if lsn < self.fork:
@@ -204,10 +206,10 @@ class DivergentLog:
 
 def mark_in(line: str) -> tuple[int, Lsn, Mark] | None:
     """The mark that a line of pg_waldump shows, with its xid and where it is; None: it shows none of ours."""
-    match = _MESSAGE.search(line)
+    match = _MESSAGE.match(line)
     if match is None or match["non"]:
         return None
-    mark = Mark.from_text(bytes.fromhex(match["bytes"]).decode(errors="replace"))
+    mark = Mark.from_text(_decode_payload(match["bytes"]))
     return None if mark is None else (int(match["xid"]), Lsn.parse(match["lsn"]), mark)
 
 
@@ -216,13 +218,18 @@ def own_token_in(line: str) -> tuple[int | None, str] | None:
 
     The xid is None for a message that belongs to no transaction.
     """
-    match = _MESSAGE.search(line)
+    match = _MESSAGE.match(line)
     if match is None:
         return None
-    text = bytes.fromhex(match["bytes"]).decode(errors="replace")
+    text = _decode_payload(match["bytes"])
     if not is_own_token(text) or Mark.from_text(text) is not None:
         return None
     return (None if match["non"] else int(match["xid"])), text
+
+
+def _decode_payload(digits: str) -> str:
+    """Decode a hexadecimal payload, which may have been cut off within a byte."""
+    return bytes.fromhex(digits[: (len(digits) + 1) // 3 * 3]).decode(errors="replace")
 
 
 def _subxids(desc: str) -> tuple[int, ...]:

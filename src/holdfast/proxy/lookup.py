@@ -53,8 +53,8 @@ class _Asker:
         own_name = {"application_name": _APPLICATION_NAME}
         self.server_parameters = {**build_parameters(), "user": user, "database": database, **own_name}
         if proxy.auth_query != type(proxy).model_fields["auth_query"].default:
-            for name in ("search_path", "row_security"):  # the operator's own query may rely on them
-                del self.server_parameters[name]
+            # The operator's query may use both. The database's owner must not be able to choose the path.
+            self.server_parameters |= {"search_path": "pg_catalog,public,pg_temp", "row_security": "on"}
         # No session's key has a name in it: so none can have left anything on these connections.
         self.pool: Pool = lane.pools.get(PoolKey(user, database, frozenset(own_name.items())))
 

@@ -40,10 +40,12 @@ def find_crashed_backend(log: str, postmaster_pid: int) -> BackendEvidence | Non
 
     ``log`` is the end of the server log, written with ``lc_messages = C``.
     """
+    # Any client can write such a line with RAISE LOG, or without a prefix by a newline in a user or database name.
+    has_prefix = f"[{postmaster_pid}]" in log
     for match in reversed(list(_CHILD_EXIT.finditer(log))):
         writer = _PREFIX_PID.search(match["prefix"])
-        if writer is not None and int(writer[1]) != postmaster_pid:
-            continue  # any client can write such a line with RAISE LOG
+        if has_prefix if writer is None else int(writer[1]) != postmaster_pid:
+            continue
         if match["signal"] == "6" and _STORAGE_PANIC.search(log, 0, match.start()):
             return None  # a full or failed disk aborts the next backend that writes
         if match["signal"] == "9" and not _POSTMASTER_SURVIVED.search(log, match.end()):

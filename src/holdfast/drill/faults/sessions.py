@@ -55,7 +55,7 @@ class ReadForLong(Action):
         scene.undo.append(hardship.close)
         await hardship.load(scene.cluster.write_dsn, large=False, progress=lambda text: None)
         await asyncio.sleep(0.5)
-        await hardship.read_for_long({node: await scene.cluster.direct_dsn(node) for node in scene.standbys})
+        await hardship.read_for_long({node: await scene.cluster.reader_dsn(node) for node in scene.standbys})
         # Versions that the load's own long transactions may still see are not removed the first time.
         await hardship.obstruct_replay(scene.cluster.write_dsn)
         await asyncio.sleep(2.0)

@@ -19,6 +19,7 @@ from holdfast.local.match.files import Progress
 from holdfast.local.match.lost_rows import LostRows, Where, digest_of, image_of
 from holdfast.local.match.seen import Seen
 from holdfast.model.errors import ConfigurationError, HoldfastError
+from holdfast.model.quoting import format_name
 from holdfast.postgres.keyed_rows import KeyedTable, databases
 
 ASKED_AT_ONCE = 1000
@@ -99,12 +100,13 @@ async def match(cluster: LocalCluster, request: Request, told: Told, tell: Tell)
     table = request.table or _only(lost.tables)
     node = register.leader.node
     there = await databases(cluster.superuser_dsn(node, "postgres"))
-    database = next((d for d in there if table.startswith(f"{d}.") and table.count(".") >= 2), None)
+    database = next((d for d in there if table.startswith(f"{format_name(d)}.") and table.count(".") >= 2), None)
     if database is None:
         raise ConfigurationError(
             f"--table {table}: it is named DATABASE.SCHEMA.TABLE; databases are {', '.join(there)}"
         )
-    async with KeyedTable.open(cluster.superuser_dsn(node, database), table.removeprefix(f"{database}.")) as keyed:
+    name = table.removeprefix(f"{format_name(database)}.")
+    async with KeyedTable.open(cluster.superuser_dsn(node, database), name) as keyed:
         terms = _terms(request, table, keyed)
         is_unique = await keyed.is_unique([pair.column for pair in request.keys])
         found = Matched(table, is_unique, missing, silent, lost.transactions)

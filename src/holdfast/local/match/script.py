@@ -19,8 +19,8 @@ _HEAD = """\
 -- {count} to bring back: {table} is in the ledger and was lost. Written by `holdfast lost match`.
 -- Holdfast runs none of this. Read it, take out what must not come back, and run it on the primary with psql, once.
 -- A transaction is here whole, with what it wrote to other tables and to rows that the ledger does not have.
--- A row that was inserted meanwhile under the same key stays as it is (INSERT 0 0); one that was changed or removed
--- meanwhile is left alone (UPDATE 0, DELETE 0): look at those yourself. Then match again.
+-- A row that was inserted meanwhile under the same key stays as it is; one that was changed or removed meanwhile is
+-- left alone. Each such statement prints a warning: look at those yourself. Then match again.
 """
 
 
@@ -50,7 +50,7 @@ def write_script(path: Path, matched: Matched) -> int:
 
 def _lines(matched: Matched) -> Iterator[str]:
     chosen = sorted(matched.selection.transactions)
-    yield _HEAD.format(count=plural(len(chosen), "transaction"), table=_one_line(matched.table))
+    yield _HEAD.format(count=plural(len(chosen), "transaction"), table=matched.table)
     by_account: dict[int, list[int]] = defaultdict(list)
     for number in chosen:
         by_account[id(matched.transactions[number].account)].append(number)
@@ -74,7 +74,3 @@ def _notes(matched: Matched, number: int) -> list[str]:
 def in_words(where: Where) -> str:
     """A lost transaction by its name: an id alone names nothing."""
     return f"xid {where.lost.xid} of {where.account.member.node} (epoch {where.account.timeline})"
-
-
-def _one_line(text: str) -> str:
-    return "".join(character if character.isprintable() else "?" for character in text)

@@ -15,7 +15,6 @@ from pathlib import Path
 from typing import Any
 
 import psycopg
-from psycopg.conninfo import make_conninfo
 
 from holdfast.model.errors import EnvironmentFault, PostgresError
 from holdfast.model.lsn import Lsn
@@ -26,6 +25,7 @@ from holdfast.postgres.layout import free_bytes
 from holdfast.postgres.process import Postmaster, kill_everything
 from holdfast.postgres.recovery_parameters import build_recovery_options
 from holdfast.postgres.salvage.trees import can_share_blocks, copy_tree, on_thread
+from holdfast.postgres.session import connect
 from holdfast.postgres.shared_memory import remove_shared_memory, shared_memory_left_in, shared_memory_of
 from holdfast.postgres.timelines import history_name, is_placeholder, segment_name, timelines_on_disk
 
@@ -35,11 +35,8 @@ _LEFT_OUT = frozenset(
     {"pg_wal", "pg_replslot", "pg_stat_tmp", "postmaster.pid", "postmaster.opts", "standby.signal", "recovery.signal"}
 )
 _POLL_S = 0.005
-SESSION = (
-    "-c datestyle=ISO,MDY -c intervalstyle=postgres -c timezone=UTC -c extra_float_digits=1 -c bytea_output=hex "
-    "-c search_path= -c lc_monetary=C -c statement_timeout=0 -c lock_timeout=100 -c jit=off"
-)
-"""As in the head of the script: what is printed here is read there. Only replay locks, and it waits for us."""
+_SESSION = {"lock_timeout": "100ms", "constraint_exclusion": "off"}
+"""Only replay locks, and it waits for us. Constraint exclusion would evaluate the functions in CHECK constraints."""
 
 _ISOLATED = {
     "listen_addresses": "", "unix_socket_permissions": "0700", "ssl": "off", "cluster_name": "holdfast_salvage",
@@ -65,7 +62,7 @@ class IsolatedCopy:
         self._data_dir = self._place / "data"
         self._socket_dir = instance.layout.socket_dir / "salvage"
         self._postmaster: Postmaster | None = None
-        self._sessions: dict[str, Connection] = {}
+        self._sessions: dict[tuple[str, str], Connection] = {}
         self._shown = Lsn(0)
 
     async def make(self, redo: Lsn, limit: Lsn) -> None:
@@ -123,16 +120,15 @@ class IsolatedCopy:
                 return
             await asyncio.sleep(_POLL_S)
 
-    async def connect(self, database: str) -> Connection:
+    async def connect(self, database: str, user: str = "postgres") -> Connection:
         """The session on a database, which prints values the way that a script can read them back."""
-        session = self._sessions.get(database)
+        session = self._sessions.get((database, user))
         if session is None or session.closed:
-            conninfo = make_conninfo(
-                "", host=str(self._socket_dir), port=self._instance.settings.port, user="postgres", dbname=database,
-                application_name="holdfast_salvage", options=SESSION, client_encoding="UTF8", gssencmode="disable",
+            session = self._sessions[database, user] = await connect(
+                "", _SESSION, major=self._instance.installation.major, host=str(self._socket_dir),
+                port=self._instance.settings.port, user=user, dbname=database, application_name="holdfast_salvage",
+                gssencmode="disable", prepare_threshold=None,
             )  # fmt: skip
-            session = await psycopg.AsyncConnection.connect(conninfo, autocommit=True, prepare_threshold=None)
-            self._sessions[database] = session
         return session
 
     async def promote(self) -> None:
@@ -169,7 +165,7 @@ class IsolatedCopy:
             if timeline <= self._timeline and not is_placeholder(source, timeline):
                 self._give(wal_dir / history_name(timeline), (source / history_name(timeline)).read_bytes())
         self._give(self._data_dir / "standby.signal", b"")
-        self._give(self._place / "hba.conf", b"local all postgres trust\n")
+        self._give(self._place / "hba.conf", b"local all all trust\n")
 
     def _give(self, path: Path, content: bytes) -> None:
         path.write_bytes(content)

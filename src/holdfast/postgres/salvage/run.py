@@ -22,6 +22,7 @@ import structlog
 from holdfast.model.errors import EnvironmentFault, PostgresError
 from holdfast.model.lost import SCRIPT, LostLog, LostTransaction, Salvage
 from holdfast.model.lsn import Lsn
+from holdfast.model.quoting import quote_literal
 from holdfast.model.rows import RowChange, Table
 from holdfast.postgres.control import ControlFile
 from holdfast.postgres.instance import Instance
@@ -29,8 +30,10 @@ from holdfast.postgres.layout import free_bytes
 from holdfast.postgres.rowwrites import ANYWHERE, Place
 from holdfast.postgres.salvage import script
 from holdfast.postgres.salvage.copy import IsolatedCopy
+from holdfast.postgres.salvage.preamble import build_preamble
 from holdfast.postgres.salvage.steps import Change, Changes, Step, net_changes, steps_of
 from holdfast.postgres.salvage.tables import Reader, Tuple
+from holdfast.postgres.session import DATABASE
 from holdfast.postgres.waldump import WRITES_MAX, DivergentLog
 
 _log = structlog.get_logger(__name__)
@@ -173,7 +176,7 @@ class _Salvage:
             gid = str(each.transaction.prepared_as)
             if gid in databases:
                 session = await self.copy.connect(databases[gid])
-                await session.execute(f"COMMIT PREPARED {script.literal(gid)}".encode())
+                await session.execute(f"COMMIT PREPARED {quote_literal(gid)}".encode())
         await self._write(prepared, befores)
 
     async def _befores(self, transactions: Sequence[Changes]) -> dict[Place, Tuple]:
@@ -190,8 +193,8 @@ class _Salvage:
                 place = change.after or change.before
                 assert place is not None
                 table = await self.reader.table(place)
-                if table is None and (name := self.reader.names.get(place.relation, "")).count("pg_catalog."):
-                    catalog.add(name.split(".", 1)[1])
+                if table is None and (name := self.reader.catalogs.get(place.relation)) is not None:
+                    catalog.add(name)
                 images = (image.change(table) for image in found.images(each, change))
                 changes += [image for image in images if image is not None]
             await asyncio.to_thread(self._write_files, each.transaction, changes, catalog - set(_STATISTICS))
@@ -215,10 +218,10 @@ class _Salvage:
                 for change in of_table:
                     self._keep(file, lost, change)
         with _append(self._directory / SCRIPT) as file:
-            database = changes[0].table.database if changes else self._database
-            if database is not None and database != self._database:
+            database = changes[0].table.database if changes else self._database or DATABASE
+            if database != self._database:
                 self._database = database
-                file.write(script.in_database(database))
+                self._room_bytes -= file.write(build_preamble(database))
             notes = [f"it also changed {', '.join(sorted(catalog))}"] if catalog else []
             for line in script.transaction(lost, changes, notes, has_ddl=bool(catalog)):
                 self._room_bytes -= file.write(f"{line}\n")
@@ -252,6 +255,7 @@ class _Salvage:
             *self.notes,
             *(f"{what} is not known any more, {count} times" for what, count in self.missing.items()),
             *(f"database {number} takes no sessions: its rows were not read" for number in self.reader.unreadable),
+            *(f"rows of {name} were not read: {reason}" for name, reason in self.reader.refused.items()),
         ]
 
 
@@ -307,7 +311,7 @@ def _article(kind: str) -> str:
 
 
 def _file_name(table: Table) -> str:
-    name = ".".join(quote(part, safe="") for part in (table.database, table.schema, table.name))
+    name = ".".join(quote(part, safe="").replace(".", "%2E") for part in (table.database, table.schema, table.name))
     if len(name) > _NAME_BYTES_MAX:
         name = f"{name[:_NAME_BYTES_MAX]}-{blake2b(name.encode(), digest_size=8).hexdigest()}"
     return f"{name}.jsonl"

@@ -9,13 +9,14 @@ from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
 import psycopg
-from psycopg import sql
 from psycopg.errors import LockNotAvailable
 
 from holdfast.model.errors import PostgresError
+from holdfast.model.quoting import format_name, quote_identifier
 from holdfast.model.rows import Column, Row, Table
 from holdfast.postgres.rowwrites import ANYWHERE, Place
 from holdfast.postgres.salvage.copy import Connection, IsolatedCopy
+from holdfast.postgres.session import message_of
 
 _ROWS_AT_ONCE = 200
 """Values may be large: so many rows are asked for at a time."""
@@ -31,7 +32,7 @@ SELECT c.oid::bigint, n.nspname, c.relname, coalesce(rn.nspname, n.nspname), coa
 """
 _COLUMNS = """
 SELECT a.attname, pg_catalog.format_type(a.atttypid, a.atttypmod), a.attgenerated <> '', a.attidentity = 'a',
-       k.typcategory IN ('S', 'N', 'B', 'D', 'T', 'I', 'E', 'R') OR EXISTS (
+       k.typcategory IN ('S', 'N', 'B', 'D', 'T', 'I', 'R') OR EXISTS (
          SELECT FROM pg_catalog.pg_operator o
           WHERE o.oprname = '=' AND o.oprnamespace = 'pg_catalog'::regnamespace
             AND o.oprleft = k.oid AND o.oprright = k.oid)
@@ -51,6 +52,32 @@ SELECT a.attname
                         ORDER BY indisprimary DESC LIMIT 1)
  ORDER BY k.place
 """
+# The planner evaluates parts of index and statistics expressions. The copy is a standby, where no function can be
+# created to contain that code (`holdfast.postgres.as_owner`), but it trusts every local login.
+_ACCESS = """
+SELECT n.nspname, c.relname, EXISTS (
+    SELECT FROM (SELECT 'pg_class'::regclass, indexrelid FROM pg_index WHERE indrelid = c.oid
+                 UNION ALL SELECT tableoid, oid FROM pg_statistic_ext WHERE stxrelid = c.oid) AS planned (class, id)
+      JOIN pg_depend d ON (d.classid, d.objid) = (class, id)
+      JOIN pg_roles author ON NOT author.rolsuper AND author.oid = CASE d.refclassid
+           WHEN 'pg_proc'::regclass THEN (SELECT proowner FROM pg_proc WHERE oid = d.refobjid)
+           WHEN 'pg_operator'::regclass THEN (SELECT oprowner FROM pg_operator WHERE oid = d.refobjid)
+           WHEN 'pg_type'::regclass THEN (SELECT typowner FROM pg_type WHERE oid = d.refobjid AND typtype <> 'e') END)
+  FROM pg_class c JOIN pg_namespace n ON n.oid = c.relnamespace
+ WHERE c.oid = pg_filenode_relation(%s, %s) AND c.relkind = 'r'
+"""
+"""A table's current name, and whether planning a query on it can run code of a role that is not a superuser."""
+_LOGIN = """
+SELECT r.rolname FROM pg_roles r, pg_class c
+ WHERE c.oid = pg_filenode_relation(%s, %s) AND r.rolcanlogin AND r.rolconnlimit <> 0
+   AND has_database_privilege(r.oid, current_database(), 'CONNECT')
+   AND has_schema_privilege(r.oid, c.relnamespace, 'USAGE') AND has_table_privilege(r.oid, c.oid, 'SELECT')
+   AND NOT has_function_privilege(r.oid, 'lo_export(oid, text)', 'EXECUTE')
+   AND NOT EXISTS (SELECT FROM pg_roles p WHERE pg_has_role(r.oid, p.oid, 'MEMBER') AND (p.rolsuper
+                   OR p.rolname IN ('pg_execute_server_program', 'pg_write_server_files', 'pg_read_server_files')))
+ ORDER BY r.oid <> c.relowner, NOT pg_has_role(r.oid, c.relowner, 'USAGE'), r.oid LIMIT 1
+"""
+"""A role that can read a table, but cannot reach the host from the copy; the owner if possible."""
 
 
 class Tuple(NamedTuple):
@@ -67,7 +94,6 @@ class _Relation:
     """What a filenode is now: ``table`` is None for what has no rows of users (catalog, TOAST)."""
 
     name: str
-    schema: str
     table: Table | None
 
 
@@ -79,6 +105,10 @@ class Reader:
     names: dict[str, str] = field(default_factory=dict)
     unreadable: set[str] = field(default_factory=set)
     """Databases that take no sessions."""
+    refused: dict[str, str] = field(default_factory=dict)
+    """Tables that could not be read without running their owner's code as the superuser, with the reason."""
+    catalogs: dict[str, str] = field(default_factory=dict)
+    """Names of the system catalogs among the relations, without the database."""
     _databases: dict[str, str] = field(default_factory=dict)
     _relations: dict[str, _Relation] = field(default_factory=dict)
 
@@ -97,12 +127,34 @@ class Reader:
             for wanted in by_relation.values():
                 relation = await self._relation(wanted[0])
                 if relation is not None and relation.table is not None:
-                    session = await self.copy.connect(relation.table.database)
                     with suppress(LockNotAvailable):  # by a transaction that ends only when more of the log is shown
-                        found += [t async for t in _read(session, relation, relation.table, wanted)]
+                        found += await self._read_table(relation.name, relation.table, wanted)
         except psycopg.Error as error:
             raise PostgresError(f"the copy for the salvage cannot be read: {str(error).strip()}") from error
         return found
+
+    async def _read_table(self, full_name: str, table: Table, places: list[Place]) -> list[Tuple]:
+        session = await self.copy.connect(table.database)
+        space, _, node = places[0].relation.split("/")
+        access = await (await session.execute(_ACCESS, (int(space), int(node)))).fetchone()
+        if access is None:
+            return []
+        *name, runs_user_code = access
+        if not runs_user_code:
+            return [t async for t in _read(session, quote_identifier(*name), table, places)]
+        login = await (await session.execute(_LOGIN, (int(space), int(node)))).fetchone()
+        if login is None:
+            self.refused[full_name] = "an index calls a user's function, and no unprivileged login role can read them"
+            return []
+        try:
+            session = await self.copy.connect(table.database, login[0])
+            async with session.transaction(force_rollback=True):
+                return [t async for t in _read(session, quote_identifier(*name), table, places)]
+        except LockNotAvailable:
+            raise
+        except psycopg.Error as error:  # user code must not end the salvage of other tables
+            self.refused[full_name] = f"as role {format_name(login[0])}: {message_of(error)}"
+            return []
 
     async def table(self, place: Place) -> Table | None:
         """The table that a place lies in; None if it is none of the users', or not there now."""
@@ -136,31 +188,27 @@ class Reader:
         if row is None:
             return None
         oid, schema, name, root_schema, root, is_users = row
-        full_name = f"{database}.{schema}.{name}"
+        full_name = format_name(database, schema, name)
         if not is_users:
-            return _Relation(full_name, schema, None)
+            if schema == "pg_catalog":
+                self.catalogs[place.relation] = format_name(schema, name)
+            return _Relation(full_name, None)
         columns = [Column(*found) for found in await (await session.execute(_COLUMNS, (oid,))).fetchall()]
         key = [found[0] for found in await (await session.execute(_KEY, (oid,))).fetchall()]
         is_partition = (root_schema, root) != (schema, name)
-        partition = f"{schema}.{name}" if is_partition else None
-        return _Relation(full_name, schema, Table(database, root_schema, root, tuple(columns), tuple(key), partition))
+        partition = format_name(schema, name) if is_partition else None
+        return _Relation(full_name, Table(database, root_schema, root, tuple(columns), tuple(key), partition))
 
 
-async def _read(session: Connection, relation: _Relation, table: Table, places: list[Place]) -> AsyncIterator[Tuple]:
-    name = relation.name.removeprefix(f"{table.database}.{relation.schema}.")
-    values = sql.SQL(", ").join(sql.Identifier(column.name) for column in table.columns)
-    comma = sql.SQL(", " if table.columns else "")
-    query = sql.SQL("SELECT ctid::text, xmin::text{}{} FROM ONLY {} WHERE ").format(
-        comma, values, sql.Identifier(relation.schema, name)
-    )
-    exact = [f"({p.block},{p.offset})" for p in places if p.offset != ANYWHERE]
-    for at in range(0, len(exact), _ROWS_AT_ONCE):
-        cursor = await session.execute(query + sql.SQL("ctid = ANY (%s::tid[])"), (exact[at : at + _ROWS_AT_ONCE],))
-        for found in _tuples(cursor, places[0].relation, table):
-            yield found
-    for block in [p.block for p in places if p.offset == ANYWHERE]:
-        bounds = (f"({block},0)", f"({block + 1},0)")
-        cursor = await session.execute(query + sql.SQL("ctid >= %s::tid AND ctid < %s::tid"), bounds)
+async def _read(session: Connection, name: str, table: Table, places: list[Place]) -> AsyncIterator[Tuple]:
+    values = ", ".join(["ctid", "xmin", *(quote_identifier(column.name) for column in table.columns)])
+    exact = [f'"({p.block},{p.offset})"' for p in places if p.offset != ANYWHERE]
+    conditions = [
+        f"ctid = ANY ('{{{','.join(exact[at : at + _ROWS_AT_ONCE])}}}')" for at in range(0, len(exact), _ROWS_AT_ONCE)
+    ]
+    conditions += [f"ctid >= '({p.block},0)' AND ctid < '({p.block + 1},0)'" for p in places if p.offset == ANYWHERE]
+    for condition in conditions:
+        cursor = await session.execute(f"SELECT {values} FROM ONLY {name} WHERE {condition}".encode())
         for found in _tuples(cursor, places[0].relation, table):
             yield found
 

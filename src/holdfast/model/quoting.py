@@ -1,0 +1,70 @@
+"""Quoting of names and values that database users choose, for SQL, psql scripts and terminals.
+
+No result contains a control character, so each stays on one line. The SQL forms do not depend on
+``standard_conforming_strings``.
+"""
+
+from __future__ import annotations
+
+import re
+from typing import Final
+
+_CONTROLS: Final = r"\x00-\x08\x0b-\x1f\x7f-\x9f\u2028-\u202e\u2066-\u2069"
+"""C0 and C1 controls except tab and newline, line separators, and characters that reorder bidirectional text."""
+_CONTROL: Final = re.compile(rf"[\t\n{_CONTROLS}]")
+_TERMINAL_CONTROL: Final = re.compile(rf"[{_CONTROLS}\ud800-\udfff]")
+_SHORT_ESCAPES: Final = {"\n": r"\n", "\r": r"\r", "\t": r"\t"}
+
+
+def quote_identifier(*parts: str) -> str:
+    """Return an SQL identifier, qualified if there are several parts."""
+    return ".".join(map(_quote_part, parts))
+
+
+def quote_literal(value: str | None) -> str:
+    """Return an SQL string constant, or NULL."""
+    if value is None:
+        return "NULL"
+    text = value.replace("'", "''")
+    escaped = _CONTROL.sub(_escape, text.replace("\\", "\\\\"))
+    return f"'{text}'" if escaped == text else f"E'{escaped}'"
+
+
+def quote_regclass(*parts: str) -> str:
+    """Return a string constant with a relation's name for ``regclass``, which does not accept ``U&`` identifiers."""
+    return quote_literal(".".join('"' + part.replace('"', '""') + '"' for part in parts))
+
+
+def quote_statement(statement: str) -> str:
+    """Return a statement as a dollar-quoted constant, which keeps its own quotes readable."""
+    number, tag = 0, "$$"
+    while tag in f"{statement}$":
+        number += 1
+        tag = f"$q{number}$"
+    return f"{tag}{statement}{tag}"
+
+
+def format_comment(text: str) -> str:
+    """Return an SQL comment of one line."""
+    return f"-- {_CONTROL.sub(_escape, text)}"
+
+
+def format_name(*parts: str) -> str:
+    """Return a dotted name for reports and options. Only parts that would make it ambiguous are quoted."""
+    return ".".join(_quote_part(p) if "." in p or '"' in p or _CONTROL.search(p) else p for p in parts)
+
+
+def escape_for_terminal(text: str) -> str:
+    """Replace everything but tab and newline that a terminal would interpret."""
+    return _TERMINAL_CONTROL.sub(_escape, text)
+
+
+def _quote_part(name: str) -> str:
+    text = name.replace('"', '""')
+    if _CONTROL.search(text) is None:
+        return f'"{text}"'
+    return 'U&"' + _CONTROL.sub(lambda found: f"\\{ord(found[0]):04x}", text.replace("\\", "\\\\")) + '"'
+
+
+def _escape(found: re.Match[str]) -> str:
+    return _SHORT_ESCAPES.get(found[0]) or f"\\u{ord(found[0]):04x}"

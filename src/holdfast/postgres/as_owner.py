@@ -1,0 +1,134 @@
+"""Reading of user tables with their owner's privileges, from a superuser connection to a primary or its standbys.
+
+Any query on a table can run its owner's code: the planner evaluates constant parts of index expressions. ``SET ROLE``
+does not contain that code, which could reset the role. A ``SECURITY DEFINER`` function does
+(docs/decisions/2026-12-25-user-code-runs-as-its-owner.md).
+"""
+
+from __future__ import annotations
+
+import itertools
+from collections.abc import Mapping
+from typing import Any, Final
+
+import psycopg
+
+from holdfast.model.errors import PostgresError
+from holdfast.model.quoting import format_name, quote_identifier, quote_literal, quote_regclass
+from holdfast.postgres.session import SUPERUSER_SETTINGS
+
+Connection = psycopg.AsyncConnection[tuple[Any, ...]]
+
+SETTINGS: Final[Mapping[str, str]] = {**SUPERUSER_SETTINGS, "synchronous_commit": "local"}
+"""Settings of the connections. They also need ``prepare_threshold=None``: user code can replace prepared statements."""
+_VIEWS_MAX: Final = 32
+
+_READER = """
+SELECT r.rolname, has_table_privilege(r.oid, c.oid, 'SELECT') AND has_schema_privilege(r.oid, c.relnamespace, 'USAGE')
+                  AND NOT (c.relrowsecurity AND (c.relforcerowsecurity OR o.rolsuper) AND NOT r.rolbypassrls)
+  FROM pg_class c JOIN pg_roles o ON o.oid = c.relowner
+  JOIN pg_roles r ON r.rolname = CASE WHEN o.rolsuper THEN 'pg_read_all_data' ELSE o.rolname END
+ WHERE c.oid = %s::oid
+"""
+"""The role that reads a table, and whether it can see all rows by itself."""
+_DIRECT = """
+CREATE FUNCTION pg_temp.{name}(name text, expected oid, query text) RETURNS SETOF text[]
+LANGUAGE plpgsql SECURITY DEFINER AS $$
+BEGIN
+    IF to_regclass(name)::oid IS DISTINCT FROM expected THEN
+        RAISE 'table % was renamed or dropped', name;
+    END IF;
+    RETURN QUERY EXECUTE query;
+END $$
+"""
+# The view supplies the superuser's access to the rows; functions still run as the caller. The function's body is
+# parsed at creation, because on a standby the role cannot look up names in the temporary schema.
+_THROUGH_VIEW = """
+CREATE TEMPORARY VIEW {name} (result) AS {query};
+GRANT SELECT ON pg_temp.{name} TO {role};
+CREATE FUNCTION pg_temp.{name}() RETURNS SETOF text[] LANGUAGE sql SECURITY DEFINER
+BEGIN ATOMIC SELECT result FROM pg_temp.{name}; END
+"""
+_HAND_OVER = "; REVOKE ALL ON FUNCTION pg_temp.{name} FROM PUBLIC; ALTER FUNCTION pg_temp.{name} OWNER TO {role}"
+
+
+def build_text(expression: str) -> str:
+    """Return SQL for a value as its type's output function prints it. A cast to text could be the user's own."""
+    return f'CASE WHEN pg_catalog.num_nulls({expression}) = 0 THEN pg_catalog.concat({expression}) END COLLATE "C"'
+
+
+class OwnerReader:
+    """Temporary functions on a primary through which queries run as the owner of their table.
+
+    Standbys can call them too, once they have replayed their creation. Methods raise psycopg.Error.
+    """
+
+    def __init__(self, primary: Connection) -> None:
+        self._primary = primary
+        self._names = (f"holdfast_read_{number}" for number in itertools.count())
+        self._role: str | None = None
+        self._direct: str | None = None
+        self._views: dict[str, str] = {}
+        """Names of a view and its function, by query."""
+        self._schema = ""
+
+    async def bind(self, oid: int, parts: tuple[str, str], query: str) -> str:
+        """Return the statement for `fetch_bound` that runs ``query``, which selects one column of type ``text[]``.
+
+        ``parts`` are the schema and name by which the query refers to table ``oid``. Raises PostgresError if the table
+        no longer has that name.
+        """
+        name, regclass = format_name(*parts), quote_regclass(*parts)
+        if query not in self._views:
+            found = await (await self._primary.execute(_READER, (oid,))).fetchone()
+            if found is None:
+                raise PostgresError(f"table {name} was dropped")
+            role, sees_all_rows = found
+            if role != self._role:
+                await self._switch_role(role)
+            if sees_all_rows:
+                self._direct = self._direct or await self._create(_DIRECT)
+                arguments = f"{regclass}::text, {oid:d}::oid, {quote_literal(query)}::text"
+                return f"SELECT * FROM {self._schema}.{self._direct}({arguments})"
+            await self.drop_views(keep=_VIEWS_MAX)
+            self._views[query] = await self._create(_THROUGH_VIEW, query)
+            cursor = await self._primary.execute(f"SELECT to_regclass({regclass})::oid = {oid:d}::oid".encode())
+            if await cursor.fetchone() != (True,):
+                await self.drop_views()
+                raise PostgresError(f"table {name} was renamed or dropped")
+        return f"SELECT * FROM {self._schema}.{self._views[query]}()"
+
+    async def drop_views(self, keep: int = 0) -> None:
+        """Drop all but the newest ``keep`` views. While a view exists, its table cannot be dropped without CASCADE."""
+        while len(self._views) > keep:
+            name = self._views.pop(next(iter(self._views)))
+            drop = f"DROP FUNCTION IF EXISTS pg_temp.{name}; DROP VIEW IF EXISTS pg_temp.{name}"
+            await self._primary.execute(drop.encode())
+
+    async def _switch_role(self, role: str) -> None:
+        """Drop the previous role's functions, which default privileges might allow the next role to call."""
+        await self.drop_views()
+        if self._direct is not None:
+            await self._primary.execute(f"DROP FUNCTION IF EXISTS pg_temp.{self._direct}".encode())
+        self._role, self._direct = role, None
+
+    async def _create(self, template: str, query: str = "") -> str:
+        assert self._role is not None
+        name = next(self._names)
+        statements = (template + _HAND_OVER).format(name=name, role=quote_identifier(self._role), query=query)
+        await self._primary.execute(statements.encode())
+        cursor = await self._primary.execute("SELECT pg_my_temp_schema()::regnamespace::text")
+        ((self._schema,),) = await cursor.fetchall()
+        return name
+
+
+async def fetch_bound(connection: Connection, statement: str) -> list[list[str | None]]:
+    """Run a statement from `OwnerReader.bind`, and roll back whatever user code changed. Raises psycopg.Error."""
+    try:
+        cursor = await connection.execute(f"BEGIN READ ONLY; {statement}; ROLLBACK".encode())
+    except psycopg.Error:
+        if not connection.closed:
+            await connection.execute("ROLLBACK")
+        raise
+    cursor.nextset()
+    return [values for (values,) in await cursor.fetchall()]
