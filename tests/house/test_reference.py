@@ -5,6 +5,9 @@ from __future__ import annotations
 import re
 import subprocess
 import sys
+from itertools import pairwise
+
+import pytest
 
 from tests.house.tree import ROOT
 
@@ -16,16 +19,19 @@ def test_pages_say_what_the_code_says() -> None:
     assert done.returncode == 0, f"run: python tools/reference.py\n{done.stdout}{done.stderr}"
 
 
-def test_every_trap_of_a_rejoin_names_tests_that_exist() -> None:
-    table = [line for line in (ROOT / "docs" / "rejoin.md").read_text().splitlines() if line.startswith("| ")]
-    rows = [line.strip("| ").split(" | ") for line in table[2:]]
+@pytest.mark.parametrize("page", ["rejoin.md", "guarantees.md"])
+def test_every_table_row_cites_existing_tests(page: str) -> None:
+    lines = (ROOT / "docs" / page).read_text().splitlines()
+    rows = [
+        line for line, following in pairwise([*lines, ""]) if line.startswith("| ") and "---" not in line + following
+    ]
     assert rows
     defined = {
         name
         for path in (ROOT / "tests").rglob("test_*.py")
         for name in re.findall(r"^(?:async )?def (test_\w+)", path.read_text(), re.MULTILINE)
     }
-    for trap, _, tests in rows:
-        named = re.findall(r"`(test_\w+)`", tests)
-        assert named, trap
-        assert set(named) <= defined, trap
+    for row in rows:
+        cited = set(re.findall(r"`(test_\w+)`", row))
+        assert cited, row
+        assert cited <= defined, row
