@@ -84,6 +84,35 @@ WAYS = [
     ("", "select set_config('my.tenant', lower('A'), false)"),
     ("", ENTER + "select enter(); drop function enter"),
     ("", f"create table t as select {SET}"),
+    (f"create view v as select {SET}", "select table_to_xml('v', true, true, '')"),
+    (f"create view v as select {SET}", "select schema_to_xml('state', true, true, '')"),
+    (f"create view v as select {SET}; create view w as select table_to_xml('v', true, true, '')", "table w"),
+    ("", f"select ts_rewrite('a', $$ select {SET}::tsquery, 'b'::tsquery $$)"),
+]
+# Commands whose effect depends on the spelling of a name or on earlier commands, and the parameter that they affect.
+COMMANDS = [
+    (["set local.tenant = a"], "local.tenant"),
+    (["set transaction.tenant = a"], "transaction.tenant"),
+    (["set session.a = a", "set session.b = b", "reset session.a"], "session.b"),
+    (["set role app", "reset session.a"], "role"),
+    (["set search_path = a", "set schema.tenant = a"], "search_path"),
+    (["set role app", "reset session_authorization"], "role"),
+    (["set sort_mem = '7MB'", "reset work_mem"], "work_mem"),
+    (["set xml option document", "reset xmloption"], "xmloption"),
+    *(
+        (
+            [
+                "set session characteristics as transaction isolation level repeatable read read only, deferrable",
+                "reset default_transaction_read_only",
+            ],
+            f"default_transaction_{mode}",
+        )
+        for mode in ("isolation", "read_only", "deferrable")
+    ),
+    (["set datestyle = 'SQL, DMY'", "set datestyle = ISO"], "datestyle"),
+    (["set standard_conforming_strings = off", r"set my.a = 'a\\b'", "set standard_conforming_strings = on"], "my.a"),
+    (["set client_encoding = latin1", "set my.a = 'é'", "set client_encoding = utf8"], "my.a"),
+    (["update state.tuning set setting = '7000' where name = 'work_mem'"], "work_mem"),
 ]
 # A function body that pins the session, the statement that releases it, and a word of the error after a failover.
 PINS = [
@@ -163,6 +192,21 @@ async def test_indirect_setting_follows_its_client_only(pooled: Cluster, lasting
 
 
 @with_oldest_and_newest
+async def test_commands_have_the_effect_of_a_direct_session(pooled: Cluster, lasting: Server, connect: Connect) -> None:
+    install(lasting, "create view tuning as select name, setting from pg_settings")
+    for commands, name in COMMANDS:
+        owner, other = await connect(), await connect()
+        show = f"select coalesce(current_setting('{name}', true), '')"
+        initial = await fetch(other, show)
+        async with owner.transaction():  # on one server connection, so PostgreSQL alone determines the value
+            for command in commands:
+                await owner.execute(command)
+            expected = await fetch(owner, show)
+        assert count_idle(pooled) == 1, commands
+        assert (await fetch(other, show), await fetch(owner, show)) == (initial, expected), commands
+
+
+@with_oldest_and_newest
 async def test_connection_is_pinned_until_state_is_gone(pooled: Cluster, lasting: Server, connect: Connect) -> None:
     client = await connect()
     for body, release, _ in PINS:
@@ -189,6 +233,14 @@ async def test_state_from_arguments_or_search_path_pins(pooled: Cluster, lasting
         assert count_idle(pooled) == 0, statements
         await client.execute("discard all")
         assert count_idle(pooled) == 1, statements
+
+
+@with_oldest_and_newest
+async def test_aggregate_over_set_config_pins(pooled: Cluster, lasting: Server, connect: Connect) -> None:
+    install(lasting, "create aggregate enter(text, bool) (sfunc = set_config, stype = text, initcond = 'my.tenant')")
+    client = await connect()
+    await client.execute("select enter('a', false)")
+    assert count_idle(pooled) == 0
 
 
 async def test_sequence_value_of_another_client_is_not_returned(

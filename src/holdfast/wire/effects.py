@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from enum import StrEnum
 from typing import Final
@@ -59,28 +59,70 @@ class Effect:
         return self.verb in TRANSACTIONAL and self.pin is not Pin.ADVISORY_LOCK
 
 
+_KEYS: Final = {
+    "session_authorization": "session authorization",
+    "sort_mem": "work_mem",
+    "vacuum_mem": "maintenance_work_mem",
+}
+"""Keys of the parameters that have a second name."""
+_KEYS_BY_KEYWORD: Final = {
+    ("time", "zone"): "timezone",
+    ("xml", "option"): "xmloption",
+}
+_TRANSACTION_MODES: Final = {
+    ("level", "serializable"): ("default_transaction_isolation", "serializable"),
+    ("repeatable", "read"): ("default_transaction_isolation", "repeatable read"),
+    ("read", "committed"): ("default_transaction_isolation", "read committed"),
+    ("read", "uncommitted"): ("default_transaction_isolation", "read uncommitted"),
+    ("read", "only"): ("default_transaction_read_only", "on"),
+    ("read", "write"): ("default_transaction_read_only", "off"),
+}
+
+
 def _set(statement: Statement) -> list[Effect]:
-    first = 2 if statement.word(1) == "session" else 1
-    word = statement.word(first)
+    first = 2 if _get_keyword(statement, 1) == "session" else 1
+    word = _get_keyword(statement, first)
     if word in ("local", "transaction", "constraints"):
         return []
-    if word == "characteristics":  # one may be about isolation, another about access
-        return [Effect(Verb.SET, statement.text.lower(), statement.text)]
-    if word == "authorization":
-        return [Effect(Verb.SET, "session authorization", statement.text)]
-    if word == "time" and statement.word(first + 1) == "zone":
-        return [Effect(Verb.SET, "timezone", statement.text)]
-    if word == "schema":
-        return [Effect(Verb.SET, "search_path", statement.text)]
-    if word == "names":
-        return [Effect(Verb.SET, "client_encoding", statement.text)]
-    key = _dotted_name(statement, first)
+    if word == "characteristics":
+        return list(_set_characteristics(statement))
+    if word == "session" and statement.word(first + 1) == "authorization":
+        word = "authorization"
+    special = {"authorization": "session authorization", "schema": "search_path", "names": "client_encoding"}
+    key = special.get(word) or _KEYS_BY_KEYWORD.get((word, statement.word(first + 1))) or _dotted_name(statement, first)
     if key == "seed":  # to replay it would restart the sequence of random numbers
         return [Effect(Verb.PIN, pin=Pin.UNNAMED_SETTING)]
-    if statement.has_word("from"):  # FROM CURRENT: the pin makes the proxy ask the server for the value
+    if statement.has_word("from") or _depends_on_settings(key, statement.text):
+        # The pin makes the proxy ask the server for the value.
         return [Effect(Verb.SET, key, statement.text), Effect(Verb.PIN, pin=Pin.SETTING)]
-    is_default = statement.word(len(statement.tokens) - 1) == "default" and word != "role"
+    is_default = statement.word(len(statement.tokens) - 1) == "default" and word not in ("role", "authorization")
     return [Effect(Verb.RESET, key) if is_default else Effect(Verb.SET, key, statement.text)]
+
+
+def _depends_on_settings(key: str, text: str) -> bool:
+    """Return whether a SET command may yield another value when it is replayed with other settings.
+
+    ``DateStyle`` keeps the part that is not given. Literals depend on ``standard_conforming_strings`` and
+    ``client_encoding``.
+    """
+    return key == "datestyle" or "\\" in text or not text.isascii()
+
+
+def _set_characteristics(statement: Statement) -> Iterator[Effect]:
+    """Translate SET SESSION CHARACTERISTICS to the parameters that it sets, so that RESET finds them."""
+    for index in range(1, len(statement.tokens)):
+        before, word = statement.word(index - 1), statement.word(index)
+        mode = _TRANSACTION_MODES.get((before, word))
+        if word == "deferrable":
+            mode = ("default_transaction_deferrable", "off" if before == "not" else "on")
+        if mode is not None:
+            yield Effect(Verb.SET, mode[0], f"SET {mode[0]} = '{mode[1]}'")
+
+
+def _get_keyword(statement: Statement, index: int) -> str:
+    """Return the word at ``index``, or an empty string if it is the prefix of a name such as ``session.user_id``."""
+    is_prefix = index + 1 < len(statement.tokens) and statement.tokens[index + 1] == (Kind.SIGN, ".")
+    return "" if is_prefix else statement.word(index)
 
 
 def _dotted_name(statement: Statement, index: int) -> str:
@@ -88,11 +130,11 @@ def _dotted_name(statement: Statement, index: int) -> str:
     while index + 1 < len(statement.tokens) and statement.tokens[index + 1] == (Kind.SIGN, "."):
         index += 2
         name += "." + statement.name(index).lower()
-    return name
+    return _KEYS.get(name, name)
 
 
 def _reset(statement: Statement) -> list[Effect]:
-    word = statement.word(1)
+    word = _get_keyword(statement, 1)
     if word == "all":
         return [Effect(Verb.RESET_ALL)]
     if word == "session":
@@ -204,7 +246,7 @@ def _set_config(tokens: Sequence[Token], values: Sequence[bytes | None]) -> Effe
         return unknown
     quoted = [part.replace("\\", "\\\\").replace("'", "''") for part in (name, value)]
     text = f"select pg_catalog.set_config(E'{quoted[0]}', E'{quoted[1]}', false)"
-    return Effect(Verb.SET, name.lower(), text)
+    return Effect(Verb.SET, _KEYS.get(name.lower(), name.lower()), text)
 
 
 def _literal(argument: Sequence[Token], values: Sequence[bytes | None]) -> str | None:

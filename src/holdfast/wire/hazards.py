@@ -58,6 +58,12 @@ _COMMAND: Final = re.compile(
 )
 _LASTING: Final = re.compile(rb"pg_(?:try_)?advisory_(?:un)?lock|\bwith\s++hold\b|\bupdate\s[\s\w.\"]{0,20}pg_settings")
 _TEMPORARY: Final = re.compile(rb"\b(?:create|replace|local|global|into)\s++temp(?:orary)?\s|\bpg_temp\"?\s*+\.")
+_QUERY_FUNCTIONS: Final = (
+    b"ts_rewrite",
+    *(b"%b_to_xml%b" % (of, end) for of in (b"table", b"schema", b"database") for end in (b"", b"_and_xmlschema")),
+)
+"""Built-in functions that read relations which the statement names in a string, or not at all."""
+_RUNS_QUERY: Final = re.compile(rb'\b(?:%b)"?\s*+\(' % b"|".join(_QUERY_FUNCTIONS))
 _SETS_SEED: Final = re.compile(rb'\bsetseed"?\s*+\(')
 _SET_CONFIG: Final = re.compile(rb'\bset_config"?\s*+\(')
 _SET_LISTED: Final = re.compile(  # as pg_dump does; the server can list these parameters
@@ -77,6 +83,7 @@ _NOTABLE: Final = frozenset(
         *(b"pg_advisory_lock", b"pg_try_advisory_lock", b"pg_advisory_lock_shared", b"pg_try_advisory_lock_shared"),
         *(b"pg_advisory_unlock", b"pg_advisory_unlock_shared", b"pg_advisory_unlock_all", b"function", b"procedure"),
         b"setseed",
+        *_QUERY_FUNCTIONS,
     )
 )
 _UNICODE_NAME: Final = re.compile(rb'[uU]&"')
@@ -120,7 +127,9 @@ def _scan_calls(code: bytes, settings: set[bytes]) -> Risk:
     """Rate the use of built-in functions in lower-case code, and add the parameters it sets to ``settings``."""
     if _SETS_SEED.search(code):
         return Risk.OPAQUE
-    risk = Risk.LIKELY if _LASTING.search(code) else Risk.NONE
+    risk = Risk.POSSIBLE if _RUNS_QUERY.search(code) else Risk.NONE
+    if _LASTING.search(code):
+        risk = Risk.LIKELY
     for call in _SET_CONFIG.finditer(code):
         arguments = list(_split_arguments(code, call.end()))
         if len(arguments) == 3 and _TRUE.fullmatch(arguments[2]):

@@ -54,13 +54,16 @@ would set ``client_min_messages``, which a configuration reload changes without 
 DEFINITIONS_SQL: Final = """/* holdfast: catalog definitions */
 WITH builtin AS (
   SELECT oid, prosrc, proname || '(' AS call FROM pg_proc WHERE oid < 16384
-    AND proname ~ '^(set_config|setseed|pg_(try_)?advisory_(un)?lock|query_to_xml|ts_stat$)'
+    AND (proname ~ '^(set_config|setseed|pg_(try_)?advisory_(un)?lock|ts_(stat|rewrite)$)'
+      OR proname ~ '^(query|table|schema|database)_to_xml')
 ), pattern AS (SELECT 'funcid (' || string_agg(oid::text, '|') || ') ' FROM builtin
 ), objects (class, oid, key, body) AS MATERIALIZED (SELECT * FROM (
   SELECT p.tableoid, p.oid, proname || '(', concat_ws(';',
       CASE WHEN lanname = 'internal' THEN (SELECT min(call) FROM builtin b WHERE b.prosrc = p.prosrc)
            WHEN lanname <> 'c' THEN prosrc
            WHEN provolatile = 'v' AND proname ~ '(^|_)(re)?set(_|$)' THEN 'reset' END,
+      CASE WHEN prokind = 'a' THEN (SELECT min(call) FROM pg_aggregate JOIN builtin b
+        ON b.oid IN (aggtransfn, aggfinalfn, aggmtransfn, aggminvtransfn, aggmfinalfn) WHERE aggfnoid = p.oid) END,
       CASE WHEN prosqlbody::text ~ (TABLE pattern) THEN pg_get_function_sqlbody(p.oid) END,
       CASE WHEN proargdefaults::text ~ (TABLE pattern) THEN pg_get_expr(proargdefaults, 0) END)
     FROM pg_proc p JOIN pg_language l ON l.oid = prolang
@@ -99,6 +102,8 @@ SELECT convert_to(key, getdatabaseencoding()), convert_to(used, getdatabaseencod
        convert_to(body, getdatabaseencoding()) FROM (
   SELECT key, '', body FROM objects WHERE body <> ''
   UNION ALL SELECT 'holdfast_call_' || oid || '(', key, '' FROM objects WHERE class = 'pg_proc'::regclass
+  UNION ALL SELECT relname || '=', '', 'update pg_settings' FROM pg_rewrite r JOIN pg_class c ON c.oid = ev_class
+    WHERE r.oid >= 16384 AND strpos(ev_action::text, ':relid ' || 'pg_settings'::regclass::oid || ' ') > 0
   UNION ALL SELECT DISTINCT key, used, '' FROM uses
   UNION ALL SELECT DISTINCT CASE WHEN key ~ '[(=]$' THEN key ELSE key || '=' END, used || '=', '' FROM uses
     WHERE refclassid = 'pg_class'::regclass AND classid IN ('pg_rewrite'::regclass, 'pg_proc'::regclass)
