@@ -38,7 +38,7 @@ _TO_WORDS: Final = bytes(byte if byte in _LETTERS else 32 for byte in range(256)
 _WRITES: Final = frozenset((b"insert", b"update", b"delete", b"merge", b"copy", b"truncate", b"alter"))
 _CALL: Final = re.compile(rb'\b(\w++)"?\s*+\(|\.\s*+"?(\w++)')  # t.f is a call of f(t)
 _COMMENT_OR_QUOTE: Final = re.compile(
-    r"""--[^\n\r]*+|/\*|\be'(?:[^'\\]++|\\.|'')*+'|'[^']*+'|"[^"\n]*+"|(?<![\w$])\$(?:[a-z_]\w*+)?\$""", re.DOTALL
+    r"""--[^\n\r]*+|/\*|\be'(?>(?:[^'\\]++|\\.|'')*)'|'[^']*+'|"[^"\n]*+"|(?<![\w$])\$(?:[a-z_]\w*+)?\$""", re.DOTALL
 )
 _QUOTE_DEPTH_MAX: Final = 8
 _STRING: Final = re.compile(rb"'[^']*+'")
@@ -54,7 +54,7 @@ _QUOTED_COMMAND: Final = re.compile(
 _COMMAND: Final = re.compile(
     rb"""(?:\A|;|\b(?:begin|then|else|loop)\b|(?P<joined>\|\|\s*+e?)?(?P<quoted>['$]|\("++))\s*+"""
     rb"(?P<verb>set|reset|listen|unlisten|prepare|deallocate|discard)\b\s*+(?>(?:session\s++)?)"
-    rb"""(?=(?P<name>(?:[\w"\x80-\xff]++|\s*+\.\s*+)*+)(?P<next>.?))"""
+    rb"""(?=(?P<name>(?>(?:[\w"\x80-\xff]++|\s*+\.\s*+)*))(?P<next>.?))"""
 )
 _LASTING: Final = re.compile(rb"pg_(?:try_)?advisory_(?:un)?lock|\bwith\s++hold\b|\bupdate\s[\s\w.\"]{0,20}pg_settings")
 _TEMPORARY: Final = re.compile(rb"\b(?:create|replace|local|global|into)\s++temp(?:orary)?\s|\bpg_temp\"?\s*+\.")
