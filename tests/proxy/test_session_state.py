@@ -112,6 +112,7 @@ COMMANDS = [
     (["set datestyle = 'SQL, DMY'", "set datestyle = ISO"], "datestyle"),
     (["set standard_conforming_strings = off", r"set my.a = 'a\\b'", "set standard_conforming_strings = on"], "my.a"),
     (["set client_encoding = latin1", "set my.a = 'é'", "set client_encoding = utf8"], "my.a"),
+    (["set client_encoding = latin1", "select set_config('my.a', 'é', false)", "set client_encoding = utf8"], "my.a"),
     (["update state.tuning set setting = '7000' where name = 'work_mem'"], "work_mem"),
 ]
 # A function body that pins the session, the statement that releases it, and a word of the error after a failover.

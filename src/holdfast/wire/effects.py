@@ -218,6 +218,8 @@ def _select(statement: Statement, values: Sequence[bytes | None] = ()) -> list[E
             continue
         if token.text == "set_config":
             effects.append(_set_config(statement.tokens[index + 2 :], values))
+            if not effects[-1].sql.isascii():  # the replayed value would depend on client_encoding
+                effects.append(Effect(Verb.PIN, pin=Pin.SETTING))
         elif token.text == "pg_advisory_unlock_all":
             effects.append(Effect(Verb.UNPIN, pin=Pin.ADVISORY_LOCK))
         elif token.text.startswith(("pg_advisory_lock", "pg_try_advisory_lock")):
