@@ -32,42 +32,42 @@ from rich.table import Table
 
 from holdfast.local.bringup import temporary_cluster
 from holdfast.local.cluster import LocalCluster
-from holdfast.local.orders import order
-from holdfast.local.processes import postmaster_of
-from holdfast.model.capture import Capture, Kind, State
-from holdfast.model.register import Phase, Register
+from holdfast.local.orders import send_request
+from holdfast.local.processes import find_postmaster
+from holdfast.model.capture import CaptureFileKind, CaptureManifest, CaptureState
+from holdfast.model.register import ClusterState, EpochPhase
 from holdfast.postgres.capture.keep import read_captures
 
-ADDED_MS_MAX = 50
-MEMORY_BYTES_MAX = 150_000_000
-WAIT_S = 3600.0
+MAX_ADDED_STALL_MS = 50
+MAX_MEMORY_BYTES = 150_000_000
+TIMEOUT_S = 3600.0
 PAUSE_S = 0.005
-STALL_BEGINS_S = 1.0
+STALL_WINDOW_S = 1.0
 """A write that began so soon after the kill, or before it, has waited for the failover."""
-LOG_OF_ONE_MIB = b"INSERT INTO changed SELECT repeat('x', 940) FROM generate_series(1, 1024)"
+ONE_MIB_WAL_SQL = b"INSERT INTO changed SELECT repeat('x', 940) FROM generate_series(1, 1024)"
 
 
 @dataclass(frozen=True, slots=True)
-class Round:
+class CaptureRound:
     """One failover. ``taken_bytes`` and ``captured_ms`` are 0 where captures are off."""
 
     captures: bool
     stall_ms: float
     """From the kill to the first write of the new primary."""
-    later_ms: float
+    max_later_wait_ms: float
     """The longest wait of a write after that, while the node is captured, accounted for and rewound."""
-    back_s: float
+    rejoin_s: float
     agent_peak_bytes: int
-    taken_bytes: int = 0
+    captured_bytes: int = 0
     divergent_bytes: int = 0
-    captured_ms: int = 0
-    begun_ms: int = 0
+    capture_duration_ms: int = 0
+    capture_delay_ms: int = 0
     """From the kill until the capture begins: later than the stall ends, it has no part in it."""
-    is_whole: bool = True
+    is_complete: bool = True
 
 
 @dataclass(frozen=True, slots=True)
-class Killed:
+class InterruptedCaptureResult:
     """What became of a capture whose agent was killed half-way."""
 
     files_before: int
@@ -76,22 +76,22 @@ class Killed:
     notes: tuple[str, ...]
 
     @property
-    def is_told(self) -> bool:
+    def is_resumed_or_reported(self) -> bool:
         """Whether it was resumed to its end, or says that it was not."""
-        return (self.state == State.COMPLETE and self.attempts > 1) or self.state == State.INTERRUPTED
+        return (self.state == CaptureState.COMPLETE and self.attempts > 1) or self.state == CaptureState.INTERRUPTED
 
 
-class Writer:
+class StallWriter:
     """Writes rows without a pause to speak of, and remembers the waits around a kill."""
 
     def __init__(self, dsn: str) -> None:
         self._dsn = dsn
         self._killed_s: float | None = None
-        self.stall_ms = self.later_ms = 0.0
+        self.stall_ms = self.max_later_wait_ms = 0.0
 
-    def is_killed(self) -> None:
+    def record_kill(self) -> None:
         """The primary is killed now."""
-        self._killed_s, self.stall_ms, self.later_ms = time.monotonic(), 0.0, 0.0
+        self._killed_s, self.stall_ms, self.max_later_wait_ms = time.monotonic(), 0.0, 0.0
 
     async def run(self) -> None:
         """For ever; a broken connection is made again, and its time counts."""
@@ -102,89 +102,95 @@ class Writer:
                     while True:
                         await connection.execute("INSERT INTO written VALUES (1)")
                         now_s = time.monotonic()
-                        self._note(last_s, now_s)
+                        self._record(last_s, now_s)
                         await asyncio.sleep(PAUSE_S)
                         last_s = time.monotonic()
             await asyncio.sleep(PAUSE_S)
 
-    def _note(self, began_s: float, ended_s: float) -> None:
+    def _record(self, began_s: float, ended_s: float) -> None:
         if self._killed_s is None or ended_s < self._killed_s:
             return
         waited_ms = (ended_s - began_s) * 1000
-        if began_s < self._killed_s + STALL_BEGINS_S:
+        if began_s < self._killed_s + STALL_WINDOW_S:
             self.stall_ms = max(self.stall_ms, waited_ms)
         else:
-            self.later_ms = max(self.later_ms, waited_ms)
+            self.max_later_wait_ms = max(self.max_later_wait_ms, waited_ms)
 
 
-async def register_of(cluster: LocalCluster) -> Register:
+async def require_cluster_state(cluster: LocalCluster) -> ClusterState:
     """The register; ends the program if there is none."""
-    register = await cluster.register()
-    if register is None:
+    cluster_state = await cluster.read_cluster_state()
+    if cluster_state is None:
         sys.exit("the cluster has no register")
-    return register
+    return cluster_state
 
 
-async def one_round(cluster: LocalCluster, log_mib: int, *, captures: bool) -> Round:
+async def run_round(cluster: LocalCluster, wal_mib: int, *, captures: bool) -> CaptureRound:
     """Kill the primary with log that nobody else has, and wait until it is back."""
-    await order(cluster, "/policy", {"capture_wait_s": int(WAIT_S) if captures else 0})
-    agents = agents_of(cluster)
+    await send_request(cluster, "/policy", {"capture_timeout_s": int(TIMEOUT_S) if captures else 0})
+    agents = find_agents(cluster)
     for agent in agents.values():
-        await forget_peak(agent)
-    writer = Writer(cluster.write_dsn)
-    writing = asyncio.create_task(writer.run())
+        await reset_peak_rss(agent)
+    writer = StallWriter(cluster.write_dsn)
+    writer_task = asyncio.create_task(writer.run())
     await asyncio.sleep(1.0)
-    killed_s, old, epoch = await lose_primary(cluster, log_mib, writer)
+    killed_s, old_primary, epoch = await kill_diverged_primary(cluster, wal_mib, writer)
     killed_at_ms = round((time.time() - (time.monotonic() - killed_s)) * 1000)
-    if not await cluster.wait_until_whole(WAIT_S):
-        sys.exit(f"{old} did not come back")
+    if not await cluster.wait_until_healthy(TIMEOUT_S):
+        sys.exit(f"{old_primary} did not come back")
     back_s = time.monotonic() - killed_s
-    writing.cancel()
-    await asyncio.gather(writing, return_exceptions=True)
-    peak = max(peak_bytes(agent) for agent in agents.values())
-    made = Round(captures, round(writer.stall_ms, 1), round(writer.later_ms, 1), round(back_s, 2), peak)
-    one = await capture_of(cluster, old, epoch)
+    writer_task.cancel()
+    await asyncio.gather(writer_task, return_exceptions=True)
+    peak = max(read_peak_rss_bytes(agent) for agent in agents.values())
+    result = CaptureRound(
+        captures, round(writer.stall_ms, 1), round(writer.max_later_wait_ms, 1), round(back_s, 2), peak
+    )
+    capture = await find_capture(cluster, old_primary, epoch)
     if not captures:
-        return made
-    if one is None:
-        return replace(made, is_whole=False)
-    divergent_bytes = sum(f.size_bytes for f in one.files if f.kind is Kind.DIVERGENT_LOG)
-    took_ms = (one.ended_at_ms or one.begun_at_ms) - one.begun_at_ms
+        return result
+    if capture is None:
+        return replace(result, is_complete=False)
+    divergent_bytes = sum(f.size_bytes for f in capture.files if f.kind is CaptureFileKind.DIVERGENT_WAL)
+    duration_ms = (capture.ended_at_ms or capture.started_at_ms) - capture.started_at_ms
     return replace(
-        made,
-        taken_bytes=one.size_bytes,
+        result,
+        captured_bytes=capture.size_bytes,
         divergent_bytes=divergent_bytes,
-        captured_ms=took_ms,
-        begun_ms=one.begun_at_ms - killed_at_ms,
-        is_whole=one.is_ended and not one.lacking,
+        capture_duration_ms=duration_ms,
+        capture_delay_ms=capture.started_at_ms - killed_at_ms,
+        is_complete=capture.is_finished and not capture.missing_items,
     )
 
 
-async def lose_primary(cluster: LocalCluster, log_mib: int, writer: Writer | None) -> tuple[float, str, int]:
+async def kill_diverged_primary(
+    cluster: LocalCluster, wal_mib: int, writer: StallWriter | None
+) -> tuple[float, str, int]:
     """Kill the primary with so much log that nobody else has; returns when, which, and the epoch that serves then."""
-    before = await register_of(cluster)
-    old = before.committed.leader.node
-    found = postmaster_of(cluster.layout.data_dir(old))
-    if found is None:
-        sys.exit(f"{old} does not run")
-    server, agent = psutil.Process(found.pid), agents_of(cluster)[old]
-    async with await psycopg.AsyncConnection.connect(cluster.superuser_dsn(old, "app"), autocommit=True) as session:
+    before = await require_cluster_state(cluster)
+    old_primary = before.committed.leader.node
+    postmaster = find_postmaster(cluster.layout.data_dir(old_primary))
+    if postmaster is None:
+        sys.exit(f"{old_primary} does not run")
+    server, agent = psutil.Process(postmaster.pid), find_agents(cluster)[old_primary]
+    async with await psycopg.AsyncConnection.connect(
+        cluster.superuser_dsn(old_primary, "app"), autocommit=True
+    ) as session:
         senders = [sender for sender in server.children() if is_walsender(sender)]
         for sender in senders:
             sender.suspend()
-        for _ in range(log_mib):
-            await session.execute(LOG_OF_ONE_MIB)
+        for _ in range(wal_mib):
+            await session.execute(ONE_MIB_WAL_SQL)
         agent.suspend()  # else it leads again: its log is the longest
         if writer is not None:
-            writer.is_killed()
+            writer.record_kill()
         killed_s = time.monotonic()
         for process in (server, *server.children(recursive=True)):
             with suppress(psutil.NoSuchProcess):
                 process.kill()
-    while (now := await register_of(cluster)).phase is not Phase.SERVING or now.epoch == before.epoch:  # noqa: ASYNC110
+    while (now := await require_cluster_state(cluster)).phase is not EpochPhase.SERVING or now.epoch == before.epoch:  # noqa: ASYNC110
         await asyncio.sleep(PAUSE_S)
     agent.resume()
-    return killed_s, old, now.epoch
+    return killed_s, old_primary, now.epoch
 
 
 def is_walsender(process: psutil.Process) -> bool:
@@ -194,32 +200,32 @@ def is_walsender(process: psutil.Process) -> bool:
     return False
 
 
-async def killed_half_way(cluster: LocalCluster, log_mib: int) -> Killed:
+async def interrupt_capture(cluster: LocalCluster, wal_mib: int) -> InterruptedCaptureResult:
     """Kill the agent when half of the divergent log is taken, and see what it says of the capture when it is back."""
-    await order(cluster, "/policy", {"capture_wait_s": int(WAIT_S)})
-    _, old, epoch = await lose_primary(cluster, log_mib, None)
-    half_bytes = log_mib * 2**20 / 2
+    await send_request(cluster, "/policy", {"capture_timeout_s": int(TIMEOUT_S)})
+    _, old_primary, epoch = await kill_diverged_primary(cluster, wal_mib, None)
+    half_bytes = wal_mib * 2**20 / 2
     while True:
-        one = await capture_of(cluster, old, epoch)
-        if one is not None and (one.is_ended or one.size_bytes > half_bytes):
+        capture = await find_capture(cluster, old_primary, epoch)
+        if capture is not None and (capture.is_finished or capture.size_bytes > half_bytes):
             break
         await asyncio.sleep(PAUSE_S)
-    before = one
-    agents_of(cluster)[old].kill()
-    if before.is_ended:
+    before = capture
+    find_agents(cluster)[old_primary].kill()
+    if before.is_finished:
         sys.exit("the capture ended before its agent could be killed: use a larger --log-gib")
-    if not await cluster.wait_until_whole(WAIT_S):
-        sys.exit(f"{old} did not come back")
-    after = await capture_of(cluster, old, epoch)
+    if not await cluster.wait_until_healthy(TIMEOUT_S):
+        sys.exit(f"{old_primary} did not come back")
+    after = await find_capture(cluster, old_primary, epoch)
     if after is None:
-        return Killed(len(before.files), "gone", 0, ())
-    return Killed(len(before.files), after.state, after.attempts, after.notes)
+        return InterruptedCaptureResult(len(before.files), "gone", 0, ())
+    return InterruptedCaptureResult(len(before.files), after.state, after.attempts, after.notes)
 
 
-async def capture_of(cluster: LocalCluster, node: str, epoch: int) -> Capture | None:
+async def find_capture(cluster: LocalCluster, node: str, epoch: int) -> CaptureManifest | None:
     """What was taken of a node that an epoch replaced."""
-    found = await asyncio.to_thread(read_captures, captures_dir(cluster, node), node)
-    return next((capture for capture in found if capture.epoch == epoch), None)
+    captures = await asyncio.to_thread(read_captures, captures_dir(cluster, node), node)
+    return next((capture for capture in captures if capture.epoch == epoch), None)
 
 
 def captures_dir(cluster: LocalCluster, node: str) -> Path:
@@ -227,38 +233,38 @@ def captures_dir(cluster: LocalCluster, node: str) -> Path:
     return cluster.layout.node(node) / "state" / "captures"
 
 
-def agents_of(cluster: LocalCluster) -> dict[str, psutil.Process]:
+def find_agents(cluster: LocalCluster) -> dict[str, psutil.Process]:
     """The agents, by node; ends the program if one does not run."""
-    found = {}
+    agents = {}
     for node in cluster.nodes:
-        process = cluster.state().processes[node].process
+        process = cluster.read_supervisor_state().processes[node].process
         if process is None:
             sys.exit(f"the agent of {node} does not run")
-        found[node] = psutil.Process(process.pid)
-    return found
+        agents[node] = psutil.Process(process.pid)
+    return agents
 
 
-def make_room(cluster: LocalCluster) -> None:
+def remove_artifacts(cluster: LocalCluster) -> None:
     """Remove what a round left beside the data: the next one needs its place."""
     for node in cluster.nodes:
         for directory in (captures_dir(cluster, node), cluster.layout.node(node) / "state" / "evidence"):
             shutil.rmtree(directory, ignore_errors=True)
 
 
-async def forget_peak(process: psutil.Process) -> None:
+async def reset_peak_rss(process: psutil.Process) -> None:
     """Begin to measure the peak anew (proc(5), clear_refs)."""
     await asyncio.to_thread(Path(f"/proc/{process.pid}/clear_refs").write_text, "5")
 
 
-def peak_bytes(process: psutil.Process) -> int:
+def read_peak_rss_bytes(process: psutil.Process) -> int:
     """The largest resident set since then."""
     lines = Path(f"/proc/{process.pid}/status").read_text().splitlines()
     return next(int(line.split()[1]) * 1024 for line in lines if line.startswith("VmHWM:"))
 
 
-async def fill(cluster: LocalCluster, data_mib: int) -> None:
+async def create_tables(cluster: LocalCluster, data_mib: int) -> None:
     """Make the tables."""
-    leader = (await register_of(cluster)).committed.leader.node
+    leader = (await require_cluster_state(cluster)).committed.leader.node
     async with await psycopg.AsyncConnection.connect(cluster.superuser_dsn(leader, "app"), autocommit=True) as session:
         await session.execute("CREATE TABLE written (n int)")
         await session.execute("GRANT ALL ON written TO app")
@@ -272,49 +278,51 @@ async def fill(cluster: LocalCluster, data_mib: int) -> None:
             )
 
 
-def show(rounds: list[Round], killed: Killed, console: Console) -> float:
+def print_results(rounds: list[CaptureRound], killed: InterruptedCaptureResult, console: Console) -> float:
     """Print the rounds; returns how much captures add to the median stall, in milliseconds."""
     table = Table(
         "captures", "stall", "later", "back after", "agents' peak", "captured", "of it divergent", "begun after", "in"
     )
     for r in rounds:
         table.add_row(
-            "on" if r.captures else "off", f"{r.stall_ms:.0f} ms", f"{r.later_ms:.0f} ms", f"{r.back_s:.1f} s",
+            "on" if r.captures else "off", f"{r.stall_ms:.0f} ms", f"{r.max_later_wait_ms:.0f} ms", f"{r.rejoin_s:.1f} s",
             f"{r.agent_peak_bytes / 1e6:.0f} MB",
-            f"{r.taken_bytes / 2**20:.0f} MiB", f"{r.divergent_bytes / 2**20:.0f} MiB",
-            f"{r.begun_ms} ms" if r.captures else "", f"{r.captured_ms} ms",
+            f"{r.captured_bytes / 2**20:.0f} MiB", f"{r.divergent_bytes / 2**20:.0f} MiB",
+            f"{r.capture_delay_ms} ms" if r.captures else "", f"{r.capture_duration_ms} ms",
         )  # fmt: skip
     console.print(table)
     on, off = (statistics.median(r.stall_ms for r in rounds if r.captures is on) for on in (True, False))
-    late = sum(r.begun_ms > r.stall_ms for r in rounds if r.captures)
+    late = sum(r.capture_delay_ms > r.stall_ms for r in rounds if r.captures)
     console.print(f"{late} of {sum(r.captures for r in rounds)} captures began when the stall was over")
-    later = [statistics.median(r.later_ms for r in rounds if r.captures is on) for on in (True, False)]
+    later = [statistics.median(r.max_later_wait_ms for r in rounds if r.captures is on) for on in (True, False)]
     console.print(f"median write stall: {on:.0f} ms with captures, {off:.0f} ms without: ratio {on / off:.3f}")
     console.print(f"captures add {on - off:.0f} ms to it")
     console.print(f"median of the longest wait after it: {later[0]:.0f} ms with captures, {later[1]:.0f} ms without")
-    said = f"; {'; '.join(killed.notes)}" if killed.notes else ""
+    notes = f"; {'; '.join(killed.notes)}" if killed.notes else ""
     console.print(
-        f"agent killed after {killed.files_before} files: {killed.state} after {killed.attempts} attempts{said}"
+        f"agent killed after {killed.files_before} files: {killed.state} after {killed.attempts} attempts{notes}"
     )
     return on - off
 
 
-async def measure(cluster: LocalCluster, arguments: argparse.Namespace, console: Console) -> tuple[list[Round], Killed]:
+async def measure(
+    cluster: LocalCluster, arguments: argparse.Namespace, console: Console
+) -> tuple[list[CaptureRound], InterruptedCaptureResult]:
     """All rounds, and the one in which the agent is killed."""
-    log_mib = max(1, round(arguments.log_gib * 1024))
-    await order(cluster, "/policy", {"durability": "asynchronous", "maximum_lag_bytes": 1 << 40})
-    await cluster.wait_until_whole(WAIT_S)
-    await fill(cluster, max(1, round(arguments.data_gib * 1024)))
+    wal_mib = max(1, round(arguments.log_gib * 1024))
+    await send_request(cluster, "/policy", {"durability": "asynchronous", "max_failover_lag_bytes": 1 << 40})
+    await cluster.wait_until_healthy(TIMEOUT_S)
+    await create_tables(cluster, max(1, round(arguments.data_gib * 1024)))
     rounds = []
     for number in range(arguments.rounds):
         for captures in (False, True) if number % 2 == 0 else (True, False):
             console.print(f"  round {number + 1}, captures {'on' if captures else 'off'}")
-            await cluster.wait_until_whole(WAIT_S)
-            rounds.append(await one_round(cluster, log_mib, captures=captures))
+            await cluster.wait_until_healthy(TIMEOUT_S)
+            rounds.append(await run_round(cluster, wal_mib, captures=captures))
             console.print(f"  {rounds[-1]}")
-            await asyncio.to_thread(make_room, cluster)
+            await asyncio.to_thread(remove_artifacts, cluster)
     console.print("  the agent is killed half-way")
-    return rounds, await killed_half_way(cluster, log_mib)
+    return rounds, await interrupt_capture(cluster, wal_mib)
 
 
 async def main() -> None:
@@ -328,13 +336,18 @@ async def main() -> None:
     console = Console(stderr=True)
     async with temporary_cluster(nodes=3, progress=lambda step: console.print(f"  {step}")) as cluster:
         rounds, killed = await measure(cluster, arguments, console)
-    added_ms = show(rounds, killed, Console())
+    added_ms = print_results(rounds, killed, Console())
     if arguments.json:
-        found = {"rounds": [asdict(r) for r in rounds], "killed": asdict(killed), "added_ms": round(added_ms, 1)}
-        arguments.json.write_text(json.dumps(found, indent=2))
+        results = {"rounds": [asdict(r) for r in rounds], "killed": asdict(killed), "added_ms": round(added_ms, 1)}
+        arguments.json.write_text(json.dumps(results, indent=2))
     peak = max(r.agent_peak_bytes for r in rounds)
-    is_good = added_ms < ADDED_MS_MAX and peak < MEMORY_BYTES_MAX and all(r.is_whole for r in rounds) and killed.is_told
-    sys.exit(0 if is_good else 1)
+    passed = (
+        added_ms < MAX_ADDED_STALL_MS
+        and peak < MAX_MEMORY_BYTES
+        and all(r.is_complete for r in rounds)
+        and killed.is_resumed_or_reported
+    )
+    sys.exit(0 if passed else 1)
 
 
 if __name__ == "__main__":

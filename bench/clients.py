@@ -21,13 +21,13 @@ from pathlib import Path
 
 import peers
 import psycopg
-from cells import PLAIN
-from outcomes import Comparison, Outcomes, compare, known_differences
-from poolers import SOURCES, Starter
-from poolers import Place as PoolerPlace
+from cells import INTERPRETED
+from outcomes import SuiteComparison, SuiteResults, compare, load_known_differences
+from poolers import SOURCES, PoolerLauncher
+from poolers import PoolerEnvironment as PoolerPlace
 from rich.console import Console
 from rich.table import Table
-from suite import Place, Server, Suite
+from suite import ClientSuite, SuitePaths, SuiteTarget
 from suites import SUITES
 
 from holdfast.local.bringup import temporary_cluster
@@ -36,10 +36,10 @@ from holdfast.local.layout import LOOPBACK
 
 ROLE = "suite"
 PARAMETERS = {"max_connections": "300", "max_prepared_transactions": "20"}
-PATIENCE_S = 60.0
+TIMEOUT_S = 60.0
 
 
-def parse() -> argparse.Namespace:
+def parse_args() -> argparse.Namespace:
     """The command line."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("suites", nargs="+", metavar="CLIENT", help=f"all, or of {', '.join(SUITES)}")
@@ -48,10 +48,10 @@ def parse() -> argparse.Namespace:
     parser.add_argument("--cache", type=Path, default=peers.cache_directory() / "clients", help="[%(default)s]")
     parser.add_argument("--words", type=int, default=600, help="characters to print of each failure [600]")
     parser.add_argument("--json", type=Path, help="write what was found there")
-    given = sys.argv[1:]
-    cut = given.index("--") if "--" in given else len(given)
-    options = parser.parse_args(given[:cut])
-    options.arguments = given[cut + 1 :]
+    argv = sys.argv[1:]
+    separator = argv.index("--") if "--" in argv else len(argv)
+    options = parser.parse_args(argv[:separator])
+    options.arguments = argv[separator + 1 :]
     options.suites = list(SUITES) if options.suites == ["all"] else options.suites
     for name in options.suites:
         if name not in SUITES:
@@ -61,7 +61,7 @@ def parse() -> argparse.Namespace:
     return options
 
 
-def fresh_database(cluster: LocalCluster, primary: str, name: str, suite: Suite) -> None:
+def recreate_database(cluster: LocalCluster, primary: str, name: str, suite: ClientSuite) -> None:
     """One for one run."""
     with psycopg.connect(cluster.superuser_dsn(primary, "postgres"), autocommit=True) as connection:
         connection.execute(f"DROP DATABASE IF EXISTS {name} WITH (FORCE)".encode())
@@ -72,7 +72,7 @@ def fresh_database(cluster: LocalCluster, primary: str, name: str, suite: Suite)
             connection.execute(statement.encode())
 
 
-def make_role(cluster: LocalCluster, primary: str) -> str:
+def create_role(cluster: LocalCluster, primary: str) -> str:
     """A superuser who may log in on both ways; returns its password."""
     password = secrets.token_hex(16)  # without capitals: a test of SQLAlchemy's takes them for gaps to be filled
     with psycopg.connect(cluster.superuser_dsn(primary, "postgres"), autocommit=True) as connection:
@@ -83,75 +83,77 @@ def make_role(cluster: LocalCluster, primary: str) -> str:
     return password
 
 
-def show(name: str, suite: Suite, found: Comparison, words: int, console: Console) -> None:
+def print_results(name: str, suite: ClientSuite, comparison: SuiteComparison, max_chars: int, console: Console) -> None:
     """What one suite found."""
-    why, _ = known_differences(name)
+    reasons, _ = load_known_differences(name)
     table = Table(title=f"{name} {suite.version}", show_header=False, title_justify="left")
     table.add_column(justify="right")
     table.add_column()
-    table.add_row(str(found.passed), "passed through the proxy")
-    table.add_row(str(found.skipped), "skipped by the suite itself")
-    table.add_row(str(len(found.elsewhere)), "failed on PostgreSQL itself as well")
-    for reason, names in found.by_nature.items():
-        table.add_row(str(len(names)), f"failed: {why[reason]}")
-    table.add_row(str(len(found.failed)), "failed, and should not")
+    table.add_row(str(comparison.passed), "passed through the proxy")
+    table.add_row(str(comparison.skipped), "skipped by the suite itself")
+    table.add_row(str(len(comparison.failed_directly)), "failed on PostgreSQL itself as well")
+    for reason, names in comparison.known_failures.items():
+        table.add_row(str(len(names)), f"failed: {reasons[reason]}")
+    table.add_row(str(len(comparison.failed)), "failed, and should not")
     console.print(table)
-    for test, said in found.failed.items():
-        console.print(f"\n--- {test}\n{said[-words:].strip()}", markup=False, highlight=False)
+    for test, output in comparison.failed.items():
+        console.print(f"\n--- {test}\n{output[-max_chars:].strip()}", markup=False, highlight=False)
 
 
 async def main() -> None:
     """Make the cluster, run, compare."""
-    options = parse()
+    options = parse_args()
     console = Console(stderr=True)
     options.cache.mkdir(parents=True, exist_ok=True)
-    found: dict[str, Comparison] = {}
+    comparisons: dict[str, SuiteComparison] = {}
     with tempfile.TemporaryDirectory(prefix="holdfast-bench-") as directory:
         scratch = Path(directory)
         async with temporary_cluster(
             nodes=3, progress=lambda step: console.print(f"  {step}"), parameters=PARAMETERS
         ) as cluster:
-            register = await cluster.register()
-            if register is None or register.leader is None:
+            cluster_state = await cluster.read_cluster_state()
+            if cluster_state is None or cluster_state.leader is None:
                 raise SystemExit("the cluster does not serve")
-            primary = register.leader.node
-            password = await asyncio.to_thread(make_role, cluster, primary)
-            shared = PoolerPlace(cluster, 0, scratch, None, options.pool_size, options.pool_size, 1000)
-            starter = Starter(shared, {}, {PLAIN: SOURCES})
+            primary = cluster_state.leader.node
+            password = await asyncio.to_thread(create_role, cluster, primary)
+            pooler_env = PoolerPlace(cluster, 0, scratch, None, options.pool_size, options.pool_size, 1000)
+            launcher = PoolerLauncher(pooler_env, {}, {INTERPRETED: SOURCES})
             try:
-                pooler = await asyncio.to_thread(starter.start, PLAIN, options.pooling)
+                pooler = await asyncio.to_thread(launcher.start, INTERPRETED, options.pooling)
                 ports = {"direct": cluster.file.ports.nodes[primary].postgres, "proxied": pooler.port}
-                place = Place(options.cache.resolve(), scratch, Path(cluster.file.postgresql.path))
+                paths = SuitePaths(options.cache.resolve(), scratch, Path(cluster.file.postgresql.path))
                 for name in options.suites:
                     suite = SUITES[name]
                     console.print(f"  {name}: sources and packages")
-                    await asyncio.to_thread(suite.prepare, place)
-                    outcomes: dict[str, Outcomes] = {}
-                    for way, port in ports.items():
-                        database = f"{name.replace('-', '_')}_{way}"
-                        await asyncio.to_thread(fresh_database, cluster, primary, database, suite)
-                        console.print(f"  {name}: {way}")
-                        server = Server(LOOPBACK, port, ROLE, password, database)
-                        outcomes[way] = await asyncio.to_thread(suite.run, place, server, options.arguments)
-                    found[name] = compare(outcomes["direct"], outcomes["proxied"], known_differences(name)[1])
+                    await asyncio.to_thread(suite.prepare, paths)
+                    outcomes: dict[str, SuiteResults] = {}
+                    for route, port in ports.items():
+                        database = f"{name.replace('-', '_')}_{route}"
+                        await asyncio.to_thread(recreate_database, cluster, primary, database, suite)
+                        console.print(f"  {name}: {route}")
+                        server = SuiteTarget(LOOPBACK, port, ROLE, password, database)
+                        outcomes[route] = await asyncio.to_thread(suite.run, paths, server, options.arguments)
+                    comparisons[name] = compare(
+                        outcomes["direct"], outcomes["proxied"], load_known_differences(name)[1]
+                    )
             finally:
-                await asyncio.to_thread(starter.stop)
-    for name, comparison in found.items():
-        show(name, SUITES[name], comparison, options.words, Console())
+                await asyncio.to_thread(launcher.stop)
+    for name, comparison in comparisons.items():
+        print_results(name, SUITES[name], comparison, options.words, Console())
     if options.json:
         counts = {
             name: {
                 "version": SUITES[name].version,
-                "passed": one.passed,
-                "skipped": one.skipped,
-                "failed_directly": one.elsewhere,
-                "by_nature": one.by_nature,
-                "failed": list(one.failed),
+                "passed": result.passed,
+                "skipped": result.skipped,
+                "failed_directly": result.failed_directly,
+                "by_nature": result.known_failures,
+                "failed": list(result.failed),
             }
-            for name, one in found.items()
+            for name, result in comparisons.items()
         }
         options.json.write_text(json.dumps(counts, indent=2) + "\n")
-    sys.exit(1 if any(one.failed for one in found.values()) else 0)
+    sys.exit(1 if any(result.failed for result in comparisons.values()) else 0)
 
 
 if __name__ == "__main__":

@@ -19,11 +19,11 @@ PACKAGES = (
 )
 """Of Debian: the programs, and those libraries that a small installation lacks."""
 SYSTEM = Path("/")
-_PLACES = ("usr/local/sbin", "usr/sbin", "usr/bin", "sbin")
+_BIN_DIRS = ("usr/local/sbin", "usr/sbin", "usr/bin", "sbin")
 
 
 @dataclass(frozen=True, slots=True)
-class Program:
+class PeerProgram:
     """One that can be run, and with what in its environment."""
 
     path: Path
@@ -31,9 +31,9 @@ class Program:
 
     def version(self) -> str:
         """What it says of itself, first line."""
-        done = subprocess.run([self.path, "-v" if self.path.name == "haproxy" else "--version"], capture_output=True,
+        result = subprocess.run([self.path, "-v" if self.path.name == "haproxy" else "--version"], capture_output=True,
                               text=True, env={**os.environ, **self.environment})  # fmt: skip
-        return (done.stdout or done.stderr).splitlines()[0]
+        return (result.stdout or result.stderr).splitlines()[0]
 
 
 def cache_directory() -> Path:
@@ -47,7 +47,7 @@ def fetch(cache: Path) -> None:
     Raises SystemExit if apt-get or dpkg is not there or fails.
     """
     root = cache / "root"
-    if all(_in(root, name) is not None for name in PROGRAMS):
+    if all(_find_under(root, name) is not None for name in PROGRAMS):
         return
     cache.mkdir(parents=True, exist_ok=True)
     _run(["apt-get", "download", *PACKAGES], cache)
@@ -55,31 +55,33 @@ def fetch(cache: Path) -> None:
         _run(["dpkg", "-x", str(package), str(root)], cache)
 
 
-def find(name: str, cache: Path) -> Program | None:
+def find(name: str, cache: Path) -> PeerProgram | None:
     """A program of `PROGRAMS`: what was fetched, else what is on PATH."""
     root = cache / "root"
-    fetched = _in(root, name)
+    fetched = _find_under(root, name)
     if fetched is not None:
         libraries = sorted({str(path.parent) for path in (root / "usr/lib").rglob("lib*.so.*")})
-        return Program(fetched, {"LD_LIBRARY_PATH": os.pathsep.join(libraries)})
+        return PeerProgram(fetched, {"LD_LIBRARY_PATH": os.pathsep.join(libraries)})
     # What is in sbin may not be on an ordinary user's PATH.
-    found = shutil.which(name) or shutil.which(name, path=os.pathsep.join(str(SYSTEM / place) for place in _PLACES))
-    return Program(Path(found)) if found else None
+    executable = shutil.which(name) or shutil.which(
+        name, path=os.pathsep.join(str(SYSTEM / bin_dir) for bin_dir in _BIN_DIRS)
+    )
+    return PeerProgram(Path(executable)) if executable else None
 
 
-def missing(name: str) -> str:
+def format_missing_hint(name: str) -> str:
     """What to do about a program that is not there."""
     return f"without {name}: it is not on PATH; install the package {name}, or run with --fetch (Debian)"
 
 
-def _in(root: Path, name: str) -> Path | None:
-    return next((path for place in _PLACES if (path := root / place / name).exists()), None)
+def _find_under(root: Path, name: str) -> Path | None:
+    return next((path for bin_dir in _BIN_DIRS if (path := root / bin_dir / name).exists()), None)
 
 
 def _run(command: list[str], directory: Path) -> None:
     try:
-        done = subprocess.run(command, cwd=directory, capture_output=True, text=True)
+        result = subprocess.run(command, cwd=directory, capture_output=True, text=True)
     except OSError as error:
         raise SystemExit(f"--fetch needs {command[0]}: {error}; install pgbouncer and haproxy instead") from error
-    if done.returncode != 0:
-        raise SystemExit(f"--fetch: {' '.join(command)} failed:\n{done.stderr.strip()}")
+    if result.returncode != 0:
+        raise SystemExit(f"--fetch: {' '.join(command)} failed:\n{result.stderr.strip()}")

@@ -27,7 +27,7 @@ class Pgbench:
 
     def run(self, port: int, *arguments: str) -> str:
         """What it printed; raises SystemExit if it fails."""
-        done = subprocess.run(
+        result = subprocess.run(
             self.command(port, *arguments),
             capture_output=True,
             text=True,
@@ -35,6 +35,6 @@ class Pgbench:
             cwd=self._scratch,
             check=False,
         )
-        if done.returncode != 0:
-            raise SystemExit(f"pgbench failed: {done.stderr.strip()}")
-        return done.stdout
+        if result.returncode != 0:
+            raise SystemExit(f"pgbench failed: {result.stderr.strip()}")
+        return result.stdout

@@ -5,29 +5,29 @@ from __future__ import annotations
 from collections.abc import Iterator
 from dataclasses import dataclass
 
-from cells import UNPOOLED, Cell
+from cells import UNPOOLED, BenchCase
 
 
 @dataclass(frozen=True, slots=True)
-class Plan:
+class BenchPlan:
     """What is measured."""
 
-    cells: list[Cell]
+    cases: list[BenchCase]
     poolers: list[str]
     rounds: int
-    sessions_max: int
+    max_sessions: int
 
-    def has(self, cell: Cell, pooler: str) -> bool:
+    def supports(self, case: BenchCase, pooler: str) -> bool:
         """Whether this one takes that load."""
         is_without_pool = pooler in UNPOOLED
-        needs_sessions = is_without_pool or cell.pooling == "session"
-        return not (is_without_pool and cell.tls) and not (needs_sessions and cell.clients > self.sessions_max)
+        needs_sessions = is_without_pool or case.pooling == "session"
+        return not (is_without_pool and case.tls) and not (needs_sessions and case.clients > self.max_sessions)
 
-    def runs(self) -> Iterator[tuple[int, Cell, list[str]]]:
+    def runs(self) -> Iterator[tuple[int, BenchCase, list[str]]]:
         """Round, load, and the poolers that have it by turns, in the order in which they begin."""
-        for turn in range(self.rounds):
-            first = turn % len(self.poolers)
-            for cell in self.cells:
-                poolers = [p for p in self.poolers[first:] + self.poolers[:first] if self.has(cell, p)]
+        for round_number in range(self.rounds):
+            first = round_number % len(self.poolers)
+            for case in self.cases:
+                poolers = [p for p in self.poolers[first:] + self.poolers[:first] if self.supports(case, p)]
                 if poolers:
-                    yield turn, cell, poolers
+                    yield round_number, case, poolers

@@ -33,80 +33,80 @@ from cells import (
     COMPILED,
     DIRECT,
     HAPROXY,
-    OURS,
+    HOLDFAST_BUILDS,
+    INTERPRETED,
     PGBOUNCER,
-    PLAIN,
     RELAY,
-    RING,
+    RELAY_URING,
     UNPOOLED,
-    Cell,
-    Line,
-    Memory,
-    Sample,
-    Summary,
-    lines_of,
+    BenchCase,
+    BenchRow,
+    BenchSample,
+    MedianRange,
+    MemorySample,
+    build_rows,
 )
-from cells import as_json as figures_of
-from load import SCRIPTS, Load, idle_memory, make_certificate
-from plan import Plan
-from poolers import Place, Starter, compiled_relay, copied_sources
+from cells import to_json as figures_of
+from load import SCRIPTS, PgbenchLoad, make_certificate, measure_idle_memory
+from plan import BenchPlan
+from poolers import PoolerEnvironment, PoolerLauncher, compile_relay, copy_sources
 from rich.console import Console
 from rich.table import Table
 
 from holdfast.local.bringup import temporary_cluster
 
 MODES = ("simple", "extended", "prepared")
-USUAL = (PGBOUNCER, COMPILED, PLAIN, HAPROXY)
-POOLERS = (*USUAL, RELAY, RING, DIRECT)
+DEFAULT_POOLERS = (PGBOUNCER, COMPILED, INTERPRETED, HAPROXY)
+POOLERS = (*DEFAULT_POOLERS, RELAY, RELAY_URING, DIRECT)
 POOLING = ("transaction", "session")
-SWITCH = ("off", "on")
+ON_OFF = ("off", "on")
 SPARE_CONNECTIONS = 60
 """For the cluster itself, and for the pools of shared connections."""
 
 
-def cells_of(arguments: argparse.Namespace) -> list[Cell]:
+def build_cases(arguments: argparse.Namespace) -> list[BenchCase]:
     """The loads that were asked for, in the order of asking."""
-    found = []
+    cases = []
     for script in arguments.scripts:
         for mode in arguments.modes:
             pooling = "session" if mode == "prepared" and not arguments.pooling else arguments.pooling
             for clients in arguments.clients:
                 for tls in arguments.tls:
-                    found.append(Cell(script, mode, clients, tls == "on", pooling or "transaction"))
-    return found
+                    cases.append(BenchCase(script, mode, clients, tls == "on", pooling or "transaction"))
+    return cases
 
 
-def show(lines: list[Line], memory: list[Memory], console: Console) -> None:
+def print_results(lines: list[BenchRow], memory: list[MemorySample], console: Console) -> None:
     """One line for each load and pooler."""
     table = Table("load", "through", "tps", "ratio", "p50 ms", "p99 ms", "ratio", "CPU µs", "ratio")
-    last: Cell | None = None
+    last: BenchCase | None = None
     for line in lines:
-        cell = line.cell
-        name = f"{cell.script} {cell.mode} {cell.clients}{' TLS' if cell.tls else ''} ({cell.pooling})"
+        case = line.case
+        name = f"{case.script} {case.mode} {case.clients}{' TLS' if case.tls else ''} ({case.pooling})"
         table.add_row(
-            name if cell != last else "",
+            name if case != last else "",
             line.pooler,
             f"{line.tps:,.0f}",
-            ratio_text(line.tps_ratio),
+            format_ratio(line.tps_ratio),
             f"{line.p50_ms:.2f}",
             f"{line.p99_ms:.2f}",
-            ratio_text(line.p99_ratio),
+            format_ratio(line.p99_ratio),
             f"{line.cpu_us:.1f}",
-            ratio_text(line.cpu_ratio),
+            format_ratio(line.cpu_ratio),
         )
-        last = cell
+        last = case
     console.print(table)
     for entry in memory:
         tls = " with TLS" if entry.tls else ""
-        console.print(f"{entry.pooler}: {entry.bytes_each / 1024:.1f} KiB for an idle connection{tls}")
+        console.print(f"{entry.pooler}: {entry.bytes_per_connection / 1024:.1f} KiB for an idle connection{tls}")
 
 
-def ratio_text(ratio: Summary | None) -> str:
+def format_ratio(ratio: MedianRange | None) -> str:
     """``median (lowest–highest)``."""
     return "–" if ratio is None else f"{ratio.median:.2f} ({ratio.low:.2f}–{ratio.high:.2f})"
 
 
-def available(arguments: argparse.Namespace, scratch: Path) -> tuple[dict[str, peers.Program], dict[str, Path]]:
+def find_poolers(arguments: argparse.Namespace, scratch: Path) -> tuple[dict[str, peers.PeerProgram], dict[str, Path]]:
     """The programs and the sources of those that can be measured; says what is missing."""
     if arguments.fetch:
         peers.fetch(arguments.cache)
@@ -115,29 +115,29 @@ def available(arguments: argparse.Namespace, scratch: Path) -> tuple[dict[str, p
         if name in peers.PROGRAMS:
             program = peers.find(name, arguments.cache)
             if program is None:
-                print(peers.missing(name), file=sys.stderr)
+                print(peers.format_missing_hint(name), file=sys.stderr)
             else:
                 print(f"{name}: {program.version()}", file=sys.stderr)
                 programs[name] = program
-        elif name in (RELAY, RING):
-            if (relay := compiled_relay(scratch)) is not None:
+        elif name in (RELAY, RELAY_URING):
+            if (relay := compile_relay(scratch)) is not None:
                 programs[name] = relay
-        elif name in OURS and (copy := copied_sources(name, scratch)) is not None:
+        elif name in HOLDFAST_BUILDS and (copy := copy_sources(name, scratch)) is not None:
             sources[name] = copy
     if BASELINE not in programs:
         print(f"without {BASELINE} there are no ratios", file=sys.stderr)
     return programs, sources
 
 
-def parse() -> argparse.Namespace:
+def parse_args() -> argparse.Namespace:
     """The command line."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     add = parser.add_argument
-    add("--scripts", type=_several(tuple(SCRIPTS)), default=list(SCRIPTS), help=f"of {', '.join(SCRIPTS)}")
-    add("--modes", type=_several(MODES), default=list(MODES), help=f"of {', '.join(MODES)}")
-    add("--clients", type=_numbers, default=[8, 32, 128, 1000])
-    add("--tls", type=_several(SWITCH), default=list(SWITCH), help="between clients and proxy: off, on or off,on")
-    add("--poolers", type=_several(POOLERS), default=list(USUAL), help=f"of {', '.join(POOLERS)}")
+    add("--scripts", type=_choice_list(tuple(SCRIPTS)), default=list(SCRIPTS), help=f"of {', '.join(SCRIPTS)}")
+    add("--modes", type=_choice_list(MODES), default=list(MODES), help=f"of {', '.join(MODES)}")
+    add("--clients", type=_parse_int_list, default=[8, 32, 128, 1000])
+    add("--tls", type=_choice_list(ON_OFF), default=list(ON_OFF), help="between clients and proxy: off, on or off,on")
+    add("--poolers", type=_choice_list(POOLERS), default=list(DEFAULT_POOLERS), help=f"of {', '.join(POOLERS)}")
     add("--pooling", choices=POOLING, help="in all modes (default: session for prepared, else transaction)")
     add("--pool-size", type=int, default=16, help="server connections with transaction pooling")
     add("--sockets", action="store_true", help="the poolers (but HAProxy) reach the server by its Unix socket")
@@ -155,7 +155,7 @@ def parse() -> argparse.Namespace:
     return arguments
 
 
-def _several(known: tuple[str, ...]) -> Callable[[str], list[str]]:
+def _choice_list(known: tuple[str, ...]) -> Callable[[str], list[str]]:
     def split(text: str) -> list[str]:
         names = text.split(",")
         for name in names:
@@ -166,66 +166,70 @@ def _several(known: tuple[str, ...]) -> Callable[[str], list[str]]:
     return split
 
 
-def _numbers(text: str) -> list[int]:
+def _parse_int_list(text: str) -> list[int]:
     return [int(number) for number in text.split(",")]
 
 
-def measure(plan: Plan, load: Load, starter: Starter, idle: int, console: Console) -> tuple[list[Sample], list[Memory]]:
+def measure(
+    plan: BenchPlan, load: PgbenchLoad, launcher: PoolerLauncher, idle: int, console: Console
+) -> tuple[list[BenchSample], list[MemorySample]]:
     """All of it."""
-    pooling = list(dict.fromkeys(cell.pooling for cell in plan.cells))
-    running = {(name, kind): starter.start(name, kind) for name in plan.poolers if name != DIRECT for kind in pooling}
+    pooling = list(dict.fromkeys(case.pooling for case in plan.cases))
+    running = {(name, kind): launcher.start(name, kind) for name in plan.poolers if name != DIRECT for kind in pooling}
     memory = []
     for name in [name for name in plan.poolers if idle and name not in UNPOOLED]:
-        for tls in dict.fromkeys(cell.tls for cell in plan.cells):
+        for tls in dict.fromkeys(case.tls for case in plan.cases):
             console.print(f"  {idle} idle connections through {name}{' with TLS' if tls else ''}")
-            pooler = starter.start(name, "transaction")
-            memory.append(Memory(name, tls, idle, idle_memory(load, pooler, idle, tls)))
+            pooler = launcher.start(name, "transaction")
+            memory.append(MemorySample(name, tls, idle, measure_idle_memory(load, pooler, idle, tls)))
             pooler.stop()
     samples = []
-    for turn, cell, names in plan.runs():
-        found = load.run(turn, cell, {name: running.get((name, cell.pooling)) for name in names})
-        what = f"{cell.script} {cell.mode} {cell.clients}{' TLS' if cell.tls else ''}"
-        figures = "; ".join(f"{one.pooler} {one.tps:,.0f} tps, {one.cpu_us:.1f} µs" for one in found)
-        console.print(f"  round {turn + 1} of {plan.rounds}: {what}: {figures}", soft_wrap=True)
-        samples += found
+    for round_number, case, names in plan.runs():
+        round_samples = load.run(round_number, case, {name: running.get((name, case.pooling)) for name in names})
+        label = f"{case.script} {case.mode} {case.clients}{' TLS' if case.tls else ''}"
+        figures = "; ".join(
+            f"{sample.pooler} {sample.tps:,.0f} tps, {sample.cpu_us:.1f} µs" for sample in round_samples
+        )
+        console.print(f"  round {round_number + 1} of {plan.rounds}: {label}: {figures}", soft_wrap=True)
+        samples += round_samples
     return samples, memory
 
 
 async def main() -> None:
     """Parse, run, print."""
-    arguments = parse()
+    arguments = parse_args()
     console = Console(stderr=True)
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (hard if hard != resource.RLIM_INFINITY else max(soft, 65536), hard))
     with tempfile.TemporaryDirectory(prefix="holdfast-bench-") as directory:
         scratch = Path(directory)
         os.chmod(scratch, 0o711)  # PgBouncer runs as another user if we are root
-        programs, sources = available(arguments, scratch)
+        programs, sources = find_poolers(arguments, scratch)
         names = [name for name in arguments.poolers if name in programs or name in sources or name == DIRECT]
-        plan = Plan(cells_of(arguments), names, arguments.rounds, arguments.sessions_max)
+        plan = BenchPlan(build_cases(arguments), names, arguments.rounds, arguments.sessions_max)
         certificate = make_certificate(scratch) if "on" in arguments.tls else None
         connections = SPARE_CONNECTIONS + 4 * arguments.pool_size + 2 * arguments.sessions_max
         parameters = {"max_connections": str(connections)}
         async with temporary_cluster(
             nodes=3, progress=lambda step: console.print(f"  {step}"), parameters=parameters
         ) as cluster:
-            register = await cluster.register()
-            if register is None or register.leader is None:
+            cluster_state = await cluster.read_cluster_state()
+            if cluster_state is None or cluster_state.leader is None:
                 raise SystemExit("the cluster does not serve")
-            leader = register.leader.node
+            leader = cluster_state.leader.node
             primary_port = (await cluster.node_records())[leader].postgres_port
-            socket_of = (leader, cluster.layout.socket_dir(cluster.file, leader)) if arguments.sockets else None
-            clients_max = max([arguments.idle, *arguments.clients]) + 100
-            sizes = arguments.pool_size, arguments.sessions_max, clients_max
-            place = Place(cluster, primary_port, scratch, certificate, *sizes, socket_of)
-            load = Load(place, arguments.seconds)
+            primary_socket = (leader, cluster.layout.socket_dir(cluster.file, leader)) if arguments.sockets else None
+            client_limit = max([arguments.idle, *arguments.clients]) + 100
+            sizes = arguments.pool_size, arguments.sessions_max, client_limit
+            pooler_env = PoolerEnvironment(cluster, primary_port, scratch, certificate, *sizes, primary_socket)
+            load = PgbenchLoad(pooler_env, arguments.seconds)
             await asyncio.to_thread(load.prepare, arguments.scale)
-            starter = Starter(place, programs, sources)
+            launcher = PoolerLauncher(pooler_env, programs, sources)
             try:
-                samples, memory = await asyncio.to_thread(measure, plan, load, starter, arguments.idle, console)
+                samples, memory = await asyncio.to_thread(measure, plan, load, launcher, arguments.idle, console)
             finally:
-                starter.stop()
-    show(lines_of(samples), memory, Console(width=160))
+                launcher.stop()
+    print_results(build_rows(samples), memory, Console(width=160))
     if arguments.json:
         arguments.json.write_text(json.dumps(figures_of(samples, memory), indent=2) + "\n")
 

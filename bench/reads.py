@@ -24,86 +24,86 @@ from typing import Any
 import psycopg
 from rich.console import Console
 
-from holdfast.drill.pairs import Pairs
+from holdfast.drill.pairs import ReadYourWritesChecker
 from holdfast.local.bringup import temporary_cluster
 from holdfast.local.cluster import LocalCluster
-from holdfast.local.ramp import read_proxy
+from holdfast.local.ramp import read_proxy_status
 
-DELAY = "30ms"
-PAUSE_MAX_S = 2.0
-WHOLE_S = 300.0
+APPLY_DELAY = "30ms"
+MAX_PAUSE_S = 2.0
+HEALTHY_TIMEOUT_S = 300.0
 
 
-async def ask(dsn: str, *statements: str) -> None:
+async def execute(dsn: str, *statements: str) -> None:
     """Run statements on one server, as the superuser."""
     async with await psycopg.AsyncConnection.connect(dsn, autocommit=True) as connection:
         for statement in statements:
             await connection.execute(statement.encode())
 
 
-async def lag(dsns: list[str], seed: int) -> None:
+async def induce_lag(dsns: list[str], seed: int) -> None:
     """Pause and resume replay at random, until cancelled."""
     rng = random.Random(seed)
     try:
         while True:
-            await asyncio.sleep(rng.random() * PAUSE_MAX_S)
+            await asyncio.sleep(rng.random() * MAX_PAUSE_S)
             paused = rng.choice([dsns[:1], dsns[1:], dsns])
             for dsn in paused:
-                await ask(dsn, "SELECT pg_wal_replay_pause()")
-            await asyncio.sleep(rng.random() * PAUSE_MAX_S)
+                await execute(dsn, "SELECT pg_wal_replay_pause()")
+            await asyncio.sleep(rng.random() * MAX_PAUSE_S)
             for dsn in paused:
-                await ask(dsn, "SELECT pg_wal_replay_resume()")
+                await execute(dsn, "SELECT pg_wal_replay_resume()")
     finally:
         for dsn in dsns:
-            await ask(dsn, "SELECT pg_wal_replay_resume()")
+            await execute(dsn, "SELECT pg_wal_replay_resume()")
 
 
-async def run_pairs(pairs: Pairs, standbys: list[str], console: Console) -> dict[str, Any]:
+async def run_pairs(checker: ReadYourWritesChecker, standbys: list[str], console: Console) -> dict[str, Any]:
     """Make them while the standbys lag."""
-    await pairs.setup()
+    await checker.setup()
     await asyncio.sleep(1.0)  # the table comes to the standbys
-    lagging = asyncio.create_task(lag(standbys, 7))
-    began = time.monotonic()
-    pairs.start()
-    making = asyncio.create_task(pairs.wait())
+    lag_task = asyncio.create_task(induce_lag(standbys, 7))
+    started = time.monotonic()
+    checker.start()
+    check_task = asyncio.create_task(checker.wait())
     try:
-        while not making.done():
-            await asyncio.wait((making,), timeout=30)
-            console.print(f"{pairs.made} pairs after {time.monotonic() - began:.0f} s", style="dim")
-        await making
+        while not check_task.done():
+            await asyncio.wait((check_task,), timeout=30)
+            console.print(f"{checker.completed} pairs after {time.monotonic() - started:.0f} s", style="dim")
+        await check_task
     finally:
-        await pairs.close()
-        lagging.cancel()
+        await checker.close()
+        lag_task.cancel()
         with suppress(asyncio.CancelledError):
-            await lagging
-    on_standbys = await pairs.read_on(standbys)
+            await lag_task
+    on_standbys = await checker.count_reads_on(standbys)
     return {
-        "session": asdict(pairs.session),
-        "token": asdict(pairs.token),
+        "session": asdict(checker.session),
+        "token": asdict(checker.token),
         "reads_on_standbys": on_standbys,
-        "share_on_standbys": round(on_standbys / pairs.made, 4) if pairs.made else None,
-        "seconds": round(time.monotonic() - began, 1),
+        "share_on_standbys": round(on_standbys / checker.completed, 4) if checker.completed else None,
+        "seconds": round(time.monotonic() - started, 1),
     }
 
 
 async def measure(cluster: LocalCluster, options: argparse.Namespace, console: Console) -> dict[str, Any]:
     """First what the read-only port shows, then what is routed."""
-    if not await cluster.wait_until_whole(WHOLE_S):
-        raise RuntimeError(f"the cluster is not whole: {cluster.where_to_look()}")
-    register = await cluster.register()
-    assert register is not None
-    assert register.leader is not None
-    standbys = [await cluster.direct_dsn(n) for n in cluster.nodes if n != register.leader.node]
-    delay = f"ALTER SYSTEM SET recovery_min_apply_delay = '{DELAY}'"
-    await ask(standbys[0], delay, "SELECT pg_reload_conf()")
+    if not await cluster.wait_until_healthy(HEALTHY_TIMEOUT_S):
+        raise RuntimeError(f"the cluster is not whole: {cluster.format_log_hint()}")
+    cluster_state = await cluster.read_cluster_state()
+    assert cluster_state is not None
+    assert cluster_state.leader is not None
+    standbys = [await cluster.direct_dsn(n) for n in cluster.nodes if n != cluster_state.leader.node]
+    delay = f"ALTER SYSTEM SET recovery_min_apply_delay = '{APPLY_DELAY}'"
+    await execute(standbys[0], delay, "SELECT pg_reload_conf()")
     shared: dict[str, Any] = {"clients": options.clients, "think_ms": options.think_ms}
-    ways = (cluster.write_dsn,)
-    plain = Pairs(ways, schema="plain", limit=options.pairs // 10, read_dsn=cluster.read_dsn, **shared)
-    routed = Pairs(ways, schema="routed", limit=options.pairs, **shared)
-    found = {"read_only_port": await run_pairs(plain, standbys, console)}
-    found["routed"] = await run_pairs(routed, standbys, console)
-    found["proxy"] = (await read_proxy(cluster))["reads"]
-    return found
+    dsns = (cluster.write_dsn,)
+    plain = ReadYourWritesChecker(dsns, schema="plain", limit=options.pairs // 10, read_dsn=cluster.read_dsn, **shared)
+    routed = ReadYourWritesChecker(dsns, schema="routed", limit=options.pairs, **shared)
+    results = {"read_only_port": await run_pairs(plain, standbys, console)}
+    results["routed"] = await run_pairs(routed, standbys, console)
+    results["proxy"] = (await read_proxy_status(cluster))["reads"]
+    return results
 
 
 async def run(options: argparse.Namespace, console: Console) -> dict[str, Any]:
@@ -121,12 +121,12 @@ def main() -> int:
     parser.add_argument("--json", type=Path)
     options = parser.parse_args()
     console = Console(stderr=True)
-    found = asyncio.run(run(options, console))
-    text = json.dumps(found, indent=2)
+    results = asyncio.run(run(options, console))
+    text = json.dumps(results, indent=2)
     print(text)
     if options.json is not None:
         options.json.write_text(text + "\n")
-    routed = found["routed"]
+    routed = results["routed"]
     stale = routed["session"]["stale"] + routed["token"]["stale"]
     return 1 if stale or not routed["reads_on_standbys"] else 0
 

@@ -28,29 +28,29 @@ from pathlib import Path
 import psutil
 from rich.console import Console
 
-from holdfast.drill.checker import Verdict
-from holdfast.drill.judge import verdict_of
+from holdfast.drill.checker import HistoryCheckResult
+from holdfast.drill.judge import check_workload
 from holdfast.drill.workload import Workload
 from holdfast.local.bringup import temporary_cluster
 from holdfast.local.cluster import LocalCluster
-from holdfast.local.parity import Pace, compare_standbys
-from holdfast.local.processes import hold_postgres, postmaster_of
+from holdfast.local.parity import DutyCycle, compare_standbys
+from holdfast.local.processes import find_postmaster, open_postgres_processes
 from holdfast.model.event import Event
-from holdfast.model.register import Phase, Register
+from holdfast.model.register import ClusterState, EpochPhase
 from holdfast.postgres.files import remove_durably
 
-SPOILED = "pg_ident.conf"
+CORRUPTED_FILE = "pg_ident.conf"
 """pg_rewind refuses a directory where the source has a file; the server needs it for nothing here."""
 POLL_S = 0.02
-ALONE_S = 0.2
+DIVERGE_S = 0.2
 """For some statements of each writer; no voter holds the primary for lost so soon."""
-GROWTH_MAX = 1.5
+MAX_MEMORY_GROWTH = 1.5
 """An agent whose memory at the end is this many times what it was after the first quarter, grows without bound."""
-FDS_GROWTH_MAX = 32
+MAX_FD_GROWTH = 32
 
 
 @dataclass(frozen=True, slots=True)
-class Agent:
+class AgentUsage:
     """One agent after a round. ``threads`` and ``fds`` are counts."""
 
     resident_bytes: int
@@ -59,49 +59,49 @@ class Agent:
 
 
 @dataclass(frozen=True, slots=True)
-class Round:
+class RejoinRound:
     """One rejoin. ``how`` the node came back: start, rewind or clone; a clone after a rewind that failed is a clone."""
 
     number: int
     node: str
     epoch: int
-    spoiled: bool
-    how: str
+    corrupted: bool
+    method: str
     serving_ms: float
     """From the kill until another epoch serves."""
-    back_ms: float
+    rejoin_ms: float
     """From the kill until every node streams."""
-    agents: dict[str, Agent]
+    agents: dict[str, AgentUsage]
 
 
-def how_it_came_back(events: Sequence[Event], node: str, epoch: int) -> str:
+def find_rejoin_method(events: Sequence[Event], node: str, epoch: int) -> str:
     """From the journal: what was done to the directory of a node since an epoch was opened against it."""
     began = max((n for n, e in enumerate(events) if e.kind == "epoch.opened" and e.epoch == epoch), default=0)
     kinds = [e.kind for e in events[began:] if e.source == node]
     return "clone" if "clone.done" in kinds else "rewind" if "rewind.done" in kinds else "start"
 
 
-class Rejoins:
+class RejoinBenchmark:
     """The rounds on one cluster."""
 
     def __init__(self, cluster: LocalCluster, options: argparse.Namespace, console: Console) -> None:
         self._cluster = cluster
         self._options = options
         self._console = console
-        self.rounds: list[Round] = []
+        self.rounds: list[RejoinRound] = []
         self.problems: list[str] = []
         self.workload = Workload(
             (cluster.write_dsn,),
             cluster.read_dsn,
             run_id="rejoins",
             idle=5,
-            fresh_readers=1,
+            primary_readers=1,
             long_writers=1,
             seed=1,
             rate_per_s=options.rate,
         )
 
-    async def run(self) -> Verdict:
+    async def run(self) -> HistoryCheckResult:
         """All rounds under load; then every row."""
         await self.workload.setup()
         await self.workload.start()
@@ -110,137 +110,141 @@ class Rejoins:
         for number in range(1, self._options.rounds + 1):
             if until_s is not None and time.monotonic() > until_s:
                 break
-            spoil = self._options.spoil_every > 0 and number % self._options.spoil_every == 0
-            plain = self._options.plain_every > 0 and number % self._options.plain_every == 0 and not spoil
-            if not await self._round(number, spoil=spoil, plain=plain):
+            corrupt = self._options.spoil_every > 0 and number % self._options.spoil_every == 0
+            plain = self._options.plain_every > 0 and number % self._options.plain_every == 0 and not corrupt
+            if not await self._run_round(number, corrupt=corrupt, plain=plain):
                 break
         await self.workload.stop()
-        return await verdict_of(self._cluster, self.workload, began_ms)
+        return await check_workload(self._cluster, self.workload, began_ms)
 
-    async def _register(self) -> Register:
-        register = await self._cluster.register()
-        if register is None:
+    async def _read_cluster_state(self) -> ClusterState:
+        cluster_state = await self._cluster.read_cluster_state()
+        if cluster_state is None:
             sys.exit("the store holds no register")
-        return register
+        return cluster_state
 
-    async def _round(self, number: int, *, spoil: bool, plain: bool) -> bool:
+    async def _run_round(self, number: int, *, corrupt: bool, plain: bool) -> bool:
         """Whether the node came back."""
-        before = await self._register()
+        before = await self._read_cluster_state()
         node = before.committed.leader.node
-        agent = psutil.Process(self._agent(node))
-        if spoil:
+        agent = psutil.Process(self._agent_pid(node))
+        if corrupt:
             agent.suspend()  # nothing is done to the directory before it is spoiled
         try:
             if not plain:
-                await self._write_alone(node)
+                await self._write_divergent_wal(node)
             began_s = time.monotonic()
-            held = await asyncio.to_thread(hold_postgres, self._cluster.layout.data_dir(node))
-            if held is None:
+            postgres = await asyncio.to_thread(open_postgres_processes, self._cluster.layout.data_dir(node))
+            if postgres is None:
                 self.problems.append(f"round {number}: {node} leads and does not run")
                 return False
-            held.kill()
-            if spoil:
-                path = self._cluster.layout.data_dir(node) / SPOILED
+            postgres.kill()
+            if corrupt:
+                path = self._cluster.layout.data_dir(node) / CORRUPTED_FILE
                 remove_durably(path)
                 path.mkdir()
-            serving_s = await self._until_another_serves(before)
+            serving_s = await self._wait_for_new_primary(before)
         finally:
             agent.resume()
-        if serving_s is None or not await self._cluster.wait_until_whole(self._options.patience_s):
+        if serving_s is None or not await self._cluster.wait_until_healthy(self._options.patience_s):
             self.problems.append(f"round {number}: not every node was back within {self._options.patience_s:g} s")
             return False
-        back_s = time.monotonic()
-        after = await self._register()
-        how = how_it_came_back(await self._cluster.events(), node, before.epoch + 1)
-        if how != "clone" and (spoil or (how == "start" and not plain)):
-            self.problems.append(f"round {number}: {node} was back by a {how}: the fault was not what it should be")
-        agents = {name: look_at(self._agent(name)) for name in self._cluster.nodes}
-        one = Round(
-            number, node, after.epoch, spoil, how,
-            round((serving_s - began_s) * 1000), round((back_s - began_s) * 1000), agents,
+        rejoined_s = time.monotonic()
+        after = await self._read_cluster_state()
+        method = find_rejoin_method(await self._cluster.events(), node, before.epoch + 1)
+        if method != "clone" and (corrupt or (method == "start" and not plain)):
+            self.problems.append(f"round {number}: {node} was back by a {method}: the fault was not what it should be")
+        agents = {name: sample_usage(self._agent_pid(name)) for name in self._cluster.nodes}
+        result = RejoinRound(
+            number, node, after.epoch, corrupt, method,
+            round((serving_s - began_s) * 1000), round((rejoined_s - began_s) * 1000), agents,
         )  # fmt: skip
-        self.rounds.append(one)
+        self.rounds.append(result)
         largest = max(agent.resident_bytes for agent in agents.values()) / 1e6
         self._console.print(
-            f"  {number:3} {node} {how:6} serving after {one.serving_ms:6.0f} ms, whole after {one.back_ms:6.0f} ms, "
+            f"  {number:3} {node} {method:6} serving after {result.serving_ms:6.0f} ms, whole after {result.rejoin_ms:6.0f} ms, "
             f"agents up to {largest:.0f} MB"
         )
         return True
 
-    async def _write_alone(self, node: str) -> None:
+    async def _write_divergent_wal(self, node: str) -> None:
         """Have log written that nobody else gets; nobody is told that it is committed."""
-        found = postmaster_of(self._cluster.layout.data_dir(node))
-        if found is None:
+        postmaster = find_postmaster(self._cluster.layout.data_dir(node))
+        if postmaster is None:
             sys.exit(f"{node} leads and does not run")
-        for child in psutil.Process(found.pid).children():
+        for child in psutil.Process(postmaster.pid).children():
             with suppress(psutil.NoSuchProcess):
                 if "walsender" in " ".join(child.cmdline()):
                     child.suspend()
-        await asyncio.sleep(ALONE_S)
+        await asyncio.sleep(DIVERGE_S)
 
-    async def _until_another_serves(self, before: Register) -> float | None:
-        give_up_s = time.monotonic() + self._options.patience_s
-        while time.monotonic() < give_up_s:
-            now = await self._register()
-            if now.phase is Phase.SERVING and now.epoch > before.epoch:
+    async def _wait_for_new_primary(self, before: ClusterState) -> float | None:
+        deadline_s = time.monotonic() + self._options.patience_s
+        while time.monotonic() < deadline_s:
+            now = await self._read_cluster_state()
+            if now.phase is EpochPhase.SERVING and now.epoch > before.epoch:
                 return time.monotonic()
             await asyncio.sleep(POLL_S)
         return None
 
-    def _agent(self, node: str) -> int:
-        process = self._cluster.state().processes[node].process
+    def _agent_pid(self, node: str) -> int:
+        process = self._cluster.read_supervisor_state().processes[node].process
         if process is None:
             sys.exit(f"the agent of {node} does not run")
         return process.pid
 
 
-def look_at(pid: int) -> Agent:
+def sample_usage(pid: int) -> AgentUsage:
     """What a process takes now."""
     process = psutil.Process(pid)
     with process.oneshot():
-        return Agent(process.memory_info().rss, process.num_fds(), process.num_threads())
+        return AgentUsage(process.memory_info().rss, process.num_fds(), process.num_threads())
 
 
-def growth_problems(rounds: Sequence[Round]) -> list[str]:
+def check_growth(rounds: Sequence[RejoinRound]) -> list[str]:
     """Agents that took more at the end than after the first quarter, by more than chance."""
     settled, last = rounds[: max(1, len(rounds) // 4)], rounds[-1]
     problems = []
     for node, agent in last.agents.items():
         resident_bytes = max(r.agents[node].resident_bytes for r in settled)
         fds = max(r.agents[node].fds for r in settled)
-        if agent.resident_bytes > GROWTH_MAX * resident_bytes:
+        if agent.resident_bytes > MAX_MEMORY_GROWTH * resident_bytes:
             problems.append(f"the agent of {node} grew from {resident_bytes:,} to {agent.resident_bytes:,} bytes")
-        if agent.fds > fds + FDS_GROWTH_MAX:
+        if agent.fds > fds + MAX_FD_GROWTH:
             problems.append(f"the agent of {node} grew from {fds} to {agent.fds} file descriptors")
     return problems
 
 
-async def parity_problems(cluster: LocalCluster) -> list[str]:
+async def check_consistency(cluster: LocalCluster) -> list[str]:
     """Standbys that have not what the primary has."""
-    found = await compare_standbys(cluster, (), (), Pace(1.0), check_indexes=False, progress=lambda progress: None)
-    return [f"{parity.node} has not the rows of {parity.primary}" for parity in found if not parity.holds]
+    results = await compare_standbys(
+        cluster, (), (), DutyCycle(1.0), check_indexes=False, progress=lambda progress: None
+    )
+    return [f"{result.node} has not the rows of {result.primary}" for result in results if not result.is_consistent]
 
 
-def summary(rounds: Sequence[Round], verdict: Verdict, problems: Sequence[str]) -> dict[str, object]:
+def build_summary(
+    rounds: Sequence[RejoinRound], check_result: HistoryCheckResult, problems: Sequence[str]
+) -> dict[str, object]:
     """The figures, as JSON prints them."""
-    back = sorted(r.back_ms for r in rounds)
+    rejoin_times_ms = sorted(r.rejoin_ms for r in rounds)
     serving = sorted(r.serving_ms for r in rounds)
     agents = [agent for r in rounds for agent in r.agents.values()]
     return {
         "passed": not problems,
         "problems": list(problems),
         "rejoins": len(rounds),
-        "how": dict(Counter(r.how for r in rounds)),
+        "how": dict(Counter(r.method for r in rounds)),
         "serving_ms": {"median": statistics.median(serving), "longest": serving[-1]},
-        "back_ms": {"median": statistics.median(back), "longest": back[-1]},
+        "back_ms": {"median": statistics.median(rejoin_times_ms), "longest": rejoin_times_ms[-1]},
         "writes": {
-            "acknowledged": verdict.acknowledged,
-            "errors": verdict.errors,
-            "unknown": verdict.unknown,
-            "lost": len(verdict.lost),
-            "duplicated": len(verdict.duplicated),
-            "altered": len(verdict.altered),
-            "stale_reads": len(verdict.stale_reads),
+            "acknowledged": check_result.acknowledged,
+            "errors": check_result.errors,
+            "unknown": check_result.unknown,
+            "lost": len(check_result.lost),
+            "duplicated": len(check_result.duplicated),
+            "altered": len(check_result.altered),
+            "stale_reads": len(check_result.stale_reads),
         },
         "agents": {
             "resident_bytes_max": max(agent.resident_bytes for agent in agents),
@@ -264,26 +268,34 @@ async def main() -> int:
     options = parser.parse_args()
     console = Console(stderr=True)
     async with temporary_cluster(nodes=3, progress=lambda step: console.print(f"  {step}")) as cluster:
-        await cluster.wait_until_whole(options.patience_s)
-        run = Rejoins(cluster, options, console)
+        await cluster.wait_until_healthy(options.patience_s)
+        run = RejoinBenchmark(cluster, options, console)
         try:
-            verdict = await run.run()
+            check_result = await run.run()
             problems = run.problems
             if not run.rounds:
                 sys.exit("no node came back: " + "; ".join(problems))
-            for what in ("lost", "duplicated", "altered", "wrong_errors", "strangers", "stale_reads", "two_leaders"):
-                if count := len(getattr(verdict, what)):
-                    problems.append(f"{what}: {count}")
-            problems += growth_problems(run.rounds)
+            for violation in (
+                "lost",
+                "duplicated",
+                "altered",
+                "false_errors",
+                "strangers",
+                "stale_reads",
+                "split_brain_writes",
+            ):
+                if count := len(getattr(check_result, violation)):
+                    problems.append(f"{violation}: {count}")
+            problems += check_growth(run.rounds)
             if not run.problems:
-                problems += await parity_problems(cluster)
+                problems += await check_consistency(cluster)
         finally:
             await run.workload.close()
-    found = summary(run.rounds, verdict, problems)
+    results = build_summary(run.rounds, check_result, problems)
     if options.json is not None:
-        options.json.write_text(json.dumps(found, indent=2) + "\n")
-    told = {key: value for key, value in found.items() if key not in ("rounds", "agents")}
-    sys.stdout.write(json.dumps(told, indent=2) + "\n")
+        options.json.write_text(json.dumps(results, indent=2) + "\n")
+    brief = {key: value for key, value in results.items() if key not in ("rounds", "agents")}
+    sys.stdout.write(json.dumps(brief, indent=2) + "\n")
     return 1 if problems else 0
 
 

@@ -34,40 +34,42 @@ from typing import Any
 
 from holdfast.drill import hosts
 from holdfast.drill.catalogue import CATALOGUE
-from holdfast.drill.checker import Verdict
-from holdfast.drill.hosted import HostedCluster, hosted_cluster
-from holdfast.drill.judge import verdict_of
-from holdfast.drill.overload.drills import OVERLOAD
-from holdfast.drill.scenario import Drill, Scene
+from holdfast.drill.checker import HistoryCheckResult
+from holdfast.drill.hosted import NamespaceCluster, namespace_cluster
+from holdfast.drill.judge import check_workload
+from holdfast.drill.overload.drills import OVERLOAD_DRILLS
+from holdfast.drill.scenario import Drill, DrillContext
 from holdfast.drill.workload import Workload
-from holdfast.model.errors import HoldfastError, StoreUnavailable
-from holdfast.model.settings import Pooling
+from holdfast.model.errors import DcsUnavailableError, HoldfastError
+from holdfast.model.settings import PoolMode
 
 NONCES = Path(__file__).with_name("nonces.py")
-UNFIT = frozenset({"store-restored", "disk-full", "disk-full-everywhere", "storage-stall", "asynchronous-crash"})
+EXCLUDED_DRILLS = frozenset(
+    {"store-restored", "disk-full", "disk-full-everywhere", "storage-stall", "asynchronous-crash"}
+)
 """Need a cluster that was made for them, or leave one that needs a person."""
-FIT = sorted({*CATALOGUE} - UNFIT - {drill.name for drill in OVERLOAD})
-SAMPLE_S = 10.0
-WATCH_S = 0.5
-GROWTH_MAX = 1.5
+SOAK_DRILLS = sorted({*CATALOGUE} - EXCLUDED_DRILLS - {drill.name for drill in OVERLOAD_DRILLS})
+SAMPLE_INTERVAL_S = 10.0
+EPOCH_POLL_INTERVAL_S = 0.5
+MAX_MEMORY_GROWTH = 1.5
 """A process whose memory is this many times what it was after the first quarter, grew without bound."""
-GROWTH_MIN_KB = 65_536
-FDS_GROWTH_MAX = 64
-SPARE = 1.06
+MIN_GROWTH_KB = 65_536
+MAX_FD_GROWTH = 64
+RATE_MARGIN = 1.06
 """Of the statements a second that are needed: while no primary serves nobody is answered."""
-PROXY_GROWTH_MAX = 1.05
+MAX_PROXY_MEMORY_GROWTH = 1.05
 """With ``--statements``: of a proxy that has had its share of all kinds of clients since the beginning."""
 
 
 @dataclass
-class Growth:
+class ProcessUsage:
     """Memory and file descriptors of one process: after the start, at most, at last."""
 
     first_kb: int = 0
-    most_kb: int = 0
+    max_kb: int = 0
     last_kb: int = 0
     first_fds: int = 0
-    most_fds: int = 0
+    max_fds: int = 0
     last_fds: int = 0
     settled_kb: int = 0
     settled_fds: int = 0
@@ -75,20 +77,20 @@ class Growth:
 
 
 @dataclass
-class Found:
+class SoakResults:
     """What the soak has found so far."""
 
     rounds: list[dict[str, Any]] = field(default_factory=list)
     failovers: int = 0
     false_failovers: list[str] = field(default_factory=list)
     problems: list[str] = field(default_factory=list)
-    processes: dict[str, Growth] = field(default_factory=dict)
+    processes: dict[str, ProcessUsage] = field(default_factory=dict)
     pauses: int = 0
-    asked: dict[str, Any] = field(default_factory=dict)
+    nonce_stats: dict[str, Any] = field(default_factory=dict)
     """What the clients of `nonces.py` met."""
 
 
-def arguments() -> argparse.Namespace:
+def parse_args() -> argparse.Namespace:
     """The command line."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--minutes", type=float, default=60.0, help="how long [60]")
@@ -96,7 +98,7 @@ def arguments() -> argparse.Namespace:
     parser.add_argument("--rate", type=float, default=100.0, help="writes a second [100]")
     parser.add_argument("--statements", type=int, default=0, help="of clients that know their answers, in all [0]")
     parser.add_argument("--json", type=Path, help="write what was found there")
-    parser.add_argument("--only", action="append", choices=FIT, help="only these drills")
+    parser.add_argument("--only", action="append", choices=SOAK_DRILLS, help="only these drills")
     parser.add_argument("--no-faults", action="store_true", help="a bad machine and a bad network, but no fault")
     parser.add_argument("--jitter-ms", type=float, default=200.0, help="with --no-faults: delay between hosts [200]")
     parser.add_argument("--pause-ms", type=float, default=500.0, help="with --no-faults: a host stands still [500]")
@@ -108,122 +110,124 @@ def arguments() -> argparse.Namespace:
 class Soak:
     """One soak, from start to verdict."""
 
-    def __init__(self, cluster: HostedCluster, options: argparse.Namespace) -> None:
+    def __init__(self, cluster: NamespaceCluster, options: argparse.Namespace) -> None:
         self._cluster = cluster
         self._options = options
         self._rng = random.Random(options.seed)
-        self._until = time.monotonic() + options.minutes * 60
+        self._deadline = time.monotonic() + options.minutes * 60
         self._epoch = 0
         self._may_fail_over = False
-        self.found = Found()
+        self.results = SoakResults()
         self.workload = Workload(
-            (cluster.write_dsn, cluster.write_dsn_turned),
+            (cluster.write_dsn, cluster.alternate_write_dsn),
             cluster.read_dsn,
             run_id=f"soak_{options.seed}",
             idle=20,
-            fresh_readers=2,
+            primary_readers=2,
             long_writers=2,
             seed=options.seed,
             rate_per_s=options.rate,
         )
 
-    async def run(self) -> Verdict:
+    async def run(self) -> HistoryCheckResult:
         """Load, faults or none, and at the end every row."""
-        if not await self._cluster.wait_until_whole(120):
+        if not await self._cluster.wait_until_healthy(120):
             raise HoldfastError("the cluster was not whole within 120 s of its start")
-        self._epoch = (await self._register_epoch()) or 0
+        self._epoch = (await self._read_epoch()) or 0
         await self.workload.setup()
         await self.workload.start()
-        say(f"the cluster is whole, the load runs; epoch {self._epoch}")
-        self._cluster.worsen_network()
+        print_status(f"the cluster is whole, the load runs; epoch {self._epoch}")
+        self._cluster.enable_jitter()
         began_ms = self.workload.now_ms()
         busy = contextlib.ExitStack()
         busy.enter_context(busy_cores(self._options.burners if self._options.no_faults else 0))
-        watching = [asyncio.create_task(self._watch_epoch()), asyncio.create_task(self._sample())]
+        monitor_tasks = [asyncio.create_task(self._watch_epoch()), asyncio.create_task(self._sample())]
         try:
-            async with self._asking():
-                await (self._pause_hosts() if self._options.no_faults else self._break_things())
+            async with self._run_nonce_clients():
+                await (self._pause_hosts() if self._options.no_faults else self._inject_faults())
         finally:
-            for task in watching:
+            for task in monitor_tasks:
                 task.cancel()
-            await asyncio.gather(*watching, return_exceptions=True)
+            await asyncio.gather(*monitor_tasks, return_exceptions=True)
             busy.close()
-        if not await self._cluster.wait_until_whole(120):
-            self.found.problems.append("the cluster was not whole within 120 s of the end")
+        if not await self._cluster.wait_until_healthy(120):
+            self.results.problems.append("the cluster was not whole within 120 s of the end")
         await self.workload.stop()
-        return await self._judge(began_ms)
+        return await self._evaluate(began_ms)
 
-    async def _register_epoch(self) -> int | None:
+    async def _read_epoch(self) -> int | None:
         try:
-            register = await self._cluster.register()
-        except StoreUnavailable:
+            cluster_state = await self._cluster.read_cluster_state()
+        except DcsUnavailableError:
             return None
-        return register.epoch if register is not None else None
+        return cluster_state.epoch if cluster_state is not None else None
 
     async def _watch_epoch(self) -> None:
         while True:
-            epoch = await self._register_epoch()
+            epoch = await self._read_epoch()
             if epoch is not None and epoch > self._epoch:
-                self.found.failovers += 1
+                self.results.failovers += 1
                 if not self._may_fail_over:
                     events = await self._cluster.events()
-                    why = next((e.detail.get("reason") for e in events if e.epoch == epoch and "opened" in e.kind), "?")
-                    self.found.false_failovers.append(f"{time.strftime('%H:%M:%S')} epoch {epoch}: {why}")
-                    say(f"FALSE FAILOVER to epoch {epoch}: {why}")
+                    reason = next(
+                        (e.detail.get("reason") for e in events if e.epoch == epoch and "opened" in e.kind), "?"
+                    )
+                    self.results.false_failovers.append(f"{time.strftime('%H:%M:%S')} epoch {epoch}: {reason}")
+                    print_status(f"FALSE FAILOVER to epoch {epoch}: {reason}")
                 self._epoch = epoch
-            await asyncio.sleep(WATCH_S)
+            await asyncio.sleep(EPOCH_POLL_INTERVAL_S)
 
     @contextlib.asynccontextmanager
-    async def _asking(self) -> AsyncIterator[None]:
+    async def _run_nonce_clients(self) -> AsyncIterator[None]:
         """Clients that know their answers, from here to the end of the block."""
         if not self._options.statements:
             yield
             return
-        rate = SPARE * self._options.statements / (self._options.minutes * 60)
-        places = [
+        rate = RATE_MARGIN * self._options.statements / (self._options.minutes * 60)
+        address_args = [
             f"--at={self._cluster.file.address(name)}:{self._cluster.file.ports.write}"
             for name in self._cluster.file.proxies
         ]
-        asking = await asyncio.create_subprocess_exec(
-            sys.executable, str(NONCES), *places, f"--rate={rate}", stdin=subprocess.PIPE, stdout=subprocess.PIPE
+        process = await asyncio.create_subprocess_exec(
+            sys.executable, str(NONCES), *address_args, f"--rate={rate}", stdin=subprocess.PIPE, stdout=subprocess.PIPE
         )
-        assert asking.stdin is not None
-        asking.stdin.write(self._cluster.layout.read_secret("app").encode() + b"\n")
-        hearing = asyncio.create_task(self._hear(asking))
+        assert process.stdin is not None
+        process.stdin.write(self._cluster.layout.read_secret("app").encode() + b"\n")
+        reader_task = asyncio.create_task(self._read_nonce_stats(process))
         try:
             yield
         finally:
             with contextlib.suppress(ProcessLookupError):
-                asking.terminate()
-            await hearing
-            await asking.wait()
-            self._tell_of_answers()
+                process.terminate()
+            await reader_task
+            await process.wait()
+            self._print_nonce_stats()
 
-    def _tell_of_answers(self) -> None:
+    def _print_nonce_stats(self) -> None:
         """Before anything else can go wrong: an hour's evidence."""
-        if asked := self.found.asked:
-            told = ", ".join(f"{count} × {kind}" for kind, count in asked["errors"].items()) or "none"
-            say(
-                f"{asked['statements']:,} statements got the answer that was theirs, {len(asked['strangers'])} "
-                f"another; errors: {told}; the longest wait {asked['longest_ms']:,.0f} ms"
+        if nonce_stats := self.results.nonce_stats:
+            error_summary = ", ".join(f"{count} × {kind}" for kind, count in nonce_stats["errors"].items()) or "none"
+            print_status(
+                f"{nonce_stats['statements']:,} statements got the answer that was theirs, {len(nonce_stats['strangers'])} "
+                f"another; errors: {error_summary}; the longest wait {nonce_stats['longest_ms']:,.0f} ms"
             )
 
-    async def _hear(self, asking: asyncio.subprocess.Process) -> None:
-        assert asking.stdout is not None
-        async for line in asking.stdout:
-            self.found.asked = json.loads(line)
+    async def _read_nonce_stats(self, process: asyncio.subprocess.Process) -> None:
+        assert process.stdout is not None
+        async for line in process.stdout:
+            self.results.nonce_stats = json.loads(line)
 
     # -- no faults ------------------------------------------------------------------------------------------------
 
     async def _pause_hosts(self) -> None:
-        told_at = 0.0
-        while (now := time.monotonic()) < self._until:
-            if now - told_at > 60:
-                told_at = now
+        printed_at = 0.0
+        while (now := time.monotonic()) < self._deadline:
+            if now - printed_at > 60:
+                printed_at = now
                 c = self.workload.counters()
-                say(
-                    f"{(self._until - now) / 60:.0f} min left: {c.acknowledged} writes, {c.errors + c.unknown} errors, "
-                    f"{self.found.pauses} pauses, {len(self.found.false_failovers)} false failovers"
+                print_status(
+                    f"{(self._deadline - now) / 60:.0f} min left: {c.acknowledged} writes, {c.errors + c.unknown} errors, "
+                    f"{self.results.pauses} pauses, {len(self.results.false_failovers)} false failovers"
                 )
             await asyncio.sleep(self._rng.uniform(0.5, 1.5) * self._options.pause_every_s)
             if self._options.pause_ms <= 0:
@@ -234,85 +238,85 @@ class Soak:
                 await asyncio.sleep(self._options.pause_ms / 1000)
             finally:
                 frozen.thaw()
-            self.found.pauses += 1
+            self.results.pauses += 1
 
     # -- faults ---------------------------------------------------------------------------------------------------
 
-    async def _break_things(self) -> None:
-        names = self._options.only or FIT
-        while time.monotonic() < self._until:
-            if not await self._cluster.wait_until_whole(180):
-                self.found.problems.append("the cluster was not whole within 180 s of a fault")
+    async def _inject_faults(self) -> None:
+        names = self._options.only or SOAK_DRILLS
+        while time.monotonic() < self._deadline:
+            if not await self._cluster.wait_until_healthy(180):
+                self.results.problems.append("the cluster was not whole within 180 s of a fault")
                 return
             await asyncio.sleep(self._rng.uniform(2, 10))
-            await self._round(CATALOGUE[self._rng.choice(names)])
+            await self._run_drill(CATALOGUE[self._rng.choice(names)])
 
-    async def _round(self, drill: Drill) -> None:
-        register = await self._cluster.register()
-        if register is None:
+    async def _run_drill(self, drill: Drill) -> None:
+        cluster_state = await self._cluster.read_cluster_state()
+        if cluster_state is None:
             raise HoldfastError("the store holds no register")
-        leader = register.committed.leader.node
+        leader = cluster_state.committed.leader.node
         others = [node for node in self._cluster.nodes if node != leader]
         self._rng.shuffle(others)
-        said: list[str] = []
-        scene = Scene(
+        evidence: list[str] = []
+        context = DrillContext(
             self._cluster,
             self.workload,
             leader,
             tuple(others),
-            register.epoch,
+            cluster_state.epoch,
             self.workload.now_ms,
-            said.append,
-            self.found.problems.append,
+            evidence.append,
+            self.results.problems.append,
         )
         began_ms = self.workload.now_ms()
         self._may_fail_over = drill.expect.failover is not False
         outcome = "done"
         try:
             for step in (*drill.prepare, *drill.steps):
-                await asyncio.sleep(step.after_s)
-                await step.action.perform(scene)
-                await step.action.proof(scene)
-            await asyncio.sleep(drill.watch_s)
-            for step in drill.heal:
-                await asyncio.sleep(step.after_s)
-                await step.action.perform(scene)
+                await asyncio.sleep(step.delay_s)
+                await step.action.perform(context)
+                await step.action.verify(context)
+            await asyncio.sleep(drill.observe_s)
+            for step in drill.repair:
+                await asyncio.sleep(step.delay_s)
+                await step.action.perform(context)
         except HoldfastError as error:  # one drill that cannot be run ends no soak
             outcome = f"not run: {error}"
         finally:
-            while scene.undo:
-                await scene.undo.pop()()
-        if not await self._cluster.wait_until_whole(180):
-            self.found.problems.append(f"{drill.name}: the cluster was not whole within 180 s")
+            while context.cleanups:
+                await context.cleanups.pop()()
+        if not await self._cluster.wait_until_healthy(180):
+            self.results.problems.append(f"{drill.name}: the cluster was not whole within 180 s")
         lasted_s = (self.workload.now_ms() - began_ms) / 1000
-        self._epoch = await self._register_epoch() or self._epoch
+        self._epoch = await self._read_epoch() or self._epoch
         self._may_fail_over = False
-        self.found.rounds.append({"drill": drill.name, "outcome": outcome, "lasted_s": round(lasted_s, 1)})
-        left_min = max(0.0, self._until - time.monotonic()) / 60
-        asked = f"; {self.found.asked['statements']:,} statements" if self.found.asked else ""
-        say(f"{drill.name:34} {outcome} ({lasted_s:.0f} s; {left_min:.0f} min left{asked})")
+        self.results.rounds.append({"drill": drill.name, "outcome": outcome, "lasted_s": round(lasted_s, 1)})
+        left_min = max(0.0, self._deadline - time.monotonic()) / 60
+        nonce_stats = f"; {self.results.nonce_stats['statements']:,} statements" if self.results.nonce_stats else ""
+        print_status(f"{drill.name:34} {outcome} ({lasted_s:.0f} s; {left_min:.0f} min left{nonce_stats})")
 
     # -- leaks ----------------------------------------------------------------------------------------------------
 
     async def _sample(self) -> None:
         while True:
             for name, memory_kb, fds in await asyncio.to_thread(lambda: list(self._processes())):
-                growth = self.found.processes.setdefault(name, Growth(first_kb=memory_kb, first_fds=fds))
-                growth.samples += 1
-                growth.last_kb, growth.last_fds = memory_kb, fds
-                growth.most_kb, growth.most_fds = max(growth.most_kb, memory_kb), max(growth.most_fds, fds)
-                if time.monotonic() < self._until - self._options.minutes * 45:
-                    growth.settled_kb, growth.settled_fds = growth.most_kb, growth.most_fds
-            await asyncio.sleep(SAMPLE_S)
+                usage = self.results.processes.setdefault(name, ProcessUsage(first_kb=memory_kb, first_fds=fds))
+                usage.samples += 1
+                usage.last_kb, usage.last_fds = memory_kb, fds
+                usage.max_kb, usage.max_fds = max(usage.max_kb, memory_kb), max(usage.max_fds, fds)
+                if time.monotonic() < self._deadline - self._options.minutes * 45:
+                    usage.settled_kb, usage.settled_fds = usage.max_kb, usage.max_fds
+            await asyncio.sleep(SAMPLE_INTERVAL_S)
 
     def _processes(self) -> Iterator[tuple[str, int, int]]:
         cluster = self._cluster
-        found = {f"postmaster {node}": cluster.postmaster(node) for node in cluster.nodes}
-        found |= {f"agent {node}": cluster.agent(node) for node in cluster.nodes}
-        found |= {f"store {node}": cluster.store_member(node) for node in cluster.nodes}
-        found |= {f"proxy {name}": cluster.proxy(name) for name in cluster.file.proxies}
-        found |= {f"supervisor {name}": cluster.supervisor(name) for name in cluster.hosts}
-        for name, process in found.items():
+        processes = {f"postmaster {node}": cluster.postmaster(node) for node in cluster.nodes}
+        processes |= {f"agent {node}": cluster.agent(node) for node in cluster.nodes}
+        processes |= {f"store {node}": cluster.dcs_member(node) for node in cluster.nodes}
+        processes |= {f"proxy {name}": cluster.proxy(name) for name in cluster.file.proxies}
+        processes |= {f"supervisor {name}": cluster.supervisor(name) for name in cluster.hosts}
+        for name, process in processes.items():
             with contextlib.suppress(OSError):
                 if process is not None:
                     status = Path(f"/proc/{process.pid}/status").read_text()
@@ -322,39 +326,49 @@ class Soak:
 
     # -- the end --------------------------------------------------------------------------------------------------
 
-    async def _judge(self, began_ms: float) -> Verdict:
-        verdict = await verdict_of(self._cluster, self.workload, began_ms)
-        problems = self.found.problems
-        for what in ("lost", "duplicated", "altered", "wrong_errors", "strangers", "stale_reads", "two_leaders"):
-            if count := len(getattr(verdict, what)):
-                problems.append(f"{what}: {count}")
+    async def _evaluate(self, began_ms: float) -> HistoryCheckResult:
+        check_result = await check_workload(self._cluster, self.workload, began_ms)
+        problems = self.results.problems
+        for violation in (
+            "lost",
+            "duplicated",
+            "altered",
+            "false_errors",
+            "strangers",
+            "stale_reads",
+            "split_brain_writes",
+        ):
+            if count := len(getattr(check_result, violation)):
+                problems.append(f"{violation}: {count}")
         if self._options.statements:
-            problems += self._judge_answers()
-        for name, growth in self.found.processes.items():
-            most_kb = max(GROWTH_MAX * growth.settled_kb, GROWTH_MIN_KB)
+            problems += self._check_nonce_stats()
+        for name, usage in self.results.processes.items():
+            max_kb = max(MAX_MEMORY_GROWTH * usage.settled_kb, MIN_GROWTH_KB)
             if self._options.statements and name.startswith("proxy "):
-                most_kb = PROXY_GROWTH_MAX * growth.settled_kb
-            if growth.settled_kb and growth.last_kb > most_kb:
-                problems.append(f"{name} grew from {growth.settled_kb} kB to {growth.last_kb} kB")
-            if growth.settled_fds and growth.last_fds > growth.settled_fds + FDS_GROWTH_MAX:
-                problems.append(f"{name} grew from {growth.settled_fds} to {growth.last_fds} file descriptors")
-        return verdict
+                max_kb = MAX_PROXY_MEMORY_GROWTH * usage.settled_kb
+            if usage.settled_kb and usage.last_kb > max_kb:
+                problems.append(f"{name} grew from {usage.settled_kb} kB to {usage.last_kb} kB")
+            if usage.settled_fds and usage.last_fds > usage.settled_fds + MAX_FD_GROWTH:
+                problems.append(f"{name} grew from {usage.settled_fds} to {usage.last_fds} file descriptors")
+        return check_result
 
-    def _judge_answers(self) -> list[str]:
-        asked = self.found.asked
-        if not asked:
+    def _check_nonce_stats(self) -> list[str]:
+        nonce_stats = self.results.nonce_stats
+        if not nonce_stats:
             return ["the clients that know their answers never told of them"]
-        problems = [f"somebody else's answer: {stranger}" for stranger in asked["strangers"]]
-        if asked["stuck"]:
-            problems.append(f"{asked['stuck']} times a client had no answer for a minute")
-        if asked["statements"] < self._options.statements:
-            problems.append(f"only {asked['statements']:,} of {self._options.statements:,} statements were answered")
+        problems = [f"somebody else's answer: {mismatch}" for mismatch in nonce_stats["strangers"]]
+        if nonce_stats["is_streaming_stuck"]:
+            problems.append(f"{nonce_stats['is_streaming_stuck']} times a client had no answer for a minute")
+        if nonce_stats["statements"] < self._options.statements:
+            problems.append(
+                f"only {nonce_stats['statements']:,} of {self._options.statements:,} statements were answered"
+            )
         return problems
 
 
-def say(words: str) -> None:
+def print_status(message: str) -> None:
     """One line, with the time of day."""
-    sys.stdout.write(f"{time.strftime('%H:%M:%S')}  {words}\n")
+    sys.stdout.write(f"{time.strftime('%H:%M:%S')}  {message}\n")
     sys.stdout.flush()
 
 
@@ -370,81 +384,81 @@ def busy_cores(count: int) -> Iterator[None]:
             burner.wait()
 
 
-def tell(found: Found, verdict: Verdict, *, passed: bool) -> None:
+def print_summary(results: SoakResults, check_result: HistoryCheckResult, *, passed: bool) -> None:
     """The end, in a few lines."""
-    say(
-        f"{'PASSED' if passed else 'FAILED'}: {verdict.acknowledged} writes acknowledged, "
-        f"{len(verdict.lost)} lost, {len(verdict.stale_reads)} stale reads, {len(found.rounds)} faults, "
-        f"{found.failovers} failovers, {len(found.false_failovers)} of them false"
+    print_status(
+        f"{'PASSED' if passed else 'FAILED'}: {check_result.acknowledged} writes acknowledged, "
+        f"{len(check_result.lost)} lost, {len(check_result.stale_reads)} stale reads, {len(results.rounds)} faults, "
+        f"{results.failovers} failovers, {len(results.false_failovers)} of them false"
     )
-    for problem in found.problems:
-        say(f"problem: {problem}")
+    for problem in results.problems:
+        print_status(f"problem: {problem}")
 
 
-async def soak(options: argparse.Namespace) -> int:
+async def run_soak(options: argparse.Namespace) -> int:
     """Returns the exit status."""
     jitter_ms = options.jitter_ms / 2 if options.no_faults else 0.0
     began = time.strftime("%Y-%m-%dT%H:%M:%S")
-    pooling: Pooling = "transaction" if options.statements else "session"
-    async with hosted_cluster(progress=say, jitter_ms=jitter_ms, pooling=pooling) as cluster:
+    pooling: PoolMode = "transaction" if options.statements else "session"
+    async with namespace_cluster(progress=print_status, jitter_ms=jitter_ms, pooling=pooling) as cluster:
         run = Soak(cluster, options)
         try:
-            verdict = await run.run()
+            check_result = await run.run()
         finally:
             await run.workload.close()
         settings = cluster.settings_hash
-    found = run.found
+    results = run.results
     result = {
         "began": began,
         "minutes": options.minutes,
         "seed": options.seed,
         "faults": not options.no_faults,
-        "conditions": {
+        "predicates": {
             "jitter_ms": options.jitter_ms,
             "pause_ms": options.pause_ms,
-            "pauses": found.pauses,
+            "pauses": results.pauses,
             "burners": options.burners,
         }
         if options.no_faults
         else None,
         "settings": settings,
-        "passed": not found.problems and not found.false_failovers,
-        "problems": found.problems,
-        "failovers": found.failovers,
-        "false_failovers": found.false_failovers,
+        "passed": not results.problems and not results.false_failovers,
+        "problems": results.problems,
+        "failovers": results.failovers,
+        "false_failovers": results.false_failovers,
         "writes": {
-            "acknowledged": verdict.acknowledged,
-            "errors": verdict.errors,
-            "unknown": verdict.unknown,
-            "lost": len(verdict.lost),
-            "duplicated": len(verdict.duplicated),
-            "lost_by_choice": len(verdict.lost_by_choice),
+            "acknowledged": check_result.acknowledged,
+            "errors": check_result.errors,
+            "unknown": check_result.unknown,
+            "lost": len(check_result.lost),
+            "duplicated": len(check_result.duplicated),
+            "lost_async": len(check_result.lost_async),
         },
-        "asked": found.asked or None,
-        "stale_reads": len(verdict.stale_reads),
-        "fresh_reads": len(run.workload.history.fresh_reads),
-        "longest_stall_ms": round(verdict.rto_ms, 1),
-        "availability": round(verdict.availability, 6),
-        "rounds": found.rounds,
-        "processes": {name: asdict(growth) for name, growth in sorted(found.processes.items())},
+        "requested": results.nonce_stats or None,
+        "stale_reads": len(check_result.stale_reads),
+        "primary_reads": len(run.workload.history.primary_reads),
+        "longest_stall_ms": round(check_result.rto_ms, 1),
+        "availability": round(check_result.availability, 6),
+        "rounds": results.rounds,
+        "processes": {name: asdict(usage) for name, usage in sorted(results.processes.items())},
     }
     text = json.dumps(result, indent=2) + "\n"
     if options.json is not None:
         options.json.write_text(text)
     else:
         sys.stdout.write(text)
-    tell(found, verdict, passed=bool(result["passed"]))
+    print_summary(results, check_result, passed=bool(result["passed"]))
     return 0 if result["passed"] else 1
 
 
 def main() -> int:
     """Returns the exit status."""
-    options = arguments()
-    hosts.enter([sys.executable, *sys.argv])
+    options = parse_args()
+    hosts.enter_namespace([sys.executable, *sys.argv])
     from holdfast.cli.logs import configure_quiet_logs
 
     configure_quiet_logs()
-    return asyncio.run(soak(options))
+    return asyncio.run(run_soak(options))
 
 
 if __name__ == "__main__":

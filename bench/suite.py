@@ -9,13 +9,13 @@ from abc import ABC, abstractmethod
 from dataclasses import dataclass
 from pathlib import Path
 
-from outcomes import Outcomes
+from outcomes import SuiteResults
 
-HOSTED_AT = "https://github.com/"
+GITHUB_URL = "https://github.com/"
 
 
 @dataclass(frozen=True, slots=True)
-class Server:
+class SuiteTarget:
     """Where a suite connects to; the role is a superuser."""
 
     host: str
@@ -46,24 +46,24 @@ class Server:
 
 
 @dataclass(frozen=True, slots=True)
-class Place:
+class SuitePaths:
     """What the suites of one run share."""
 
     cache: Path
     """Sources and packages, kept for the next run."""
     scratch: Path
-    programs: Path
+    bin_dir: Path
     """Of PostgreSQL: psql, pgbench."""
 
 
 def run(command: list[str], cwd: Path, environment: dict[str, str] | None = None) -> None:
     """Raises SystemExit with its last words if it fails."""
-    done = subprocess.run(command, cwd=cwd, env={**os.environ, **(environment or {})}, capture_output=True, text=True)
-    if done.returncode != 0:
-        raise SystemExit(f"{' '.join(command[:4])} failed:\n{(done.stdout + done.stderr)[-2000:]}")
+    result = subprocess.run(command, cwd=cwd, env={**os.environ, **(environment or {})}, capture_output=True, text=True)
+    if result.returncode != 0:
+        raise SystemExit(f"{' '.join(command[:4])} failed:\n{(result.stdout + result.stderr)[-2000:]}")
 
 
-class Suite(ABC):
+class ClientSuite(ABC):
     """One client's."""
 
     name: str
@@ -74,28 +74,28 @@ class Suite(ABC):
     setup: tuple[str, ...] = ()
     """SQL for each fresh database."""
 
-    def source(self, place: Place) -> Path:
+    def fetch_source(self, paths: SuitePaths) -> Path:
         """Its sources, brought here once; raises SystemExit."""
-        found = place.cache / f"{self.name}-{self.version}"
-        if not found.exists():
+        directory = paths.cache / f"{self.name}-{self.version}"
+        if not directory.exists():
             clone = ["git", "clone", "--quiet", "--depth=1", "-c", "advice.detachedHead=false", "--branch", self.tag]
-            half = found.with_name(f"{found.name}.part")
-            shutil.rmtree(half, ignore_errors=True)
-            run([*clone, f"{HOSTED_AT}{self.repository}", str(half)], place.cache)
-            half.rename(found)
-        return found
+            partial = directory.with_name(f"{directory.name}.part")
+            shutil.rmtree(partial, ignore_errors=True)
+            run([*clone, f"{GITHUB_URL}{self.repository}", str(partial)], paths.cache)
+            partial.rename(directory)
+        return directory
 
     @abstractmethod
-    def prepare(self, place: Place) -> None:
+    def prepare(self, paths: SuitePaths) -> None:
         """Bring here what is needed, once."""
 
     @abstractmethod
-    def run(self, place: Place, server: Server, arguments: list[str]) -> Outcomes:
+    def run(self, paths: SuitePaths, server: SuiteTarget, arguments: list[str]) -> SuiteResults:
         """Run all of it, or what ``arguments`` of its own runner choose."""
 
     def execute(
         self, command: list[str], cwd: Path, environment: dict[str, str], log: Path, *, output: Path | None = None
     ) -> None:
         """Run the tests; that some fail is no fault here. What it prints goes to ``log`` (or ``output``)."""
-        with log.open("wb") as words, (output or log).open("ab") as printed:
-            subprocess.run(command, cwd=cwd, env={**os.environ, **environment}, stdout=printed, stderr=words)
+        with log.open("wb") as stderr, (output or log).open("ab") as stdout:
+            subprocess.run(command, cwd=cwd, env={**os.environ, **environment}, stdout=stdout, stderr=stderr)

@@ -9,54 +9,54 @@ import subprocess
 import sys
 from pathlib import Path
 
-from outcomes import Outcome, Outcomes, Test, of_go, of_junit
-from suite import HOSTED_AT, Place, Server, Suite, run
+from outcomes import CaseOutcome, CaseResult, SuiteResults, parse_go_test, parse_junit
+from suite import GITHUB_URL, ClientSuite, SuitePaths, SuiteTarget, run
 
 
-class PythonSuite(Suite):
+class PythonSuite(ClientSuite):
     """One that runs with pytest, in an environment of its own."""
 
     packages: tuple[str, ...] = ()
     tests: str = "tests"
-    is_copied = True
+    copy_tests = True
     """The tests alone are run, beside the installed package rather than beside its sources."""
 
-    def python(self, place: Place) -> Path:
+    def python(self, paths: SuitePaths) -> Path:
         """The interpreter of its environment."""
-        return place.cache / f"{self.name}-{self.version}-env" / "bin" / "python"
+        return paths.cache / f"{self.name}-{self.version}-env" / "bin" / "python"
 
-    def prepare(self, place: Place) -> None:
+    def prepare(self, paths: SuitePaths) -> None:
         """Sources and packages."""
-        self.source(place)
-        python = self.python(place)
+        self.fetch_source(paths)
+        python = self.python(paths)
         ready = python.parent.parent / "ready"
         if not ready.exists():
             shutil.rmtree(python.parent.parent, ignore_errors=True)
-            run([sys.executable, "-m", "venv", str(python.parent.parent)], place.cache)
-            run([str(python), "-m", "pip", "install", "--quiet", *self.packages], place.cache)
+            run([sys.executable, "-m", "venv", str(python.parent.parent)], paths.cache)
+            run([str(python), "-m", "pip", "install", "--quiet", *self.packages], paths.cache)
             ready.touch()
 
-    def run(self, place: Place, server: Server, arguments: list[str]) -> Outcomes:
+    def run(self, paths: SuitePaths, server: SuiteTarget, arguments: list[str]) -> SuiteResults:
         """With pytest."""
-        directory = self.source(place)
-        if self.is_copied:
-            directory = place.scratch / self.name
-            shutil.copytree(self.source(place) / self.tests, directory / self.tests, dirs_exist_ok=True)
-        report = place.scratch / f"{server.database}.xml"
-        command = [str(self.python(place)), "-m", "pytest", "-q", "--tb=short", f"--junitxml={report}", "--timeout=60"]
-        command += self.options(server) + (arguments or self.chosen())
-        self.execute(command, directory, self.environment(server), place.scratch / f"{server.database}.log")
-        return of_junit([report], place.scratch / f"{server.database}.log")
+        directory = self.fetch_source(paths)
+        if self.copy_tests:
+            directory = paths.scratch / self.name
+            shutil.copytree(self.fetch_source(paths) / self.tests, directory / self.tests, dirs_exist_ok=True)
+        report = paths.scratch / f"{server.database}.xml"
+        command = [str(self.python(paths)), "-m", "pytest", "-q", "--tb=short", f"--junitxml={report}", "--timeout=60"]
+        command += self.options(server) + (arguments or self.default_tests())
+        self.execute(command, directory, self.environment(server), paths.scratch / f"{server.database}.log")
+        return parse_junit([report], paths.scratch / f"{server.database}.log")
 
-    def options(self, server: Server) -> list[str]:
+    def options(self, server: SuiteTarget) -> list[str]:
         """Of pytest."""
         return []
 
-    def chosen(self) -> list[str]:
+    def default_tests(self) -> list[str]:
         """Which tests, unless said."""
         return [self.tests]
 
-    def environment(self, server: Server) -> dict[str, str]:
+    def environment(self, server: SuiteTarget) -> dict[str, str]:
         """Variables."""
         return server.environment
 
@@ -68,11 +68,11 @@ class Psycopg(PythonSuite):
     repository, tag = "psycopg/psycopg", "3.3.4"
     packages = ("psycopg[binary]==3.3.4", "psycopg-pool", "anyio", "dnspython", "pytest", "pytest-timeout")
 
-    def options(self, server: Server) -> list[str]:
+    def options(self, server: SuiteTarget) -> list[str]:
         """Its tests of typing need no server."""
         return ["--test-dsn", server.dsn, "-m", "not mypy and not flakey"]
 
-    def environment(self, server: Server) -> dict[str, str]:
+    def environment(self, server: SuiteTarget) -> dict[str, str]:
         """It has its own way to say where."""
         return {}
 
@@ -98,7 +98,7 @@ class Sqlalchemy(PythonSuite):
         "pytest",
         "pytest-timeout",
     )
-    is_copied = False
+    copy_tests = False
     files = (
         *(f"dialect/postgresql/test_{name}.py" for name in ("async_pg", "dialect", "on_conflict", "query", "types")),
         *("engine/test_execute.py", "engine/test_reconnect.py", "engine/test_transaction.py", "ext/asyncio"),
@@ -116,12 +116,12 @@ class Sqlalchemy(PythonSuite):
         self.name = f"sqlalchemy-{driver}"
         self._driver = driver
 
-    def options(self, server: Server) -> list[str]:
+    def options(self, server: SuiteTarget) -> list[str]:
         """The driver is part of the address."""
         address = f"{server.user}:{server.password}@{server.host}:{server.port}/{server.database}"
         return ["--maxfail=100000", "--dburi", f"postgresql+{self._driver}://{address}"]
 
-    def chosen(self) -> list[str]:
+    def default_tests(self) -> list[str]:
         """What talks to a server, without 8,000 comparisons of ranges."""
         return ["-k", "not Range", *(f"test/{path}" for path in self.files)]
 
@@ -137,27 +137,27 @@ class Django(PythonSuite):
         *("select_for_update", "transaction_hooks", "transactions"),
     )
 
-    def source(self, place: Place) -> Path:
+    def fetch_source(self, paths: SuitePaths) -> Path:
         """The tests are in what PyPI has of its sources."""
-        found = place.cache / f"{self.name}-{self.version}"
-        if not found.exists():
-            wanted = ["--no-deps", "--no-binary", ":all:", f"Django=={self.version}"]
-            run([sys.executable, "-m", "pip", "download", "--quiet", *wanted, "-d", str(place.cache)], place.cache)
-            shutil.unpack_archive(place.cache / f"django-{self.version}.tar.gz", place.cache, filter="data")
-        return found
+        directory = paths.cache / f"{self.name}-{self.version}"
+        if not directory.exists():
+            pip_args = ["--no-deps", "--no-binary", ":all:", f"Django=={self.version}"]
+            run([sys.executable, "-m", "pip", "download", "--quiet", *pip_args, "-d", str(paths.cache)], paths.cache)
+            shutil.unpack_archive(paths.cache / f"django-{self.version}.tar.gz", paths.cache, filter="data")
+        return directory
 
-    def run(self, place: Place, server: Server, arguments: list[str]) -> Outcomes:
+    def run(self, paths: SuitePaths, server: SuiteTarget, arguments: list[str]) -> SuiteResults:
         """With its own runner, which makes databases of its own."""
-        reports = place.scratch / f"{server.database}-reports"
+        reports = paths.scratch / f"{server.database}-reports"
         reports.mkdir()
-        settings = place.scratch / f"settings_{server.database}.py"
+        settings = paths.scratch / f"settings_{server.database}.py"
         settings.write_text(self._settings(server, reports))
-        command = [str(self.python(place)), "runtests.py", f"--settings={settings.stem}", "--noinput", "--parallel=1"]
-        directory, log = self.source(place) / "tests", place.scratch / f"{server.database}.log"
-        self.execute([*command, *(arguments or self.labels)], directory, {"PYTHONPATH": str(place.scratch)}, log)
-        return of_junit(sorted(reports.glob("*.xml")), log)
+        command = [str(self.python(paths)), "runtests.py", f"--settings={settings.stem}", "--noinput", "--parallel=1"]
+        directory, log = self.fetch_source(paths) / "tests", paths.scratch / f"{server.database}.log"
+        self.execute([*command, *(arguments or self.labels)], directory, {"PYTHONPATH": str(paths.scratch)}, log)
+        return parse_junit(sorted(reports.glob("*.xml")), log)
 
-    def _settings(self, server: Server, reports: Path) -> str:
+    def _settings(self, server: SuiteTarget, reports: Path) -> str:
         common = {
             "ENGINE": "django.db.backends.postgresql",
             "HOST": server.host,
@@ -175,41 +175,41 @@ class Django(PythonSuite):
         )
 
 
-class GoSuite(Suite):
+class GoSuite(ClientSuite):
     """One of Go; with GO111MODULE=off its dependencies must be in GOPATH."""
 
     module: str
-    chosen = "./..."
+    default_tests = "./..."
 
-    def source(self, place: Place) -> Path:
+    def fetch_source(self, paths: SuitePaths) -> Path:
         """Where Go looks for it, too."""
-        found = place.cache / "go" / "src" / self.module
-        if not found.exists():
-            found.parent.mkdir(parents=True, exist_ok=True)
+        directory = paths.cache / "go" / "src" / self.module
+        if not directory.exists():
+            directory.parent.mkdir(parents=True, exist_ok=True)
             clone = ["git", "clone", "--quiet", "--depth=1", "-c", "advice.detachedHead=false", "--branch", self.tag]
-            run([*clone, f"{HOSTED_AT}{self.repository}", str(found)], place.cache)
-        return found
+            run([*clone, f"{GITHUB_URL}{self.repository}", str(directory)], paths.cache)
+        return directory
 
-    def prepare(self, place: Place) -> None:
+    def prepare(self, paths: SuitePaths) -> None:
         """Compile the tests."""
         if shutil.which("go") is None:
             raise SystemExit(f"{self.name} needs Go: install golang-go")
-        run(["go", "test", "-run=^$", self.chosen], self.source(place), self.paths(place))
+        run(["go", "test", "-run=^$", self.default_tests], self.fetch_source(paths), self.go_environment(paths))
 
-    def paths(self, place: Place) -> dict[str, str]:
+    def go_environment(self, paths: SuitePaths) -> dict[str, str]:
         """Variables for Go."""
-        return {"GOPATH": os.pathsep.join(filter(None, (str(place.cache / "go"), os.environ.get("GOPATH"))))}
+        return {"GOPATH": os.pathsep.join(filter(None, (str(paths.cache / "go"), os.environ.get("GOPATH"))))}
 
-    def run(self, place: Place, server: Server, arguments: list[str]) -> Outcomes:
+    def run(self, paths: SuitePaths, server: SuiteTarget, arguments: list[str]) -> SuiteResults:
         """With go test."""
-        output = place.scratch / f"{server.database}.json"
-        command = ["go", "test", "-json", "-count=1", "-p=1", "-timeout=30m", *(arguments or [self.chosen])]
-        log = place.scratch / f"{server.database}.log"
-        variables = {**self.paths(place), **self.environment(server)}
-        self.execute(command, self.source(place), variables, log, output=output)
-        return of_go(output, log)
+        output = paths.scratch / f"{server.database}.json"
+        command = ["go", "test", "-json", "-count=1", "-p=1", "-timeout=30m", *(arguments or [self.default_tests])]
+        log = paths.scratch / f"{server.database}.log"
+        variables = {**self.go_environment(paths), **self.environment(server)}
+        self.execute(command, self.fetch_source(paths), variables, log, output=output)
+        return parse_go_test(output, log)
 
-    def environment(self, server: Server) -> dict[str, str]:
+    def environment(self, server: SuiteTarget) -> dict[str, str]:
         """Variables for the tests."""
         return server.environment
 
@@ -221,7 +221,7 @@ class Pgx(GoSuite):
     repository, tag, module = "jackc/pgx", "v5.5.5", "github.com/jackc/pgx/v5"
     setup = ("CREATE EXTENSION hstore", "CREATE EXTENSION ltree", "CREATE DOMAIN uint64 AS numeric(20,0)")
 
-    def environment(self, server: Server) -> dict[str, str]:
+    def environment(self, server: SuiteTarget) -> dict[str, str]:
         """It has its own way to say where, and tests for poolers."""
         names = ("DATABASE", "TCP_CONN_STRING", "SCRAM_PASSWORD_CONN_STRING", "PGBOUNCER_CONN_STRING")
         return {f"PGX_TEST_{name}": server.dsn for name in names}
@@ -232,16 +232,16 @@ class Pq(GoSuite):
 
     name, version = "pq", "1.10.9"
     repository, tag, module = "lib/pq", "v1.10.9", "github.com/lib/pq"
-    chosen = "."
+    default_tests = "."
 
 
-class Pgjdbc(Suite):
+class Pgjdbc(ClientSuite):
     """pgjdbc, without Gradle: compiled by javac, with libraries that Debian has."""
 
     name, version = "pgjdbc", "42.7.3"
     repository, tag = "pgjdbc/pgjdbc", "REL42.7.3"
     jars = Path("/usr/share/java")
-    wanted = (
+    jar_patterns = (
         *("checker-qual", "scram-client", "scram-common", "saslprep", "stringprep"),
         *("jna", "jna-platform", "osgi.core", "osgi.cmpn"),
         *("junit-jupiter-*", "junit-platform-*", "junit-vintage-engine", "junit4", "hamcrest*", "opentest4j*"),
@@ -249,16 +249,16 @@ class Pgjdbc(Suite):
     )
     packages = "default-jdk-headless junit5 libscram-java libchecker-framework-java libosgi-core-java "
     packages += "libosgi-compendium-java libjna-java libhamcrest-java"
-    left_out = ("systemstubs", "classloader.leak", "com.sun.jna", "waffle.windows", "org.osgi")
+    excluded_imports = ("systemstubs", "classloader.leak", "com.sun.jna", "waffle.windows", "org.osgi")
     """Sources that import these are not compiled: Windows, OSGi, and two libraries that Debian lacks."""
-    endless = "@Test\n  void lockReleaseOnCancelFailure("
+    hanging_test = "@Test\n  void lockReleaseOnCancelFailure("
     """A test of `CopyTest` that ends its own server process by number and writes until that fails: for ever."""
 
-    def prepare(self, place: Place) -> None:
+    def prepare(self, paths: SuitePaths) -> None:
         """Compile driver and tests."""
         if shutil.which("javac") is None or not (self.jars / "junit-jupiter-api.jar").exists():
             raise SystemExit(f"{self.name} needs Debian's packages {self.packages}")
-        source = self.source(place)
+        source = self.fetch_source(paths)
         if (source / "out" / "ready").exists():
             return
         java = source / "pgjdbc" / "src"
@@ -267,7 +267,7 @@ class Pgjdbc(Suite):
         text = (java / "main/version/org/postgresql/util/DriverInfo.java").read_text()
         version.write_text(text.replace("/*$jdbc.specification.version$*/", "4.2"))
         copies = java / "test/java/org/postgresql/test/jdbc2/CopyTest.java"
-        copies.write_text(copies.read_text().replace(self.endless, self.endless.removeprefix("@Test")))
+        copies.write_text(copies.read_text().replace(self.hanging_test, self.hanging_test.removeprefix("@Test")))
         self._compile(source, "main", [version, *(java / "main/java").rglob("*.java")])
         self._compile(source, "test", [*(java / "testFixtures/java").rglob("*.java"), *self._tests(java)])
         (source / "out" / "ready").touch()
@@ -276,32 +276,32 @@ class Pgjdbc(Suite):
         return list((java / "test/java").rglob("*.java"))
 
     def _compile(self, source: Path, name: str, files: list[Path]) -> None:
-        chosen = [path for path in files if not any(word in path.read_text() for word in self.left_out)]
+        selected = [path for path in files if not any(word in path.read_text() for word in self.excluded_imports)]
         listing = source / "out" / f"{name}.txt"
         options = ["-nowarn", "-proc:none", "-Xmaxerrs", "10000", "-encoding", "UTF-8", "-d", f"out/{name}"]
         options += ["-cp", self._class_path(source), f"@{listing}"]
         while True:
-            listing.write_text("\n".join(map(str, chosen)))
-            done = subprocess.run(["javac", *options], cwd=source, capture_output=True, text=True)
-            if done.returncode == 0:
+            listing.write_text("\n".join(map(str, selected)))
+            result = subprocess.run(["javac", *options], cwd=source, capture_output=True, text=True)
+            if result.returncode == 0:
                 return
-            faulty = {Path(path) for path in re.findall(r"^(.+\.java):\d+: error", done.stderr, re.MULTILINE)}
-            if name == "main" or not faulty & {*chosen}:
-                raise SystemExit(f"javac failed:\n{done.stderr[-2000:]}")
+            faulty = {Path(path) for path in re.findall(r"^(.+\.java):\d+: error", result.stderr, re.MULTILINE)}
+            if name == "main" or not faulty & {*selected}:
+                raise SystemExit(f"javac failed:\n{result.stderr[-2000:]}")
             # Tests that need another version of a library, and those that need them.
             print(f"left out: {', '.join(sorted(path.stem for path in faulty))}")
-            chosen = [path for path in chosen if path not in faulty]
+            selected = [path for path in selected if path not in faulty]
 
     def _class_path(self, source: Path) -> str:
-        found = [str(path) for name in self.wanted for path in sorted(self.jars.glob(f"{name}.jar"))]
+        jars = [str(path) for name in self.jar_patterns for path in sorted(self.jars.glob(f"{name}.jar"))]
         java = source / "pgjdbc" / "src"
-        own = [source / "out/test", source / "out/main", java / "test/resources", java / "main/resources"]
-        return os.pathsep.join([*map(str, own), *found])
+        build_paths = [source / "out/test", source / "out/main", java / "test/resources", java / "main/resources"]
+        return os.pathsep.join([*map(str, build_paths), *jars])
 
-    def run(self, place: Place, server: Server, arguments: list[str]) -> Outcomes:
+    def run(self, paths: SuitePaths, server: SuiteTarget, arguments: list[str]) -> SuiteResults:
         """With JUnit's console."""
-        source = self.source(place)
-        reports, log = place.scratch / f"{server.database}-reports", place.scratch / f"{server.database}.log"
+        source = self.fetch_source(paths)
+        reports, log = paths.scratch / f"{server.database}-reports", paths.scratch / f"{server.database}.log"
         values = {
             "server": server.host,
             "port": str(server.port),
@@ -318,23 +318,23 @@ class Pgjdbc(Suite):
         command += ["org.junit.platform.console.ConsoleLauncher", "--details=none", f"--reports-dir={reports}"]
         command += arguments or ["--scan-classpath=out/test", "--include-classname=.*Test.*"]
         self.execute(command, source, {}, log)
-        return of_junit(sorted(reports.glob("*.xml")), log)
+        return parse_junit(sorted(reports.glob("*.xml")), log)
 
 
-class PgbenchSuite(Suite):
+class PgbenchSuite(ClientSuite):
     """pgbench in all modes: every script and mode is a test, which passes if no transaction failed."""
 
     name, version = "pgbench", "of the cluster"
     modes = ("simple", "extended", "prepared")
     scripts = ("select-only", "simple-update", "tpcb-like")
 
-    def prepare(self, place: Place) -> None:
+    def prepare(self, paths: SuitePaths) -> None:
         """It came with PostgreSQL."""
 
-    def run(self, place: Place, server: Server, arguments: list[str]) -> Outcomes:
+    def run(self, paths: SuitePaths, server: SuiteTarget, arguments: list[str]) -> SuiteResults:
         """``arguments`` are pgbench's."""
-        self._pgbench(place, server, ["--initialize", "--quiet", "--scale=2"])
-        pipeline = place.scratch / "pipeline.sql"
+        self._pgbench(paths, server, ["--initialize", "--quiet", "--scale=2"])
+        pipeline = paths.scratch / "pipeline.sql"
         pipeline.write_text(
             "\\set n random(1, 1000)\n\\startpipeline\nSELECT abalance FROM pgbench_accounts WHERE aid = :n;\n"
             "UPDATE pgbench_accounts SET abalance = abalance + 1 WHERE aid = :n;\n\\endpipeline\n"
@@ -345,18 +345,20 @@ class PgbenchSuite(Suite):
         runs |= {f"{mode} pipeline": [f"-M{mode}", f"--file={pipeline}"] for mode in self.modes[1:]}
         runs |= {f"{name} connect": [*options, "--connect"] for name, options in runs.items() if "select-only" in name}
         return {
-            f"pgbench::{name}": self._pgbench(place, server, ["--client=16", "--time=3", *options, *arguments])
+            f"pgbench::{name}": self._pgbench(paths, server, ["--client=16", "--time=3", *options, *arguments])
             for name, options in runs.items()
         }
 
-    def _pgbench(self, place: Place, server: Server, options: list[str]) -> Test:
-        command = [str(place.programs / "pgbench"), "--no-vacuum", *options]
+    def _pgbench(self, paths: SuitePaths, server: SuiteTarget, options: list[str]) -> CaseResult:
+        command = [str(paths.bin_dir / "pgbench"), "--no-vacuum", *options]
         variables = {**os.environ, **server.environment}
-        done = subprocess.run(command, env=variables, cwd=place.scratch, capture_output=True, text=True)
-        return Test(Outcome.PASSED if done.returncode == 0 else Outcome.FAILED, done.stdout + done.stderr)
+        result = subprocess.run(command, env=variables, cwd=paths.scratch, capture_output=True, text=True)
+        return CaseResult(
+            CaseOutcome.PASSED if result.returncode == 0 else CaseOutcome.FAILED, result.stdout + result.stderr
+        )
 
 
-SUITES: dict[str, Suite] = {
+SUITES: dict[str, ClientSuite] = {
     suite.name: suite
     for suite in (
         *(PgbenchSuite(), Psycopg(), Asyncpg(), Sqlalchemy("psycopg"), Sqlalchemy("asyncpg"), Django()),

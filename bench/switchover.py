@@ -33,11 +33,11 @@ from rich.table import Table
 
 from holdfast.local.bringup import temporary_cluster
 from holdfast.local.cluster import LocalCluster
-from holdfast.local.ports import free_ports
+from holdfast.local.ports import iter_free_ports
 from holdfast.model.event import Event
-from holdfast.postgres.account import run_as
+from holdfast.postgres.account import resolve_os_user
 
-ENDS = {
+PHASE_END_EVENTS = {
     "drain and stop": "postgres.stopped",
     "open the epoch": "epoch.opened",
     "recruit and choose": "candidate.chosen",
@@ -45,14 +45,14 @@ ENDS = {
     "barrier": "epoch.serving",
 }
 """Parts of a switchover in order, each with the journal entry that ends it."""
-LAST_PART = "first write"
-BEGINS = "handover.begun"
+LAST_PHASE = "first write"
+START_EVENT = "switchover.started"
 
-Round = dict[str, Any]
+SwitchoverRound = dict[str, Any]
 """What was found in one round."""
 
 
-class Load:
+class SwitchoverLoad:
     """Paced writers and idle sessions; when each write was acknowledged."""
 
     def __init__(self, cluster: LocalCluster, writers: int, idle: int, rate: float) -> None:
@@ -66,7 +66,7 @@ class Load:
     async def running(self) -> AsyncIterator[None]:
         """Under load."""
         async with contextlib.AsyncExitStack() as stack:
-            sessions = [await self._session(stack) for _ in range(self._writers + self._idle)]
+            sessions = [await self._open_session(stack) for _ in range(self._writers + self._idle)]
             await sessions[0].execute("CREATE TABLE IF NOT EXISTS written (at timestamptz DEFAULT now())")
             tasks = [asyncio.create_task(self._write(session)) for session in sessions[: self._writers]]
             try:
@@ -76,7 +76,7 @@ class Load:
                     task.cancel()
                 await asyncio.gather(*tasks, return_exceptions=True)
 
-    async def _session(self, stack: contextlib.AsyncExitStack) -> psycopg.AsyncConnection:
+    async def _open_session(self, stack: contextlib.AsyncExitStack) -> psycopg.AsyncConnection:
         return await stack.enter_async_context(await psycopg.AsyncConnection.connect(self._dsn, autocommit=True))
 
     async def _write(self, session: psycopg.AsyncConnection) -> None:
@@ -90,16 +90,16 @@ class Load:
             await asyncio.sleep(self._pause_s)
 
 
-def parts_of(events: Sequence[Event], acknowledged_ms: Sequence[float], epoch: int) -> dict[str, float]:
+def compute_phases(events: Sequence[Event], acknowledged_ms: Sequence[float], epoch: int) -> dict[str, float]:
     """The parts of the switchover to ``epoch``, in milliseconds; a part that the journal does not tell is 0."""
-    begun = max(e.at_ms for e in events if e.kind == BEGINS)
-    reached, parts = begun, {}
-    for part, kind in ENDS.items():
-        found = [e.at_ms for e in events if e.kind == kind and e.at_ms >= begun and e.epoch in (epoch - 1, epoch)]
-        ended = max(reached, min(found, default=reached))
-        parts[part], reached = ended - reached, ended
-    parts[LAST_PART] = max(0.0, min((ms for ms in acknowledged_ms if ms > reached), default=reached) - reached)
-    return parts
+    started = max(e.at_ms for e in events if e.kind == START_EVENT)
+    reached, phases = started, {}
+    for phase, kind in PHASE_END_EVENTS.items():
+        times_ms = [e.at_ms for e in events if e.kind == kind and e.at_ms >= started and e.epoch in (epoch - 1, epoch)]
+        ended = max(reached, min(times_ms, default=reached))
+        phases[phase], reached = ended - reached, ended
+    phases[LAST_PHASE] = max(0.0, min((ms for ms in acknowledged_ms if ms > reached), default=reached) - reached)
+    return phases
 
 
 def longest_gap_ms(acknowledged_ms: Sequence[float], since_ms: float) -> float:
@@ -108,13 +108,13 @@ def longest_gap_ms(acknowledged_ms: Sequence[float], since_ms: float) -> float:
     return max((b - a for a, b in pairwise(seen)), default=0.0)
 
 
-class Floor:
+class BareSwitchover:
     """A bare primary and its standby, again and again from the same copy."""
 
     def __init__(self, programs: Path, scratch: Path) -> None:
         self._programs, self._scratch = programs, scratch
         self._primary, self._standby = scratch / "primary", scratch / "standby"
-        self._user = run_as(None)
+        self._user = resolve_os_user(None)
         if self._user is not None:
             os.chown(scratch, self._user.uid, self._user.gid)
 
@@ -122,7 +122,7 @@ class Floor:
         """One round: both made, then stopped and promoted."""
         for directory in (self._primary, self._standby):
             shutil.rmtree(directory, ignore_errors=True)
-        spare = free_ports(os.getpid())
+        spare = iter_free_ports(os.getpid())
         ports = next(spare), next(spare)
         self._run("initdb", "-D", str(self._primary), "-U", "postgres", "-A", "trust", "-N")
         self._start(self._primary, ports[0])
@@ -146,7 +146,7 @@ class Floor:
         account: dict[str, Any] = {}
         if self._user is not None:
             account = {"user": self._user.uid, "group": self._user.gid, "extra_groups": []}
-        done = subprocess.run(
+        result = subprocess.run(
             [str(self._programs / program), *arguments],
             stdout=subprocess.DEVNULL,
             stderr=subprocess.PIPE,
@@ -155,37 +155,39 @@ class Floor:
             cwd=self._scratch,
             **account,
         )
-        if done.returncode != 0:
-            raise SystemExit(f"{program} failed: {done.stderr.strip()}")
+        if result.returncode != 0:
+            raise SystemExit(f"{program} failed: {result.stderr.strip()}")
 
 
 async def measure(
-    cluster: LocalCluster, load: Load, floor: Floor, rounds: int, console: Console
+    cluster: LocalCluster, load: SwitchoverLoad, baseline: BareSwitchover, rounds: int, console: Console
 ) -> list[dict[str, Any]]:
     """One entry for each round."""
-    found: list[dict[str, Any]] = []
+    results: list[dict[str, Any]] = []
     for number in range(1, rounds + 1):
-        if not await cluster.wait_until_whole(60):
+        if not await cluster.wait_until_healthy(60):
             raise SystemExit("the cluster was not whole within 60 s")
-        floor_ms = await asyncio.to_thread(floor.measure_ms)
+        baseline_ms = await asyncio.to_thread(baseline.measure_ms)
         async with load.running():
             await asyncio.sleep(2)
             since_ms = time.time() * 1000
             await cluster.switch_over(None)
             await asyncio.sleep(1)
-        register = await cluster.register()
-        if register is None:
+        cluster_state = await cluster.read_cluster_state()
+        if cluster_state is None:
             raise SystemExit("the store holds no register")
-        parts = parts_of(await cluster.events(), load.acknowledged_ms, register.epoch)
+        phases = compute_phases(await cluster.events(), load.acknowledged_ms, cluster_state.epoch)
         stall_ms = longest_gap_ms(load.acknowledged_ms, since_ms)
-        found.append({"stall_ms": stall_ms, "floor_ms": floor_ms, "ratio": stall_ms / floor_ms, "parts_ms": parts})
-        console.print(f"  round {number} of {rounds}: {stall_ms:.0f} ms, floor {floor_ms:.0f} ms")
-    return found
+        results.append(
+            {"stall_ms": stall_ms, "floor_ms": baseline_ms, "ratio": stall_ms / baseline_ms, "parts_ms": phases}
+        )
+        console.print(f"  round {number} of {rounds}: {stall_ms:.0f} ms, floor {baseline_ms:.0f} ms")
+    return results
 
 
-def show(found: Sequence[Round], errors: Sequence[str], console: Console) -> None:
+def print_results(results: Sequence[SwitchoverRound], errors: Sequence[str], console: Console) -> None:
     """The table."""
-    table = Table(title=f"{len(found)} switchovers", caption="milliseconds")
+    table = Table(title=f"{len(results)} switchovers", caption="milliseconds")
     for heading in ("", "median", "least", "most"):
         table.add_column(heading, justify="left" if not heading else "right")
 
@@ -193,11 +195,11 @@ def show(found: Sequence[Round], errors: Sequence[str], console: Console) -> Non
         figures = (statistics.median(values), min(values), max(values))
         table.add_row(name, *(f"{figure:.{digits}f}" for figure in figures))
 
-    row("no write acknowledged", [r["stall_ms"] for r in found])
-    for part in (*ENDS, LAST_PART):
-        row(f"  {part}", [r["parts_ms"][part] for r in found])
-    row("floor: bare stop and promotion", [r["floor_ms"] for r in found])
-    row("ratio to the floor", [r["ratio"] for r in found], 2)
+    row("no write acknowledged", [r["stall_ms"] for r in results])
+    for phase in (*PHASE_END_EVENTS, LAST_PHASE):
+        row(f"  {phase}", [r["parts_ms"][phase] for r in results])
+    row("floor: bare stop and promotion", [r["floor_ms"] for r in results])
+    row("ratio to the floor", [r["ratio"] for r in results], 2)
     console.print(table)
     console.print(f"errors of clients: {len(errors)}" + (f" ({errors[0]})" if errors else ""))
 
@@ -214,12 +216,12 @@ async def main() -> None:
     console = Console(stderr=True)
     with tempfile.TemporaryDirectory(prefix="holdfast-bench-") as scratch:
         async with temporary_cluster(nodes=3, progress=lambda step: console.print(f"  {step}")) as cluster:
-            load = Load(cluster, options.writers, options.idle, options.rate)
-            floor = Floor(Path(cluster.file.postgresql.path), Path(scratch))
-            found = await measure(cluster, load, floor, options.rounds, console)
-    show(found, load.errors, Console())
+            load = SwitchoverLoad(cluster, options.writers, options.idle, options.rate)
+            baseline = BareSwitchover(Path(cluster.file.postgresql.path), Path(scratch))
+            results = await measure(cluster, load, baseline, options.rounds, console)
+    print_results(results, load.errors, Console())
     if options.json:
-        options.json.write_text(json.dumps({"rounds": found, "errors": load.errors}, indent=2))
+        options.json.write_text(json.dumps({"rounds": results, "errors": load.errors}, indent=2))
     sys.exit(1 if load.errors else 0)
 
 

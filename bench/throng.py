@@ -13,8 +13,8 @@ from collections.abc import Callable
 from dataclasses import dataclass
 
 from holdfast.wire import messages as m
-from holdfast.wire.frames import FrameCutter
-from holdfast.wire.scram import MECHANISM, Keys, ScramClient, derive_keys
+from holdfast.wire.frames import FrameDecoder
+from holdfast.wire.scram import MECHANISM, ScramClient, ScramKeys, derive_keys
 
 SPARE_FILES = 200
 """Open files of a process besides its clients' connections."""
@@ -35,7 +35,7 @@ def raise_file_limit(connections: int) -> None:
 
 
 @dataclass(frozen=True, slots=True)
-class Answer:
+class ClientResponse:
     """What one client got for one statement."""
 
     client: int
@@ -46,26 +46,26 @@ class Answer:
     error: str | None
 
 
-class _Client:
+class _SwarmClient:
     __slots__ = ("cutter", "error", "row", "sock")
 
     def __init__(self, sock: socket.socket) -> None:
         self.sock = sock
-        self.cutter: FrameCutter | None = None
+        self.cutter: FrameDecoder | None = None
         self.row: tuple[str | None, ...] = ()
         self.error: str | None = None
 
-    def take(self, data: bytes) -> bool:
+    def feed(self, data: bytes) -> bool:
         """Whether the answer is complete."""
         if self.cutter is None:
-            self.cutter = FrameCutter()
+            self.cutter = FrameDecoder()
         buffer, frames = self.cutter.feed(data)
         for kind, start, end in frames:
             if kind == m.DATA_ROW:
                 values = m.read_data_row(buffer[start + 5 : end])
                 self.row = tuple(None if value is None else value.decode() for value in values)
             elif kind == m.ERROR:
-                report = m.read_report(buffer[start + 5 : end])
+                report = m.read_error_report(buffer[start + 5 : end])
                 self.error = f"{report.severity} {report.sqlstate}: {report.text}"
             elif kind == m.READY_FOR_QUERY:
                 self.cutter = None
@@ -73,13 +73,13 @@ class _Client:
         return False
 
 
-class Login:
+class ScramLogin:
     """How to log in as one user, as cheaply as can be: a password's keys are derived once."""
 
     def __init__(self, user: str, password: str, database: str, application: str) -> None:
-        self._greeting = m.startup_message({"user": user, "database": database, "application_name": application})
+        self._startup_message = m.startup_message({"user": user, "database": database, "application_name": application})
         self._password = password
-        self._keys: dict[tuple[bytes, int], Keys] = {}
+        self._keys: dict[tuple[bytes, int], ScramKeys] = {}
 
     def connect(self, host: str, port: int, timeout_s: float) -> socket.socket:
         """A connection that takes statements, in blocking mode; raises OSError."""
@@ -94,39 +94,39 @@ class Login:
 
     def _log_in(self, sock: socket.socket) -> None:
         scram = ScramClient(secrets.token_urlsafe(18))
-        sock.sendall(self._greeting)
-        cutter = FrameCutter()
+        sock.sendall(self._startup_message)
+        decoder = FrameDecoder()
         while True:
             data = sock.recv(_RECEIVE_BYTES)
             if not data:
                 raise ConnectionResetError("the connection was closed")
-            buffer, frames = cutter.feed(data)
+            buffer, frames = decoder.feed(data)
             for kind, start, end in frames:
                 body = buffer[start + 5 : end]
                 if kind == m.READY_FOR_QUERY:
                     return
                 if kind == m.ERROR:
-                    raise ConnectionRefusedError(m.read_report(body).text)
+                    raise ConnectionRefusedError(m.read_error_report(body).text)
                 if kind == m.AUTHENTICATION:
                     self._authenticate(sock, scram, int.from_bytes(body[:4], "big"), body[4:])
 
     def _authenticate(self, sock: socket.socket, scram: ScramClient, code: int, body: bytes) -> None:
         if code == m.AUTH_SASL:
-            sock.sendall(m.sasl_initial_response(MECHANISM, scram.first()))
+            sock.sendall(m.sasl_initial_response(MECHANISM, scram.build_client_first()))
         elif code == m.AUTH_SASL_CONTINUE:
-            salted = scram.challenge(body)
+            salted = scram.handle_server_first(body)
             keys = self._keys.get(salted) or derive_keys(self._password, *salted)
             self._keys[salted] = keys
-            sock.sendall(m.message(m.PASSWORD, scram.prove(keys)))
+            sock.sendall(m.message(m.PASSWORD, scram.build_client_final(keys)))
 
 
-class Throng:
+class ClientSwarm:
     """The clients of one user; they log in one after the other and stay."""
 
     def __init__(self, host: str, port: int, user: str, password: str, database: str) -> None:
         self._address = host, port
-        self._login = Login(user, password, database, "crowd")
-        self._clients: list[_Client] = []
+        self._login = ScramLogin(user, password, database, "crowd")
+        self._clients: list[_SwarmClient] = []
         self._epoll = select.epoll()
 
     def __len__(self) -> int:
@@ -139,18 +139,18 @@ class Throng:
                 client.sock.close()
         self._epoll.close()
 
-    def grow(self, count: int) -> None:
+    def add_clients(self, count: int) -> None:
         """So many more log in; raises SystemExit if one cannot."""
         for _ in range(count):
             try:
-                client = _Client(self._login.connect(*self._address, timeout_s=60))
+                client = _SwarmClient(self._login.connect(*self._address, timeout_s=60))
             except OSError as error:
                 raise SystemExit(f"client {len(self)} could not log in: {error}") from error
             client.sock.setblocking(False)
             self._epoll.register(client.sock.fileno(), select.EPOLLIN)
             self._clients.append(client)
 
-    def ask(self, text: Callable[[int], str], patience_s: float) -> list[Answer]:
+    def query_all(self, text: Callable[[int], str], timeout_s: float) -> list[ClientResponse]:
         """Everybody sends the statement that ``text`` gives for his number, nobody waits for another.
 
         Returns the answers in the order in which they came; whoever has none after ``patience_s`` has an error.
@@ -160,10 +160,10 @@ class Throng:
             client.row, client.error = (), None
             by_descriptor[client.sock.fileno()] = number
             client.sock.send(m.query(text(number)))
-        answers: list[Answer] = []
-        until_s = time.monotonic() + patience_s
-        while by_descriptor and (left_s := until_s - time.monotonic()) > 0:
-            for descriptor, _ in self._epoll.poll(left_s, 512):
+        responses: list[ClientResponse] = []
+        deadline_s = time.monotonic() + timeout_s
+        while by_descriptor and (remaining_s := deadline_s - time.monotonic()) > 0:
+            for descriptor, _ in self._epoll.poll(remaining_s, 512):
                 number = by_descriptor[descriptor]
                 client = self._clients[number]
                 try:
@@ -173,8 +173,8 @@ class Throng:
                 if not data:
                     client.error = client.error or "the connection was closed"
                     self._epoll.unregister(descriptor)
-                if not data or client.take(data):
+                if not data or client.feed(data):
                     del by_descriptor[descriptor]
-                    answers.append(Answer(number, time.time(), client.row, client.error))
-        missing = [Answer(number, time.time(), (), "no answer") for number in by_descriptor.values()]
-        return answers + missing
+                    responses.append(ClientResponse(number, time.time(), client.row, client.error))
+        missing = [ClientResponse(number, time.time(), (), "no answer") for number in by_descriptor.values()]
+        return responses + missing

@@ -23,14 +23,14 @@ from rich.console import Console
 
 from holdfast.local.bringup import temporary_cluster
 from holdfast.local.cluster import LocalCluster
-from holdfast.local.orders import order
+from holdfast.local.orders import send_request
 from holdfast.local.switchover import switch_over
 
-WHOLE_S = 300.0
-READ = "SELECT sum(length(filler)) FROM used"
+HEALTHY_TIMEOUT_S = 300.0
+READ_QUERY = "SELECT sum(length(filler)) FROM used"
 
 
-async def ask(cluster: LocalCluster, node: str, *statements: str, database: str = "app") -> Any:
+async def query_value(cluster: LocalCluster, node: str, *statements: str, database: str = "app") -> Any:
     """Run statements on one server, as the superuser; the first value of the last answer."""
     dsn = cluster.superuser_dsn(node, database)
     async with await psycopg.AsyncConnection.connect(dsn, autocommit=True) as connection:
@@ -40,70 +40,80 @@ async def ask(cluster: LocalCluster, node: str, *statements: str, database: str 
         return row[0] if row else None
 
 
-async def make_cold(cluster: LocalCluster, leader: str, node: str) -> None:
+async def restart_cold(cluster: LocalCluster, leader: str, node: str) -> None:
     """Start a standby's server anew, with nothing to replay."""
-    began = await ask(cluster, node, "SELECT pg_postmaster_start_time()")
-    end = await ask(cluster, leader, "CHECKPOINT", "SELECT pg_current_wal_flush_lsn()")
-    while not await ask(cluster, node, f"SELECT pg_last_wal_replay_lsn() >= '{end}'"):  # noqa: ASYNC110
+    started = await query_value(cluster, node, "SELECT pg_postmaster_start_time()")
+    end = await query_value(cluster, leader, "CHECKPOINT", "SELECT pg_current_wal_flush_lsn()")
+    while not await query_value(cluster, node, f"SELECT pg_last_wal_replay_lsn() >= '{end}'"):  # noqa: ASYNC110
         await asyncio.sleep(0.05)
-    await ask(cluster, node, "CHECKPOINT")
+    await query_value(cluster, node, "CHECKPOINT")
     await cluster.kill_postgres(node)
-    now = began
-    while now == began:
+    now = started
+    while now == started:
         with suppress(psycopg.OperationalError):
-            now = await ask(cluster, node, "SELECT pg_postmaster_start_time()")
+            now = await query_value(cluster, node, "SELECT pg_postmaster_start_time()")
         await asyncio.sleep(0.05)
-    if not await cluster.wait_until_whole(WHOLE_S):
-        raise RuntimeError(f"the cluster is not whole: {cluster.where_to_look()}")
+    if not await cluster.wait_until_healthy(HEALTHY_TIMEOUT_S):
+        raise RuntimeError(f"the cluster is not whole: {cluster.format_log_hint()}")
 
 
-async def until_warm(cluster: LocalCluster, node: str) -> float:
+async def wait_until_warm(cluster: LocalCluster, node: str) -> float:
     """Have the agents keep caches warm; how long it takes, in seconds."""
-    began = time.monotonic()
-    await order(cluster, "/policy", {"warm_up_mib_per_s": 32})
+    started = time.monotonic()
+    await send_request(cluster, "/policy", {"prewarm_mib_per_s": 32})
     while True:
-        report = (await cluster.reports())[node]
+        report = (await cluster.fetch_reports())[node]
         cache = report.cache if report is not None else None
         if cache is not None and cache.hot_blocks and not cache.missing_blocks:
-            return time.monotonic() - began
+            return time.monotonic() - started
         await asyncio.sleep(0.1)
 
 
-async def take_over(cluster: LocalCluster, node: str) -> dict[str, Any]:
+async def switch_over_and_read(cluster: LocalCluster, node: str) -> dict[str, Any]:
     """Hand over to the node and read the table there at once."""
     await switch_over(cluster, node)
-    plan = (await ask(cluster, node, f"EXPLAIN (ANALYZE, BUFFERS, FORMAT JSON) {READ}"))[0]
+    plan = (await query_value(cluster, node, f"EXPLAIN (ANALYZE, BUFFERS, FORMAT JSON) {READ_QUERY}"))[0]
     hit, read = plan["Plan"]["Shared Hit Blocks"], plan["Plan"]["Shared Read Blocks"]
-    return {"from_cache": hit, "from_files": read, "took_ms": round(plan["Execution Time"])}
+    return {"from_cache": hit, "from_files": read, "duration_ms": round(plan["Execution Time"])}
 
 
 async def measure(cluster: LocalCluster, table_mib: int, console: Console) -> dict[str, Any]:
     """Without, then with."""
-    if not await cluster.wait_until_whole(WHOLE_S):
-        raise RuntimeError(f"the cluster is not whole: {cluster.where_to_look()}")
-    register = await cluster.register()
-    assert register is not None
-    assert register.leader is not None
-    leader = register.leader.node
+    if not await cluster.wait_until_healthy(HEALTHY_TIMEOUT_S):
+        raise RuntimeError(f"the cluster is not whole: {cluster.format_log_hint()}")
+    cluster_state = await cluster.read_cluster_state()
+    assert cluster_state is not None
+    assert cluster_state.leader is not None
+    leader = cluster_state.leader.node
     other = next(node for node in cluster.nodes if node != leader)
-    await ask(cluster, leader, "CREATE EXTENSION pg_buffercache", database="postgres")
+    await query_value(cluster, leader, "CREATE EXTENSION pg_buffercache", database="postgres")
     rows = f"generate_series(1, {table_mib * 128 * 7}) AS i"
-    make = f"CREATE TABLE used AS SELECT i, repeat('x', 1000) AS filler FROM {rows}"
-    await ask(cluster, leader, "CREATE EXTENSION pg_prewarm", make, "SET max_parallel_workers_per_gather = 0", READ)
-    found: dict[str, Any] = {}
-    for way in ("cold", "kept_warm"):
-        await make_cold(cluster, leader, other)
-        await ask(cluster, leader, READ, READ)
-        took_s = await until_warm(cluster, other) if way == "kept_warm" else None
-        found[way] = {"filled_in_s": took_s and round(took_s, 1), **await take_over(cluster, other)}
-        console.print(f"{way}: {found[way]}", style="dim")
+    create_table = f"CREATE TABLE used AS SELECT i, repeat('x', 1000) AS filler FROM {rows}"
+    await query_value(
+        cluster,
+        leader,
+        "CREATE EXTENSION pg_prewarm",
+        create_table,
+        "SET max_parallel_workers_per_gather = 0",
+        READ_QUERY,
+    )
+    results: dict[str, Any] = {}
+    for variant in ("cold", "kept_warm"):
+        await restart_cold(cluster, leader, other)
+        await query_value(cluster, leader, READ_QUERY, READ_QUERY)
+        elapsed_s = await wait_until_warm(cluster, other) if variant == "kept_warm" else None
+        results[variant] = {
+            "filled_in_s": elapsed_s and round(elapsed_s, 1),
+            **await switch_over_and_read(cluster, other),
+        }
+        console.print(f"{variant}: {results[variant]}", style="dim")
         leader, other = other, leader
-        if not await cluster.wait_until_whole(WHOLE_S):
-            raise RuntimeError(f"the cluster is not whole: {cluster.where_to_look()}")
-    began = time.monotonic()
-    buffers = await ask(cluster, leader, "SELECT count(*) FROM pg_buffercache", database="postgres")
-    found["look"] = {"buffers": buffers, "took_ms": round(1000 * (time.monotonic() - began))}
-    return found
+        if not await cluster.wait_until_healthy(HEALTHY_TIMEOUT_S):
+            raise RuntimeError(f"the cluster is not whole: {cluster.format_log_hint()}")
+    started = time.monotonic()
+    buffers = await query_value(cluster, leader, "SELECT count(*) FROM pg_buffercache", database="postgres")
+    results["look"] = {"buffers": buffers, "duration_ms": round(1000 * (time.monotonic() - started))}
+    return results
 
 
 async def run(options: argparse.Namespace, console: Console) -> dict[str, Any]:
@@ -121,12 +131,12 @@ def main() -> int:
     parser.add_argument("--table-mib", type=int, default=60)
     parser.add_argument("--json", type=Path)
     options = parser.parse_args()
-    found = asyncio.run(run(options, Console(stderr=True)))
-    text = json.dumps(found, indent=2)
+    results = asyncio.run(run(options, Console(stderr=True)))
+    text = json.dumps(results, indent=2)
     print(text)
     if options.json is not None:
         options.json.write_text(text + "\n")
-    return 0 if found["kept_warm"]["from_files"] < found["cold"]["from_files"] / 10 else 1
+    return 0 if results["kept_warm"]["from_files"] < results["cold"]["from_files"] / 10 else 1
 
 
 if __name__ == "__main__":

@@ -22,7 +22,7 @@ groups:
         for: 15s
         annotations: {summary: "An agent, witness or proxy does not answer: check its process and its log."}
       - alert: HoldfastProxyWithoutEtcd
-        expr: holdfast_proxy_store_connected == 0
+        expr: holdfast_proxy_dcs_connected == 0
         for: 15s
         annotations: {summary: "A proxy cannot reach etcd and would not learn of a failover."}
       - alert: HoldfastStandbyNotStreaming
@@ -31,14 +31,14 @@ groups:
         for: 1m
         annotations: {summary: "A standby does not stream: `holdfast status` shows why."}
       - alert: HoldfastCriticalRefused
-        expr: increase(holdfast_proxy_statements_refused_total{class="critical"}[5m]) > 0
+        expr: increase(holdfast_proxy_statements_rejected_total{class="critical"}[5m]) > 0
         annotations: {summary: "Critical statements are refused: `holdfast ramp show` says who has the places."}
       - alert: HoldfastPoolNearlyFull
         expr: holdfast_proxy_pools_nearly_full > 0
         for: 1m
-        annotations: {summary: "Raise proxy.pool_size if the server bears more, or shorten transactions."}
+        annotations: {summary: "Raise proxy.default_pool_size if the server bears more, or shorten transactions."}
       - alert: HoldfastStatementRefused
-        expr: holdfast_proxy_suspects{standing="refused"} > 0
+        expr: holdfast_proxy_quarantined_queries{standing="refused"} > 0
         annotations: {summary: "A statement may have killed a primary: `holdfast quarantine list`."}
       - alert: HoldfastRampForgotten
         expr: holdfast_proxy_ramp_held == 1

@@ -9,15 +9,15 @@ import tempfile
 from functools import cache
 from pathlib import Path
 
-from holdfast.postgres.account import run_as
+from holdfast.postgres.account import resolve_os_user
 from holdfast.postgres.installation import (
     ENVIRONMENT_VARIABLE,
-    FETCHED,
-    OLDEST_MAJOR,
-    SYSTEM_PLACES,
+    FETCHED_BIN_DIR,
+    MIN_MAJOR_VERSION,
+    SYSTEM_BIN_PATTERNS,
     Installation,
-    look_at,
-    readable_for,
+    ensure_readable,
+    inspect_bin_dir,
 )
 
 TESTED = "HOLDFAST_TESTED_PG_BINDIR"
@@ -26,10 +26,10 @@ TESTED = "HOLDFAST_TESTED_PG_BINDIR"
 
 def oldest_and_newest() -> list[Installation]:
     """One or two installations; none is no excuse: ./holdfast fetches one."""
-    directories = [*(found for place in SYSTEM_PLACES for found in Path("/").glob(place)), FETCHED]
+    directories = [*(found for place in SYSTEM_BIN_PATTERNS for found in Path("/").glob(place)), FETCHED_BIN_DIR]
     directories += [Path(named) for variable in (ENVIRONMENT_VARIABLE, TESTED) if (named := os.environ.get(variable))]
-    found = [i for i in (look_at(d, "test") for d in directories) if isinstance(i, Installation)]
-    usable = {i.version: i for i in found if i.major >= OLDEST_MAJOR}
+    found = [i for i in (inspect_bin_dir(d, "test") for d in directories) if isinstance(i, Installation)]
+    usable = {i.version: i for i in found if i.major >= MIN_MAJOR_VERSION}
     return [usable[version] for version in sorted({min(usable), max(usable)})] if usable else []
 
 
@@ -39,7 +39,7 @@ def readable(installation: Installation) -> Installation:
     copies = Path(tempfile.mkdtemp(prefix="holdfast-programs-"))
     copies.chmod(0o711)
     atexit.register(shutil.rmtree, copies, ignore_errors=True)
-    return readable_for(run_as(None), installation, copies)
+    return ensure_readable(resolve_os_user(None), installation, copies)
 
 
 def any_bin_dir() -> Path | None:

@@ -14,7 +14,7 @@ import secrets
 import socket
 from collections.abc import Iterator
 
-from holdfast.local.ports import PORTS_VARIABLE, is_free
+from holdfast.local.ports import PORTS_ENV_VAR, is_port_free
 
 _FIRST, _SIZE, _COUNT = 26_000, 400, 15
 _WINDOW = 60
@@ -51,13 +51,13 @@ _of_clusters = _windows(_slot[-4 * _WINDOW :])
 
 def free_port() -> int:
     """A free port, which comes again only after many others; none that an outgoing connection could take meanwhile."""
-    return next(filter(is_free, _single))
+    return next(filter(is_port_free, _single))
 
 
 def next_window() -> None:
     """The cluster that is made next, and its processes, draw from another window than the last three."""
     window = next(_of_clusters)
-    os.environ[PORTS_VARIABLE] = f"{window[0]}-{window[-1]}"
+    os.environ[PORTS_ENV_VAR] = f"{window[0]}-{window[-1]}"
 
 
 next_window()

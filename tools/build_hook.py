@@ -11,7 +11,7 @@ from hatchling.builders.hooks.plugin.interface import BuildHookInterface
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
-from tools.compile import CannotCompile, compile_modules
+from tools.compile import CompileError, compile_modules
 
 
 class CompileHook(BuildHookInterface):  # type: ignore[misc]
@@ -25,10 +25,10 @@ class CompileHook(BuildHookInterface):  # type: ignore[misc]
             return
         root = Path(self.root, "src")
         try:
-            made = compile_modules(root)
-        except CannotCompile as reason:
+            compiled = compile_modules(root)
+        except CompileError as reason:
             self.app.display_warning(f"the proxy is not compiled: {reason}")
             return
         build_data["pure_python"] = False
         build_data["infer_tag"] = True
-        build_data["artifacts"] += [str(path.relative_to(self.root)) for path in made]
+        build_data["artifacts"] += [str(path.relative_to(self.root)) for path in compiled]

@@ -43,12 +43,12 @@ MODULES = (
     "holdfast/proxy/reactor",
     "holdfast/proxy/sharing",
 )
-COUNTED = ("core/admission", "wire", "proxy")
+INSTRUMENTED_PACKAGES = ("core/admission", "wire", "proxy")
 """Rooms whose modules are compiled to be counted."""
-INLINE = ("holdfast/proxy/syscalls", "holdfast/wire/heads")
+INLINE_MODULES = ("holdfast/proxy/syscalls", "holdfast/wire/heads")
 """These have their bodies in C in their .pxd files, and are no modules of their own."""
 _SUFFIX = str(sysconfig.get_config_var("EXT_SUFFIX"))  # asked for once: the first answer is not safe among threads
-COUNTING = ("-O1", "-fsanitize-coverage=trace-pc", "-include", str(Path(__file__).with_name("counters.h")))
+COVERAGE_FLAGS = ("-O1", "-fsanitize-coverage=trace-pc", "-include", str(Path(__file__).with_name("counters.h")))
 """For GCC 12 or newer."""
 DIRECTIVES = {
     "language_level": "3",
@@ -58,15 +58,15 @@ DIRECTIVES = {
 }
 
 
-class CannotCompile(Exception):
+class CompileError(Exception):
     """Something that is needed is not there, or failed; says what."""
 
 
-def compiler() -> list[str]:
+def compiler_command() -> list[str]:
     """The command of the C compiler that Python was made for, with its options."""
     names = ("CC", "CFLAGS", "CCSHARED")
-    words = [word for name in names for word in shlex.split(sysconfig.get_config_var(name) or "")]
-    return [*words, "-O2", "-fno-plt", "-g0", "-shared", f"-I{sysconfig.get_path('include')}"]
+    flags = [flag for name in names for flag in shlex.split(sysconfig.get_config_var(name) or "")]
+    return [*flags, "-O2", "-fno-plt", "-g0", "-shared", f"-I{sysconfig.get_path('include')}"]
 
 
 def compiled_name(module: str) -> str:
@@ -74,47 +74,53 @@ def compiled_name(module: str) -> str:
     return module + _SUFFIX
 
 
-def counted_modules(root: Path) -> list[str]:
-    """Those of `MODULES`, and all others in the rooms of `COUNTED`."""
-    paths = [path for room in COUNTED for path in sorted((root / "holdfast" / room).glob("[!_]*.py"))]
-    found = dict.fromkeys([*MODULES, *(str(path.relative_to(root).with_suffix("")) for path in paths)])
-    return [module for module in found if module not in INLINE]
+def list_instrumented_modules(root: Path) -> list[str]:
+    """Those of `MODULES`, and all others in the rooms of `INSTRUMENTED_PACKAGES`."""
+    paths = [
+        path for package in INSTRUMENTED_PACKAGES for path in sorted((root / "holdfast" / package).glob("[!_]*.py"))
+    ]
+    modules = dict.fromkeys([*MODULES, *(str(path.relative_to(root).with_suffix("")) for path in paths)])
+    return [module for module in modules if module not in INLINE_MODULES]
 
 
 def compile_modules(root: Path, modules: Sequence[str] = MODULES, options: Sequence[str] = ()) -> list[Path]:
     """Compile all of them below ``root``, or none: they rely on each other. Raises CannotCompile.
 
-    ``options`` are the C compiler's, after those of `compiler`.
+    ``options`` are the C compiler's, after those of `compiler_command`.
     """
     try:
         with tempfile.TemporaryDirectory() as scratch, ThreadPoolExecutor(os.cpu_count()) as workers:
             return list(workers.map(partial(_compile, root, Path(scratch), options), modules))
-    except CannotCompile:
+    except CompileError:
         remove_modules(root)
         raise
 
 
-def _compile(root: Path, scratch: Path, more: Sequence[str], module: str) -> Path:
-    options = [word for name, value in DIRECTIVES.items() for word in ("-X", f"{name}={value}")]
+def _compile(root: Path, scratch: Path, compiler_flags: Sequence[str], module: str) -> Path:
+    options = [flag for name, value in DIRECTIVES.items() for flag in ("-X", f"{name}={value}")]
     code, target = scratch / (module.replace("/", ".") + ".c"), root / compiled_name(module)
     _run([sys.executable, "-m", "cython", *options, f"{module}.py", "-o", str(code)], root, "Cython")
-    _run([*compiler(), *more, str(code), "-o", str(target.absolute())], root, "a C compiler and the headers of Python")
+    _run(
+        [*compiler_command(), *compiler_flags, str(code), "-o", str(target.absolute())],
+        root,
+        "a C compiler and the headers of Python",
+    )
     return target
 
 
 def remove_modules(root: Path) -> None:
     """Leave the sources alone there."""
-    for module in counted_modules(root):
+    for module in list_instrumented_modules(root):
         (root / compiled_name(module)).unlink(missing_ok=True)
 
 
-def _run(command: list[str], root: Path, needs: str) -> None:
+def _run(command: list[str], root: Path, requirement: str) -> None:
     try:
-        done = subprocess.run(command, cwd=root, capture_output=True, text=True, check=False)
+        result = subprocess.run(command, cwd=root, capture_output=True, text=True, check=False)
     except OSError as error:
-        raise CannotCompile(f"{needs} needed: {error}") from error
-    if done.returncode != 0:
-        raise CannotCompile(f"{needs} needed, and this failed: {shlex.join(command)}\n{done.stderr.strip()}")
+        raise CompileError(f"{requirement} needed: {error}") from error
+    if result.returncode != 0:
+        raise CompileError(f"{requirement} needed, and this failed: {shlex.join(command)}\n{result.stderr.strip()}")
 
 
 def main() -> None:
@@ -131,10 +137,10 @@ def main() -> None:
         return
     try:
         fuzzed = arguments.counted or arguments.uncounted
-        modules = counted_modules(arguments.root) if fuzzed else MODULES
-        for path in compile_modules(arguments.root, modules, COUNTING if arguments.counted else ()):
+        modules = list_instrumented_modules(arguments.root) if fuzzed else MODULES
+        for path in compile_modules(arguments.root, modules, COVERAGE_FLAGS if arguments.counted else ()):
             print(path)
-    except CannotCompile as reason:
+    except CompileError as reason:
         sys.exit(f"cannot compile: {reason}")
 
 

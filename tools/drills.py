@@ -12,14 +12,14 @@ PAGE = Path(__file__).parents[1] / "docs" / "drills.md"
 BEGIN, END = "<!-- drills -->\n", "<!-- /drills -->\n"
 
 
-def row(drill: Drill) -> str:
+def format_row(drill: Drill) -> str:
     """One line of the table."""
     expect = drill.expect
     failover = {True: "yes", False: "no", None: "either"}[expect.failover]
-    stall = f"{expect.stall_ms / 1000:g} s / {expect.worst_stall_ms / 1000:g} s"
-    faults = "; ".join(step.action.words for step in (*drill.prepare, *drill.steps, *drill.heal))
-    quiet = "" if expect.errors else "; no client error, no dropped connection"
-    return f"| `{drill.name}` | {faults} | {failover} | {stall} | {drill.proves}{quiet} |\n"
+    stall = f"{expect.target_stall_ms / 1000:g} s / {expect.max_stall_ms / 1000:g} s"
+    faults = "; ".join(step.action.description for step in (*drill.prepare, *drill.steps, *drill.repair))
+    suffix = "" if expect.allow_errors else "; no client error, no dropped connection"
+    return f"| `{drill.name}` | {faults} | {failover} | {stall} | {drill.proves}{suffix} |\n"
 
 
 def main() -> int:
@@ -27,10 +27,10 @@ def main() -> int:
     page = PAGE.read_text()
     before, _, rest = page.partition(BEGIN)
     _, _, after = rest.partition(END)
-    wanted = before + BEGIN + "".join(map(row, CATALOGUE.values())) + END + after
+    expected = before + BEGIN + "".join(map(format_row, CATALOGUE.values())) + END + after
     if "--check" not in sys.argv[1:]:
-        PAGE.write_text(wanted)
-    elif page != wanted:
+        PAGE.write_text(expected)
+    elif page != expected:
         sys.stdout.write("docs/drills.md: run python tools/drills.py\n")
         return 1
     return 0

@@ -41,15 +41,15 @@ sys.path[:0] = [str(ROOT / "src"), str(ROOT)]
 ctypes.CDLL(str(Path(atheris.path()) / "ubsan_with_fuzzer.so"), ctypes.RTLD_GLOBAL)
 
 with atheris.instrument_imports(include=["holdfast.wire", "holdfast.proxy"]):
-    from holdfast.model.errors import ProtocolViolation
-    from holdfast.model.row import Row
+    from holdfast.model.errors import ProtocolViolationError
+    from holdfast.model.row import LinkedList
     from holdfast.wire import messages as m
-    from holdfast.wire.startup import cut_packet
+    from holdfast.wire.startup import pop_startup_packet
     from tests.proxy.sinks import World
 
-LONGEST_BYTES = 400
-GROWTH_MAX = 1.2
-SETTLED_PART = 10
+MAX_INPUT_BYTES = 400
+MAX_MEMORY_GROWTH = 1.2
+WARM_UP_DIVISOR = 10
 """Memory is compared with what it was after this part of all inputs."""
 QUERIES = (
     b"select 1",
@@ -61,145 +61,155 @@ QUERIES = (
 )
 
 
-def framed(payload: bytes) -> bytes:
+def frame_message(payload: bytes) -> bytes:
     """A message of any kind whose length is right."""
     return m.message(payload[0], payload[1:]) if payload else b""
 
 
-def steps(data: bytes) -> Iterator[tuple[int, bytes]]:
+def decode_steps(data: bytes) -> Iterator[tuple[int, bytes]]:
     """An input as steps: each a byte that says what, one that says how long, and so many bytes."""
-    at = 0
-    while at + 1 < len(data):
-        size = data[at + 1] % 100
-        yield data[at], data[at + 2 : at + 2 + size]
-        at += 2 + size
+    offset = 0
+    while offset + 1 < len(data):
+        size = data[offset + 1] % 100
+        yield data[offset], data[offset + 2 : offset + 2 + size]
+        offset += 2 + size
 
 
-def written(*parts: tuple[int, bytes]) -> bytes:
+def encode_steps(*parts: tuple[int, bytes]) -> bytes:
     """The other way round, for the first inputs."""
-    return b"".join(bytes((what, len(payload))) + payload for what, payload in parts)
+    return b"".join(bytes((opcode, len(payload))) + payload for opcode, payload in parts)
 
 
-class Sessions:
+class SessionFuzzer:
     """Worlds that are used for one session after the other."""
 
     def __init__(self, side: str) -> None:
         self._side = side
         self._worlds = [World(pooling, fast=fast) for pooling in ("session", "transaction") for fast in (True, False)]
 
-    def _says(self, world: World, data: bytes) -> None:
+    def _feed(self, world: World, data: bytes) -> None:
         if self._side == "client":
             world.send(data, 0)
         else:
             world.say(data)
 
-    def _disturb(self, world: World, which: int) -> None:
+    def _inject_event(self, world: World, which: int) -> None:
         """What may happen to any session meanwhile."""
-        disturbances: tuple[Callable[[], None], ...] = (
+        events: tuple[Callable[[], None], ...] = (
             world.lose, world.attach, world.cancel, world.cancelled, world.let_go, world.look, world.give_up,
             lambda: world.busy(True), lambda: world.busy(False),
         )  # fmt: skip
-        disturbances[which % len(disturbances)]()
+        events[which % len(events)]()
 
-    async def play(self, data: bytes) -> None:
+    async def run_input(self, data: bytes) -> None:
         """One input; raises AssertionError if it leaves anything behind."""
         if not data:
             return
         world = self._worlds[data[0] % len(self._worlds)]
-        for what, payload in steps(data[1:]):
-            if what < 80:
-                self._says(world, framed(payload))
-            elif what < 120:
-                self._says(world, payload)
-            elif what < 160:
-                world.send(m.query(QUERIES[what % len(QUERIES)]), 0)
-            elif what < 230:
+        for opcode, payload in decode_steps(data[1:]):
+            if opcode < 80:
+                self._feed(world, frame_message(payload))
+            elif opcode < 120:
+                self._feed(world, payload)
+            elif opcode < 160:
+                world.send(m.query(QUERIES[opcode % len(QUERIES)]), 0)
+            elif opcode < 230:
                 world.heard()
-                world.answer(100 if what < 210 else 1 + what % 100)
+                world.answer(100 if opcode < 210 else 1 + opcode % 100)
             else:
-                self._disturb(world, what)
-        await self._end(world)
+                self._inject_event(world, opcode)
+        await self._finish_session(world)
 
-    async def _end(self, world: World) -> None:
+    async def _finish_session(self, world: World) -> None:
         world.leave()
         for backend in world.backends:
             backend.connection.connection_lost(None)
         await asyncio.sleep(0)
-        gate, pool = world.lane.admission.gate, world.relay.pool
-        left = {"inside": gate.inside, "waiting": gate.waiting, "orphans": len(world.lane.orphans)}
-        left["in line"] = 0 if pool is None else pool.waiting
-        left["on trial"] = int(world.relay._custody.cell is not None)
-        assert not any(left.values()), left
+        limiter, pool = world.lane.admission.limiter, world.relay.pool
+        leaks = {"in_flight": limiter.in_flight, "waiting": limiter.waiting, "orphans": len(world.lane.orphans)}
+        leaks["in line"] = 0 if pool is None else pool.waiting_count
+        leaks["on trial"] = int(world.relay._quarantine_permit.entry is not None)
+        assert not any(leaks.values()), leaks
         world.backends.clear()
         if pool is not None:
-            pool.idle = Row()
-            pool.open = 0
+            pool.idle = LinkedList()
+            pool.open_count = 0
         world.begin()
 
 
-def start_up(data: bytes) -> None:
+def fuzz_startup(data: bytes) -> None:
     """Packets until one is refused or incomplete."""
     buffer = bytearray(data)
     while True:
         before = len(buffer)
         try:
-            packet = cut_packet(buffer)
-        except ProtocolViolation:
+            packet = pop_startup_packet(buffer)
+        except ProtocolViolationError:
             return
         if packet is None:
             return
         assert len(buffer) < before
 
 
-class Watch:
+class FuzzMonitor:
     """Counts inputs, and looks at the memory."""
 
-    def __init__(self, inputs: int, play: Callable[[bytes], None], passing: Path | None) -> None:
+    def __init__(self, inputs: int, play: Callable[[bytes], None], temp_dir: Path | None) -> None:
         """``passing`` is a directory that is removed after the last input: libFuzzer ends the process by itself."""
-        self._passing = passing
+        self._temp_dir = temp_dir
         self._inputs = inputs
-        self._play = play
+        self._target = play
         self._done = 0
-        self._settled_bytes = 0
-        self._began_s = time.monotonic()
+        self._baseline_bytes = 0
+        self._started_s = time.monotonic()
 
     def __call__(self, data: bytes) -> None:
         """One input."""
-        self._play(data)
+        self._target(data)
         self._done += 1
-        if self._done == self._inputs // SETTLED_PART:
-            self._settled_bytes = psutil.Process().memory_info().rss
+        if self._done == self._inputs // WARM_UP_DIVISOR:
+            self._baseline_bytes = psutil.Process().memory_info().rss
         if self._done == self._inputs:
-            if self._passing is not None:
-                shutil.rmtree(self._passing)
-            self._tell()
+            if self._temp_dir is not None:
+                shutil.rmtree(self._temp_dir)
+            self._report()
 
-    def _tell(self) -> None:
-        now_bytes, took_s = psutil.Process().memory_info().rss, time.monotonic() - self._began_s
-        growth = now_bytes / self._settled_bytes if self._settled_bytes else 1.0
+    def _report(self) -> None:
+        now_bytes, elapsed_s = psutil.Process().memory_info().rss, time.monotonic() - self._started_s
+        growth = now_bytes / self._baseline_bytes if self._baseline_bytes else 1.0
         print(
-            f"{self._done:,} inputs in {took_s:,.0f} s ({self._done / took_s:,.0f} a second), none failed; "
+            f"{self._done:,} inputs in {elapsed_s:,.0f} s ({self._done / elapsed_s:,.0f} a second), none failed; "
             f"memory {now_bytes / 2**20:,.0f} MiB, {growth:.3f} of what it was after a tenth of them",
             flush=True,
         )
-        assert growth < GROWTH_MAX, "the memory grows"
+        assert growth < MAX_MEMORY_GROWTH, "the memory grows"
 
 
-def first_inputs(directory: Path, side: str) -> None:
+def write_seed_corpus(directory: Path, side: str) -> None:
     """Something to begin with: sessions that go well."""
-    asked, answered = (130, b""), (200, b"")
+    query_step, response_step = (130, b""), (200, b"")
     login = b"\0\3\0\2user\0app\0database\0app\0\0"
     inputs = {
         "startup": [(len(login) + 4).to_bytes(4, "big") + login, b"\0\0\0\x08\x04\xd2\x16\x2f"],
         "client": [
-            written((0, b"Qselect 1\0"), answered, (0, b"X")),
-            written((0, b"P\0select 1\0\0\0"), (0, b"B\0\0\0\0\0\0\0\0"), (0, b"E\0\0\0\0\0"), (0, b"S"), answered),
-            written((0, b"Qcopy t from stdin\0"), answered, (0, b"dx"), (0, b"c"), answered),
+            encode_steps((0, b"Qselect 1\0"), response_step, (0, b"X")),
+            encode_steps(
+                (0, b"P\0select 1\0\0\0"), (0, b"B\0\0\0\0\0\0\0\0"), (0, b"E\0\0\0\0\0"), (0, b"S"), response_step
+            ),
+            encode_steps((0, b"Qcopy t from stdin\0"), response_step, (0, b"dx"), (0, b"c"), response_step),
         ],
         "server": [
-            written(asked, (0, b"CSELECT 1\0"), (0, b"ZI"), answered),
-            written(asked, (0, b"ESERROR\0C22012\0Mno\0\0"), (0, b"ZI"), answered),
-            written(asked, (0, b"Sx\0y\0"), (0, b"T\0\0"), (0, b"D\0\0"), (0, b"CSELECT 1\0"), (0, b"ZT"), answered),
+            encode_steps(query_step, (0, b"CSELECT 1\0"), (0, b"ZI"), response_step),
+            encode_steps(query_step, (0, b"ESERROR\0C22012\0Mno\0\0"), (0, b"ZI"), response_step),
+            encode_steps(
+                query_step,
+                (0, b"Sx\0y\0"),
+                (0, b"T\0\0"),
+                (0, b"D\0\0"),
+                (0, b"CSELECT 1\0"),
+                (0, b"ZT"),
+                response_step,
+            ),
         ],
     }[side]
     for number, data in enumerate(inputs):
@@ -224,29 +234,31 @@ def main() -> None:
     structlog.configure(wrapper_class=structlog.make_filtering_bound_logger(logging.CRITICAL))
     corpus = arguments.corpus or Path(tempfile.mkdtemp(prefix="holdfast-fuzz-"))
     corpus.mkdir(parents=True, exist_ok=True)
-    first_inputs(corpus, arguments.side)
+    write_seed_corpus(corpus, arguments.side)
     loop = asyncio.new_event_loop()
     asyncio.set_event_loop(loop)
     if arguments.side == "startup":
-        play = start_up
+        play = fuzz_startup
     else:
 
-        async def made() -> Sessions:
-            return Sessions(arguments.side)
+        async def made() -> SessionFuzzer:
+            return SessionFuzzer(arguments.side)
 
         sessions = loop.run_until_complete(made())
 
         def play(data: bytes) -> None:
-            loop.run_until_complete(sessions.play(data))
+            loop.run_until_complete(sessions.run_input(data))
 
     gc.freeze()  # all that is there stays
-    options = [f"-runs={arguments.inputs}", f"-seed={arguments.seed}", f"-max_len={LONGEST_BYTES}", "-timeout=10"]
+    options = [f"-runs={arguments.inputs}", f"-seed={arguments.seed}", f"-max_len={MAX_INPUT_BYTES}", "-timeout=10"]
     # The entropic schedule would take four times as long as the sessions.
     options += ["-rss_limit_mb=2048", "-entropic=0", f"-artifact_prefix={os.getcwd()}/failed-"]
     if arguments.unguided:
         options.append("-keep_seed=1")  # none leads anywhere new
-    places = arguments.file or [str(corpus)]
-    atheris.Setup([sys.argv[0], *options, *places], Watch(arguments.inputs, play, None if arguments.corpus else corpus))
+    input_paths = arguments.file or [str(corpus)]
+    atheris.Setup(
+        [sys.argv[0], *options, *input_paths], FuzzMonitor(arguments.inputs, play, None if arguments.corpus else corpus)
+    )
     atheris.Fuzz()
 
 

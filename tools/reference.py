@@ -23,13 +23,13 @@ from pydantic import BaseModel
 from pydantic.fields import FieldInfo
 from pydantic_core import PydanticUndefined
 
-from holdfast.metrics.node import NODE
-from holdfast.metrics.policy import POLICY
-from holdfast.metrics.proxy import PROXY
+from holdfast.metrics.node import NODE_METRICS
+from holdfast.metrics.policy import POLICY_METRICS
+from holdfast.metrics.proxy import PROXY_METRICS
 from holdfast.model.policy import NodeTags, Policy
 from holdfast.model.settings import NodeSettings, ProxySettings, WitnessSettings
 from holdfast.model.timeouts import Timeouts
-from holdfast.model.traffic import BUILT_IN, TrafficClass
+from holdfast.model.traffic import BUILT_IN_CLASSES, TrafficClass
 
 ROOT = Path(__file__).resolve().parents[1]
 NOTICE = "<!-- Written by tools/reference.py; change the code it describes and run that. -->"
@@ -43,11 +43,13 @@ ENVIRONMENT = {
     "HOLDFAST_DRILL_WORLD": "set by `holdfast drill` for itself: that it is on a network of its own",
     "HOLDFAST_ENV_DIR": "`./holdfast` only: where environments go; else in the clone, else in the user's cache",
 }
-_TOLD = "given to `fencing.command`, `isolation.command`, `hooks.on_role_change` and `capture.snapshot_command`:"
+_HOOK_VARIABLE_PREFIX = (
+    "given to `fencing.command`, `isolation.command`, `hooks.on_role_change` and `capture.snapshot_command`:"
+)
 ENVIRONMENT |= {
-    "HOLDFAST_CLUSTER": f"{_TOLD} the cluster's name",
-    "HOLDFAST_NODE": f"{_TOLD} the node whose agent runs them",
-    "HOLDFAST_EPOCH": f"{_TOLD} the epoch",
+    "HOLDFAST_CLUSTER": f"{_HOOK_VARIABLE_PREFIX} the cluster's name",
+    "HOLDFAST_NODE": f"{_HOOK_VARIABLE_PREFIX} the node whose agent runs them",
+    "HOLDFAST_EPOCH": f"{_HOOK_VARIABLE_PREFIX} the epoch",
     "HOLDFAST_DATA_DIR": "given to `capture.snapshot_command`: the data directory on the volume",
     "HOLDFAST_LOST_NODE": "given to `fencing.command` and `isolation.command`: the node that led before",
     "HOLDFAST_ISOLATION": "given to `isolation.command`: `begin` (cut the node off) or `lift` (let it in again)",
@@ -60,7 +62,7 @@ TYPE_NAMES = {str: "text", int: "number", float: "number", bool: "true or false"
 # -- settings ---------------------------------------------------------------------------------------------------------
 
 
-def settings_page() -> str:
+def render_settings_page() -> str:
     """The text of docs/settings.md."""
     lines = [
         NOTICE,
@@ -83,23 +85,27 @@ def settings_page() -> str:
             if kind is not Timeouts:
                 lines += section_lines(section, kind)
     lines += ["", "## Times", "", "`[timeouts]` in either file. All processes of a cluster need the same ones.", ""]
-    lines += table(("setting", "default", "limits", "why"), timeout_rows())
+    lines += render_table(("setting", "default", "limits", "why"), timeout_rows())
     lines += ["", "## Policy", "", *policy_lines()]
     lines += ["", "## Environment variables", ""]
-    lines += table(("variable", "meaning"), [(f"`{name}`", meaning) for name, meaning in sorted(ENVIRONMENT.items())])
+    lines += render_table(
+        ("variable", "meaning"), [(f"`{name}`", meaning) for name, meaning in sorted(ENVIRONMENT.items())]
+    )
     return "\n".join(lines) + "\n"
 
 
 def section_lines(section: str, kind: type[BaseModel]) -> Iterator[str]:
     """One section of a configuration file."""
-    about = re.sub(r"\A``\[\w+\]``: ", "", inspect.getdoc(kind) or "").replace("``", "`")
-    yield from ("", f"### [{section}]", "", about[:1].upper() + about[1:], "")
+    description = re.sub(r"\A``\[\w+\]``: ", "", inspect.getdoc(kind) or "").replace("``", "`")
+    yield from ("", f"### [{section}]", "", description[:1].upper() + description[1:], "")
     rows = []
     for name, field in kind.model_fields.items():
         if not field.description:
             raise SystemExit(f"{kind.__name__}.{name} has no description: give its Field one")
-        rows.append((f"`{name}`", type_name(field.annotation), default_text(field), limits(field), field.description))
-    yield from table(("setting", "type", "default", "limits", "meaning"), rows)
+        rows.append(
+            (f"`{name}`", type_name(field.annotation), format_default(field), format_limits(field), field.description)
+        )
+    yield from render_table(("setting", "type", "default", "limits", "meaning"), rows)
 
 
 def policy_lines() -> Iterator[str]:
@@ -109,11 +115,11 @@ def policy_lines() -> Iterator[str]:
     for prefix, kind in (("", Policy), ("NODE.", NodeTags), ("classes.CLASS.", TrafficClass)):
         fields = [(name, f) for name, f in kind.model_fields.items() if name not in ("nodes", "classes", "format")]
         rows = [
-            (f"`{prefix}{name}`", type_name(f.annotation), default_text(f), limits(f), f.description or "")
+            (f"`{prefix}{name}`", type_name(f.annotation), format_default(f), format_limits(f), f.description or "")
             for name, f in fields
         ]
         yield ""
-        yield from table(("name", "type", "default", "limits", "meaning"), rows)
+        yield from render_table(("name", "type", "default", "limits", "meaning"), rows)
     yield ""
     yield from built_in_classes()
 
@@ -121,25 +127,25 @@ def policy_lines() -> Iterator[str]:
 def built_in_classes() -> Iterator[str]:
     """The classes that every cluster has."""
     names = [name for name in TrafficClass.model_fields if TrafficClass.model_fields[name].annotation is int]
-    rows = [(f"`{name}`", *(str(getattr(c, field)) for field in names)) for name, c in BUILT_IN.items()]
+    rows = [(f"`{name}`", *(str(getattr(c, field)) for field in names)) for name, c in BUILT_IN_CLASSES.items()]
     yield "The built-in classes; a session that no class asks for is `normal`: see [overload.md](overload.md)."
     yield ""
-    yield from table(("CLASS", *names), rows)
+    yield from render_table(("CLASS", *names), rows)
 
 
 def timeout_rows() -> list[tuple[str, ...]]:
     """The rows of the table of times; each one's reason is the string below it."""
     body = ast.parse(inspect.getsource(sys.modules[Timeouts.__module__])).body
-    inside = next(node for node in body if isinstance(node, ast.ClassDef) and node.name == Timeouts.__name__).body
+    class_body = next(node for node in body if isinstance(node, ast.ClassDef) and node.name == Timeouts.__name__).body
     reasons = {}
-    for node, after in itertools.pairwise(inside):
+    for node, after in itertools.pairwise(class_body):
         if isinstance(node, ast.AnnAssign) and isinstance(node.target, ast.Name) and isinstance(after, ast.Expr):
             reasons[node.target.id] = ast.literal_eval(after.value)
     rows: list[tuple[str, ...]] = []
     for name, field in Timeouts.model_fields.items():
         if name not in reasons:
             raise SystemExit(f"Timeouts.{name} has no reason: write a string below it")
-        rows.append((f"`{name}`", default_text(field), limits(field), inspect.cleandoc(reasons[name])))
+        rows.append((f"`{name}`", format_default(field), format_limits(field), inspect.cleandoc(reasons[name])))
     return rows
 
 
@@ -165,7 +171,7 @@ def type_name(annotation: Any) -> str:
     raise SystemExit(f"tools/reference.py knows no words for the type {annotation}")
 
 
-def default_text(field: FieldInfo) -> str:
+def format_default(field: FieldInfo) -> str:
     """A default as it would stand in the file."""
     if field.is_required():
         return "required"
@@ -181,18 +187,20 @@ def default_text(field: FieldInfo) -> str:
     return "`{}`" if value == {} else f'`"{value}"`' if isinstance(value, str) else f"`{value}`"
 
 
-def limits(field: FieldInfo) -> str:
+def format_limits(field: FieldInfo) -> str:
     """The range or the form of a value."""
-    found = {name: getattr(m, name) for m in field.metadata for name in ("ge", "le", "min_length") if hasattr(m, name)}
+    constraints = {
+        name: getattr(m, name) for m in field.metadata for name in ("ge", "le", "min_length") if hasattr(m, name)
+    }
     parts = []
-    if "ge" in found and "le" in found:
-        parts.append(f"{found['ge']} to {found['le']}")
-    elif "ge" in found:
-        parts.append(f"{found['ge']} or more")
-    elif "le" in found:
-        parts.append(f"at most {found['le']}")
-    if "min_length" in found:
-        parts.append(f"at least {found['min_length']}")
+    if "ge" in constraints and "le" in constraints:
+        parts.append(f"{constraints['ge']} to {constraints['le']}")
+    elif "ge" in constraints:
+        parts.append(f"{constraints['ge']} or more")
+    elif "le" in constraints:
+        parts.append(f"at most {constraints['le']}")
+    if "min_length" in constraints:
+        parts.append(f"at least {constraints['min_length']}")
     parts += [f"`{m.pattern.strip()}`" for m in field.metadata if getattr(m, "pattern", None)]
     return ", ".join(parts)
 
@@ -200,10 +208,10 @@ def limits(field: FieldInfo) -> str:
 # -- commands ---------------------------------------------------------------------------------------------------------
 
 
-def commands_page() -> str:
+def render_commands_page() -> str:
     """The text of docs/commands.md."""
-    found = importlib.import_module("holdfast.cli").main
-    group = found if isinstance(found, click.Command) else found.main
+    entry_point = importlib.import_module("holdfast.cli").main
+    group = entry_point if isinstance(entry_point, click.Command) else entry_point.main
     lines = [
         NOTICE,
         "# Commands",
@@ -221,9 +229,9 @@ def walk(path: str, command: click.Command) -> Iterator[tuple[str, click.Command
     if isinstance(command, click.Group):
         context = click.Context(command, info_name=path)
         for name in command.list_commands(context):
-            found = command.get_command(context, name)
-            if found is not None and not found.hidden:
-                yield from walk(f"{path} {name}", found)
+            subcommand = command.get_command(context, name)
+            if subcommand is not None and not subcommand.hidden:
+                yield from walk(f"{path} {name}", subcommand)
 
 
 def command_lines(path: str, command: click.Command) -> Iterator[str]:
@@ -243,34 +251,38 @@ def command_lines(path: str, command: click.Command) -> Iterator[str]:
             rows.append((f"`{record[0]}`", record[1]))
     if rows:
         yield ""
-        yield from table(("option", "meaning"), rows)
+        yield from render_table(("option", "meaning"), rows)
 
 
 # -- metrics ----------------------------------------------------------------------------------------------------------
 
 
-def metrics_page() -> str:
+def render_metrics_page() -> str:
     """The text of docs/metrics.md."""
     lines = [NOTICE, "# Metrics", "", "What is not known, or not set, is absent. See [monitoring.md](monitoring.md)."]
-    for title, metrics in (("Proxies", PROXY), ("Agents and witnesses", NODE), ("All of them", POLICY)):
+    for title, metrics in (
+        ("Proxies", PROXY_METRICS),
+        ("Agents and witnesses", NODE_METRICS),
+        ("All of them", POLICY_METRICS),
+    ):
         rows = [
-            (f"`{m.name}`", "counter" if m.is_counter else "gauge", ", ".join(m.labels), m.meaning) for m in metrics
+            (f"`{m.name}`", "counter" if m.is_counter else "gauge", ", ".join(m.labels), m.description) for m in metrics
         ]
-        lines += ["", f"## {title}", "", *table(("name", "type", "labels", "meaning"), rows)]
+        lines += ["", f"## {title}", "", *render_table(("name", "type", "labels", "meaning"), rows)]
     return "\n".join(lines) + "\n"
 
 
 # -- all --------------------------------------------------------------------------------------------------------------
 
 
-def table(head: tuple[str, ...], rows: list[Any]) -> Iterator[str]:
+def render_table(head: tuple[str, ...], rows: list[Any]) -> Iterator[str]:
     """A table; columns that are empty throughout are left out."""
-    kept = [i for i in range(len(head)) if any(row[i] for row in rows)]
+    columns = [i for i in range(len(head)) if any(row[i] for row in rows)]
     for row in (head, tuple("---" for _ in head), *rows):
-        yield "| " + " | ".join(" ".join(row[i].split()).replace("|", "\\|") for i in kept) + " |"
+        yield "| " + " | ".join(" ".join(row[i].split()).replace("|", "\\|") for i in columns) + " |"
 
 
-def variables_in_code() -> set[str]:
+def find_environment_variables() -> set[str]:
     """Environment variables that the package or the launcher names."""
     files = [*(ROOT / "src").rglob("*.py"), ROOT / "holdfast"]
     return {name for path in files for name in re.findall(r"[\"'](HOLDFAST_[A-Z_]+)[\"'=]", path.read_text())}
@@ -278,14 +290,14 @@ def variables_in_code() -> set[str]:
 
 def main() -> int:
     """Write the pages, or with --check say how they differ (status 1)."""
-    unknown = variables_in_code() - set(ENVIRONMENT)
+    unknown = find_environment_variables() - set(ENVIRONMENT)
     if unknown:
         raise SystemExit(f"tools/reference.py: describe {', '.join(sorted(unknown))} in ENVIRONMENT")
     different = False
     pages = {
-        "docs/settings.md": settings_page(),
-        "docs/commands.md": commands_page(),
-        "docs/metrics.md": metrics_page(),
+        "docs/settings.md": render_settings_page(),
+        "docs/commands.md": render_commands_page(),
+        "docs/metrics.md": render_metrics_page(),
     }
     for name, text in pages.items():
         page = ROOT / name

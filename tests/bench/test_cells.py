@@ -9,30 +9,30 @@ import pytest
 from cells import (
     COMPILED,
     HAPROXY,
+    INTERPRETED,
     PGBOUNCER,
-    PLAIN,
-    Cell,
-    Memory,
-    Sample,
-    as_json,
-    lines_of,
+    BenchCase,
+    BenchSample,
+    MemorySample,
+    build_rows,
+    compute_ratios,
+    parse_pgbench_log,
     percentile,
-    ratios,
-    summary_of,
-    transactions,
+    summarize,
+    to_json,
 )
 
-CELL = Cell("select-only", "simple", 32, False, "transaction")
+CELL = BenchCase("select-only", "simple", 32, False, "transaction")
 
 
-def sample(pooler: str, turn: int, tps: float, cpu_us: float, cell: Cell = CELL) -> Sample:
-    return Sample(cell, pooler, turn, tps=tps, p50_ms=1.0, p99_ms=tps / 1000, cpu_us=cpu_us)
+def sample(pooler: str, turn: int, tps: float, cpu_us: float, cell: BenchCase = CELL) -> BenchSample:
+    return BenchSample(cell, pooler, turn, tps=tps, p50_ms=1.0, p99_ms=tps / 1000, cpu_us=cpu_us)
 
 
 ROUNDS = [
     sample(PGBOUNCER, 0, 1000, 20),
     sample(COMPILED, 0, 1100, 10),
-    sample(PLAIN, 0, 900, 30),
+    sample(INTERPRETED, 0, 900, 30),
     sample(HAPROXY, 0, 1000, 25),
     sample(COMPILED, 1, 3000, 30),
     sample(PGBOUNCER, 1, 2000, 40),
@@ -42,25 +42,25 @@ ROUNDS = [
 
 
 def test_ratios_are_those_within_a_round() -> None:
-    assert ratios(ROUNDS, "tps")[CELL, COMPILED] == [1.1, 1.5, 0.7]
-    assert ratios(ROUNDS, "cpu_us")[CELL, COMPILED] == [0.5, 0.75, 1.2]
-    assert ratios(ROUNDS, "cpu_us")[CELL, PGBOUNCER] == [1, 1, 1]
+    assert compute_ratios(ROUNDS, "tps")[CELL, COMPILED] == [1.1, 1.5, 0.7]
+    assert compute_ratios(ROUNDS, "cpu_us")[CELL, COMPILED] == [0.5, 0.75, 1.2]
+    assert compute_ratios(ROUNDS, "cpu_us")[CELL, PGBOUNCER] == [1, 1, 1]
 
 
 def test_rounds_and_cells_without_the_baseline_have_no_ratio() -> None:
     other = replace(CELL, tls=True)
-    assert ratios([*ROUNDS, sample(COMPILED, 3, 1, 1), sample(COMPILED, 0, 1, 1, other)], "tps") == ratios(
-        ROUNDS, "tps"
-    )
-    assert ratios([sample(PGBOUNCER, 0, 0, 0), sample(COMPILED, 0, 1, 1)], "tps") == {}
+    assert compute_ratios(
+        [*ROUNDS, sample(COMPILED, 3, 1, 1), sample(COMPILED, 0, 1, 1, other)], "tps"
+    ) == compute_ratios(ROUNDS, "tps")
+    assert compute_ratios([sample(PGBOUNCER, 0, 0, 0), sample(COMPILED, 0, 1, 1)], "tps") == {}
 
 
 def test_medians_and_spreads() -> None:
-    line = next(line for line in lines_of(ROUNDS) if line.pooler == COMPILED)
+    line = next(line for line in build_rows(ROUNDS) if line.pooler == COMPILED)
     assert (line.rounds, line.tps, line.cpu_us) == (3, 1100, 30)
     assert line.cpu_ratio is not None
     assert (line.cpu_ratio.median, line.cpu_ratio.spread) == (0.75, [0.5, 1.2])
-    assert summary_of([]) is None
+    assert summarize([]) is None
 
 
 def test_percentiles_are_nearest_ranks() -> None:
@@ -85,12 +85,16 @@ def test_what_ended_in_a_turn_counts_and_what_began_there_too_has_a_latency() ->
         "0 6 4000 0 105 1",
         "0 7 40",
     ]
-    assert transactions(log, [(100.0, 102.0), (104.0, 105.0)]) == (5, [1.5, 3.0, 4.0])
+    assert parse_pgbench_log(log, [(100.0, 102.0), (104.0, 105.0)]) == (5, [1.5, 3.0, 4.0])
 
 
 def test_what_is_written() -> None:
-    memory = [Memory(PGBOUNCER, False, 10, 2000), Memory(COMPILED, False, 10, 6000), Memory(PLAIN, True, 10, 1)]
-    written = json.loads(json.dumps(as_json(ROUNDS, memory)))
+    memory = [
+        MemorySample(PGBOUNCER, False, 10, 2000),
+        MemorySample(COMPILED, False, 10, 6000),
+        MemorySample(INTERPRETED, True, 10, 1),
+    ]
+    written = json.loads(json.dumps(to_json(ROUNDS, memory)))
     keys = {
         "script",
         "mode",
@@ -112,5 +116,5 @@ def test_what_is_written() -> None:
     assert [peer["pooler"] for peer in written["peers"]] == [PGBOUNCER, HAPROXY]
     assert [entry["ratio"] for entry in written["memory"]] == [1, 3, None]
     assert len(written["samples"]) == len(ROUNDS)
-    alone = json.loads(json.dumps(as_json([sample(PLAIN, 0, 1, 1)], [])))
+    alone = json.loads(json.dumps(to_json([sample(INTERPRETED, 0, 1, 1)], [])))
     assert alone["cells"][0]["cpu_ratio"] is None

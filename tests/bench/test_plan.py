@@ -6,16 +6,16 @@ from pathlib import Path
 
 import peers
 import pytest
-from cells import COMPILED, HAPROXY, PGBOUNCER, Cell
-from plan import Plan
+from cells import COMPILED, HAPROXY, PGBOUNCER, BenchCase
+from plan import BenchPlan
 
 
-def cell(clients: int = 8, tls: bool = False, pooling: str = "transaction") -> Cell:
-    return Cell("tpcb", "simple", clients, tls, pooling)
+def cell(clients: int = 8, tls: bool = False, pooling: str = "transaction") -> BenchCase:
+    return BenchCase("tpcb", "simple", clients, tls, pooling)
 
 
 def test_each_round_begins_with_another() -> None:
-    plan = Plan([cell()], [PGBOUNCER, COMPILED, HAPROXY], rounds=3, sessions_max=8)
+    plan = BenchPlan([cell()], [PGBOUNCER, COMPILED, HAPROXY], rounds=3, max_sessions=8)
     assert [names for _, _, names in plan.runs()] == [
         [PGBOUNCER, COMPILED, HAPROXY],
         [COMPILED, HAPROXY, PGBOUNCER],
@@ -32,8 +32,8 @@ def test_each_round_begins_with_another() -> None:
         (cell(8, tls=True), {PGBOUNCER, COMPILED}),
     ],
 )
-def test_who_cannot_take_a_load_is_left_out(load: Cell, names: set[str]) -> None:
-    plan = Plan([load], [PGBOUNCER, COMPILED, HAPROXY], rounds=1, sessions_max=8)
+def test_who_cannot_take_a_load_is_left_out(load: BenchCase, names: set[str]) -> None:
+    plan = BenchPlan([load], [PGBOUNCER, COMPILED, HAPROXY], rounds=1, max_sessions=8)
     assert {name for _, _, measured in plan.runs() for name in measured} == names
 
 
@@ -41,7 +41,7 @@ def test_a_peer_is_found_or_it_is_said_what_to_do(tmp_path: Path, monkeypatch: p
     monkeypatch.setenv("PATH", str(tmp_path))
     monkeypatch.setattr(peers, "SYSTEM", tmp_path)
     assert peers.find("pgbouncer", tmp_path) is None
-    assert "install the package pgbouncer, or run with --fetch" in peers.missing("pgbouncer")
+    assert "install the package pgbouncer, or run with --fetch" in peers.format_missing_hint("pgbouncer")
     fetched = tmp_path / "root" / "usr" / "sbin" / "pgbouncer"
     fetched.parent.mkdir(parents=True)
     fetched.touch(0o755)
@@ -49,4 +49,4 @@ def test_a_peer_is_found_or_it_is_said_what_to_do(tmp_path: Path, monkeypatch: p
     library.parent.mkdir(parents=True)
     library.touch()
     found = peers.find("pgbouncer", tmp_path)
-    assert found == peers.Program(fetched, {"LD_LIBRARY_PATH": str(library.parent)})
+    assert found == peers.PeerProgram(fetched, {"LD_LIBRARY_PATH": str(library.parent)})

@@ -11,7 +11,7 @@ import pytest
 from holdfast.local import layout as rooms
 from holdfast.local import machine
 from holdfast.local.configs import write_configs
-from holdfast.local.layout import Layout
+from holdfast.local.layout import ClusterLayout
 from holdfast.local.servers import find_servers
 from holdfast.postgres.installation import PROGRAMS
 from tests.cli.running import assert_refused, holdfast
@@ -20,9 +20,9 @@ from tests.local.test_layout import cluster_file
 
 
 @pytest.fixture
-def stopped(place: Path) -> Layout:
+def stopped(place: Path) -> ClusterLayout:
     """The directory of a cluster that does not run."""
-    layout = Layout.at(place / "stopped")
+    layout = ClusterLayout.from_directory(place / "stopped")
     write_configs(layout, rooms.make_directories(layout, cluster_file(), None))
     return layout
 
@@ -63,9 +63,9 @@ def test_up_on_a_port_in_use(place: Path) -> None:
 
 
 @pytest.mark.live
-def test_up_on_a_kept_port_that_somebody_took(stopped: Layout) -> None:
+def test_up_on_a_kept_port_that_somebody_took(stopped: ClusterLayout) -> None:
     file = stopped.load()
-    postgresql, etcd = find_servers(machine.private_copy_dir(stopped), file.os_user)
+    postgresql, etcd = find_servers(machine.get_private_copy_dir(stopped), file.os_user)
     stopped.save(replace(file, postgresql=postgresql, etcd=etcd))
     port = file.ports.etcd_client
     with socket.create_server(("127.0.0.1", port)):
@@ -99,24 +99,24 @@ def test_up_without_a_usable_etcd(place: Path) -> None:
     assert not (place / "c").exists()
 
 
-def test_up_by_somebody_else_than_who_made_it(stopped: Layout) -> None:
+def test_up_by_somebody_else_than_who_made_it(stopped: ClusterLayout) -> None:
     file = stopped.load()
     stopped.save(replace(file, os_user=None if file.os_user else "postgres"))
     assert_refused(holdfast("up", "--dir", stopped.root), "made this cluster, and only they can start it")
 
 
-def test_up_with_another_number_of_nodes_than_there_are(stopped: Layout) -> None:
+def test_up_with_another_number_of_nodes_than_there_are(stopped: ClusterLayout) -> None:
     assert_refused(holdfast("up", "--dir", stopped.root, "--nodes", 5), "--nodes 5", "has 3")
 
 
-def test_a_directory_of_a_newer_version(stopped: Layout) -> None:
+def test_a_directory_of_a_newer_version(stopped: ClusterLayout) -> None:
     text = stopped.cluster_file.read_text().replace('"format": 1', '"format": 2')
     stopped.cluster_file.write_text(text)
     for command in ("up", "status", "down"):
         assert_refused(holdfast(command, "--dir", stopped.root), "has format 2", "use the version that made it")
 
 
-def test_a_drill_on_a_cluster_that_does_not_run(stopped: Layout) -> None:
+def test_a_drill_on_a_cluster_that_does_not_run(stopped: ClusterLayout) -> None:
     assert_refused(holdfast("drill", "run", "primary-crash", "--dir", stopped.root), "does not run", "holdfast up")
 
 
@@ -141,10 +141,13 @@ def test_words_that_are_no_command() -> None:
         (b"\xff\xfe", ("not a text file",)),
         (b"[store\n", ("not valid TOML",)),
         (b"[storage]\n", ("unknown setting storage", "known here: ")),
-        (b"[store]\nendpoints = 3\n", ("setting store.endpoints",)),
-        (b"[store]\nendpoints = ['localhost:2379']\n", ("store.endpoints", "http://host:2379")),
-        (b"[timeouts]\nsilence_ms = 'long'\n", ("timeouts.silence_ms", "whole number")),
-        (b"[timeouts]\nsilence_ms = 900\n", ("timeouts.silence_ms = 900", "2 times timeouts.heartbeat_interval_ms")),
+        (b"[store]\nendpoints = 3\n", ("setting dcs.endpoints",)),
+        (b"[store]\nendpoints = ['localhost:2379']\n", ("dcs.endpoints", "http://host:2379")),
+        (b"[timeouts]\nsilence_ms = 'long'\n", ("timeouts.unreachable_timeout_ms", "whole number")),
+        (
+            b"[timeouts]\nsilence_ms = 900\n",
+            ("timeouts.unreachable_timeout_ms = 900", "2 times timeouts.heartbeat_interval_ms"),
+        ),
         (b"[timeouts]\npeer_timeout_ms = 600\n", ("timeouts.heartbeat_interval_ms = 500", "timeouts.peer_timeout_ms")),
         (b"[cluster]\nnodes = ['n1', 'n2', 'n1']\n", ("setting cluster.nodes: n1 is listed twice",)),
     ],
@@ -170,7 +173,9 @@ def test_wrong_configuration(place: Path, command: str, text: bytes | None, word
         (("--ledger", "l.csv", "--key", "id", "--list", "/proc/no"), ("--list /proc/no", "cannot be written")),
     ],
 )
-def test_a_match_that_cannot_be_made(stopped: Layout, arguments: tuple[str, ...], words: tuple[str, ...]) -> None:
+def test_a_match_that_cannot_be_made(
+    stopped: ClusterLayout, arguments: tuple[str, ...], words: tuple[str, ...]
+) -> None:
     refused = holdfast("lost", "match", "--dir", stopped.root, *arguments)
     assert_refused(refused, *words)
     assert "hidden" not in refused.stderr

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from holdfast.cli.output import echo
-from holdfast.model.lost import LostTransaction, Tuples
+from holdfast.model.lost import LostTransaction, TupleCounts
 from holdfast.model.lsn import Lsn
 from holdfast.model.quoting import format_name
 
@@ -21,5 +21,5 @@ def test_a_formatted_name_is_one_unambiguous_line() -> None:
 
 
 def test_a_database_cannot_pass_for_the_schema_of_holdfast() -> None:
-    relations = {format_name("postgres.holdfast", "public", "t"): Tuples(inserted=1)}
-    assert not LostTransaction(7, Lsn(1), "then", relations=relations).is_own
+    relations = {format_name("postgres.holdfast", "public", "t"): TupleCounts(inserted=1)}
+    assert not LostTransaction(7, Lsn(1), "then", relations=relations).is_internal

@@ -9,7 +9,7 @@ import pytest
 from click.testing import CliRunner, Result
 
 from holdfast.cli import main
-from holdfast.core.pgbouncer.carried import carry
+from holdfast.core.pgbouncer.carried import import_config
 from holdfast.core.pgbouncer.ini import PgBouncerIni
 from holdfast.model.settings import ProxySettings, parse_settings
 from holdfast.model.timeouts import Timeouts
@@ -58,15 +58,15 @@ def test_the_result_is_a_configuration_and_every_setting_has_its_word(ini: Path)
     settings = parse_settings(output.read_text(), ProxySettings, "proxy.toml")
     proxy = settings.proxy
     assert (proxy.host, proxy.write_port, proxy.read_port) == ("0.0.0.0", 7432, 7433)
-    assert (proxy.pooling, proxy.max_clients, proxy.pool_lifetime_s) == ("transaction", 1000, 1800)
-    assert (proxy.pool_size, settings.timeouts) == (20, Timeouts())
+    assert (proxy.pool_mode, proxy.max_client_conn, proxy.server_lifetime_s) == ("transaction", 1000, 1800)
+    assert (proxy.default_pool_size, settings.timeouts) == (20, Timeouts())
     assert proxy.admin_users == ("postgres", "ops")
-    assert [proxy.pooling_of(*who) for who in (("app", "app"), ("app", "legacy"), ("batch", "app"))] == [
+    assert [proxy.get_pool_mode(*who) for who in (("app", "app"), ("app", "legacy"), ("batch", "app"))] == [
         *("transaction", "session", "session")
     ]
-    assert settings.store.endpoints == ("http://10.0.0.9:2379",)
+    assert settings.dcs.endpoints == ("http://10.0.0.9:2379",)
     different = {remark["setting"]: remark["words"] for remark in told["different"]}
-    assert different["query_timeout"] == "`holdfast policy set classes.normal.statement_max_ms=30000`"
+    assert different["query_timeout"] == "`holdfast policy set classes.normal.statement_timeout_ms=30000`"
     assert "0 means" in different["query_wait_timeout"]
     assert different["default_pool_size"] == "left at its default: it is a number, not 'many'"
     assert "one cluster" in different["[databases]"]
@@ -89,35 +89,35 @@ def test_nothing_is_overwritten(ini: Path) -> None:
 def test_a_mode_for_all_other_databases() -> None:
     """``*`` means those without a line of their own."""
     databases = "[databases]\none = host=a\n* = host=a pool_mode=transaction\n"
-    proxy = carry(PgBouncerIni.parse(databases + "[users]\nu = pool_mode=session")).proxy
-    assert proxy["pooling"] == "transaction"
-    assert proxy["pooling_by"] == {"@one": "session", "u": "session"}
+    proxy = import_config(PgBouncerIni.parse(databases + "[users]\nu = pool_mode=session")).proxy
+    assert proxy["pool_mode"] == "transaction"
+    assert proxy["pool_mode_overrides"] == {"@one": "session", "u": "session"}
 
 
 def test_who_encrypts_is_taken_over() -> None:
     words = "client_tls_sslmode = verify-full\nclient_tls_ca_file = ca.pem\nserver_tls_sslmode = allow"
-    carried = carry(PgBouncerIni.parse(f"[pgbouncer]\n{words}"))
+    carried = import_config(PgBouncerIni.parse(f"[pgbouncer]\n{words}"))
     modes = {name: value for name, value in carried.proxy.items() if "tls" in name}
     assert modes == {"tls_mode": "verify-ca", "tls_ca_file": Path("ca.pem"), "server_tls_mode": "prefer"}
-    assert not carried.different
+    assert not carried.needs_review
 
 
 def test_how_users_are_looked_up_is_taken_over() -> None:
     databases = "[databases]\nauth = dbname=logins\n* = auth_user=asker\nold = auth_user=other\n"
     words = "auth_query = SELECT * FROM login_of($1)\nauth_dbname = auth"
-    carried = carry(PgBouncerIni.parse(f"{databases}[pgbouncer]\n{words}"))
+    carried = import_config(PgBouncerIni.parse(f"{databases}[pgbouncer]\n{words}"))
     settings = {name: value for name, value in carried.proxy.items() if name.startswith("auth_")}
     assert settings == {
         "auth_user": "asker",
         "auth_query": "SELECT * FROM login_of($1)",
         "auth_dbname": "logins",
     }
-    assert {remark.setting for remark in carried.different} == {
+    assert {remark.setting for remark in carried.needs_review} == {
         "[databases] old: auth_user",
         "[databases] auth: dbname",
     }
-    (told,) = carry(PgBouncerIni.parse(f"[pgbouncer]\nauth_user = asker\n{words.splitlines()[0]}")).different
-    assert "proxy.auth_dbname" in told.words
+    (told,) = import_config(PgBouncerIni.parse(f"[pgbouncer]\nauth_user = asker\n{words.splitlines()[0]}")).needs_review
+    assert "proxy.auth_dbname" in told.message
 
 
 @pytest.mark.parametrize(

@@ -18,13 +18,13 @@ import psycopg
 import pytest
 
 from holdfast.local.cluster import LocalCluster
-from holdfast.local.machine import who_asks
-from holdfast.local.processes import Process, postmaster_of
-from holdfast.model.keys import Keys
-from holdfast.model.lost import SCRIPT, LostLog, LostTransaction, Salvage, Tuples
+from holdfast.local.machine import describe_requester
+from holdfast.local.processes import ProcessHandle, find_postmaster
+from holdfast.model.keys import DcsKeys
+from holdfast.model.lost import RECOVERY_SCRIPT, LostTransaction, LostTransactionReport, SalvageResult, TupleCounts
 from holdfast.model.lsn import Lsn
 from holdfast.model.register import Member
-from holdfast.model.suspect import Standing, Suspect
+from holdfast.model.suspect import QuarantinedQuery, QuarantineState
 from holdfast.wire.fingerprint import fingerprint
 from tests.cli.running import DEADLINE_S, assert_refused, holdfast
 from tests.local.conftest import processes_below
@@ -63,8 +63,8 @@ class Running:
         until(healthy, "the cluster is healthy", deadline_s=DEADLINE_S)
         return found[-1]
 
-    def process(self, name: str) -> Process:
-        process = self.cluster.state().processes[name].process
+    def process(self, name: str) -> ProcessHandle:
+        process = self.cluster.read_supervisor_state().processes[name].process
         assert process is not None
         return process
 
@@ -92,7 +92,7 @@ def running() -> Iterator[Running]:
         holdfast("down", "--dir", root)
         left = processes_below(place)
         for process in left:
-            process.send(signal.SIGKILL)
+            process.send_signal(signal.SIGKILL)
         shutil.rmtree(place, ignore_errors=True)
     assert left == []
 
@@ -107,9 +107,9 @@ def test_status_says_what_may_be_lost(running: Running) -> None:
 
 
 def test_up_again_finds_it_running(running: Running) -> None:
-    before = running.cluster.state()
-    assert answer("up", "--dir", running.root)["started"] is False
-    assert running.cluster.state().supervisor == before.supervisor
+    before = running.cluster.read_supervisor_state()
+    assert answer("up", "--dir", running.root)["started_at"] is False
+    assert running.cluster.read_supervisor_state().supervisor == before.supervisor
     assert_refused(holdfast("up", "--dir", running.root, "--port", "1"), "--port 1", "stop it first")
 
 
@@ -129,21 +129,27 @@ def test_the_wrong_password_is_refused(running: Running) -> None:
 
 def test_a_killed_agent_leaves_postgresql_serving_and_comes_back_to_it(running: Running) -> None:
     primary = running.wait_until_healthy()["primary"]
-    postmaster = postmaster_of(running.cluster.layout.data_dir(primary))
+    postmaster = find_postmaster(running.cluster.layout.data_dir(primary))
     agent = running.process(primary)
-    agent.send(signal.SIGKILL)
+    agent.send_signal(signal.SIGKILL)
     running.write("while its agent is dead")
-    until(lambda: running.cluster.state().processes[primary].process not in (None, agent), "the agent is started again")
+    until(
+        lambda: running.cluster.read_supervisor_state().processes[primary].process not in (None, agent),
+        "the agent is started again",
+    )
     after = running.wait_until_healthy()
-    assert postmaster_of(running.cluster.layout.data_dir(primary)) == postmaster
+    assert find_postmaster(running.cluster.layout.data_dir(primary)) == postmaster
     assert after["primary"] == primary
     assert running.process(primary) != agent
 
 
 def test_a_killed_proxy_comes_back(running: Running) -> None:
     proxy = running.process("proxy")
-    proxy.send(signal.SIGKILL)
-    until(lambda: running.cluster.state().processes["proxy"].process not in (None, proxy), "the proxy is started again")
+    proxy.send_signal(signal.SIGKILL)
+    until(
+        lambda: running.cluster.read_supervisor_state().processes["proxy"].process not in (None, proxy),
+        "the proxy is started again",
+    )
 
     def writes() -> bool:
         try:
@@ -157,9 +163,9 @@ def test_a_killed_proxy_comes_back(running: Running) -> None:
 
 def test_a_killed_supervisor_takes_nothing_with_it(running: Running) -> None:
     running.wait_until_healthy()
-    state = running.cluster.state()
+    state = running.cluster.read_supervisor_state()
     assert state.supervisor is not None
-    state.supervisor.send(signal.SIGKILL)
+    state.supervisor.send_signal(signal.SIGKILL)
     assert state.supervisor.wait(DEADLINE_S)
     running.write("without a supervisor")
     found = running.status()
@@ -169,8 +175,8 @@ def test_a_killed_supervisor_takes_nothing_with_it(running: Running) -> None:
     assert f"its supervisor is gone: what dies stays dead until `./holdfast up --dir {running.root}`" in " ".join(
         text.split()
     )
-    assert answer("up", "--dir", running.root)["started"] is True
-    after = running.cluster.state()
+    assert answer("up", "--dir", running.root)["started_at"] is True
+    after = running.cluster.read_supervisor_state()
     assert {n: p.process for n, p in after.processes.items()} == {n: p.process for n, p in state.processes.items()}
     assert running.wait_until_healthy()["running"]
 
@@ -188,19 +194,19 @@ def test_switchover(running: Running) -> None:
 def test_what_is_let_in_is_decided_and_shown(running: Running) -> None:
     running.wait_until_healthy()
     place = ("--dir", running.root)
-    wanted = ("statements_max=50", "classes.background.users=etl, reports", "classes.nightly.share=3")
+    wanted = ("max_concurrent_statements=50", "classes.background.users=etl, reports", "classes.nightly.share=3")
     assert answer("policy", "set", *wanted, *place)["ok"] is True
     shown = holdfast("policy", "show", *place).stdout
-    assert re.search(r'classes.background +share=10 +most_percent=30 .*users=\["etl", "reports"\]', shown)
+    assert re.search(r'classes.background +share=10 +max_concurrency_percent=30 .*users=\["etl", "reports"\]', shown)
     until(lambda: answer("ramp", "show", *place)["write"]["limit"] == 50, "the proxy has heard", deadline_s=DEADLINE_S)
     assert set(answer("ramp", "show", *place)["read"]["classes"]) == {"critical", "normal", "background", "nightly"}
     assert "write: at most 50 at once; 0 inside, 0 wait" in holdfast("ramp", "show", *place).stdout
     for order in ("hold", "resume", "faster", "end"):
         assert order in answer("ramp", order, *place)["message"]
     journal = holdfast("incident", "export", "--everything", *place).stdout.splitlines()
-    ordered = [e["detail"] for e in map(json.loads, journal) if e["kind"] == "ramp.ordered"]
+    ordered = [e["detail"] for e in map(json.loads, journal) if e["kind"] == "ramp.requested"]
     assert [detail["order"] for detail in ordered] == ["hold", "resume", "faster", "end"]
-    assert {detail["by"] for detail in ordered} == {who_asks()}
+    assert {detail["author"] for detail in ordered} == {describe_requester()}
     assert {detail["address"] for detail in ordered} == {"127.0.0.1"}
     for wrong, *words in (
         ("classes.background.share=much", "classes.background.share", "'much'"),
@@ -210,7 +216,7 @@ def test_what_is_let_in_is_decided_and_shown(running: Running) -> None:
         ("ramp_start_percent=0", "ramp_start_percent", "not 0"),
     ):
         assert_refused(holdfast("policy", "set", wrong, *place), *words, status=2 if "=10" in wrong else 1)
-    again = ("statements_max=", "classes.background=", "classes.nightly=")
+    again = ("max_concurrent_statements=", "classes.background=", "classes.nightly=")
     assert answer("policy", "set", *again, *place)["ok"] is True
     assert answer("policy", "show", *place)["classes"] == {}
 
@@ -224,25 +230,31 @@ def test_a_person_decides_about_suspects(running: Running) -> None:
         holdfast("quarantine", "release", "0123456789ab", *place), "0123456789ab", "quarantine list", status=1
     )
     found = fingerprint(b"select 1 from quarantined")
-    suspect = Suspect(found.id, found.text, (1,), Standing.ALONE, "suspect.crashed", 3, 1200, time.time() * 1000)
+    suspect = QuarantinedQuery(
+        found.id, found.text, (1,), QuarantineState.PROBATION, "quarantine.crashed", 3, 1200, time.time() * 1000
+    )
 
     async def accuse() -> None:
         cluster = LocalCluster.open(running.root)
         try:
-            await cluster.store().put(Keys(cluster.name).suspect(suspect.id), suspect.to_json())
+            await cluster.dcs().put(DcsKeys(cluster.name).quarantined_query(suspect.id), suspect.to_json())
         finally:
             await cluster.close()
 
     asyncio.run(accuse())
     assert [entry["id"] for entry in answer("quarantine", "list", *place)] == [suspect.id]
-    until(lambda: "QUARANTINE" in "".join(running.status()["held_back"]), "status shows it", deadline_s=DEADLINE_S)
+    until(
+        lambda: "QUARANTINE" in "".join(running.status()["proxy_restrictions"]),
+        "status shows it",
+        deadline_s=DEADLINE_S,
+    )
     assert "kept" in answer("quarantine", "keep", suspect.id, *place)["message"]
     text = holdfast("quarantine", "list", *place).stdout
     assert re.search(
         rf"{suspect.id}  refused .*select \? from quarantined\n.*the operator decided so\n.*3 sessions", text
     )
     assert "released" in holdfast("quarantine", "release", suspect.id, *place).stdout
-    until(lambda: not running.status()["held_back"], "nobody is held", deadline_s=DEADLINE_S)
+    until(lambda: not running.status()["proxy_restrictions"], "nobody is held", deadline_s=DEADLINE_S)
     assert_refused(holdfast("policy", "set", "quarantine=maybe", *place), "policy quarantine", "'maybe'", status=1)
 
 
@@ -261,7 +273,7 @@ def test_a_drill_on_a_running_cluster(running: Running) -> None:
     found = json.loads(result.read_text())
     assert (found["drill"], found["seed"], found["passed"]) == ("primary-crash", 7, True)
     assert (found["writes"]["lost"], found["writes"]["duplicated"]) == (0, 0)
-    assert found["nothing_lost_proved"] is not has_unreplicated_commits(running)
+    assert found["no_loss_proven"] is not has_unreplicated_commits(running)
     assert found["settings"] == running.cluster.settings_hash
     assert Path(found["report"]).is_file()
     assert running.wait_until_healthy()["primary"] == found["new_primary"]
@@ -276,8 +288,8 @@ def test_what_happened_so_far_is_told_as_incidents(running: Running, tmp_path: P
     told = answer("incident", "show", crash["number"], "--rto", "30s", "--dir", running.root)
     assert told["causes"][0]["what"].startswith("its PostgreSQL ended")
     assert sum(each["held"] for each in told["impact"]["classes"]) == told["impact"]["held"] > 0
-    assert sum(part["ms"] for part in told["parts"]) == pytest.approx(told["story"]["serving_ms"], abs=2)
-    assert any("holdfast drill run primary-crash" in g["command"] for g in told["guardrails"])
+    assert sum(part["ms"] for part in told["parts"]) == pytest.approx(told["history"]["serving_ms"], abs=2)
+    assert any("holdfast drill run primary-crash" in g["command"] for g in told["recommendations"])
     assert "kept." in told["against_objectives"][0]
     assert answer("policy", "set", "objective_rpo_ms=0", "--dir", running.root)["ok"]
     told_again = holdfast("incident", "show", crash["number"], "--dir", running.root).stdout
@@ -294,9 +306,9 @@ def test_what_happened_so_far_is_told_as_incidents(running: Running, tmp_path: P
     assert all(crash["summary"][0] in file.read_text() for file in (page, text))
     shown = holdfast("incident", "show", "--dir", running.root).stdout
     assert "✓ R retrospective     " in shown
-    assert f"done: written by {who_asks()}: {page}, {text}" in shown
+    assert f"done: written by {describe_requester()}: {page}, {text}" in shown
     lines = holdfast("incident", "export", planned["number"], "--dir", running.root).stdout.splitlines()
-    assert "handover.begun" in {json.loads(line)["kind"] for line in lines}
+    assert "switchover.started" in {json.loads(line)["kind"] for line in lines}
     assert_refused(holdfast("incident", "show", 99, "--dir", running.root), "there is no incident 99", "incident list")
 
 
@@ -304,17 +316,19 @@ def test_what_people_did_is_in_the_journal_with_who_and_from_where(running: Runn
     running.wait_until_healthy()
     over_ssh = {"SSH_CONNECTION": "192.0.2.7 50123 192.0.2.1 22"}
     for limit in ("51", ""):
-        change = ("policy", "set", f"statements_max={limit}", "--dir", running.root)
+        change = ("policy", "set", f"max_concurrent_statements={limit}", "--dir", running.root)
         assert holdfast(*change, environment=over_ssh).returncode == 0
-    mine = {"by": who_asks(), "address": "127.0.0.1", "origin": "192.0.2.7"}
+    mine = {"author": describe_requester(), "address": "127.0.0.1", "origin": "192.0.2.7"}
     found = answer("history", "--people", "--last", 2, "--dir", running.root)
     assert [event["detail"] for event in found] == [
-        {**mine, "changes": {"statements_max": limit}} for limit in (51, None)
+        {**mine, "changes": {"max_concurrent_statements": limit}} for limit in (51, None)
     ]
     told = holdfast("history", "--people", "--kind", "policy.*", "--last", 1, "--dir", running.root).stdout
-    assert f"was given another policy by {who_asks()}, from 192.0.2.7 (127.0.0.1)" in told
+    assert f"was given another policy by {describe_requester()}, from 192.0.2.7 (127.0.0.1)" in told
     everything = answer("history", "--dir", running.root)
-    assert [e["stamp"] for e in everything] == sorted((e["stamp"] for e in everything), key=lambda s: tuple(s.values()))
+    assert [e["timestamp"] for e in everything] == sorted(
+        (e["timestamp"] for e in everything), key=lambda s: tuple(s.values())
+    )
     assert {"n1", "n2", "n3", "commands"} <= {event["source"] for event in everything}
     assert answer("history", "--since", "2026-01-01", "--until", "2026-01-02T00:00Z", "--dir", running.root) == []
     opened = answer("history", "--host", "n*", "--kind", "epoch.opened", "--since", "1d", "--dir", running.root)
@@ -350,8 +364,8 @@ def test_whoever_changes_the_journal_is_found_out(running: Running, tmp_path: Pa
     async def forge(value: bytes | None) -> bytes:
         cluster = LocalCluster.open(running.root)
         try:
-            store, keys = cluster.store(), Keys(cluster.name)
-            entries = (await store.list(keys.journal)).entries
+            store, keys = cluster.dcs(), DcsKeys(cluster.name)
+            entries = (await store.list(keys.events)).entries
             key = next((e.key for e in entries if json.loads(e.value)["link"] == opened["link"]), None)
             assert key is not None
             before = await store.get(key)
@@ -365,8 +379,8 @@ def test_whoever_changes_the_journal_is_found_out(running: Running, tmp_path: Pa
     try:
         chain = next(c for c in answer("incident", "verify", *place, status=1)["chains"] if c["source"] == source)
         (harm,) = chain["breaks"]
-        assert (harm["harm"], harm["number"]) == ("changed", number)
-        assert "detail.reason was " in harm["says"]
+        assert (harm["kind"], harm["number"]) == ("changed", number)
+        assert "detail.reason was " in harm["message"]
     finally:
         asyncio.run(forge(before))
     assert answer("incident", "verify", *place)["intact"] is True
@@ -376,16 +390,18 @@ def test_lost_show_claims_proof_only_without_unreplicated_commits(running: Runni
     assert running.wait_until_healthy()["epoch"] > 1
     found = answer("lost", "show", "--dir", running.root)
     proved = not has_unreplicated_commits(running)
-    assert (found["nothing_lost"], found["silent"]) == (proved, [])
+    assert (found["nothing_lost"], found["unreachable"]) == (proved, [])
     assert all("did not wait for the quorum" in doubt for doubt in found["doubts"])
     assert all(account["quorum_required"] for account in found["accounts"])
     assert ("Nothing that was acknowledged is lost" in holdfast("lost", "show", "--dir", running.root).stdout) is proved
 
 
-SALVAGED = Salvage(True, 1, {"app.public.t": "rows/app.public.t.jsonl"}, (), 5)
-LOST = LostTransaction(7, Lsn(0x5000110), "2026-11-26 01:02:03.0 UTC", relations={"app.public.t": Tuples(updated=1)})
+SALVAGED = SalvageResult(True, 1, {"app.public.t": "rows/app.public.t.jsonl"}, (), 5)
+LOST = LostTransaction(
+    7, Lsn(0x5000110), "2026-11-26 01:02:03.0 UTC", relations={"app.public.t": TupleCounts(updated=1)}
+)
 ROW = {
-    "xid": 7, "committed_at": LOST.committed_at, "prepared_as": None, "change": "update", "partition": None,
+    "xid": 7, "committed_at": LOST.committed_at, "prepared_gid": None, "change": "update", "partition": None,
     "before": {"id": "1", "note": None}, "after": {"id": "1", "note": "it's new"},
 }  # fmt: skip
 
@@ -396,10 +412,12 @@ def test_rows_of_lost_transactions_and_their_script_are_shown(running: Running) 
     evidence = running.cluster.layout.node("n2") / "state" / "evidence" / "epoch-901-0000000c"
     (evidence / "rows").mkdir(parents=True)
     try:
-        member, salvaged = Member("n2", "0000000c"), replace(SALVAGED, notes=("one row is missing",), is_whole=False)
-        account = LostLog(member, 901, 900, Lsn(0x5000100), Lsn(0x5000200), str(evidence), (LOST,), salvage=salvaged)
+        member, salvaged = Member("n2", "0000000c"), replace(SALVAGED, notes=("one row is missing",), is_complete=False)
+        account = LostTransactionReport(
+            member, 901, 900, Lsn(0x5000100), Lsn(0x5000200), str(evidence), (LOST,), salvage=salvaged
+        )
         (evidence / "lost.json").write_bytes(account.to_json())
-        (evidence / SCRIPT).write_text("BEGIN;\n-- as it was written\nCOMMIT;\n")
+        (evidence / RECOVERY_SCRIPT).write_text("BEGIN;\n-- as it was written\nCOMMIT;\n")
         (evidence / "rows" / "app.public.t.jsonl").write_text(json.dumps(ROW) + "\n")
         where = ("--dir", running.root, "--node", "n2", "--epoch", "901")
         shown = answer("lost", "show", "--dir", running.root)
@@ -416,9 +434,12 @@ def test_rows_of_lost_transactions_and_their_script_are_shown(running: Running) 
         assert_refused(holdfast("lost", "rows", *where, "--table", "app.public.u"), "app.public.u", "app.public.t")
         assert_refused(holdfast("lost", "sql", "--dir", running.root, "--epoch", "7"), "--node n2 --epoch 901")
         script = holdfast("lost", "sql", *where)
-        assert (script.stdout, script.stderr) == ((evidence / SCRIPT).read_text(), "not whole: one row is missing\n")
+        assert (script.stdout, script.stderr) == (
+            (evidence / RECOVERY_SCRIPT).read_text(),
+            "not whole: one row is missing\n",
+        )
         assert answer("lost", "sql", *where)["sql"] == script.stdout
-        (evidence / SCRIPT).unlink()
+        (evidence / RECOVERY_SCRIPT).unlink()
         assert_refused(holdfast("lost", "sql", *where), "cannot be read here", "the host of n2")
     finally:
         shutil.rmtree(evidence)
@@ -431,7 +452,7 @@ def test_down_stops_everything_and_up_brings_it_back(running: Running) -> None:
     assert done.returncode == 0
     assert processes_below(running.root) == []
     assert "stopped" in holdfast("status", "--dir", running.root).stdout
-    assert answer("up", "--dir", running.root)["started"] is True
+    assert answer("up", "--dir", running.root)["started_at"] is True
     assert "before down" in running.read()
     after = running.wait_until_healthy()
     # Standbys stop first, so that nobody fails over on the way down.
@@ -443,7 +464,7 @@ def test_a_password_that_was_changed_in_its_file_is_given_to_the_role(running: R
     running.wait_until_healthy()
     assert holdfast("down", "--dir", running.root).returncode == 0
     running.cluster.layout.secret_file("replication").write_text("another one\n")
-    assert answer("up", "--dir", running.root)["started"] is True
+    assert answer("up", "--dir", running.root)["started_at"] is True
     running.wait_until_healthy()
 
 
@@ -458,14 +479,14 @@ def test_a_node_that_keeps_dying_is_told_and_the_others_serve(running: Running) 
     try:
         assert_refused(holdfast("up", "--dir", running.root), "the cluster serves without ", *words)
         running.write("without one node")
-        (trouble,) = running.status()["troubles"]
+        (trouble,) = running.status()["problems"]
         assert all(word in trouble for word in words)
         assert broken in holdfast("status", "--dir", running.root).stdout
     finally:
         settings.write_text(right)
     running.wait_until_healthy()
     until(
-        lambda: running.status()["troubles"] == [],
+        lambda: running.status()["problems"] == [],
         "no trouble is told once it has run for a while",
         deadline_s=DEADLINE_S,
     )
@@ -477,7 +498,7 @@ async def test_a_handle_stops_the_supervisor_that_came_after_its_own(running: Ru
     try:
         assert await handle.stop()
         handle.start()
-        own = handle.state
+        own = handle.read_supervisor_state
         until(lambda: own().is_alive, "its supervisor runs")
         assert holdfast("down", "--dir", running.root).returncode == 0
         assert holdfast("up", "--dir", running.root).returncode == 0
@@ -485,7 +506,7 @@ async def test_a_handle_stops_the_supervisor_that_came_after_its_own(running: Ru
         assert processes_below(running.root) == []
     finally:
         await handle.close()
-    assert answer("up", "--dir", running.root)["started"] is True
+    assert answer("up", "--dir", running.root)["started_at"] is True
     running.wait_until_healthy()
 
 
@@ -496,9 +517,9 @@ def test_everything_killed_at_once_is_whole_after_up(running: Running) -> None:
     spared = running.process("etcd")
     victims = [process for process in processes_below(running.root) if process != spared]
     for process in victims:
-        process.send(signal.SIGKILL)
+        process.send_signal(signal.SIGKILL)
     assert all(process.wait(DEADLINE_S) for process in victims)
-    assert answer("up", "--dir", running.root)["started"] is True
+    assert answer("up", "--dir", running.root)["started_at"] is True
     running.wait_until_healthy()
     assert "before the crash" in running.read()
     assert running.process("etcd") == spared

@@ -13,10 +13,10 @@ from click.testing import CliRunner
 
 from holdfast import __version__
 from holdfast.cli import main
-from holdfast.cli.failures import reported
+from holdfast.cli.failures import report_errors
 from holdfast.local import layout as rooms
-from holdfast.local.layout import Layout
-from holdfast.model.errors import ConfigurationError, HoldfastError, StoreUnavailable
+from holdfast.local.layout import ClusterLayout
+from holdfast.model.errors import ConfigurationError, DcsUnavailableError, HoldfastError
 from tests.cli.running import holdfast
 from tests.local.test_layout import cluster_file
 
@@ -45,11 +45,11 @@ def test_help_lists_every_command_but_the_hidden() -> None:
 
 
 def test_explain_prints_every_rule() -> None:
-    from holdfast.core.explain import rows
+    from holdfast.core.explain import list_rules
 
     text = holdfast("explain").stdout
-    assert all(row.rule in text for row in rows())
-    assert len(json.loads(holdfast("explain", "--json").stdout)) == len(rows())
+    assert all(row.rule in text for row in list_rules())
+    assert len(json.loads(holdfast("explain", "--json").stdout)) == len(list_rules())
 
 
 def test_drill_list() -> None:
@@ -58,7 +58,7 @@ def test_drill_list() -> None:
 
 
 def test_status_and_down_of_a_cluster_that_does_not_run(place: Path) -> None:
-    layout = Layout.at(place / "c")
+    layout = ClusterLayout.from_directory(place / "c")
     rooms.make_directories(layout, cluster_file(), None)
     done = holdfast("status", "--dir", layout.root, "--json")
     assert done.returncode == 1
@@ -76,7 +76,7 @@ def test_status_and_down_of_a_cluster_that_does_not_run(place: Path) -> None:
     ("error", "status"),
     [
         (ConfigurationError("x"), 2),
-        (StoreUnavailable("x"), 2),
+        (DcsUnavailableError("x"), 2),
         (HoldfastError("x"), 1),
         (KeyboardInterrupt(), 130),
         (RuntimeError("x"), 70),
@@ -86,7 +86,7 @@ def test_exit_status(error: BaseException, status: int) -> None:
     @click.command()
     @click.pass_context
     def command(ctx: click.Context) -> None:
-        with reported(ctx):
+        with report_errors(ctx):
             raise error
 
     done = CliRunner().invoke(command)

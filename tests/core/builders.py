@@ -4,19 +4,19 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from holdfast.core.observation import Observation, Peer
-from holdfast.model.lsn import Lsn, Position
+from holdfast.core.observation import Observation, PeerState
+from holdfast.model.lsn import Lsn, WalPosition
 from holdfast.model.register import (
     BARRIER_NAME,
     NO_QUORUM,
-    Configuration,
+    ClusterState,
+    ElectionParticipant,
+    EpochPhase,
+    LeaderConfiguration,
     Member,
-    Phase,
     Quorum,
-    Recruit,
-    Register,
 )
-from holdfast.model.report import NodeReport, Verdict, VerdictKind
+from holdfast.model.report import HealthState, HealthStatus, NodeReport
 from holdfast.model.server import Replica, ServerStatus, ServerView
 from holdfast.model.timeouts import Timeouts
 
@@ -27,24 +27,26 @@ BOTH = Quorum(frozenset({N2, N3}), 1)
 BARRIER = f"ANY 1 ({BARRIER_NAME})"
 
 
-def register(epoch: int = 1, phase: Phase = Phase.SERVING, candidate: Member | None = None) -> Register:
+def register(epoch: int = 1, phase: EpochPhase = EpochPhase.SERVING, candidate: Member | None = None) -> ClusterState:
     """N1 led last, in epoch 1, with ANY 1 (N2, N3)."""
-    committed = Configuration(N1, 1, BOTH)
-    return Register("main", "id", "sys", epoch, phase, candidate, ("n1", "n2", "n3"), committed)
+    committed = LeaderConfiguration(N1, 1, BOTH)
+    return ClusterState("main", "id", "sys", epoch, phase, candidate, ("n1", "n2", "n3"), committed)
 
 
-def new_register() -> Register:
+def new_register() -> ClusterState:
     """A cluster that N1 has just created."""
-    nobody = Configuration(N1, 0, NO_QUORUM)
-    return Register("main", "id", "sys", 1, Phase.PROMOTING, N1, ("n1", "n2", "n3"), nobody)
+    nobody = LeaderConfiguration(N1, 0, NO_QUORUM)
+    return ClusterState("main", "id", "sys", 1, EpochPhase.PROMOTING, N1, ("n1", "n2", "n3"), nobody)
 
 
-def at(timeline: int, lsn: int) -> Position:
-    return Position(timeline, Lsn(lsn))
+def at(timeline: int, lsn: int) -> WalPosition:
+    return WalPosition(timeline, Lsn(lsn))
 
 
 def primary(timeline: int, lsn: int, names: str = str(BOTH), replicas: tuple[Replica, ...] = ()) -> ServerView:
-    return ServerView(ServerStatus.PRIMARY, position=at(timeline, lsn), synchronous_names=names, replicas=replicas)
+    return ServerView(
+        ServerStatus.PRIMARY, position=at(timeline, lsn), synchronous_standby_names=names, replicas=replicas
+    )
 
 
 def standby(timeline: int, lsn: int, upstream: str | None = None) -> ServerView:
@@ -53,9 +55,9 @@ def standby(timeline: int, lsn: int, upstream: str | None = None) -> ServerView:
         position=at(timeline, lsn),
         replay_lsn=Lsn(lsn),
         upstream_host=upstream,
-        walreceiver=upstream is not None,
+        has_walreceiver=upstream is not None,
         streaming=upstream is not None,
-        synchronous_names=BARRIER,
+        synchronous_standby_names=BARRIER,
     )
 
 
@@ -63,8 +65,8 @@ def streaming(member: Member, flush: int) -> Replica:
     return Replica(member, "streaming", Lsn(flush), True)
 
 
-def recruit(member: Member, epoch: int, timeline: int, lsn: int) -> Recruit:
-    return Recruit(member, epoch, at(timeline, lsn), ())
+def recruit(member: Member, epoch: int, timeline: int, lsn: int) -> ElectionParticipant:
+    return ElectionParticipant(member, epoch, at(timeline, lsn), ())
 
 
 def report(member: Member, **changes: object) -> NodeReport:
@@ -72,33 +74,33 @@ def report(member: Member, **changes: object) -> NodeReport:
         node=member.node,
         member=member,
         cluster_id="id",
-        promised=1,
+        promised_epoch=1,
         status=ServerStatus.STANDBY,
-        situation="attached",
-        duty="follow",
+        observed_state="attached",
+        goal_state="follow",
         rule="follow.steady",
         position=at(1, 100),
         replay_lsn=Lsn(100),
         history=(),
         upstream=None,
         streaming=True,
-        synchronous_names=None,
+        synchronous_standby_names=None,
         replicas=(),
-        register_epoch=1,
-        store_connected=True,
-        verdict=None,
+        cluster_epoch=1,
+        dcs_connected=True,
+        health_status=None,
         alarm=None,
         version="0",
     )
     return replace(plain, **changes)  # type: ignore[arg-type]
 
 
-def peer(member: Member, answered_ms: int = NOW_MS, **changes: object) -> Peer:
-    return Peer(report(member, **changes), answered_ms=answered_ms, asked_ms=answered_ms)
+def peer(member: Member, answered_ms: int = NOW_MS, **changes: object) -> PeerState:
+    return PeerState(report(member, **changes), responded_ms=answered_ms, polled_ms=answered_ms)
 
 
-def verdict(kind: VerdictKind, about: Member = N1, epoch: int = 1) -> Verdict:
-    return Verdict(about, epoch, kind, "as the test says")
+def verdict(kind: HealthState, about: Member = N1, epoch: int = 1) -> HealthStatus:
+    return HealthStatus(about, epoch, kind, "as the test says")
 
 
 def observation(member: Member | None = N2, **changes: object) -> Observation:
@@ -108,12 +110,12 @@ def observation(member: Member | None = N2, **changes: object) -> Observation:
         node=member.node if member is not None else "n2",
         timeouts=TIMEOUTS,
         member=member,
-        promised=1,
+        promised_epoch=1,
         cluster_id="id",
-        remembered=(99, 0),
+        persisted_version=(99, 0),
         server=standby(1, 100, "n1:1"),
-        lead_address="n1:1",
-        register=register(),
+        leader_address="n1:1",
+        cluster_state=register(),
         phase_since_ms=NOW_MS - 60_000,
         progress_ms=NOW_MS - 60_000,
     )

@@ -9,8 +9,15 @@ from itertools import pairwise
 from hypothesis import HealthCheck, assume, example, given, settings
 from hypothesis import strategies as st
 
-from holdfast.core.admission.adaptive import DONE_MIN, STEP, STEPS_MAX, WINDOW_MAX_MS, AdaptiveLimit, Way
-from holdfast.core.admission.ramp import FLOOR
+from holdfast.core.admission.adaptive import (
+    COMPLETED_MIN,
+    STEP_FACTOR,
+    STEPS_MAX,
+    WINDOW_MAX_MS,
+    AdaptiveLimit,
+    TrialDirection,
+)
+from holdfast.core.admission.ramp import MIN_CONCURRENCY
 
 TICK_MS = 100
 
@@ -50,8 +57,8 @@ class Simulation:
             for n, limit in enumerate(self.limits):
                 done = inside[n] * TICK_MS / takes_ms
                 self.done[n] += done * (self.noise.uniform(0.75, 1.25) if self.noise is not None else 1)
-                limit.look(self.now_ms, round(inside[n]), inside[n] >= limit.limit, int(self.done[n]))
-            self.settled.append(self.limits[0].settled)
+                limit.sample(self.now_ms, round(inside[n]), inside[n] >= limit.limit, int(self.done[n]))
+            self.settled.append(self.limits[0].base_limit)
             self.allowed.append(self.limits[0].limit)
         return self
 
@@ -59,7 +66,7 @@ class Simulation:
         return self.settled[-round(seconds * 1000 / TICK_MS) :]
 
 
-KNEES = st.floats(2 * FLOOR, 400)
+KNEES = st.floats(2 * MIN_CONCURRENCY, 400)
 LATENCIES_MS = st.floats(0.2, 100)
 STARTS = st.integers(1, 1000)
 SERVERS = st.sampled_from((knee, thrashing))
@@ -74,21 +81,21 @@ def test_it_settles_near_the_knee_and_stays(
     make: Callable[[float, float], Latency], at: float, latency_ms: float, start: int
 ) -> None:
     latency = make(at, latency_ms)
-    assume(start * WINDOW_MAX_MS / latency(start) > DONE_MIN + 1)  # else nothing can be measured
+    assume(start * WINDOW_MAX_MS / latency(start) > COMPLETED_MIN + 1)  # else nothing can be measured
     limit = AdaptiveLimit(start)
     done = Simulation(limit).run(600, latency).last(120)
-    assert at / STEP - 1 <= min(done) <= max(done) <= at * STEP + 1
+    assert at / STEP_FACTOR - 1 <= min(done) <= max(done) <= at * STEP_FACTOR + 1
     assert max(done) == min(done)
 
 
 @given(at=KNEES, latency_ms=LATENCIES_MS, seed=st.integers(0, 1 << 30))
 @quick
 def test_noise_does_not_drive_it_away(at: float, latency_ms: float, seed: int) -> None:
-    limit = AdaptiveLimit(FLOOR)
+    limit = AdaptiveLimit(MIN_CONCURRENCY)
     noisy = Simulation(limit, noise=random.Random(seed)).run(400, knee(at, latency_ms))
     done = noisy.last(200)
-    assert at / 2 - 1 <= min(done) <= max(done) <= at * STEP**2 + 1
-    assert all(max(b / a, a / b) <= STEP**STEPS_MAX + 1 / FLOOR for a, b in pairwise(noisy.allowed))
+    assert at / 2 - 1 <= min(done) <= max(done) <= at * STEP_FACTOR**2 + 1
+    assert all(max(b / a, a / b) <= STEP_FACTOR**STEPS_MAX + 1 / MIN_CONCURRENCY for a, b in pairwise(noisy.allowed))
 
 
 @given(at=KNEES, latency_ms=LATENCIES_MS)
@@ -99,9 +106,9 @@ def test_a_server_becomes_slower_and_recovers(at: float, latency_ms: float) -> N
     server = Simulation(limit)
     server.run(120, knee(at, latency_ms))
     low = server.run(120, knee(at / 4, latency_ms)).last(30)
-    assert max(low) <= max(FLOOR, at / 4 * STEP + 1)
+    assert max(low) <= max(MIN_CONCURRENCY, at / 4 * STEP_FACTOR + 1)
     again = server.run(120, knee(at, latency_ms)).last(30)
-    assert at / STEP - 1 <= min(again) <= max(again) <= at * STEP + 1
+    assert at / STEP_FACTOR - 1 <= min(again) <= max(again) <= at * STEP_FACTOR + 1
 
 
 @given(at=KNEES, latency_ms=st.floats(0.5, 10), factor=st.floats(0.1, 10), seconds=st.floats(0.5, 60))
@@ -113,8 +120,8 @@ def test_other_work_is_no_reason_to_let_fewer_in(at: float, latency_ms: float, f
     for _ in range(4):
         server.run(seconds, knee(at, latency_ms * factor)).run(seconds, knee(at, latency_ms))
     server.run(60, knee(at, latency_ms * factor))
-    assert min(server.settled) >= at / STEP**3 - 1
-    assert min(server.last(5)) >= at / STEP - 1
+    assert min(server.settled) >= at / STEP_FACTOR**3 - 1
+    assert min(server.last(5)) >= at / STEP_FACTOR - 1
 
 
 @given(demand=st.integers(1, 200), start=STARTS)
@@ -122,8 +129,8 @@ def test_other_work_is_no_reason_to_let_fewer_in(at: float, latency_ms: float, f
 def test_where_nobody_is_kept_out_nothing_moves(demand: int, start: int) -> None:
     limit = AdaptiveLimit(start + demand)
     server = Simulation(limit, demand=demand).run(60, thrashing(4, 10))
-    if limit.settled > demand:
-        assert set(server.settled) == {limit.settled}
+    if limit.base_limit > demand:
+        assert set(server.settled) == {limit.base_limit}
 
 
 @given(at=st.floats(64, 400), latency_ms=LATENCIES_MS, seed=st.integers(0, 1 << 30))
@@ -132,13 +139,13 @@ def test_where_nobody_is_kept_out_nothing_moves(demand: int, start: int) -> None
 def test_two_proxies_do_not_push_each_other_up(at: float, latency_ms: float, seed: int) -> None:
     """What lets in more than its part sees the queue first."""
     draw = random.Random(seed)
-    limits = [AdaptiveLimit(draw.randint(FLOOR, 200), draw=random.Random(seed + n).random) for n in (1, 2)]
+    limits = [AdaptiveLimit(draw.randint(MIN_CONCURRENCY, 200), random=random.Random(seed + n).random) for n in (1, 2)]
     server = Simulation(*limits)
     server.run(600, knee(at, latency_ms))
     for _ in range(20):
         server.run(5, knee(at, latency_ms))
-        assert sum(limit.settled for limit in limits) <= at * STEP**3 + 2
-    assert sum(limit.settled for limit in limits) >= at / STEP**3 - 2
+        assert sum(limit.base_limit for limit in limits) <= at * STEP_FACTOR**3 + 2
+    assert sum(limit.base_limit for limit in limits) >= at / STEP_FACTOR**3 - 2
 
 
 SEEN = st.tuples(st.integers(0, 3000), st.integers(0, 500), st.booleans(), st.integers(0, 3000))
@@ -151,20 +158,20 @@ def test_it_never_leaves_its_bounds(start: int, most: int | None, seen: list[tup
     now_ms, done = 0.0, 0
     for passes_ms, inside, is_full, more in seen:
         now_ms, done = now_ms + passes_ms, done + more
-        limit.look(now_ms, inside, is_full, done)
-        for value in (limit.limit, limit.settled):
-            assert min(FLOOR, most or FLOOR) <= value
+        limit.sample(now_ms, inside, is_full, done)
+        for value in (limit.limit, limit.base_limit):
+            assert min(MIN_CONCURRENCY, most or MIN_CONCURRENCY) <= value
             assert most is None or value <= most
 
 
 def test_a_bound_that_is_lowered_holds_at_once_and_one_that_is_raised_gives_room() -> None:
     limit = AdaptiveLimit(100)
-    limit.bound(20)
-    assert (limit.limit, limit.floor) == (20, FLOOR)
-    limit.bound(3)
-    assert (limit.limit, limit.floor) == (3, 3)
+    limit.set_max_limit(20)
+    assert (limit.limit, limit.min_limit) == (20, MIN_CONCURRENCY)
+    limit.set_max_limit(3)
+    assert (limit.limit, limit.min_limit) == (3, 3)
     assert Simulation(limit).run(30, knee(40, 5)).settled[-1] == 3
-    limit.bound(None)
+    limit.set_max_limit(None)
     assert Simulation(limit).run(120, knee(40, 5)).settled[-1] > 30
 
 
@@ -176,7 +183,7 @@ def test_trials_go_up_and_down_and_rest_between() -> None:
         server.run(0.1, knee(40, 5))
         if limit.trial is not None and before is None:
             ways.append(limit.trial)
-    assert {*ways} == {Way.UP, Way.DOWN}
+    assert {*ways} == {TrialDirection.UP, TrialDirection.DOWN}
     assert len(ways) <= 10  # in a minute: four seconds of every fourteen
 
 

@@ -18,7 +18,7 @@ SHUTDOWN = POSTMASTER + 'LOG:  shutting down because "restart_after_crash" is of
 def test_backend_logged_by_the_postmaster_is_responsible(log: str) -> None:
     found = find_crashed_backend(log, 100)
     assert found is not None
-    assert (found.pid, found.rule) == (7, "suspect.crashed")
+    assert (found.pid, found.rule) == (7, "quarantine.crashed")
 
 
 @pytest.mark.parametrize(

@@ -6,10 +6,10 @@ from itertools import combinations, permutations, product
 
 import pytest
 
-from holdfast.core.choice import Wishes, choose
+from holdfast.core.choice import SelectionCriteria, choose_candidate
 from holdfast.core.coordination import coordinate
-from holdfast.core.observation import Peer
-from holdfast.model.register import Configuration, Member, Quorum, Register
+from holdfast.core.observation import PeerState
+from holdfast.model.register import ClusterState, LeaderConfiguration, Member, Quorum
 from tests.core.builders import BOTH, N1, N2, N3, NOW_MS, observation, peer, recruit, register
 
 N4 = Member("n4", "00000004")
@@ -18,7 +18,9 @@ TWO_OF_THREE = Quorum(frozenset({N2, N3, N4}), 2)
 
 def elect(quorum: Quorum, lsns: dict[Member, int], failed: tuple[Member, ...]) -> Member | None:
     participants = [recruit(member, 3, 1, lsn) for member, lsn in lsns.items()]
-    choice = choose(Configuration(N1, 1, quorum), participants, Wishes(failed=failed))
+    choice = choose_candidate(
+        LeaderConfiguration(N1, 1, quorum), participants, SelectionCriteria(failed_candidates=failed)
+    )
     return None if choice is None else choice.candidate
 
 
@@ -52,21 +54,36 @@ def test_candidate_has_every_acknowledged_commit_whichever_nodes_failed(num_sync
 
 @pytest.mark.parametrize(
     ("peers", "waited_ms", "retried"),
-    [({"n1": peer(N1)}, 0, False), ({}, 0, False), ({"n1": peer(N1)}, 2000, True), ({"n1": Peer()}, 0, True)],
+    [({"n1": peer(N1)}, 0, False), ({}, 0, False), ({"n1": peer(N1)}, 2000, True), ({"n1": PeerState()}, 0, True)],
     ids=["about to join", "not polled yet", "does not join in time", "silent"],
 )
 def test_retry_of_failed_candidate_waits_only_for_a_node_that_may_join(
-    peers: dict[str, Peer], waited_ms: int, retried: bool
+    peers: dict[str, PeerState], waited_ms: int, retried: bool
 ) -> None:
-    state, joined = register().opened().chosen(N3).opened(), (recruit(N2, 3, 1, 8), recruit(N3, 3, 1, 9))
+    state, joined = (
+        register().open_epoch().with_candidate(N3).open_epoch(),
+        (recruit(N2, 3, 1, 8), recruit(N3, 3, 1, 9)),
+    )
     decision = coordinate(
-        observation(N3, register=state, recruits=joined, peers=peers, enough_since_ms=NOW_MS - waited_ms)
+        observation(
+            N3, cluster_state=state, participants=joined, peers=peers, candidate_ready_since_ms=NOW_MS - waited_ms
+        )
     )
     assert decision is not None
     assert bool(decision.actions) == retried
 
 
 def test_cluster_state_keeps_failed_candidates_until_a_primary_serves() -> None:
-    state = register().opened().chosen(N3).opened().chosen(N2).opened().opened().chosen(N3).opened()
-    assert Register.from_json(state.to_json()).failed_candidates == (N2, N3)
-    assert b"failed_candidates" not in state.chosen(N1).served_by(N1, BOTH).to_json()
+    state = (
+        register()
+        .open_epoch()
+        .with_candidate(N3)
+        .open_epoch()
+        .with_candidate(N2)
+        .open_epoch()
+        .open_epoch()
+        .with_candidate(N3)
+        .open_epoch()
+    )
+    assert ClusterState.from_json(state.to_json()).failed_candidates == (N2, N3)
+    assert b"failed_candidates" not in state.with_candidate(N1).with_leader(N1, BOTH).to_json()

@@ -7,7 +7,7 @@ from collections.abc import Iterable
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
-from holdfast.core.admission.gate import Gate, Permit
+from holdfast.core.admission.gate import ConcurrencyLimiter, Permit
 from holdfast.model.traffic import TrafficClass
 
 SHARES = st.lists(st.integers(1, 100), min_size=2, max_size=4)
@@ -21,7 +21,7 @@ class Crowded:
 
     def __init__(self, shares: list[int], limit: int, past: Past) -> None:
         self.shares = {str(number): share for number, share in enumerate(shares)}
-        self.gate = Gate({name: TrafficClass(share=share) for name, share in self.shares.items()})
+        self.gate = ConcurrencyLimiter({name: TrafficClass(weight=share) for name, share in self.shares.items()})
         self.gate.limit = limit
         self.inside: list[Permit] = []
         for numbers, statements in past:
@@ -31,24 +31,24 @@ class Crowded:
         self.wanted_by(self.shares)
 
     def wanted_by(self, names: Iterable[str]) -> None:
-        for line in (line for name, line in self.gate.lines.items() if name not in names):
+        for line in (line for name, line in self.gate.queues.items() if name not in names):
             for permit in list(line.waiting):
-                self.gate.withdraw(permit)
+                self.gate.cancel_wait(permit)
         for name in sorted(names):
             self._ask(name)
 
     def end(self, which: int = 0) -> str:
         """A statement ends, the eldest unless said; returns whose comes next."""
-        self.gate.leave(self.inside.pop(which % len(self.inside)), 0)
-        (permit,) = self.gate.let_in(0)
+        self.gate.complete(self.inside.pop(which % len(self.inside)), 0)
+        (permit,) = self.gate.admit_waiting(0)
         self.inside.append(permit)
         self._ask(permit.traffic_class)
         return permit.traffic_class
 
     def _ask(self, name: str) -> None:
-        while self.gate.enter(permit := Permit(name), 0):
+        while self.gate.try_admit(permit := Permit(name), 0):
             self.inside.append(permit)
-        assert self.gate.wait(permit, 0, 0.5) is None
+        assert self.gate.enqueue(permit, 0, 0.5) is None
 
 
 @given(SHARES, st.integers(1, 40), PAST, st.lists(st.integers(0, 40), min_size=1, max_size=100))
@@ -61,7 +61,7 @@ def test_no_class_stays_above_its_share(shares: list[int], limit: int, past: Pas
     for which in ends:
         crowded.end(which)
         for name, share in crowded.shares.items():
-            assert crowded.gate.lines[name].inside < limit * share / sum(shares) + 1
+            assert crowded.gate.queues[name].in_flight < limit * share / sum(shares) + 1
 
 
 @given(SHARES, st.integers(1, 6), PAST)

@@ -7,12 +7,12 @@ from dataclasses import replace
 
 import pytest
 
-from holdfast.core.health import Condition, HealthChecks
+from holdfast.core.health import HealthChecks, HealthCondition
 from holdfast.model.health import ArchiverState, RecoveryState, ServerSample
-from holdfast.model.register import Configuration, Quorum
+from holdfast.model.register import LeaderConfiguration, Quorum
 from holdfast.model.server import ServerStatus
 from holdfast.model.thresholds import Thresholds
-from holdfast.model.vitals import Space, Vitals
+from holdfast.model.vitals import DiskSpace, NodeHealth
 from tests.core.builders import BOTH, N1, N2, N3, TIMEOUTS, at, observation, peer, register, report
 from tests.core.test_forecast import WHOLE, look
 
@@ -25,9 +25,11 @@ CONFLICT = "IPC/RecoveryConflictSnapshot"
 def run_checks(sample_at: Callable[[int], ServerSample], num_sync: int = 1) -> dict[str, int]:
     """Check one sample per second for a minute; return the second in which each finding first appeared."""
     checks, raised = HealthChecks(TIMEOUTS, Thresholds()), dict[str, int]()
-    state = replace(register(), committed=Configuration(N1, 1, Quorum(BOTH.members, num_sync)))
+    state = replace(register(), committed=LeaderConfiguration(N1, 1, Quorum(BOTH.members, num_sync)))
     for s in range(60):
-        o = observation(register=state, peers={"n1": peer(N1, status=ServerStatus.PRIMARY, position=at(1, s * RATE))})
+        o = observation(
+            cluster_state=state, peers={"n1": peer(N1, status=ServerStatus.PRIMARY, position=at(1, s * RATE))}
+        )
         for finding in checks.check_server(s * 1000, o, sample_at(s)):
             raised.setdefault(finding.code, s)
     return raised
@@ -76,11 +78,11 @@ def test_errors_raise_alarm_only_while_they_persist(check: str, limit_ms: int) -
 
 def test_stalled_loop_silent_peer_and_disk_faults_raise_alarms_and_clear() -> None:
     checks, o = HealthChecks(TIMEOUTS, Thresholds()), observation(peers={"n3": peer(N3)})
-    assert not list(checks.check_agent(0, o, Vitals()))
-    found = checks.check_agent(6000, o, Vitals(log_space=Space(1, 10**9, "a"), storage_pending_ms=6000))
+    assert not list(checks.check_agent(0, o, NodeHealth()))
+    found = checks.check_agent(6000, o, NodeHealth(wal_space=DiskSpace(1, 10**9, "a"), storage_probe_pending_ms=6000))
     assert [f.code for f in found] == ["ha_loop_stalled", "peer_unreachable", "disk_full", "storage_stalled"]
     later = observation(now_ms=o.now_ms + 1, peers={"n3": peer(N3, o.now_ms + 1)})
-    assert not list(checks.check_agent(6500, later, Vitals()))
+    assert not list(checks.check_agent(6500, later, NodeHealth()))
 
 
 @pytest.mark.parametrize(
@@ -88,7 +90,7 @@ def test_stalled_loop_silent_peer_and_disk_faults_raise_alarms_and_clear() -> No
     [("dcs_not_writable", None), ("replay_stalled", None), ("disk_full", None), ("replay_paused", "n3")],
 )
 def test_forecast_names_alarm_and_counts_only_on_usable_standbys(code: str, candidate: str | None) -> None:
-    finding = Condition(code).describe()
-    takeover = look({**WHOLE, "n2": report(N2, findings=(finding,))}).if_primary_died
+    finding = HealthCondition(code).describe()
+    takeover = look({**WHOLE, "n2": report(N2, findings=(finding,))}).on_primary_loss
     assert takeover.candidate == candidate
-    assert f"n2: {finding.message}" in takeover.obstacles
+    assert f"n2: {finding.message}" in takeover.blockers

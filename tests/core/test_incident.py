@@ -6,14 +6,14 @@ import dataclasses
 
 from pydantic import JsonValue
 
-from holdfast.core.causes import _REASONS
-from holdfast.core.cost import Objectives
-from holdfast.core.detection import verdict_rules
-from holdfast.core.incident import Incident, against, incidents
+from holdfast.core.causes import _CAUSES_BY_RULE
+from holdfast.core.cost import ServiceObjectives
+from holdfast.core.detection import list_detection_rules
+from holdfast.core.incident import Incident, build_incidents, describe_against_objectives
 from holdfast.core.phases import PHASES
 from holdfast.drill.catalogue import CATALOGUE
 from holdfast.model.event import Event
-from holdfast.model.lost import LostLog, LostTransaction, Tuples
+from holdfast.model.lost import LostTransaction, LostTransactionReport, TupleCounts
 from holdfast.model.lsn import Lsn
 from holdfast.model.register import Member
 from tests.core.histories import CREATED, SERVING, event, failover, verdict
@@ -24,16 +24,16 @@ def held(at: int, proxy: str, epoch: int, **figures: int) -> Event:
     return event(at, proxy, "clients.held", epoch, None, **{**zero, **figures})
 
 
-def lost(epoch: int, transactions: int) -> LostLog:
+def lost(epoch: int, transactions: int) -> LostTransactionReport:
     listed = tuple(
-        LostTransaction(n, Lsn(n), "2026-01-01 00:00:00", relations={"app.public.t": Tuples(inserted=1)})
+        LostTransaction(n, Lsn(n), "2026-01-01 00:00:00", relations={"app.public.t": TupleCounts(inserted=1)})
         for n in range(transactions)
     )
-    return LostLog(Member("n1", "00000001"), epoch, epoch - 1, Lsn(5), Lsn(9), "/evidence", listed)
+    return LostTransactionReport(Member("n1", "00000001"), epoch, epoch - 1, Lsn(5), Lsn(9), "/evidence", listed)
 
 
-def only(events: list[Event], *accounts: LostLog, silent: tuple[str, ...] = ()) -> Incident:
-    (incident,) = incidents(events, accounts, silent)
+def only(events: list[Event], *accounts: LostTransactionReport, silent: tuple[str, ...] = ()) -> Incident:
+    (incident,) = build_incidents(events, accounts, silent)
     return incident
 
 
@@ -43,30 +43,30 @@ PLAIN = [*BEFORE, *failover(0, "n1", "n2", 2)]
 
 
 def test_a_cluster_that_never_changed_its_leader_had_no_incident() -> None:
-    assert incidents([]) == ()
-    assert incidents(BEFORE) == ()
+    assert build_incidents([]) == ()
+    assert build_incidents(BEFORE) == ()
 
 
 def test_the_parts_add_up_to_the_time_until_an_epoch_served() -> None:
     incident = only(PLAIN)
     assert incident.number == 2
-    assert [(p.name, p.ms) for p in incident.parts] == [
+    assert [(p.name, p.ms) for p in incident.phases] == [
         *(("detect", 50.0), ("recruit", 10.0), ("choose", 30.0), ("promote", 60.0), ("barrier", 40.0)),
     ]
-    assert sum(p.ms for p in incident.parts) == incident.story.serving_ms == incident.stall_ms == 190
-    assert {p.name for p in incident.parts} == set(PHASES) - {"reroute"}
+    assert sum(p.ms for p in incident.phases) == incident.history.serving_ms == incident.stall_ms == 190
+    assert {p.name for p in incident.phases} == set(PHASES) - {"reroute"}
 
 
 def test_the_time_that_a_person_took_is_a_part_of_its_own() -> None:
     first_sign, *rest = failover(0, "n1", "n2", 2)
     asks = [event(ms, who, "waiting", 1, None, reason="asks", what="approval") for ms, who in ((40, "n2"), (55, "n3"))]
-    approved = event(60_000, "n3", "failover.approved", 1, None, by="alice as root on db1")
-    later = [e for e in failover(60_000, "n1", "n2", 2) if e.kind != "verdict.changed"]
+    approved = event(60_000, "n3", "failover.approved", 1, None, author="alice as root on db1")
+    later = [e for e in failover(60_000, "n1", "n2", 2) if e.kind != "health_status.changed"]
     incident = only([*BEFORE, first_sign, rest[0], *asks, approved, *later])
-    assert [(p.name, p.ms) for p in incident.parts][:3] == [("detect", 40.0), ("approve", 60_010.0), ("recruit", 10.0)]
-    assert sum(p.ms for p in incident.parts) == incident.stall_ms == 60_190
+    assert [(p.name, p.ms) for p in incident.phases][:3] == [("detect", 40.0), ("approve", 60_010.0), ("recruit", 10.0)]
+    assert sum(p.ms for p in incident.phases) == incident.stall_ms == 60_190
     for_nodes = dataclasses.replace(asks[0], detail={"reason": "asks", "what": "nodes"})
-    assert "approve" not in {p.name for p in only([*BEFORE, first_sign, for_nodes, *rest]).parts}
+    assert "approve" not in {p.name for p in only([*BEFORE, first_sign, for_nodes, *rest]).phases}
 
 
 def test_what_clients_met_is_what_all_proxies_say() -> None:
@@ -95,12 +95,12 @@ def test_five_lines_say_it() -> None:
 
 def test_each_incident_has_its_own_losses() -> None:
     local = [*BEFORE, *failover(0, "n1", "n2", 2, quorum=LOCAL), *failover(90_000, "n2", "n1", 3)]
-    first, second = incidents(local, [lost(2, 4)])
-    assert (first.losses.proved, first.losses.transactions) == (False, 4)
+    first, second = build_incidents(local, [lost(2, 4)])
+    assert (first.losses.nothing_lost, first.losses.transactions) == (False, 4)
     assert first.summary[3].endswith("n1 may have acknowledged 4 transactions that are not in epoch 2.")
-    assert (second.losses.proved, second.losses.transactions, second.losses.doubts) == (True, 0, ())
-    assert any("durability=strict" in g.command for g in first.guardrails)
-    assert not any("durability=strict" in g.command for g in second.guardrails)
+    assert (second.losses.nothing_lost, second.losses.transactions, second.losses.doubts) == (True, 0, ())
+    assert any("durability=strict" in g.command for g in first.recommendations)
+    assert not any("durability=strict" in g.command for g in second.recommendations)
 
 
 def test_without_a_list_nothing_is_proved() -> None:
@@ -111,20 +111,25 @@ def test_without_a_list_nothing_is_proved() -> None:
 def test_the_likeliest_cause_comes_first_with_who_saw_it_and_where_to_look() -> None:
     incident = only(PLAIN)
     first = incident.causes[0]
-    assert first.what.startswith("its host, its network or its power failed")
+    assert first.description.startswith("its host, its network or its power failed")
     assert first.evidence == ("n2: as the test says", "n3: as the test says")
-    assert "n1" in first.look_at
-    assert incident.guardrails[-1].command == "holdfast drill run power-loss"
+    assert "n1" in first.hint
+    assert incident.recommendations[-1].command == "holdfast drill run power-loss"
 
 
 def test_what_was_short_before_is_named_with_its_figures() -> None:
     busy = verdict(-60_000, "n3", "overloaded", "n1")
     figures: JsonValue = {"cpu_waits_percent": 97.0, "io_waits_percent": 3.0}
-    reading: JsonValue = {"source": "load", "age_ms": 40, "says": "waits for cpu 97 %, io 3 %", "figures": figures}
+    reading: JsonValue = {
+        "source": "load",
+        "age_ms": 40,
+        "message": "waits for cpu 97 %, io 3 %",
+        "measurements": figures,
+    }
     signs = [
-        dataclasses.replace(busy, at_ms=busy.at_ms, rule="verdict.slow", detail={**busy.detail, "readings": [reading]})
+        dataclasses.replace(busy, at_ms=busy.at_ms, rule="health.slow", detail={**busy.detail, "readings": [reading]})
     ]
-    names = [c.what for c in only([*BEFORE, *signs, *failover(0, "n1", "n2", 2)]).causes]
+    names = [c.description for c in only([*BEFORE, *signs, *failover(0, "n1", "n2", 2)]).causes]
     assert names[1:] == ["the processor was short", "it was not well before it was lost"]
 
 
@@ -135,15 +140,15 @@ def test_a_change_of_policy_shortly_before_is_a_candidate_and_one_of_yesterday_i
     recent = only([*BEFORE, changed(-60_000), *failover(0, "n1", "n2", 2)])
     assert recent.causes[-1].evidence == ("1 min 0 s before: durability = asynchronous",)
     old = only([CREATED, changed(-86_400_000), SERVING, *failover(0, "n1", "n2", 2)])
-    assert not any("policy" in c.what for c in old.causes)
+    assert not any("policy" in c.description for c in old.causes)
 
 
 def test_a_switchover_was_asked_for() -> None:
-    begun = event(0, "n1", "handover.begun", 1, None, target="n2")
-    rest = [e for e in failover(500, "n1", "n2", 2) if e.kind != "verdict.changed"]
+    begun = event(0, "n1", "switchover.started", 1, None, target="n2")
+    rest = [e for e in failover(500, "n1", "n2", 2) if e.kind != "health_status.changed"]
     incident = only([*BEFORE, begun, *rest])
-    assert [c.what for c in incident.causes] == ["it was asked for"]
-    assert incident.guardrails == ()
+    assert [c.description for c in incident.causes] == ["it was asked for"]
+    assert incident.recommendations == ()
     assert incident.summary[0] == "Somebody asked n1 to hand over; n2 leads since."
 
 
@@ -154,21 +159,21 @@ def test_one_that_goes_on_says_so() -> None:
         "n1 was lost, and nobody has taken over yet.",
         "It has not ended: no epoch has served since.",
     )
-    assert against(Objectives(1000, 99.9), incident) == ()
+    assert describe_against_objectives(ServiceObjectives(1000, 99.9), incident) == ()
 
 
 def test_a_stall_is_held_against_what_was_promised() -> None:
     incident = only([*PLAIN, held(250, "p1", 2, held=1, longest_ms=2592)])
-    assert against(Objectives(2000, 99.9), incident) == (
+    assert describe_against_objectives(ServiceObjectives(2000, 99.9), incident) == (
         "A stall of 2.59 s against at most 2.00 s: missed.",
         "99.9 % of 30 days leave 43 min 12 s a month; this took 0.1 % of it.",
     )
-    assert against(Objectives(), incident) == ()
+    assert describe_against_objectives(ServiceObjectives(), incident) == ()
 
 
 def test_every_reason_is_a_rule_of_the_verdicts_and_names_a_drill_that_there_is() -> None:
-    assert set(_REASONS) <= {rule.id for rule in verdict_rules()}
-    assert {reason.drill for reason in _REASONS.values()} <= {*CATALOGUE, "primary-crash"}
+    assert set(_CAUSES_BY_RULE) <= {rule.id for rule in list_detection_rules()}
+    assert {reason.drill for reason in _CAUSES_BY_RULE.values()} <= {*CATALOGUE, "primary-crash"}
 
 
 def test_who_gave_up_before_anybody_took_over_is_told_of() -> None:
@@ -182,4 +187,4 @@ def test_who_gave_up_before_anybody_took_over_is_told_of() -> None:
 
 def test_where_nobody_had_to_wait_the_stall_is_the_time_until_an_epoch_served() -> None:
     incident = only([*PLAIN, held(230, "p1", 2, unknown=1)])
-    assert incident.stall_ms == incident.story.serving_ms == 190
+    assert incident.stall_ms == incident.history.serving_ms == 190

@@ -9,18 +9,18 @@ from hypothesis import example, given
 from hypothesis import strategies as st
 
 from holdfast.core.outcome import RULES, OutcomeEvidence, decide_outcome
-from holdfast.model.errors import ConfigurationError, RegisterError
+from holdfast.model.errors import ConfigurationError, StoredStateError
 from holdfast.model.event import Event
-from holdfast.model.lost import LostLog, LostTransaction
+from holdfast.model.lost import LostTransaction, LostTransactionReport
 from holdfast.model.lsn import Lsn, TimelineSwitch
 from holdfast.model.outcome import (
     EpochStart,
-    Outcome,
-    OutcomeAnswer,
+    OutcomeResult,
+    TransactionOutcome,
     XactStatus,
     parse_epoch,
     parse_xid,
-    widened,
+    widen_xid,
 )
 from holdfast.model.register import Member
 
@@ -33,27 +33,29 @@ def opened(epoch: int, quorum: str) -> Event:
 
 
 def joined(epoch: int, node: str, timeline: int, position: str) -> Event:
-    return Event(epoch, node, "recruit.joined", epoch, None, {"timeline": timeline, "position": position})
+    return Event(epoch, node, "election.joined", epoch, None, {"timeline": timeline, "position": position})
 
 
-def lost(xid: int, *subxids: int, prepared_as: str | None = None, open_as: str | None = None) -> LostTransaction:
-    return LostTransaction(xid, Lsn(0x110), "then", subxids, prepared_as, {}, open_as)
+def lost(xid: int, *subxids: int, prepared_gid: str | None = None, open_as: str | None = None) -> LostTransaction:
+    return LostTransaction(xid, Lsn(0x110), "then", subxids, prepared_gid, {}, open_as)
 
 
 def account(
     *transactions: LostTransaction, node: str = "n1", timeline: int = 1, fork: int = 0x100, unread: str = ""
-) -> LostLog:
-    return LostLog(Member(node, "0000000c"), 2, timeline, Lsn(fork), Lsn(0x200), "", transactions, unread=unread)
+) -> LostTransactionReport:
+    return LostTransactionReport(
+        Member(node, "0000000c"), 2, timeline, Lsn(fork), Lsn(0x200), "", transactions, read_error=unread
+    )
 
 
 WHOLE = account(lost(1005, 1006))
 FORKED = OutcomeEvidence(
-    present=2,
+    current_epoch=2,
     status=XactStatus.COMMITTED,
     is_confirmed=True,
-    starts=(EpochStart(1, Lsn(0), 700), EpochStart(2, Lsn(0x100), 1000)),
+    epoch_starts=(EpochStart(1, Lsn(0), 700), EpochStart(2, Lsn(0x100), 1000)),
     history=(TimelineSwitch(1, Lsn(0x100)),),
-    accounts=(WHOLE,),
+    lost_reports=(WHOLE,),
     events=(*SERVED, opened(2, LOCAL)),
 )
 """Epoch 2 forked from epoch 1, whose next xid was 1000 there; n1 had committed 1005 beyond the fork."""
@@ -63,15 +65,15 @@ def said(status: XactStatus, evidence: OutcomeEvidence = FORKED) -> OutcomeEvide
     return replace(evidence, status=status)
 
 
-NOT_LISTED = replace(FORKED, accounts=())
+NOT_LISTED = replace(FORKED, lost_reports=())
 NOT_CONFIRMED = replace(FORKED, is_confirmed=False)
-PREPARED = replace(FORKED, accounts=(account(lost(900, open_as="gid")),))
-PARTIAL = replace(FORKED, accounts=(account(replace(lost(900), is_partial=True)),))
+PREPARED = replace(FORKED, lost_reports=(account(lost(900, open_as="gid")),))
+PARTIAL = replace(FORKED, lost_reports=(account(replace(lost(900), is_partial=True)),))
 AHEAD = account(lost(999), lost(1005))
 """As seen from an earlier fork than the one that the present epoch began with."""
-NO_RECORD = replace(FORKED, starts=FORKED.starts[:1])
+NO_RECORD = replace(FORKED, epoch_starts=FORKED.epoch_starts[:1])
 OFF_LINE = replace(
-    FORKED, present=3, starts=(FORKED.starts[0], EpochStart(3, Lsn(0x100), 1000)), accounts=(),
+    FORKED, current_epoch=3, epoch_starts=(FORKED.epoch_starts[0], EpochStart(3, Lsn(0x100), 1000)), lost_reports=(),
     events=(Event(2, "n2", "epoch.serving", 2, None, {"leader": "n2"}),),
 )  # fmt: skip
 OF_EPOCH_2 = replace(account(lost(1005), node="n2", timeline=2), epoch=3)
@@ -82,27 +84,27 @@ ABORTED, COMMITTED, IN_PROGRESS = XactStatus.ABORTED, XactStatus.COMMITTED, Xact
     ("xid", "epoch", "evidence", "rule"),
     [
         (1005, 2, FORKED, "committed.confirmed"),
-        (1005, 2, said(ABORTED), "aborted.here"),
-        (1005, 2, said(IN_PROGRESS), "progress.here"),
-        (1005, 2, said(XactStatus.FUTURE), "unknown.not-given"),
-        (1005, 2, said(XactStatus.FORGOTTEN), "unknown.forgotten"),
+        (1005, 2, said(ABORTED), "aborted.current-epoch"),
+        (1005, 2, said(IN_PROGRESS), "progress.current-epoch"),
+        (1005, 2, said(XactStatus.FUTURE), "unknown.not-assigned"),
+        (1005, 2, said(XactStatus.TOO_OLD), "unknown.too-old"),
         (1005, 2, NOT_CONFIRMED, "unknown.unconfirmed"),
-        (1005, 2, said(XactStatus.UNREADABLE), "unknown.untold"),
+        (1005, 2, said(XactStatus.UNREADABLE), "unknown.status-unreadable"),
         (1005, 1, FORKED, "lost.listed"),
         (1005, 1, said(XactStatus.UNREADABLE), "lost.listed"),
-        (1005, 1, replace(FORKED, accounts=(AHEAD,)), "lost.listed"),
-        (999, 1, replace(FORKED, history=(TimelineSwitch(1, Lsn(0x118)),), accounts=(AHEAD,)), "committed.confirmed"),
+        (1005, 1, replace(FORKED, lost_reports=(AHEAD,)), "lost.listed"),
+        (999, 1, replace(FORKED, history=(TimelineSwitch(1, Lsn(0x118)),), lost_reports=(AHEAD,)), "committed.confirmed"),
         (1006, 1, FORKED, "lost.listed"),
-        (1005, 1, replace(FORKED, accounts=(account(lost(1005, prepared_as="gid")),)), "lost.listed"),
-        (1005, 1, replace(FORKED, accounts=(account(lost(1005), node="n3"),)), "lost.listed"),
+        (1005, 1, replace(FORKED, lost_reports=(account(lost(1005, prepared_gid="gid")),)), "lost.listed"),
+        (1005, 1, replace(FORKED, lost_reports=(account(lost(1005), node="n3"),)), "lost.listed"),
         (1000, 1, FORKED, "aborted.not-listed"),
         (1000, 1, said(XactStatus.FUTURE), "aborted.not-listed"),
         (1000, 1, NOT_LISTED, "unknown.not-listed"),
-        (1000, 1, replace(NOT_LISTED, silent=("n1",)), "unknown.not-listed"),
+        (1000, 1, replace(NOT_LISTED, unreachable=("n1",)), "unknown.not-listed"),
         (1000, 1, replace(FORKED, events=()), "unknown.not-listed"),
-        (1000, 1, replace(FORKED, accounts=(account(unread="a record is broken"),)), "unknown.not-listed"),
-        (1000, 1, replace(FORKED, accounts=(account(node="n3"),)), "unknown.not-listed"),
-        (1000, 1, replace(FORKED, accounts=(account(fork=0x180),)), "unknown.not-listed"),
+        (1000, 1, replace(FORKED, lost_reports=(account(unread="a record is broken"),)), "unknown.not-listed"),
+        (1000, 1, replace(FORKED, lost_reports=(account(node="n3"),)), "unknown.not-listed"),
+        (1000, 1, replace(FORKED, lost_reports=(account(fork=0x180),)), "unknown.not-listed"),
         (1000, 1, replace(NOT_LISTED, events=(*SERVED, joined(2, "n1", 1, "0/100"))), "aborted.not-listed"),
         (1000, 1, replace(NOT_LISTED, events=(*SERVED, joined(2, "n1", 1, "0/101"))), "unknown.not-listed"),
         (1000, 1, replace(NOT_LISTED, events=(*SERVED, joined(2, "n3", 1, "0/100"))), "unknown.not-listed"),
@@ -110,52 +112,52 @@ ABORTED, COMMITTED, IN_PROGRESS = XactStatus.ABORTED, XactStatus.COMMITTED, Xact
         (1000, 1, replace(NOT_LISTED, events=(*SERVED, joined(2, "n1", 2, "0/100"))), "unknown.not-listed"),
         (1000, 1, replace(NOT_LISTED, events=(*SERVED, joined(2, "n1", 1, "?"))), "unknown.not-listed"),
         (1000, 1, NO_RECORD, "unknown.no-record"),
-        (1000, 2, replace(FORKED, starts=(), accounts=(account(lost(1000)),)), "unknown.no-record"),
+        (1000, 2, replace(FORKED, epoch_starts=(), lost_reports=(account(lost(1000)),)), "unknown.no-record"),
         (999, 1, FORKED, "committed.confirmed"),
         (999, 1, NOT_LISTED, "committed.confirmed"),
         (999, 1, NOT_CONFIRMED, "unknown.unconfirmed"),
         (999, 1, said(IN_PROGRESS), "progress.prepared"),
-        (999, 1, said(XactStatus.FORGOTTEN), "unknown.forgotten"),
-        (999, 1, said(ABORTED), "aborted.before-fork"),
+        (999, 1, said(XactStatus.TOO_OLD), "unknown.too-old"),
+        (999, 1, said(ABORTED), "aborted.before-divergence"),
         (999, 1, said(ABORTED, NOT_LISTED), "unknown.may-be-lost"),
-        (999, 1, said(ABORTED, replace(NOT_LISTED, events=(opened(2, QUORUM),))), "aborted.before-fork"),
+        (999, 1, said(ABORTED, replace(NOT_LISTED, events=(opened(2, QUORUM),))), "aborted.before-divergence"),
         (999, 2, said(ABORTED, NOT_LISTED), "unknown.may-be-lost"),  # the id was given away before that epoch
-        (999, 1, said(ABORTED, replace(FORKED, accounts=(account(lost(999)),))), "lost.listed"),
+        (999, 1, said(ABORTED, replace(FORKED, lost_reports=(account(lost(999)),))), "lost.listed"),
         (900, 1, PREPARED, "committed.again"),
         (900, 1, replace(PREPARED, is_confirmed=False), "unknown.unconfirmed"),
         (900, 1, said(IN_PROGRESS, PREPARED), "progress.prepared"),
         (900, 1, said(ABORTED, PREPARED), "lost.listed"),
-        (900, 1, said(XactStatus.FORGOTTEN, PREPARED), "unknown.forgotten"),
+        (900, 1, said(XactStatus.TOO_OLD, PREPARED), "unknown.too-old"),
         (900, 1, PARTIAL, "committed.again"),
         (900, 1, said(IN_PROGRESS, PARTIAL), "progress.prepared"),
         (900, 1, said(ABORTED, PARTIAL), "lost.listed"),
-        (1005, 2, OFF_LINE, "unknown.off-line"),
-        (1005, 2, replace(OFF_LINE, accounts=(OF_EPOCH_2,)), "lost.listed"),
-        (1004, 2, replace(OFF_LINE, accounts=(OF_EPOCH_2,)), "aborted.not-listed"),
-        (999, 2, replace(OFF_LINE, accounts=(OF_EPOCH_2,)), "unknown.off-line"),
-        (1004, 2, replace(OFF_LINE, accounts=(replace(OF_EPOCH_2, epoch=2),)), "unknown.off-line"),
+        (1005, 2, OFF_LINE, "unknown.abandoned-timeline"),
+        (1005, 2, replace(OFF_LINE, lost_reports=(OF_EPOCH_2,)), "lost.listed"),
+        (1004, 2, replace(OFF_LINE, lost_reports=(OF_EPOCH_2,)), "aborted.not-listed"),
+        (999, 2, replace(OFF_LINE, lost_reports=(OF_EPOCH_2,)), "unknown.abandoned-timeline"),
+        (1004, 2, replace(OFF_LINE, lost_reports=(replace(OF_EPOCH_2, epoch=2),)), "unknown.abandoned-timeline"),
         (999, None, FORKED, "committed.confirmed"),
-        (1005, None, FORKED, "unknown.twice"),
-        (1003, None, FORKED, "unknown.twice"),
+        (1005, None, FORKED, "unknown.reused"),
+        (1003, None, FORKED, "unknown.reused"),
         (1007, None, FORKED, "committed.confirmed"),
         (1005, None, said(XactStatus.FUTURE), "lost.listed"),
-        (1007, None, replace(FORKED, accounts=(replace(WHOLE, next_xid=1008),)), "unknown.twice"),
-        (1008, None, replace(FORKED, accounts=(replace(WHOLE, next_xid=1008),)), "committed.confirmed"),
-        (1005, None, NOT_LISTED, "unknown.may-be-twice"),
-        (1009, None, replace(FORKED, accounts=(replace(WHOLE, unread="a record is broken"),)), "unknown.may-be-twice"),
+        (1007, None, replace(FORKED, lost_reports=(replace(WHOLE, next_xid=1008),)), "unknown.reused"),
+        (1008, None, replace(FORKED, lost_reports=(replace(WHOLE, next_xid=1008),)), "committed.confirmed"),
+        (1005, None, NOT_LISTED, "unknown.possibly-reused"),
+        (1009, None, replace(FORKED, lost_reports=(replace(WHOLE, read_error="a record is broken"),)), "unknown.possibly-reused"),
         (1005, None, replace(NOT_LISTED, events=(*SERVED, joined(2, "n1", 1, "0/100"))), "committed.confirmed"),
         (999, None, NOT_LISTED, "committed.confirmed"),
-        (1005, None, OFF_LINE, "unknown.may-be-twice"),
+        (1005, None, OFF_LINE, "unknown.possibly-reused"),
         (1005, None, said(XactStatus.FUTURE, NOT_LISTED), "unknown.not-listed"),
-        (1005, None, said(XactStatus.FUTURE, replace(NOT_LISTED, events=())), "unknown.not-given"),
+        (1005, None, said(XactStatus.FUTURE, replace(NOT_LISTED, events=())), "unknown.not-assigned"),
         (900, None, PREPARED, "committed.again"),
     ],
 )  # fmt: skip
 def test_every_rule(xid: int, epoch: int | None, evidence: OutcomeEvidence, rule: str) -> None:
     answer = decide_outcome(xid, epoch, evidence)
     assert (answer.rule, answer.outcome) == (rule, RULES[rule][0])
-    assert answer.why == RULES[rule][1] != ""
-    assert OutcomeAnswer.from_json(answer.to_json()) == answer
+    assert answer.reason == RULES[rule][1] != ""
+    assert OutcomeResult.from_json(answer.to_json()) == answer
 
 
 def test_every_rule_is_tried_here() -> None:
@@ -165,16 +167,21 @@ def test_every_rule_is_tried_here() -> None:
 
 def test_an_id_that_was_given_away_twice_wants_its_epoch() -> None:
     answer = decide_outcome(1005, None, FORKED)
-    assert (answer.outcome, answer.epoch, answer.epochs, answer.is_there) == (Outcome.UNKNOWN, None, (1, 2), None)
-    assert [decide_outcome(1005, epoch, FORKED).outcome for epoch in answer.epochs] == [
-        Outcome.LOST,
-        Outcome.COMMITTED,
+    assert (answer.outcome, answer.epoch, answer.candidate_epochs, answer.is_present) == (
+        TransactionOutcome.UNKNOWN,
+        None,
+        (1, 2),
+        None,
+    )
+    assert [decide_outcome(1005, epoch, FORKED).outcome for epoch in answer.candidate_epochs] == [
+        TransactionOutcome.LOST,
+        TransactionOutcome.COMMITTED,
     ]
 
 
 def test_what_is_surely_not_there_is_said_to_be_so() -> None:
     answers = [decide_outcome(1000, 1, NOT_LISTED), decide_outcome(999, 1, said(ABORTED, NOT_LISTED))]
-    assert [(a.outcome, a.is_there) for a in answers] == [(Outcome.UNKNOWN, False)] * 2
+    assert [(a.outcome, a.is_present) for a in answers] == [(TransactionOutcome.UNKNOWN, False)] * 2
     assert "the list of the log of n1, which led epoch 1, is not there" in answers[0].evidence
 
 
@@ -195,13 +202,13 @@ class Life:
     kept: str = "assigned"
     beyond: set[str] = field(default_factory=set)
 
-    def truth(self, present: int) -> Outcome:
+    def truth(self, present: int) -> TransactionOutcome:
         if self.kept == "commit":
-            return Outcome.COMMITTED
+            return TransactionOutcome.COMMITTED
         if self.kept == "prepare" or (self.kept in ("assigned", "write") and self.epoch == present):
-            return Outcome.IN_PROGRESS
+            return TransactionOutcome.IN_PROGRESS
         is_lost = self.beyond & {"commit", "prepare"} and "abort" not in self.beyond
-        return Outcome.LOST if is_lost else Outcome.ABORTED
+        return TransactionOutcome.LOST if is_lost else TransactionOutcome.ABORTED
 
 
 Record = tuple[int, int, str, int]
@@ -217,7 +224,7 @@ class Cluster:
         self.lives: dict[tuple[int, int], Life] = {}
         self.mine: dict[int, Life] = {}
         """By the ids as the present line has them."""
-        self.accounts: list[LostLog] = []
+        self.accounts: list[LostTransactionReport] = []
         self.write("start", first_xid)
 
     def write(self, what: str, xid: int) -> None:
@@ -260,7 +267,7 @@ class Cluster:
                 life.kept = "abort"  # what ran is over
         self.write("start", self.next_xid)
 
-    def _account(self, kept: list[Record], gone: list[Record], fork: int) -> LostLog:
+    def _account(self, kept: list[Record], gone: list[Record], fork: int) -> LostTransactionReport:
         """As an agent lists it: what the log of the last epoch has beyond the fork."""
         before = {xid for _, _, what, xid in kept if what == "prepare"}
         found: dict[int, LostTransaction] = {}
@@ -276,12 +283,12 @@ class Cluster:
         following = None if newest is None else (newest + 1) % 2**32
         listed = tuple(found.values())
         end = Lsn(self.lsn)
-        return LostLog(member, self.epoch + 1, self.epoch, Lsn(fork), end, "", listed, next_xid=following)
+        return LostTransactionReport(member, self.epoch + 1, self.epoch, Lsn(fork), end, "", listed, next_xid=following)
 
     def evidence(self, xid: int) -> OutcomeEvidence:
         starts = [EpochStart(e, Lsn(lsn), x) for lsn, e, what, x in self.log if what == "start"]
         line = [s.epoch for s in starts]
-        switches = [TimelineSwitch(e, starts[n + 1].fork_lsn) for n, e in enumerate(line[:-1])]
+        switches = [TimelineSwitch(e, starts[n + 1].divergence_lsn) for n, e in enumerate(line[:-1])]
         led = [Event(e, f"n{e}", "epoch.serving", e, None, {"leader": f"n{e}"}) for e in range(1, self.epoch + 1)]
         local = [opened(e, LOCAL) for e in range(2, self.epoch + 1)]
         return OutcomeEvidence(
@@ -338,9 +345,9 @@ def test_no_answer_is_wrong(first_xid: int, steps: list[tuple[str, int]]) -> Non
     for (epoch, xid), life in cluster.lives.items():
         answer = decide_outcome(xid, epoch, cluster.evidence(xid))
         truth = life.truth(cluster.epoch)
-        assert answer.outcome in (truth, Outcome.UNKNOWN), (answer, life)
-        if answer.is_there is not None:
-            assert answer.is_there == (truth is Outcome.COMMITTED), (answer, life)
+        assert answer.outcome in (truth, TransactionOutcome.UNKNOWN), (answer, life)
+        if answer.is_present is not None:
+            assert answer.is_present == (truth is TransactionOutcome.COMMITTED), (answer, life)
 
 
 @given(st.sampled_from([3, 2**32 - 4]), STEPS)
@@ -369,7 +376,7 @@ def test_without_an_epoch_nobody_is_told_of_another_transaction(first_xid: int, 
         answer = decide_outcome(xid, None, cluster.evidence(xid))
         if answer.epoch is not None:
             assert answer == decide_outcome(xid, answer.epoch, cluster.evidence(xid))
-        if answer.outcome is not Outcome.UNKNOWN:
+        if answer.outcome is not TransactionOutcome.UNKNOWN:
             lives = [life for (_, x), life in cluster.lives.items() if x == xid]
             traced = [life for life in lives if life.beyond or cluster.mine.get(xid) is life]
             assert {life.truth(cluster.epoch) for life in traced} <= {answer.outcome}, (answer, lives)
@@ -409,9 +416,9 @@ def test_what_is_no_epoch_is_refused(text: str) -> None:
 def test_an_id_of_32_bits_is_widened_to_the_nearest(near: int, offset: int) -> None:
     xid = near + offset
     if xid >= 0:
-        assert widened(xid % 2**32, near) == xid
+        assert widen_xid(xid % 2**32, near) == xid
 
 
 def test_an_answer_that_cannot_be_read() -> None:
-    with pytest.raises(RegisterError, match="an outcome cannot be read"):
-        OutcomeAnswer.from_json(b"{}")
+    with pytest.raises(StoredStateError, match="an outcome cannot be read"):
+        OutcomeResult.from_json(b"{}")

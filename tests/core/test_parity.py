@@ -8,52 +8,63 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from holdfast.core.parity import Difference, Look, Looks, Version, compare, look_of, precedes, range_of
+from holdfast.core.parity import (
+    RecheckTracker,
+    RowDifference,
+    RowSnapshot,
+    RowVersion,
+    build_row_snapshot,
+    compare_snapshots,
+    find_key_range,
+    xid_precedes,
+)
 
 OLDEST_RUNNING = 100
-ROW = Version(block=0, offset=1, xmin=50, xmax=0, digest=7)
-OTHER = Version(block=0, offset=2, xmin=60, xmax=0, digest=8, key="(2)")
-BOTH = look_of([ROW, OTHER])
-NONE: Look = {}
+ROW = RowVersion(block=0, offset=1, xmin=50, xmax=0, digest=7)
+OTHER = RowVersion(block=0, offset=2, xmin=60, xmax=0, digest=8, key="(2)")
+BOTH = build_row_snapshot([ROW, OTHER])
+NONE: RowSnapshot = {}
 
 
 def test_nothing_differs() -> None:
-    assert not compare(BOTH, OLDEST_RUNNING, BOTH, BOTH)
+    assert not compare_snapshots(BOTH, OLDEST_RUNNING, BOTH, BOTH)
 
 
 def test_what_the_primary_shows_both_times_must_be_there() -> None:
-    found = compare(BOTH, OLDEST_RUNNING, look_of([ROW]), BOTH)
+    found = compare_snapshots(BOTH, OLDEST_RUNNING, build_row_snapshot([ROW]), BOTH)
     assert (list(found.missing.values()), found.extra, found.different) == ([OTHER], {}, {})
-    assert str(found.all()[0]) == "(2)"
+    assert str(found.list_versions()[0]) == "(2)"
     assert str(ROW) == "ctid (0,1)"
 
 
 def test_what_was_deleted_meanwhile_may_be_gone() -> None:
-    assert not compare(BOTH, OLDEST_RUNNING, look_of([ROW]), look_of([ROW]))
+    assert not compare_snapshots(BOTH, OLDEST_RUNNING, build_row_snapshot([ROW]), build_row_snapshot([ROW]))
 
 
 def test_what_is_being_deleted_is_undecided() -> None:
     """Its deleter waits for the standbys: they have replayed the commit that the primary does not show yet."""
-    leaving = look_of([ROW, replace(OTHER, xmax=OLDEST_RUNNING + 5)])
-    found = compare(leaving, OLDEST_RUNNING, look_of([ROW]), leaving)
+    leaving = build_row_snapshot([ROW, replace(OTHER, xmax=OLDEST_RUNNING + 5)])
+    found = compare_snapshots(leaving, OLDEST_RUNNING, build_row_snapshot([ROW]), leaving)
     assert not found
     assert found.undecided == 1
 
 
 def test_a_deletion_that_came_to_nothing_long_ago_excuses_nothing() -> None:
-    locked = look_of([ROW, replace(OTHER, xmax=OLDEST_RUNNING - 5)])
-    assert compare(locked, OLDEST_RUNNING, look_of([ROW]), locked).missing
+    locked = build_row_snapshot([ROW, replace(OTHER, xmax=OLDEST_RUNNING - 5)])
+    assert compare_snapshots(locked, OLDEST_RUNNING, build_row_snapshot([ROW]), locked).missing
 
 
 def test_what_only_the_standby_shows_is_extra_if_it_is_old() -> None:
-    assert compare(look_of([ROW]), OLDEST_RUNNING, BOTH, look_of([ROW])).extra
+    assert compare_snapshots(build_row_snapshot([ROW]), OLDEST_RUNNING, BOTH, build_row_snapshot([ROW])).extra
     new = replace(OTHER, xmin=OLDEST_RUNNING)
-    assert not compare(look_of([ROW]), OLDEST_RUNNING, look_of([ROW, new]), look_of([ROW]))
+    assert not compare_snapshots(
+        build_row_snapshot([ROW]), OLDEST_RUNNING, build_row_snapshot([ROW, new]), build_row_snapshot([ROW])
+    )
 
 
 def test_other_values_in_the_same_version() -> None:
-    forged = look_of([ROW, replace(OTHER, digest=9)])
-    assert compare(BOTH, OLDEST_RUNNING, forged, BOTH).different
+    forged = build_row_snapshot([ROW, replace(OTHER, digest=9)])
+    assert compare_snapshots(BOTH, OLDEST_RUNNING, forged, BOTH).different
 
 
 @pytest.mark.parametrize(
@@ -70,24 +81,28 @@ def test_other_values_in_the_same_version() -> None:
     ],
 )
 def test_the_range_of_keys(keys: list[str], first: str, last: str) -> None:
-    assert range_of(keys) == (first, last)
+    assert find_key_range(keys) == (first, last)
 
 
 @given(st.lists(st.text(alphabet='(),-. a1290"', max_size=12)))
 def test_any_keys_have_an_order(keys: list[str]) -> None:
-    first, last = range_of(keys)
+    first, last = find_key_range(keys)
     assert {first, last} <= {"", *keys}
 
 
 def test_what_is_found_once_may_not_be_found_again() -> None:
-    once = compare(BOTH, OLDEST_RUNNING, NONE, BOTH)
-    again = compare(BOTH, OLDEST_RUNNING, look_of([ROW]), BOTH)
-    assert once.also_in(again).all() == [OTHER]
-    assert not once.also_in(compare(BOTH, OLDEST_RUNNING, BOTH, BOTH))
+    once = compare_snapshots(BOTH, OLDEST_RUNNING, NONE, BOTH)
+    again = compare_snapshots(BOTH, OLDEST_RUNNING, build_row_snapshot([ROW]), BOTH)
+    assert once.intersect(again).list_versions() == [OTHER]
+    assert not once.intersect(compare_snapshots(BOTH, OLDEST_RUNNING, BOTH, BOTH))
 
 
 def test_what_differs_must_do_so_twice_in_a_row() -> None:
-    nothing, missing, busy = Difference(), compare(BOTH, OLDEST_RUNNING, NONE, BOTH), Difference(undecided=1)
+    nothing, missing, busy = (
+        RowDifference(),
+        compare_snapshots(BOTH, OLDEST_RUNNING, NONE, BOTH),
+        RowDifference(undecided=1),
+    )
     for seen, told in (
         ([nothing], nothing),
         ([missing, missing], missing),
@@ -97,16 +112,16 @@ def test_what_differs_must_do_so_twice_in_a_row() -> None:
         ([busy, busy, busy, busy], busy),
         ([busy, missing, busy, missing], nothing),
     ):
-        looks = Looks(4)
-        judged = [looks.judge(difference) for difference in seen]
+        looks = RecheckTracker(4)
+        judged = [looks.evaluate(difference) for difference in seen]
         assert judged == [None] * (len(seen) - 1) + [told]
 
 
 def test_transaction_ids_wrap_around() -> None:
-    assert precedes(0xFFFFFFF0, 5)
-    assert not precedes(5, 0xFFFFFFF0)
-    assert precedes(2, 0x90000000), "frozen before anything else"
-    assert not precedes(7, 7)
+    assert xid_precedes(0xFFFFFFF0, 5)
+    assert not xid_precedes(5, 0xFFFFFFF0)
+    assert xid_precedes(2, 0x90000000), "frozen before anything else"
+    assert not xid_precedes(7, 7)
 
 
 @given(st.data())
@@ -118,14 +133,14 @@ def test_replication_alone_is_never_a_difference(data: st.DataObject) -> None:
     died = {n: data.draw(st.integers(born[n] + 1, 5)) for n in numbers}  # 5: never
     waits = data.draw(st.sampled_from(numbers))
 
-    def at(step: int, ahead: bool = False) -> Look:
+    def at(step: int, ahead: bool = False) -> RowSnapshot:
         shown = []
         for n in numbers:
             dies = died[n] - (ahead and n == waits)
             begins = born[n] - (ahead and n == waits and born[n] > 0)
             if begins <= step < dies:
                 doomed = OLDEST_RUNNING + 10 * died[n] if n == waits and step >= dies - 1 and died[n] < 5 else 0
-                shown.append(Version(0, n, OLDEST_RUNNING + born[n] if born[n] else 50, doomed, n))
-        return look_of(shown)
+                shown.append(RowVersion(0, n, OLDEST_RUNNING + born[n] if born[n] else 50, doomed, n))
+        return build_row_snapshot(shown)
 
-    assert not compare(at(0), OLDEST_RUNNING, at(data.draw(st.sampled_from((1, 2))), ahead=True), at(2))
+    assert not compare_snapshots(at(0), OLDEST_RUNNING, at(data.draw(st.sampled_from((1, 2))), ahead=True), at(2))

@@ -7,21 +7,21 @@ from itertools import chain, combinations
 
 import pytest
 
-from holdfast.core.durability import confirmations
+from holdfast.core.durability import compute_num_sync
 from holdfast.core.quorum import (
-    SetPostgres,
-    SetRegister,
-    covered,
-    default_k,
+    DcsQuorumStep,
+    PostgresQuorumStep,
+    compute_fault_tolerance,
+    compute_target_quorum,
+    default_num_sync,
+    has_enough_participants,
     implies,
-    next_step,
-    recruits_suffice,
-    tolerance,
-    wanted_quorum,
+    is_flushed_by_quorum,
+    next_quorum_step,
 )
 from holdfast.model.lsn import Lsn
 from holdfast.model.policy import Durability, Policy
-from holdfast.model.register import NO_QUORUM, Configuration, Member, Quorum
+from holdfast.model.register import NO_QUORUM, LeaderConfiguration, Member, Quorum
 
 M = tuple(Member(f"n{i}", f"0000000{i}") for i in range(1, 5))
 LEADER = Member("n9", "00000009")
@@ -36,22 +36,22 @@ def quorums(members: tuple[Member, ...]) -> list[Quorum]:
 
 
 def acknowledging_sets(quorum: Quorum) -> list[frozenset[Member]]:
-    return [s for s in subsets(M) if len(s & quorum.members) >= quorum.k]
+    return [s for s in subsets(M) if len(s & quorum.members) >= quorum.num_sync]
 
 
 def test_enough_recruits_meet_every_set_that_could_have_acknowledged() -> None:
     for quorum in quorums(M):
-        committed = Configuration(LEADER, 1, quorum)
+        committed = LeaderConfiguration(LEADER, 1, quorum)
         for recruits in subsets(M):
             meets_all = all(recruits & quorum.members & acked for acked in acknowledging_sets(quorum))
-            assert recruits_suffice(committed, recruits) == meets_all, (quorum, recruits)
-        assert recruits_suffice(committed, {LEADER})
+            assert has_enough_participants(committed, recruits) == meets_all, (quorum, recruits)
+        assert has_enough_participants(committed, {LEADER})
 
 
 def test_implication_means_that_every_acknowledgement_of_one_is_one_of_the_other() -> None:
     for strong in quorums(M[:3]):
         for weak in quorums(M[:3]):
-            holds = all(len(s & weak.members) >= weak.k for s in acknowledging_sets(strong))
+            holds = all(len(s & weak.members) >= weak.num_sync for s in acknowledging_sets(strong))
             if implies(strong, weak):
                 assert holds, (strong, weak)
 
@@ -59,17 +59,17 @@ def test_implication_means_that_every_acknowledgement_of_one_is_one_of_the_other
 def test_every_change_ends_at_its_goal_and_postgres_always_implies_the_register() -> None:
     everybody_flushed = dict.fromkeys(M, Lsn(100))
     for start in quorums(M[:3]):
-        if start.k == 0:
+        if start.num_sync == 0:
             continue
         for goal in quorums(M[:3]):
-            if goal.k == 0 or not (start.members <= goal.members or goal.members <= start.members):
+            if goal.num_sync == 0 or not (start.members <= goal.members or goal.members <= start.members):
                 continue
             registered = in_postgres = start
             for _ in range(6):
-                step = next_step(registered, in_postgres, goal, everybody_flushed, Lsn(100))
+                step = next_quorum_step(registered, in_postgres, goal, everybody_flushed, Lsn(100))
                 if step is None:
                     break
-                if isinstance(step, SetPostgres):
+                if isinstance(step, PostgresQuorumStep):
                     in_postgres = step.quorum
                 else:
                     registered = step.quorum
@@ -80,17 +80,17 @@ def test_every_change_ends_at_its_goal_and_postgres_always_implies_the_register(
 
 def test_the_register_does_not_tighten_before_the_log_is_where_it_will_say() -> None:
     two, one = Quorum(frozenset(M[:2]), 1), Quorum(frozenset(M[:1]), 1)
-    assert next_step(two, two, one, {}, None) == SetPostgres(one)
-    assert next_step(two, one, one, {M[0]: Lsn(100)}, None) is None
-    assert next_step(two, one, one, {M[0]: Lsn(99)}, Lsn(100)) is None
-    assert next_step(two, one, one, {M[0]: Lsn(100)}, Lsn(100)) == SetRegister(one)
+    assert next_quorum_step(two, two, one, {}, None) == PostgresQuorumStep(one)
+    assert next_quorum_step(two, one, one, {M[0]: Lsn(100)}, None) is None
+    assert next_quorum_step(two, one, one, {M[0]: Lsn(99)}, Lsn(100)) is None
+    assert next_quorum_step(two, one, one, {M[0]: Lsn(100)}, Lsn(100)) == DcsQuorumStep(one)
 
 
 def test_a_member_is_added_to_the_register_first() -> None:
     one, two = Quorum(frozenset(M[:1]), 1), Quorum(frozenset(M[:2]), 1)
-    assert next_step(one, one, two, {}, None) == SetRegister(two)
-    assert next_step(two, one, two, {}, None) == SetPostgres(two)
-    assert next_step(two, two, two, {}, None) is None
+    assert next_quorum_step(one, one, two, {}, None) == DcsQuorumStep(two)
+    assert next_quorum_step(two, one, two, {}, None) == PostgresQuorumStep(two)
+    assert next_quorum_step(two, two, two, {}, None) is None
 
 
 NOBODY: frozenset[Member] = frozenset()
@@ -103,8 +103,8 @@ def wanted(
     durability: Durability = Durability.STRICT,
     asked: int | None = None,
 ) -> Quorum:
-    count = partial(confirmations, Policy(durability=durability, confirmations=asked))
-    return wanted_quorum(registered, streaming, leaving, count, durability is Durability.DEGRADING)
+    count = partial(compute_num_sync, Policy(durability=durability, synchronous_node_count=asked))
+    return compute_target_quorum(registered, streaming, leaving, count, durability is Durability.DEGRADING)
 
 
 def test_the_last_member_is_never_dropped() -> None:
@@ -154,31 +154,31 @@ def test_confirmations_that_were_asked_for_are_kept_or_degraded_as_the_policy_sa
 def test_commits_turn_local_in_the_register_first_and_back_in_postgresql_first() -> None:
     both, local = Quorum(frozenset(M[:2]), 1), Quorum(frozenset(M[:2]), 0)
     flushed = dict.fromkeys(M, Lsn(100))
-    assert next_step(both, both, local, flushed, Lsn(100)) == SetRegister(local)
-    assert next_step(local, both, local, flushed, Lsn(100)) == SetPostgres(local)
-    assert next_step(local, NO_QUORUM, local, flushed, Lsn(100)) is None
-    assert next_step(local, NO_QUORUM, both, flushed, Lsn(100)) == SetPostgres(both)
-    assert next_step(local, both, both, flushed, None) is None
-    assert next_step(local, both, both, flushed, Lsn(100)) == SetRegister(both)
+    assert next_quorum_step(both, both, local, flushed, Lsn(100)) == DcsQuorumStep(local)
+    assert next_quorum_step(local, both, local, flushed, Lsn(100)) == PostgresQuorumStep(local)
+    assert next_quorum_step(local, NO_QUORUM, local, flushed, Lsn(100)) is None
+    assert next_quorum_step(local, NO_QUORUM, both, flushed, Lsn(100)) == PostgresQuorumStep(both)
+    assert next_quorum_step(local, both, both, flushed, None) is None
+    assert next_quorum_step(local, both, both, flushed, Lsn(100)) == DcsQuorumStep(both)
 
 
 @pytest.mark.parametrize(("size", "k"), [(0, 0), (1, 1), (2, 1), (3, 2), (4, 2), (5, 3)])
 def test_default_k_is_half_rounded_up(size: int, k: int) -> None:
-    assert default_k(size) == k
+    assert default_num_sync(size) == k
 
 
 def test_covered_counts_members_only() -> None:
     quorum = Quorum(frozenset(M[:2]), 1)
-    assert not covered(quorum, {M[2]: Lsn(100)}, Lsn(100))
-    assert covered(quorum, {M[1]: Lsn(100)}, Lsn(100))
+    assert not is_flushed_by_quorum(quorum, {M[2]: Lsn(100)}, Lsn(100))
+    assert is_flushed_by_quorum(quorum, {M[1]: Lsn(100)}, Lsn(100))
 
 
 def test_tolerance_of_three_nodes() -> None:
     both = Quorum(frozenset(M[:2]), 1)
-    assert tolerance(both, M[:2]).primary
-    assert tolerance(both, M[:2]).standbys == 1
-    assert not tolerance(both, M[:1]).primary
-    assert tolerance(both, M[:1]).standbys == 0
+    assert compute_fault_tolerance(both, M[:2]).survives_primary_loss
+    assert compute_fault_tolerance(both, M[:2]).tolerated_standby_losses == 1
+    assert not compute_fault_tolerance(both, M[:1]).survives_primary_loss
+    assert compute_fault_tolerance(both, M[:1]).tolerated_standby_losses == 0
 
 
 def test_a_quorum_that_nobody_can_satisfy_is_no_value() -> None:

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from holdfast.core.choice import Wishes, choose
-from holdfast.core.quorum import recruits_suffice
-from holdfast.core.recovery import Asked, Recovery, Refusal, recover
-from holdfast.model.register import Phase, Register
+from holdfast.core.choice import SelectionCriteria, choose_candidate
+from holdfast.core.quorum import has_enough_participants
+from holdfast.core.recovery import RebuildInput, RebuildPlan, RebuildRefusal, plan_rebuild
+from holdfast.model.register import ClusterState, EpochPhase
 from holdfast.model.report import NodeReport
 from holdfast.model.server import ServerStatus
 from tests.core.builders import BOTH, N1, N2, N3, at, recruit, register, report
@@ -19,7 +19,9 @@ def node(member: object, **changes: object) -> NodeReport:
     return report(member, **{"alarm": ALARM, "promised": 4, "system_identifier": "sys", **changes})  # type: ignore[arg-type]
 
 
-LEADING = node(N1, status=ServerStatus.PRIMARY, position=at(4, 500), synchronous_names=str(BOTH), streaming=False)
+LEADING = node(
+    N1, status=ServerStatus.PRIMARY, position=at(4, 500), synchronous_standby_names=str(BOTH), streaming=False
+)
 ALL: dict[str, NodeReport | None] = {
     "n1": LEADING,
     "n2": node(N2, position=at(4, 520)),
@@ -27,46 +29,48 @@ ALL: dict[str, NodeReport | None] = {
 }
 
 
-def ask(reports: dict[str, NodeReport | None], found: Register | None = None, *ignored: str) -> Recovery | Refusal:
-    return recover(Asked("main", ("n1", "n2", "n3"), ("w1",), reports, frozenset(ignored), found))
+def ask(
+    reports: dict[str, NodeReport | None], found: ClusterState | None = None, *ignored: str
+) -> RebuildPlan | RebuildRefusal:
+    return plan_rebuild(RebuildInput("main", ("n1", "n2", "n3"), ("w1",), reports, frozenset(ignored), found))
 
 
-def recovered(reports: dict[str, NodeReport | None], found: Register | None = None, *ignored: str) -> Recovery:
+def recovered(reports: dict[str, NodeReport | None], found: ClusterState | None = None, *ignored: str) -> RebuildPlan:
     answer = ask(reports, found, *ignored)
-    assert isinstance(answer, Recovery), answer
+    assert isinstance(answer, RebuildPlan), answer
     return answer
 
 
-def refused(reports: dict[str, NodeReport | None], found: Register | None = None, *ignored: str) -> str:
+def refused(reports: dict[str, NodeReport | None], found: ClusterState | None = None, *ignored: str) -> str:
     answer = ask(reports, found, *ignored)
-    assert isinstance(answer, Refusal), answer
+    assert isinstance(answer, RebuildRefusal), answer
     return "; ".join(answer.reasons)
 
 
 def test_an_epoch_above_everything_that_was_ever_promised_or_led() -> None:
-    new = recovered({**ALL, "n3": node(N3, promised=7, position=at(4, 480))}).register
-    assert (new.epoch, new.phase, new.candidate) == (8, Phase.RECRUITING, None)
+    new = recovered({**ALL, "n3": node(N3, promised_epoch=7, position=at(4, 480))}).cluster_state
+    assert (new.epoch, new.phase, new.candidate) == (8, EpochPhase.ELECTING, None)
     assert (new.cluster_id, new.system_identifier, new.voters, new.witnesses) == (
         "id", "sys", ("n1", "n2", "n3", "w1"), ("w1",),
     )  # fmt: skip
-    later = recovered({**ALL, "n2": node(N2, position=at(9, 10))}).register
+    later = recovered({**ALL, "n2": node(N2, position=at(9, 10))}).cluster_state
     assert later.epoch == 10
     assert later.committed.leader == N2, "the newest timeline is the newest leadership"
 
 
 def test_a_primary_that_runs_has_more_than_it_last_said() -> None:
-    assert recovered(ALL).register.committed.leader == N1
+    assert recovered(ALL).cluster_state.committed.leader == N1
 
 
 def test_only_the_newest_node_or_one_with_all_of_its_log_can_be_promoted() -> None:
-    committed = recovered(ALL).register.committed
+    committed = recovered(ALL).cluster_state.committed
     standbys = [recruit(N2, 5, 4, 520), recruit(N3, 5, 4, 480)]
-    assert not recruits_suffice(committed, [N2, N3])
-    assert choose(committed, standbys, Wishes(leader_may_lead=True)) is None
-    choice = choose(committed, [*standbys, recruit(N1, 5, 4, 530)], Wishes())
+    assert not has_enough_participants(committed, [N2, N3])
+    assert choose_candidate(committed, standbys, SelectionCriteria(allow_former_leader=True)) is None
+    choice = choose_candidate(committed, [*standbys, recruit(N1, 5, 4, 530)], SelectionCriteria())
     assert choice is not None
     assert choice.candidate == N1
-    choice = choose(committed, [*standbys, recruit(N1, 5, 4, 520)], Wishes())
+    choice = choose_candidate(committed, [*standbys, recruit(N1, 5, 4, 520)], SelectionCriteria())
     assert choice is not None
     assert choice.candidate == N2
 
@@ -94,9 +98,9 @@ def test_what_cannot_be_told_is_refused() -> None:
 
 def test_a_register_in_force_is_left_alone_and_an_older_one_is_replaced() -> None:
     sound = {name: replace(r, alarm=None) for name, r in ALL.items() if r is not None}
-    assert "is in force: nothing to do" in refused({**sound}, register(4, Phase.RECRUITING))
-    old = recovered(ALL, register(2, Phase.RECRUITING))
-    assert old.register.epoch == 5
-    assert old.because[0] == "the store's register is of epoch 2"
-    ahead = recovered(ALL, register(9, Phase.RECRUITING))
-    assert ahead.register.epoch == 10
+    assert "is in force: nothing to do" in refused({**sound}, register(4, EpochPhase.ELECTING))
+    old = recovered(ALL, register(2, EpochPhase.ELECTING))
+    assert old.cluster_state.epoch == 5
+    assert old.reasons[0] == "the store's register is of epoch 2"
+    ahead = recovered(ALL, register(9, EpochPhase.ELECTING))
+    assert ahead.cluster_state.epoch == 10

@@ -7,19 +7,19 @@ from collections import deque
 from hypothesis import given
 from hypothesis import strategies as st
 
-from holdfast.model.row import Placed, Row
+from holdfast.model.row import LinkedList, ListNode
 
 
 @given(st.lists(st.tuples(st.sampled_from(("append", "prepend", "remove", "remove", "again")), st.integers(0, 5))))
 def test_a_row_is_a_deque(steps: list[tuple[str, int]]) -> None:
-    row, known, left = Row(), deque[Placed](), Placed()
+    row, known, left = LinkedList(), deque[ListNode](), ListNode()
     for what, number in steps:
         if what == "append":
-            placed = Placed()
+            placed = ListNode()
             row.append(placed)
             known.append(placed)
         elif what == "prepend":
-            placed = Placed()
+            placed = ListNode()
             row.prepend(placed)
             known.appendleft(placed)
         elif what == "remove" and known:
@@ -31,11 +31,11 @@ def test_a_row_is_a_deque(steps: list[tuple[str, int]]) -> None:
         assert list(row) == list(known)
         assert len(row) == len(known)
         assert (row.first, row.last) == ((known[0], known[-1]) if known else (None, None))
-        assert [placed.row for placed in known] == [row] * len(known)
+        assert [placed.linked_list for placed in known] == [row] * len(known)
 
 
 def test_who_left_one_row_can_stand_in_another() -> None:
-    one, other, placed = Row(), Row(), Placed()
+    one, other, placed = LinkedList(), LinkedList(), ListNode()
     one.append(placed)
     one.remove(placed)
     other.prepend(placed)
@@ -44,9 +44,9 @@ def test_who_left_one_row_can_stand_in_another() -> None:
 
 
 def test_each_may_leave_while_the_row_is_walked() -> None:
-    row = Row()
+    row = LinkedList()
     for _ in range(3):
-        row.append(Placed())
+        row.append(ListNode())
     for placed in row:
         row.remove(placed)
     assert not row

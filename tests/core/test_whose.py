@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from typing import Any
 
-from holdfast.core.outcome import NAMED_MAX, OutcomeEvidence, decide_outcome
-from holdfast.core.whose import of_unknown, whose
+from holdfast.core.outcome import MAX_CLIENTS_NAMED, OutcomeEvidence, decide_outcome
+from holdfast.core.whose import attribute_transactions, filter_in_doubt
 from holdfast.model.event import Event
-from holdfast.model.outcome import Outcome, XactStatus
-from holdfast.model.owner import Owner, Unanswered
+from holdfast.model.outcome import TransactionOutcome, XactStatus
+from holdfast.model.owner import ClientIdentity, InterruptedOutcome
 from tests.core.histories import event
 
 
@@ -18,39 +18,49 @@ def entry(n: int, told: str = "unknown", epoch: int = 1, **more: Any) -> dict[st
 
 
 def entries(*clients: Any, unnamed: int = 0) -> Event:
-    return event(5, "proxy p", "outcomes.unknown", 2, None, unknown=1, undone=1, unnamed=unnamed, clients=list(clients))
+    return event(
+        5, "proxy p", "outcomes.unknown", 2, None, unknown=1, undone=1, omitted_count=unnamed, clients=list(clients)
+    )
 
 
 def test_clients_are_told_oldest_first_with_how_many_are_not_named() -> None:
-    found = whose(
+    found = attribute_transactions(
         [event(1, "n1", "alarm", 1, None), entries(entry(1), unnamed=2), entries(entry(2, "undone"), unnamed=3)]
     )
-    assert [(c.owner.user, c.told, c.at_ms) for c in found.clients] == [
-        ("u2", Unanswered.UNDONE, 998),
-        ("u1", Unanswered.UNKNOWN, 999),
+    assert [(c.client.user, c.outcome, c.at_ms) for c in found.transactions] == [
+        ("u2", InterruptedOutcome.ROLLED_BACK, 998),
+        ("u1", InterruptedOutcome.UNKNOWN, 999),
     ]
-    assert found.unnamed == 5
-    assert [c.owner.user for c in of_unknown(found.clients)] == ["u1"]
-    assert whose([]).clients == ()
+    assert found.omitted_count == 5
+    assert [c.client.user for c in filter_in_doubt(found.transactions)] == ["u1"]
+    assert attribute_transactions([]).transactions == ()
 
 
 def test_what_cannot_be_read_is_left_out() -> None:
     odd = [None, "text", {}, entry(1, "committed?"), entry(1, epoch="x"), entry(1, at_ms=None)]  # type: ignore[arg-type]
-    assert whose([entries(*odd)]).clients == ()
-    assert whose([event(5, "proxy p", "outcomes.unknown", 2, None, clients="none", unnamed=None)]).unnamed == 0
+    assert attribute_transactions([entries(*odd)]).transactions == ()
+    assert (
+        attribute_transactions(
+            [event(5, "proxy p", "outcomes.unknown", 2, None, clients="none", omitted_count=None)]
+        ).omitted_count
+        == 0
+    )
 
 
 def test_a_client_in_words() -> None:
-    assert Owner("alice", "app", "billing", "10.0.0.7:5").in_words == "alice@app (billing) from 10.0.0.7:5"
-    assert Owner("alice", "app").in_words == "alice@app from an unknown address"
+    assert ClientIdentity("alice", "app", "billing", "10.0.0.7:5").description == "alice@app (billing) from 10.0.0.7:5"
+    assert ClientIdentity("alice", "app").description == "alice@app from an unknown address"
 
 
 def test_an_unknown_outcome_names_the_clients_that_have_no_answer() -> None:
-    journal = (entries(*(entry(n) for n in range(NAMED_MAX + 2)), entry(50, "undone"), entry(51, epoch=2)),)
+    journal = (entries(*(entry(n) for n in range(MAX_CLIENTS_NAMED + 2)), entry(50, "undone"), entry(51, epoch=2)),)
     evidence = OutcomeEvidence(2, XactStatus.ABORTED, False, (), (), events=journal)
     answer = decide_outcome(800, 1, evidence)
-    assert answer.outcome is Outcome.UNKNOWN
+    assert answer.outcome is TransactionOutcome.UNKNOWN
     named = [words for words in answer.evidence if "has no answer" in words]
-    assert len(named) == NAMED_MAX
-    assert f"a client of epoch 1 that has no answer: u{NAMED_MAX + 1}@app (shop) from 10.0.0.7:{NAMED_MAX + 1}" in named
+    assert len(named) == MAX_CLIENTS_NAMED
+    assert (
+        f"a client of epoch 1 that has no answer: u{MAX_CLIENTS_NAMED + 1}@app (shop) from 10.0.0.7:{MAX_CLIENTS_NAMED + 1}"
+        in named
+    )
     assert "and 2 more: `holdfast lost show` has them all" in answer.evidence

@@ -13,19 +13,19 @@ from pathlib import Path
 
 import psycopg
 
-from holdfast.local.machine import server_user
-from holdfast.local.processes import Process, descendants_of
+from holdfast.local.machine import find_server_user
+from holdfast.local.processes import ProcessHandle, find_descendants
 from holdfast.model.event import Event
 from holdfast.model.register import (
-    Configuration,
+    ClusterState,
+    EpochPhase,
+    LeaderConfiguration,
     Member,
     NodeRecord,
     NodeState,
-    Phase,
     Quorum,
-    Register,
 )
-from holdfast.postgres.shared_memory import remove_shared_memory, shared_memory_of
+from holdfast.postgres.shared_memory import find_mapped_shared_memory, remove_shared_memory
 from tests.ports import free_port
 
 
@@ -38,7 +38,7 @@ class Server:
         self.data = home / name
         self.bin_dir = bin_dir
         self.port = free_port()
-        self.user = server_user()
+        self.user = find_server_user()
         self.process: subprocess.Popen[bytes] | None = None
         if self.user is not None:
             shutil.chown(home, self.user)
@@ -91,11 +91,15 @@ class Server:
         if self.process is None or self.process.poll() is not None:
             return at_ms
         self.process.send_signal(signal.SIGSTOP)  # it forks nobody meanwhile
-        tree = [p for p in map(Process.of, (self.process.pid, *descendants_of(self.process.pid))) if p is not None]
-        shared = shared_memory_of(*(process.pid for process in tree))
+        tree = [
+            p
+            for p in map(ProcessHandle.from_pid, (self.process.pid, *find_descendants(self.process.pid)))
+            if p is not None
+        ]
+        shared = find_mapped_shared_memory(*(process.pid for process in tree))
         at_ms = time.time() * 1000
         for process in tree:
-            process.send(signal.SIGKILL)
+            process.send_signal(signal.SIGKILL)
         for process in tree:
             process.wait(60)  # a new server does not start beside what is left of the last one
         remove_shared_memory(shared)
@@ -140,11 +144,11 @@ class HandMadeCluster:
         self.read_dsn = f"{base} target_session_attrs=any"
 
     @staticmethod
-    def _led_by(node: str, epoch: int) -> Register:
+    def _led_by(node: str, epoch: int) -> ClusterState:
         members = frozenset(Member(n, "0000000a") for n in ("n1", "n2") if n != node)
         leader = Member(node, "0000000a")
-        committed = Configuration(leader, epoch, Quorum(members, 1))
-        return Register("byhand", "1", "1", epoch, Phase.SERVING, None, ("n1", "n2"), committed)
+        committed = LeaderConfiguration(leader, epoch, Quorum(members, 1))
+        return ClusterState("byhand", "1", "1", epoch, EpochPhase.SERVING, None, ("n1", "n2"), committed)
 
     async def start(self) -> None:
         first, second = self.servers.values()
@@ -169,7 +173,7 @@ class HandMadeCluster:
         for server in self.servers.values():
             server.kill()
 
-    async def register(self) -> Register | None:
+    async def read_cluster_state(self) -> ClusterState | None:
         return self._register
 
     async def node_records(self) -> Mapping[str, NodeRecord]:
@@ -181,7 +185,7 @@ class HandMadeCluster:
     async def events(self) -> tuple[Event, ...]:
         return tuple(self._events)
 
-    async def wait_until_whole(self, deadline_s: float) -> bool:
+    async def wait_until_healthy(self, deadline_s: float) -> bool:
         leader = self.servers[self._register.committed.leader.node]
         with suppress(TimeoutError):
             async with asyncio.timeout(deadline_s):
@@ -229,7 +233,7 @@ class HandMadeCluster:
         await standby.sql(
             "SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE application_name LIKE '%long_reader'"
         )
-        self._note(standby.name, "recruit.joined", node=standby.name, position="0/0")
+        self._note(standby.name, "election.joined", node=standby.name, position="0/0")
         self._note(standby.name, "candidate.chosen", node=standby.name)
         await standby.sql("SELECT pg_promote()")
         self._note(standby.name, "primary.promoted")

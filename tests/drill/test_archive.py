@@ -7,10 +7,10 @@ from pathlib import Path
 
 import pytest
 
-from holdfast.drill.archive import Archive, Entry, phase_table, summarize, table
-from holdfast.drill.campaign import Campaign, turns_of
+from holdfast.drill.archive import ArchiveEntry, DrillArchive, format_phase_table, format_table, summarize
+from holdfast.drill.campaign import Campaign, plan_runs
 from holdfast.drill.catalogue import CATALOGUE
-from holdfast.drill.result import Cluster, Connections, DrillResult, Phases, Writes
+from holdfast.drill.result import DrillClusterInfo, DrillConnectionStats, DrillResult, PhaseDurations, WriteStats
 from holdfast.model.errors import ConfigurationError
 
 AT = "2026-01-02T03:04:05Z"
@@ -22,11 +22,11 @@ def result(rto_ms: float, *, drill: str = "host-loss", settings: str = "sha256:a
         seed=1,
         passed=lost == 0,
         settings=settings,
-        cluster=Cluster(nodes=3, durability="ANY 1", postgresql="17.1", etcd="3.5.1"),
+        cluster=DrillClusterInfo(nodes=3, durability="ANY 1", postgresql="17.1", etcd="3.5.1"),
         rto_ms=rto_ms,
-        phases_ms=Phases(detect=rto_ms / 2),
-        writes=Writes(acknowledged=10, lost=lost, duplicated=0, unknown=1, errors=2),
-        connections=Connections(clients=8, idle=200, dropped=3),
+        phases_ms=PhaseDurations(detect=rto_ms / 2),
+        writes=WriteStats(acknowledged=10, lost=lost, duplicated=0, unknown=1, errors=2),
+        connections=DrillConnectionStats(clients=8, idle=200, dropped=3),
         old_primary="n1",
         new_primary="n2",
         rejoined=True,
@@ -38,18 +38,18 @@ def result(rto_ms: float, *, drill: str = "host-loss", settings: str = "sha256:a
     )
 
 
-def entry(found: DrillResult | None, drill: str = "host-loss") -> Entry:
-    return Entry(drill, 1, AT, found, None if found else "no fsfreeze here")
+def entry(found: DrillResult | None, drill: str = "host-loss") -> ArchiveEntry:
+    return ArchiveEntry(drill, 1, AT, found, None if found else "no fsfreeze here")
 
 
 def test_what_was_added_is_read_again(tmp_path: Path) -> None:
-    archive = Archive(tmp_path / "deeper" / "history.jsonl")
-    assert archive.entries() == []
+    archive = DrillArchive(tmp_path / "deeper" / "history.jsonl")
+    assert archive.read_entries() == []
     entries = [entry(result(100)), entry(None, "disk-full")]
     for each in entries:
         archive.add(each)
-    assert archive.entries() == entries
-    assert entries[1].as_run() == {
+    assert archive.read_entries() == entries
+    assert entries[1].to_run_dict() == {
         "drill": "disk-full",
         "seed": 1,
         "passed": False,
@@ -62,7 +62,7 @@ def test_a_file_that_is_none_of_ours_is_said(tmp_path: Path) -> None:
     path = tmp_path / "history.jsonl"
     path.write_text('{"something": 1}\n')
     with pytest.raises(ConfigurationError, match="move it away"):
-        Archive(path).entries()
+        DrillArchive(path).read_entries()
 
 
 def test_only_runs_under_the_same_settings_are_summed_up() -> None:
@@ -78,30 +78,30 @@ def test_only_runs_under_the_same_settings_are_summed_up() -> None:
     assert (second.settings, second.median_stall_ms) == ("sha256:b", 5000)
     assert (third.runs, third.not_run, third.lost, third.passed) == (1, 1, None, 0)
     assert (fourth.runs, fourth.not_run) == (0, 1)
-    lines = table([first, second, third, fourth])
+    lines = format_table([first, second, third, fourth])
     assert "not run" in lines[-1]
     assert "?" in lines[-2]
-    assert len(phase_table([first, second, third, fourth])) == 4
+    assert len(format_phase_table([first, second, third, fourth])) == 4
 
 
 def test_a_campaign_goes_on_where_it_ended(tmp_path: Path) -> None:
     drills = list(CATALOGUE.values())[:2]
-    turns = turns_of(drills, runs=2, seed=5)
+    turns = plan_runs(drills, runs=2, seed=5)
     assert [(turn.drill.name, turn.seed) for turn in turns] == [(d.name, seed) for seed in (5, 6) for d in drills]
     place = tmp_path / "unfinished.json"
     campaign = Campaign.resume(place, turns, afresh=False)
-    campaign.finished(turns[0])
+    campaign.mark_finished(turns[0])
     again = Campaign.resume(place, turns, afresh=False)
-    assert again.left == turns[1:]
-    assert Campaign.resume(place, turns, afresh=True).left == turns
-    assert Campaign.resume(place, turns_of(drills, runs=3, seed=5), afresh=False).done == []
+    assert again.remaining == turns[1:]
+    assert Campaign.resume(place, turns, afresh=True).remaining == turns
+    assert Campaign.resume(place, plan_runs(drills, runs=3, seed=5), afresh=False).done == []
     for turn in turns[1:]:
-        again.finished(turn)
+        again.mark_finished(turn)
     assert not place.exists()
 
 
 def test_an_estimate_believes_what_was_measured(tmp_path: Path) -> None:
-    turns = turns_of([CATALOGUE["host-loss"]], runs=1, seed=1)
+    turns = plan_runs([CATALOGUE["host-loss"]], runs=1, seed=1)
     campaign = Campaign.resume(tmp_path / "unfinished.json", turns, afresh=False)
     lasted = result(100).model_copy(update={"duration_ms": 300_000.0})
     assert campaign.estimate_s([]) < 120 < campaign.estimate_s([entry(lasted)])

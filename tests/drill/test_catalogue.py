@@ -26,7 +26,7 @@ def test_each_drill_is_a_value_that_says_what_it_does(drill: Drill) -> None:
     assert not drill.title.endswith(".")
     assert drill.proves[0].islower()
     assert drill.fault
-    assert drill.expect.stall_ms <= drill.expect.worst_stall_ms
+    assert drill.expect.target_stall_ms <= drill.expect.max_stall_ms
 
 
 def test_the_first_is_the_one_that_needs_nothing() -> None:

@@ -13,8 +13,8 @@ from typing import Any
 
 import pytest
 
-from holdfast.drill.hosted import DIRECTORY_PREFIX, LOCK
-from holdfast.drill.hosts import processes_below
+from holdfast.drill.hosted import DIRECTORY_PREFIX, LOCK_FILE
+from holdfast.drill.hosts import find_processes_under
 from tests.browser import find_browser, picture, shown
 
 
@@ -39,14 +39,14 @@ def start(report: Path, *arguments: str) -> subprocess.Popen[str]:
 def check_retrospective(result: dict[str, Any], scratch: Path) -> None:
     """The failover is told beside the page of the drill, and a browser shows it."""
     page = scratch / "report-incident-2.html"
-    assert result["retrospectives"] == [str(page)]
+    assert result["incident_reports"] == [str(page)]
     assert page.name in Path(result["report"]).read_text()
     headline = f"{result['old_primary']} was lost, and {result['new_primary']} took over."
     assert headline in page.read_text()
     if (browser := find_browser()) is not None:
         document = shown(browser, page, scratch)
         assert headline in document
-        assert ("is lost: proved" if result["nothing_lost_proved"] else IN_FLIGHT) in document
+        assert ("is lost: proved" if result["no_loss_proven"] else IN_FLIGHT) in document
         assert picture(browser, page, scratch).stat().st_size > 20_000
 
 
@@ -62,9 +62,9 @@ def test_a_host_is_lost(tmp_path: Path) -> None:
     result = json.loads(found.read_text())
     assert (result["drill"], result["passed"], result["injected"]) == ("host-loss", True, True)
     assert (result["writes"]["lost"], result["writes"]["duplicated"], result["stale_reads"]) == (0, 0, 0)
-    assert (result["two_leaders"], result["failovers"]) == (0, 1)
+    assert (result["split_brain_writes"], result["failovers"]) == (0, 1)
     doubts = [words for words in result["evidence"] if "does not say that nothing is lost" in words]
-    assert (result["nothing_lost_proved"], result["lost_transactions"]) == (not doubts, None)
+    assert (result["no_loss_proven"], result["lost_transactions"]) == (not doubts, None)
     assert all(IN_FLIGHT in doubt for doubt in doubts), doubts
     assert any("refused" in words for words in result["evidence"])
     assert directories_of(drill.pid) == []
@@ -93,8 +93,8 @@ def test_what_an_asynchronous_cluster_loses_is_listed_and_comes_back(tmp_path: P
     assert lost["matched"] == lost["known"] >= result["writes"]["lost"] > 0
     assert lost["salvaged_rows"] >= lost["listed"] >= lost["known"]
     assert sum(lost["kinds"].values()) > 0
-    assert (lost["wrong_rows"], lost["strangers"], lost["not_brought_back"]) == (0, 0, 0)
-    assert result["nothing_lost_proved"] is False
+    assert (lost["wrong_rows"], lost["strangers"], lost["unrestored_rows"]) == (0, 0, 0)
+    assert result["no_loss_proven"] is False
     assert "each of them listed, and brought back by the script" in said
 
 
@@ -121,7 +121,7 @@ def test_what_a_killed_drill_left_goes_and_what_a_living_one_owns_stays(tmp_path
     # One that was frozen and named the directory, one that only works in it.
     frozen = subprocess.Popen([sys.executable, "-c", "import time; time.sleep(600)", str(root / "n1" / "node.toml")])
     inside = subprocess.Popen([sys.executable, "-c", "import time; time.sleep(600)"], cwd=root)
-    drill = subprocess.Popen([sys.executable, "-u", "-c", HOLDER, str(root / LOCK)], stdout=subprocess.PIPE)
+    drill = subprocess.Popen([sys.executable, "-u", "-c", HOLDER, str(root / LOCK_FILE)], stdout=subprocess.PIPE)
     try:
         frozen.send_signal(signal.SIGSTOP)
         assert drill.stdout is not None
@@ -134,7 +134,7 @@ def test_what_a_killed_drill_left_goes_and_what_a_living_one_owns_stays(tmp_path
         assert str(root) in remove_leftovers(tmp_path)
         assert not root.exists()
         assert (frozen.wait(60), inside.wait(60)) == (-signal.SIGKILL, -signal.SIGKILL)
-        assert processes_below(root) == ()
+        assert find_processes_under(root) == ()
     finally:
         for process in (drill, frozen, inside):
             process.kill()

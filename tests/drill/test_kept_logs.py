@@ -5,7 +5,7 @@ from __future__ import annotations
 import tarfile
 from pathlib import Path
 
-from holdfast.drill.campaign import keep_logs
+from holdfast.drill.campaign import archive_logs
 
 
 def test_logs_are_kept_and_nothing_else(tmp_path: Path) -> None:
@@ -14,7 +14,7 @@ def test_logs_are_kept_and_nothing_else(tmp_path: Path) -> None:
     for name in (*logs, "secrets/superuser", "n1/data/PG_VERSION"):
         (root / name).parent.mkdir(parents=True, exist_ok=True)
         (root / name).write_text(name)
-    kept = keep_logs(root, tmp_path / "pages" / "host-loss-1.html")
+    kept = archive_logs(root, tmp_path / "pages" / "host-loss-1.html")
     assert kept == tmp_path / "pages" / "host-loss-1-logs.tar.gz"
     with tarfile.open(kept) as archive:
         assert sorted(archive.getnames()) == sorted(logs)

@@ -8,9 +8,9 @@ import psycopg
 import pytest
 from psycopg import sql
 
-from holdfast.drill.history import Outcome
-from holdfast.drill.ledger import KINDS, BookedTransaction
-from holdfast.drill.losses import books
+from holdfast.drill.history import WriteOutcome
+from holdfast.drill.ledger import TRANSACTION_KINDS, LedgerTransaction
+from holdfast.drill.losses import compute_expected_tables
 from holdfast.drill.workload import Workload
 from tests.drill.servers import Server
 from tests.drill.test_workload import QUICK, until
@@ -18,8 +18,10 @@ from tests.drill.test_workload import QUICK, until
 pytestmark = pytest.mark.live
 
 
-def ended(workload: Workload) -> list[BookedTransaction]:
-    return [t for client in workload.ledgers for t in client.booked if t.outcome is Outcome.ACKNOWLEDGED]
+def ended(workload: Workload) -> list[LedgerTransaction]:
+    return [
+        t for client in workload.ledger_clients for t in client.transactions if t.outcome is WriteOutcome.ACKNOWLEDGED
+    ]
 
 
 async def content(dsn: str, schema: str, table: str) -> list[tuple[str | None, ...]]:
@@ -38,19 +40,27 @@ async def test_what_is_booked_is_there(open_path: Path, bin_dir: Path) -> None:
     with (server.data / "postgresql.conf").open("a") as settings:
         settings.write("max_prepared_transactions = 20\n")
     workload = Workload(
-        server.dsn, server.dsn, run_id="t2", writers=1, readers=0, idle=0, ledgers=4, rate_per_s=10, timeouts=QUICK
+        server.dsn,
+        server.dsn,
+        run_id="t2",
+        writers=1,
+        readers=0,
+        idle=0,
+        ledger_clients=4,
+        rate_per_s=10,
+        timeouts=QUICK,
     )
     try:
         await server.start()
         await workload.setup()
         await workload.start()
-        await until(lambda: len(ended(workload)) >= 60 and {t.kind for t in ended(workload)} == set(KINDS))
+        await until(lambda: len(ended(workload)) >= 60 and {t.kind for t in ended(workload)} == set(TRANSACTION_KINDS))
         await workload.stop()
-        booked = [t for client in workload.ledgers for t in client.booked]
-        assert [t for t in booked if t.outcome is not Outcome.ACKNOWLEDGED] == []
+        booked = [t for client in workload.ledger_clients for t in client.transactions]
+        assert [t for t in booked if t.outcome is not WriteOutcome.ACKNOWLEDGED] == []
         assert {t.timeline for t in booked} == {1}
         assert len({t.xid for t in booked}) == len(booked)
-        for table, expected in books(booked).items():
+        for table, expected in compute_expected_tables(booked).items():
             rows = sorted((tuple(row.values()) for row in expected.values()), key=str)
             assert await content(server.dsn, workload.schema, table) == rows
         assert await server.sql("SELECT gid FROM pg_prepared_xacts") == []
@@ -65,7 +75,15 @@ async def test_a_client_stops_when_something_of_its_own_is_gone(open_path: Path,
     with (server.data / "postgresql.conf").open("a") as settings:
         settings.write("max_prepared_transactions = 20\n")
     workload = Workload(
-        server.dsn, server.dsn, run_id="t3", writers=1, readers=0, idle=0, ledgers=1, rate_per_s=10, timeouts=QUICK
+        server.dsn,
+        server.dsn,
+        run_id="t3",
+        writers=1,
+        readers=0,
+        idle=0,
+        ledger_clients=1,
+        rate_per_s=10,
+        timeouts=QUICK,
     )
     try:
         await server.start()
@@ -73,10 +91,10 @@ async def test_a_client_stops_when_something_of_its_own_is_gone(open_path: Path,
         await workload.start()
         await until(lambda: len(ended(workload)) >= 3)
         await server.sql(f"DELETE FROM {workload.schema}.progress")
-        await until(lambda: workload.ledgers[0].booked[-1].outcome is Outcome.ERROR)
-        last = workload.ledgers[0].booked[-1]
+        await until(lambda: workload.ledger_clients[0].transactions[-1].outcome is WriteOutcome.ERROR)
+        last = workload.ledger_clients[0].transactions[-1]
         await workload.stop()
-        assert workload.ledgers[0].booked[-1] is last
+        assert workload.ledger_clients[0].transactions[-1] is last
         assert (last.xid, last.changes) == (0, [])
     finally:
         await workload.close()

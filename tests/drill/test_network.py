@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from holdfast.drill import hosts
-from holdfast.model.errors import EnvironmentFault
+from holdfast.model.errors import HostEnvironmentError
 
 ROOT = Path(__file__).parents[2]
 
@@ -45,12 +45,12 @@ def test_hosts_and_cables() -> None:
 
 
 def test_a_network_is_never_laid_among_others() -> None:
-    assert not hosts.is_inside()
-    with pytest.raises(EnvironmentFault, match="namespace of its own"):
-        hosts.make_network()
+    assert not hosts.is_in_namespace()
+    with pytest.raises(HostEnvironmentError, match="namespace of its own"):
+        hosts.create_network()
 
 
 def test_a_machine_without_the_programs_is_told(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(hosts, "NEEDED_PROGRAMS", ("unshare", "no-such-program"))
-    with pytest.raises(EnvironmentFault, match=r"no-such-program.*primary-crash runs without"):
-        hosts.enter([sys.executable])
+    monkeypatch.setattr(hosts, "REQUIRED_PROGRAMS", ("unshare", "no-such-program"))
+    with pytest.raises(HostEnvironmentError, match=r"no-such-program.*primary-crash runs without"):
+        hosts.enter_namespace([sys.executable])

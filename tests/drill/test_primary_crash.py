@@ -7,26 +7,26 @@ from pathlib import Path
 
 import pytest
 
-from holdfast.drill.observer import Silent, Step
+from holdfast.drill.observer import DrillStage, NullObserver
 from holdfast.drill.primary_crash import run_primary_crash
 from holdfast.drill.runner import DrillOptions
-from holdfast.drill.scenario import Load
+from holdfast.drill.scenario import WorkloadSpec
 from holdfast.model.errors import HoldfastError
 from holdfast.model.timeouts import DrillTimeouts
 from tests.drill.servers import HandMadeCluster, Server
 
-LOAD = Load(writers=4, idle=10, long_writers=1)
-OPTIONS = DrillOptions(timeouts=DrillTimeouts(warm_up_ms=500, fault_jitter_ms=50, settle_ms=300, rejoin_s=40))
+LOAD = WorkloadSpec(writers=4, idle=10, long_writers=1)
+OPTIONS = DrillOptions(timeouts=DrillTimeouts(warm_up_ms=500, fault_jitter_ms=50, settle_ms=300, rejoin_timeout_s=40))
 
 
-class Steps(Silent):
+class Steps(NullObserver):
     """Remembers where the drill went."""
 
     def __init__(self) -> None:
-        self.steps: list[Step] = []
+        self.steps: list[DrillStage] = []
 
-    def step(self, step: Step, detail: str = "") -> None:
-        self.steps.append(step)
+    def on_stage(self, stage: DrillStage, detail: str = "") -> None:
+        self.steps.append(stage)
 
 
 @pytest.mark.live
@@ -48,10 +48,10 @@ async def test_nothing_is_lost_with_a_synchronous_standby(open_path: Path, bin_d
         assert result.rejoined
         assert result.rejoin_ms is not None
         assert result.rejoin_ms >= result.rto_ms
-        assert result.standbys_agree == {"n1": True}
+        assert result.standbys_consistent == {"n1": True}
         assert result.phases_ms.promote > 0
         assert len(result.variants) == (3 if hard else 0)
-        assert observer.steps[-1] is Step.CHECKING
+        assert observer.steps[-1] is DrillStage.CHECKING
         assert report.exists()
         left = await cluster.servers["n2"].sql("SELECT nspname FROM pg_namespace WHERE nspname LIKE 'drill%'")
         assert left == []
@@ -64,7 +64,7 @@ async def test_a_cluster_that_loses_rows_is_convicted(open_path: Path, bin_dir: 
     cluster = HandMadeCluster({n: Server(open_path, n, bin_dir) for n in ("n1", "n2")}, durable=False)
     try:
         await cluster.start()
-        result = await run_primary_crash(cluster, OPTIONS, Silent(), LOAD)
+        result = await run_primary_crash(cluster, OPTIONS, NullObserver(), LOAD)
         assert not result.passed
         assert result.writes.lost
         assert any("acknowledged writes are lost" in problem for problem in result.problems)
@@ -77,12 +77,12 @@ async def test_a_cluster_that_loses_rows_is_convicted(open_path: Path, bin_dir: 
 @pytest.mark.live
 async def test_a_cluster_that_is_not_whole_is_left_alone(open_path: Path, bin_dir: Path) -> None:
     cluster = HandMadeCluster({n: Server(open_path, n, bin_dir) for n in ("n1", "n2")})
-    options = dataclasses.replace(OPTIONS, timeouts=DrillTimeouts(whole_before_s=0.5))
+    options = dataclasses.replace(OPTIONS, timeouts=DrillTimeouts(healthy_timeout_s=0.5))
     try:
         await cluster.start()
         cluster.servers["n2"].kill()
         with pytest.raises(HoldfastError, match="nothing was killed"):
-            await run_primary_crash(cluster, options, Silent(), LOAD)
+            await run_primary_crash(cluster, options, NullObserver(), LOAD)
         assert await cluster.servers["n1"].sql("SELECT 1") == [(1,)]
     finally:
         await cluster.stop()

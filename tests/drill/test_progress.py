@@ -7,13 +7,13 @@ import io
 import pytest
 from rich.console import Console
 
-from holdfast.drill.observer import Observer, Plan, Step
-from holdfast.drill.progress import LiveProgress, PlainProgress, observer_for
-from holdfast.drill.workload import Counters
+from holdfast.drill.observer import DrillObserver, DrillPlan, DrillStage
+from holdfast.drill.progress import LiveProgress, PlainProgress, make_console_observer
+from holdfast.drill.workload import WorkloadCounters
 from holdfast.model.event import Event
 from tests.drill.test_report import FAULT_MS, a_result
 
-PLAN = Plan(
+PLAN = DrillPlan(
     drill="primary-crash",
     title="The primary's PostgreSQL is killed under load",
     cluster="main",
@@ -29,8 +29,8 @@ PLAN = Plan(
 )
 
 
-def counters(after_ms: float, acknowledged: int, unknown: int = 0) -> Counters:
-    return Counters(
+def counters(after_ms: float, acknowledged: int, unknown: int = 0) -> WorkloadCounters:
+    return WorkloadCounters(
         at_ms=FAULT_MS + after_ms,
         acknowledged=acknowledged,
         errors=0,
@@ -41,26 +41,26 @@ def counters(after_ms: float, acknowledged: int, unknown: int = 0) -> Counters:
     )
 
 
-def a_run(observer: Observer) -> None:
-    observer.step(Step.WAITING)
-    observer.begin(PLAN)
-    observer.step(Step.WARM_UP)
+def a_run(observer: DrillObserver) -> None:
+    observer.on_stage(DrillStage.WAITING)
+    observer.on_start(PLAN)
+    observer.on_stage(DrillStage.WARM_UP)
     for n in range(12):
-        observer.sample(counters(-1200 + 100 * n, 40 * n))
-    observer.step(Step.FAULT, "kill -9 of the whole PostgreSQL of n1")
-    observer.fault(FAULT_MS, "PostgreSQL of n1 killed", 1)
+        observer.on_sample(counters(-1200 + 100 * n, 40 * n))
+    observer.on_stage(DrillStage.FAULT, "kill -9 of the whole PostgreSQL of n1")
+    observer.on_fault(FAULT_MS, "PostgreSQL of n1 killed", 1)
     for after_ms, kind in [
         (8, "epoch.opened"),
-        (60, "recruit.joined"),
-        (90, "recruit.joined"),
+        (60, "election.joined"),
+        (90, "election.joined"),
         (95, "candidate.chosen"),
         (300, "primary.promoted"),
         (340, "epoch.serving"),
     ]:
-        observer.event(Event(FAULT_MS + after_ms, "n2", kind, 2))
-    observer.first_write(FAULT_MS + 351)
-    observer.sample(counters(1400, 850, unknown=3))
-    observer.end(a_result())
+        observer.on_event(Event(FAULT_MS + after_ms, "n2", kind, 2))
+    observer.on_first_write(FAULT_MS + 351)
+    observer.on_sample(counters(1400, 850, unknown=3))
+    observer.on_end(a_result())
     observer.close()
 
 
@@ -107,15 +107,15 @@ def test_the_live_display_says_the_same_without_colour(width: int) -> None:
 
 def test_a_problem_is_told() -> None:
     stream = io.StringIO()
-    PlainProgress(stream).end(a_result(passed=False, problems=("n1 does not have the rows of the primary",)))
+    PlainProgress(stream).on_end(a_result(passed=False, problems=("n1 does not have the rows of the primary",)))
     assert "FAILED" in stream.getvalue()
     assert "problem: n1 does not have" in stream.getvalue()
 
 
 def test_lines_unless_somebody_watches() -> None:
     terminal = Console(file=io.StringIO(), force_terminal=True, legacy_windows=False, _environ={"TERM": "xterm"})
-    assert isinstance(observer_for(terminal, plain=False), LiveProgress)
-    assert isinstance(observer_for(terminal, plain=True), PlainProgress)
+    assert isinstance(make_console_observer(terminal, plain=False), LiveProgress)
+    assert isinstance(make_console_observer(terminal, plain=True), PlainProgress)
     dumb = Console(file=io.StringIO(), force_terminal=True, _environ={"TERM": "dumb"})
-    assert isinstance(observer_for(dumb, plain=False), PlainProgress)
-    assert isinstance(observer_for(Console(file=io.StringIO()), plain=False), PlainProgress)
+    assert isinstance(make_console_observer(dumb, plain=False), PlainProgress)
+    assert isinstance(make_console_observer(Console(file=io.StringIO()), plain=False), PlainProgress)

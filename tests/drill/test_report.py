@@ -10,13 +10,21 @@ from pathlib import Path
 
 import pytest
 
-from holdfast.core.words import duration
-from holdfast.drill.history import Attempt, History, Outcome
+from holdfast.core.words import format_duration
+from holdfast.drill.history import ClientHistory, WriteAttempt, WriteOutcome
 from holdfast.drill.report import render_report, write_report
-from holdfast.drill.result import Cluster, Connections, DrillResult, LostTransactions, Phases, Reads, Writes
-from holdfast.drill.series import Samples
-from holdfast.drill.words import figures, headline
-from holdfast.model.errors import EnvironmentFault
+from holdfast.drill.result import (
+    DrillClusterInfo,
+    DrillConnectionStats,
+    DrillReadStats,
+    DrillResult,
+    LostTransactionStats,
+    PhaseDurations,
+    WriteStats,
+)
+from holdfast.drill.series import DrillChartData
+from holdfast.drill.words import format_figures, format_headline
+from holdfast.model.errors import HostEnvironmentError
 from holdfast.model.event import Event
 
 FAULT_MS = 1_700_000_000_000.0
@@ -29,37 +37,37 @@ def a_result(**changes: object) -> DrillResult:
         seed=7,
         passed=True,
         settings="sha256:5e77135e",
-        cluster=Cluster(nodes=3, durability="ANY 1", postgresql="17.10", etcd="3.5.1"),
+        cluster=DrillClusterInfo(nodes=3, durability="ANY 1", postgresql="17.10", etcd="3.5.1"),
         rto_ms=431.5,
-        phases_ms=Phases(detect=12, recruit=120, choose=3, promote=210, barrier=60, reroute=26.5),
-        writes=Writes(acknowledged=12_345, lost=0, duplicated=0, unknown=5, errors=2, sqlstates={"08007": 7}),
-        connections=Connections(clients=8, idle=100, dropped=0),
+        phases_ms=PhaseDurations(detect=12, recruit=120, choose=3, promote=210, barrier=60, reroute=26.5),
+        writes=WriteStats(acknowledged=12_345, lost=0, duplicated=0, unknown=5, errors=2, sqlstates={"08007": 7}),
+        connections=DrillConnectionStats(clients=8, idle=100, dropped=0),
         old_primary="n1",
         new_primary="n2",
         rejoined=True,
         rejoin_ms=3210.0,
         report="report.html",
-        reads=Reads(answered=999, errors=0),
+        reads=DrillReadStats(answered=999, errors=0),
         started_at=AT,
         fault_at=AT,
     )
     return result.model_copy(update=changes)
 
 
-def some_samples() -> Samples:
-    history = History()
+def some_samples() -> DrillChartData:
+    history = ClientHistory()
     for n in range(600):
         at_ms = FAULT_MS - 2000 + 5 * n + (430 if n > 400 else 0)
-        history.record(Attempt(0, n, Outcome.ACKNOWLEDGED, at_ms - 2, at_ms))
+        history.record(WriteAttempt(0, n, WriteOutcome.ACKNOWLEDGED, at_ms - 2, at_ms))
         history.record_read(at_ms - 1, at_ms, (0, n))
-    history.record(Attempt(1, 1, Outcome.UNKNOWN, FAULT_MS - 1, FAULT_MS + 4))
-    return Samples.of(history, fault_at_ms=FAULT_MS, stopped_at_ms=FAULT_MS + 1430)
+    history.record(WriteAttempt(1, 1, WriteOutcome.UNKNOWN, FAULT_MS - 1, FAULT_MS + 4))
+    return DrillChartData.from_history(history, fault_at_ms=FAULT_MS, stopped_at_ms=FAULT_MS + 1430)
 
 
 def some_events() -> list[Event]:
     return [
         Event(FAULT_MS + 12, "n2", "epoch.opened", 2, "suspect.postmaster-died"),
-        Event(FAULT_MS + 345, "n2", "something.new", 2, None, {"why": "<script>alert(1)</script>", "n": [1, 2]}),
+        Event(FAULT_MS + 345, "n2", "something.new", 2, None, {"reason": "<script>alert(1)</script>", "n": [1, 2]}),
     ]
 
 
@@ -115,29 +123,31 @@ def test_a_failed_run_says_so_first() -> None:
     assert "<h1>Writes stood still for 432 ms. 3 acknowledged writes are lost.</h1>" in page
     assert "Failed" in page
     assert "are there, once each" not in page
-    nobody = a_result(passed=False, new_primary=None, rejoined=False, rejoin_ms=None, phases_ms=Phases())
-    assert headline(nobody) == "No primary came back. Nobody can write."
+    nobody = a_result(passed=False, new_primary=None, rejoined=False, rejoin_ms=None, phases_ms=PhaseDurations())
+    assert format_headline(nobody) == "No primary came back. Nobody can write."
     assert "No primary came back" in render_report(nobody, some_samples(), [])
 
 
 def test_losses_that_came_back_are_told_apart_from_others() -> None:
     writes = a_result().writes.model_copy(update={"lost": 3})
-    whole = LostTransactions(known=3, listed=4, matched=3, salvaged_rows=9, wrong_rows=0)
-    back = a_result(writes=writes, lost_transactions=whole, nothing_lost_proved=False)
+    whole = LostTransactionStats(known=3, listed=4, matched=3, salvaged_rows=9, wrong_rows=0)
+    back = a_result(writes=writes, lost_transactions=whole, no_loss_proven=False)
     told = "3 acknowledged writes are lost, each of them listed, and brought back by the script."
-    assert headline(back).endswith(told)
-    rows = dict(figures(back))
+    assert format_headline(back).endswith(told)
+    rows = dict(format_figures(back))
     assert rows["  their transactions / listed"] == "3 / 3, 4 with those in flight"
     assert rows["  rows of these"] == "9, 0 wrong, 0 not brought back"
     assert rows["  that nothing is lost"] == "not proved by the cluster itself"
-    for name, value in (("matched", 2), ("wrong_rows", 1), ("not_brought_back", 1)):
+    for name, value in (("matched", 2), ("wrong_rows", 1), ("unrestored_rows", 1)):
         found = whole.model_copy(update={name: value})
-        assert headline(a_result(writes=writes, lost_transactions=found)).endswith("3 acknowledged writes are lost.")
+        assert format_headline(a_result(writes=writes, lost_transactions=found)).endswith(
+            "3 acknowledged writes are lost."
+        )
 
 
 def test_a_run_without_any_answer_still_has_a_page() -> None:
-    samples = Samples.of(History(), fault_at_ms=FAULT_MS, stopped_at_ms=FAULT_MS + 1)
-    assert "<h1>" in render_report(a_result(phases_ms=Phases()), samples, [])
+    samples = DrillChartData.from_history(ClientHistory(), fault_at_ms=FAULT_MS, stopped_at_ms=FAULT_MS + 1)
+    assert "<h1>" in render_report(a_result(phases_ms=PhaseDurations()), samples, [])
 
 
 def test_it_is_written_whole_or_not_at_all(tmp_path: Path) -> None:
@@ -146,7 +156,7 @@ def test_it_is_written_whole_or_not_at_all(tmp_path: Path) -> None:
     assert path.read_text().startswith("<!doctype html>")
     assert [p.name for p in path.parent.iterdir()] == ["report.html"]
     (tmp_path / "file").write_text("")
-    with pytest.raises(EnvironmentFault, match="report cannot be written"):
+    with pytest.raises(HostEnvironmentError, match="report cannot be written"):
         write_report(tmp_path / "file" / "report.html", a_result(), some_samples(), [])
 
 
@@ -165,4 +175,4 @@ def test_it_is_written_whole_or_not_at_all(tmp_path: Path) -> None:
     ],
 )
 def test_durations_read_well(ms: float, text: str) -> None:
-    assert duration(ms) == text
+    assert format_duration(ms) == text

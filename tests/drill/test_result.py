@@ -5,14 +5,14 @@ from __future__ import annotations
 import json
 from datetime import UTC, datetime
 
-from holdfast.core.phases import PHASES, phase_durations
+from holdfast.core.phases import PHASES, compute_phase_durations
 from holdfast.drill.result import (
-    Cluster,
-    Connections,
+    DrillClusterInfo,
+    DrillConnectionStats,
     DrillResult,
-    Phases,
-    Writes,
-    rejoined_at_ms,
+    PhaseDurations,
+    WriteStats,
+    find_rejoin_time_ms,
 )
 from holdfast.model.event import Event
 
@@ -23,19 +23,19 @@ def event(after_ms: float, kind: str, *, epoch: int = 2, node: str = "n2") -> Ev
     return Event(FAULT_MS + after_ms, node, kind, epoch, detail={"node": node})
 
 
-def phases(events: list[Event], acknowledged_after_ms: list[float]) -> Phases:
+def phases(events: list[Event], acknowledged_after_ms: list[float]) -> PhaseDurations:
     acknowledged_at_ms = [FAULT_MS + ms for ms in acknowledged_after_ms]
-    return Phases(
-        **phase_durations(events, began_at_ms=FAULT_MS, epoch_before=1, acknowledged_at_ms=acknowledged_at_ms)
+    return PhaseDurations(
+        **compute_phase_durations(events, began_at_ms=FAULT_MS, epoch_before=1, acknowledged_at_ms=acknowledged_at_ms)
     )
 
 
 FAILOVER = [
     event(5, "epoch.opened"),
-    event(60, "recruit.joined"),
-    event(90, "recruit.joined", node="n3"),
+    event(60, "election.joined"),
+    event(90, "election.joined", node="n3"),
     event(100, "candidate.chosen"),
-    event(95_000, "recruit.joined", node="n1"),
+    event(95_000, "election.joined", node="n1"),
     event(250, "primary.promoted"),
     event(300, "epoch.serving"),
 ]
@@ -43,7 +43,7 @@ FAILOVER = [
 
 def test_the_phases_follow_each_other_and_add_up() -> None:
     found = phases(FAILOVER, [-3, 1, 310, 320])
-    assert found == Phases(detect=5, recruit=85, choose=10, promote=150, barrier=50, reroute=10)
+    assert found == PhaseDurations(detect=5, recruit=85, choose=10, promote=150, barrier=50, reroute=10)
     assert sum(ms for _, ms in found.in_order()) == 310
 
 
@@ -53,7 +53,7 @@ def test_events_of_older_epochs_do_not_count() -> None:
 
 
 def test_missing_events_take_no_time_and_nothing_is_negative() -> None:
-    assert phases([], [310]) == Phases()
+    assert phases([], [310]) == PhaseDurations()
     for kind in {e.kind for e in FAILOVER}:
         found = phases([e for e in FAILOVER if e.kind != kind], [310])
         assert all(ms >= 0 for _, ms in found.in_order()), kind
@@ -63,7 +63,7 @@ def test_missing_events_take_no_time_and_nothing_is_negative() -> None:
 
 
 def test_clocks_that_disagree_give_no_negative_phase() -> None:
-    skewed = [event(-4, "epoch.opened"), event(120, "recruit.joined"), event(100, "candidate.chosen")]
+    skewed = [event(-4, "epoch.opened"), event(120, "election.joined"), event(100, "candidate.chosen")]
     skewed += [event(90, "primary.promoted"), event(300, "epoch.serving")]
     found = phases(skewed, [299, 305])
     assert found.detect == 0
@@ -74,24 +74,24 @@ def test_clocks_that_disagree_give_no_negative_phase() -> None:
 def test_the_time_of_an_epoch_that_was_given_up_goes_to_the_part_that_did_not_end() -> None:
     given_up = [
         event(5, "epoch.opened"),
-        event(20, "recruit.joined"),
+        event(20, "election.joined"),
         event(30, "candidate.chosen"),
-        event(40, "recruit.joined"),
+        event(40, "election.joined"),
     ]
     later = [
         event(1000, "epoch.opened", epoch=3),
-        event(1050, "recruit.joined", epoch=3),
+        event(1050, "election.joined", epoch=3),
         event(1060, "candidate.chosen", epoch=3),
         event(1100, "primary.promoted", epoch=3),
         event(1150, "epoch.serving", epoch=3),
         event(9000, "epoch.opened", epoch=4),
     ]
     found = phases([*given_up, *later], [1155])
-    assert found == Phases(detect=5, recruit=15 + 50, choose=20, promote=970 + 40, barrier=50, reroute=5)
+    assert found == PhaseDurations(detect=5, recruit=15 + 50, choose=20, promote=970 + 40, barrier=50, reroute=5)
 
 
 def test_nobody_served() -> None:
-    assert phases(FAILOVER[:4], [-3]) == Phases(detect=5, recruit=85, choose=10)
+    assert phases(FAILOVER[:4], [-3]) == PhaseDurations(detect=5, recruit=85, choose=10)
 
 
 def test_rejoined_names_the_node() -> None:
@@ -100,8 +100,8 @@ def test_rejoined_names_the_node() -> None:
         event(500, "node.rejoined", node="n3"),
         event(700, "node.rejoined", node="n1"),
     ]
-    assert rejoined_at_ms(events, "n1", epoch_before=1) == FAULT_MS + 700
-    assert rejoined_at_ms(events, "n2", epoch_before=1) is None
+    assert find_rejoin_time_ms(events, "n1", epoch_before=1) == FAULT_MS + 700
+    assert find_rejoin_time_ms(events, "n2", epoch_before=1) is None
 
 
 def test_the_json_has_the_fixed_keys() -> None:
@@ -110,11 +110,11 @@ def test_the_json_has_the_fixed_keys() -> None:
         seed=1,
         passed=True,
         settings="sha256:00",
-        cluster=Cluster(nodes=3, durability="ANY 1", postgresql="17.10", etcd="3.5.1"),
+        cluster=DrillClusterInfo(nodes=3, durability="ANY 1", postgresql="17.10", etcd="3.5.1"),
         rto_ms=870,
-        phases_ms=Phases(),
-        writes=Writes(acknowledged=1, lost=0, duplicated=0, unknown=0, errors=0),
-        connections=Connections(clients=8, idle=100, dropped=0),
+        phases_ms=PhaseDurations(),
+        writes=WriteStats(acknowledged=1, lost=0, duplicated=0, unknown=0, errors=0),
+        connections=DrillConnectionStats(clients=8, idle=100, dropped=0),
         old_primary="n1",
         new_primary="n2",
         rejoined=True,

@@ -7,7 +7,7 @@ import socket
 
 import pytest
 
-from holdfast.local.processes import Process, descendants_of
+from holdfast.local.processes import ProcessHandle, find_descendants
 from tests.launcher.conftest import Clone
 
 
@@ -19,7 +19,7 @@ def test_a_signal_ends_the_installer_and_leaves_nothing(clone: Clone, number: si
         silent_index.settimeout(120)
         connection, _ = silent_index.accept()  # the installer is at work now
         with connection:
-            installers = [p for p in map(Process.of, descendants_of(launcher.pid)) if p is not None]
+            installers = [p for p in map(ProcessHandle.from_pid, find_descendants(launcher.pid)) if p is not None]
             assert installers
             launcher.send_signal(number)
             _, errors = launcher.communicate(timeout=120)

@@ -12,8 +12,8 @@ from pathlib import Path
 import pytest
 
 from tests.launcher.conftest import Clone, Machine, write_program
-from tools.launcher.installing import InstallFailed
-from tools.launcher.servers import from_conda, postgresql_packages, wrap_postgresql
+from tools.launcher.installing import InstallError
+from tools.launcher.servers import fetch_from_conda, postgresql_packages, wrap_postgresql
 
 NOTES = "import json, sys; open({log!r}, 'a').write(json.dumps(sys.argv[1:]) + '\\n')\n"
 APT_GET = """
@@ -181,8 +181,8 @@ def test_a_signal_ends_the_download_and_leaves_nothing(clone: Clone, fetchers: F
 @pytest.mark.skipif(os.getuid() != 0, reason="only root runs servers as another user")
 def test_a_closed_directory_is_refused_where_copies_do_not_run(tmp_path: Path) -> None:
     (tmp_path / "closed").mkdir(mode=0o700)
-    with pytest.raises(InstallFailed) as refused:
-        from_conda("postgresql", str(tmp_path / "closed" / "postgresql"), 0)
+    with pytest.raises(InstallError) as refused:
+        fetch_from_conda("postgresql", str(tmp_path / "closed" / "postgresql"), 0)
     assert "set HOLDFAST_ENV_DIR to an open directory" in refused.value.output
 
 
@@ -201,7 +201,7 @@ Conf libpq5 (15.18-0 Debian:12 [amd64])
 
 def test_of_postgresql_only_programs_and_libraries_are_taken() -> None:
     assert postgresql_packages(PLAN) == ["postgresql-15", "postgresql-client-15", "libicu72", "libpq5"]
-    with pytest.raises(InstallFailed, match="choosing packages"):
+    with pytest.raises(InstallError, match="choosing packages"):
         postgresql_packages("postgresql is already the newest version")
 
 

@@ -13,13 +13,13 @@ import psycopg
 import pytest
 
 from holdfast.local.cluster import LocalCluster
-from holdfast.local.layout import remove
-from holdfast.local.machine import server_user, temporary_root
+from holdfast.local.layout import remove_cluster
+from holdfast.local.machine import find_server_user, make_temporary_root
 from holdfast.model.event import Event
-from holdfast.model.keys import Keys
-from holdfast.model.register import Register
+from holdfast.model.keys import DcsKeys
+from holdfast.model.register import ClusterState
 from holdfast.postgres.installation import Installation
-from holdfast.store.contract import Change, Put, Resync
+from holdfast.store.contract import KeyPut, WatchEvent, WatchResync
 from tests.installations import oldest_and_newest, readable, version_id
 from tests.ports import next_window
 
@@ -43,7 +43,7 @@ def running(installation: Installation, parameters: Mapping[str, str]) -> Iterat
     next_window()
     os.environ["HOLDFAST_PG_BINDIR"] = str(installation.bin_dir)
     try:
-        root = temporary_root(3, server_user())
+        root = make_temporary_root(3, find_server_user())
         cluster = LocalCluster.create(root, nodes=3, temporary=True, parameters=parameters)
     finally:
         del os.environ["HOLDFAST_PG_BINDIR"]
@@ -58,7 +58,7 @@ def running(installation: Installation, parameters: Mapping[str, str]) -> Iterat
         yield cluster.layout.root
     finally:
         asyncio.run(cluster.stop())
-        remove(cluster.layout)
+        remove_cluster(cluster.layout)
 
 
 @pytest.fixture
@@ -73,12 +73,12 @@ async def cluster(running: Path) -> AsyncIterator[LocalCluster]:
 
 async def until_whole(cluster: LocalCluster) -> None:
     """A primary serves and every other node follows; else everything that may explain why not."""
-    if await cluster.wait_until_whole(WHOLE_S):
+    if await cluster.wait_until_healthy(WHOLE_S):
         return
-    told = "\n".join(f"{name}: {report}" for name, report in (await cluster.reports()).items())
+    told = "\n".join(f"{name}: {report}" for name, report in (await cluster.fetch_reports()).items())
     journal = "\n".join(map(str, (await cluster.events())[-60:]))
     logs = "\n".join(_end_of(path) for path in sorted(cluster.layout.root.rglob("*.log")))
-    raise AssertionError(f"not whole: {await cluster.register()}\n{told}\n{journal}\n{logs}")
+    raise AssertionError(f"not whole: {await cluster.read_cluster_state()}\n{told}\n{journal}\n{logs}")
 
 
 def _end_of(path: Path) -> str:
@@ -93,8 +93,8 @@ async def noted_by_all(cluster: LocalCluster, wanted: Callable[[tuple[Event, ...
     return events
 
 
-async def the_register(cluster: LocalCluster) -> Register:
-    register = await cluster.register()
+async def the_register(cluster: LocalCluster) -> ClusterState:
+    register = await cluster.read_cluster_state()
     assert register is not None
     return register
 
@@ -113,20 +113,20 @@ async def connect(dsn: str) -> psycopg.AsyncConnection[tuple[object, ...]]:
     return await psycopg.AsyncConnection.connect(dsn, autocommit=True)
 
 
-async def watch(cluster: LocalCluster, prefix: str) -> AsyncGenerator[Change, None]:
+async def watch(cluster: LocalCluster, prefix: str) -> AsyncGenerator[WatchEvent, None]:
     """What happens below a prefix of the store."""
-    async for change in cluster.store().watch(prefix):
+    async for change in cluster.dcs().watch(prefix):
         yield change
 
 
-async def watch_register(cluster: LocalCluster) -> AsyncGenerator[Register, None]:
+async def watch_register(cluster: LocalCluster) -> AsyncGenerator[ClusterState, None]:
     """The register as it is, and every change of it."""
-    async for change in watch(cluster, Keys(cluster.name).register):
-        entries = change.snapshot.entries if isinstance(change, Resync) else ()
-        if isinstance(change, Put):
+    async for change in watch(cluster, DcsKeys(cluster.name).cluster_state):
+        entries = change.snapshot.entries if isinstance(change, WatchResync) else ()
+        if isinstance(change, KeyPut):
             entries = (change.entry,)
         for entry in entries:
-            yield Register.from_json(entry.value)
+            yield ClusterState.from_json(entry.value)
 
 
 def children_named(process: psutil.Process, word: str) -> list[psutil.Process]:

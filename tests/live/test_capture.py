@@ -8,12 +8,12 @@ from pathlib import Path
 
 import pytest
 
-from holdfast.core.incident import incidents
-from holdfast.local.captures import read_all
+from holdfast.core.incident import build_incidents
+from holdfast.local.captures import read_captures
 from holdfast.local.cluster import LocalCluster
-from holdfast.local.orders import order
-from holdfast.model.capture import Kind, Occasion, State
-from holdfast.postgres.capture.keep import FILES, verify
+from holdfast.local.orders import send_request
+from holdfast.model.capture import CaptureFileKind, CaptureState, CaptureTrigger
+from holdfast.postgres.capture.keep import FILES_DIR, verify_capture
 from tests.cli.running import holdfast
 from tests.installations import version_id
 from tests.live.conftest import children_named, connect, noted_by_all, the_leader, the_register, until_whole
@@ -38,22 +38,22 @@ async def test_a_killed_primary_is_captured_before_it_is_rewound(ordered: LocalC
             after = await killed_for_good(ordered, before)  # else it leads again: its log is the longest
     assert after.committed.leader.node != old
     await until_whole(ordered)
-    captures, silent = await read_all(ordered)
+    captures, silent = await read_captures(ordered)
     assert silent == []
     (taken,) = [c for c in captures if c.node == old and c.epoch == after.epoch]
-    assert (taken.occasion, taken.state, taken.lacking) == (Occasion.REWIND, State.COMPLETE, ())
-    assert verify(Path(taken.directory)) == (taken, [])
-    divergent = [f for f in taken.files if f.kind is Kind.DIVERGENT_LOG]
-    assert any(TOLD in (Path(taken.directory) / FILES / f.stored).read_bytes() for f in divergent)
-    moments = [f for f in taken.files if f.kind is Kind.MOMENT]
-    whys = [json.loads((Path(taken.directory) / FILES / f.stored).read_bytes())["why"] for f in moments]
+    assert (taken.trigger, taken.state, taken.missing_items) == (CaptureTrigger.REWIND, CaptureState.COMPLETE, ())
+    assert verify_capture(Path(taken.directory)) == (taken, [])
+    divergent = [f for f in taken.files if f.kind is CaptureFileKind.DIVERGENT_WAL]
+    assert any(TOLD in (Path(taken.directory) / FILES_DIR / f.stored_name).read_bytes() for f in divergent)
+    moments = [f for f in taken.files if f.kind is CaptureFileKind.DIAGNOSTICS]
+    whys = [json.loads((Path(taken.directory) / FILES_DIR / f.stored_name).read_bytes())["reason"] for f in moments]
     assert "the primary has ended" in whys
     events = await noted_by_all(
-        ordered, lambda events: any((e.kind, e.source) == ("rewind.begun", old) for e in events)
+        ordered, lambda events: any((e.kind, e.source) == ("rewind.started", old) for e in events)
     )
     kinds = [e.kind for e in events if e.source == old]
-    assert kinds.index("capture.done") < kinds.index("rewind.begun")
-    assert any(taken.directory in words for words in incidents(events)[-1].evidence)
+    assert kinds.index("capture.done") < kinds.index("rewind.started")
+    assert any(taken.directory in words for words in build_incidents(events)[-1].evidence)
     words = ("capture", "verify", "--node", old, "--dir", ordered.layout.root, "--json")
     done = await asyncio.to_thread(holdfast, *words)
     assert done.returncode == 0, done.stderr
@@ -67,18 +67,18 @@ async def test_a_killed_primary_without_log_of_its_own_is_captured_before_it_sta
     after = await killed_for_good(ordered, before)
     assert after.committed.leader.node != old
     await until_whole(ordered)
-    captures, _ = await read_all(ordered)
+    captures, _ = await read_captures(ordered)
     (taken,) = [c for c in captures if c.node == old and c.epoch == after.epoch]
-    assert taken.occasion in (Occasion.START, Occasion.REWIND)
-    assert taken.state is State.COMPLETE
-    assert verify(Path(taken.directory)) == (taken, [])
+    assert taken.trigger in (CaptureTrigger.START, CaptureTrigger.REWIND)
+    assert taken.state is CaptureState.COMPLETE
+    assert verify_capture(Path(taken.directory)) == (taken, [])
 
 
 async def test_the_policy_turns_captures_off(ordered: LocalCluster) -> None:
-    await order(ordered, "/policy", {"capture_wait_s": 0})
+    await send_request(ordered, "/policy", {"capture_timeout_s": 0})
     old = await the_leader(ordered)
     before = await the_register(ordered)
     after = await killed_for_good(ordered, before)
     await until_whole(ordered)
-    captures, _ = await read_all(ordered)
+    captures, _ = await read_captures(ordered)
     assert [c for c in captures if c.node == old and c.epoch == after.epoch] == []

@@ -9,12 +9,12 @@ from collections.abc import AsyncIterator
 import pytest
 
 from holdfast.local.cluster import LocalCluster
-from holdfast.local.orders import order
+from holdfast.local.orders import send_request
 from holdfast.model.server import ServerStatus
 from holdfast.model.timeouts import Timeouts
-from holdfast.postgres.account import run_as
+from holdfast.postgres.account import resolve_os_user
 from holdfast.postgres.installation import Installation
-from holdfast.postgres.process import _alive
+from holdfast.postgres.process import _is_alive
 from holdfast.postgres.programs import run_program
 from tests.installations import version_id
 from tests.live.conftest import WHOLE_S, another, connect, noted_by_all, the_leader, the_register, until_whole
@@ -30,21 +30,21 @@ pytestmark = [
 
 @contextlib.asynccontextmanager
 async def paused(cluster: LocalCluster) -> AsyncIterator[None]:
-    await order(cluster, "/policy", {"paused": True})
+    await send_request(cluster, "/policy", {"paused": True})
     for node in cluster.nodes:
-        await until_reported(cluster, node, lambda report: report.duty == "paused")
+        await until_reported(cluster, node, lambda report: report.goal_state == "paused")
     try:
         yield
     finally:
-        await order(cluster, "/policy", {"paused": False})
+        await send_request(cluster, "/policy", {"paused": False})
 
 
 async def pg_ctl(cluster: LocalCluster, installation: Installation, node: str, *arguments: str) -> None:
     data_dir = cluster.layout.data_dir(node)
     log = data_dir.with_name("data.holdfast") / "pg_ctl.log"
     command = ["pg_ctl", "-D", str(data_dir), "-l", str(log), *arguments]
-    outcome = await run_program(installation, command, run_as(None))
-    assert outcome.status == 0, outcome.said
+    outcome = await run_program(installation, command, resolve_os_user(None))
+    assert outcome.status == 0, outcome.combined_output
 
 
 async def fetch(dsn: str, query: str) -> object:
@@ -81,8 +81,8 @@ async def test_asynchronous_primary_restarted_in_a_pause_keeps_its_lease(
     async with paused(ordered):
         await pg_ctl(ordered, installation, leader, "restart")
         server = postmaster(ordered, leader)
-        await asyncio.sleep(1.2 * Timeouts().lease_ms / 1000)  # a server without a lease is killed in this time
-        assert _alive(server)
+        await asyncio.sleep(1.2 * Timeouts().leader_lease_ms / 1000)  # a server without a lease is killed in this time
+        assert _is_alive(server)
         await fetch(ordered.write_dsn, "CREATE TABLE under_lease ()")
 
 
@@ -116,7 +116,7 @@ async def test_servers_started_in_the_wrong_role_or_on_another_socket_are_restar
         await wait_for_findings(cluster, (moved, "restart_required"))
         await until_reported(cluster, leader, lambda report: report.status is ServerStatus.STANDBY)
     await wait_for_findings(cluster)
-    assert not any(_alive(server) for server in servers)
+    assert not any(_is_alive(server) for server in servers)
     await fetch(cluster.write_dsn, "CREATE TABLE after_wrong_role ()")
 
 
@@ -131,7 +131,7 @@ async def test_former_primary_started_beside_its_successor_is_fenced(
         server = postmaster(cluster, former)
         assert await fetch(cluster.superuser_dsn(former, "app"), "SELECT pg_is_in_recovery()") is False
     await until_reported(cluster, former, lambda report: report.streaming)
-    assert not _alive(server)
+    assert not _is_alive(server)
 
 
 async def test_data_directory_replaced_in_a_pause_becomes_a_new_member(

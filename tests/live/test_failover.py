@@ -9,10 +9,10 @@ import time
 import psycopg
 import pytest
 
-from holdfast.drill.observer import Silent
+from holdfast.drill.observer import NullObserver
 from holdfast.drill.primary_crash import run_primary_crash
 from holdfast.drill.runner import DrillOptions
-from holdfast.drill.scenario import Load
+from holdfast.drill.scenario import WorkloadSpec
 from holdfast.local.cluster import LocalCluster
 from holdfast.model.event import Event
 from tests.live.conftest import (
@@ -45,7 +45,7 @@ async def wait_until_epoch_serves(cluster: LocalCluster, epoch: int) -> None:
 
 async def test_the_drill_passes(cluster: LocalCluster) -> None:
     options = DrillOptions(seed=7)
-    result = await run_primary_crash(cluster, options, Silent(), Load(idle=20))
+    result = await run_primary_crash(cluster, options, NullObserver(), WorkloadSpec(idle=20))
     assert result.passed, result.to_json()
     assert (result.writes.lost, result.writes.duplicated) == (0, 0)
     assert result.connections.dropped_idle == 0
@@ -162,14 +162,14 @@ async def wait_until_replayed(cluster: LocalCluster, connection: psycopg.AsyncCo
         await asyncio.sleep(0.02)
 
 
-async def servers_let_go(cluster: LocalCluster) -> int:
+async def idle_servers_closed(cluster: LocalCluster) -> int:
     url = f"http://127.0.0.1:{cluster.file.ports.proxy_api}/status"
     async with cluster.http().get(url) as answer:
-        return int((await answer.json())["counters"]["write"]["servers_let_go"])
+        return int((await answer.json())["counters"]["write"]["idle_servers_closed"])
 
 
 async def test_a_switchover_loses_nobody(cluster: LocalCluster) -> None:
-    let_go_before = await servers_let_go(cluster)
+    let_go_before = await idle_servers_closed(cluster)
     leader = await the_leader(cluster)
     target = another(cluster, leader)
     async with await connect(cluster.write_dsn) as idle, await connect(cluster.write_dsn) as busy:
@@ -192,8 +192,8 @@ async def test_a_switchover_loses_nobody(cluster: LocalCluster) -> None:
         cursor = await busy.execute("SELECT count(*) FROM handed")
         assert await cursor.fetchone() == (written,)
         await idle.execute("SELECT 1")
-        assert await servers_let_go(cluster) > let_go_before  # announced: the idle one gave its server up
+        assert await idle_servers_closed(cluster) > let_go_before  # announced: the idle one gave its server up
     await until_whole(cluster)
-    events = await noted_by_all(cluster, lambda seen: any(e.kind == "handover.begun" for e in seen))
-    handed_over_ms = max(e.at_ms for e in events if e.kind == "handover.begun")
-    assert not [e for e in events if e.kind == "rewind.begun" and e.at_ms > handed_over_ms]
+    events = await noted_by_all(cluster, lambda seen: any(e.kind == "switchover.started" for e in seen))
+    handed_over_ms = max(e.at_ms for e in events if e.kind == "switchover.started")
+    assert not [e for e in events if e.kind == "rewind.started" and e.at_ms > handed_over_ms]

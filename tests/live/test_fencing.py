@@ -104,7 +104,7 @@ async def _lose_the_leader(
 ) -> None:
     leader, before = await the_leader(cluster), await the_register(cluster)
     await _until_kept_alive(machines[leader])
-    agent = cluster.state().processes[leader].process
+    agent = cluster.read_supervisor_state().processes[leader].process
     assert agent is not None
     # With its agent frozen too, it is another voter that opens the epoch: who is alive need not be fenced.
     with frozen(postmaster(cluster, leader), psutil.Process(agent.pid)):

@@ -14,7 +14,7 @@ import pytest
 from holdfast.local.cluster import LocalCluster
 from holdfast.local.outlook import read_forecast
 from holdfast.local.status import ClusterStatus, read_status
-from holdfast.local.switchover import rehearse
+from holdfast.local.switchover import dry_run_switchover
 from holdfast.model.errors import HoldfastError
 from holdfast.postgres.installation import Installation
 from tests.installations import oldest_and_newest, readable
@@ -76,7 +76,7 @@ async def test_full_etcd_is_reported_while_writes_continue(cluster: LocalCluster
         status = await wait_for_findings(cluster, *((name, "dcs_not_writable") for name in cluster.nodes))
         assert not status.tolerates_primary
         assert "etcdctl alarm disarm" in str(status.nodes[0].findings)
-        assert (await read_forecast(cluster)).if_primary_died.candidate is None
+        assert (await read_forecast(cluster)).on_primary_loss.candidate is None
         _, metrics = await get(cluster, "n1", "/metrics")
         assert 'holdfast_node_findings{code="dcs_not_writable",severity="alarm"} 1' in metrics
         async with await connect(cluster.write_dsn) as connection:
@@ -105,7 +105,7 @@ async def rehearse_until_refused(cluster: LocalCluster, target: str) -> None:
     """The primary's agent learns of a finding with its next poll."""
     async with asyncio.timeout(DEADLINE_S):
         while True:
-            await rehearse(cluster, target)
+            await dry_run_switchover(cluster, target)
             await asyncio.sleep(0.1)
 
 
@@ -134,7 +134,7 @@ async def test_frozen_receiver_frozen_replay_and_failing_archiver_are_reported(c
 @pytest.mark.parametrize("code", ["proxy_unavailable", "agent_unreachable"])
 async def test_frozen_proxy_or_primary_agent_is_reported(cluster: LocalCluster, code: str) -> None:
     name = "proxy" if code == "proxy_unavailable" else await the_leader(cluster)
-    process = cluster.state().processes[name].process
+    process = cluster.read_supervisor_state().processes[name].process
     assert process is not None
     with frozen(psutil.Process(process.pid)):
         await wait_for_findings(cluster, (name, code))

@@ -12,15 +12,15 @@ import psutil
 import psycopg
 import pytest
 
-from holdfast.core.incident import incidents
-from holdfast.core.playbook import Isolated
+from holdfast.core.incident import build_incidents
+from holdfast.core.playbook import IsolationEvidence
 from holdfast.local.cluster import LocalCluster
 from holdfast.local.layout import APP_USER
-from holdfast.local.orders import order
+from holdfast.local.orders import send_request
 from holdfast.local.status import read_status
 from holdfast.model.event import Event
 from holdfast.model.policy import DEFAULT_POLICY
-from holdfast.model.register import Phase, Register
+from holdfast.model.register import ClusterState, EpochPhase
 from tests.cli import running
 from tests.installations import version_id
 from tests.live.conftest import WHOLE_S, children_named, connect, noted_by_all, the_register, until_whole
@@ -41,7 +41,7 @@ pytestmark = [
     pytest.mark.timeout(900),
     pytest.mark.parametrize("installation", NEWEST, indirect=True, ids=version_id, scope="module"),
 ]
-KINDS = ("isolation.begun", "isolation.lifted")
+KINDS = ("isolation.started", "isolation.lifted")
 
 
 def configure(cluster: LocalCluster, node: str, place: Path) -> None:
@@ -69,8 +69,8 @@ async def configured(cluster: LocalCluster, tmp_path: Path) -> AsyncIterator[Loc
         yield cluster
     finally:
         (tmp_path / "hold").unlink(missing_ok=True)
-        await order(cluster, "/policy", {"durability": DEFAULT_POLICY.durability.value})
-        await until(cluster, lambda r: r.phase is Phase.SERVING and r.committed.quorum.k == 1)
+        await send_request(cluster, "/policy", {"durability": DEFAULT_POLICY.durability.value})
+        await until(cluster, lambda r: r.phase is EpochPhase.SERVING and r.committed.quorum.num_sync == 1)
         for node in cluster.nodes:
             cluster.layout.node_config(node).write_text(plain[node])
             await kill_process(cluster, node)
@@ -78,10 +78,10 @@ async def configured(cluster: LocalCluster, tmp_path: Path) -> AsyncIterator[Loc
 
 async def until_back(cluster: LocalCluster) -> None:
     """A capture gives way to everything else on its machine, and may take all the time that it is given."""
-    assert await cluster.wait_until_whole(WHOLE_S + DEFAULT_POLICY.capture_wait_s)
+    assert await cluster.wait_until_healthy(WHOLE_S + DEFAULT_POLICY.capture_timeout_s)
 
 
-async def lose_the_leader(cluster: LocalCluster, before: Register) -> None:
+async def lose_the_leader(cluster: LocalCluster, before: ClusterState) -> None:
     """It is killed with log that nobody else has, so that it must be taken back before it may follow."""
     old = before.committed.leader.node
     async with await connect(cluster.superuser_dsn(old, "app")) as connection:
@@ -134,24 +134,24 @@ async def test_a_lost_primary_is_cut_off_until_it_is_back(configured: LocalClust
     async def until_begun(times: int) -> None:
         """An agent that is killed takes with it what it has not written into the journal yet."""
         await noted_by_all(
-            configured, lambda es: [e.kind for e in of(es, old, epoch)].count("isolation.begun") >= times
+            configured, lambda es: [e.kind for e in of(es, old, epoch)].count("isolation.started") >= times
         )
 
     (tmp_path / "hold").touch()
     await lose_the_leader(configured, before)
     client = Client(configured, old)
     with trying(client) as task:
-        told = await until_reported(configured, old, lambda r: r.isolated is not None)
-        assert told.isolated is not None
-        assert told.isolated.startswith("clients are kept out (by pg_hba), as n")
+        told = await until_reported(configured, old, lambda r: r.isolation_reason is not None)
+        assert told.isolation_reason is not None
+        assert told.isolation_reason.startswith("clients are kept out (by pg_hba), as n")
         status = await read_status(configured)
-        assert {n.name: n.isolated for n in status.nodes}[old] == told.isolated
+        assert {n.name: n.isolated for n in status.nodes}[old] == told.isolation_reason
         assert f"ISOLATED {old}: clients are kept out" in await asyncio.to_thread(holdfast, configured, "status")
 
         await until_begun(1)
         await kill_process(configured, old)  # its agent, while the node is captured
-        again = await until_reported(configured, old, lambda r: r.isolated is not None)
-        assert again.isolated is not None
+        again = await until_reported(configured, old, lambda r: r.isolation_reason is not None)
+        assert again.isolation_reason is not None
         await until_begun(2)
         (tmp_path / "hold").unlink()
         await until_back(configured)
@@ -164,16 +164,16 @@ async def test_a_lost_primary_is_cut_off_until_it_is_back(configured: LocalClust
         ),
     )
     own = of(events, old, epoch)
-    assert [e.kind for e in own] == ["isolation.begun", "isolation.begun", "isolation.lifted"]
+    assert [e.kind for e in own] == ["isolation.started", "isolation.started", "isolation.lifted"]
     assert [e.detail.get("resumed") for e in own] == [False, True, None]
     assert client.let_in_ms is not None
     assert client.let_in_ms >= next(e for e in events if e.kind == "postgres.started" and e.source == old).at_ms
     said = (tmp_path / "log").read_text().splitlines()
-    new = (await configured.register() or before).committed.leader.node
+    new = (await configured.read_cluster_state() or before).committed.leader.node
     assert said == [f"begin {old} by {new}", f"lift {old} by {new}"]
-    evidence = next(s.evidence for s in incidents(events)[-1].steps if s.step.letter == "I")
-    assert isinstance(evidence, Isolated)
-    assert (evidence.kept_out, evidence.command) == ("clients (by pg_hba)", "exit status 0")
+    evidence = next(s.evidence for s in build_incidents(events)[-1].steps if s.step.letter == "I")
+    assert isinstance(evidence, IsolationEvidence)
+    assert (evidence.blocked, evidence.command) == ("clients (by pg_hba)", "exit status 0")
     assert evidence.lifted == f"it streams from {new}, from outside, exit status 0"
     assert "kept out: clients" in await asyncio.to_thread(holdfast, configured, "incident", "show")
 
@@ -186,11 +186,11 @@ async def test_one_that_wakes_up_as_a_primary_lets_nobody_in(configured: LocalCl
     everything = [server, *server.children(recursive=True), psutil.Process(process_of(configured, old).pid)]
     async with frozen(*everything):
         async with asyncio.timeout(60):
-            while (await configured.register() or before).committed.leader.node == old:  # noqa: ASYNC110
+            while (await configured.read_cluster_state() or before).committed.leader.node == old:  # noqa: ASYNC110
                 await asyncio.sleep(0.05)
     client = Client(configured, old)
     events = await noted_by_all(configured, lambda es: bool(of(es, old, before.epoch + 1)))
-    assert of(events, old, before.epoch + 1)[0].kind == "isolation.begun"
+    assert of(events, old, before.epoch + 1)[0].kind == "isolation.started"
     with trying(client) as task:
         await until_back(configured)
         await asyncio.wait_for(task, 60)

@@ -10,10 +10,10 @@ import psycopg
 import pytest
 
 from holdfast.local.cluster import LocalCluster
-from holdfast.local.orders import order
-from holdfast.local.processes import postmaster_of
-from holdfast.local.supervisor import wait_until_ended
-from holdfast.model.keys import Keys
+from holdfast.local.orders import send_request
+from holdfast.local.processes import find_postmaster
+from holdfast.local.supervisor import wait_for_exit
+from holdfast.model.keys import DcsKeys
 from holdfast.model.server import ServerStatus
 from holdfast.model.timeouts import Timeouts
 from tests.installations import version_id
@@ -63,8 +63,8 @@ async def test_a_killed_agent_finds_the_lease_of_its_former_life(patient: LocalC
         await kill_process(patient, leader)
         await connection.execute("INSERT INTO local_commits VALUES (1)")
     assert await outlives_a_lease(patient, leader)
-    await order(patient, "/policy", {"paused": True})
-    await until_reported(patient, leader, lambda r: r.rule == "pause.look")
+    await send_request(patient, "/policy", {"paused": True})
+    await until_reported(patient, leader, lambda r: r.rule == "pause.observe")
     process_of(patient, leader).terminate()
     assert await outlives_a_lease(patient, leader)
     await until_whole(patient)
@@ -74,8 +74,8 @@ async def test_a_killed_agent_finds_the_lease_of_its_former_life(patient: LocalC
 
 
 async def outlives_a_lease(cluster: LocalCluster, node: str) -> bool:
-    server = postmaster_of(cluster.layout.data_dir(node))
-    return server is not None and not await wait_until_ended(server, LEASE_MS / 1000)
+    server = find_postmaster(cluster.layout.data_dir(node))
+    return server is not None and not await wait_for_exit(server, LEASE_MS / 1000)
 
 
 async def test_an_agent_started_anew_without_the_store_leaves_the_guard_of_its_former_life(
@@ -101,11 +101,11 @@ async def test_without_a_register_local_commits_go_on_by_the_word_of_all_others(
     """One that says nothing may have a register, and take over by it."""
     leader = (await asynchronous(ordered)).committed.leader.node
     server = postmaster(ordered, leader)
-    await until_reported(ordered, leader, lambda r: r.synchronous_names == "")
+    await until_reported(ordered, leader, lambda r: r.synchronous_standby_names == "")
     async with await connect(ordered.write_dsn) as connection:
-        await ordered.store().delete(Keys(ordered.name).register)
+        await ordered.dcs().delete(DcsKeys(ordered.name).cluster_state)
         await wait_until_alarmed(ordered)
-        await asyncio.sleep(1.5 * Timeouts().lease_ms / 1000)  # nothing is to happen for longer than a lease
+        await asyncio.sleep(1.5 * Timeouts().leader_lease_ms / 1000)  # nothing is to happen for longer than a lease
         await connection.execute("CREATE TABLE by_their_word AS SELECT 1 AS id")
     async with frozen(process_of(ordered, another(ordered, leader))):
         await ended(server)
@@ -138,7 +138,7 @@ async def test_an_agent_that_ends_leaves_its_server_the_time_for_a_clean_stop(or
     server = postmaster(ordered, leader)
     async with frozen(*children_named(server, "checkpointer")):
         process_of(ordered, leader).terminate()
-        await asyncio.sleep(1.5 * Timeouts().lease_ms / 1000)  # nothing is to happen for longer than a lease
+        await asyncio.sleep(1.5 * Timeouts().leader_lease_ms / 1000)  # nothing is to happen for longer than a lease
         assert is_alive(server)
     await ended(server)
     await until_whole(ordered)

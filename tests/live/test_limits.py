@@ -12,7 +12,7 @@ import pytest
 from psycopg.conninfo import make_conninfo
 
 from holdfast.local.cluster import LocalCluster
-from holdfast.local.orders import order
+from holdfast.local.orders import send_request
 from holdfast.local.status import read_status
 from holdfast.model.event import Event
 from tests.cli.running import holdfast
@@ -24,7 +24,7 @@ pytestmark = [
     pytest.mark.live,
     pytest.mark.parametrize("installation", oldest_and_newest()[-1:], indirect=True, ids=version_id, scope="module"),
 ]
-REPORTS = {"application_names": ["reports"], "statement_max_ms": 1000, "idle_in_transaction_max_ms": 1000}
+REPORTS = {"application_names": ["reports"], "statement_timeout_ms": 1000, "idle_in_transaction_timeout_ms": 1000}
 
 
 def stopped(events: tuple[Event, ...]) -> list[Event]:
@@ -34,7 +34,7 @@ def stopped(events: tuple[Event, ...]) -> list[Event]:
 async def test_one_class_is_kept_within_its_time_and_others_are_not(cluster: LocalCluster) -> None:
     async with await connect(cluster.write_dsn) as patient:
         await patient.execute("CREATE TABLE IF NOT EXISTS limited (id int)")
-        await order(cluster, "/policy", {"classes": {"background": REPORTS}})
+        await send_request(cluster, "/policy", {"classes": {"background": REPORTS}})
         try:
             free = asyncio.create_task(patient.execute("SELECT pg_sleep(4)"))
             async with await connect(make_conninfo(cluster.write_dsn, application_name="reports")) as reports:
@@ -47,7 +47,7 @@ async def test_one_class_is_kept_within_its_time_and_others_are_not(cluster: Loc
                     await reports.execute("COMMIT")
             await free
         finally:
-            await order(cluster, "/policy", {"classes": {"background": None}})
+            await send_request(cluster, "/policy", {"classes": {"background": None}})
         assert lost.value.sqlstate == "57P01"
         cursor = await patient.execute("SELECT count(*) FROM limited")
         assert await cursor.fetchone() == (0,)
@@ -65,13 +65,13 @@ async def test_a_standby_keeps_the_limits_too_and_is_named(cluster: LocalCluster
     async with await connect(dsn) as reports, await connect(dsn) as idle:
         await idle.execute("BEGIN")
         await idle.execute("SELECT 1")
-        await order(cluster, "/policy", {"classes": {"background": {**REPORTS, "application_names": ["bi"]}}})
+        await send_request(cluster, "/policy", {"classes": {"background": {**REPORTS, "application_names": ["bi"]}}})
         try:
             with pytest.raises(psycopg.errors.QueryCanceled):
                 await reports.execute("SELECT pg_sleep(30)")
             events = await noted_by_all(cluster, lambda events: len(of_bi(events)) == 2)
         finally:
-            await order(cluster, "/policy", {"classes": {"background": None}})
+            await send_request(cluster, "/policy", {"classes": {"background": None}})
         with pytest.raises(psycopg.OperationalError):
             await idle.execute("COMMIT")
     assert {(e.source, e.rule) for e in of_bi(events)} == {(standby, "limit.idle"), (standby, "limit.statement")}
@@ -84,9 +84,9 @@ def of_bi(events: tuple[Event, ...]) -> list[Event]:
 @pytest.mark.parametrize(
     ("limit", "rule", "greedy", "used"),
     [
-        ({"cpu_max_ms": 500}, "limit.cpu", "SELECT count(*) FROM generate_series(1, 10000000000)", "cpu_ms"),
+        ({"max_cpu_ms": 500}, "limit.cpu", "SELECT count(*) FROM generate_series(1, 10000000000)", "cpu_ms"),
         (
-            {"temp_max_mib": 8}, "limit.temp",
+            {"max_temp_mib": 8}, "limit.temp",
             "SELECT pg_sleep(600) FROM (SELECT i FROM generate_series(1, 10000000) i ORDER BY i % 7 OFFSET 0) s",
             "temp_bytes",
         ),
@@ -97,7 +97,7 @@ async def test_who_uses_too_much_is_stopped_and_who_only_waits_is_not(
 ) -> None:
     dsn = make_conninfo(cluster.write_dsn, application_name="greedy")
     async with await connect(dsn) as reports, await connect(dsn) as waiting:
-        await order(cluster, "/policy", {"classes": {"background": {"application_names": ["greedy"], **limit}}})
+        await send_request(cluster, "/policy", {"classes": {"background": {"application_names": ["greedy"], **limit}}})
         try:
             sleep = asyncio.create_task(waiting.execute("SELECT pg_sleep(4)"))
             with pytest.raises(psycopg.errors.QueryCanceled):
@@ -106,7 +106,7 @@ async def test_who_uses_too_much_is_stopped_and_who_only_waits_is_not(
             await sleep
             events = await noted_by_all(cluster, lambda events: any(e.rule == rule for e in events))
         finally:
-            await order(cluster, "/policy", {"classes": {"background": None}})
+            await send_request(cluster, "/policy", {"classes": {"background": None}})
     (found,) = [e for e in stopped(events) if e.detail["application"] == "greedy" and e.rule == rule]
     limit_name = "limit_bytes" if used == "temp_bytes" else "limit_ms"
     assert int(str(found.detail[used])) > int(str(found.detail[limit_name]))
@@ -119,18 +119,18 @@ async def test_who_waited_for_a_lock_is_named_beside_who_held_it(cluster: LocalC
         await holder.execute("INSERT INTO held VALUES (1)")
         await holder.execute("BEGIN")
         await holder.execute("UPDATE held SET id = 2")
-        limits = {"application_names": ["forgotten"], "blocking_max_ms": 500}
-        await order(cluster, "/policy", {"classes": {"background": limits}})
+        limits = {"application_names": ["forgotten"], "max_blocking_ms": 500}
+        await send_request(cluster, "/policy", {"classes": {"background": limits}})
         try:
             await orders.execute("UPDATE held SET id = 4711 WHERE id = 1")
             events = await noted_by_all(cluster, lambda events: any(e.rule == "limit.blocking" for e in events))
         finally:
-            await order(cluster, "/policy", {"classes": {"background": None}})
+            await send_request(cluster, "/policy", {"classes": {"background": None}})
         with pytest.raises(psycopg.Error):
             await holder.execute("COMMIT")
     (found,) = [e for e in events if e.rule == "limit.blocking"]
     assert (found.kind, found.detail["application"], found.detail["waiting"]) == ("session.ended", "forgotten", 1)
-    assert found.detail["first_waiting"] == "app in app (orders): update held set id = ? where id = ?"
+    assert found.detail["longest_blocked"] == "app in app (orders): update held set id = ? where id = ?"
 
 
 async def test_both_sides_of_a_deadlock_are_named(cluster: LocalCluster) -> None:
@@ -170,14 +170,14 @@ async def test_what_is_stopped_again_is_told_which_index_it_misses_and_a_command
         await reports.execute("CREATE TABLE sold (id int, customer int, filler text)")
         await reports.execute("INSERT INTO sold SELECT i, i % 20000, repeat('x', 60) FROM generate_series(1, 100000) i")
         await reports.execute("ANALYZE sold")
-        await order(cluster, "/policy", {"classes": {"background": {**REPORTS, "statement_max_ms": 100}}})
+        await send_request(cluster, "/policy", {"classes": {"background": {**REPORTS, "statement_timeout_ms": 100}}})
         try:
             for customer in (7, 8):
                 with pytest.raises(psycopg.errors.QueryCanceled):
                     await reports.execute(f"SELECT pg_sleep(600) FROM sold WHERE customer = {customer} AND id <> 4711")
             (event,) = suggested(await noted_by_all(cluster, lambda events: bool(suggested(events))))
         finally:
-            await order(cluster, "/policy", {"classes": {"background": None}})
+            await send_request(cluster, "/policy", {"classes": {"background": None}})
     assert "4711" not in str(event)
     key = str(event.detail["statement_id"])
     (found,) = answer(cluster, "list")["suggestions"]
@@ -204,8 +204,8 @@ def answer(cluster: LocalCluster, *arguments: str) -> Any:
 
 
 async def test_limits_and_whom_they_stop_are_in_the_status_and_the_metrics(cluster: LocalCluster) -> None:
-    limit, cancelled = "classes.counted.statement_max_ms", ("node_events_total", "session.cancelled")
-    await order(cluster, "/policy", {"classes": {"counted": {**REPORTS, "application_names": ["counted"]}}})
+    limit, cancelled = "classes.counted.statement_timeout_ms", ("node_events_total", "session.cancelled")
+    await send_request(cluster, "/policy", {"classes": {"counted": {**REPORTS, "application_names": ["counted"]}}})
     try:
         status, leader = await read_status(cluster), await the_leader(cluster)
         before = await scrape(status.metrics[leader])
@@ -215,7 +215,7 @@ async def test_limits_and_whom_they_stop_are_in_the_status_and_the_metrics(clust
         await noted_by_all(cluster, lambda events: any(e.detail["application"] == "counted" for e in stopped(events)))
         now = {name: await scrape(url) for name, url in status.metrics.items()}
     finally:
-        await order(cluster, "/policy", {"classes": {"counted": None}})
+        await send_request(cluster, "/policy", {"classes": {"counted": None}})
     assert {status.policy_changes[limit], *(said["policy_setting", limit] for said in now.values())} == {1000}
     assert now[leader][cancelled] == before[cancelled] + 1
     assert [name for name in cluster.nodes if now[name]["node_primary",]] == [leader]

@@ -9,9 +9,9 @@ import psutil
 import psycopg
 import pytest
 
-from holdfast.core.losses import covered
+from holdfast.core.losses import find_duplicate_reports
 from holdfast.local.cluster import LocalCluster
-from holdfast.local.lost import read_lost, rows_of, script_of, without_doubles
+from holdfast.local.lost import drop_duplicate_reports, read_lost_reports, read_salvaged_rows, read_script
 from tests.installations import version_id
 from tests.live.conftest import WHOLE_S, children_named, connect, until_whole
 from tests.live.test_policy import NEWEST, asynchronous, frozen, killed_for_good, ordered, postmaster
@@ -71,14 +71,14 @@ async def test_what_a_standby_had_beyond_its_new_primary_is_brought_back_once(or
                 assert after.committed.leader.node == heir
     await until_whole(ordered)
     assert await count(ordered.write_dsn) == 0
-    accounts, silent = await read_lost(ordered)
+    accounts, silent = await read_lost_reports(ordered)
     mine = [a for a in accounts if a.epoch == after.epoch]
     assert silent == []
-    assert {a.member.node: len(a.of_clients) for a in mine} == {ahead: 1, old: 2}
-    assert [a.member.node for a in without_doubles(mine)] == [old]
-    assert [other.member.node for other in covered(mine).values()] == [old]
-    (needed,) = without_doubles(mine)
-    assert [row.after for row in rows_of(needed)] == [{"n": "1"}, {"n": "2"}]
+    assert {a.member.node: len(a.client_transactions) for a in mine} == {ahead: 1, old: 2}
+    assert [a.member.node for a in drop_duplicate_reports(mine)] == [old]
+    assert [other.member.node for other in find_duplicate_reports(mine).values()] == [old]
+    (needed,) = drop_duplicate_reports(mine)
+    assert [row.after for row in read_salvaged_rows(needed)] == [{"n": "1"}, {"n": "2"}]
     async with await connect(ordered.superuser_dsn(heir, "app")) as connection:
-        await connection.execute(script_of(needed).replace("\\connect", "-- \\connect").encode())
+        await connection.execute(read_script(needed).replace("\\connect", "-- \\connect").encode())
     assert await count(ordered.write_dsn) == 2

@@ -88,8 +88,8 @@ async def test_what_the_ledger_has_is_brought_back_and_nothing_is_left(ordered: 
     found = match(ordered, "--ledger", ledger, *ours, "--sql", script, "--list", everything)
     assert some(found["entries"]) == {"re-apply": 1, "refund": 1, "nothing to do": 1}
     assert some(found["rows"]) == {"re-apply": 1, "ignore": 1}
-    assert found["rules"]["refund.nowhere"] == {"entries": 1, "rows": 0}
-    assert (found["gaps"], found["silent"], found["key_is_unique"]) == ([], [], True)
+    assert found["rules"]["refund.not-found"] == {"entries": 1, "rows": 0}
+    assert (found["gaps"], found["unreachable"], found["key_is_unique"]) == ([], [], True)
     assert [t["reapply"] for t in found["transactions"]] == [True, False]
     assert len(everything.read_text().splitlines()) == 4
     assert {path.stat().st_mode & 0o777 for path in (script, everything)} == {0o600}

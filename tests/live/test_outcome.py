@@ -11,12 +11,12 @@ import psycopg
 import pytest
 
 from holdfast.local.cluster import LocalCluster
-from holdfast.local.orders import read_headers
+from holdfast.local.orders import build_auth_headers
 from holdfast.local.outcome import find_outcome
 from holdfast.local.processes import kill_postgres
 from holdfast.model.errors import ConfigurationError
-from holdfast.model.outcome import Outcome
-from holdfast.model.register import Phase, Register
+from holdfast.model.outcome import TransactionOutcome
+from holdfast.model.register import ClusterState, EpochPhase
 from tests.cli.running import assert_refused, holdfast
 from tests.installations import version_id
 from tests.live.conftest import connect, the_leader, the_register, until_whole
@@ -57,7 +57,7 @@ async def until_recorded(cluster: LocalCluster, kind: str, epoch: int) -> None:
             await asyncio.sleep(0.1)  # the journal is read, it does not call
 
 
-async def fail_over(cluster: LocalCluster, before: Register, *, ends: tuple[str, ...]) -> list[int]:
+async def fail_over(cluster: LocalCluster, before: ClusterState, *, ends: tuple[str, ...]) -> list[int]:
     """Lose the primary with the log that no standby has: one transaction for each end."""
     old = before.committed.leader.node
     await until_recorded(cluster, "epoch.serving", before.epoch)
@@ -68,16 +68,20 @@ async def fail_over(cluster: LocalCluster, before: Register, *, ends: tuple[str,
             xids = [await written(connection, end) for end in ends]
         await later.enter_async_context(frozen(process_of(cluster, old)))  # its lease ends within moments now
         kill_postgres(cluster.layout.data_dir(old))
-        after = await until(cluster, lambda r: r.phase is Phase.SERVING and r.epoch > before.epoch)
+        after = await until(cluster, lambda r: r.phase is EpochPhase.SERVING and r.epoch > before.epoch)
         answer = await find_outcome(cluster, xids[0], before.epoch)
-        assert (answer.outcome, answer.rule, answer.is_there) == (Outcome.UNKNOWN, "unknown.not-listed", False)
+        assert (answer.outcome, answer.rule, answer.is_present) == (
+            TransactionOutcome.UNKNOWN,
+            "unknown.not-listed",
+            False,
+        )
         assert f"the agent of {old}, which led epoch {before.epoch}, does not answer" in answer.evidence
         # Given away again: the log of the old primary, which would say that it was, is not listed yet.
         async with await connect(cluster.superuser_dsn(await the_leader(cluster), "app")) as connection:
             while await written(connection) <= xids[0]:
                 pass
         undecided = await find_outcome(cluster, xids[0], None)
-        assert (undecided.rule, undecided.epochs) == ("unknown.may-be-twice", (before.epoch, after.epoch))
+        assert (undecided.rule, undecided.candidate_epochs) == ("unknown.possibly-reused", (before.epoch, after.epoch))
     return xids
 
 
@@ -102,7 +106,7 @@ async def test_the_outcome_of_what_was_kept_lost_aborted_and_given_away_again(or
     assert await outcome(lost, before.epoch) == ("lost", "lost.listed")
     assert await outcome(aborted, before.epoch) == ("aborted", "aborted.not-listed")
     assert await outcome(kept, before.epoch) == ("committed", "committed.confirmed")
-    assert await outcome(taken_back, before.epoch) == ("aborted", "aborted.before-fork")
+    assert await outcome(taken_back, before.epoch) == ("aborted", "aborted.before-divergence")
     assert await outcome(waiting, before.epoch) == ("in progress", "progress.prepared")
     async with await connect(ordered.superuser_dsn(await the_leader(ordered), "app")) as connection:
         while await written(connection) <= lost:
@@ -111,12 +115,12 @@ async def test_the_outcome_of_what_was_kept_lost_aborted_and_given_away_again(or
         assert said == ("committed",)  # it means another one
         assert await outcome(lost, after.epoch) == ("committed", "committed.confirmed")
         assert await outcome(lost, before.epoch) == ("lost", "lost.listed")
-        assert await outcome(lost, None) == ("unknown", "unknown.twice")
-        assert (await find_outcome(ordered, lost, None)).epochs == (before.epoch, after.epoch)
+        assert await outcome(lost, None) == ("unknown", "unknown.reused")
+        assert (await find_outcome(ordered, lost, None)).candidate_epochs == (before.epoch, after.epoch)
         assert await outcome(kept, None) == ("committed", "committed.confirmed")
         await connection.execute("ROLLBACK PREPARED 'waiting'")
         await connection.execute("DROP TABLE had")
-    assert await outcome(lost + 1_000_000, after.epoch) == ("unknown", "unknown.not-given")
+    assert await outcome(lost + 1_000_000, after.epoch) == ("unknown", "unknown.not-assigned")
     with pytest.raises(ConfigurationError, match=f"epoch {after.epoch + 1} has not begun"):
         await find_outcome(ordered, lost, after.epoch + 1)
 
@@ -134,7 +138,7 @@ async def test_the_command_and_the_endpoint(ordered: LocalCluster) -> None:
     assert done.stdout.startswith(f"transaction {xid} of epoch {running.epoch}: committed\n"), done
     assert "rule committed.confirmed: " in done.stdout
     told = json.loads(holdfast("outcome", xid, "--epoch", running.epoch, "--json", "--dir", root).stdout)
-    assert (told["outcome"], told["is_there"], told["epoch"]) == ("committed", True, running.epoch)
+    assert (told["outcome"], told["is_present"], told["epoch"]) == ("committed", True, running.epoch)
     unknown = holdfast("outcome", xid + 10_000, "--dir", root)
     assert (unknown.returncode, unknown.stdout.splitlines()[0]) == (1, f"transaction {xid + 10_000}: unknown")
     assert_refused(holdfast("outcome", "0x10", "--dir", root), "XID '0x10'", "pg_current_xact_id()")
@@ -144,7 +148,7 @@ async def test_the_command_and_the_endpoint(ordered: LocalCluster) -> None:
 
     async def status(node: str, query: str) -> int:
         async with ordered.http().get(
-            f"{ordered.api_url(node)}/outcome{query}", headers=read_headers(ordered)
+            f"{ordered.api_url(node)}/outcome{query}", headers=build_auth_headers(ordered)
         ) as answer:
             return answer.status
 

@@ -16,7 +16,7 @@ from tests.live.test_failover import wait_until_epoch_serves
 
 pytestmark = pytest.mark.live
 
-STEPS = ["verdict.changed", "epoch.opened", "candidate.chosen", "primary.promoted", "epoch.serving"]
+STEPS = ["health_status.changed", "epoch.opened", "candidate.chosen", "primary.promoted", "epoch.serving"]
 
 
 async def wait_until_told(cluster: LocalCluster, epoch: int) -> None:
@@ -44,19 +44,19 @@ async def test_the_forecast_comes_true_and_the_story_says_why(cluster: LocalClus
     leader = await the_leader(cluster)
     foretold = await told(cluster, "forecast")
     assert foretold["primary"] == leader
-    assert foretold["if_primary_died"]["candidate"] in set(cluster.nodes) - {leader}
-    assert foretold["if_primary_died"]["rpo_bytes"] == 0
+    assert foretold["on_primary_loss"]["candidate"] in set(cluster.nodes) - {leader}
+    assert foretold["on_primary_loss"]["rpo_bytes"] == 0
     await cluster.kill_postgres(leader)
     await wait_until_told(cluster, before.epoch + 1)
-    story = (await told(cluster, "explain", "--last"))["story"]
+    story = (await told(cluster, "explain", "--last"))["history"]
     assert (story["old"], story["new"], story["switchover"]) == (leader, await the_leader(cluster), False)
     opened = next(at for at, line in enumerate(story["lines"]) if line["kind"] == "epoch.opened")
-    noticed = [line["rule"] for line in story["lines"][:opened] if line["rule"] != "verdict.slow"]  # maybe long before
-    assert noticed[0] == "verdict.process-gone"
+    noticed = [line["rule"] for line in story["lines"][:opened] if line["rule"] != "health.slow"]  # maybe long before
+    assert noticed[0] == "health.process-gone"
     kinds = [line["kind"] for line in story["lines"]]
     assert [kind for kind in dict.fromkeys(kinds) if kind in STEPS] == STEPS
     again = await told(cluster, "forecast")
-    assert again["if_primary_died"]["rto"]["ms"] == story["serving_ms"] - story["opened_ms"]
+    assert again["on_primary_loss"]["rto"]["ms"] == story["serving_ms"] - story["opened_ms"]
 
 
 async def test_status_says_what_each_voter_thinks(cluster: LocalCluster) -> None:
@@ -71,7 +71,7 @@ async def test_status_says_what_each_voter_thinks(cluster: LocalCluster) -> None
                 break
     assert (found["votes_needed"], [v["name"] for v in found["voters"]]) == (2, list(cluster.nodes))
     by_name = {v["name"]: v for v in found["voters"]}
-    assert by_name[leader]["rule"] == "verdict.runs"
+    assert by_name[leader]["rule"] == "health.running"
     done = await asyncio.to_thread(holdfast, "status", "--dir", cluster.layout.root)
     assert "0 of 3 voters hold the primary for lost; 2 must agree" in done.stdout
 
@@ -81,13 +81,13 @@ async def test_the_agents_tell_the_story_while_the_store_is_away(cluster: LocalC
     await cluster.kill_postgres(await the_leader(cluster))
     await wait_until_told(cluster, epoch + 1)
     by_store = await told(cluster, "explain", "--last")
-    etcd = cluster.state().processes["etcd"].process
+    etcd = cluster.read_supervisor_state().processes["etcd"].process
     assert etcd is not None
-    etcd.send(signal.SIGSTOP)
+    etcd.send_signal(signal.SIGSTOP)
     try:
         by_agents = await told(cluster, "explain", "--last")
     finally:
-        etcd.send(signal.SIGCONT)
+        etcd.send_signal(signal.SIGCONT)
     assert (by_store["source"], by_agents["source"]) == ("store", "agents")
     for field in ("old", "new", "epoch", "began_at_ms", "opened_ms", "chosen_ms", "promoted_ms", "serving_ms"):
-        assert by_agents["story"][field] == by_store["story"][field]
+        assert by_agents["history"][field] == by_store["history"][field]

@@ -11,12 +11,12 @@ import psycopg
 import pytest
 
 from holdfast.local.cluster import LocalCluster
-from holdfast.local.layout import remove
-from holdfast.local.machine import server_user, temporary_root
-from holdfast.local.orders import order
-from holdfast.local.quarantine import read_suspects
-from holdfast.model.report import VerdictKind
-from holdfast.model.suspect import Standing
+from holdfast.local.layout import remove_cluster
+from holdfast.local.machine import find_server_user, make_temporary_root
+from holdfast.local.orders import send_request
+from holdfast.local.quarantine import read_quarantined_queries
+from holdfast.model.report import HealthState
+from holdfast.model.suspect import QuarantineState
 from holdfast.model.timeouts import Timeouts
 from tests.live.conftest import connect, the_leader, the_register, until_whole
 from tests.live.test_verdicts import wait_until_held
@@ -32,7 +32,9 @@ def small() -> Iterator[Path]:
     """A cluster whose servers take few sessions."""
     parameters = {"max_connections": str(CONNECTIONS)}
     next_window()
-    cluster = LocalCluster.create(temporary_root(3, server_user()), nodes=3, temporary=True, parameters=parameters)
+    cluster = LocalCluster.create(
+        make_temporary_root(3, find_server_user()), nodes=3, temporary=True, parameters=parameters
+    )
 
     async def serve() -> None:
         await cluster.wait_until_serving(lambda step: None)
@@ -44,7 +46,7 @@ def small() -> Iterator[Path]:
         yield cluster.layout.root
     finally:
         asyncio.run(cluster.stop())
-        remove(cluster.layout)
+        remove_cluster(cluster.layout)
 
 
 async def test_a_primary_that_lets_nobody_in_for_want_of_room_is_overloaded(small: Path) -> None:
@@ -59,15 +61,17 @@ async def test_a_primary_that_lets_nobody_in_for_want_of_room_is_overloaded(smal
             while len(crowd) < CONNECTIONS:
                 crowd.append(await stack.enter_async_context(await connect(dsn)))
         assert len(crowd) < CONNECTIONS, "it was to refuse some"
-        await wait_until_held(cluster, VerdictKind.OVERLOADED, 3)
-        await asyncio.sleep(2 * Timeouts().hung_ms / 1000)  # nothing is to happen for twice the time of a hung one
+        await wait_until_held(cluster, HealthState.OVERLOADED, 3)
+        await asyncio.sleep(
+            2 * Timeouts().hang_timeout_ms / 1000
+        )  # nothing is to happen for twice the time of a hung one
         after = await the_register(cluster)
         assert (after.epoch, after.leader) == (before.epoch, before.leader)
         await crowd[0].execute("CREATE TABLE still_written AS SELECT 1 AS id")
         await stack.aclose()
     reopened = LocalCluster.open(small)
     try:
-        await wait_until_held(reopened, VerdictKind.HEALTHY, 3)
+        await wait_until_held(reopened, HealthState.HEALTHY, 3)
     finally:
         await reopened.close()
 
@@ -84,7 +88,7 @@ async def test_a_statement_that_kills_the_primary_and_is_tried_again_kills_one_a
         before = await the_register(cluster)
         direct = await stack.enter_async_context(await connect(await cluster.direct_dsn(await the_leader(cluster))))
         await direct.execute("GRANT pg_execute_server_program TO app")
-        await order(cluster, "/policy", {"quarantine": "refused"})
+        await send_request(cluster, "/policy", {"quarantine": "refused"})
         done = [0, 0, 0]
 
         async def work(number: int) -> None:
@@ -114,8 +118,8 @@ async def test_a_statement_that_kills_the_primary_and_is_tried_again_kills_one_a
                 task.cancel()
         after = await the_register(cluster)
         assert after.epoch == before.epoch + 1
-        (suspect,) = await read_suspects(cluster)
+        (suspect,) = await read_quarantined_queries(cluster)
         assert suspect.text == "copy (select ?) to program ?"
-        assert (suspect.standing, suspect.rule, suspect.sessions) == (Standing.REFUSED, "suspect.crashed", 1)
-        assert "released" in await order(cluster, "/suspect", {"suspect": suspect.id, "verdict": "release"})
-        await order(cluster, "/policy", {"quarantine": "alone"})
+        assert (suspect.state, suspect.rule, suspect.sessions) == (QuarantineState.REFUSED, "quarantine.crashed", 1)
+        assert "released" in await send_request(cluster, "/suspect", {"query": suspect.id, "verdict": "release"})
+        await send_request(cluster, "/policy", {"quarantine": "alone"})

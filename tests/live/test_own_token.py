@@ -13,13 +13,13 @@ import psycopg
 import pytest
 
 from holdfast.local.cluster import LocalCluster
-from holdfast.local.lost import read_lost
-from holdfast.local.orders import order, read_headers
-from holdfast.local.outcome import find_own_token
+from holdfast.local.lost import read_lost_reports
+from holdfast.local.orders import build_auth_headers, send_request
+from holdfast.local.outcome import find_outcome_by_token
 from holdfast.local.processes import kill_postgres
 from holdfast.model.lsn import Lsn
-from holdfast.model.outcome import Outcome, OutcomeAnswer, OwnQuestion
-from holdfast.model.register import Phase, Register
+from holdfast.model.outcome import AppTokenQuery, OutcomeResult, TransactionOutcome
+from holdfast.model.register import ClusterState, EpochPhase
 from tests.cli.running import assert_refused, holdfast
 from tests.installations import version_id
 from tests.live.conftest import connect, the_leader, the_register, until_whole
@@ -41,14 +41,14 @@ CRASHES, WRITERS, ROWS_BEFORE = 2, 6, 60
 Connection = psycopg.AsyncConnection[tuple[object, ...]]
 
 
-async def marked(connection: Connection, token: str) -> OwnQuestion:
+async def marked(connection: Connection, token: str) -> AppTokenQuery:
     """Give the open transaction a token."""
     row = await (await connection.execute(MARK.encode(), (token,))).fetchone()
     assert row is not None
-    return OwnQuestion(token, int(str(row[1])), Lsn.parse(str(row[0])))
+    return AppTokenQuery(token, int(str(row[1])), Lsn.parse(str(row[0])))
 
 
-async def written(connection: Connection, token: str, end: str = "COMMIT") -> OwnQuestion:
+async def written(connection: Connection, token: str, end: str = "COMMIT") -> AppTokenQuery:
     await connection.execute("BEGIN")
     question = await marked(connection, token)
     await connection.execute("INSERT INTO given VALUES (%s)", (token,))
@@ -60,7 +60,7 @@ async def written(connection: Connection, token: str, end: str = "COMMIT") -> Ow
 class Written:
     """One row that an application wrote, and what it heard of the commit: None is nothing, or a doubt."""
 
-    question: OwnQuestion
+    question: AppTokenQuery
     heard: bool | None = None
 
 
@@ -114,8 +114,8 @@ async def rows(cluster: LocalCluster) -> list[str]:
         return [str(row[0]) async for row in await connection.execute("SELECT token FROM given")]
 
 
-async def said(cluster: LocalCluster, token: str, epoch: int | None = None) -> OutcomeAnswer:
-    return await find_own_token(cluster, OwnQuestion(token, epoch))
+async def said(cluster: LocalCluster, token: str, epoch: int | None = None) -> OutcomeResult:
+    return await find_outcome_by_token(cluster, AppTokenQuery(token, epoch))
 
 
 async def create(cluster: LocalCluster) -> None:
@@ -127,7 +127,7 @@ async def create(cluster: LocalCluster) -> None:
 async def test_what_is_said_of_each_token_is_what_became_of_its_row(ordered: LocalCluster) -> None:
     """Also of those whose COMMIT lost its primary, of which nobody has told the application anything."""
     await create(ordered)
-    await order(ordered, "/policy", {"capture_wait_s": 0})  # who was lost is to be back soon
+    await send_request(ordered, "/policy", {"capture_timeout_s": 0})  # who was lost is to be back soon
     applications = Orders(ordered.write_dsn)
     for _ in range(CRASHES):
         before = await the_register(ordered)
@@ -135,7 +135,7 @@ async def test_what_is_said_of_each_token_is_what_became_of_its_row(ordered: Loc
             async with asyncio.timeout(60):
                 await applications.grown(ROWS_BEFORE)
             await ordered.kill_postgres(await the_leader(ordered))
-            await until(ordered, lambda r, e=before.epoch: r.phase is Phase.SERVING and r.epoch > e)  # type: ignore[misc]
+            await until(ordered, lambda r, e=before.epoch: r.phase is EpochPhase.SERVING and r.epoch > e)  # type: ignore[misc]
             async with asyncio.timeout(60):
                 await applications.grown(WRITERS)
         await until_whole(ordered)
@@ -149,20 +149,20 @@ async def test_what_is_said_of_each_token_is_what_became_of_its_row(ordered: Loc
     print(f"{len(of_the_past)} orders of lost primaries, {len(doubtful)} of them without an answer, {len(there)} rows")
     assert doubtful
     # A commit may have reached the log of its primary alone, which told nobody of it.
-    lists, silent = await read_lost(ordered)
+    lists, silent = await read_lost_reports(ordered)
     assert not silent
     only_there = {token for each in lists for t in each.transactions for token in t.tokens} - there
     assert not only_there & {o.question.token for o in certain}
     for one in (*doubtful, *certain[-20:]):
-        answer = await find_own_token(ordered, one.question)
-        absent = Outcome.LOST if one.question.token in only_there else Outcome.ABORTED
-        wanted = Outcome.COMMITTED if one.question.token in there else absent
+        answer = await find_outcome_by_token(ordered, one.question)
+        absent = TransactionOutcome.LOST if one.question.token in only_there else TransactionOutcome.ABORTED
+        wanted = TransactionOutcome.COMMITTED if one.question.token in there else absent
         assert (answer.outcome, answer.token) == (wanted, one.question.token), (one, answer)
     for one in certain:
         assert one.heard is (one.question.token in there)
 
 
-async def fail_over(cluster: LocalCluster, before: Register) -> None:
+async def fail_over(cluster: LocalCluster, before: ClusterState) -> None:
     """Lose the primary with what no standby has: a commit with a token, and one that is rolled back."""
     old = before.committed.leader.node
     unable = [await walsender(cluster, old, node) for node in cluster.nodes if node != old]
@@ -172,9 +172,9 @@ async def fail_over(cluster: LocalCluster, before: Register) -> None:
             await written(connection, "undone", "ROLLBACK")
         await later.enter_async_context(frozen(process_of(cluster, old)))  # its lease ends within moments now
         kill_postgres(cluster.layout.data_dir(old))
-        await until(cluster, lambda r: r.phase is Phase.SERVING and r.epoch > before.epoch)
+        await until(cluster, lambda r: r.phase is EpochPhase.SERVING and r.epoch > before.epoch)
         answer = await said(cluster, "lost", before.epoch)  # the log of the old primary is not listed yet
-        assert (answer.rule, answer.is_there) == ("unknown.token-may-be-lost", False)
+        assert (answer.rule, answer.is_present) == ("unknown.token-may-be-lost", False)
 
 
 async def test_tokens_that_were_lost_kept_given_twice_or_never_written(ordered: LocalCluster) -> None:
@@ -199,7 +199,7 @@ async def test_tokens_that_were_lost_kept_given_twice_or_never_written(ordered: 
     after = await the_register(ordered)
 
     answers = {
-        "kept": await find_own_token(ordered, kept),
+        "kept": await find_outcome_by_token(ordered, kept),
         "again": await said(ordered, "again", before.epoch),
         "lost": await said(ordered, "lost", before.epoch),
         "undone": await said(ordered, "undone", before.epoch),
@@ -213,7 +213,7 @@ async def test_tokens_that_were_lost_kept_given_twice_or_never_written(ordered: 
         "again": "committed.confirmed",
         "lost": "lost.listed",
         "undone": "aborted.token-absent",
-        "loose": "unknown.token-loose",
+        "loose": "unknown.token-nontransactional",
         "never": "unknown.token-not-found",
         "here": "unknown.token-not-yet",
     }
@@ -221,9 +221,9 @@ async def test_tokens_that_were_lost_kept_given_twice_or_never_written(ordered: 
     async with await connect(ordered.write_dsn) as connection:
         await written(connection, "lost")  # the application tries it once more, and gives the same token again
     twice = await said(ordered, "lost")
-    assert (twice.rule, len(twice.evidence)) == ("unknown.token-twice", 2)
-    assert (await said(ordered, "lost", after.epoch)).outcome is Outcome.COMMITTED
-    assert (await find_own_token(ordered, replace(kept, epoch=None))).outcome is Outcome.COMMITTED
+    assert (twice.rule, len(twice.evidence)) == ("unknown.token-ambiguous", 2)
+    assert (await said(ordered, "lost", after.epoch)).outcome is TransactionOutcome.COMMITTED
+    assert (await find_outcome_by_token(ordered, replace(kept, epoch=None))).outcome is TransactionOutcome.COMMITTED
     listed = json.loads(holdfast("lost", "show", "--json", "--dir", ordered.layout.root).stdout)
     assert '"tokens": ["lost"]' in json.dumps(listed)
 
@@ -237,7 +237,7 @@ async def test_the_command_and_the_endpoint(ordered: LocalCluster) -> None:
     assert done.stdout.startswith("token 4711, transaction "), done
     assert f" of epoch {question.epoch}: committed\n" in done.stdout
     told = json.loads(holdfast("outcome", "4711", "--token", "--json", "--dir", root).stdout)
-    assert (told["token"], told["outcome"], told["is_there"]) == ("4711", "committed", True)
+    assert (told["token"], told["outcome"], told["is_present"]) == ("4711", "committed", True)
     unknown = holdfast("outcome", "no order", "--dir", root)
     assert (unknown.returncode, unknown.stdout.splitlines()[0]) == (1, "token no order: unknown")
     assert_refused(holdfast("outcome", "ö", "--dir", root), "printable ASCII")
@@ -245,7 +245,7 @@ async def test_the_command_and_the_endpoint(ordered: LocalCluster) -> None:
     assert_refused(holdfast("outcome", "a", "--lsn", "1", "--dir", root), "LSN '1'", "pg_logical_emit_message")
     assert_refused(holdfast("outcome", "a", "--epoch", "999", "--dir", root), "epoch 999 has not begun")
     assert holdfast("outcome", "4711", "--lsn", "0/1", "--dir", root).returncode == 2
-    url, right = ordered.api_url(leader), read_headers(ordered)
+    url, right = ordered.api_url(leader), build_auth_headers(ordered)
     for query in ("?xid=5&token=a", "?token=", "?token=a&lsn=x", "?xid=5&lsn=0/1"):
         async with ordered.http().get(f"{url}/outcome{query}", headers=right) as answer:
             assert (answer.status, "message" in await answer.json()) == (400, True), query

@@ -17,9 +17,9 @@ import psycopg
 import pytest
 
 from holdfast.local.cluster import LocalCluster
-from holdfast.local.machine import server_user
-from holdfast.local.orders import order
-from holdfast.local.parity import Pace, Progress, compare_standbys
+from holdfast.local.machine import find_server_user
+from holdfast.local.orders import send_request
+from holdfast.local.parity import ComparisonProgress, DutyCycle, compare_standbys
 from holdfast.local.status import read_status
 from holdfast.model.errors import ConfigurationError
 from holdfast.model.quoting import format_name
@@ -32,7 +32,7 @@ from tests.postgres.hostile import DATABASE, SCHEMA, TABLE, HostileDatabase
 pytestmark = pytest.mark.live
 BLOCK_BYTES = 8192
 _XMIN_COMMITTED, _XMIN_INVALID = 0x0100, 0x0200
-FAST = Pace(1.0)
+FAST = DutyCycle(1.0)
 
 
 async def holdfast(cluster: LocalCluster, *words: str) -> tuple[int, dict[str, Any]]:
@@ -70,13 +70,13 @@ async def load(cluster: LocalCluster) -> AsyncIterator[None]:
 
 
 async def test_nothing_differs_while_everything_changes(cluster: LocalCluster) -> None:
-    seen: list[Progress] = []
+    seen: list[ComparisonProgress] = []
     async with load(cluster):
         for _ in range(3):
             found = await compare_standbys(cluster, (), (), FAST, check_indexes=False, progress=seen.append)
             assert [parity.node for parity in found] == [n for n in cluster.nodes if n != await the_leader(cluster)]
             for parity in found:
-                assert parity.holds, parity.mismatches
+                assert parity.is_consistent, parity.mismatches
                 assert parity.skipped == ()
                 assert parity.rows > 500
     assert seen
@@ -97,7 +97,7 @@ async def test_a_table_that_is_rewritten_meanwhile_is_not_compared(cluster: Loca
     try:
         for _ in range(5):
             found = await compare_standbys(cluster, (), (), FAST, check_indexes=False, progress=lambda _: None)
-            assert all(parity.holds for parity in found), found
+            assert all(parity.is_consistent for parity in found), found
     finally:
         for task in moving:
             task.cancel()
@@ -144,7 +144,7 @@ async def test_a_forged_loss_is_found_and_nobody_reads_there(cluster: LocalClust
     assert (mismatch["first_key"], mismatch["last_key"]) == ("(777)", "(777)")
     assert [node["mismatches"] for node in found.values()] == [[]]
 
-    assert (await read_status(cluster)).unread == (victim,)
+    assert (await read_status(cluster)).unreadable_nodes == (victim,)
     port = cluster.file.ports.nodes[victim].postgres
     async with asyncio.timeout(WHOLE_S):  # until the proxy has heard of it
         while port in [await read_port(cluster) for _ in range(4)]:
@@ -159,7 +159,7 @@ async def test_what_a_standby_cannot_read_is_damaged(cluster: LocalCluster, inst
     block = await forged(cluster, installation, "owed", victim, seal=False)
     status, said = await holdfast(cluster, "parity", victim, "--share", "1.0")
     assert (status, said["holds"], said["taken_out"]) == (1, False, [victim])
-    (damage,) = said["nodes"][0]["damage"]
+    (damage,) = said["nodes"][0]["corruptions"]
     assert damage["node"] == victim
     assert f"{database_of(cluster)}.public.owed: invalid page in block {block}" in damage["what"]
     assert said["nodes"][0]["rows"] > 500, "the other tables are compared all the same"
@@ -183,11 +183,11 @@ async def forged(cluster: LocalCluster, installation: Installation, table: str, 
         # page to the standbys again, and mends what is about to be forged.
         await connection.execute(f"SELECT count(*) FROM {table} WHERE v > 0")
     await written_out(cluster, await the_leader(cluster), victim)
-    await order(cluster, "/policy", {"paused": True})
-    await until_reported(cluster, victim, lambda r: r.duty == "paused")
+    await send_request(cluster, "/policy", {"paused": True})
+    await until_reported(cluster, victim, lambda r: r.goal_state == "paused")
     row = RowPlace(str(file), int(str(block)), int(str(offset)))
     await asyncio.to_thread(take_away, installation, cluster.layout.data_dir(victim), row, seal=seal)
-    await order(cluster, "/policy", {"paused": False})
+    await send_request(cluster, "/policy", {"paused": False})
     await until_whole(cluster)
     return row.block
 
@@ -227,7 +227,7 @@ def take_away(installation: Installation, data_dir: Path, row: RowPlace, *, seal
 
     def run(program: str, *words: str) -> None:
         subprocess.run(
-            [installation.bin_dir / program, *words, "-D", data_dir], user=server_user(), check=True, cwd="/"
+            [installation.bin_dir / program, *words, "-D", data_dir], user=find_server_user(), check=True, cwd="/"
         )
 
     run("pg_ctl", "stop", "-m", "fast", "-w")

@@ -12,19 +12,19 @@ import psycopg
 import pytest
 
 from holdfast.core.choice import ChoiceReason
-from holdfast.core.incident import incidents
+from holdfast.core.incident import build_incidents
 from holdfast.local.cluster import LocalCluster
-from holdfast.local.orders import order
+from holdfast.local.orders import send_request
 from holdfast.local.processes import kill_postgres
 from holdfast.model.errors import HoldfastError
 from holdfast.model.event import Event
-from holdfast.model.keys import Keys
+from holdfast.model.keys import DcsKeys
 from holdfast.model.policy import DEFAULT_POLICY
-from holdfast.model.register import NodeRecord, Phase, Register
+from holdfast.model.register import ClusterState, EpochPhase, NodeRecord
 from holdfast.model.report import NodeReport
 from holdfast.model.server import ServerStatus
 from holdfast.model.timeouts import Timeouts
-from holdfast.store.contract import Resync
+from holdfast.store.contract import WatchResync
 from tests.installations import oldest_and_newest, version_id
 from tests.live.conftest import (
     WHOLE_S,
@@ -54,11 +54,11 @@ async def ordered(cluster: LocalCluster) -> AsyncIterator[LocalCluster]:
     finally:
         plain = DEFAULT_POLICY.model_dump(mode="json")
         nodes = {name: {"promotable": True, "priority": 0, "readable": True, "zone": ""} for name in cluster.nodes}
-        await order(cluster, "/policy", {**plain, "nodes": nodes})
-        await until(cluster, lambda r: r.phase is Phase.SERVING and r.committed.quorum.k == 1)
+        await send_request(cluster, "/policy", {**plain, "nodes": nodes})
+        await until(cluster, lambda r: r.phase is EpochPhase.SERVING and r.committed.quorum.num_sync == 1)
 
 
-async def until(cluster: LocalCluster, holds: Callable[[Register], bool]) -> Register:
+async def until(cluster: LocalCluster, holds: Callable[[ClusterState], bool]) -> ClusterState:
     async with asyncio.timeout(WHOLE_S), contextlib.aclosing(watch_register(cluster)) as registers:
         async for register in registers:
             if holds(register):
@@ -69,7 +69,7 @@ async def until(cluster: LocalCluster, holds: Callable[[Register], bool]) -> Reg
 async def until_reported(cluster: LocalCluster, node: str, holds: Callable[[NodeReport], bool]) -> NodeReport:
     async with asyncio.timeout(WHOLE_S):
         while True:
-            report = (await cluster.reports())[node]
+            report = (await cluster.fetch_reports())[node]
             if report is not None and holds(report):
                 return report
             await asyncio.sleep(0.05)  # an agent is asked, it does not call
@@ -89,7 +89,7 @@ async def frozen(*processes: psutil.Process) -> AsyncIterator[None]:
 
 
 def process_of(cluster: LocalCluster, name: str) -> psutil.Process:
-    process = cluster.state().processes[name].process
+    process = cluster.read_supervisor_state().processes[name].process
     assert process is not None
     return psutil.Process(process.pid)
 
@@ -98,12 +98,12 @@ def postmaster(cluster: LocalCluster, node: str) -> psutil.Process:
     return psutil.Process(postmaster_pid(cluster, node))
 
 
-async def asynchronous(cluster: LocalCluster) -> Register:
-    await order(cluster, "/policy", {"durability": "asynchronous"})
-    return await until(cluster, lambda r: r.phase is Phase.SERVING and r.committed.quorum.k == 0)
+async def asynchronous(cluster: LocalCluster) -> ClusterState:
+    await send_request(cluster, "/policy", {"durability": "asynchronous"})
+    return await until(cluster, lambda r: r.phase is EpochPhase.SERVING and r.committed.quorum.num_sync == 0)
 
 
-async def killed_for_good(cluster: LocalCluster, before: Register) -> Register:
+async def killed_for_good(cluster: LocalCluster, before: ClusterState) -> ClusterState:
     """Kill the primary's PostgreSQL while its agent stands still, so that another takes over; the register then.
 
     What is to be lost with it must have been written before: without its agent its lease ends within moments.
@@ -111,7 +111,7 @@ async def killed_for_good(cluster: LocalCluster, before: Register) -> Register:
     old = before.committed.leader.node
     async with frozen(process_of(cluster, old)):
         kill_postgres(cluster.layout.data_dir(old))
-        return await until(cluster, lambda r: r.phase is Phase.SERVING and r.epoch > before.epoch)
+        return await until(cluster, lambda r: r.phase is EpochPhase.SERVING and r.epoch > before.epoch)
 
 
 def is_alive(process: psutil.Process) -> bool:
@@ -133,10 +133,10 @@ async def test_a_primary_whose_agent_is_frozen_is_killed_before_another_is_promo
     server = postmaster(ordered, leader)
     alive_at_promotion: list[bool] = []
 
-    def serves_again(register: Register) -> bool:
-        if register.epoch > before.epoch and register.phase in (Phase.PROMOTING, Phase.SERVING):
+    def serves_again(register: ClusterState) -> bool:
+        if register.epoch > before.epoch and register.phase in (EpochPhase.PROMOTING, EpochPhase.SERVING):
             alive_at_promotion.append(is_alive(server))
-        return register.epoch > before.epoch and register.phase is Phase.SERVING
+        return register.epoch > before.epoch and register.phase is EpochPhase.SERVING
 
     async with frozen(process_of(ordered, leader)):
         after = await until(ordered, serves_again)
@@ -156,7 +156,7 @@ async def test_a_primary_whose_agent_is_frozen_is_killed_before_another_is_promo
 async def test_local_commits_go_on_without_the_store_while_the_members_give_their_word(ordered: LocalCluster) -> None:
     before = await asynchronous(ordered)
     server = postmaster(ordered, before.committed.leader.node)
-    lease_s = Timeouts().lease_ms / 1000
+    lease_s = Timeouts().leader_lease_ms / 1000
     async with await connect(ordered.write_dsn) as connection:
         await connection.execute("CREATE TABLE IF NOT EXISTS without_the_store (id int)")
         async with frozen(process_of(ordered, "etcd")):
@@ -172,7 +172,7 @@ async def test_local_commits_go_on_without_the_store_while_the_members_give_thei
 async def test_a_degrading_cluster_writes_on_without_standbys_and_comes_back_to_its_quorum(
     ordered: LocalCluster,
 ) -> None:
-    await order(ordered, "/policy", {"durability": "degrading"})
+    await send_request(ordered, "/policy", {"durability": "degrading"})
     leader = await the_leader(ordered)
     standbys = [n for n in ordered.nodes if n != leader]
     async with await connect(ordered.write_dsn) as connection:
@@ -182,33 +182,33 @@ async def test_a_degrading_cluster_writes_on_without_standbys_and_comes_back_to_
         async with frozen(*everything, *walreceivers), asyncio.timeout(WHOLE_S):
             await connection.execute("INSERT INTO degraded VALUES (1)")
             alone = await the_register(ordered)
-            assert alone.committed.quorum.k == 0
+            assert alone.committed.quorum.num_sync == 0
             assert {m.node for m in alone.committed.quorum.members} == set(standbys)
-            assert "only until a standby is back" in await order(ordered, "/policy", {"durability": "strict"})
-    restored = await until(ordered, lambda r: r.committed.quorum.k == 1)
+            assert "only until a standby is back" in await send_request(ordered, "/policy", {"durability": "strict"})
+    restored = await until(ordered, lambda r: r.committed.quorum.num_sync == 1)
     assert restored.committed.leader.node == leader
     await until_whole(ordered)
 
 
 async def test_a_failover_waits_for_approval_where_the_policy_asks_for_it(ordered: LocalCluster) -> None:
-    await order(ordered, "/policy", {"promotion": "approved"})
+    await send_request(ordered, "/policy", {"promotion": "approved"})
     leader = await the_leader(ordered)
     before = await the_register(ordered)
     voter = another(ordered, leader)
     with pytest.raises(HoldfastError, match="no failover waits for approval"):
-        await order(ordered, "/approve", {})
+        await send_request(ordered, "/approve", {})
     async with frozen(process_of(ordered, leader)):
         await ordered.kill_postgres(leader)
-        report = await until_reported(ordered, voter, lambda r: r.waiting is not None)
-        assert report.waiting is not None
-        assert "waits for `holdfast approve`" in report.waiting
+        report = await until_reported(ordered, voter, lambda r: r.wait_reason is not None)
+        assert report.wait_reason is not None
+        assert "waits for `holdfast approve`" in report.wait_reason
         assert (await the_register(ordered)).epoch == before.epoch
-        assert "is approved" in await order(
+        assert "is approved" in await send_request(
             ordered,
             "/approve",
             {},
         )
-        after = await until(ordered, lambda r: r.phase is Phase.SERVING and r.epoch > before.epoch)
+        after = await until(ordered, lambda r: r.phase is EpochPhase.SERVING and r.epoch > before.epoch)
         assert after.committed.leader.node != leader
         assert await noted_by_all(ordered, waited_for_approval)
     await until_whole(ordered)
@@ -216,13 +216,13 @@ async def test_a_failover_waits_for_approval_where_the_policy_asks_for_it(ordere
 
 def waited_for_approval(events: tuple[Event, ...]) -> bool:
     """Whether the report of the last incident counts the wait for a person."""
-    return any(part.name == "approve" and part.ms > 0 for part in incidents(events)[-1].parts)
+    return any(part.name == "approve" and part.ms > 0 for part in build_incidents(events)[-1].phases)
 
 
 async def clients_notice_no_pause(cluster: LocalCluster) -> None:
-    async with contextlib.aclosing(watch(cluster, Keys(cluster.name).nodes)) as records:
+    async with contextlib.aclosing(watch(cluster, DcsKeys(cluster.name).nodes)) as records:
         change = await anext(records)
-        assert isinstance(change, Resync)
+        assert isinstance(change, WatchResync)
         told = [NodeRecord.from_json(entry.value) for entry in change.snapshot.entries]
     assert {r.epoch for r in told} == {(await the_register(cluster)).epoch}
     async with await connect(cluster.read_dsn) as connection:
@@ -235,9 +235,9 @@ async def clients_notice_no_pause(cluster: LocalCluster) -> None:
 async def test_a_paused_cluster_is_left_alone(ordered: LocalCluster) -> None:
     leader = await the_leader(ordered)
     standby = another(ordered, leader)
-    await order(ordered, "/policy", {"paused": True})
+    await send_request(ordered, "/policy", {"paused": True})
     for node in ordered.nodes:
-        await until_reported(ordered, node, lambda r: r.duty == "paused")
+        await until_reported(ordered, node, lambda r: r.goal_state == "paused")
     await clients_notice_no_pause(ordered)
     before = await the_register(ordered)
     await ordered.kill_postgres(standby)
@@ -245,10 +245,10 @@ async def test_a_paused_cluster_is_left_alone(ordered: LocalCluster) -> None:
     await asyncio.sleep(1.5 * Timeouts().leader_restart_grace_ms / 1000)  # in which nothing is to happen
     for node in (leader, standby):
         report = await until_reported(ordered, node, lambda r: r.status is ServerStatus.STOPPED)
-        assert report.rule == "pause.look"
+        assert report.rule == "pause.observe"
     after = await the_register(ordered)
-    assert (after.epoch, after.phase) == (before.epoch, Phase.SERVING)
-    await order(ordered, "/policy", {"paused": False})
+    assert (after.epoch, after.phase) == (before.epoch, EpochPhase.SERVING)
+    await send_request(ordered, "/policy", {"paused": False})
     await until_whole(ordered)
     async with await connect(ordered.write_dsn) as connection:
         await connection.execute("SELECT 1")
@@ -257,23 +257,23 @@ async def test_a_paused_cluster_is_left_alone(ordered: LocalCluster) -> None:
 async def test_a_node_that_is_not_promotable_confirms_nothing_and_is_never_chosen(ordered: LocalCluster) -> None:
     leader = await the_leader(ordered)
     reporting, able = (n for n in ordered.nodes if n != leader)
-    await order(ordered, "/policy", {"durability": "degrading", "nodes": {reporting: {"promotable": False}}})
+    await send_request(ordered, "/policy", {"durability": "degrading", "nodes": {reporting: {"promotable": False}}})
     await until(ordered, lambda r: {m.node for m in r.committed.quorum.members} == {able})
     with pytest.raises(HoldfastError, match="not to be promoted by policy"):
         await ordered.switch_over(reporting)
 
 
 async def test_a_wrong_policy_changes_nothing(ordered: LocalCluster) -> None:
-    before = await ordered.policy()
+    before = await ordered.read_policy()
     for changes, said in (
         ({"durability": "never"}, "policy durability: should be"),
-        ({"confirmations": 2}, "would stop all writes at the loss of one node"),
+        ({"synchronous_node_count": 2}, "would stop all writes at the loss of one node"),
         ({"nodes": {"n9": {"priority": 1}}}, "there is no such node"),
         ({"nodes": {"n3": {"promotable": False}}}, "nobody would take over"),
     ):
         with pytest.raises(HoldfastError, match=said):
-            await order(ordered, "/policy", changes)
-    assert await ordered.policy() == before
+            await send_request(ordered, "/policy", changes)
+    assert await ordered.read_policy() == before
 
 
 async def test_an_acknowledged_row_survives_the_way_back_to_a_quorum(ordered: LocalCluster) -> None:
@@ -282,12 +282,12 @@ async def test_an_acknowledged_row_survives_the_way_back_to_a_quorum(ordered: Lo
     async with await connect(ordered.write_dsn) as connection:
         await connection.execute("DROP TABLE IF EXISTS way_back")
         await connection.execute("CREATE TABLE way_back AS SELECT generate_series(1, 1000) AS id")
-    await order(ordered, "/policy", {"durability": "strict"})
-    strict = await until(ordered, lambda r: r.committed.quorum.k == 1)
+    await send_request(ordered, "/policy", {"durability": "strict"})
+    strict = await until(ordered, lambda r: r.committed.quorum.num_sync == 1)
     leader = strict.committed.leader.node
     async with frozen(process_of(ordered, leader)):
         await ordered.kill_postgres(leader)
-        await until(ordered, lambda r: r.phase is Phase.SERVING and r.epoch > strict.epoch)
+        await until(ordered, lambda r: r.phase is EpochPhase.SERVING and r.epoch > strict.epoch)
         async with asyncio.timeout(WHOLE_S), await connect(ordered.write_dsn) as connection:
             cursor: psycopg.AsyncCursor[tuple[object, ...]] = await connection.execute("SELECT count(*) FROM way_back")
             assert await cursor.fetchone() == (1000,)

@@ -14,13 +14,13 @@ import pytest
 from aiohttp import ClientError
 
 from holdfast.local.cluster import LocalCluster
-from holdfast.local.orders import order
-from holdfast.local.processes import Process, descendants_of, kill_postgres, postmaster_of
-from holdfast.local.supervisor import wait_until_ended
+from holdfast.local.orders import send_request
+from holdfast.local.processes import ProcessHandle, find_descendants, find_postmaster, kill_postgres
+from holdfast.local.supervisor import wait_for_exit
 from holdfast.model.errors import HoldfastError
-from holdfast.model.keys import Keys
+from holdfast.model.keys import DcsKeys
 from holdfast.model.server import ServerStatus
-from holdfast.store.contract import Deleted
+from holdfast.store.contract import KeyDeleted
 from tests.live.conftest import (
     WHOLE_S,
     another,
@@ -42,12 +42,12 @@ def postmaster_pid(cluster: LocalCluster, node: str) -> int:
 
 async def kill_process(cluster: LocalCluster, name: str) -> None:
     """SIGKILL one process of the cluster, and wait until the supervisor has started it again."""
-    before = cluster.state().processes[name].process
+    before = cluster.read_supervisor_state().processes[name].process
     assert before is not None
-    before.send(signal.SIGKILL)
+    before.send_signal(signal.SIGKILL)
     async with asyncio.timeout(WHOLE_S):
-        await wait_until_ended(before)
-        while not ((now := cluster.state().processes[name]).is_alive and now.process != before):  # noqa: ASYNC110
+        await wait_for_exit(before)
+        while not ((now := cluster.read_supervisor_state().processes[name]).is_alive and now.process != before):  # noqa: ASYNC110
             await asyncio.sleep(0.02)  # the supervisor says it in a file, nothing to await
 
 
@@ -100,20 +100,20 @@ async def status_at(cluster: LocalCluster, node: str, path: str) -> int:
 async def test_an_agent_that_has_just_started_leaves_orders_to_the_next(cluster: LocalCluster) -> None:
     asked_first = cluster.nodes[0]
     async with just_started(cluster, asked_first):
-        assert "not paused" in await order(cluster, "/policy", {"paused": False})
+        assert "not paused" in await send_request(cluster, "/policy", {"paused": False})
         assert await status_at(cluster, asked_first, "/policy") == 503
 
 
 async def test_an_order_that_no_agent_can_take_yet_says_so_and_changes_nothing(cluster: LocalCluster) -> None:
     async with just_started(cluster, *cluster.nodes):
         with pytest.raises(HoldfastError, match=r"nothing was done: .*\(n1, n2, n3\) .*only just started"):
-            await order(cluster, "/policy", {"paused": True})
-    assert not (await cluster.policy()).paused
+            await send_request(cluster, "/policy", {"paused": True})
+    assert not (await cluster.read_policy()).paused
 
 
 async def test_a_cluster_is_not_whole_before_the_agent_of_its_primary_is_back(cluster: LocalCluster) -> None:
     async with just_started(cluster, await the_leader(cluster)):
-        assert not await cluster.wait_until_whole(0)
+        assert not await cluster.wait_until_healthy(0)
 
 
 async def test_a_killed_agent_leaves_postgresql_serving_and_picks_it_up(cluster: LocalCluster) -> None:
@@ -134,11 +134,11 @@ async def test_a_killed_agent_leaves_postgresql_serving_and_picks_it_up(cluster:
 async def test_an_agent_gets_in_although_its_password_was_changed_while_it_was_away(cluster: LocalCluster) -> None:
     register = await the_register(cluster)
     leader = await the_leader(cluster)
-    agent = cluster.state().processes[leader].process
+    agent = cluster.read_supervisor_state().processes[leader].process
     assert agent is not None
     async with await connect(await cluster.direct_dsn(leader)) as somebody:
-        agent.send(signal.SIGKILL)
-        await wait_until_ended(agent)
+        agent.send_signal(signal.SIGKILL)
+        await wait_for_exit(agent)
         await somebody.execute("ALTER ROLE postgres PASSWORD 'another one'")
     await noted_by_all(cluster, lambda seen: any(e.kind == "role.restored" for e in seen))
     await until_whole(cluster)
@@ -157,28 +157,31 @@ async def until_it_listens(port: int) -> None:
 
 async def test_an_agent_that_has_never_heard_the_store_ends_when_it_is_told(cluster: LocalCluster) -> None:
     """And leaves the server of the agent before it alone: the cluster may be paused."""
-    standby, store = another(cluster, await the_leader(cluster)), cluster.state().processes["etcd"].process
+    standby, store = (
+        another(cluster, await the_leader(cluster)),
+        cluster.read_supervisor_state().processes["etcd"].process,
+    )
     server = postmaster_pid(cluster, standby)
     assert store is not None
-    store.send(signal.SIGSTOP)
+    store.send_signal(signal.SIGSTOP)
     try:
         await kill_process(cluster, standby)
         await until_it_listens(cluster.file.ports.nodes[standby].api)
-        agent = cluster.state().processes[standby].process
+        agent = cluster.read_supervisor_state().processes[standby].process
         assert agent is not None
-        agent.send(signal.SIGTERM)
-        assert await wait_until_ended(agent, 30)
+        agent.send_signal(signal.SIGTERM)
+        assert await wait_for_exit(agent, 30)
     finally:
-        store.send(signal.SIGCONT)
+        store.send_signal(signal.SIGCONT)
     await until_whole(cluster)
     assert postmaster_pid(cluster, standby) == server
 
 
 async def wait_until_record_left(cluster: LocalCluster, node: str) -> None:
-    keys = Keys(cluster.name)
+    keys = DcsKeys(cluster.name)
     async with asyncio.timeout(WHOLE_S), contextlib.aclosing(watch(cluster, keys.nodes)) as changes:
         async for change in changes:
-            if isinstance(change, Deleted) and change.key == keys.node(node):
+            if isinstance(change, KeyDeleted) and change.key == keys.node(node):
                 return
 
 
@@ -186,15 +189,15 @@ async def test_who_starts_while_the_primarys_agent_is_away_finds_the_primary(clu
     """Its record has left the store with its lease; its address has not."""
     before = await the_register(cluster)
     leader = await the_leader(cluster)
-    agent = cluster.state().processes[leader].process
+    agent = cluster.read_supervisor_state().processes[leader].process
     assert agent is not None
-    agent.send(signal.SIGSTOP)
+    agent.send_signal(signal.SIGSTOP)
     try:
         await wait_until_record_left(cluster, leader)
         await kill_process(cluster, another(cluster, leader))
         await kill_process(cluster, "proxy")
         async with asyncio.timeout(WHOLE_S):
-            await cluster.wait_until_proxy_answers()
+            await cluster.wait_until_proxy_ready()
         async with asyncio.timeout(WHOLE_S), await connect(cluster.write_dsn) as connection:
             await connection.execute("CREATE TABLE IF NOT EXISTS found_again (id int)")
             cursor = await connection.execute("SELECT inet_server_port()")
@@ -203,7 +206,7 @@ async def test_who_starts_while_the_primarys_agent_is_away_finds_the_primary(clu
             while await status_at(cluster, another(cluster, leader), "/replica") != 200:  # noqa: ASYNC110
                 await asyncio.sleep(0.05)  # an agent is asked, it does not call
     finally:
-        agent.send(signal.SIGCONT)
+        agent.send_signal(signal.SIGCONT)
     await until_whole(cluster)
     after = await the_register(cluster)
     assert (after.epoch, after.leader) == (before.epoch, before.leader)
@@ -219,7 +222,7 @@ async def test_a_killed_proxy_loses_only_its_connections(cluster: LocalCluster) 
             await through.execute("SELECT 1")
         await direct.execute("SELECT 1")
         async with asyncio.timeout(WHOLE_S):
-            await cluster.wait_until_proxy_answers()
+            await cluster.wait_until_proxy_ready()
         async with await connect(cluster.write_dsn) as again:
             await again.execute("SELECT 1")
     assert await the_leader(cluster) == leader
@@ -239,17 +242,17 @@ async def test_a_standby_that_dies_is_started_again(cluster: LocalCluster) -> No
 def lose_directory(cluster: LocalCluster, node: str) -> None:
     """A node's PostgreSQL and its directory go at once: its agent, which would start it again, sees both or neither."""
     directory = cluster.layout.data_dir(node)
-    agent, postmaster = cluster.state().processes[node].process, postmaster_of(directory)
+    agent, postmaster = cluster.read_supervisor_state().processes[node].process, find_postmaster(directory)
     assert agent is not None
     assert postmaster is not None
-    agent.send(signal.SIGSTOP)
+    agent.send_signal(signal.SIGSTOP)
     try:
-        family = [p for p in map(Process.of, descendants_of(postmaster.pid)) if p is not None]
+        family = [p for p in map(ProcessHandle.from_pid, find_descendants(postmaster.pid)) if p is not None]
         assert kill_postgres(directory) > 0
         assert all(process.wait(WHOLE_S) for process in (postmaster, *family))
         shutil.rmtree(directory)
     finally:
-        agent.send(signal.SIGCONT)
+        agent.send_signal(signal.SIGCONT)
 
 
 async def test_a_lost_directory_comes_back_as_a_copy_and_as_a_new_member(cluster: LocalCluster) -> None:
@@ -295,7 +298,7 @@ async def test_a_whole_cluster_stops_and_starts_as_it_was(cluster: LocalCluster)
         async with await connect(cluster.write_dsn) as connection:
             cursor = await connection.execute("SELECT count(*) FROM remembered")
             assert await cursor.fetchone() == (1,)
-        reports = await cluster.reports()
+        reports = await cluster.fetch_reports()
         assert all(r is not None and r.status is not ServerStatus.STOPPED for r in reports.values())
     finally:
         await cluster.stop()

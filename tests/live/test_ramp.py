@@ -11,7 +11,7 @@ import psycopg
 import pytest
 
 from holdfast.local.cluster import LocalCluster
-from holdfast.local.orders import order
+from holdfast.local.orders import send_request
 from holdfast.local.ramp import read_admission
 from tests.cli.running import holdfast
 from tests.installations import oldest_and_newest, version_id
@@ -43,23 +43,23 @@ async def work(dsn: str) -> None:
 
 
 async def test_readings_of_the_new_primary_reach_the_ramp_and_who_looks_at_it(cluster: LocalCluster) -> None:
-    await order(cluster, "/policy", {"ramp_start_percent": 1, "ramp_window_s": 600})
+    await send_request(cluster, "/policy", {"ramp_start_percent": 1, "ramp_window_s": 600})
     clients = [asyncio.create_task(work(cluster.write_dsn)) for _ in range(CLIENTS)]
     try:
-        await until_told(cluster, lambda now: now["usual"] >= CLIENTS - 2)
+        await until_told(cluster, lambda now: now["baseline"] >= CLIENTS - 2)
         await cluster.switch_over(None)
         await until_told(cluster, lambda now: now["ramp"] is not None)
-        await order(cluster, "/ramp", {"order": "hold"})
+        await send_request(cluster, "/ramp", {"order": "hold"})
         now = await until_told(cluster, lambda now: None not in now["ramp"]["server"].values())
         load = now["ramp"]["server"]
-        assert load["standbys_ms"] >= 0
+        assert load["sync_wait_ms"] >= 0
         assert 0 <= load["io_wait_percent"] <= 100
         assert 0 <= load["cache_miss_percent"] <= 100
         shown = await asyncio.to_thread(holdfast, "ramp", "show", "--dir", cluster.layout.root)
         assert "the primary says: commits wait" in shown.stdout
-        await order(cluster, "/ramp", {"order": "end"})
+        await send_request(cluster, "/ramp", {"order": "end"})
     finally:
         for client in clients:
             client.cancel()
         await asyncio.gather(*clients, return_exceptions=True)
-        await order(cluster, "/policy", {"ramp_start_percent": None, "ramp_window_s": None})
+        await send_request(cluster, "/policy", {"ramp_start_percent": None, "ramp_window_s": None})

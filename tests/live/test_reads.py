@@ -39,7 +39,7 @@ async def test_without_the_store_and_the_primarys_agent_reads_wait(cluster: Loca
             async with asyncio.timeout(WHOLE_S):
                 while True:
                     reading = asyncio.ensure_future(connection.execute("SELECT 1"))
-                    done, _ = await asyncio.wait((reading,), timeout=TIMES.freshness_ms / 1000)
+                    done, _ = await asyncio.wait((reading,), timeout=TIMES.read_lease_ms / 1000)
                     if not done:
                         break
         async with asyncio.timeout(WHOLE_S):

@@ -13,7 +13,7 @@ import psycopg
 import pytest
 
 from holdfast.local.cluster import LocalCluster
-from holdfast.model.keys import Keys
+from holdfast.model.keys import DcsKeys
 from tests.cli.running import holdfast
 from tests.live.conftest import WHOLE_S, another, connect, the_leader, the_register, until_whole
 from tests.live.test_failover import wait_until_epoch_serves
@@ -24,7 +24,7 @@ pytestmark = [pytest.mark.live, pytest.mark.timeout(600)]
 
 async def wait_until_alarmed(cluster: LocalCluster) -> None:
     async with asyncio.timeout(WHOLE_S):
-        while not all(r is not None and r.alarm for r in (await cluster.reports()).values()):  # noqa: ASYNC110
+        while not all(r is not None and r.alarm for r in (await cluster.fetch_reports()).values()):  # noqa: ASYNC110
             await asyncio.sleep(0.05)  # agents are asked over HTTP: there is nothing to await
 
 
@@ -55,11 +55,11 @@ async def test_a_register_that_was_deleted_under_load_is_rebuilt_and_nothing_is_
         async with asyncio.timeout(WHOLE_S):
             while len(acknowledged) < 50:  # noqa: ASYNC110
                 await asyncio.sleep(0.01)
-        await cluster.store().delete(Keys(cluster.name).register)
+        await cluster.dcs().delete(DcsKeys(cluster.name).cluster_state)
         await wait_until_alarmed(cluster)
         foretold = await recovered(cluster, "--dry-run")
         assert (foretold["done"], foretold["epoch"]) == (False, before.epoch + 1)
-        assert await cluster.register() is None
+        assert await cluster.read_cluster_state() is None
         done = await recovered(cluster, "--yes")
         assert done["done"] is True
         assert (await the_register(cluster)).epoch > before.epoch
@@ -79,7 +79,7 @@ async def test_a_register_that_was_deleted_under_load_is_rebuilt_and_nothing_is_
 
 
 async def test_an_older_register_raises_alarms_and_is_replaced(cluster: LocalCluster) -> None:
-    keys, old = Keys(cluster.name), await the_register(cluster)
+    keys, old = DcsKeys(cluster.name), await the_register(cluster)
     leader = await the_leader(cluster)
     await cluster.kill_postgres(leader)
     await wait_until_epoch_serves(cluster, old.epoch + 1)
@@ -90,7 +90,7 @@ async def test_an_older_register_raises_alarms_and_is_replaced(cluster: LocalClu
     assert f"the register of epoch {now.epoch} is in force: nothing to do" in refused.stderr
     async with await connect(cluster.write_dsn) as connection:
         await connection.execute("CREATE TABLE IF NOT EXISTS after_backup AS SELECT 1 AS id")
-    await cluster.store().put(keys.register, old.to_json())
+    await cluster.dcs().put(keys.cluster_state, old.to_json())
     await wait_until_alarmed(cluster)
     assert (await recovered(cluster, "--yes"))["epoch"] == now.epoch + 1
     await until_whole(cluster)
@@ -102,7 +102,7 @@ async def test_an_older_register_raises_alarms_and_is_replaced(cluster: LocalClu
 async def test_a_missing_agent_is_named_before_anything_is_written(cluster: LocalCluster) -> None:
     register = await the_register(cluster)
     absent = another(cluster, await the_leader(cluster))
-    await cluster.store().delete(Keys(cluster.name).register)
+    await cluster.dcs().delete(DcsKeys(cluster.name).cluster_state)
     await wait_until_alarmed(cluster)
     async with cluster_without(cluster, absent):
         refused = await asyncio.to_thread(holdfast, "recover", "--dir", cluster.layout.root, "--yes")
@@ -120,9 +120,9 @@ async def test_a_missing_agent_is_named_before_anything_is_written(cluster: Loca
 @contextlib.asynccontextmanager
 async def cluster_without(cluster: LocalCluster, node: str) -> AsyncIterator[None]:
     """While one agent stands still; then it is killed and started again."""
-    agent = cluster.state().processes[node].process
+    agent = cluster.read_supervisor_state().processes[node].process
     assert agent is not None
-    agent.send(signal.SIGSTOP)
+    agent.send_signal(signal.SIGSTOP)
     try:
         yield
     finally:

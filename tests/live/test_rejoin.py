@@ -13,7 +13,7 @@ import pytest
 
 from holdfast.local.cluster import LocalCluster
 from holdfast.model.event import Event
-from holdfast.postgres.config import REPLICATION_ROLE, slot_of
+from holdfast.postgres.config import REPLICATION_ROLE, get_slot_name
 from holdfast.postgres.files import remove_durably
 from tests.installations import version_id
 from tests.live.conftest import WHOLE_S, children_named, connect, noted_by_all, the_leader, until_whole
@@ -63,8 +63,8 @@ async def test_a_node_whose_rewind_fails_is_cloned(ordered: LocalCluster) -> Non
     old, epoch = await lose_primary(ordered, spoil=True)
     await until_whole(ordered)
     kinds = await kinds_of(ordered, old, epoch, "clone.done")
-    kinds = kinds[kinds.index("rewind.begun") :]
-    assert kinds.index("rewind.failed") < kinds.index("clone.begun") < kinds.index("clone.done")
+    kinds = kinds[kinds.index("rewind.started") :]
+    assert kinds.index("rewind.failed") < kinds.index("clone.started") < kinds.index("clone.done")
     assert "rewind.done" not in kinds
     assert (ordered.layout.data_dir(old) / "pg_ident.conf").is_file()
     async with await connect(ordered.superuser_dsn(old, "app")) as connection:
@@ -76,7 +76,7 @@ async def test_a_node_whose_rewind_fails_is_cloned(ordered: LocalCluster) -> Non
 @contextlib.asynccontextmanager
 async def kept_from_streaming(cluster: LocalCluster, node: str, leader: str, place: Path) -> AsyncIterator[None]:
     """Somebody else holds the slot through which it would stream, and speaks every second, so that nobody ends it."""
-    ports, slot = cluster.file.ports.nodes, slot_of(node)
+    ports, slot = cluster.file.ports.nodes, get_slot_name(node)
     command = [
         str(Path(cluster.file.postgresql.path) / "pg_receivewal"), "-D", str(place), "-S", slot, "--status-interval=1",
         "-h", cluster.file.address(leader), "-p", str(ports[leader].postgres), "-U", REPLICATION_ROLE, "--no-password",
@@ -117,7 +117,7 @@ async def begin_here(connection: psycopg.AsyncConnection[tuple[object, ...]], pl
 async def test_a_rewound_node_that_does_not_stream_in_time_is_cloned(ordered: LocalCluster, tmp_path: Path) -> None:
     old, epoch = await lose_primary(ordered, spoil=False)
     async with kept_from_streaming(ordered, old, await the_leader(ordered), tmp_path):
-        kinds = await kinds_of(ordered, old, epoch, "clone.begun")
-    assert kinds.index("rewind.done") < kinds.index("clone.begun")
+        kinds = await kinds_of(ordered, old, epoch, "clone.started")
+    assert kinds.index("rewind.done") < kinds.index("clone.started")
     await until_whole(ordered)
     assert "clone.done" in await kinds_of(ordered, old, epoch, "clone.done")

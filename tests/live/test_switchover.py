@@ -10,7 +10,12 @@ from datetime import UTC, datetime, timedelta
 import pytest
 
 from holdfast.local.cluster import LocalCluster
-from holdfast.local.switchover import cancel, plan, planned, rehearse
+from holdfast.local.switchover import (
+    cancel_switchover,
+    dry_run_switchover,
+    read_scheduled_switchover,
+    schedule_switchover,
+)
 from holdfast.model.errors import HoldfastError
 from holdfast.model.event import Event
 from tests.cli.running import holdfast
@@ -33,10 +38,10 @@ async def test_a_rehearsal_changes_nothing(cluster: LocalCluster) -> None:
     before = await the_register(cluster)
     leader = await the_leader(cluster)
     target = another(cluster, leader)
-    lines = await rehearse(cluster, target)
+    lines = await dry_run_switchover(cluster, target)
     assert any(f"{leader} stops in good order while {target} still streams" in line for line in lines)
     with pytest.raises(HoldfastError, match=f"{leader} is the primary already"):
-        await rehearse(cluster, leader)
+        await dry_run_switchover(cluster, leader)
     done = await asyncio.to_thread(holdfast, "switchover", "--dir", cluster.layout.root, "--to", target, "--dry-run")
     lag = re.compile(r"\d+ bytes behind")  # of another moment
     assert [lag.sub("", line) for line in done.stdout.splitlines()] == [lag.sub("", line) for line in lines]
@@ -46,29 +51,29 @@ async def test_a_rehearsal_changes_nothing(cluster: LocalCluster) -> None:
 async def test_a_planned_one_is_shown_can_be_dropped_and_is_done_in_time(cluster: LocalCluster) -> None:
     leader = await the_leader(cluster)
     target = another(cluster, leader)
-    await plan(cluster, target, datetime.now(UTC) + timedelta(hours=3))
+    await schedule_switchover(cluster, target, datetime.now(UTC) + timedelta(hours=3))
     shown = await asyncio.to_thread(holdfast, "status", "--dir", cluster.layout.root)
     assert f"switchover to {target} at " in shown.stdout
-    await cancel(cluster)
-    assert await planned(cluster) is None
+    await cancel_switchover(cluster)
+    assert await read_scheduled_switchover(cluster) is None
     with pytest.raises(HoldfastError, match="no switchover is planned"):
-        await cancel(cluster)
+        await cancel_switchover(cluster)
     soon = datetime.now(UTC) + timedelta(seconds=2)
-    await plan(cluster, target, soon)
+    await schedule_switchover(cluster, target, soon)
     async with asyncio.timeout(WHOLE_S), contextlib.aclosing(watch_register(cluster)) as registers:
         async for register in registers:
             if register.leader is not None and register.leader.node == target:
                 break
-    begun = await noted(cluster, "handover.begun", soon.timestamp() * 1000)
+    begun = await noted(cluster, "switchover.started", soon.timestamp() * 1000)
     assert begun.detail["target"] == target
-    assert await planned(cluster) is None
+    assert await read_scheduled_switchover(cluster) is None
 
 
 async def test_a_planned_one_whose_target_is_not_fit_then_is_not_done(cluster: LocalCluster) -> None:
     before = await the_register(cluster)
     soon = datetime.now(UTC) + timedelta(seconds=1)
-    await plan(cluster, await the_leader(cluster), soon)
-    refused = await noted(cluster, "handover.refused", soon.timestamp() * 1000)
+    await schedule_switchover(cluster, await the_leader(cluster), soon)
+    refused = await noted(cluster, "switchover.refused", soon.timestamp() * 1000)
     assert "is the primary already" in str(refused.detail["reason"])
     assert (await the_register(cluster)).leader == before.leader
 
@@ -99,5 +104,5 @@ async def test_a_target_that_does_not_get_the_last_record_leaves_the_leader_lead
                 await cluster.switch_over(target)
         await connection.execute("INSERT INTO gone_on VALUES (2)")
     after = await the_register(cluster)
-    assert (after.epoch, after.leader, after.handover) == (before.epoch, before.leader, None)
+    assert (after.epoch, after.leader, after.switchover_target) == (before.epoch, before.leader, None)
     await until_whole(cluster)

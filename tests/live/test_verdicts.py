@@ -15,17 +15,17 @@ import psutil
 import psycopg
 import pytest
 
-from holdfast.core.symptoms import Sign, signs_of
+from holdfast.core.symptoms import SymptomKind, parse_symptoms
 from holdfast.local.cluster import LocalCluster
-from holdfast.local.incidents import read_record
-from holdfast.local.layout import remove
-from holdfast.local.machine import server_user, temporary_root
-from holdfast.local.orders import order
-from holdfast.local.processes import postmaster_of
+from holdfast.local.incidents import read_incident_log
+from holdfast.local.layout import remove_cluster
+from holdfast.local.machine import find_server_user, make_temporary_root
+from holdfast.local.orders import send_request
+from holdfast.local.processes import find_postmaster
 from holdfast.local.status import read_status
 from holdfast.model.event import Event
 from holdfast.model.policy import DEFAULT_POLICY
-from holdfast.model.report import VerdictKind
+from holdfast.model.report import HealthState
 from holdfast.postgres.installation import Installation
 from tests.live.conftest import (
     WHOLE_S,
@@ -48,7 +48,7 @@ ROOM_LEFT_BYTES = 16 * 1024 * 1024
 
 
 def postmaster(cluster: LocalCluster, node: str) -> psutil.Process:
-    found = postmaster_of(cluster.layout.data_dir(node))
+    found = find_postmaster(cluster.layout.data_dir(node))
     assert found is not None
     return psutil.Process(found.pid)
 
@@ -78,12 +78,12 @@ async def wait_until_led_by_another(cluster: LocalCluster, than: str) -> str:
     raise AssertionError("the watch ended")
 
 
-async def wait_until_held(cluster: LocalCluster, kind: VerdictKind, voters: int) -> None:
+async def wait_until_held(cluster: LocalCluster, kind: HealthState, voters: int) -> None:
     """Until so many agents hold this verdict."""
     async with asyncio.timeout(WHOLE_S):
         while True:
-            reports = [r for r in (await cluster.reports()).values() if r is not None]
-            if sum(r.verdict is not None and r.verdict.kind is kind for r in reports) >= voters:
+            reports = [r for r in (await cluster.fetch_reports()).values() if r is not None]
+            if sum(r.health_status is not None and r.health_status.state is kind for r in reports) >= voters:
                 return
             await asyncio.sleep(0.05)  # agents are asked over HTTP: there is nothing to await
 
@@ -92,7 +92,7 @@ async def two_against(cluster: LocalCluster, epoch: int, rule: str) -> list[Even
     """What at least two voters noted by this rule since the epoch."""
 
     def against(events: tuple[Event, ...]) -> list[Event]:
-        return [e for e in events if e.kind == "verdict.changed" and e.epoch >= epoch and e.rule == rule]
+        return [e for e in events if e.kind == "health_status.changed" and e.epoch >= epoch and e.rule == rule]
 
     return against(await noted_by_all(cluster, lambda events: len({e.source for e in against(events)}) >= 2))
 
@@ -104,14 +104,14 @@ async def test_a_frozen_postmaster_is_hung_although_its_sessions_live(cluster: L
         with frozen(postmaster(cluster, leader)):
             await held.execute("SELECT 1")
             await wait_until_led_by_another(cluster, leader)
-    against = await two_against(cluster, epoch, "verdict.no-session")
-    assert all(e.detail["verdict"] == VerdictKind.HUNG.value for e in against)
+    against = await two_against(cluster, epoch, "health.no-connection")
+    assert all(e.detail["verdict"] == HealthState.HUNG.value for e in against)
     sources = {r["source"] for r in against[0].detail["readings"]}  # type: ignore[union-attr, index, call-overload]
     assert {"agent", "fresh session", "held session", "local commit", "replication"} <= sources
 
 
 def signs(event: Event) -> dict[str, str]:
-    return dict(signs_of(event.detail.get("symptoms"))) if event.kind == "primary.troubled" else {}
+    return dict(parse_symptoms(event.detail.get("symptoms"))) if event.kind == "primary.symptoms_detected" else {}
 
 
 async def test_what_a_primary_in_trouble_shows_is_in_the_report_though_it_lets_nobody_in(cluster: LocalCluster) -> None:
@@ -135,9 +135,11 @@ async def test_what_a_primary_in_trouble_shows_is_in_the_report_though_it_lets_n
     finally:
         for each in (held, *others):
             await each.close()
-    await noted_by_all(cluster, lambda found: any(Sign.LOCKS.value in signs(e) for e in found if e.epoch >= epoch))
-    incident = (await read_record(cluster)).incidents[-1]
-    causes = {cause.what: cause.evidence for cause in incident.causes}
+    await noted_by_all(
+        cluster, lambda found: any(SymptomKind.LOCKS.value in signs(e) for e in found if e.epoch >= epoch)
+    )
+    incident = (await read_incident_log(cluster)).incidents[-1]
+    causes = {cause.description: cause.evidence for cause in incident.causes}
     (said,) = causes["sessions waited for each other's locks"]
     assert said.startswith(f"{leader}, ")
     assert "2 sessions waited behind session " in said
@@ -152,15 +154,15 @@ async def test_standbys_that_confirm_nothing_are_at_fault_and_nobody_fails_over(
         await connection.execute("CREATE TABLE IF NOT EXISTS waited (id int)")
         with frozen(*(walreceiver(cluster, n) for n in standbys)):
             writing = asyncio.ensure_future(connection.execute("INSERT INTO waited VALUES (1)"))
-            await wait_until_held(cluster, VerdictKind.STANDBYS_AT_FAULT, 3)
+            await wait_until_held(cluster, HealthState.REPLICATION_STALLED, 3)
             assert not writing.done()
-            troubles = (await read_status(cluster)).troubles
+            troubles = (await read_status(cluster)).problems
             assert any(t.startswith(f"ALARM {leader}: standbys at fault: ") for t in troubles)
             register = await the_register(cluster)
             assert (register.epoch, register.leader) == (before.epoch, before.leader)
         async with asyncio.timeout(WHOLE_S):
             await writing
-    await wait_until_held(cluster, VerdictKind.HEALTHY, 3)
+    await wait_until_held(cluster, HealthState.HEALTHY, 3)
     assert (await the_register(cluster)).epoch == before.epoch
 
 
@@ -168,9 +170,11 @@ async def test_a_full_disk_that_all_share_is_an_alarm_and_no_failover(cluster: L
     """Every node of this cluster is on one file system; here it counts as full whatever is left."""
     before, leader = await the_register(cluster), await the_leader(cluster)
     async with reconfigured(cluster, f"[thresholds]\ndisk_full_bytes = {10**18}"):
-        await wait_until_held(cluster, VerdictKind.DISK_FULL, 3)
-        assert not any(r.verdict.calls_for_failover for r in (await cluster.reports()).values() if r and r.verdict)
-        troubles = (await read_status(cluster)).troubles
+        await wait_until_held(cluster, HealthState.DISK_FULL, 3)
+        assert not any(
+            r.health_status.requires_failover for r in (await cluster.fetch_reports()).values() if r and r.health_status
+        )
+        troubles = (await read_status(cluster)).problems
         assert any(t.startswith(f"ALARM {leader}: disk full: ") for t in troubles)
         assert (await the_register(cluster)).epoch == before.epoch
 
@@ -203,7 +207,7 @@ def sick_directory(installation: Installation) -> Iterator[Path]:
     if not installation.bin_dir.is_relative_to("/usr/lib"):
         pytest.skip("one PostgreSQL is enough for what its disk does")
     next_window()
-    cluster = LocalCluster.create(temporary_root(3, server_user()), nodes=3, temporary=True)
+    cluster = LocalCluster.create(make_temporary_root(3, find_server_user()), nodes=3, temporary=True)
     disk = cluster.layout.node("n1")
     extra = cluster.layout.root / "programs"
     extra.mkdir()
@@ -231,7 +235,7 @@ def sick_directory(installation: Installation) -> Iterator[Path]:
         asyncio.run(cluster.stop())
         if mounted:
             subprocess.run(["umount", disk], check=True)
-        remove(cluster.layout)
+        remove_cluster(cluster.layout)
 
 
 def _use_programs(cluster: LocalCluster, programs: Path) -> None:
@@ -268,13 +272,15 @@ async def lets_go_when_its_disk_stalls(sick: LocalCluster, meanwhile: Callable[[
             try:
                 await wait_until_led_by_another(sick, "n1")
             except TimeoutError:
-                raise AssertionError(f"nobody takes over: {await sick.reports()}, {await sick.events()}") from None
+                raise AssertionError(
+                    f"nobody takes over: {await sick.fetch_reports()}, {await sick.events()}"
+                ) from None
             done, _ = await asyncio.wait((writing,), timeout=WHOLE_S)
-            assert done, f"the old primary lives on: {await sick.reports()}, {await sick.events()}"
+            assert done, f"the old primary lives on: {await sick.fetch_reports()}, {await sick.events()}"
             assert isinstance(writing.exception(), psycopg.Error)
         finally:
             stall.unlink()  # before the session is closed, which waits for its statement
-    await two_against(sick, epoch, "verdict.storage-stall")
+    await two_against(sick, epoch, "health.storage-stall")
     await until_whole(sick)
 
 
@@ -289,16 +295,16 @@ async def test_a_leader_whose_disk_stalls_while_it_changes_its_quorum_lets_go(si
     """Its agent waits for a row to be committed then, which must not keep it from ending its server."""
 
     async def confirmed_by(k: int, **policy: object) -> None:
-        await order(sick, "/policy", policy)
+        await send_request(sick, "/policy", policy)
         async with asyncio.timeout(WHOLE_S), contextlib.aclosing(watch_register(sick)) as registers:
             async for register in registers:
-                if register.committed.quorum.k == k:
+                if register.committed.quorum.num_sync == k:
                     return
 
-    await confirmed_by(2, durability="degrading", confirmations=2)
+    await confirmed_by(2, durability="degrading", synchronous_node_count=2)
     await until_whole(sick)
-    await lets_go_when_its_disk_stalls(sick, lambda: confirmed_by(1, confirmations=None))
-    await order(sick, "/policy", {"durability": DEFAULT_POLICY.durability.value})
+    await lets_go_when_its_disk_stalls(sick, lambda: confirmed_by(1, synchronous_node_count=None))
+    await send_request(sick, "/policy", {"durability": DEFAULT_POLICY.durability.value})
 
 
 async def test_a_full_disk_of_its_own_is_left_for_one_with_room(sick: LocalCluster) -> None:
@@ -312,5 +318,5 @@ async def test_a_full_disk_of_its_own_is_left_for_one_with_room(sick: LocalClust
         await wait_until_led_by_another(sick, "n1")
     finally:
         ballast.unlink()
-    await two_against(sick, epoch, "verdict.disk-full")
+    await two_against(sick, epoch, "health.disk-full")
     await until_whole(sick)

@@ -10,7 +10,7 @@ import psycopg
 import pytest
 
 from holdfast.local.cluster import LocalCluster
-from holdfast.local.orders import order
+from holdfast.local.orders import send_request
 from holdfast.local.status import read_status
 from holdfast.local.switchover import switch_over
 from holdfast.model.event import Event
@@ -70,7 +70,7 @@ async def cache_of(cluster: LocalCluster, node: str) -> CacheReport:
     """What a standby's agent says of its cache, once it has compared it with the primary's."""
     async with asyncio.timeout(WHOLE_S):
         while True:
-            report = (await cluster.reports())[node]
+            report = (await cluster.fetch_reports())[node]
             if report is not None and report.cache is not None and report.cache.hot_blocks > BLOCKS:
                 return report.cache
             await asyncio.sleep(0.05)
@@ -84,21 +84,23 @@ async def test_a_new_primary_has_what_was_hot_before_it_led(cluster: LocalCluste
         f"CREATE TABLE used AS SELECT i, repeat('x', 1000) AS filler FROM generate_series(1, {BLOCKS * 7}) AS i",
         *["SELECT count(*) FROM used"] * 3,
     )  # fmt: skip
-    await order(cluster, "/policy", {"warm_up_mib_per_s": 1})
+    await send_request(cluster, "/policy", {"prewarm_mib_per_s": 1})
     (cold,) = of_kind("cache.cold", await noted_by_all(cluster, lambda events: of_kind("cache.cold", events)))
     assert "CREATE EXTENSION pg_buffercache" in str(cold.detail["reason"])
-    assert cold.detail["reason"] in [w for n in (await read_status(cluster)).nodes if n.cache for w in n.cache.missing]
+    assert cold.detail["reason"] in [
+        w for n in (await read_status(cluster)).nodes if n.cache for w in n.cache.missing_extensions
+    ]
 
-    await order(cluster, "/policy", {"warm_up_mib_per_s": 0})
+    await send_request(cluster, "/policy", {"prewarm_mib_per_s": 0})
     await execute(cluster, old, "CREATE EXTENSION pg_buffercache", database="postgres")
     await execute(cluster, old, "CREATE EXTENSION pg_buffercache", "CREATE EXTENSION pg_prewarm")
     await make_cold(cluster, new)
     assert await execute(cluster, new, CACHED) == 0
-    await order(cluster, "/policy", {"warm_up_mib_per_s": 1})
+    await send_request(cluster, "/policy", {"prewarm_mib_per_s": 1})
     before = await cache_of(cluster, new)
     assert before.missing_blocks >= BLOCKS
     await switch_over(cluster, new)
-    await order(cluster, "/policy", {"warm_up_mib_per_s": 1000})
+    await send_request(cluster, "/policy", {"prewarm_mib_per_s": 1000})
     (warmed,) = of_kind("cache.warmed", await noted_by_all(cluster, lambda events: of_kind("cache.warmed", events)))
     assert await the_leader(cluster) == new
     hot, warm, read = (int(str(warmed.detail[name])) for name in ("hot_blocks", "warm_blocks", "read_blocks"))

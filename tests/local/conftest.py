@@ -11,10 +11,10 @@ from pathlib import Path
 
 import pytest
 
-from holdfast.local.processes import Process, descendants_of
+from holdfast.local.processes import ProcessHandle, find_descendants
 
 
-def processes_below(directory: Path) -> list[Process]:
+def processes_below(directory: Path) -> list[ProcessHandle]:
     """Processes whose command line names the directory, with their descendants."""
     found = []
     for entry in os.listdir("/proc"):
@@ -25,7 +25,7 @@ def processes_below(directory: Path) -> list[Process]:
                 continue
             if os.fsencode(directory) in words:
                 found.append(int(entry))
-    return [p for p in map(Process.of, {*found, *descendants_of(*found)}) if p is not None]
+    return [p for p in map(ProcessHandle.from_pid, {*found, *find_descendants(*found)}) if p is not None]
 
 
 @pytest.fixture
@@ -37,6 +37,6 @@ def place() -> Iterator[Path]:
         yield directory
     finally:
         for process in processes_below(directory):
-            process.send(signal.SIGKILL)
+            process.send_signal(signal.SIGKILL)
             process.wait(10)
         shutil.rmtree(directory, ignore_errors=True)

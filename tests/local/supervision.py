@@ -8,8 +8,8 @@ import time
 from collections.abc import Callable
 from pathlib import Path
 
-from holdfast.local.plan import Plan, ProcessSpec, RunFiles, SupervisorState
-from holdfast.local.processes import Process
+from holdfast.local.plan import ProcessSpec, RunFiles, SupervisorPlan, SupervisorState
+from holdfast.local.processes import ProcessHandle
 
 DEADLINE_S = 60
 
@@ -58,7 +58,7 @@ class Supervised:
         (self.root / "run").mkdir(parents=True, exist_ok=True)
         self.files = RunFiles(self.root / "run")
         self.names = {spec.name for spec in specs}
-        plan = Plan(specs, restart_min_ms=10, restart_max_ms=50, postgres_stop_ms=10_000)
+        plan = SupervisorPlan(specs, restart_min_ms=10, restart_max_ms=50, postgres_stop_ms=10_000)
         self.files.plan.write_text(plan.to_json())
 
     def start(self, *options: str, ready: bool = True) -> subprocess.Popen[bytes]:
@@ -66,7 +66,7 @@ class Supervised:
         command = [sys.executable, "-m", "holdfast.cli", "supervise", str(self.root), *options]
         with self.files.log.open("ab") as log:
             process = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=log, stderr=log, start_new_session=True)
-        until(lambda: self.state().supervisor == Process.of(process.pid) and self.all_run(), "all run")
+        until(lambda: self.state().supervisor == ProcessHandle.from_pid(process.pid) and self.all_run(), "all run")
         if ready:
             until(
                 lambda: all("ready" in (self.place / f"{name}.log").read_text() for name in self.names), "all are ready"
@@ -80,7 +80,7 @@ class Supervised:
         processes = self.state().processes
         return processes.keys() == self.names and all(p.is_alive for p in processes.values())
 
-    def process(self, name: str) -> Process:
+    def process(self, name: str) -> ProcessHandle:
         process = self.state().processes[name].process
         assert process is not None
         return process

@@ -7,13 +7,13 @@ from typing import Any
 
 import pytest
 
-from holdfast.core.forecast import Standing
-from holdfast.core.health import Condition
+from holdfast.core.forecast import ClusterSnapshot
+from holdfast.core.health import HealthCondition
 from holdfast.local.status import is_healthy
 from holdfast.model.health import HealthFinding, Severity
 from holdfast.model.policy import DEFAULT_POLICY
-from holdfast.model.register import Configuration, Quorum
-from holdfast.model.report import ReplicaReport, VerdictKind
+from holdfast.model.register import LeaderConfiguration, Quorum
+from holdfast.model.report import HealthState, ReplicaReport
 from holdfast.model.server import ServerStatus
 from tests.core.builders import BOTH, N1, N2, N3, at, register, report, verdict
 
@@ -26,13 +26,13 @@ REPORTS = {
     "w1": replace(WITNESS, node="w1"),
     "w2": replace(WITNESS, node="w2"),
 }
-HEALTHY = Standing(replace(register(), voters=tuple(REPORTS), witnesses=("w1", "w2")), REPORTS, DEFAULT_POLICY)
+HEALTHY = ClusterSnapshot(replace(register(), voters=tuple(REPORTS), witnesses=("w1", "w2")), REPORTS, DEFAULT_POLICY)
 FAULTS: dict[str, dict[str, Any] | None] = {
-    "silent": None,
+    "unreachable": None,
     "alarm": {"alarm": "the cluster state cannot be read"},
-    "disconnected": {"store_connected": False},
-    "finding": {"findings": (Condition.HA_LOOP_STALLED.describe(),)},
-    "commits wait": {"verdict": verdict(VerdictKind.STANDBYS_AT_FAULT)},
+    "disconnected": {"dcs_connected": False},
+    "finding": {"findings": (HealthCondition.HA_LOOP_STALLED.describe(),)},
+    "commits wait": {"verdict": verdict(HealthState.REPLICATION_STALLED)},
 }
 
 
@@ -45,13 +45,15 @@ def test_fault_on_any_voter_makes_cluster_unhealthy(name: str, fault: str) -> No
 
 
 def test_warning_and_overload_leave_cluster_healthy() -> None:
-    busy = report(N2, findings=(HealthFinding("x", Severity.WARNING, "x"),), verdict=verdict(VerdictKind.OVERLOADED))
+    busy = report(
+        N2, findings=(HealthFinding("x", Severity.WARNING, "x"),), health_status=verdict(HealthState.OVERLOADED)
+    )
     assert is_healthy(replace(HEALTHY, reports={**REPORTS, "n2": busy}))
 
 
 def test_asynchronous_cluster_needs_a_candidate_but_tolerates_momentary_lag() -> None:
-    state = replace(HEALTHY.register, committed=Configuration(N1, 1, Quorum(BOTH.members, 0)))
-    policy = DEFAULT_POLICY.changed({"durability": "asynchronous"})
-    assert is_healthy(Standing(state, REPORTS, policy))
-    barred = policy.changed({"nodes": {name: {"promotable": False} for name in ("n2", "n3")}})
-    assert not is_healthy(Standing(state, REPORTS, barred))
+    state = replace(HEALTHY.register, committed=LeaderConfiguration(N1, 1, Quorum(BOTH.members, 0)))
+    policy = DEFAULT_POLICY.with_changes({"durability": "asynchronous"})
+    assert is_healthy(ClusterSnapshot(state, REPORTS, policy))
+    barred = policy.with_changes({"nodes": {name: {"promotable": False} for name in ("n2", "n3")}})
+    assert not is_healthy(ClusterSnapshot(state, REPORTS, barred))

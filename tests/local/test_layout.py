@@ -12,25 +12,25 @@ import pytest
 
 from holdfast.local import layout as rooms
 from holdfast.local import machine
-from holdfast.local.layout import ClusterFile, Layout, Program
-from holdfast.local.ports import free_ports, is_free, proxy_ports
-from holdfast.model.errors import ConfigurationError, EnvironmentFault
+from holdfast.local.layout import ClusterFile, ClusterLayout, ServerProgram
+from holdfast.local.ports import choose_proxy_ports, is_port_free, iter_free_ports
+from holdfast.model.errors import ConfigurationError, HostEnvironmentError
 
 
 def cluster_file(count: int = 3) -> ClusterFile:
-    names = rooms.node_names(count)
+    names = rooms.make_node_names(count)
     return ClusterFile(
         "main",
         names,
-        rooms.draw_ports(names, None, anywhere=True),
-        Program("17.10", "fetched", "/somewhere/bin"),
-        Program("3.5.1", "fetched", "/somewhere/etcd"),
-        os_user=machine.server_user(),
+        rooms.allocate_ports(names, None, any_port=True),
+        ServerProgram("17.10", "fetched", "/somewhere/bin"),
+        ServerProgram("3.5.1", "fetched", "/somewhere/etcd"),
+        os_user=machine.find_server_user(),
     )
 
 
-def made(root: Path) -> tuple[Layout, ClusterFile]:
-    layout = Layout.at(root)
+def made(root: Path) -> tuple[ClusterLayout, ClusterFile]:
+    layout = ClusterLayout.from_directory(root)
     return layout, rooms.make_directories(layout, cluster_file(), None)
 
 
@@ -52,26 +52,28 @@ def test_secrets_are_random_and_for_the_owner_alone(place: Path) -> None:
 
 
 def test_every_port_is_another_one() -> None:
-    ports = [port for _, port in cluster_file(9).ports.labelled()]
+    ports = [port for _, port in cluster_file(9).ports.iter_labelled()]
     assert len(ports) == len(set(ports)) == 5 + 2 * 9
 
 
 def test_a_directory_that_is_none(place: Path) -> None:
     with pytest.raises(ConfigurationError, match="holds no Holdfast cluster: create one with `holdfast up"):
-        Layout.at(place / "nothing").load()
+        ClusterLayout.from_directory(place / "nothing").load()
     (place / "file").write_text("x")
     with pytest.raises(ConfigurationError, match="holds no Holdfast cluster"):
-        Layout.at(place / "file").load()
+        ClusterLayout.from_directory(place / "file").load()
     with pytest.raises(ConfigurationError, match="is not a directory"):
-        rooms.check_new(Layout.at(place / "file"))
+        rooms.check_directory_unused(ClusterLayout.from_directory(place / "file"))
     with pytest.raises(ConfigurationError, match="is not empty and holds no Holdfast cluster"):
-        rooms.check_new(Layout.at(place))
+        rooms.check_directory_unused(ClusterLayout.from_directory(place))
 
 
 def test_a_newer_format_is_refused(place: Path) -> None:
     layout, file = made(place / "c")
-    layout.save(replace(file, format=rooms.FORMAT + 1))
-    with pytest.raises(ConfigurationError, match=f"has format {rooms.FORMAT + 1}, this version of Holdfast reads"):
+    layout.save(replace(file, format=rooms.FORMAT_VERSION + 1))
+    with pytest.raises(
+        ConfigurationError, match=f"has format {rooms.FORMAT_VERSION + 1}, this version of Holdfast reads"
+    ):
         layout.load()
 
 
@@ -140,18 +142,18 @@ def test_an_unknown_entry_is_refused(place: Path) -> None:
 )
 def test_numbers_of_nodes_that_make_no_cluster(count: int, words: str) -> None:
     with pytest.raises(ConfigurationError, match=words):
-        rooms.node_names(count)
+        rooms.make_node_names(count)
 
 
-def fail_half_way(layout: Layout) -> None:
-    with rooms.claimed(layout):
+def fail_half_way(layout: ClusterLayout) -> None:
+    with rooms.claim_directory(layout):
         rooms.make_directories(layout, cluster_file(), None)
         raise RuntimeError
 
 
 def test_two_who_make_the_same_directory_do_not_harm_each_other(place: Path) -> None:
-    layout = Layout.at(place / "c")
-    with rooms.claimed(layout):
+    layout = ClusterLayout.from_directory(place / "c")
+    with rooms.claim_directory(layout):
         rooms.make_directories(layout, cluster_file(), None)
         with pytest.raises(ConfigurationError, match="another `holdfast up` is making a cluster there"):
             fail_half_way(layout)
@@ -159,14 +161,14 @@ def test_two_who_make_the_same_directory_do_not_harm_each_other(place: Path) -> 
 
 
 def test_a_failure_leaves_nothing(place: Path) -> None:
-    layout = Layout.at(place / "c")
+    layout = ClusterLayout.from_directory(place / "c")
     with pytest.raises(RuntimeError):
         fail_half_way(layout)
     assert not layout.root.exists()
 
 
 def test_a_failure_leaves_the_empty_directory_that_was_there(place: Path) -> None:
-    layout = Layout.at(place)
+    layout = ClusterLayout.from_directory(place)
     with pytest.raises(RuntimeError):
         fail_half_way(layout)
     assert list(place.iterdir()) == []
@@ -178,10 +180,10 @@ def test_sockets_go_to_a_short_place_when_their_path_would_be_too_long(place: Pa
     try:
         assert directory.is_dir()
         assert len(str(directory / ".s.PGSQL.65535")) <= 107
-        rooms.remove(layout)
+        rooms.remove_cluster(layout)
         assert not directory.parent.exists()
     finally:
-        rooms.remove(layout)
+        rooms.remove_cluster(layout)
     layout, file = made(place / "short")
     assert layout.socket_dir(file, "n1") == layout.root / "n1" / "socket"
 
@@ -197,68 +199,72 @@ def test_the_short_place_is_made_again_after_a_reboot_emptied_it(place: Path) ->
         assert layout.socket_dir(again, "n2").is_dir()
     finally:
         layout.save(again)
-        rooms.remove(layout)
+        rooms.remove_cluster(layout)
 
 
 def test_a_wished_port_that_is_taken_is_refused() -> None:
     with socket.create_server(("127.0.0.1", 0)) as server:
         port = server.getsockname()[1]
-        assert not is_free(port)
-        with pytest.raises(EnvironmentFault, match=f"--port {port}: the port is in use"):
-            rooms.draw_ports(("n1", "n2", "n3"), port)
+        assert not is_port_free(port)
+        with pytest.raises(HostEnvironmentError, match=f"--port {port}: the port is in use"):
+            rooms.allocate_ports(("n1", "n2", "n3"), port)
 
 
 def test_the_port_for_reads_follows_the_one_for_writes_if_it_can() -> None:
-    spare = free_ports(seed=1)
-    port = next(p for p in free_ports(seed=2) if is_free(p + 1))
-    assert proxy_ports(port, spare) == (port, port + 1)
+    spare = iter_free_ports(seed=1)
+    port = next(p for p in iter_free_ports(seed=2) if is_port_free(p + 1))
+    assert choose_proxy_ports(port, spare) == (port, port + 1)
     with socket.create_server(("127.0.0.1", port + 1)):
-        write, read = proxy_ports(port, spare)
+        write, read = choose_proxy_ports(port, spare)
         assert write == port
         assert read != port + 1
 
 
 def test_ports_are_drawn_by_seed_and_never_twice() -> None:
-    first = free_ports(seed=3)
+    first = iter_free_ports(seed=3)
     drawn = [next(first) for _ in range(20)]
     assert len(set(drawn)) == 20
-    assert set(drawn).isdisjoint([port for port, _ in zip(free_ports(seed=3, taken=drawn), range(20), strict=False)])
+    assert set(drawn).isdisjoint(
+        [port for port, _ in zip(iter_free_ports(seed=3, taken=drawn), range(20), strict=False)]
+    )
 
 
 def test_a_port_that_somebody_else_took_meanwhile(place: Path) -> None:
     layout, file = made(place / "c")
     with (
         socket.create_server(("127.0.0.1", file.ports.nodes["n2"].postgres)),
-        pytest.raises(EnvironmentFault, match=r"\(ports\.nodes\.n2\.postgres in .*cluster\.json\) is in use"),
+        pytest.raises(HostEnvironmentError, match=r"\(ports\.nodes\.n2\.postgres in .*cluster\.json\) is in use"),
     ):
         machine.check_ports(layout, file)
 
 
 def test_a_place_without_space_or_right_is_refused(place: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    machine.check_place(place / "a" / "b", 3, None)
+    machine.check_directory(place / "a" / "b", 3, None)
     monkeypatch.setattr(machine, "SPACE_PER_NODE_BYTES", 2**60)
-    with pytest.raises(EnvironmentFault, match="MB are free there, 3 nodes need"):
-        machine.check_place(place, 3, None)
+    with pytest.raises(HostEnvironmentError, match="MB are free there, 3 nodes need"):
+        machine.check_directory(place, 3, None)
 
 
 @pytest.mark.skipif("os.geteuid() != 0", reason="only root runs its servers as another user")
 def test_a_place_that_the_servers_user_cannot_enter_is_refused(place: Path) -> None:
-    os_user = machine.server_user()
-    machine.check_place(place / "a", 3, os_user)
+    os_user = machine.find_server_user()
+    machine.check_directory(place / "a", 3, os_user)
     closed = place / "closed"
     closed.mkdir(mode=0o700)
-    with pytest.raises(EnvironmentFault, match=r"cannot enter .*closed: choose a directory that everybody can enter"):
-        machine.check_place(closed / "a", 3, os_user)
+    with pytest.raises(
+        HostEnvironmentError, match=r"cannot enter .*closed: choose a directory that everybody can enter"
+    ):
+        machine.check_directory(closed / "a", 3, os_user)
 
 
 def test_a_temporary_place_passes_by_one_that_cannot_be_entered(place: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     import tempfile
 
-    os_user = machine.server_user()
+    os_user = machine.find_server_user()
     closed = place / "closed"
     closed.mkdir(mode=0o700 if os_user else 0o000)
     monkeypatch.setattr(tempfile, "tempdir", str(closed))
-    root = machine.temporary_root(3, os_user)
+    root = machine.make_temporary_root(3, os_user)
     try:
         assert not root.is_relative_to(closed)
     finally:
@@ -266,11 +272,11 @@ def test_a_temporary_place_passes_by_one_that_cannot_be_entered(place: Path, mon
 
 
 def test_ports_come_from_the_range_that_was_asked_for(monkeypatch: pytest.MonkeyPatch) -> None:
-    first = next(p for p in free_ports(seed=4) if is_free(p + 1))
+    first = next(p for p in iter_free_ports(seed=4) if is_port_free(p + 1))
     monkeypatch.setenv("HOLDFAST_PORTS", f"{first}-{first + 1}")
-    spare = free_ports(seed=5)
-    assert set(proxy_ports(None, spare)) == {first, first + 1}
-    with pytest.raises(EnvironmentFault, match=r"not enough free ports between \d+ and \d+: .*HOLDFAST_PORTS"):
+    spare = iter_free_ports(seed=5)
+    assert set(choose_proxy_ports(None, spare)) == {first, first + 1}
+    with pytest.raises(HostEnvironmentError, match=r"not enough free ports between \d+ and \d+: .*HOLDFAST_PORTS"):
         next(spare)
 
 
@@ -278,4 +284,4 @@ def test_ports_come_from_the_range_that_was_asked_for(monkeypatch: pytest.Monkey
 def test_a_range_of_ports_that_is_none_is_refused(monkeypatch: pytest.MonkeyPatch, asked: str) -> None:
     monkeypatch.setenv("HOLDFAST_PORTS", asked)
     with pytest.raises(ConfigurationError, match=f"HOLDFAST_PORTS={asked}: write it as FIRST-LAST"):
-        next(free_ports(seed=1))
+        next(iter_free_ports(seed=1))

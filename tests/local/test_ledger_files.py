@@ -8,7 +8,7 @@ import pytest
 
 from holdfast.local.match.files import FileLedger
 from holdfast.local.match.query import QueryLedger, is_dsn
-from holdfast.local.match.seen import Seen
+from holdfast.local.match.seen import SeenKeys
 from holdfast.model.errors import ConfigurationError
 
 Read = list[tuple[str, dict[str, str | None]]]
@@ -17,7 +17,7 @@ Read = list[tuple[str, dict[str, str | None]]]
 def read(path: Path, *, delimiter: str | None = None, null: str = "") -> Read:
     ledger = FileLedger(str(path), None, delimiter, null)
     shares: list[float | None] = []
-    found = [(e.position, dict(e.values)) for e in ledger.entries(["id"], ["amount"], shares.append)]
+    found = [(e.position, dict(e.values)) for e in ledger.read_entries(["id"], ["amount"], shares.append)]
     assert shares[-1] == 1.0
     return found
 
@@ -104,8 +104,8 @@ def test_a_password_on_the_command_line_is_refused_and_not_repeated(dsn: str) ->
 
 
 def test_a_key_is_seen_again() -> None:
-    with Seen() as seen:
-        assert [seen.again(key) for key in (("1", "2"), ("12", ""), ("1", "2"), ("1", "2"))] == [
+    with SeenKeys() as seen:
+        assert [seen.check_and_add(key) for key in (("1", "2"), ("12", ""), ("1", "2"), ("1", "2"))] == [
             False,
             False,
             True,

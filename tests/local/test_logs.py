@@ -9,16 +9,16 @@ from types import SimpleNamespace
 
 import pytest
 
-from holdfast.local.logs import bound
+from holdfast.local.logs import rotate_log
 
 
 def test_a_long_log_begins_anew_and_keeps_what_was_before(tmp_path: Path) -> None:
     path = tmp_path / "agent.log"
     with path.open("ab", buffering=0) as process:
         process.write(b"first\n")
-        assert not bound(path, bytes_max=6)
+        assert not rotate_log(path, max_bytes=6)
         process.write(b"second\n")
-        assert bound(path, bytes_max=6)
+        assert rotate_log(path, max_bytes=6)
         process.write(b"third\n")
     assert path.read_text() == "third\n"
     assert (tmp_path / "agent.log.1").read_text() == "first\nsecond\n"
@@ -26,7 +26,7 @@ def test_a_long_log_begins_anew_and_keeps_what_was_before(tmp_path: Path) -> Non
 
 
 def test_no_log_is_no_fault(tmp_path: Path) -> None:
-    assert not bound(tmp_path / "none.log")
+    assert not rotate_log(tmp_path / "none.log")
 
 
 def test_what_there_is_no_room_to_copy_is_dropped(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -34,5 +34,5 @@ def test_what_there_is_no_room_to_copy_is_dropped(tmp_path: Path, monkeypatch: p
     path = tmp_path / "agent.log"
     path.write_text("first\n")
     monkeypatch.setattr(shutil, "disk_usage", lambda _: SimpleNamespace(free=10))
-    assert bound(path, bytes_max=1)
+    assert rotate_log(path, max_bytes=1)
     assert [(entry.name, entry.read_text()) for entry in tmp_path.iterdir()] == [("agent.log", "")]

@@ -14,17 +14,17 @@ import pytest
 
 from holdfast.local import layout as rooms
 from holdfast.local import machine
-from holdfast.local.layout import Layout, Program
-from holdfast.local.plan import Plan
-from holdfast.local.ports import free_ports, is_free
-from holdfast.local.processes import Process, descendants_of, kill_postgres, postmaster_of
+from holdfast.local.layout import ClusterLayout, ServerProgram
+from holdfast.local.plan import SupervisorPlan
+from holdfast.local.ports import is_port_free, iter_free_ports
+from holdfast.local.processes import ProcessHandle, find_descendants, find_postmaster, kill_postgres
 from holdfast.local.servers import find_servers, make_plan
 from holdfast.model.timeouts import LocalTimeouts
 from holdfast.postgres.shared_memory import (
     SharedMemory,
+    find_mapped_shared_memory,
+    find_orphaned_shared_memory,
     remove_shared_memory,
-    shared_memory_left_in,
-    shared_memory_of,
 )
 from tests.local.conftest import processes_below
 from tests.local.supervision import DEADLINE_S, Supervised, stand_in, until
@@ -34,8 +34,8 @@ pytestmark = pytest.mark.live
 
 
 @pytest.fixture
-def servers(place: Path) -> tuple[Program, Program]:
-    return find_servers(place / "servers", machine.server_user())
+def servers(place: Path) -> tuple[ServerProgram, ServerProgram]:
+    return find_servers(place / "servers", machine.find_server_user())
 
 
 def answers(port: int) -> bool:
@@ -57,11 +57,11 @@ def get(port: int, key: str) -> str:
         return str(json.load(answer)["kvs"][0]["value"])
 
 
-def test_etcd_is_kept_and_stopped_with_its_data(place: Path, servers: tuple[Program, Program]) -> None:
-    layout = Layout.at(place / "cluster")
+def test_etcd_is_kept_and_stopped_with_its_data(place: Path, servers: tuple[ServerProgram, ServerProgram]) -> None:
+    layout = ClusterLayout.from_directory(place / "cluster")
     file = replace(cluster_file(), postgresql=servers[0], etcd=servers[1])
-    rooms.make_directories(layout, file, machine.owner_ids(file.os_user))
-    etcd = make_plan(layout, file, LocalTimeouts()).spec("etcd")
+    rooms.make_directories(layout, file, machine.get_owner_ids(file.os_user))
+    etcd = make_plan(layout, file, LocalTimeouts()).get_spec("etcd")
     assert etcd is not None
     supervised = Supervised(place, etcd)
     port = file.ports.etcd_client
@@ -74,7 +74,7 @@ def test_etcd_is_kept_and_stopped_with_its_data(place: Path, servers: tuple[Prog
         supervisor.terminate()
         assert supervisor.wait(DEADLINE_S) == 0
         assert processes_below(place) == []
-        assert is_free(port)
+        assert is_port_free(port)
 
 
 class Postgres:
@@ -82,8 +82,8 @@ class Postgres:
 
     def __init__(self, place: Path, bin_dir: str) -> None:
         self.data_dir = place / "n1" / "data"
-        self.port = next(free_ports(seed=hash(str(place))))
-        owner = machine.owner_ids(machine.server_user())
+        self.port = next(iter_free_ports(seed=hash(str(place))))
+        owner = machine.get_owner_ids(machine.find_server_user())
         self.data_dir.parent.mkdir()
         if owner:
             import os
@@ -107,26 +107,26 @@ class Postgres:
 
 
 @pytest.fixture
-def postgres(place: Path, servers: tuple[Program, Program]) -> Iterator[Postgres]:
+def postgres(place: Path, servers: tuple[ServerProgram, ServerProgram]) -> Iterator[Postgres]:
     server = Postgres(place, servers[0].path)
     yield server
-    shared = shared_memory_of(server.child.pid, *descendants_of(server.child.pid))
-    if postmaster_of(server.data_dir):
+    shared = find_mapped_shared_memory(server.child.pid, *find_descendants(server.child.pid))
+    if find_postmaster(server.data_dir):
         kill_postgres(server.data_dir)
     server.child.wait(DEADLINE_S)
     remove_shared_memory(shared)
 
 
 def test_kill_takes_the_postmaster_and_every_child(place: Path, postgres: Postgres) -> None:
-    postmaster = postmaster_of(postgres.data_dir)
+    postmaster = find_postmaster(postgres.data_dir)
     assert postmaster is not None
-    children = [c for c in map(Process.of, descendants_of(postmaster.pid)) if c is not None]
+    children = [c for c in map(ProcessHandle.from_pid, find_descendants(postmaster.pid)) if c is not None]
     assert len(children) >= 3
     assert kill_postgres(postgres.data_dir) > 3  # autovacuum comes and goes
     assert postgres.child.wait(DEADLINE_S) == -signal.SIGKILL
     for child in children:
         assert child.wait(DEADLINE_S)
-    assert postmaster_of(postgres.data_dir) is None
+    assert find_postmaster(postgres.data_dir) is None
     assert kill_postgres(postgres.data_dir) == 0
 
 
@@ -134,7 +134,7 @@ def test_a_stale_number_in_the_lock_file_is_not_believed(place: Path) -> None:
     stranger = subprocess.Popen(["sleep", "1000"], cwd="/")
     try:
         (place / "postmaster.pid").write_text(f"{stranger.pid}\n{place}\n")
-        assert postmaster_of(place) is None
+        assert find_postmaster(place) is None
         assert kill_postgres(place) == 0
         assert stranger.poll() is None
     finally:
@@ -147,25 +147,25 @@ def segments() -> set[int]:
 
 
 def test_what_a_killed_server_left_goes_with_its_directory(place: Path, postgres: Postgres) -> None:
-    shared = shared_memory_of(postgres.child.pid, *descendants_of(postgres.child.pid))
-    assert shared_memory_left_in(postgres.data_dir) == SharedMemory(), "it is in use"
+    shared = find_mapped_shared_memory(postgres.child.pid, *find_descendants(postgres.child.pid))
+    assert find_orphaned_shared_memory(postgres.data_dir) == SharedMemory(), "it is in use"
     kill_postgres(postgres.data_dir)
     postgres.child.wait(DEADLINE_S)
-    until(lambda: shared_memory_left_in(postgres.data_dir) == shared, "the last of its processes has ended")
-    left = shared_memory_left_in(postgres.data_dir)
+    until(lambda: find_orphaned_shared_memory(postgres.data_dir) == shared, "the last of its processes has ended")
+    left = find_orphaned_shared_memory(postgres.data_dir)
     assert left.segments <= segments()
     assert all(file.exists() for file in left.files)
     remove_shared_memory(left)
     assert not left.segments & segments()
     assert not any(file.exists() for file in left.files)
-    assert shared_memory_left_in(postgres.data_dir) == SharedMemory()
+    assert find_orphaned_shared_memory(postgres.data_dir) == SharedMemory()
 
 
 @pytest.mark.parametrize("remove", [False, True])
 def test_a_postgresql_whose_agent_died_is_stopped_too(place: Path, postgres: Postgres, remove: bool) -> None:
     agent = replace(stand_in(place, "n1"), data_dir=str(postgres.data_dir))
     supervised = Supervised(place, agent)
-    shared = shared_memory_of(postgres.child.pid, *descendants_of(postgres.child.pid))
+    shared = find_mapped_shared_memory(postgres.child.pid, *find_descendants(postgres.child.pid))
     assert shared.files
     assert shared.segments
     supervisor = supervised.start(*(["--tied", "--remove"] if remove else []))
@@ -178,12 +178,12 @@ def test_a_postgresql_whose_agent_died_is_stopped_too(place: Path, postgres: Pos
     until(lambda: not shared.segments & segments(), "its segment is gone")
 
 
-def test_the_plan_is_read_as_it_was_written(place: Path, servers: tuple[Program, Program]) -> None:
+def test_the_plan_is_read_as_it_was_written(place: Path, servers: tuple[ServerProgram, ServerProgram]) -> None:
     file = replace(cluster_file(), postgresql=servers[0], etcd=servers[1])
-    plan = make_plan(Layout.at(place), file, LocalTimeouts())
+    plan = make_plan(ClusterLayout.from_directory(place), file, LocalTimeouts())
     (place / "plan.json").write_text(plan.to_json())
-    assert Plan.load(place / "plan.json") == plan
+    assert SupervisorPlan.load(place / "plan.json") == plan
     assert [s.name for s in plan.processes] == ["etcd", "n1", "n2", "n3", "proxy"]
     assert [s.name for s in plan.processes if "--bootstrap" in s.extra] == ["n1"]
-    complete = make_plan(Layout.at(place), replace(file, complete=True), LocalTimeouts())
+    complete = make_plan(ClusterLayout.from_directory(place), replace(file, complete=True), LocalTimeouts())
     assert not any(s.extra for s in complete.processes)

@@ -20,7 +20,7 @@ def test_what_dies_is_started_again(place: Path) -> None:
     supervised = Supervised(place, stand_in(place, "a"), stand_in(place, "b"))
     supervisor = supervised.start()
     first, other = supervised.process("a"), supervised.process("b")
-    first.send(signal.SIGKILL)
+    first.send_signal(signal.SIGKILL)
     until(lambda: supervised.all_run() and supervised.process("a") != first, "a runs again")
     assert supervised.state().processes["a"].restarts == 1
     assert supervised.state().processes["a"].last_status == -signal.SIGKILL
@@ -74,7 +74,7 @@ def test_a_tied_one_that_is_told_to_keep_goes_on_without_its_owner(place: Path) 
     assert supervisor.stdin is not None
     supervisor.stdin.write(b"keep\n")
     supervisor.stdin.close()
-    until(lambda: "supervisor.untied" in supervised.files.log.read_text(), "it has read the word")
+    until(lambda: "supervisor.detached" in supervised.files.log.read_text(), "it has read the word")
     assert supervised.all_run()
     supervisor.terminate()
     assert supervisor.wait(DEADLINE_S) == 0
@@ -95,13 +95,13 @@ def test_one_that_comes_after_a_killed_one_picks_up_what_still_runs(place: Path)
     a, b = supervised.process("a"), supervised.process("b")
     killed.kill()
     killed.wait(DEADLINE_S)
-    b.send(signal.SIGKILL)
+    b.send_signal(signal.SIGKILL)
     assert b.wait(DEADLINE_S)
     supervisor = supervised.start()
     assert supervised.process("a") == a
     assert supervised.state().processes["a"].adopted
     assert supervised.process("b") != b
-    a.send(signal.SIGKILL)
+    a.send_signal(signal.SIGKILL)
     until(lambda: supervised.all_run() and supervised.process("a") != a, "an adopted process is started again, too")
     supervisor.terminate()
     assert supervisor.wait(DEADLINE_S) == 0
@@ -128,7 +128,7 @@ def test_one_whose_directory_is_removed_ends_with_all_its_processes(place: Path)
     supervisor = supervised.start()
     a = supervised.process("a")
     shutil.rmtree(supervised.root)
-    a.send(signal.SIGKILL)
+    a.send_signal(signal.SIGKILL)
     assert supervisor.wait(DEADLINE_S) == 0
     assert processes_below(place) == []
 

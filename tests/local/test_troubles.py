@@ -9,11 +9,11 @@ from pathlib import Path
 import pytest
 
 from holdfast.local.cluster import LocalCluster
-from holdfast.local.plan import LOOPING_ENDS, ProcessState, RunFiles, SupervisorState
-from holdfast.local.processes import Process
-from holdfast.local.troubles import last_words, troubles_of
+from holdfast.local.plan import CRASH_LOOP_EXITS, ProcessState, RunFiles, SupervisorState
+from holdfast.local.processes import ProcessHandle
+from holdfast.local.troubles import find_problems, read_last_error
 from holdfast.model.register import Member
-from holdfast.postgres.layout import Layout as ServerLayout
+from holdfast.postgres.layout import InstanceLayout as ServerLayout
 from tests.core.builders import report
 from tests.local.test_layout import made
 
@@ -34,7 +34,7 @@ RULE = '{"event": "rule", "level": "info"}'
 def test_last_words(tmp_path: Path, lines: list[str], words: str) -> None:
     log = tmp_path / "agent.log"
     log.write_text("\n".join(lines))
-    assert last_words(log) == words
+    assert read_last_error(log) == words
 
 
 async def test_words_from_before_the_last_start_are_not_of_now(tmp_path: Path) -> None:
@@ -46,24 +46,24 @@ async def test_words_from_before_the_last_start_are_not_of_now(tmp_path: Path) -
     log.write_text("2026-11-26 00:29:50 UTC [7] FATAL:  password authentication failed\n")
     reports = {"n2": report(Member("n2", "00000002"), streaming=False)}
     try:
-        (found,) = await troubles_of(cluster, reports)
-        assert (found.who, found.words) == ("n2", "PostgreSQL: password authentication failed")
-        me = Process.of(os.getpid())
+        (found,) = await find_problems(cluster, reports)
+        assert (found.process_name, found.message) == ("n2", "PostgreSQL: password authentication failed")
+        me = ProcessHandle.from_pid(os.getpid())
         assert me is not None
-        RunFiles(layout.run).state.write_text(SupervisorState(me).to_json())
-        (found,) = await troubles_of(cluster, reports)
+        RunFiles(layout.run_dir).state.write_text(SupervisorState(me).to_json())
+        (found,) = await find_problems(cluster, reports)
         before = time.time() - me.age_s() - 1
         os.utime(log, (before, before))
-        assert await troubles_of(cluster, reports) == ()
+        assert await find_problems(cluster, reports) == ()
     finally:
         await cluster.close()
 
 
 def test_no_log_has_no_words(tmp_path: Path) -> None:
-    assert last_words(tmp_path / "nowhere") == ""
+    assert read_last_error(tmp_path / "nowhere") == ""
 
 
 def test_wrong_input_is_believed_sooner() -> None:
-    assert ProcessState(quick_ends=LOOPING_ENDS, last_status=-9).keeps_ending()
-    assert not ProcessState(quick_ends=LOOPING_ENDS - 1, last_status=-9).keeps_ending()
-    assert ProcessState(quick_ends=LOOPING_ENDS - 1, last_status=2).keeps_ending()
+    assert ProcessState(quick_exits=CRASH_LOOP_EXITS, last_status=-9).is_crash_looping()
+    assert not ProcessState(quick_exits=CRASH_LOOP_EXITS - 1, last_status=-9).is_crash_looping()
+    assert ProcessState(quick_exits=CRASH_LOOP_EXITS - 1, last_status=2).is_crash_looping()

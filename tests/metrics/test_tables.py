@@ -4,21 +4,25 @@ from __future__ import annotations
 
 import re
 
-from holdfast.metrics.exposition import exposition
-from holdfast.metrics.node import NODE
-from holdfast.metrics.policy import POLICY
-from holdfast.metrics.proxy import PROXY
+from holdfast.metrics.exposition import render_metrics
+from holdfast.metrics.node import NODE_METRICS
+from holdfast.metrics.policy import POLICY_METRICS
+from holdfast.metrics.proxy import PROXY_METRICS
 from holdfast.model.policy import DEFAULT_POLICY
 from tests.house.tree import ROOT
 from tests.metrics.scraping import parsed
 
 
 def test_every_setting_of_the_policy_that_has_a_value_is_there() -> None:
-    changes = {"statements_max": 7, "classes": {"bi": {"users": ["a", "b"]}}, "nodes": {"n2": {"promotable": False}}}
-    policy = DEFAULT_POLICY.changed(changes)
-    found = parsed(exposition(POLICY, policy).decode())
+    changes = {
+        "max_concurrent_statements": 7,
+        "classes": {"bi": {"users": ["a", "b"]}},
+        "nodes": {"n2": {"promotable": False}},
+    }
+    policy = DEFAULT_POLICY.with_changes(changes)
+    found = parsed(render_metrics(POLICY_METRICS, policy).decode())
     assert {key[1] for key in found} >= {name for name, value in policy if value is not None} - {*changes, "format"}
-    assert found["policy_setting", "statements_max"] == 7
+    assert found["policy_setting", "max_concurrent_statements"] == 7
     assert found["policy_setting", "classes.bi.users"] == 2
     assert found["policy_setting", "classes.critical.share"] == 60
     assert found["policy_setting", "n2.promotable"] == 0
@@ -29,4 +33,4 @@ def test_every_setting_of_the_policy_that_has_a_value_is_there() -> None:
 def test_alerts_name_metrics_that_exist() -> None:
     named = set(re.findall(r"holdfast_\w+", (ROOT / "docs" / "alerts.yml").read_text()))
     assert named
-    assert named <= {metric.name for metric in PROXY} | {metric.name for metric in NODE}
+    assert named <= {metric.name for metric in PROXY_METRICS} | {metric.name for metric in NODE_METRICS}

@@ -12,9 +12,9 @@ from pathlib import Path
 
 from holdfast.model.settings import IsolationSettings, NodeSettings, parse_settings
 from holdfast.model.timeouts import Timeouts
-from holdfast.node.isolation import Isolation
-from holdfast.store.journal import Journal
-from holdfast.store.memory import MemoryStore
+from holdfast.node.isolation import NodeIsolation
+from holdfast.store.journal import EventLog
+from holdfast.store.memory import MemoryDcs
 from tests.core.test_isolation import BACK, seen_by_n1
 
 NODE, INVESTIGATOR, STRANGER, NEIGHBOUR = (f"10.99.0.{n}" for n in (1, 2, 3, 4))
@@ -44,13 +44,13 @@ name = "some-cluster"
 class Stopped:
     """A server that does not run: there is nothing to settle."""
 
-    def isolate(self, only: Collection[str] | None) -> None:
+    def set_isolation(self, hba_rules: Collection[str] | None) -> None:
         """What its next start would be given."""
 
-    async def settle_isolation(self) -> None:
+    async def apply_isolation(self) -> None:
         """Nothing runs."""
 
-    async def has_failed(self) -> bool:
+    async def is_crashed_primary(self) -> bool:
         """It was shut down."""
         return False
 
@@ -61,25 +61,25 @@ class Agent:
     def __init__(self, directory: Path, *, nftables: bool = True) -> None:
         settings = parse_settings(CONFIG.format(directory=directory), NodeSettings, "here")
         isolation = IsolationSettings(nftables=nftables, investigator_addresses=(INVESTIGATOR,))
-        store = MemoryStore("some-cluster", owner="n1")
-        self.journal = Journal(store, "n1", Timeouts())
+        store = MemoryDcs("some-cluster", owner="n1")
+        self.journal = EventLog(store, "n1", Timeouts())
         self._done = asyncio.Event()
         whole = settings.model_copy(update={"isolation": isolation})
-        self.isolation = Isolation(whole, Stopped(), store, self.journal, self._done.set)
+        self.isolation = NodeIsolation(whole, Stopped(), store, self.journal, self._done.set)
 
     async def lost(self) -> str | None:
         """Another leads where its node led; what people are told then."""
         self._done.clear()
-        self.isolation.look(seen_by_n1())
+        self.isolation.observe(seen_by_n1())
         await asyncio.wait_for(self._done.wait(), MEANWHILE_S)
-        return self.isolation.told
+        return self.isolation.description
 
     async def back(self) -> str | None:
         """Its node streams from who leads."""
         self._done.clear()
-        self.isolation.look(seen_by_n1(**BACK))
+        self.isolation.observe(seen_by_n1(**BACK))
         await asyncio.wait_for(self._done.wait(), MEANWHILE_S)
-        return self.isolation.told
+        return self.isolation.description
 
 
 async def meets(source: str, host: str, port: int) -> str:
@@ -157,19 +157,19 @@ async def trial(directory: Path) -> dict[str, object]:
         await agent.isolation.prepare()
         found["held session"] = await held_session(agent)
         found["isolated"] = await all_meet()
-        found["told"] = agent.isolation.told
+        found["told"] = agent.isolation.description
         found["noted"] = note.exists()
 
         later = Agent(directory)  # the former was killed
         await later.isolation.prepare()
-        found["shut after a restart"] = later.isolation.shut
+        found["shut after a restart"] = later.isolation.blocks_clients
         found["told after a restart"] = await later.lost()
         found["resumed"] = [e.detail["resumed"] for e in later.journal.recent]
         found["still isolated"] = await meets(STRANGER, NODE, POSTGRES)
         found["told when back"] = await later.back()
         found["after"] = await all_meet()
         found["trace"] = (nft("list ruleset") != theirs, note.exists())
-        found["journal"] = [(e.kind, e.detail.get("measures")) for e in later.journal.recent]
+        found["event_log"] = [(e.kind, e.detail.get("measures")) for e in later.journal.recent]
 
         ending = Agent(directory)
         await ending.isolation.prepare()

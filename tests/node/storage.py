@@ -11,9 +11,9 @@ from datetime import UTC, datetime
 
 from aiohttp import web
 
-from holdfast.node.s3 import Credentials, authorization
+from holdfast.node.s3 import S3Credentials, build_authorization_header
 
-KEY = Credentials("AKIDEXAMPLE", "secret/of+it")
+KEY = S3Credentials("AKIDEXAMPLE", "secret/of+it")
 _SIGNED = re.compile(r"SignedHeaders=([a-z0-9;-]+),Signature=([0-9a-f]{64})\Z")
 
 
@@ -37,7 +37,10 @@ class FakeStorage:
             return web.Response(status=400)
         headers = {name: request.headers[name] for name in found[1].split(";")}
         at = datetime.strptime(request.headers["x-amz-date"], "%Y%m%dT%H%M%SZ").replace(tzinfo=UTC)
-        if authorization(KEY, "us-east-1", "PUT", request.raw_path, headers, at) != request.headers["authorization"]:
+        if (
+            build_authorization_header(KEY, "us-east-1", "PUT", request.raw_path, headers, at)
+            != request.headers["authorization"]
+        ):
             return web.Response(status=403, text="<Code>SignatureDoesNotMatch</Code>")
         if hashlib.sha256(body).hexdigest() != request.headers["x-amz-content-sha256"]:
             return web.Response(status=400, text="<Code>XAmzContentSHA256Mismatch</Code>")

@@ -10,12 +10,12 @@ import aiohttp
 import pytest
 
 from holdfast.model.settings import WitnessSettings
-from holdfast.node.api import Api
-from holdfast.node.reach import HttpReach, SqlReach
-from holdfast.node.run import _live
+from holdfast.node.api import AgentApi
+from holdfast.node.reach import AgentClient, SqlProbe
+from holdfast.node.run import _run_until_stopped
 from holdfast.node.witness import Witness
-from holdfast.store.journal import Journal
-from holdfast.store.memory import MemoryStore
+from holdfast.store.journal import EventLog
+from holdfast.store.memory import MemoryDcs
 from tests.flood import exchange, flood, read_until_closed
 from tests.house.tree import ROOT
 from tests.ports import free_port
@@ -41,16 +41,16 @@ def settings(tmp_path: Path) -> WitnessSettings:
             "cluster": {"name": "main", "nodes": ["n1", "n2"], "witnesses": ["w"]},
             "witness": {"name": "w", "replication_password_file": secret},
             "api": {"port": free_port(), "token_file": secret},
-            "store": {"endpoints": ["http://127.0.0.1:1"]},
+            "dcs": {"endpoints": ["http://127.0.0.1:1"]},
         }
     )
 
 
-def compose(settings: WitnessSettings) -> tuple[Witness, Api]:
-    store, timeouts = MemoryStore("main"), settings.timeouts
-    reach = HttpReach(timeouts, "operator"), SqlReach(settings.api.token_file)
-    witness = Witness(settings, store, *reach, Journal(store, "w", timeouts))
-    return witness, Api(settings.api, "operator", witness, read_token="reader", events={})
+def compose(settings: WitnessSettings) -> tuple[Witness, AgentApi]:
+    store, timeouts = MemoryDcs("main"), settings.timeouts
+    reach = AgentClient(timeouts, "operator"), SqlProbe(settings.api.token_file)
+    witness = Witness(settings, store, *reach, EventLog(store, "w", timeouts))
+    return witness, AgentApi(settings.api, "operator", witness, read_token="reader", events={})
 
 
 async def test_every_route_requires_a_token_unless_listed_as_public(settings: WitnessSettings) -> None:
@@ -81,14 +81,14 @@ async def test_failing_optional_service_does_not_end_the_ha_loop(settings: Witne
             raise ZeroDivisionError
         witness.stop()
 
-    await _live(witness, api, service)
+    await _run_until_stopped(witness, api, service)
     assert [finding.code for finding in witness.services.findings] == ["service_failed"]
 
 
 async def test_failing_etcd_watch_ends_the_ha_loop(settings: WitnessSettings, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(MemoryStore, "watch", lambda *_: 1 / 0)
+    monkeypatch.setattr(MemoryDcs, "watch", lambda *_: 1 / 0)
     with pytest.raises(ExceptionGroup) as caught:
-        await _live(*compose(settings))
+        await _run_until_stopped(*compose(settings))
     assert caught.group_contains(ZeroDivisionError)
 
 

@@ -18,13 +18,13 @@ KILL_MS = 60_000
 
 async def test_its_end_and_its_last_words_are_told() -> None:
     outcome = await run_command(["sh", "-c", "echo first; echo $WHO >&2; exit 3"], {"WHO": "n1"}, 10, KILL_MS)
-    assert (outcome.ok, outcome.words) == (False, "exit status 3; it said: n1")
+    assert (outcome.ok, outcome.message) == (False, "exit status 3; it said: n1")
     assert (await run_command(["true"], {}, 10, KILL_MS)).ok
 
 
 async def test_one_that_cannot_be_run_says_why() -> None:
     outcome = await run_command(["/nonexistent/fence"], {}, 10, KILL_MS)
-    assert (outcome.ok, outcome.words) == (False, "cannot be run: No such file or directory")
+    assert (outcome.ok, outcome.message) == (False, "cannot be run: No such file or directory")
 
 
 class Life:
@@ -56,7 +56,7 @@ def life(tmp_path: Path) -> Iterator[Life]:
 async def test_one_that_does_not_end_is_killed_with_all_it_started(life: Life, tmp_path: Path) -> None:
     script = f"exec 9> {tmp_path}/life; sleep 600 & echo begun >&9; wait"
     outcome = await run_command(["sh", "-c", script], {}, 3, KILL_MS)
-    assert outcome.words.startswith("killed after 3 s without an end")
+    assert outcome.message.startswith("killed after 3 s without an end")
     assert await life.read() == b"begun\n"
     assert await life.read() == b""
 
@@ -65,7 +65,7 @@ async def test_what_outlives_the_command_is_killed_too(life: Life, tmp_path: Pat
     """It is gone itself; what it left behind in its session still holds its output."""
     script = f"exec 9> {tmp_path}/life; sleep 600 & echo begun >&9"
     outcome = await run_command(["sh", "-c", script], {}, 3, KILL_MS)
-    assert outcome.words == "killed after 3 s without an end"
+    assert outcome.message == "killed after 3 s without an end"
     assert await life.read() == b"begun\n"
     assert await life.read() == b""
 
@@ -74,7 +74,7 @@ async def test_what_left_its_session_is_not_waited_for_for_ever(life: Life, tmp_
     script = f"exec 9> {tmp_path}/life; setsid sh -c 'echo $$ >&9; exec sleep 600' & wait"
     outcome = await run_command(["sh", "-c", script], {}, 3, 100)
     left = int(await life.read())
-    assert outcome.words == "killed after 3 s without an end; some of it was still there 0.1 s later"
+    assert outcome.message == "killed after 3 s without an end; some of it was still there 0.1 s later"
     os.kill(left, signal.SIGKILL)
     assert await life.read() == b""
 

@@ -7,60 +7,60 @@ from typing import cast
 
 import pytest
 
-from holdfast.model.keys import Keys
+from holdfast.model.keys import DcsKeys
 from holdfast.model.policy import Durability, Policy
-from holdfast.node.control import Checkpointed, Control
-from holdfast.node.registry import Registry
-from holdfast.store.journal import Journal
-from holdfast.store.memory import MemoryBackend, MemoryStore
+from holdfast.node.control import ClusterControl, SupportsCheckpoint
+from holdfast.node.registry import DcsCache
+from holdfast.store.journal import EventLog
+from holdfast.store.memory import MemoryBackend, MemoryDcs
 from tests.core.builders import TIMEOUTS, register
 
-KEYS = Keys("main")
+KEYS = DcsKeys("main")
 
 
 @pytest.fixture
-def store() -> MemoryStore:
-    return MemoryStore("main", MemoryBackend())
+def store() -> MemoryDcs:
+    return MemoryDcs("main", MemoryBackend())
 
 
-def one_who_sees_no_news(store: MemoryStore, name: str) -> Control:
+def one_who_sees_no_news(store: MemoryDcs, name: str) -> ClusterControl:
     """An agent that knows the register, and that nothing of what is written later has reached."""
-    registry = Registry(store, KEYS, lambda: None)
-    registry.swapped(register(), 1)
-    journal = Journal(store, name, TIMEOUTS)
-    return Control(cast(Checkpointed, None), store, registry, KEYS, journal, TIMEOUTS, lambda: None)
+    registry = DcsCache(store, KEYS, lambda: None)
+    registry.update_cluster_state(register(), 1)
+    journal = EventLog(store, name, TIMEOUTS)
+    return ClusterControl(cast(SupportsCheckpoint, None), store, registry, KEYS, journal, TIMEOUTS, lambda: None)
 
 
-async def stored(store: MemoryStore) -> Policy:
+async def stored(store: MemoryDcs) -> Policy:
     entry = await store.get(KEYS.policy)
     assert entry is not None
     return Policy.from_json(entry.value)
 
 
-async def test_a_policy_that_was_changed_through_another_agent_is_changed_further(store: MemoryStore) -> None:
+async def test_a_policy_that_was_changed_through_another_agent_is_changed_further(store: MemoryDcs) -> None:
     one, other = (one_who_sees_no_news(store, name) for name in ("n1", "n2"))
     assert (await one.set_policy({"durability": "degrading"}))[0]
-    assert (await other.set_policy({"maximum_lag_bytes": 1234}))[0]
+    assert (await other.set_policy({"max_failover_lag_bytes": 1234}))[0]
     after = await stored(store)
-    assert (after.durability, after.maximum_lag_bytes) == (Durability.DEGRADING, 1234)
+    assert (after.durability, after.max_failover_lag_bytes) == (Durability.DEGRADING, 1234)
 
 
-async def test_what_an_agent_still_takes_for_the_policy_is_no_reason_to_do_nothing(store: MemoryStore) -> None:
+async def test_what_an_agent_still_takes_for_the_policy_is_no_reason_to_do_nothing(store: MemoryDcs) -> None:
     one, other = (one_who_sees_no_news(store, name) for name in ("n1", "n2"))
     assert (await one.set_policy({"durability": "degrading"}))[0]
     assert (await other.set_policy({"durability": "strict"}))[0]
     assert (await stored(store)).durability is Durability.STRICT
 
 
-async def test_changes_at_the_same_time_are_all_made(store: MemoryStore) -> None:
-    keys = ("maximum_lag_bytes", "breaker_open_ms", "capture_wait_s", "read_back_ms")
+async def test_changes_at_the_same_time_are_all_made(store: MemoryDcs) -> None:
+    keys = ("max_failover_lag_bytes", "breaker_open_ms", "capture_timeout_s", "standby_readmit_delay_ms")
     agents = [one_who_sees_no_news(store, f"n{i}") for i in range(len(keys))]
     done = await asyncio.gather(*(agent.set_policy({key: 77}) for agent, key in zip(agents, keys, strict=True)))
     assert all(ok for ok, _ in done), done
     assert [getattr(await stored(store), key) for key in keys] == [77] * len(keys)
 
 
-async def test_a_policy_of_a_newer_version_is_not_written_over(store: MemoryStore) -> None:
+async def test_a_policy_of_a_newer_version_is_not_written_over(store: MemoryDcs) -> None:
     await store.put(KEYS.policy, b'{"format": 99}')
     done, words = await one_who_sees_no_news(store, "n1").set_policy({"durability": "degrading"})
     assert (done, "upgrade" in words) == (False, True)

@@ -26,7 +26,7 @@ async def test_only_unlogged_tables_found_soon_after_promotion_count_for_previou
         return results.pop(0)
 
     journal, agent = Mock(), Mock(control=Mock(epoch=2))
-    monitor = DurabilityMonitor(Mock(inspect=inspect), agent, journal, Mock(durability_interval_ms=0))
+    monitor = DurabilityMonitor(Mock(inspect=inspect), agent, journal, Mock(durability_check_interval_ms=0))
     with pytest.raises(IndexError):
         await asyncio.wait_for(monitor.run(), 60)
     assert [call.args for call in journal.record.call_args_list] == [("durability.weakened", epoch) for epoch in epochs]

@@ -6,15 +6,15 @@ from dataclasses import replace
 
 from holdfast.model.health import HealthFinding, Severity
 from holdfast.node.findings import HealthFindings
-from holdfast.store.journal import Journal
-from holdfast.store.memory import MemoryStore
+from holdfast.store.journal import EventLog
+from holdfast.store.memory import MemoryDcs
 from tests.core.builders import TIMEOUTS
 
 FULL = HealthFinding("disk_full", Severity.ALARM, "the disk is full", "1 byte is free.", "Free space.")
 
 
 async def test_finding_with_changing_detail_is_recorded_once_and_cleared_once() -> None:
-    journal = Journal(MemoryStore("main"), "n1", TIMEOUTS)
+    journal = EventLog(MemoryDcs("main"), "n1", TIMEOUTS)
     findings = HealthFindings(journal, lambda: 7)
     findings.replace("disk", [FULL])
     findings.replace("disk", [replace(FULL, detail="2 bytes are free.")])
@@ -29,7 +29,7 @@ async def test_finding_with_changing_detail_is_recorded_once_and_cleared_once() 
 
 
 async def test_check_replaces_only_its_own_findings() -> None:
-    findings = HealthFindings(Journal(MemoryStore("main"), "n1", TIMEOUTS), lambda: 1)
+    findings = HealthFindings(EventLog(MemoryDcs("main"), "n1", TIMEOUTS), lambda: 1)
     same_code = replace(FULL, message="the WAL disk is full")
     findings.replace("disk", [FULL, same_code])
     findings.replace("other", [replace(FULL, code="other")])

@@ -65,7 +65,7 @@ def test_the_kernel_keeps_out_whom_it_should_until_the_node_is_back(tmp_path: Pa
         "told when back": None,
         "after": OPEN,
         "trace": [False, False],
-        "journal": [["isolation.begun", BOTH], ["isolation.lifted", BOTH]],
+        "event_log": [["isolation.started", BOTH], ["isolation.lifted", BOTH]],
         "trace of one that ended": [False, True],
         "trace after the setting was changed": [False, False],
     }
@@ -77,7 +77,7 @@ def settings(**isolation: object) -> NodeSettings:
 
 
 def test_the_rules_are_about_the_own_server_alone() -> None:
-    rules = Firewall(settings(investigator_addresses=["10.1.2.3", "fd00::/8"])).rules()
+    rules = Firewall(settings(investigator_addresses=["10.1.2.3", "fd00::/8"])).build_rules()
     assert rules == (
         "add table inet holdfast_some_cluster_n1; delete table inet holdfast_some_cluster_n1; "
         "table inet holdfast_some_cluster_n1 { chain input { "
@@ -89,7 +89,7 @@ def test_the_rules_are_about_the_own_server_alone() -> None:
 
 def test_a_machine_without_nft_is_told(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     monkeypatch.setenv("PATH", str(tmp_path))
-    monkeypatch.setattr(firewall, "_PATH", str(tmp_path))
+    monkeypatch.setattr(firewall, "_FALLBACK_PATH", str(tmp_path))
     with pytest.raises(ConfigurationError, match=r"isolation\.nftables is true, and there is no `nft` here: install"):
         Firewall(settings(nftables=True)).check()
 

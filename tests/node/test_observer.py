@@ -4,26 +4,26 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from holdfast.core.evidence import Probe
-from holdfast.core.observation import Peer, RegisterTrouble
-from holdfast.core.rules import RULES
+from holdfast.core.evidence import SqlProbeState
+from holdfast.core.observation import ClusterStateProblem, PeerState
+from holdfast.core.rules import NODE_RULES
 from holdfast.model.lsn import Lsn
 from holdfast.model.register import NodeRecord, NodeState
-from holdfast.model.report import VerdictKind
+from holdfast.model.report import HealthState
 from holdfast.model.server import ServerStatus, ServerView
-from holdfast.node.observer import Look, Observer
-from holdfast.node.promise import Promise
+from holdfast.node.observer import Observer, PollResult
+from holdfast.node.promise import PersistentState
 from tests.core.builders import BOTH, N1, N2, N3, NOW_MS, TIMEOUTS, at, peer, primary, register, standby, streaming
 
-PROMISE = Promise("main", "id", 1, N1.incarnation)
+PROMISE = PersistentState("main", "id", 1, N1.incarnation)
 LEADER = NodeRecord(N1, NodeState.PRIMARY, 1, "n1", 1, "http://n1")
 
 
-def look(server: ServerView, now_ms: int = NOW_MS, peers: dict[str, Peer] | None = None) -> Look:
-    return Look(
-        now_ms=now_ms, server=server, system_identifier="sys", promise=PROMISE, creating=False, rebuilding=False,
-        register=register(), register_revision=7, unreadable=False, recruits=(), nodes={"n1": LEADER},
-        peers=peers or {}, probe=Probe(),
+def look(server: ServerView, now_ms: int = NOW_MS, peers: dict[str, PeerState] | None = None) -> PollResult:
+    return PollResult(
+        now_ms=now_ms, server=server, system_identifier="sys", persistent_state=PROMISE, bootstrapping=False, rebuilding=False,
+        cluster_state=register(), cluster_state_revision=7, unreadable=False, participants=(), nodes={"n1": LEADER},
+        peers=peers or {}, probe=SqlProbeState(),
     )  # fmt: skip
 
 
@@ -36,7 +36,7 @@ def test_what_was_settled_is_not_once_the_names_change_by_whomever() -> None:
     observer = Observer("n1", TIMEOUTS)
 
     def settled(names: str, lsn: int, *, taken: bool) -> Lsn | None:
-        return observer.observe(look(replace(leading(names, lsn), names_taken=taken))).settled_lsn
+        return observer.observe(look(replace(leading(names, lsn), standby_names_applied=taken))).quorum_applied_lsn
 
     assert settled(str(BOTH), 100, taken=False) is None
     assert settled(str(BOTH), 110, taken=True) == Lsn(110)
@@ -50,97 +50,106 @@ def test_what_was_settled_is_not_once_the_names_change_by_whomever() -> None:
 def test_who_was_frozen_does_not_take_its_own_silence_for_the_leaders() -> None:
     observer = Observer("n2", TIMEOUTS)
 
-    def seen(now_ms: int, heard_ms: int) -> VerdictKind:
+    def seen(now_ms: int, heard_ms: int) -> HealthState:
         heard = peer(N1, heard_ms, status=ServerStatus.PRIMARY, position=at(1, 200))
-        following = replace(look(standby(1, 100, "n1:1"), now_ms, {"n1": heard}), probe=Probe(answered_ms=heard_ms))
-        verdict = observer.observe(replace(following, promise=replace(PROMISE, incarnation=N2.incarnation))).verdict
+        following = replace(
+            look(standby(1, 100, "n1:1"), now_ms, {"n1": heard}), probe=SqlProbeState(responded_ms=heard_ms)
+        )
+        verdict = observer.observe(
+            replace(following, persistent_state=replace(PROMISE, incarnation=N2.incarnation))
+        ).health_status
         assert verdict is not None
-        return verdict.kind
+        return verdict.state
 
-    assert seen(NOW_MS, NOW_MS) is VerdictKind.HEALTHY
+    assert seen(NOW_MS, NOW_MS) is HealthState.HEALTHY
     woken_ms = NOW_MS + 60_000
-    assert seen(woken_ms, NOW_MS) is VerdictKind.HEALTHY
-    last_ms = woken_ms + TIMEOUTS.silence_ms
-    for now_ms in range(woken_ms, last_ms, TIMEOUTS.tick_interval_ms):
-        assert seen(now_ms, NOW_MS) is VerdictKind.HEALTHY
-    assert seen(last_ms, NOW_MS) is VerdictKind.UNREACHABLE
+    assert seen(woken_ms, NOW_MS) is HealthState.HEALTHY
+    last_ms = woken_ms + TIMEOUTS.unreachable_timeout_ms
+    for now_ms in range(woken_ms, last_ms, TIMEOUTS.loop_interval_ms):
+        assert seen(now_ms, NOW_MS) is HealthState.HEALTHY
+    assert seen(last_ms, NOW_MS) is HealthState.UNREACHABLE
 
 
 def test_who_follows_and_does_not_stream_is_started_again_then_cloned() -> None:
     observer = Observer("n2", TIMEOUTS)
-    late_ms = TIMEOUTS.rejoin_stream_ms
+    late_ms = TIMEOUTS.rejoin_timeout_ms
 
-    def deaf(now_ms: int, *, leader_answers: bool = True) -> Look:
+    def deaf(now_ms: int, *, leader_answers: bool = True) -> PollResult:
         server = replace(standby(1, 100, "n1:1"), streaming=False)
         answered = peer(N1, now_ms, status=ServerStatus.PRIMARY, position=at(1, 200))
-        seen = replace(answered, primary_ms=now_ms if leader_answers else None)
-        return replace(look(server, now_ms, {"n1": seen}), promise=replace(PROMISE, incarnation=N2.incarnation))
+        seen = replace(answered, seen_primary_ms=now_ms if leader_answers else None)
+        return replace(
+            look(server, now_ms, {"n1": seen}), persistent_state=replace(PROMISE, incarnation=N2.incarnation)
+        )
 
-    assert not observer.observe(deaf(NOW_MS)).stuck
+    assert not observer.observe(deaf(NOW_MS)).is_streaming_stuck
     o = observer.observe(deaf(NOW_MS + late_ms))
-    assert (o.stuck, o.condemned) == (True, False)
-    observer.started()
-    assert not observer.observe(deaf(NOW_MS + late_ms + 1)).stuck
+    assert (o.is_streaming_stuck, o.needs_reinit) == (True, False)
+    observer.on_started()
+    assert not observer.observe(deaf(NOW_MS + late_ms + 1)).is_streaming_stuck
     o = observer.observe(deaf(NOW_MS + 2 * late_ms + 1))
-    assert (o.stuck, o.condemned) == (False, True)
-    observer.cloned()
-    assert not observer.observe(deaf(NOW_MS + 2 * late_ms + 2)).condemned
+    assert (o.is_streaming_stuck, o.needs_reinit) == (False, True)
+    observer.on_cloned()
+    assert not observer.observe(deaf(NOW_MS + 2 * late_ms + 2)).needs_reinit
     patient = Observer("n2", TIMEOUTS)
     patient.observe(deaf(NOW_MS, leader_answers=False))
-    assert not patient.observe(deaf(NOW_MS + late_ms, leader_answers=False)).stuck
+    assert not patient.observe(deaf(NOW_MS + late_ms, leader_answers=False)).is_streaming_stuck
 
 
 def test_a_register_from_before_is_not_obeyed_within_its_epoch_either() -> None:
     """A store put back to a backup names a quorum that has changed since; an agent started anew knows it, too."""
     older = register()
-    newer = older.requorumed(BOTH)
-    before, now = look(standby(1, 100, "n1:1")), replace(look(standby(1, 100, "n1:1")), register=newer)
+    newer = older.with_quorum(BOTH)
+    before, now = look(standby(1, 100, "n1:1")), replace(look(standby(1, 100, "n1:1")), cluster_state=newer)
     observer = Observer("n2", TIMEOUTS)
-    assert observer.observe(before).trouble is None
-    assert observer.observe(now).trouble is None
-    assert observer.observe(before).trouble is RegisterTrouble.OLDER_THAN_SEEN
-    assert observer.observe(now).trouble is None
+    assert observer.observe(before).state_problem is None
+    assert observer.observe(now).state_problem is None
+    assert observer.observe(before).state_problem is ClusterStateProblem.OLDER_THAN_SEEN
+    assert observer.observe(now).state_problem is None
     remembered = replace(PROMISE, epoch=1, generation=newer.generation)
     assert (
-        Observer("n2", TIMEOUTS).observe(replace(before, promise=remembered)).trouble is RegisterTrouble.OLDER_THAN_SEEN
+        Observer("n2", TIMEOUTS).observe(replace(before, persistent_state=remembered)).state_problem
+        is ClusterStateProblem.OLDER_THAN_SEEN
     )
-    assert Observer("n2", TIMEOUTS).observe(replace(now, promise=remembered)).trouble is None
+    assert Observer("n2", TIMEOUTS).observe(replace(now, persistent_state=remembered)).state_problem is None
 
 
 def test_a_rewound_node_is_given_its_time_from_when_it_is_up() -> None:
     """What the rewind made it replay may take longer than that; a copy of everything takes longer still."""
-    late_ms = TIMEOUTS.rejoin_stream_ms
+    late_ms = TIMEOUTS.rejoin_timeout_ms
     up_ms = NOW_MS + 3 * late_ms
 
-    def seen(server: ServerView, now_ms: int) -> Look:
-        answers = replace(peer(N1, now_ms, status=ServerStatus.PRIMARY, position=at(1, 200)), primary_ms=now_ms)
-        return replace(look(server, now_ms, {"n1": answers}), promise=replace(PROMISE, incarnation=N2.incarnation))
+    def seen(server: ServerView, now_ms: int) -> PollResult:
+        answers = replace(peer(N1, now_ms, status=ServerStatus.PRIMARY, position=at(1, 200)), seen_primary_ms=now_ms)
+        return replace(
+            look(server, now_ms, {"n1": answers}), persistent_state=replace(PROMISE, incarnation=N2.incarnation)
+        )
 
     rewound = Observer("n2", TIMEOUTS)
-    rewound.rewound()
-    rewound.starts(NOW_MS)
-    rewound.started()
+    rewound.on_rewound()
+    rewound.on_starting(NOW_MS)
+    rewound.on_started()
     up = replace(standby(1, 100, "n1:1"), streaming=False)
     for now_ms in range(NOW_MS, up_ms, late_ms // 4):
         rewound.observe(seen(ServerView(ServerStatus.STARTING), now_ms))
-    assert not rewound.observe(seen(up, up_ms)).condemned
-    assert not rewound.observe(seen(up, up_ms + late_ms - 1)).condemned
-    assert rewound.observe(seen(up, up_ms + late_ms)).condemned
-    assert rewound.observe(seen(ServerView(ServerStatus.STOPPED), up_ms + late_ms + 1)).condemned
+    assert not rewound.observe(seen(up, up_ms)).needs_reinit
+    assert not rewound.observe(seen(up, up_ms + late_ms - 1)).needs_reinit
+    assert rewound.observe(seen(up, up_ms + late_ms)).needs_reinit
+    assert rewound.observe(seen(ServerView(ServerStatus.STOPPED), up_ms + late_ms + 1)).needs_reinit
 
     broken = Observer("n2", TIMEOUTS)
-    broken.rewound()
-    broken.starts(NOW_MS)  # and comes to nothing, again and again
-    broken.starts(NOW_MS + late_ms // 2)
-    assert not broken.observe(seen(ServerView(ServerStatus.STOPPED), NOW_MS + late_ms - 1)).condemned
-    assert broken.observe(seen(ServerView(ServerStatus.STOPPED), NOW_MS + late_ms)).condemned
+    broken.on_rewound()
+    broken.on_starting(NOW_MS)  # and comes to nothing, again and again
+    broken.on_starting(NOW_MS + late_ms // 2)
+    assert not broken.observe(seen(ServerView(ServerStatus.STOPPED), NOW_MS + late_ms - 1)).needs_reinit
+    assert broken.observe(seen(ServerView(ServerStatus.STOPPED), NOW_MS + late_ms)).needs_reinit
 
     untried = Observer("n2", TIMEOUTS)
-    untried.rewound()
-    assert not untried.observe(seen(ServerView(ServerStatus.STOPPED), NOW_MS + 10 * late_ms)).condemned
-    untried.starts(NOW_MS + 10 * late_ms)
-    untried.rewound()  # once more: it is another log now
-    assert not untried.observe(seen(ServerView(ServerStatus.STOPPED), NOW_MS + 20 * late_ms)).condemned
+    untried.on_rewound()
+    assert not untried.observe(seen(ServerView(ServerStatus.STOPPED), NOW_MS + 10 * late_ms)).needs_reinit
+    untried.on_starting(NOW_MS + 10 * late_ms)
+    untried.on_rewound()  # once more: it is another log now
+    assert not untried.observe(seen(ServerView(ServerStatus.STOPPED), NOW_MS + 20 * late_ms)).needs_reinit
 
 
 def test_who_is_killed_for_its_silence_in_vain_is_given_longer_each_time() -> None:
@@ -150,7 +159,7 @@ def test_who_is_killed_for_its_silence_in_vain_is_given_longer_each_time() -> No
     def killed_after(silent: ServerView) -> int:
         nonlocal now_ms
         since_ms = now_ms
-        while not RULES["follow.silent"].act(observer.observe(look(silent, now_ms))):
+        while not NODE_RULES["follow.unresponsive"].build_actions(observer.observe(look(silent, now_ms))):
             now_ms += 100
         lasted_ms = now_ms - since_ms
         observer.observe(look(ServerView(ServerStatus.STOPPED), now_ms))
@@ -158,11 +167,11 @@ def test_who_is_killed_for_its_silence_in_vain_is_given_longer_each_time() -> No
         observer.observe(look(ServerView(ServerStatus.STARTING), now_ms))
         return lasted_ms
 
-    silent, hung_ms = ServerView(ServerStatus.UNRESPONSIVE), TIMEOUTS.hung_ms
-    assert [killed_after(silent) for _ in range(7)] == [hung_ms * n for n in (1, 2, 4, 8, 16, 32, 32)]
+    silent, hang_timeout_ms = ServerView(ServerStatus.UNRESPONSIVE), TIMEOUTS.hang_timeout_ms
+    assert [killed_after(silent) for _ in range(7)] == [hang_timeout_ms * n for n in (1, 2, 4, 8, 16, 32, 32)]
     observer.observe(look(standby(1, 100, "n1:1"), now_ms))
-    assert killed_after(silent) == 32 * hung_ms  # one answer is no recovery
+    assert killed_after(silent) == 32 * hang_timeout_ms  # one answer is no recovery
     observer.observe(look(standby(1, 100, "n1:1"), now_ms))
-    now_ms += 32 * hung_ms
+    now_ms += 32 * hang_timeout_ms
     observer.observe(look(standby(1, 100, "n1:1"), now_ms))
-    assert killed_after(silent) == hung_ms
+    assert killed_after(silent) == hang_timeout_ms

@@ -8,9 +8,9 @@ from collections.abc import Callable
 
 from holdfast.model.register import Member, NodeRecord, NodeState
 from holdfast.model.timeouts import Timeouts
-from holdfast.node.peers import SESSIONS_MAX, PrimaryProbe
+from holdfast.node.peers import MAX_CONCURRENT_PROBES, PrimaryProbe
 
-TIMES = Timeouts(probe_interval_ms=100, probe_timeout_ms=50, hung_ms=500)
+TIMES = Timeouts(probe_interval_ms=100, probe_timeout_ms=50, hang_timeout_ms=500)
 RECORD = NodeRecord(Member("n1", "0a0a0a0a"), NodeState.PRIMARY, 1, "127.0.0.1", 5432, "http://127.0.0.1:1")
 
 
@@ -21,9 +21,9 @@ class Distant:
         self.login_s = login_s
         self.trying = 0
         self.most_trying = 0
-        self.took_ms: list[float] = []
+        self.duration_ms: list[float] = []
 
-    async def answers(self, record: NodeRecord) -> bool:
+    async def check_new_connection(self, record: NodeRecord) -> bool:
         self.trying += 1
         self.most_trying = max(self.trying, self.most_trying)
         began_at = time.monotonic()
@@ -31,10 +31,10 @@ class Distant:
             await (asyncio.Event().wait() if self.login_s is None else asyncio.sleep(self.login_s))
         finally:
             self.trying -= 1
-        self.took_ms.append((time.monotonic() - began_at) * 1000)
+        self.duration_ms.append((time.monotonic() - began_at) * 1000)
         return True
 
-    async def still_answers(self, record: NodeRecord) -> bool:
+    async def check_existing_connection(self, record: NodeRecord) -> bool:
         return False
 
     async def close(self) -> None:
@@ -60,10 +60,10 @@ async def probed(distant: Distant, until: Callable[[PrimaryProbe], bool]) -> Pri
 async def test_a_login_that_takes_longer_than_one_answer_is_an_answer() -> None:
     distant = Distant(0.2)
     began_at = time.monotonic()
-    probe = await probed(distant, lambda p: p.result.answered_ms is not None)
+    probe = await probed(distant, lambda p: p.result.responded_ms is not None)
     latest_ms = (time.monotonic() - began_at) * 1000
     assert probe.result.latency_ms is not None
-    assert 199 <= distant.took_ms[0] <= probe.result.latency_ms + 2
+    assert 199 <= distant.duration_ms[0] <= probe.result.latency_ms + 2
     assert probe.result.latency_ms <= latest_ms + 2
 
 
@@ -72,11 +72,11 @@ async def test_a_session_that_hangs_does_not_hide_the_next_and_they_do_not_pile_
     began: set[int | None] = set()
 
     def three_attempts(probe: PrimaryProbe) -> bool:
-        began.add(probe.result.tried_ms)
+        began.add(probe.result.attempted_ms)
         return len(began) > 3
 
     probe = await probed(distant, three_attempts)
-    assert probe.result.answered_ms is None
-    assert 1 < distant.most_trying <= SESSIONS_MAX
+    assert probe.result.responded_ms is None
+    assert 1 < distant.most_trying <= MAX_CONCURRENT_PROBES
     await asyncio.sleep(0)
     assert distant.trying == 0

@@ -13,14 +13,14 @@ from holdfast.model.errors import ConfigurationError
 from holdfast.model.settings import (
     ApiSettings,
     ClusterSettings,
+    DcsSettings,
     NodeIdentity,
     NodeSettings,
     PostgresSettings,
-    StoreSettings,
 )
 from holdfast.node.run import run_node
 from holdfast.postgres import installation
-from holdfast.store.memory import MemoryStore
+from holdfast.store.memory import MemoryDcs
 from tests.postgres.test_installation import fake
 
 OWNER = "daemon"
@@ -44,10 +44,10 @@ async def version_used(open_path: Path, **postgres: object) -> str:
             }
         ),
         api=ApiSettings(port=6, token_file=secret, read_token_file=open_path / "none"),
-        store=StoreSettings(endpoints=("http://127.0.0.1:1",)),
+        dcs=DcsSettings(endpoints=("http://127.0.0.1:1",)),
     )
     with capture_logs() as logs, pytest.raises(ConfigurationError, match="read_token_file"):
-        await run_node(settings, MemoryStore("main"), bootstrap=False)
+        await run_node(settings, MemoryDcs("main"), bootstrap=False)
     return next(str(entry["postgresql"]) for entry in logs if entry["event"] == "agent.started")
 
 
@@ -63,7 +63,7 @@ async def test_a_data_directory_stays_with_the_version_that_made_it(
     open_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.delenv(installation.ENVIRONMENT_VARIABLE, raising=False)
-    monkeypatch.setattr(installation, "SYSTEM_PLACES", (f"{open_path.relative_to('/')}/programs-*",))
+    monkeypatch.setattr(installation, "SYSTEM_BIN_PATTERNS", (f"{open_path.relative_to('/')}/programs-*",))
     fake(open_path / "programs-17", "17.2")
     fake(open_path / "programs-18", "18.1")
     assert await version_used(open_path) == "18.1"

@@ -62,13 +62,13 @@ async def test_it_is_armed_only_beside_a_primary_and_starves_with_the_agent(mach
     watchdog = Watchdog(settings, machine.path.parent, lambda: guards)
     running = asyncio.create_task(watchdog.run())
     try:
-        watchdog.turned()
+        watchdog.on_iteration_done()
         await _until(lambda: b"\0" in machine.told(), turning=watchdog)
         await asyncio.sleep(3.2)  # the agent does not turn: past half of the time-out nothing more is written
         machine.told()
         await asyncio.sleep(1.5)
         assert machine.told() == b""
-        watchdog.turned()
+        watchdog.on_iteration_done()
         await _until(lambda: b"\0" in machine.told(), turning=watchdog)
         guards = False
         await _until(lambda: machine.told().endswith(b"V"), turning=watchdog)
@@ -83,7 +83,7 @@ async def short_life(machine: Machine, *, beside_primary: bool = True, turns: bo
     watchdog = Watchdog(FencingSettings(watchdog_device=machine.path), machine.path.parent, lambda: beside_primary)
     watchdog.adopt()
     if turns:
-        watchdog.turned()
+        watchdog.on_iteration_done()
     others = asyncio.all_tasks()
     running = asyncio.create_task(watchdog.run())
     await asyncio.sleep(0)
@@ -106,5 +106,5 @@ async def _until(condition: object, turning: Watchdog) -> None:
     assert callable(condition)
     async with asyncio.timeout(60):
         while not condition():
-            turning.turned()
+            turning.on_iteration_done()
             await asyncio.sleep(0.05)  # the device is written to on a timer: there is nothing to await

@@ -42,11 +42,11 @@ async def is_released(place: Place, node: str, commit: Write) -> bool:
     """
     async with asyncio.timeout(DEADLINE_S):
         while not commit.is_done():
-            await place.faces[node].heartbeat(place.epoch)
+            await place.faces[node].write_heartbeat(place.epoch)
     return await commit.acknowledged()
 
 
 async def counted(place: Place, node: str, *standbys: str) -> None:
     """Until the walsenders have read the names, so that these standbys are counted, and no others."""
     wanted = {place.members[standby] for standby in standbys}
-    await place.until(node, lambda view: {r.member for r in view.replicas if r.counted} == wanted)
+    await place.until(node, lambda view: {r.member for r in view.replicas if r.is_sync_candidate} == wanted)

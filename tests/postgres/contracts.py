@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 from holdfast.model.errors import PostgresError
-from holdfast.model.lsn import Position
+from holdfast.model.lsn import WalPosition
 from holdfast.model.register import Member, Quorum
 from holdfast.model.server import ServerStatus
 from holdfast.postgres.config import BARRIER
@@ -30,13 +30,13 @@ async def commits_wait_for_any_k_of_the_names(place: Place) -> None:
     one, other = place.members[first], place.members[second]
     await place.faces[leader].set_quorum(Quorum(frozenset({one, other}), 2))
     await acknowledged(place, leader)
-    await place.faces[second].detach()
+    await place.faces[second].stop_streaming()
     _, commit = await write_that_waits(place, leader)
     await place.caught_up(first)
     assert not commit.is_done(), "one of two is not enough"
     await place.follow(second)
     assert await is_released(place, leader, commit)
-    await place.faces[second].detach()
+    await place.faces[second].stop_streaming()
     await place.faces[leader].set_quorum(Quorum(frozenset({one, other}), 1))
     await acknowledged(place, leader)
     await place.follow(second)
@@ -81,11 +81,11 @@ async def a_restart_shows_what_waited(place: Place) -> None:
     number, commit = await write_that_waits(place, leader)
     await face.kill()
     assert not await commit.acknowledged()
-    assert (await face.view()).status is ServerStatus.STOPPED
-    end = await face.end_of_log()
+    assert (await face.poll()).status is ServerStatus.STOPPED
+    end = await face.find_end_of_wal()
     await face.start(standby=False)
     view = await place.until(leader, lambda v: v.status is ServerStatus.PRIMARY)
-    assert view.synchronous_names == BARRIER, "it starts closed"
+    assert view.synchronous_standby_names == BARRIER, "it starts closed"
     assert view.position is not None
     assert view.position >= end
     assert number in await place.rows(leader), "with the word of no standby"
@@ -112,15 +112,15 @@ async def a_report_in_flight_counts_when_it_arrives(place: Place) -> None:
     """Also when its sender follows nobody any more: whoever detaches a standby has not taken back what it has said."""
     leader, first, _ = await place.trio()
     await place.faces[leader].set_quorum(Quorum(frozenset({place.members[first]}), 1))
-    await place.faces[first].detach()
+    await place.faces[first].stop_streaming()
     line = await place.follow_by_line(first)
     await place.caught_up(first)
     await counted(place, leader, first)
     line.hold()
     _, commit = await write_that_waits(place, leader)
-    end = await place.faces[leader].flushed_lsn()
+    end = await place.faces[leader].read_flush_lsn()
     await place.until(first, lambda v: v.position is not None and v.position.lsn >= end)
-    await place.faces[first].detach()
+    await place.faces[first].stop_streaming()
     assert not commit.is_done()
     line.let_go()
     assert await commit.acknowledged()
@@ -130,19 +130,19 @@ async def a_report_in_flight_counts_when_it_arrives(place: Place) -> None:
 async def a_slot_serves_one_connection(place: Place) -> None:
     """PostgreSQL counts connections and not names: a standby connects again only when its former end was noticed."""
     leader, first, second = await place.trio()
-    await place.faces[second].detach()
+    await place.faces[second].stop_streaming()
     both = frozenset({place.members[first], place.members[second]})
     await place.faces[leader].set_quorum(Quorum(both, 2))
-    await place.faces[first].detach()
+    await place.faces[first].stop_streaming()
     line = await place.follow_by_line(first)
     _, commit = await write_that_waits(place, leader)
     await place.caught_up(first)
     line.hold()
-    await place.faces[first].detach()
+    await place.faces[first].stop_streaming()
     refusals = place.refusals(first)
     await place.faces[first].follow(place.upstream(leader), place.members[first])
     await place.was_refused(first, refusals + 1)
-    assert not (await place.faces[first].view()).streaming
+    assert not (await place.faces[first].poll()).streaming
     assert not commit.is_done(), "it is on one standby alone"
     line.let_go()
     await place.until(first, lambda v: v.streaming)
@@ -157,16 +157,16 @@ async def a_detached_standby_confirms_nothing(place: Place) -> None:
     leader, first, _ = await place.trio()
     await place.faces[leader].set_quorum(Quorum(frozenset({place.members[first]}), 1))
     await acknowledged(place, leader)
-    confirmed = await place.faces[leader].view()
+    confirmed = await place.faces[leader].poll()
     flushed = next(r.flush_lsn for r in confirmed.replicas if r.member == place.members[first])
-    position = await place.faces[first].detach()
+    position = await place.faces[first].stop_streaming()
     assert flushed is not None
     assert position.lsn >= flushed, "what it has confirmed, it has"
-    view = await place.faces[first].view()
-    assert (view.upstream_host, view.walreceiver, view.streaming) == (None, False, False)
-    assert await place.faces[first].detach() == position
+    view = await place.faces[first].poll()
+    assert (view.upstream_host, view.has_walreceiver, view.streaming) == (None, False, False)
+    assert await place.faces[first].stop_streaming() == position
     _, commit = await write_that_waits(place, leader)
-    assert (await place.faces[first].view()).position == position
+    assert (await place.faces[first].poll()).position == position
     assert not commit.is_done()
     await place.follow(first)
     assert await is_released(place, leader, commit)
@@ -179,25 +179,25 @@ async def a_freeze_delays_and_loses_nothing(place: Place) -> None:
     place.freeze(first)
     try:
         _, commit = await write_that_waits(place, leader)
-        assert (await place.faces[first].view()).status is ServerStatus.UNRESPONSIVE
+        assert (await place.faces[first].poll()).status is ServerStatus.UNRESPONSIVE
         assert not commit.is_done()
     finally:
         place.thaw(first)
     assert await commit.acknowledged()
-    assert (await place.faces[first].view()).streaming, "over the same connection"
+    assert (await place.faces[first].poll()).streaming, "over the same connection"
 
 
 async def positions_stay_what_they_are_over_a_restart(place: Place) -> None:
     leader, first, second = await place.trio()
     await acknowledged(place, leader)
     await place.caught_up(first)
-    before = await place.faces[first].detach()
+    before = await place.faces[first].stop_streaming()
     await place.faces[first].stop("fast", 10_000)
-    assert await place.faces[first].end_of_log() == before
+    assert await place.faces[first].find_end_of_wal() == before
     await place.faces[first].start(standby=True)
     after = await place.until(first, lambda v: v.status is ServerStatus.STANDBY)
     assert (after.position, after.upstream_host, after.streaming) == (before, None, False)
-    assert after.synchronous_names == BARRIER
+    assert after.synchronous_standby_names == BARRIER
     await place.follow(first)
     await place.caught_up(second)
 
@@ -206,10 +206,10 @@ async def a_kill_keeps_what_was_confirmed(place: Place) -> None:
     leader, first, _ = await place.trio()
     await place.faces[leader].set_quorum(Quorum(frozenset({place.members[first]}), 1))
     number = await acknowledged(place, leader)
-    view = await place.faces[leader].view()
+    view = await place.faces[leader].poll()
     flushed = next(r.flush_lsn for r in view.replicas if r.member == place.members[first])
     await place.faces[first].kill()
-    end = await place.faces[first].end_of_log()
+    end = await place.faces[first].find_end_of_wal()
     assert flushed is not None
     assert end.lsn >= flushed
     await place.faces[first].start(standby=True)
@@ -224,7 +224,7 @@ async def a_fast_stop_leaves_the_standbys_with_everything(place: Place) -> None:
     leader, first, second = await place.trio()
     await acknowledged(place, leader)
     await place.faces[leader].stop("fast", 10_000)
-    end = await place.faces[leader].end_of_log()
+    end = await place.faces[leader].find_end_of_wal()
     for node in (first, second):
         view = await place.until(node, lambda v: not v.streaming)
         assert view.position == end
@@ -240,20 +240,20 @@ async def what_must_not_be_is_refused(place: Place) -> None:
     with pytest.raises(PostgresError):
         await place.faces[leader].promote(place.epoch + 1)
     with pytest.raises(PostgresError):
-        await place.faces[leader].detach()
+        await place.faces[leader].stop_streaming()
     with pytest.raises(PostgresError):
         await place.faces[leader].follow(place.upstream(first), place.members[leader])
     with pytest.raises(PostgresError):
         await place.faces[first].promote(place.epoch)
     with pytest.raises(PostgresError):
-        await place.faces[first].end_of_log()
+        await place.faces[first].find_end_of_wal()
     with pytest.raises(PostgresError):
         await place.faces[first].start(standby=True)
     await place.faces[first].set_quorum(Quorum(STRANGER.members, 0))
     with pytest.raises(PostgresError):
         await place.faces[first].promote(place.epoch + 1)
     await place.faces[first].set_quorum(None)
-    await place.until(first, lambda v: v.names_taken)
+    await place.until(first, lambda v: v.standby_names_applied)
 
 
 async def a_promotion_takes_everybody_along(place: Place) -> None:
@@ -262,8 +262,8 @@ async def a_promotion_takes_everybody_along(place: Place) -> None:
     early = await place.session(first)
     former, epoch = place.epoch, place.epoch + 5
     await place.faces[leader].kill()
-    position = await place.faces[first].detach()
-    await place.faces[second].detach()
+    position = await place.faces[first].stop_streaming()
+    await place.faces[second].stop_streaming()
     await place.follow(second, first)
     receiver = await place.receiver(second)
     await place.faces[first].promote(epoch)
@@ -272,8 +272,8 @@ async def a_promotion_takes_everybody_along(place: Place) -> None:
     assert view.position is not None
     assert view.position.timeline == epoch
     assert (view.history[-1].timeline, view.history[-1].switch_lsn) == (former, position.lsn)
-    assert await place.faces[first].history_of(epoch) == view.history
-    assert view.synchronous_names == BARRIER
+    assert await place.faces[first].read_timeline_history(epoch) == view.history
+    assert view.synchronous_standby_names == BARRIER
     commit = early(number := place.next_number())
     assert await place.waits(first, commit)
     place.leader, place.epoch = first, epoch
@@ -301,8 +301,8 @@ async def log_beyond_the_fork_must_go(place: Place) -> None:
     await acknowledged(place, leader)  # the fork is not where a segment begins
     await place.caught_up(first)
     await place.caught_up(second)
-    await place.faces[first].detach()
-    await place.faces[second].detach()
+    await place.faces[first].stop_streaming()
+    await place.faces[second].stop_streaming()
     session = await place.session(leader)
     lost = [place.next_number() for _ in range(60)]
     for number in lost:
@@ -329,11 +329,11 @@ async def log_beyond_the_fork_must_go(place: Place) -> None:
     await place.faces[first].write_epoch_record(epoch)
     await place.follow(second)
     await stray.stop("fast", 10_000)
-    end = await stray.end_of_log()
-    fork = (await place.faces[first].view()).history[-1].switch_lsn
+    end = await stray.find_end_of_wal()
+    fork = (await place.faces[first].poll()).history[-1].switch_lsn
     assert end.lsn > fork
     await stray.rewind(place.upstream(first), end, nothing)
-    assert stray.incarnation() is None, "whoever was counted on is no more"
+    assert stray.read_incarnation() is None, "whoever was counted on is no more"
     place.members[former] = Member(former, new_incarnation())
     await stray.set_incarnation(place.members[former].incarnation)
     await place.join(former)
@@ -346,10 +346,10 @@ async def log_beyond_the_fork_must_go(place: Place) -> None:
 async def a_log_that_fits_is_not_rewound(place: Place) -> None:
     leader, first, _ = await place.trio()
     await place.faces[first].stop("fast", 10_000)
-    end = await place.faces[first].end_of_log()
+    end = await place.faces[first].find_end_of_wal()
     assert await place.faces[first].rewind(place.upstream(leader), end, nothing) is None
-    assert place.faces[first].incarnation() == place.members[first].incarnation
-    beyond = Position(end.timeline, type(end.lsn)(end.lsn + (1 << 30)))
+    assert place.faces[first].read_incarnation() == place.members[first].incarnation
+    beyond = WalPosition(end.timeline, type(end.lsn)(end.lsn + (1 << 30)))
     with pytest.raises(PostgresError, match="clone is needed"):
         await place.faces[first].rewind(place.upstream(leader), beyond, nothing)
     await place.join(first)
@@ -364,11 +364,11 @@ async def a_clone_is_another_member(place: Place) -> None:
     await place.faces[first].stop("immediate", 5000)
     place.members[first] = renewed = Member(first, new_incarnation())
     await place.faces[first].clone(place.upstream(leader), renewed, nothing)
-    assert place.faces[first].incarnation() == renewed.incarnation
+    assert place.faces[first].read_incarnation() == renewed.incarnation
     await place.join(first)
     await place.caught_up(first)
     assert number in await place.rows(first)
-    named = {r.member for r in (await place.faces[leader].view()).replicas}
+    named = {r.member for r in (await place.faces[leader].poll()).replicas}
     assert renewed in named
     assert former not in named
 

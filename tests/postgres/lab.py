@@ -21,9 +21,9 @@ from holdfast.model.server import ServerStatus, ServerView, Upstream
 from holdfast.model.settings import PostgresSettings
 from holdfast.model.timeouts import Timeouts
 from holdfast.postgres.installation import Installation
-from holdfast.postgres.process import processes_in
+from holdfast.postgres.process import find_server_processes
 from holdfast.postgres.server import Server
-from holdfast.postgres.shared_memory import remove_shared_memory, shared_memory_left_in, shared_memory_of
+from holdfast.postgres.shared_memory import find_mapped_shared_memory, find_orphaned_shared_memory, remove_shared_memory
 from tests.ports import free_port
 
 PASSWORD = "correct horse 'battery"
@@ -139,16 +139,16 @@ class Lab:
         """Look until the view is as wanted."""
         deadline = asyncio.get_running_loop().time() + DEADLINE_S
         while True:
-            view = await server.view()
+            view = await server.poll()
             if wanted(view):
                 return view
-            assert view.status is not ServerStatus.STOPPED, f"it ended: {server.why_it_ended()}"
-            assert asyncio.get_running_loop().time() < deadline, f"not in time: {view}, {server.why_it_ended()}"
+            assert view.status is not ServerStatus.STOPPED, f"it ended: {server.find_exit_error()}"
+            assert asyncio.get_running_loop().time() < deadline, f"not in time: {view}, {server.find_exit_error()}"
             await asyncio.sleep(0.005)
 
     async def until_equal(self, primary: Server, standby: Server) -> None:
         """Until the standby has all that the primary has flushed."""
-        target = await primary.flushed_lsn()
+        target = await primary.read_flush_lsn()
         await self.until(standby, lambda v: v.replay_lsn is not None and v.replay_lsn >= target)
 
     async def until_rows(self, node: str, query: str, *, present: bool = True) -> None:
@@ -177,7 +177,7 @@ class Lab:
     @contextlib.contextmanager
     def frozen(self, node: str) -> Iterator[None]:
         """Every process of a server stands still meanwhile."""
-        processes = processes_in(self.data_dir(node))
+        processes = find_server_processes(self.data_dir(node))
         try:
             for process in processes:
                 with contextlib.suppress(ProcessLookupError):  # a worker that has ended since it was listed
@@ -200,10 +200,10 @@ class Lab:
         return "\n".join(p.read_text() for p in [side / "startup.log", *sorted(side.glob("log/*.log"))] if p.exists())
 
     async def close(self) -> None:
-        running = [p.pid for settings in self.settings.values() for p in processes_in(settings.data_dir)]
-        shared = shared_memory_of(*running)
+        running = [p.pid for settings in self.settings.values() for p in find_server_processes(settings.data_dir)]
+        shared = find_mapped_shared_memory(*running)
         for settings in self.settings.values():
-            shared |= shared_memory_left_in(settings.data_dir)
+            shared |= find_orphaned_shared_memory(settings.data_dir)
         for server in self.servers:
             await server.kill()
             await server.close()
@@ -211,5 +211,5 @@ class Lab:
         for connection in self._connections:
             await connection.close()
         for settings in self.settings.values():
-            assert processes_in(settings.data_dir) == []
+            assert find_server_processes(settings.data_dir) == []
         shutil.rmtree(self.root)

@@ -8,21 +8,21 @@ from collections.abc import Callable, Coroutine
 from typing import Any
 
 from holdfast.model.server import Upstream
-from holdfast.testing.checks import Checks
-from holdfast.testing.directory import Record
-from holdfast.testing.loop import Process, SimulatedLoop
-from holdfast.testing.network import Channel, Network
-from holdfast.testing.postgres import Commit, Outcome, Postgres
-from holdfast.testing.server import SimulatedServer, first_directory
-from holdfast.testing.timeouts import SIMULATED
+from holdfast.testing.checks import InvariantChecker
+from holdfast.testing.directory import SimulatedWalRecord
+from holdfast.testing.loop import SimulatedLoop, SimulatedProcess
+from holdfast.testing.network import OrderedChannel, SimulatedNetwork
+from holdfast.testing.postgres import PendingCommit, SimulatedCommitResult, SimulatedPostgres
+from holdfast.testing.server import SimulatedServer, create_initial_directory
+from holdfast.testing.timeouts import SIMULATED_TIMEOUTS
 from tests.postgres.lab import DEADLINE_S, nothing
 from tests.postgres.places import NODES, Face, Line, Place, Write
 
 
-class NoClients(Checks):
+class NoClients(InvariantChecker):
     """The protocol's checks of servers; whether a configuration may acknowledge is no question here."""
 
-    def acknowledged(self, server: Postgres, record: Record) -> None:
+    def on_acknowledged(self, server: SimulatedPostgres, record: SimulatedWalRecord) -> None:
         """There is no register."""
 
 
@@ -33,8 +33,10 @@ class ModelPlace(Place):
         super().__init__()
         self._loop = SimulatedLoop()  # type: ignore[abstract]  # sockets, signals and processes are not simulated
         self._random = random.Random(seed)
-        self._network, checks = Network(self._loop, self._random), NoClients(self._loop)
-        self._servers = {node: Postgres(node, self._loop, self._network, self._random, checks) for node in NODES}
+        self._network, checks = SimulatedNetwork(self._loop, self._random), NoClients(self._loop)
+        self._servers = {
+            node: SimulatedPostgres(node, self._loop, self._network, self._random, checks) for node in NODES
+        }
         checks.servers = self._servers
         for server in self._servers.values():
             server.servers = self._servers
@@ -42,7 +44,7 @@ class ModelPlace(Place):
     def run(self, contract: Coroutine[Any, Any, None]) -> None:
         loop = self._loop
         loop.stopping, loop.steps = False, 0
-        task = loop.spawn(Process("contract"), contract)
+        task = loop.spawn(SimulatedProcess("contract"), contract)
         task.add_done_callback(lambda _: setattr(loop, "stopping", True))
         loop.run_until(loop.time() + 2 * DEADLINE_S)
         assert task.done(), "it waits for ever"
@@ -52,10 +54,10 @@ class ModelPlace(Place):
         return Upstream(node, node, 5432)
 
     def _face(self, node: str) -> Face:
-        return SimulatedServer(self._servers[node], SIMULATED)
+        return SimulatedServer(self._servers[node], SIMULATED_TIMEOUTS)
 
     async def _initialize(self, node: str) -> None:
-        self._servers[node].directory = first_directory("system-a")
+        self._servers[node].directory = create_initial_directory("system-a")
 
     async def _fill(self, node: str, source: str) -> None:
         await self.faces[node].clone(self.upstream(source), self.members[node], nothing)
@@ -67,7 +69,7 @@ class ModelPlace(Place):
         assert isinstance(write, ModelWrite)
         async with asyncio.timeout(DEADLINE_S):
             while not write.is_done():
-                if write.commit in self._servers[node].waiting:
+                if write.commit in self._servers[node].waiting_commits:
                     return True
                 await asyncio.sleep(0.001)
         return False
@@ -75,7 +77,7 @@ class ModelPlace(Place):
     async def rows(self, node: str) -> set[int]:
         server = self._servers[node]
         assert server.directory is not None
-        return {write for write in server.directory.writes if server.shows(write)}
+        return {write for write in server.directory.writes if server.is_visible(write)}
 
     async def pause_replay(self, node: str) -> None:
         self._servers[node].pause_replay()
@@ -94,7 +96,7 @@ class ModelPlace(Place):
         await asyncio.sleep(1)
 
     async def receiver(self, node: str) -> object:
-        receiver = self._servers[node].receiver
+        receiver = self._servers[node].walreceiver
         return receiver.sender if receiver is not None else None
 
     async def was_refused(self, node: str, times: int) -> None:
@@ -111,21 +113,21 @@ class ModelPlace(Place):
 
     async def follow_by_line(self, node: str) -> Line:
         await self.follow(node)
-        receiver = self._servers[node].receiver
+        receiver = self._servers[node].walreceiver
         assert receiver is not None
         assert receiver.sender is not None
-        receiver.sender.up = line = ModelLine(self._network, self._loop, node, self.leader)
+        receiver.sender.to_upstream = line = ModelLine(self._network, self._loop, node, self.leader)
         return line
 
     def end(self) -> None:
         """Throw everything away."""
-        self._loop.end()
+        self._loop.shut_down()
 
 
-class ModelLine(Channel, Line):
+class ModelLine(OrderedChannel, Line):
     """The standby's direction of its connection."""
 
-    def __init__(self, network: Network, loop: SimulatedLoop, source: str, target: str) -> None:
+    def __init__(self, network: SimulatedNetwork, loop: SimulatedLoop, source: str, target: str) -> None:
         super().__init__(network, loop, source, target)
         self._held: list[tuple[Callable[..., object], tuple[object, ...]]] | None = None
 
@@ -147,12 +149,12 @@ class ModelLine(Channel, Line):
 class ModelWrite(Write):
     """A commit record of the model."""
 
-    def __init__(self, server: Postgres, number: int) -> None:
+    def __init__(self, server: SimulatedPostgres, number: int) -> None:
         self._server = server
-        self._answer: asyncio.Future[Outcome] = server.loop.create_future()
-        self.commit: Commit = server.insert(number, waits=True, done=self._done)
+        self._answer: asyncio.Future[SimulatedCommitResult] = server.loop.create_future()
+        self.commit: PendingCommit = server.insert(number, synchronous=True, on_done=self._done)
 
-    def _done(self, outcome: Outcome) -> None:
+    def _done(self, outcome: SimulatedCommitResult) -> None:
         if not self._answer.done():
             self._answer.set_result(outcome)
 
@@ -160,7 +162,7 @@ class ModelWrite(Write):
         return self._answer.done()
 
     async def acknowledged(self) -> bool:
-        return await self._answer is Outcome.ACKNOWLEDGED
+        return await self._answer is SimulatedCommitResult.ACKNOWLEDGED
 
     async def cancel(self) -> None:
         self._server.cancel(self.commit)

@@ -104,7 +104,7 @@ class Place(ABC):
 
     async def caught_up(self, node: str) -> None:
         """Until a standby, and the leader's walsender of it, have all that the leader has flushed."""
-        end, member = await self.faces[self.leader].flushed_lsn(), self.members[node]
+        end, member = await self.faces[self.leader].read_flush_lsn(), self.members[node]
         await self.until(node, lambda v: v.streaming and v.replay_lsn is not None and v.replay_lsn >= end)
         await self.until(
             self.leader,
@@ -117,7 +117,7 @@ class Place(ABC):
         """Look until the view is as wanted."""
         async with asyncio.timeout(DEADLINE_S):
             while True:
-                if wanted(view := await self.faces[node].view()):
+                if wanted(view := await self.faces[node].poll()):
                     return view
                 await asyncio.sleep(0.005)
 

@@ -12,8 +12,8 @@ import psycopg
 
 from holdfast.model.server import Upstream
 from holdfast.postgres import config
-from holdfast.postgres.config import BARRIER, Runtime
-from holdfast.postgres.process import processes_in
+from holdfast.postgres.config import BARRIER, RuntimeConfig
+from holdfast.postgres.process import find_server_processes
 from holdfast.postgres.server import Server
 from tests.postgres.holding import HoldingRelay
 from tests.postgres.lab import DEADLINE_S, Lab
@@ -95,10 +95,10 @@ class RealPlace(Place):
     async def _delay(self, node: str, delay: str) -> None:
         """A setting that the product allows nobody, so that it has to write it itself."""
         self._fixed["recovery_min_apply_delay"] = delay
-        await self._real(node)._instance.change()
+        await self._real(node)._instance.update_config()
 
     async def reload_without_upstream(self, node: str) -> None:
-        await self._real(node)._instance.apply(Runtime(BARRIER, None, None, quick_replay=True))
+        await self._real(node)._instance.apply_config(RuntimeConfig(BARRIER, None, None, cancel_conflicts=True))
 
     async def receiver(self, node: str) -> object:
         return await self._lab.execute(node, "SELECT pid FROM pg_stat_wal_receiver")
@@ -112,11 +112,11 @@ class RealPlace(Place):
         return len(_REFUSED.findall(self._lab.server_log(node)))
 
     def freeze(self, node: str) -> None:
-        for process in processes_in(self._lab.data_dir(node)):
+        for process in find_server_processes(self._lab.data_dir(node)):
             process.suspend()
 
     def thaw(self, node: str) -> None:
-        for process in processes_in(self._lab.data_dir(node)):
+        for process in find_server_processes(self._lab.data_dir(node)):
             process.resume()
 
     async def follow_by_line(self, node: str) -> Line:

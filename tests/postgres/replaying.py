@@ -31,15 +31,15 @@ async def _outlives_a_reload(place: Place, hold_up: Hold, *, resumes: bool) -> N
     await acknowledged(place, leader)
     await place.reload_without_upstream(first)
     view = await place.until(first, lambda v: v.upstream_host is None)  # each session hears of a reload by itself
-    assert view.walreceiver, view
+    assert view.has_walreceiver, view
     number = await acknowledged(place, leader)
-    behind = await place.faces[first].view()
+    behind = await place.faces[first].poll()
     assert behind.position is not None
     assert behind.replay_lsn is not None
     assert behind.replay_lsn < behind.position.lsn
     assert number not in await place.rows(first), "it is not replayed"
-    position = await place.faces[first].detach()
-    assert position.lsn >= await place.faces[leader].flushed_lsn(), "what is not replayed counts"
+    position = await place.faces[first].stop_streaming()
+    assert position.lsn >= await place.faces[leader].read_flush_lsn(), "what is not replayed counts"
     if not resumes:
         assert number not in await place.rows(first)
         await place.hurry_replay(first)
@@ -64,12 +64,12 @@ async def _stays_lost(place: Place, hold_up: Hold, let_go: Hold) -> None:
     await place.faces[leader].kill()
     await place.faces[leader].start(standby=False)
     await place.until(leader, lambda v: v.status is ServerStatus.PRIMARY)
-    await place.until(first, lambda v: not v.walreceiver)
+    await place.until(first, lambda v: not v.has_walreceiver)
     await place.caught_up(second)
     await place.faces[leader].set_quorum(Quorum(frozenset({place.members[second]}), 1))
     number = await acknowledged(place, leader)
-    view = await place.faces[first].view()
-    assert (view.walreceiver, view.streaming) == (False, False)
+    view = await place.faces[first].poll()
+    assert (view.has_walreceiver, view.streaming) == (False, False)
     await let_go(first)
     await place.caught_up(first)
     assert number in await place.rows(first)
@@ -82,12 +82,12 @@ async def a_standby_that_replays_its_own_log_is_starting(place: Place) -> None:
     await place.slow_replay(first)
     number = await acknowledged(place, leader)
     await place.faces[first].kill()
-    end = await place.faces[first].end_of_log()
+    end = await place.faces[first].find_end_of_wal()
     await place.faces[first].start(standby=True)
     view = await place.until(first, lambda v: v.replay_lsn is not None)
-    assert (view.status, view.position, view.walreceiver) == (ServerStatus.STARTING, None, False)
+    assert (view.status, view.position, view.has_walreceiver) == (ServerStatus.STARTING, None, False)
     with pytest.raises(PostgresError):
-        await place.faces[first].detach()
+        await place.faces[first].stop_streaming()
     await place.hurry_replay(first)
     again = await place.until(first, lambda v: v.status is ServerStatus.STANDBY)
     assert again.position == end

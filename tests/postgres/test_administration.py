@@ -12,14 +12,14 @@ import pytest
 from holdfast.model.errors import PostgresError
 from holdfast.model.register import NO_QUORUM, Member, NodeRecord
 from holdfast.model.server import ServerStatus
-from holdfast.node.reach import SqlReach
+from holdfast.node.reach import SqlProbe
 from holdfast.postgres import bootstrap
 from holdfast.postgres.config import REPLICATION_ROLE
 from holdfast.postgres.files import make_directory
 from holdfast.postgres.programs import run_program
-from holdfast.postgres.schema import HAS_PRIVILEGES
+from holdfast.postgres.schema import HAS_PRIVILEGES_QUERY
 from holdfast.postgres.server import Server
-from holdfast.postgres.timelines import history_name, placeholder
+from holdfast.postgres.timelines import build_placeholder, format_history_name
 from tests.installations import oldest_and_newest, readable
 from tests.ports import free_port
 from tests.postgres.lab import DEADLINE_S, PARAMETERS, Lab, new_incarnation, nothing
@@ -47,19 +47,19 @@ CREATE PUBLICATION everything FOR ALL TABLES
 
 
 async def repair(server: Server) -> None:
-    await server.restore_roles(leads=True)
+    await server.restore_roles(is_primary=True)
     async with asyncio.timeout(DEADLINE_S):
-        while await server.upkeep.restore_objects():
+        while await server.repairs.restore_objects():
             pass
 
 
 async def assert_commits(server: Server, epoch: int) -> None:
     async with asyncio.timeout(DEADLINE_S):
-        for commit in (server.heartbeat, server.confirm):
-            before = await server.flushed_lsn()
+        for commit in (server.write_heartbeat, server.write_quorum_heartbeat):
+            before = await server.read_flush_lsn()
             await commit(epoch)
-            assert await server.flushed_lsn() > before
-    await server.survey()
+            assert await server.read_flush_lsn() > before
+    await server.sample_activity()
 
 
 async def test_failover_rewind_and_clone_ignore_defaults_and_hardening(lab: Lab) -> None:
@@ -67,7 +67,7 @@ async def test_failover_rewind_and_clone_ignore_defaults_and_hardening(lab: Lab)
         lab.settings_of(node, hba=("local all all scram-sha-256",))
     old = await lab.primary("a")
     new, _ = await lab.standby("b")
-    admin = old._instance.session("administrator")
+    admin = old._instance.get_session("administrator")
     await admin.fetch(HARDENING)
     for name, value in (DEFAULTS | ({"transaction_timeout": "50"} if lab.installation.major >= 17 else {})).items():
         await admin.fetch(f"ALTER ROLE ALL SET {name} = {value}")
@@ -75,12 +75,12 @@ async def test_failover_rewind_and_clone_ignore_defaults_and_hardening(lab: Lab)
     await lab.until_equal(old, new)
     for server in (old, new):
         await server._instance.close_sessions()
-    await new.detach()
+    await new.stop_streaming()
     await assert_commits(old, 1)
     await lab.replace(old, new)
     await assert_commits(new, 2)
-    assert None not in (await new.survey()).heartbeats
-    assert await old.rewind(lab.upstream("b"), await old.end_of_log(), nothing) is not None
+    assert None not in (await new.sample_activity()).heartbeats
+    assert await old.rewind(lab.upstream("b"), await old.find_end_of_wal(), nothing) is not None
     member = Member("a", new_incarnation())
     await old.clone(lab.upstream("b"), member, nothing)
     await lab.join(old, "b", member)
@@ -88,8 +88,8 @@ async def test_failover_rewind_and_clone_ignore_defaults_and_hardening(lab: Lab)
 
 async def test_heartbeat_commits_and_objects_return_after_maintenance(lab: Lab) -> None:
     primary = await lab.primary("a")
-    assert await primary.upkeep.restore_objects() == []
-    starts = await primary.epoch_starts()
+    assert await primary.repairs.restore_objects() == []
+    starts = await primary.read_epoch_starts()
     async with await lab.connect("a") as admin, admin.transaction():
         await admin.execute("LOCK holdfast.heartbeat, holdfast.epochs")
         await assert_commits(primary, 1)
@@ -107,7 +107,7 @@ async def test_heartbeat_commits_and_objects_return_after_maintenance(lab: Lab) 
             await admin.execute(statement.encode())
         await assert_commits(primary, 1)
         await repair(primary)
-        assert await lab.execute("a", HAS_PRIVILEGES) == [(True,)], statement
+        assert await lab.execute("a", HAS_PRIVILEGES_QUERY) == [(True,)], statement
         assert await lab.execute("a", "SELECT next_xid::bigint FROM holdfast.epochs") == [(starts[0].next_xid,)]
 
 
@@ -118,31 +118,31 @@ async def test_promotion_succeeds_with_schema_dropped_and_catalogs_locked(lab: L
     await admin.execute("DROP SCHEMA holdfast CASCADE")
     await admin.execute("BEGIN; LOCK pg_authid, pg_database; SELECT pg_switch_wal()")
     await lab.until_equal(old, new)
-    await new.detach()
+    await new.stop_streaming()
     await lab.replace(old, new)
-    (start,) = await new.epoch_starts()
+    (start,) = await new.read_epoch_starts()
     await repair(new)
     assert await lab.execute("b", "SELECT epoch, next_xid::bigint FROM holdfast.epochs") == [(2, start.next_xid)]
     # Rows from another cluster's dump are ignored, and a new agent does not invent the first xid.
-    await lab.execute("b", "UPDATE holdfast.epochs SET fork_lsn = '0/1'")
+    await lab.execute("b", "UPDATE holdfast.epochs SET divergence_lsn = '0/1'")
     restarted = lab.server("b")
     assert await restarted.adopt()
     await restarted.write_epoch_record(2)
-    assert await restarted.epoch_starts() == ()
+    assert await restarted.read_epoch_starts() == ()
 
 
 async def test_probe_counts_a_login_that_waits_for_a_catalog_lock_as_an_answer(lab: Lab) -> None:
     await lab.primary("a")
     settings = lab.settings_of("a")
     record = cast(NodeRecord, SimpleNamespace(member=None, postgres_host=settings.host, postgres_port=settings.port))
-    reach, admin = SqlReach(settings.replication_password_file), await lab.connect("a")
+    reach, admin = SqlProbe(settings.replication_password_file), await lab.connect("a")
     try:
         async with asyncio.timeout(DEADLINE_S):
             for catalog in ("pg_authid", "pg_class"):
-                assert await reach.answers(record)
+                assert await reach.check_new_connection(record)
                 async with admin.transaction():
                     await admin.execute(f"LOCK {catalog}".encode())
-                    assert [await reach.answers(record) for _ in range(5)] == [True] * 5
+                    assert [await reach.check_new_connection(record) for _ in range(5)] == [True] * 5
     finally:
         await reach.close()
 
@@ -151,7 +151,7 @@ async def test_primary_at_the_barrier_recreates_dropped_slots(lab: Lab) -> None:
     candidate = await lab.primary("a", quorum=None)
     await candidate.ensure_slots(["a", "b"])
     await lab.execute("a", "SELECT pg_drop_replication_slot('holdfast_b')")
-    await candidate.upkeep.restore_slots()
+    await candidate.repairs.restore_slots()
     assert ("holdfast_b",) in await lab.execute("a", "SELECT slot_name FROM pg_replication_slots")
 
 
@@ -172,10 +172,10 @@ async def test_cluster_with_system_oids_is_migrated_and_passes_pg_upgrade(
     rows = await lab.execute("a", "TABLE holdfast.epochs")
     await lab.execute("a", "CREATE PUBLICATION everything FOR ALL TABLES")
     with pytest.raises(PostgresError, match='publication "everything"'):
-        await primary.upkeep.restore_objects()
+        await primary.repairs.restore_objects()
     await lab.execute("a", "DROP PUBLICATION everything")
-    assert len(await primary.upkeep.restore_objects()) == 2
-    assert await primary.upkeep.restore_objects() == []
+    assert len(await primary.repairs.restore_objects()) == 2
+    assert await primary.repairs.restore_objects() == []
     await primary.stop("fast", 60_000)
     newest, user, work = readable(oldest_and_newest()[-1]), primary._instance.user, lab.root / "new"
     make_directory(work, user)
@@ -187,7 +187,7 @@ async def test_cluster_with_system_oids_is_migrated_and_passes_pg_upgrade(
         ["pg_upgrade", "-U", "postgres", "-b", lab.installation.bin_dir, "-d", old, "-D", new, "-p", port, "-P", port],
     ):
         outcome = await run_program(newest, list(map(str, command)), user, working_dir=work)
-        assert outcome.status == 0, outcome.said
+        assert outcome.status == 0, outcome.combined_output
     lab.installation = newest
     upgraded = lab.server("new")
     await upgraded.start(standby=False)
@@ -216,17 +216,19 @@ async def test_promoted_clone_keeps_archiving_and_overwrites_no_history_file(lab
     new = lab.server("b")
     await new.clone(lab.upstream("a"), Member("b", new_incarnation()), nothing)
     await old.stop("fast", 60_000)
-    shutil.copy(archive / history_name(5), archive / history_name(6))  # as an abandoned promotion leaves it
+    shutil.copy(
+        archive / format_history_name(5), archive / format_history_name(6)
+    )  # as an abandoned promotion leaves it
     await promote(new, 8)
     wal = lab.data_dir("b") / "pg_wal"
-    for name in map(history_name, range(2, 6)):
+    for name in map(format_history_name, range(2, 6)):
         assert (wal / name).read_bytes() == (archive / name).read_bytes()
         assert not (wal / "archive_status" / f"{name}.ready").exists()
     await new.write_epoch_record(8)
     ((segment,),) = await lab.execute("b", "SELECT pg_walfile_name(pg_switch_wal() - 1)")
     async with asyncio.timeout(DEADLINE_S):
         while not (archive / segment).exists():
-            await new.upkeep.unblock_archiver()
+            await new.repairs.unblock_archiver()
             await asyncio.sleep(0.05)
-    assert (archive / history_name(7)).read_text() == placeholder(7)
-    assert (archive / history_name(8)).exists()
+    assert (archive / format_history_name(7)).read_text() == build_placeholder(7)
+    assert (archive / format_history_name(8)).exists()

@@ -3,16 +3,18 @@
 from __future__ import annotations
 
 from holdfast.model.lsn import Lsn
-from holdfast.postgres.anchor import Checkpoints
+from holdfast.postgres.anchor import CheckpointTracker
 
 
-def anchor(checkpoints: Checkpoints, checkpoint: int, common: int | None) -> int | None:
+def anchor(checkpoints: CheckpointTracker, checkpoint: int, common: int | None) -> int | None:
     """The redo position of each lies five bytes before it."""
-    return checkpoints.anchor(Lsn(checkpoint), Lsn(checkpoint - 5), None if common is None else Lsn(common))
+    return checkpoints.update_retention_lsn(
+        Lsn(checkpoint), Lsn(checkpoint - 5), None if common is None else Lsn(common)
+    )
 
 
 def test_it_stays_at_the_last_checkpoint_that_all_have() -> None:
-    checkpoints = Checkpoints()
+    checkpoints = CheckpointTracker()
     assert anchor(checkpoints, 100, None) is None
     assert anchor(checkpoints, 100, 100) is None, "its record begins there: nobody has it yet"
     assert anchor(checkpoints, 100, 101) == 95
@@ -23,5 +25,5 @@ def test_it_stays_at_the_last_checkpoint_that_all_have() -> None:
 
 
 def test_what_was_not_seen_is_not_guessed() -> None:
-    checkpoints = Checkpoints()
+    checkpoints = CheckpointTracker()
     assert anchor(checkpoints, 500, 400) is None

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from holdfast.postgres.caches import PORTION_BLOCKS, ExtensionMissing
+from holdfast.postgres.caches import BATCH_BLOCKS, ExtensionMissingError
 from holdfast.postgres.server import Server
 from tests.postgres.lab import Lab
 
@@ -37,21 +37,21 @@ async def both(lab: Lab) -> tuple[Server, Server]:
 
 async def test_a_standby_gets_what_is_hot_on_the_primary(lab: Lab) -> None:
     primary, standby = await both(lab)
-    assert await primary.caches.hot(1 << 20) == ""
+    assert await primary.buffer_cache.list_hot_blocks(1 << 20) == ""
     await lab.execute("a", "CREATE EXTENSION pg_prewarm")
-    hot = await primary.caches.hot(1 << 20)
+    hot = await primary.buffer_cache.list_hot_blocks(1 << 20)
     await lab.execute("a", "DROP EXTENSION pg_prewarm")
     await lab.until_equal(primary, standby)
-    with pytest.raises(ExtensionMissing, match="CREATE EXTENSION pg_prewarm"):
-        await standby.caches.read((await standby.caches.lacking(hot)).portions[0])
+    with pytest.raises(ExtensionMissingError, match="CREATE EXTENSION pg_prewarm"):
+        await standby.buffer_cache.prewarm((await standby.buffer_cache.plan_prewarm(hot)).batches[0])
     await lab.execute("a", "CREATE EXTENSION pg_prewarm")
     await lab.until_equal(primary, standby)
-    lacking = await standby.caches.lacking(hot)
+    lacking = await standby.buffer_cache.plan_prewarm(hot)
     assert lacking.hot_blocks >= lacking.blocks >= 500
-    assert max(portion.blocks for portion in lacking.portions) < PORTION_BLOCKS + 64
-    assert sum([await standby.caches.read(portion) for portion in lacking.portions]) == lacking.blocks
-    assert (await standby.caches.lacking(hot)).blocks == 0
-    await standby.caches.release()
+    assert max(portion.blocks for portion in lacking.batches) < BATCH_BLOCKS + 64
+    assert sum([await standby.buffer_cache.prewarm(portion) for portion in lacking.batches]) == lacking.blocks
+    assert (await standby.buffer_cache.plan_prewarm(hot)).blocks == 0
+    await standby.buffer_cache.close_sessions()
     cached = CACHED.format("used").replace("FROM pg_buffercache", 'FROM "100%".pg_buffercache')
     assert await lab.execute("b", cached) == await lab.execute("a", cached) == [(500,)]
 
@@ -59,14 +59,14 @@ async def test_a_standby_gets_what_is_hot_on_the_primary(lab: Lab) -> None:
 async def test_a_list_is_bounded_and_outlives_what_it_names(lab: Lab) -> None:
     primary, standby = await both(lab)
     await lab.execute("a", "CREATE EXTENSION pg_prewarm")
-    few, hot = await primary.caches.hot(200), await primary.caches.hot(1 << 20)
+    few, hot = await primary.buffer_cache.list_hot_blocks(200), await primary.buffer_cache.list_hot_blocks(1 << 20)
     assert 100 < len(few) <= 200 < len(hot)
     assert hot.startswith(few + "\n")
     await lab.execute("a", "DROP INDEX used_id")
     await lab.execute("a", "DELETE FROM used WHERE id > 100")
     await lab.execute("a", "VACUUM used")
     await lab.until_equal(primary, standby)
-    lacking = await standby.caches.lacking(hot)
-    there = sum([await standby.caches.read(portion) for portion in lacking.portions])
+    lacking = await standby.buffer_cache.plan_prewarm(hot)
+    there = sum([await standby.buffer_cache.prewarm(portion) for portion in lacking.batches])
     assert there < lacking.blocks
-    assert (await standby.caches.lacking("")).hot_blocks == 0
+    assert (await standby.buffer_cache.plan_prewarm("")).hot_blocks == 0

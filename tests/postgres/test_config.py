@@ -15,21 +15,21 @@ from holdfast.model.server import Upstream
 from holdfast.model.settings import PostgresSettings
 from holdfast.postgres.config import (
     BARRIER,
-    STRIPPED,
-    Configuration,
-    Runtime,
+    STRIPPED_SETTINGS,
+    ConfigWriter,
+    RuntimeConfig,
+    get_slot_name,
+    parse_upstream_address,
     read_settings,
-    slot_of,
-    strip_owned,
-    upstream_of,
+    strip_managed_settings,
 )
 from holdfast.postgres.installation import Installation
-from holdfast.postgres.layout import Layout
+from holdfast.postgres.layout import InstanceLayout
 
 INSTALLATION = Installation(Path("/nowhere"), (17, 0), "setting")
 
 
-def configuration(directory: Path, **more: Any) -> Configuration:
+def configuration(directory: Path, **more: Any) -> ConfigWriter:
     secret = directory / "secret"
     secret.write_text("a:b\\c\n")
     settings = PostgresSettings(
@@ -40,10 +40,10 @@ def configuration(directory: Path, **more: Any) -> Configuration:
         replication_password_file=secret,
         **more,
     )
-    layout = Layout(settings.data_dir, settings.socket_dir, None)
-    layout.side_dir.mkdir(exist_ok=True)
+    layout = InstanceLayout(settings.data_dir, settings.socket_dir, None)
+    layout.agent_dir.mkdir(exist_ok=True)
     layout.data_dir.mkdir(exist_ok=True)
-    return Configuration(settings, "a", INSTALLATION, layout)
+    return ConfigWriter(settings, "a", INSTALLATION, layout)
 
 
 @pytest.mark.parametrize(
@@ -66,7 +66,7 @@ def test_parameters_that_would_break_the_protocol_are_refused(
 
 
 def test_parameters_come_before_what_is_owned(tmp_path: Path) -> None:
-    text = configuration(tmp_path, parameters={"max_connections": "77", "wal_level": "logical"}).render(Runtime())
+    text = configuration(tmp_path, parameters={"max_connections": "77", "wal_level": "logical"}).render(RuntimeConfig())
     assert "max_connections = '77'" in text
     assert "max_connections = '300'" not in text
     assert "wal_level = 'logical'" in text
@@ -77,13 +77,13 @@ def test_parameters_come_before_what_is_owned(tmp_path: Path) -> None:
 
 def test_what_was_written_is_read_back(tmp_path: Path) -> None:
     made = configuration(tmp_path)
-    runtime = Runtime("ANY 1 (b_0000000b)", Upstream("b", "10.0.0.2", 5433), "a_0000000a", quick_replay=True)
+    runtime = RuntimeConfig("ANY 1 (b_0000000b)", Upstream("b", "10.0.0.2", 5433), "a_0000000a", cancel_conflicts=True)
     made.write(runtime)
-    assert made.read_back() == runtime
+    assert made.read_runtime_config() == runtime
     assert (tmp_path / "data.holdfast" / "upstream.pass").read_text() == "*:*:*:holdfast_replication:a\\:b\\\\c\n"
     conf = dict(read_settings(tmp_path / "data" / "holdfast.conf"))
     assert "a:b" not in conf["primary_conninfo"]
-    assert upstream_of(conf["primary_conninfo"]) == "10.0.0.2:5433"
+    assert parse_upstream_address(conf["primary_conninfo"]) == "10.0.0.2:5433"
     assert conf["primary_slot_name"] == "holdfast_a"
     assert "wal_sender_timeout=5s" in conf["primary_conninfo"]
     made.write(replace(runtime, application_name="holdfast_rewind"))  # nobody's: it waits for no slot
@@ -96,18 +96,18 @@ def test_what_was_written_is_read_back(tmp_path: Path) -> None:
 def test_what_streams_through_no_slot_is_written_anew(tmp_path: Path) -> None:
     """An agent of an older version wrote the names, and no slot: its server counts as one without a name."""
     made = configuration(tmp_path)
-    runtime = Runtime("ANY 1 (b_0000000b)", Upstream("b", "10.0.0.2", 5433), "a_0000000a")
+    runtime = RuntimeConfig("ANY 1 (b_0000000b)", Upstream("b", "10.0.0.2", 5433), "a_0000000a")
     made.write(runtime)
     conf = tmp_path / "data" / "holdfast.conf"
     conf.write_text(conf.read_text().replace("primary_slot_name = 'holdfast_a'", "primary_slot_name = ''"))
-    assert made.read_back() == replace(runtime, application_name=None)
+    assert made.read_runtime_config() == replace(runtime, application_name=None)
 
 
 def test_every_name_of_a_node_makes_a_name_of_a_slot() -> None:
     """PostgreSQL allows lower-case letters, digits and underscores, 63 bytes of them."""
     for name in ("a", "a0", "z" * 16):
         assert NODE_NAME.match(name)
-        assert re.fullmatch(r"[a-z0-9_]{1,63}", slot_of(name))
+        assert re.fullmatch(r"[a-z0-9_]{1,63}", get_slot_name(name))
     for name in ("z" * 17, "A", "a-b", "a.b", "ä"):
         assert not NODE_NAME.match(name)
 
@@ -116,8 +116,8 @@ def test_the_include_is_last_and_there_once(tmp_path: Path) -> None:
     made = configuration(tmp_path)
     conf = tmp_path / "data" / "postgresql.conf"
     conf.write_text("include 'holdfast.conf'\nport = 1\n")
-    made.write(Runtime())
-    made.write(Runtime())
+    made.write(RuntimeConfig())
+    made.write(RuntimeConfig())
     assert conf.read_text() == "port = 1\ninclude 'holdfast.conf'\n"
 
 
@@ -125,10 +125,10 @@ def test_alter_system_keeps_what_is_the_users(tmp_path: Path) -> None:
     made = configuration(tmp_path)
     auto = tmp_path / "data" / "postgresql.auto.conf"
     auto.write_text("# note\nwork_mem = '4MB'\nPrimary_Conninfo = 'x'\nmax_standby_streaming_delay = '-1'\n")
-    taken = strip_owned(auto, made._layout)
+    taken = strip_managed_settings(auto, made._layout)
     assert taken == ["primary_conninfo", "max_standby_streaming_delay"]
     assert auto.read_text() == "# note\nwork_mem = '4MB'\n"
-    assert "synchronous_commit" in STRIPPED
+    assert "synchronous_commit" in STRIPPED_SETTINGS
 
 
 def test_own_lines_of_hba_come_first(tmp_path: Path) -> None:
@@ -146,4 +146,4 @@ def test_a_missing_password_file_is_named(tmp_path: Path) -> None:
     made = configuration(tmp_path)
     (tmp_path / "secret").unlink()
     with pytest.raises(ConfigurationError, match=r"postgres\.replication_password_file"):
-        made.write(Runtime("", Upstream("b", "h", 1), "a_0000000a"))
+        made.write(RuntimeConfig("", Upstream("b", "h", 1), "a_0000000a"))

@@ -21,11 +21,11 @@ import pytest
 from holdfast.model.errors import PostgresError
 from holdfast.model.register import NO_QUORUM, Member, Quorum
 from holdfast.model.server import ServerStatus
-from holdfast.postgres.account import run_as
-from holdfast.postgres.config import BARRIER, REPLICATION_ROLE, Runtime
-from holdfast.postgres.programs import identity, run_program
+from holdfast.postgres.account import resolve_os_user
+from holdfast.postgres.config import BARRIER, REPLICATION_ROLE, RuntimeConfig
+from holdfast.postgres.programs import build_user_arguments, run_program
 from holdfast.postgres.server import Server
-from holdfast.postgres.timelines import timelines_on_disk, write_placeholders
+from holdfast.postgres.timelines import list_timelines, write_placeholders
 from tests.postgres.lab import DEADLINE_S, PASSWORD, Lab, new_incarnation
 from tests.postgres.relay import Relay
 
@@ -104,16 +104,16 @@ async def test_a_direct_writer_before_the_barrier(lab: Lab) -> None:
     early = await lab.connect("b")
     await early.execute("SELECT 1")
     await primary.stop("immediate", 5000)
-    await candidate.detach()
+    await candidate.stop_streaming()
     await candidate.set_quorum(NO_QUORUM)
     with pytest.raises(PostgresError, match="is not the barrier"):
         await candidate.promote(2)
     await lab.execute("b", "SELECT pg_promote()")
     await early.execute("INSERT INTO t VALUES (1)")
-    assert (await candidate.view()).replicas == ()
+    assert (await candidate.poll()).replicas == ()
 
     await candidate.set_quorum(None)  # the rule: closed by a name that nobody has, until the register says serving
-    await lab.until(candidate, lambda view: view.names_taken)
+    await lab.until(candidate, lambda view: view.standby_names_applied)
     async with committing(lab, "b", "INSERT INTO t VALUES (2)") as commit:
         await lab.until_rows("b", WAITING)
         assert not commit.done()
@@ -125,7 +125,7 @@ async def test_names_that_the_checkpointer_has_not_read(lab: Lab) -> None:
     standby, member = await lab.standby("b")
     await lab.execute("a", "CREATE TABLE t (i int)")
     await primary.set_quorum(NO_QUORUM)
-    await lab.until(primary, lambda view: view.names_taken)
+    await lab.until(primary, lambda view: view.standby_names_applied)
     await standby.stop("fast", 10_000)
     ((checkpointer,),) = await lab.execute("a", "SELECT pid FROM pg_stat_activity WHERE backend_type = 'checkpointer'")
     os.kill(checkpointer, signal.SIGSTOP)
@@ -133,13 +133,13 @@ async def test_names_that_the_checkpointer_has_not_read(lab: Lab) -> None:
         quorum = Quorum(frozenset({member}), 1)
         await primary.set_quorum(quorum)
         for number in range(10):
-            view = await primary.view()
-            assert (view.synchronous_names, view.names_taken) == (str(quorum), False)
+            view = await primary.poll()
+            assert (view.synchronous_standby_names, view.standby_names_applied) == (str(quorum), False)
             await lab.execute("a", f"INSERT INTO t VALUES ({number})")  # acknowledged, and on no standby
     finally:
         os.kill(checkpointer, signal.SIGCONT)
     # The rule: the register tightens only after what the log had by now is flushed by those whom it will name.
-    taken = await lab.until(primary, lambda view: view.names_taken)
+    taken = await lab.until(primary, lambda view: view.standby_names_applied)
     assert taken.position is not None
     assert taken.position.lsn >= view.position.lsn  # type: ignore[union-attr]
     async with committing(lab, "a", "INSERT INTO t VALUES (10)") as commit:
@@ -152,11 +152,11 @@ async def test_a_restart_with_placeholders(lab: Lab) -> None:
     primary = await lab.primary()
     standby, member = await lab.standby("b")
     await standby.stop("fast", 10_000)
-    write_placeholders(lab.data_dir("b") / "pg_wal", 5, run_as(None), archived=False)
+    write_placeholders(lab.data_dir("b") / "pg_wal", 5, resolve_os_user(None), archived=False)
     instance = standby._instance
     exited = asyncio.Event()
     postmaster = await instance.spawn(
-        Runtime(BARRIER, lab.upstream("a"), member.application_name, quick_replay=False), exited, standby=True
+        RuntimeConfig(BARRIER, lab.upstream("a"), member.application_name, cancel_conflicts=False), exited, standby=True
     )
     try:
         async with asyncio.timeout(DEADLINE_S):
@@ -169,7 +169,7 @@ async def test_a_restart_with_placeholders(lab: Lab) -> None:
         await standby.kill()
 
     await lab.join(standby, "a", member)  # the rule: what is above the log's end is removed before a start
-    assert timelines_on_disk(lab.data_dir("b") / "pg_wal") == []
+    assert list_timelines(lab.data_dir("b") / "pg_wal") == []
     await lab.execute("a", "CREATE TABLE t (i int)")
     await lab.until_equal(primary, standby)
 
@@ -183,11 +183,11 @@ async def test_a_revoked_standby_whose_replay_is_paused(lab: Lab) -> None:
     await primary.set_quorum(Quorum(frozenset({member}), 1))
     await lab.execute("b", "SELECT pg_wal_replay_pause()")
     await lab.until_rows("b", "SELECT 1 WHERE pg_get_wal_replay_pause_state() = 'paused'")
-    await standby._instance.apply(Runtime(BARRIER, None, None, quick_replay=True))
+    await standby._instance.apply_config(RuntimeConfig(BARRIER, None, None, cancel_conflicts=True))
     await lab.until(standby, lambda v: v.upstream_host is None)  # each session takes the settings in its own time
     await lab.execute("a", "INSERT INTO t VALUES (1)")
 
-    await standby.detach()  # the rule: no walreceiver process is left before the position is read
+    await standby.stop_streaming()  # the rule: no walreceiver process is left before the position is read
     async with committing(lab, "a", "INSERT INTO t VALUES (2)") as commit:
         await lab.until_rows("a", WAITING)
         assert not commit.done()
@@ -200,7 +200,7 @@ async def test_a_cancelled_wait(lab: Lab) -> None:
     await lab.execute("a", "CREATE TABLE t (i int)")
     await lab.until_equal(primary, standby)
     await primary.set_quorum(Quorum(frozenset({Member("c", new_incarnation())}), 1))
-    await standby.detach()
+    await standby.stop_streaming()
     session = await lab.connect("a")
     warnings: list[tuple[str | None, str | None]] = []
     session.add_notice_handler(lambda notice: warnings.append((notice.severity, notice.source_function)))
@@ -219,17 +219,17 @@ async def receiving(lab: Lab, source: str, application_name: str) -> AsyncIterat
     settings = lab.settings_of(source)
     place = lab.root / "received"
     place.mkdir()
-    user = run_as(None)
+    user = resolve_os_user(None)
     if user is not None:
         os.chown(place, user.uid, user.gid)
     conninfo = f"host={settings.host} port={settings.port} user={REPLICATION_ROLE} application_name={application_name}"
     process = await asyncio.create_subprocess_exec(
-        *(str(lab.installation.program("pg_receivewal")), "-D", str(place), "-d", conninfo, "--synchronous"),
+        *(str(lab.installation.get_program_path("pg_receivewal")), "-D", str(place), "-d", conninfo, "--synchronous"),
         "--no-loop",
         env={"PGPASSWORD": PASSWORD},
         cwd=place,
         stderr=asyncio.subprocess.DEVNULL,
-        **identity(user),
+        **build_user_arguments(user),
     )
     try:
         yield
@@ -263,9 +263,9 @@ async def test_a_half_made_copy_under_a_listed_name(lab: Lab) -> None:
             names |= {name for (name,) in seen}
         await copying
         await lab.join(standby, "a", renewed)
-        target = await primary.flushed_lsn()
+        target = await primary.read_flush_lsn()
         view = await lab.until(primary, lambda v: any(r.flush_lsn and r.flush_lsn >= target for r in v.replicas))
-        assert [(r.member, r.counted) for r in view.replicas] == [(renewed, False)]
+        assert [(r.member, r.is_sync_candidate) for r in view.replicas] == [(renewed, False)]
         assert not commit.done()
     assert names == {"holdfast_clone"}
 
@@ -282,7 +282,7 @@ async def test_one_standby_counted_twice(lab: Lab) -> None:
         await lab.join(standby, "a", twice, relay.upstream)
         await lab.execute("a", "CREATE TABLE t (i int)")
         await primary.set_quorum(Quorum(frozenset({twice, absent}), 2))
-        await other.detach()
+        await other.stop_streaming()
         await lab.execute("b", "ALTER SYSTEM SET primary_slot_name = ''")
         await lab.execute("b", "SELECT pg_reload_conf()")
         await lab.until_rows("a", "SELECT 1 FROM pg_replication_slots WHERE active", present=False)
@@ -308,8 +308,8 @@ async def test_one_standby_counted_twice(lab: Lab) -> None:
             relay.sever()
             await lab.until_log("b", "is active for PID")
             assert await lab.execute("a", senders) == [(1,)]
-            for node, sender in (await primary.walsenders()).items():
-                await primary.end_walsender(node, sender)
+            for node, sender in (await primary.list_walsenders()).items():
+                await primary.terminate_walsender(node, sender)
             await lab.until(standby, lambda v: v.streaming)
             await lab.until_rows("a", f"{senders} AND flush_lsn = pg_current_wal_flush_lsn()")
             assert await lab.execute("a", senders) == [(1,)]
@@ -328,7 +328,7 @@ async def promoted_twice(lab: Lab) -> tuple[Server, Server]:
     await lab.until_equal(primary, one)
     await lab.until_equal(primary, other)
     await primary.stop("fast", 10_000)
-    assert await one.detach() == await other.detach()
+    assert await one.stop_streaming() == await other.stop_streaming()
     return one, other
 
 
@@ -349,10 +349,10 @@ async def test_promotions_that_never_met(lab: Lab) -> None:
         host=settings.host, port=settings.port, user="postgres", password=PASSWORD, dbname="postgres"
     )
     dry_run = ["pg_rewind", "--dry-run", "-D", str(lab.data_dir("b")), "--source-server", source]
-    outcome = await run_program(lab.installation, dry_run, run_as(None), working_dir=lab.root / "b" / "run")
-    assert "no rewind required" in outcome.said, outcome.said
+    outcome = await run_program(lab.installation, dry_run, resolve_os_user(None), working_dir=lab.root / "b" / "run")
+    assert "no rewind required" in outcome.combined_output, outcome.combined_output
     with pytest.raises(PostgresError, match="clone is needed"):
-        await one.rewind(lab.upstream("c"), await one.end_of_log(), lambda step, fraction: None)
+        await one.rewind(lab.upstream("c"), await one.find_end_of_wal(), lambda step, fraction: None)
 
 
 async def test_promotions_of_different_epochs_are_told_apart(lab: Lab) -> None:
@@ -366,7 +366,7 @@ async def test_promotions_of_different_epochs_are_told_apart(lab: Lab) -> None:
     await lab.execute("b", "INSERT INTO t VALUES (1)")
     await lab.execute("c", "INSERT INTO t VALUES (2)")
     await one.stop("fast", 10_000)
-    end = await one.end_of_log()
+    end = await one.find_end_of_wal()
     assert end.timeline == 2
     await one.rewind(lab.upstream("c"), end, lambda step, fraction: None)
     member = Member("b", new_incarnation())

@@ -9,7 +9,7 @@ import pytest
 
 from holdfast.model.health import Severity
 from holdfast.model.register import NO_QUORUM, Member, Quorum
-from holdfast.postgres.config import REPLICATION_ROLE, Configuration
+from holdfast.postgres.config import REPLICATION_ROLE, ConfigWriter
 from holdfast.postgres.server import Server
 from tests.postgres.lab import DEADLINE_S, PASSWORD, Lab
 
@@ -41,9 +41,9 @@ async def test_alter_system_cannot_weaken_durability_even_briefly(lab: Lab) -> N
 async def test_weak_settings_raise_alarms_on_postmasters_without_pinned_options(
     lab: Lab, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(Configuration, "build_pinned_options", lambda self: [])
+    monkeypatch.setattr(ConfigWriter, "build_pinned_options", lambda self: [])
     primary = await lab.primary()
-    monkeypatch.setattr(Configuration, "build_pinned_options", lambda self: ["-F", "-c", "synchronous_commit=off"])
+    monkeypatch.setattr(ConfigWriter, "build_pinned_options", lambda self: ["-F", "-c", "synchronous_commit=off"])
     standby, member = await lab.standby("b")
     expected = ("fsync is set to 'off'", "synchronous_commit is set to 'off'")
     assert await inspect(standby) == dict.fromkeys(expected, Severity.ALARM)
@@ -53,7 +53,7 @@ async def test_weak_settings_raise_alarms_on_postmasters_without_pinned_options(
     weak = {**WEAK, "synchronous_standby_names": ""}
     await alter_system(lab, "a", weak)
     assert await inspect(primary) == {f"{name} is set to '{value}'": Severity.ALARM for name, value in weak.items()}
-    await primary._instance.change()
+    await primary._instance.update_config()
     assert await inspect(primary) == {}
 
 

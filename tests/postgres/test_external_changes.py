@@ -10,13 +10,13 @@ import subprocess
 import pytest
 
 from holdfast.model.errors import PostgresError
-from holdfast.model.lost import LostLog
+from holdfast.model.lost import LostTransactionReport
 from holdfast.model.register import NO_QUORUM, Member
 from holdfast.model.server import ServerStatus
-from holdfast.postgres.account import run_as
+from holdfast.postgres.account import resolve_os_user
 from holdfast.postgres.config import BARRIER
-from holdfast.postgres.process import processes_in
-from holdfast.postgres.programs import identity, run_program
+from holdfast.postgres.process import find_server_processes
+from holdfast.postgres.programs import build_user_arguments, run_program
 from holdfast.postgres.recovery_parameters import RECOVERY_PARAMETERS
 from holdfast.postgres.server import Server
 from tests.postgres.lab import DEADLINE_S, Lab, new_incarnation, nothing
@@ -26,8 +26,8 @@ pytestmark = pytest.mark.live
 
 async def start_externally(lab: Lab, node: str, options: str = "") -> None:
     command = ["pg_ctl", "start", "-D", str(lab.data_dir(node)), "-l", "/dev/null", "-o", options]
-    outcome = await run_program(lab.installation, command, run_as(None))
-    assert outcome.status == 0, outcome.said
+    outcome = await run_program(lab.installation, command, resolve_os_user(None))
+    assert outcome.status == 0, outcome.combined_output
 
 
 async def restart(lab: Lab, primary: Server) -> None:
@@ -48,7 +48,7 @@ async def test_standby_follows_raised_and_lowered_recovery_parameters(lab: Lab) 
     await standby.stop("fast", 60_000)
     await lab.join(standby, "a", member)
     await lab.until_equal(primary, standby)
-    assert len(await standby.upkeep.check_parameters()) == len(RECOVERY_PARAMETERS)
+    assert len(await standby.repairs.check_parameters()) == len(RECOVERY_PARAMETERS)
 
     await lab.execute("a", "ALTER SYSTEM RESET ALL")
     await restart(lab, primary)
@@ -57,7 +57,7 @@ async def test_standby_follows_raised_and_lowered_recovery_parameters(lab: Lab) 
     await lab.until_equal(primary, standby)
     await standby.stop("fast", 60_000)
     await lab.join(standby, "a", member)
-    assert await standby.upkeep.check_parameters() == []
+    assert await standby.repairs.check_parameters() == []
 
 
 async def test_rewind_and_salvage_work_across_parameter_changes(lab: Lab) -> None:
@@ -71,27 +71,27 @@ async def test_rewind_and_salvage_work_across_parameter_changes(lab: Lab) -> Non
     await new.clone(lab.upstream("a"), member, nothing)
     await lab.join(new, "a", member)
     await lab.until_equal(old, new)
-    await new.detach()
+    await new.stop_streaming()
     await lab.execute("a", "INSERT INTO t VALUES (1)")
     await lab.replace(old, new)
     for value in ("330", "DEFAULT"):  # the peak is in the WAL, but in neither control file
         await lab.execute("b", f"ALTER SYSTEM SET max_connections = {value}")
         await restart(lab, new)
-    lost = await old.rewind(lab.upstream("b"), await old.end_of_log(), nothing)
-    assert isinstance(lost, LostLog)
+    lost = await old.rewind(lab.upstream("b"), await old.find_end_of_wal(), nothing)
+    assert isinstance(lost, LostTransactionReport)
     assert lost.salvage is not None
-    assert (lost.salvage.rows, lost.salvage.is_whole) == (1, True)
+    assert (lost.salvage.rows, lost.salvage.is_complete) == (1, True)
     await lab.join(old, "b", Member("a", new_incarnation()))
 
 
 async def test_external_start_after_the_wal_end_was_read_acknowledges_nothing(lab: Lab) -> None:
     primary = await lab.primary("a")
     await primary.stop("fast", 60_000)
-    await primary.end_of_log()
+    await primary.find_end_of_wal()
     await start_externally(lab, "a", f"-p {lab.settings_of('a').port} -c work_mem=8MB")
     assert await primary.adopt()
     view = await lab.until(primary, lambda view: view.status is ServerStatus.PRIMARY)
-    assert (view.synchronous_names, view.restart_reason) == (BARRIER, None)
+    assert (view.synchronous_standby_names, view.restart_reason) == (BARRIER, None)
 
 
 async def test_options_that_override_managed_settings_require_a_restart(lab: Lab) -> None:
@@ -110,9 +110,11 @@ async def test_server_started_under_the_name_postmaster_is_adopted_and_killed(la
     primary = await lab.primary("a")
     await primary.stop("fast", 60_000)
     link = lab.root / "postmaster"
-    link.symlink_to(lab.installation.program("postgres"))
+    link.symlink_to(lab.installation.get_program_path("postgres"))
     command = [str(link), "-D", str(lab.data_dir("a"))]
-    process = await asyncio.create_subprocess_exec(*command, stderr=subprocess.DEVNULL, **identity(run_as(None)))
+    process = await asyncio.create_subprocess_exec(
+        *command, stderr=subprocess.DEVNULL, **build_user_arguments(resolve_os_user(None))
+    )
     try:
         async with asyncio.timeout(DEADLINE_S):
             while not await primary.adopt():  # noqa: ASYNC110 - a process that has no agent sends no event
@@ -129,8 +131,8 @@ async def test_postmaster_started_during_a_repair_is_killed(lab: Lab) -> None:
     primary = await lab.primary("a")
     await primary.stop("fast", 60_000)
     await start_externally(lab, "a")
-    async with asyncio.timeout(DEADLINE_S), primary._instance.excluding_postmasters() as killed:
-        while processes_in(lab.data_dir("a")):  # noqa: ASYNC110 - as above
+    async with asyncio.timeout(DEADLINE_S), primary._instance.prevent_postmaster_start() as killed:
+        while find_server_processes(lab.data_dir("a")):  # noqa: ASYNC110 - as above
             await asyncio.sleep(0.01)
     assert len(killed) == 1
 
@@ -143,9 +145,9 @@ async def test_standby_promoted_externally_is_recognized_until_it_is_rewound(lab
     await standby.stop("immediate", 5000)
     (lab.data_dir("b") / "standby.signal").touch()
     agent = lab.server("b")
-    assert (await agent.view()).promoted_externally
-    await agent.rewind(lab.upstream("a"), await agent.end_of_log(), nothing)
-    assert not (await agent.view()).promoted_externally
+    assert (await agent.poll()).promoted_externally
+    await agent.rewind(lab.upstream("a"), await agent.find_end_of_wal(), nothing)
+    assert not (await agent.poll()).promoted_externally
     await lab.join(agent, "a", member)
 
 
@@ -154,14 +156,14 @@ async def test_standby_started_without_its_signal_file_is_cloned(lab: Lab) -> No
     standby, member = await lab.standby("b")
     await standby.stop("fast", 60_000)
     (lab.data_dir("b") / "standby.signal").unlink()
-    assert not (await standby.view()).promoted_externally
+    assert not (await standby.poll()).promoted_externally
     await start_externally(lab, "b")
     await standby.kill()
-    assert (await standby.view()).promoted_externally
+    assert (await standby.poll()).promoted_externally
     with pytest.raises(PostgresError, match=r"promoted outside Holdfast .* a clone is needed"):
-        await standby.rewind(lab.upstream("a"), await standby.end_of_log(), nothing)
+        await standby.rewind(lab.upstream("a"), await standby.find_end_of_wal(), nothing)
     await standby.clone(lab.upstream("a"), member, nothing)
-    assert not (await standby.view()).promoted_externally
+    assert not (await standby.poll()).promoted_externally
 
 
 async def test_alter_system_cannot_redirect_a_standby_but_can_enable_logical_decoding(lab: Lab) -> None:
@@ -175,24 +177,24 @@ async def test_alter_system_cannot_redirect_a_standby_but_can_enable_logical_dec
     await lab.until(standby, lambda view: view.streaming and view.upstream_host != "127.0.0.1:1")
     await lab.execute("b", "ALTER SYSTEM SET primary_slot_name = 'another'")
     await lab.execute("b", "SELECT pg_reload_conf()")
-    await lab.until(standby, lambda view: not view.through_slot)
+    await lab.until(standby, lambda view: not view.uses_own_slot)
     await standby.follow(lab.upstream("a"), member)
-    await lab.until(standby, lambda view: view.streaming and view.through_slot)
+    await lab.until(standby, lambda view: view.streaming and view.uses_own_slot)
     assert "wal_level" in (lab.data_dir("b") / "postgresql.auto.conf").read_text()
 
 
 async def test_replaced_hba_file_gets_holdfast_rules_back_and_keeps_the_operator_rules(lab: Lab) -> None:
     primary = await lab.primary("a")
-    assert [await primary.upkeep.check_hba() for _ in range(2)] == [False, False]
+    assert [await primary.repairs.check_hba() for _ in range(2)] == [False, False]
     hba, hardened = lab.data_dir("a") / "pg_hba.conf", "host all all all reject\n"
     admin = await lab.connect("a")
     hba.write_text(hardened)
     await admin.execute("SELECT pg_reload_conf()")
     await lab.until_log("a", "received SIGHUP")
-    assert not await primary.accepts_sessions(5000)
-    assert [await primary.upkeep.check_hba() for _ in range(3)] == [False, True, True]
+    assert not await primary.accepts_connections(5000)
+    assert [await primary.repairs.check_hba() for _ in range(3)] == [False, True, True]
     await lab.standby("b")
-    assert await primary.accepts_sessions(5000)
+    assert await primary.accepts_connections(5000)
     assert hba.read_text().endswith(hardened)
 
 
@@ -202,8 +204,8 @@ async def test_smart_shutdown_requires_a_restart(lab: Lab) -> None:
     os.kill(primary.pid, signal.SIGTERM)
     await lab.until_log("a", "received smart shutdown request")
     async with asyncio.timeout(DEADLINE_S):
-        while (reason := (await primary.view()).restart_reason) is None:
-            await primary.upkeep.check_shutdown()
+        while (reason := (await primary.poll()).restart_reason) is None:
+            await primary.repairs.check_shutdown()
     assert "smart shutdown" in reason
     await restart(lab, primary)
-    assert (await primary.view()).restart_reason is None
+    assert (await primary.poll()).restart_reason is None

@@ -7,9 +7,9 @@ from hypothesis import strategies as st
 
 from holdfast.model.lost import LostTransaction
 from holdfast.model.lsn import Lsn
-from holdfast.model.rows import Column, RowChange, Table
+from holdfast.model.rows import RowChange, TableColumn, TableDefinition
 from holdfast.postgres.salvage import script
-from holdfast.postgres.salvage.extract import only
+from holdfast.postgres.salvage.extract import extract_transactions
 from holdfast.postgres.salvage.preamble import build_preamble
 
 NASTY = [
@@ -24,10 +24,10 @@ def lines_of(text: str) -> list[str]:
 
 
 def block(xid: int, database: str, name: str, found: list[tuple[str | None, str | None]]) -> str:
-    table = Table(database, "public", name, (Column("a", "text"), Column("b", "text")))
+    table = TableDefinition(database, "public", name, (TableColumn("a", "text"), TableColumn("b", "text")))
     changes = [RowChange(table, None, {"a": a, "b": b}) for a, b in found]
     lost = LostTransaction(xid, Lsn(xid), "then")
-    return "".join(f"{line}\n" for line in script.transaction(lost, changes, ["a note"]))
+    return "".join(f"{line}\n" for line in script.build_transaction(lost, changes, ["a note"]))
 
 
 some_rows = st.lists(st.tuples(values, values), max_size=3)
@@ -53,11 +53,11 @@ def test_only_the_chosen_transactions_are_taken(
             expected += text
         elif database != written:
             written = None
-    taken = "".join(only(lines_of(whole), {xid: [] for xid in chosen}))
+    taken = "".join(extract_transactions(lines_of(whole), {xid: [] for xid in chosen}))
     assert taken == expected
 
 
 def test_what_is_said_of_a_transaction_stands_at_its_head() -> None:
     whole = build_preamble("app") + block(7, "app", "t", [("1", None)])
-    taken = "".join(only(lines_of(whole), {7: ["it needs another"]}))
+    taken = "".join(extract_transactions(lines_of(whole), {7: ["it needs another"]}))
     assert "-- transaction 7, committed then\n-- it needs another\n-- a note\nBEGIN;\n" in taken

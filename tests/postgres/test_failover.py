@@ -14,7 +14,7 @@ from holdfast.model.lsn import is_on_history
 from holdfast.model.register import Member, Quorum
 from holdfast.model.server import ServerStatus
 from holdfast.postgres.config import BARRIER
-from holdfast.postgres.timelines import is_placeholder, timelines_on_disk, write_placeholders
+from holdfast.postgres.timelines import is_placeholder, list_timelines, write_placeholders
 from tests.postgres.lab import DEADLINE_S, Lab, new_incarnation
 
 pytestmark = pytest.mark.live
@@ -25,8 +25,8 @@ async def test_timeline_is_the_epoch_and_a_follower_keeps_its_walreceiver(lab: L
     candidate, _ = await lab.standby("b")
     follower, member = await lab.standby("c")
     await primary.stop("immediate", 5000)
-    await candidate.detach()
-    await follower.detach()
+    await candidate.stop_streaming()
+    await follower.stop_streaming()
     await lab.make_slots("b")
     await follower.follow(lab.upstream("b"), member)
     await lab.until(follower, lambda v: v.streaming)
@@ -37,9 +37,9 @@ async def test_timeline_is_the_epoch_and_a_follower_keeps_its_walreceiver(lab: L
     assert view.position is not None
     assert view.position.timeline == 7
     assert [s.timeline for s in view.history] == [1]
-    assert await candidate.history_of(7) == view.history
+    assert await candidate.read_timeline_history(7) == view.history
     with pytest.raises(PostgresError, match="no history file"):
-        await candidate.history_of(5)
+        await candidate.read_timeline_history(5)
     await candidate.set_quorum(Quorum(frozenset({member}), 1))
     record = await candidate.write_epoch_record(7)
     assert await candidate.write_epoch_record(7) >= record
@@ -47,7 +47,7 @@ async def test_timeline_is_the_epoch_and_a_follower_keeps_its_walreceiver(lab: L
     followed = await lab.until(follower, lambda v: v.position is not None and v.position.timeline == 7)
     assert [s.timeline for s in followed.history] == [1]
     assert await lab.execute("c", "SELECT pid FROM pg_stat_wal_receiver") == [(receiver,)]
-    assert await lab.execute("b", "SELECT epoch, fork_lsn::text FROM holdfast.epochs WHERE epoch = 7") == [
+    assert await lab.execute("b", "SELECT epoch, divergence_lsn::text FROM holdfast.epochs WHERE epoch = 7") == [
         (7, str(view.history[0].switch_lsn))
     ]
 
@@ -55,13 +55,13 @@ async def test_timeline_is_the_epoch_and_a_follower_keeps_its_walreceiver(lab: L
 async def test_a_standby_restarts_after_an_abandoned_promotion(lab: Lab) -> None:
     primary = await lab.primary()
     standby, member = await lab.standby("b")
-    await standby.detach()
+    await standby.stop_streaming()
     wal_dir = lab.data_dir("b") / "pg_wal"
     write_placeholders(wal_dir, 5, None, archived=False)
     assert is_placeholder(wal_dir, 4)
     await standby.stop("immediate", 5000)
     await lab.join(standby, "a", member)
-    assert timelines_on_disk(wal_dir) == []
+    assert list_timelines(wal_dir) == []
     await lab.execute("a", "CREATE TABLE t (i int)")
     await lab.until_equal(primary, standby)
 
@@ -72,7 +72,7 @@ async def test_log_of_a_later_timeline_survives_a_restart(lab: Lab) -> None:
     candidate, _ = await lab.standby("b")
     follower, member = await lab.standby("c")
     await primary.stop("fast", 10_000)
-    await candidate.detach()
+    await candidate.stop_streaming()
     await lab.make_slots("b")
     await follower.follow(lab.upstream("b"), member)
     await candidate.promote(4)
@@ -81,7 +81,7 @@ async def test_log_of_a_later_timeline_survives_a_restart(lab: Lab) -> None:
     await lab.execute("b", "CREATE TABLE acknowledged AS SELECT 1 AS i")
     before = (await lab.until(follower, lambda v: v.position is not None and v.position.timeline == 4)).position
     await follower.kill()
-    end = await follower.end_of_log()
+    end = await follower.find_end_of_wal()
     await follower.start(standby=True)
     after = (await lab.until(follower, lambda v: v.status is ServerStatus.STANDBY)).position
     assert before is not None
@@ -96,8 +96,8 @@ async def test_a_real_history_that_the_log_never_reached_does_not_mislead_a_star
     other, _ = await lab.standby("b")
     abandoned, member = await lab.standby("c")
     await primary.stop("fast", 10_000)
-    await abandoned.detach()
-    position = await other.detach()
+    await abandoned.stop_streaming()
+    position = await other.stop_streaming()
     await abandoned.stop("fast", 10_000)
     name = lab.data_dir("c") / "pg_wal" / "00000003.history"
     name.write_text(f"1\t{position.lsn}\tno recovery target specified\n")
@@ -115,13 +115,13 @@ async def test_detach_with_replay_paused(lab: Lab) -> None:
     await lab.execute("b", "SELECT pg_wal_replay_pause()")
     await lab.until_rows("b", "SELECT 1 WHERE pg_get_wal_replay_pause_state() = 'paused'")
     await lab.execute("a", "CREATE TABLE t AS SELECT generate_series(1, 1000) AS i")
-    flushed = await primary.flushed_lsn()
+    flushed = await primary.read_flush_lsn()
     await lab.until(standby, lambda v: v.position is not None and v.position.lsn >= flushed)
-    position = await standby.detach()
+    position = await standby.stop_streaming()
     assert position.lsn >= flushed
-    assert (await standby.view()).upstream_host is None
+    assert (await standby.poll()).upstream_host is None
     await _assert_revoked(lab, member.application_name)
-    again = await standby.detach()
+    again = await standby.stop_streaming()
     assert again == position
     await lab.until(standby, lambda v: v.replay_lsn is not None and v.replay_lsn >= flushed)
 
@@ -138,9 +138,9 @@ async def test_detach_in_a_recovery_conflict(lab: Lab) -> None:
     await lab.execute("a", "VACUUM t")
     conflict = "SELECT 1 FROM pg_stat_activity WHERE backend_type = 'startup' AND wait_event LIKE 'RecoveryConflict%'"
     await lab.until_rows("b", conflict)
-    flushed = await primary.flushed_lsn()
+    flushed = await primary.read_flush_lsn()
     began = asyncio.get_running_loop().time()
-    position = await standby.detach()
+    position = await standby.stop_streaming()
     assert position.lsn >= flushed
     await _assert_revoked(lab, member.application_name)
     await lab.until(standby, lambda v: v.replay_lsn is not None and v.replay_lsn >= flushed)
@@ -154,13 +154,15 @@ async def test_what_the_agent_reads_itself_gives_way_to_a_promotion(lab: Lab) ->
     standby, _ = await lab.standby("b")
     await lab.execute("a", "CREATE TABLE t AS SELECT generate_series(1, 1000) AS i")
     await lab.until_equal(primary, standby)
-    looking = asyncio.create_task(standby._instance.session("caches").fetch("SELECT pg_sleep(60)", deadline_ms=None))
+    looking = asyncio.create_task(
+        standby._instance.get_session("caches").fetch("SELECT pg_sleep(60)", deadline_ms=None)
+    )
     await lab.until_rows("b", "SELECT 1 FROM pg_stat_activity WHERE wait_event = 'PgSleep'")
     await lab.execute("a", "DELETE FROM t")
     await lab.execute("a", "VACUUM t")
     conflict = "SELECT 1 FROM pg_stat_activity WHERE backend_type = 'startup' AND wait_event LIKE 'RecoveryConflict%'"
     await lab.until_rows("b", conflict)
-    await standby.detach()
+    await standby.stop_streaming()
     with pytest.raises(PostgresError, match="due to user request"):  # not when the patience of replay is over
         await looking
 
@@ -173,29 +175,29 @@ async def test_detach_when_the_startup_process_hangs(lab: Lab) -> None:
     os.kill(startup, signal.SIGSTOP)
     try:
         await lab.execute("a", "CREATE TABLE t AS SELECT generate_series(1, 1000) AS i")
-        flushed = await primary.flushed_lsn()
+        flushed = await primary.read_flush_lsn()
         await lab.until(standby, lambda v: v.position is not None and v.position.lsn >= flushed)
-        position = await standby.detach()
+        position = await standby.stop_streaming()
         assert position.lsn >= flushed
         await _assert_revoked(lab, member.application_name)
     finally:
         os.kill(startup, signal.SIGCONT)
     await lab.until(standby, lambda v: v.replay_lsn is not None and v.replay_lsn >= flushed)
-    assert not (await standby.view()).walreceiver
+    assert not (await standby.poll()).has_walreceiver
 
 
 async def test_detach_while_the_walreceiver_connects(lab: Lab) -> None:
     primary = await lab.primary()
     standby, member = await lab.standby("b")
-    await standby.detach()
+    await standby.stop_streaming()
     assert primary.pid is not None
     os.kill(primary.pid, signal.SIGSTOP)
     try:
         await standby.follow(lab.upstream("a"), member)
-        view = await lab.until(standby, lambda v: v.walreceiver)
+        view = await lab.until(standby, lambda v: v.has_walreceiver)
         assert not view.streaming
-        await standby.detach()
-        assert not (await standby.view()).walreceiver
+        await standby.stop_streaming()
+        assert not (await standby.poll()).has_walreceiver
     finally:
         os.kill(primary.pid, signal.SIGCONT)
     await lab.until_rows("a", "SELECT 1 FROM pg_stat_replication", present=False)
@@ -218,13 +220,13 @@ async def test_the_barrier_holds_sessions_from_before_the_promotion(lab: Lab) ->
     early = await lab.connect("b")
     await early.execute("SELECT 1")
     await primary.stop("immediate", 5000)
-    await candidate.detach()
-    await follower.detach()
+    await candidate.stop_streaming()
+    await follower.stop_streaming()
     await lab.make_slots("b")
     await follower.follow(lab.upstream("b"), member)
     await candidate.promote(2)
     view = await lab.until(candidate, lambda v: v.status is ServerStatus.PRIMARY)
-    assert view.synchronous_names == BARRIER
+    assert view.synchronous_standby_names == BARRIER
     commit = asyncio.create_task(early.execute("INSERT INTO t VALUES (1)"))
     waiting = "SELECT 1 FROM pg_stat_activity WHERE wait_event = 'SyncRep'"
     await lab.until_rows("b", waiting)
@@ -234,11 +236,11 @@ async def test_the_barrier_holds_sessions_from_before_the_promotion(lab: Lab) ->
     quorum = Quorum(frozenset({member}), 1)
     await candidate.set_quorum(quorum)
     await commit
-    view = await candidate.view()
-    assert view.synchronous_names == str(quorum)
-    assert [(r.member, r.counted) for r in view.replicas] == [(member, True)]
+    view = await candidate.poll()
+    assert view.synchronous_standby_names == str(quorum)
+    assert [(r.member, r.is_sync_candidate) for r in view.replicas] == [(member, True)]
     await candidate.set_quorum(None)
-    assert (await candidate.view()).synchronous_names == BARRIER
+    assert (await candidate.poll()).synchronous_standby_names == BARRIER
 
 
 async def test_promote_refuses_what_would_break_the_protocol(lab: Lab) -> None:
@@ -246,7 +248,7 @@ async def test_promote_refuses_what_would_break_the_protocol(lab: Lab) -> None:
     with pytest.raises(PostgresError, match="leads timeline 1"):
         await primary.promote(2)
     with pytest.raises(PostgresError, match="primary"):
-        await primary.detach()
+        await primary.stop_streaming()
     standby, _ = await lab.standby("b")
     (lab.data_dir("b") / "pg_wal" / "00000009.history").write_text("1\t0/3000000\tx\n")
     with pytest.raises(PostgresError, match="timeline 9 exists already"):
@@ -255,24 +257,24 @@ async def test_promote_refuses_what_would_break_the_protocol(lab: Lab) -> None:
 
 async def test_views_of_a_whole_life(lab: Lab) -> None:
     server = lab.server("a")
-    assert (await server.view()).status is ServerStatus.ABSENT
-    assert server.system_identifier() is None
+    assert (await server.poll()).status is ServerStatus.ABSENT
+    assert server.get_system_identifier() is None
     lab.servers.remove(server)
     primary = await lab.primary()
-    assert primary.system_identifier() is not None
-    view = await primary.view()
+    assert primary.get_system_identifier() is not None
+    view = await primary.poll()
     assert view.position is not None
     assert view.position.timeline == 1
-    assert view.synchronous_names == ""
+    assert view.synchronous_standby_names == ""
     standby, member = await lab.standby("b")
-    seen = await standby.view()
+    seen = await standby.poll()
     assert seen.upstream_host == f"127.0.0.1:{lab.settings_of('a').port}"
-    assert seen.walreceiver
+    assert seen.has_walreceiver
     assert seen.position is not None
     assert is_on_history(seen.position, 1, ())
-    assert [r.member for r in (await primary.view()).replicas] == [member]
+    assert [r.member for r in (await primary.poll()).replicas] == [member]
     await primary.stop("fast", 10_000)
-    assert (await primary.view()).status is ServerStatus.STOPPED
+    assert (await primary.poll()).status is ServerStatus.STOPPED
     await lab.until(standby, lambda v: not v.streaming)
     # a restarted standby says nothing about its end before it knows it
     await standby.stop("fast", 10_000)
@@ -280,7 +282,7 @@ async def test_views_of_a_whole_life(lab: Lab) -> None:
     again = await lab.until(standby, lambda v: v.status is ServerStatus.STANDBY)
     assert again.upstream_host is None
     await standby.stop("fast", 10_000)
-    assert again.position == await standby.end_of_log()
+    assert again.position == await standby.find_end_of_wal()
 
 
 async def test_a_connection_that_is_refused_is_no_stream(lab: Lab) -> None:
@@ -290,12 +292,12 @@ async def test_a_connection_that_is_refused_is_no_stream(lab: Lab) -> None:
     await stranger.start(standby=True)
     await lab.until(stranger, lambda v: v.status is ServerStatus.STANDBY)
     await stranger.follow(lab.upstream("a"), Member("b", new_incarnation()))
-    seen = [await stranger.view() for _ in range(200)]
+    seen = [await stranger.poll() for _ in range(200)]
     assert not any(v.streaming for v in seen)
     async with asyncio.timeout(DEADLINE_S):
-        while "identifier differs" not in str(stranger.why_it_ended()):  # noqa: ASYNC110 - its log, a file
+        while "identifier differs" not in str(stranger.find_exit_error()):  # noqa: ASYNC110 - its log, a file
             await asyncio.sleep(0.02)
-    await lab.until(stranger, lambda v: v.walreceiver)
+    await lab.until(stranger, lambda v: v.has_walreceiver)
 
 
 async def test_what_holdfast_owns_cannot_be_overridden(lab: Lab) -> None:
@@ -304,27 +306,27 @@ async def test_what_holdfast_owns_cannot_be_overridden(lab: Lab) -> None:
     await lab.execute("a", "ALTER SYSTEM SET restart_after_crash = on")
     await lab.execute("a", "ALTER SYSTEM SET work_mem = '5MB'")
     await primary.set_quorum(None)
-    assert (await primary.view()).synchronous_names == BARRIER
+    assert (await primary.poll()).synchronous_standby_names == BARRIER
     await primary.stop("fast", 10_000)
     auto = lab.data_dir("a") / "postgresql.auto.conf"
     with auto.open("a") as stream:
         stream.write("primary_conninfo = 'host=elsewhere'\nsynchronous_standby_names = '*'\n")
     await primary.start(standby=False)
     view = await lab.until(primary, lambda v: v.status is ServerStatus.PRIMARY)
-    assert view.synchronous_names == BARRIER
+    assert view.synchronous_standby_names == BARRIER
     shown = "SELECT current_setting('restart_after_crash'), current_setting('work_mem')"
     assert await lab.execute("a", shown) == [("off", "5MB")]
 
 
 async def test_transactions_heartbeats_and_checkpoints(lab: Lab) -> None:
     primary = await lab.primary()
-    assert await primary.active_transactions() == 0
+    assert await primary.count_active_transactions() == 0
     session = await lab.connect("a")
     await session.execute("BEGIN")
     await session.execute("SELECT 1")
-    assert await primary.active_transactions() == 1
-    await primary.heartbeat(1)
-    await primary.heartbeat(3)
+    assert await primary.count_active_transactions() == 1
+    await primary.write_heartbeat(1)
+    await primary.write_heartbeat(3)
     assert await lab.execute("a", "SELECT id, epoch FROM holdfast.heartbeat") == [(1, 3)]
     await primary.checkpoint()
-    assert await primary.accepts_sessions(5000)
+    assert await primary.accepts_connections(5000)

@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from holdfast.postgres.guard import Guard
+from holdfast.postgres.guard import LeaseWatchdog
 
 LEASE_MS = 1500
 ANSWER_MS = 20_000
@@ -35,19 +35,19 @@ def server() -> Iterator[subprocess.Popen[bytes]]:
 
 
 @pytest.fixture
-def guard(tmp_path: Path) -> Iterator[Guard]:
-    guard = Guard(tmp_path)
+def guard(tmp_path: Path) -> Iterator[LeaseWatchdog]:
+    guard = LeaseWatchdog(tmp_path)
     with subprocess.Popen([sys.executable, "-c", GUARD, guard._name, str(tmp_path / "is-set")]):
         yield guard  # it ends with the server
 
 
 async def test_a_lease_ends_the_server_although_the_clock_is_set_meanwhile(
-    guard: Guard, server: subprocess.Popen[bytes], tmp_path: Path
+    guard: LeaseWatchdog, server: subprocess.Popen[bytes], tmp_path: Path
 ) -> None:
     async with asyncio.timeout(ANSWER_MS / 1000):
-        while await guard._ask(b"") is None:  # noqa: ASYNC110
+        while await guard._request(b"") is None:  # noqa: ASYNC110
             await asyncio.sleep(0.02)  # it is being started
     deadline_ms = time.clock_gettime_ns(time.CLOCK_BOOTTIME) // 1_000_000 + LEASE_MS
-    await guard.hold(server.pid, deadline_ms, "n1 1", ANSWER_MS)
+    await guard.arm(server.pid, deadline_ms, "n1 1", ANSWER_MS)
     (tmp_path / "is-set").touch()
     assert await asyncio.to_thread(server.wait, ANSWER_MS / 1000) < 0

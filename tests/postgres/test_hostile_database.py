@@ -15,28 +15,28 @@ import psycopg
 import pytest
 from psycopg.conninfo import make_conninfo
 
-from holdfast.core.indexing.building import name_of
-from holdfast.core.match.values import is_known
+from holdfast.core.indexing.building import build_index_name
+from holdfast.core.match.values import is_supported_type
 from holdfast.model.errors import PostgresError
-from holdfast.model.lost import SCRIPT, LostLog
+from holdfast.model.lost import RECOVERY_SCRIPT, LostTransactionReport
 from holdfast.model.lsn import Lsn
 from holdfast.model.quoting import format_name, quote_identifier
 from holdfast.postgres import replication, schema
-from holdfast.postgres.activity import client_sessions
-from holdfast.postgres.capture.moment import take_moment
-from holdfast.postgres.control import LogReader
-from holdfast.postgres.deadlocks import DeadlockLog
-from holdfast.postgres.faults import LogMark
-from holdfast.postgres.index_build import Workshop
+from holdfast.postgres.activity import list_client_sessions
+from holdfast.postgres.capture.moment import take_diagnostic_snapshot
+from holdfast.postgres.control import WalEndFinder
+from holdfast.postgres.deadlocks import DeadlockLogReader
+from holdfast.postgres.faults import ServerLogCursor
+from holdfast.postgres.index_build import IndexBuilder
 from holdfast.postgres.indexes import suggest_index
 from holdfast.postgres.keyed_rows import KeyedTable
-from holdfast.postgres.parity import Side
-from holdfast.postgres.salvage.extract import only
+from holdfast.postgres.parity import ConsistencyReader
+from holdfast.postgres.salvage.extract import extract_transactions
 from holdfast.postgres.salvage.preamble import FINISH, build_call, build_preamble
 from holdfast.postgres.server import Server
 from holdfast.postgres.session import connect
-from holdfast.postgres.survey import take_survey
-from holdfast.postgres.transactions import epoch_starts
+from holdfast.postgres.survey import sample_activity
+from holdfast.postgres.transactions import read_epoch_starts
 from tests.postgres import hostile
 from tests.postgres.hostile import COLUMN, DATABASE, OWNER, SCHEMA, TABLE, VALUE, Connection, HostileDatabase
 from tests.postgres.lab import PARAMETERS, PASSWORD, Lab, nothing
@@ -76,7 +76,7 @@ class Setup:
 
     async def run_psql(self, node: str, script: str, **login: str) -> str:
         """Run a script as the superuser or another ``login``, and return its errors and warnings."""
-        psql = self.lab.installation.program("psql")
+        psql = self.lab.installation.get_program_path("psql")
         command = [
             psql,
             "-Xq",
@@ -113,15 +113,21 @@ async def setup(lab: Lab) -> AsyncIterator[Setup]:
 async def test_parity_and_match_read_all_rows_without_elevating_user_code(setup: Setup) -> None:
     await setup.as_superuser("a", f"CREATE EXTENSION amcheck SCHEMA {quote_identifier(SCHEMA)}")
     counts, keys = {}, {}
-    async with Side.open("a", setup.dsn("a")) as primary, Side.open("b", setup.dsn("b"), primary) as standby:
-        for table in await primary.tables(DATABASE):
-            (chunk,) = table.chunks()
-            expected, (versions, _) = await primary.sum_up(table, chunk), await primary.versions(table, chunk)
-            lsn = await primary.written_lsn()
-            await replication.heartbeat(setup.primary._instance, 1, None)  # flushes the WAL
-            await standby.replayed(lsn, 60)
-            assert await standby.sum_up(table, chunk) == expected
-            assert (await standby.versions(table, chunk))[0] == versions
+    async with (
+        ConsistencyReader.open("a", setup.dsn("a")) as primary,
+        ConsistencyReader.open("b", setup.dsn("b"), primary) as standby,
+    ):
+        for table in await primary.list_tables(DATABASE):
+            (chunk,) = table.split_into_chunks()
+            expected, (versions, _) = (
+                await primary.compute_checksum(table, chunk),
+                await primary.read_row_versions(table, chunk),
+            )
+            lsn = await primary.read_insert_lsn()
+            await replication.write_heartbeat(setup.primary._instance, 1, None)  # flushes the WAL
+            await standby.wait_for_replay(lsn, 60)
+            assert await standby.compute_checksum(table, chunk) == expected
+            assert (await standby.read_row_versions(table, chunk))[0] == versions
             assert len({version.digest for version in versions}) == expected.rows
             checked = await standby.check_indexes(table)
             assert checked is not None
@@ -130,21 +136,23 @@ async def test_parity_and_match_read_all_rows_without_elevating_user_code(setup:
             counts[table.name], keys[table.name] = expected.rows, [version.key for version in versions]
         assert await setup.as_superuser("a", "SELECT FROM pg_class WHERE relpersistence = 't'") == []
 
-        replaced = next(table for table in await primary.tables(DATABASE) if table.name == "z")
+        replaced = next(table for table in await primary.list_tables(DATABASE) if table.name == "z")
         await setup.as_owner("""ALTER TABLE "x.y".z RENAME TO old;
             CREATE VIEW "x.y".z AS SELECT '(0,1)'::tid AS ctid, public.trap() AS xmin""")
         with pytest.raises(PostgresError, match="renamed or dropped"):
-            await primary.sum_up(replaced, replaced.chunks()[0])
+            await primary.compute_checksum(replaced, replaced.split_into_chunks()[0])
     assert counts == {TABLE: 3, "guarded": 1, "revoked": 1, "granted": 0, "z": 0, "y.z": 0}
     assert keys[TABLE] == ["(1,one)", "(2,one)", "(3,one)"]
 
     async with KeyedTable.open(setup.dsn("a"), format_name(SCHEMA, TABLE)) as keyed:
         assert await keyed.is_unique(["id", "t"])
-        found = await keyed.rows(["id", "t", COLUMN], [("2", "one", VALUE), ("3", "no label", VALUE)], is_known)
+        found = await keyed.fetch_rows(
+            ["id", "t", COLUMN], [("2", "one", VALUE), ("3", "no label", VALUE)], is_supported_type
+        )
         assert found == [{"id": "2", "t": "one", COLUMN: VALUE, "holdfast_row": "(2,b)", "k0": "0", "twice": "4"}]
     for name in ("public.guarded", "public.revoked"):
         async with KeyedTable.open(setup.dsn("a"), name) as keyed:
-            assert await keyed.rows(["id"], [("1",)], is_known) == [{"id": "1"}]
+            assert await keyed.fetch_rows(["id"], [("1",)], is_supported_type) == [{"id": "1"}]
     assert "trap ran as" in setup.lab.server_log("b")
     setup.assert_contained()
 
@@ -155,7 +163,7 @@ def forge_record(rmgr: str, xid: int, description: str) -> str:
 
 async def test_lost_rows_are_listed_salvaged_and_applied_without_elevating_user_code(setup: Setup) -> None:
     lab, owner, time = setup.lab, setup.owner, "2026-01-01 00:00:00.000000 UTC"
-    await setup.standby.detach()
+    await setup.standby.stop_streaming()
     await setup.as_owner("""
         INSERT INTO {table} VALUES (4, 'two', {value}, '(4,"b c")'), (5, 'two', repeat({value}, 9), NULL);
         UPDATE {table} SET {column} = 'changed' WHERE id = 1; DELETE FROM {table} WHERE id = 2""")
@@ -169,11 +177,11 @@ async def test_lost_rows_are_listed_salvaged_and_applied_without_elevating_user_
     await owner.execute(psycopg.sql.SQL("PREPARE TRANSACTION {}").format(gid))
     await lab.replace(setup.primary, setup.standby)
 
-    lost = await setup.primary.rewind(lab.upstream("b"), await setup.primary.end_of_log(), nothing)
-    assert isinstance(lost, LostLog)
+    lost = await setup.primary.rewind(lab.upstream("b"), await setup.primary.find_end_of_wal(), nothing)
+    assert isinstance(lost, LostTransactionReport)
     assert lost.salvage is not None
     assert lost.salvage.notes == ()
-    assert [t.prepared_as for t in lost.of_clients] == [None, None, None, None, gid]
+    assert [t.prepared_gid for t in lost.client_transactions] == [None, None, None, None, gid]
     assert not {99998, 99999} & {t.xid for t in lost.transactions}
     evidence = Path(lost.evidence_dir)
     files = {name: evidence / file for name, file in lost.salvage.files.items()}
@@ -182,11 +190,11 @@ async def test_lost_rows_are_listed_salvaged_and_applied_without_elevating_user_
     first_row = json.loads(files[format_name(DATABASE, SCHEMA, TABLE)].read_text().split("\n")[0])
     assert first_row["after"][COLUMN] == VALUE
 
-    script = (evidence / SCRIPT).read_text()
+    script = (evidence / RECOVERY_SCRIPT).read_text()
     assert all(line.isprintable() for line in script.split("\n"))
-    first, *others = lost.of_clients
+    first, *others = lost.client_transactions
     for chosen in ([first], others):
-        part = only(script.splitlines(keepends=True), {t.xid: [] for t in chosen})
+        part = extract_transactions(script.splitlines(keepends=True), {t.xid: [] for t in chosen})
         assert await setup.run_psql("b", "".join(part)) == ""
     assert "no row of" in await setup.run_psql("b", script)
     setup.assert_contained()
@@ -237,15 +245,15 @@ async def test_script_runs_each_statement_as_its_own_role_for_any_operator(setup
 async def test_salvage_reports_a_table_that_only_the_superuser_could_read(setup: Setup) -> None:
     await setup.as_superuser("a", f"ALTER ROLE {quote_identifier(OWNER)} NOLOGIN")
     await setup.lab.until_equal(setup.primary, setup.standby)
-    await setup.standby.detach()
+    await setup.standby.stop_streaming()
     await setup.as_owner("DELETE FROM {table} WHERE id = 1; INSERT INTO public.guarded VALUES (2)")
     await setup.lab.replace(setup.primary, setup.standby)
-    lost = await setup.primary.rewind(setup.lab.upstream("b"), await setup.primary.end_of_log(), nothing)
-    assert isinstance(lost, LostLog)
+    lost = await setup.primary.rewind(setup.lab.upstream("b"), await setup.primary.find_end_of_wal(), nothing)
+    assert isinstance(lost, LostTransactionReport)
     assert lost.salvage is not None
-    assert not lost.salvage.is_whole
+    assert not lost.salvage.is_complete
     assert f"rows of {format_name(DATABASE, SCHEMA, TABLE)} were not read" in lost.salvage.notes[-1]
-    assert "VALUES ('2')" in (Path(lost.evidence_dir) / SCRIPT).read_text()
+    assert "VALUES ('2')" in (Path(lost.evidence_dir) / RECOVERY_SCRIPT).read_text()
     setup.assert_contained()
 
 
@@ -255,11 +263,11 @@ async def test_end_of_wal_ignores_a_record_forged_in_a_logical_message(setup: Se
     cursor = await setup.owner.execute("SELECT pg_logical_emit_message(false, %s, '')::text", (prefix,))
     ((end,),) = await cursor.fetchall()
     ((segment_bytes,),) = await lab.execute("a", "SELECT pg_size_bytes(current_setting('wal_segment_size'))")
-    await replication.heartbeat(instance, 1, None)  # flushes the WAL
-    reader = LogReader(lab.installation, lab.data_dir("a"), instance.user)
+    await replication.write_heartbeat(instance, 1, None)  # flushes the WAL
+    reader = WalEndFinder(lab.installation, lab.data_dir("a"), instance.user)
     limit = Lsn.parse(end)
-    last = await reader._last_before(1, Lsn(limit - 4096), limit, segment_bytes)
-    assert last.end(segment_bytes) == limit
+    last = await reader._find_last_record(1, Lsn(limit - 4096), limit, segment_bytes)
+    assert last.compute_end(segment_bytes) == limit
 
 
 async def test_index_advice_build_and_prewarming_do_not_elevate_user_code(setup: Setup) -> None:
@@ -273,41 +281,41 @@ async def test_index_advice_build_and_prewarming_do_not_elevate_user_code(setup:
     proposal = await suggest_index(setup.primary._instance, DATABASE, OWNER, query)
     assert proposal is not None
     assert (proposal.schema, proposal.table, proposal.columns) == (SCHEMA, "big%s", (COLUMN,))
-    async with Workshop.open(setup.dsn("a", "postgres"), DATABASE) as workshop:
-        await workshop.build(proposal, name_of(proposal), lambda look: None)
-        table = await workshop.table(SCHEMA, "big%s")
+    async with IndexBuilder.open(setup.dsn("a", "postgres"), DATABASE) as workshop:
+        await workshop.build(proposal, build_index_name(proposal), lambda look: None)
+        table = await workshop.describe_table(SCHEMA, "big%s")
     assert table is not None
     assert ((COLUMN,), True) in [(index.columns, index.is_valid) for index in table.indexes]
 
     await setup.lab.execute("a", "CREATE EXTENSION pg_buffercache")
     await setup.as_superuser("a", f"CREATE EXTENSION pg_prewarm SCHEMA {quote_identifier(SCHEMA)}")
     await setup.lab.until_equal(setup.primary, setup.standby)
-    caches = setup.standby.caches
-    portions = (await caches.lacking(await setup.primary.caches.hot(1 << 20))).portions
+    caches = setup.standby.buffer_cache
+    portions = (await caches.plan_prewarm(await setup.primary.buffer_cache.list_hot_blocks(1 << 20))).batches
     assert {portion.database for portion in portions} == {DATABASE}
-    assert sum([await caches.read(portion) for portion in portions]) > 0
-    await caches.release()
+    assert sum([await caches.prewarm(portion) for portion in portions]) > 0
+    await caches.close_sessions()
     setup.assert_contained()
 
 
 async def test_agent_is_not_misled_by_session_names_queries_or_log_messages(setup: Setup) -> None:
     lab, instance = setup.lab, setup.primary._instance
-    deadlocks, mark = DeadlockLog(instance), LogMark(instance.layout)
-    await deadlocks.new()
+    deadlocks, mark = DeadlockLogReader(instance), ServerLogCursor(instance.layout)
+    await deadlocks.read_new()
     report = "Process 1 waits for a lock; blocked by process 2."
     await lab.execute("a", f"DO $$ BEGIN RAISE LOG E'x\\rDETAIL:  {report}' USING DETAIL = '{report}'; END $$")
     await lab.execute("a", "DO $$ BEGIN RAISE LOG E'x\\nFATAL:  No space left on device'; END $$")
     await lab.until_log("a", "No space left")
-    assert await deadlocks.new() == ()
-    assert mark.fault() is None
+    assert await deadlocks.read_new() == ()
+    assert mark.find_exit_error() is None
 
     await lab.execute("a", "CREATE DATABASE walreceiver ENCODING SQL_ASCII LOCALE 'C' TEMPLATE template0")
     bytes_session = await lab.connect("a", dbname="walreceiver")
     await bytes_session.execute(b"BEGIN; SELECT 1 /* \xff */")
     sleep = asyncio.create_task(setup.owner.execute("SELECT pg_sleep(60)"))
     await lab.until_rows("a", "SELECT FROM pg_stat_activity WHERE wait_event = 'PgSleep'")
-    assert {session.database for session in await client_sessions(instance)} >= {DATABASE, "walreceiver"}
-    moment: Any = await take_moment(instance, "test", kernel_log=False, secrets=False)
+    assert {session.database for session in await list_client_sessions(instance)} >= {DATABASE, "walreceiver"}
+    moment: Any = await take_diagnostic_snapshot(instance, "test", kernel_log=False, secrets=False)
     assert isinstance(moment["server"]["activity"], list)
     assert isinstance(moment["server"]["tables"][DATABASE], list)
     sleep.cancel()
@@ -315,7 +323,7 @@ async def test_agent_is_not_misled_by_session_names_queries_or_log_messages(setu
 
     await lab.until_equal(setup.primary, setup.standby)
     reader = await lab.connect("b", dbname="walreceiver")
-    await setup.standby.detach()
+    await setup.standby.stop_streaming()
     await reader.execute("SELECT")  # it was not terminated as a WAL receiver
     setup.assert_contained()
 
@@ -329,16 +337,16 @@ async def test_agent_sets_aside_a_holdfast_schema_that_another_role_created(setu
         CREATE SCHEMA holdfast;
         CREATE TABLE holdfast.heartbeat (id int PRIMARY KEY, epoch int8, at timestamptz);
         CREATE INDEX ON holdfast.heartbeat ((id + public.folded()));
-        CREATE VIEW holdfast.epochs AS SELECT public.trap() AS epoch, '' AS fork_lsn, 1 AS next_xid;
+        CREATE VIEW holdfast.epochs AS SELECT public.trap() AS epoch, '' AS divergence_lsn, 1 AS next_xid;
         CREATE FUNCTION holdfast.request_checkpoint() RETURNS int LANGUAGE sql AS 'SELECT public.trap()';
         GRANT USAGE ON SCHEMA holdfast TO PUBLIC"""))  # fmt: skip
-    await replication.heartbeat(instance, 1, 5000)
-    await take_survey(instance)
-    assert [start.epoch for start in await epoch_starts(instance)] == [1]
-    assert await lab.execute("a", schema.HAS_PRIVILEGES) == [(False,)]
-    (restored,) = await schema.restore_objects(instance.session("objects"))
+    await replication.write_heartbeat(instance, 1, 5000)
+    await sample_activity(instance)
+    assert [start.epoch for start in await read_epoch_starts(instance)] == [1]
+    assert await lab.execute("a", schema.HAS_PRIVILEGES_QUERY) == [(False,)]
+    (restored,) = await schema.restore_objects(instance.get_session("objects"))
     assert "renamed to holdfast_foreign_" in restored
-    await replication.heartbeat(instance, 1, 5000)
+    await replication.write_heartbeat(instance, 1, 5000)
     assert await lab.execute("a", "SELECT epoch FROM holdfast.heartbeat") == [(1,)]
-    assert await lab.execute("a", schema.HAS_PRIVILEGES) == [(True,)]
+    assert await lab.execute("a", schema.HAS_PRIVILEGES_QUERY) == [(True,)]
     setup.assert_contained()

@@ -9,11 +9,11 @@ from collections.abc import AsyncIterator
 import psycopg
 import pytest
 
-from holdfast.core.indexing.building import BuildLook, name_of
+from holdfast.core.indexing.building import IndexBuildProgress, build_index_name
 from holdfast.core.indexing.proposal import is_covered
 from holdfast.model.errors import PostgresError
 from holdfast.model.index import IndexProposal
-from holdfast.postgres.index_build import GaveWay, Workshop
+from holdfast.postgres.index_build import BuildYieldedError, IndexBuilder
 from tests.house.tree import ROOT
 from tests.postgres.lab import DEADLINE_S, PASSWORD, Lab
 
@@ -21,14 +21,14 @@ pytestmark = pytest.mark.live
 
 DATABASE = 'a "b" / c'
 WANTED = IndexProposal(DATABASE, "public", 'The "Order"', ("customer no", "at"), 100, 1, 0)
-NAME = name_of(WANTED)
+NAME = build_index_name(WANTED)
 
 
 @pytest.fixture
-async def shop(lab: Lab) -> AsyncIterator[Workshop]:
+async def shop(lab: Lab) -> AsyncIterator[IndexBuilder]:
     await lab.primary("a")
     await lab.execute("a", 'CREATE DATABASE "a ""b"" / c"')
-    async with Workshop.open(superuser(lab), DATABASE) as workshop, await client(lab) as connection:
+    async with IndexBuilder.open(superuser(lab), DATABASE) as workshop, await client(lab) as connection:
         await connection.execute('CREATE TABLE "The ""Order""" (id serial, "customer no" int, at int)')
         await connection.execute('INSERT INTO "The ""Order""" SELECT i, i, i FROM generate_series(1, 1000) i')
         yield workshop
@@ -48,8 +48,8 @@ async def client(lab: Lab) -> psycopg.AsyncConnection[tuple[object, ...]]:
     )
 
 
-async def is_there(shop: Workshop) -> bool:
-    table = await shop.table("public", 'The "Order"')
+async def is_there(shop: IndexBuilder) -> bool:
+    table = await shop.describe_table("public", 'The "Order"')
     assert table is not None
     return is_covered(table, WANTED.columns)
 
@@ -61,7 +61,7 @@ class Seen:
         self.phase = ""
         self._changed = asyncio.Event()
 
-    def __call__(self, look: BuildLook) -> None:
+    def __call__(self, look: IndexBuildProgress) -> None:
         self.phase = look.phase
         self._changed.set()
 
@@ -72,19 +72,19 @@ class Seen:
                 await self._changed.wait()
 
 
-async def test_an_index_is_built_with_names_as_they_are(shop: Workshop) -> None:
-    assert DATABASE in await shop.databases()
+async def test_an_index_is_built_with_names_as_they_are(shop: IndexBuilder) -> None:
+    assert DATABASE in await shop.list_databases()
     assert not await is_there(shop)
     await shop.build(WANTED, NAME, lambda look: None)
     assert await is_there(shop)
-    assert await shop.leftovers() == []
+    assert await shop.list_invalid_indexes() == []
     with pytest.raises(PostgresError, match="already exists"):
         await shop.build(WANTED, NAME, lambda look: None)
     assert await is_there(shop)
 
 
 async def test_writers_go_on_while_a_build_waits_for_an_old_transaction_and_its_end_leaves_nothing(
-    shop: Workshop, lab: Lab
+    shop: IndexBuilder, lab: Lab
 ) -> None:
     async with await client(lab) as old, await client(lab) as writer:
         await old.execute("BEGIN")
@@ -103,7 +103,7 @@ async def test_writers_go_on_while_a_build_waits_for_an_old_transaction_and_its_
     assert found == []
 
 
-async def test_a_build_gives_way_to_who_would_have_writers_queue_behind_him(shop: Workshop, lab: Lab) -> None:
+async def test_a_build_gives_way_to_who_would_have_writers_queue_behind_him(shop: IndexBuilder, lab: Lab) -> None:
     async with await client(lab) as old, await client(lab) as alters, await client(lab) as writer:
         await old.execute("BEGIN ISOLATION LEVEL REPEATABLE READ")
         await old.execute("SELECT count(*) FROM pg_class")
@@ -111,14 +111,14 @@ async def test_a_build_gives_way_to_who_would_have_writers_queue_behind_him(shop
         building = asyncio.create_task(shop.build(WANTED, NAME, seen))
         await seen.until("waiting for old snapshots")
         altering = asyncio.create_task(alters.execute('ALTER TABLE "The ""Order""" ADD COLUMN more int'))
-        with pytest.raises(GaveWay):
+        with pytest.raises(BuildYieldedError):
             async with asyncio.timeout(DEADLINE_S):
                 await building
         await altering
         await writer.execute('INSERT INTO "The ""Order""" (at) VALUES (2)')
         await old.execute("COMMIT")
     assert not await is_there(shop)
-    assert await shop.leftovers() == []
+    assert await shop.list_invalid_indexes() == []
 
 
 COMMAND = """
@@ -134,7 +134,7 @@ asyncio.run(build())
 """
 
 
-async def test_a_server_whose_builder_was_killed_builds_no_more(shop: Workshop, lab: Lab) -> None:
+async def test_a_server_whose_builder_was_killed_builds_no_more(shop: IndexBuilder, lab: Lab) -> None:
     async with await client(lab) as old:
         await old.execute("BEGIN")
         await old.execute('INSERT INTO "The ""Order""" (at) VALUES (1)')
@@ -147,18 +147,18 @@ async def test_a_server_whose_builder_was_killed_builds_no_more(shop: Workshop, 
         async with asyncio.timeout(DEADLINE_S):
             while b"waiting for writers" not in await builder.stdout.readline():
                 pass
-            assert await shop.leftovers() == []  # somebody works on it
+            assert await shop.list_invalid_indexes() == []  # somebody works on it
             builder.kill()
             await builder.wait()
-            while not (found := await shop.leftovers()):  # noqa: ASYNC110
+            while not (found := await shop.list_invalid_indexes()):  # noqa: ASYNC110
                 await asyncio.sleep(0.1)  # the server looks for its client every two seconds
         await old.execute("COMMIT")
     assert [left.name for left in found] == [NAME]
     await shop.drop(found[0])
-    assert await shop.leftovers() == []
+    assert await shop.list_invalid_indexes() == []
 
 
-async def test_what_a_lost_build_left_is_found_and_removed_and_nothing_else(shop: Workshop, lab: Lab) -> None:
+async def test_what_a_lost_build_left_is_found_and_removed_and_nothing_else(shop: IndexBuilder, lab: Lab) -> None:
     async with await client(lab) as connection:
         await connection.execute('INSERT INTO "The ""Order""" ("customer no", at) VALUES (1, 1)')
         for name in (NAME, "of_others"):
@@ -168,9 +168,9 @@ async def test_what_a_lost_build_left_is_found_and_removed_and_nothing_else(shop
                         psycopg.sql.Identifier(name)
                     )
                 )
-        (left,) = await shop.leftovers()
+        (left,) = await shop.list_invalid_indexes()
         assert (left.schema, left.name, left.table) == ("public", NAME, 'The "Order"')
         await shop.drop(left)
-        assert await shop.leftovers() == []
+        assert await shop.list_invalid_indexes() == []
         cursor = await connection.execute("SELECT count(*) FROM pg_index WHERE NOT indisvalid")
         assert await cursor.fetchone() == (1,)

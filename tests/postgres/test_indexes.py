@@ -6,7 +6,7 @@ import pytest
 
 from holdfast.model.index import IndexProposal
 from holdfast.postgres.indexes import suggest_index
-from holdfast.postgres.planning import NoPlan, to_prepare
+from holdfast.postgres.planning import PlanUnavailableError, build_prepare_statement
 from holdfast.postgres.server import Server
 from tests.postgres.lab import Lab
 
@@ -33,11 +33,11 @@ async def suggested(server: Server, text: str, user: str = "shop") -> IndexPropo
 
 
 def test_one_statement_is_prepared_and_nothing_else() -> None:
-    assert to_prepare("SELECT 1 -- one;") == "PREPARE holdfast_planned AS (\nSELECT 1 -- one;\n)"
-    assert "WITH holdfast_planned AS (\n DELETE FROM ä" in to_prepare("/* a */; DELETE FROM ä;")
+    assert build_prepare_statement("SELECT 1 -- one;") == "PREPARE holdfast_planned AS (\nSELECT 1 -- one;\n)"
+    assert "WITH holdfast_planned AS (\n DELETE FROM ä" in build_prepare_statement("/* a */; DELETE FROM ä;")
     for text in ("", "VACUUM", "SELECT 1; SELECT 2", "SELECT 1); SELECT 2; (SELECT 3", "EXPLAIN ANALYZE SELECT 1"):
-        with pytest.raises(NoPlan):
-            to_prepare(text)
+        with pytest.raises(PlanUnavailableError):
+            build_prepare_statement(text)
 
 
 async def test_what_reads_a_whole_table_for_few_rows_gets_an_index(lab: Lab) -> None:
@@ -52,7 +52,7 @@ async def test_what_reads_a_whole_table_for_few_rows_gets_an_index(lab: Lab) -> 
         found = await suggested(primary, text)
         assert found is not None, text
         assert (found.schema, found.table, found.columns) == ("shop", "Order", ("customer no",))
-        assert found.gain > 20
+        assert found.cost_ratio > 20
     assert await suggested(primary, """SELECT * FROM "Order" WHERE id = 17 OR state = 'x'""") is None
     assert await suggested(primary, """SELECT * FROM "Order" WHERE id = 17""") is None
     assert await lab.execute("a", "SELECT count(*) FROM shop.\"Order\" WHERE state = 'open'") == [(100000,)]
@@ -93,22 +93,22 @@ async def test_a_plan_is_made_with_the_rights_of_who_sent_the_statement(lab: Lab
         """SELECT '(1,2)'::pair""",
         "SELECT * FROM public.secrets",
     ):
-        with pytest.raises(NoPlan, match="42501"):
+        with pytest.raises(PlanUnavailableError, match="42501"):
             await suggested(primary, text)
 
 
 async def test_nothing_that_a_client_sends_is_more_than_not_planned(lab: Lab) -> None:
     primary = await shop(lab)
     await lab.execute("a", "CREATE DATABASE old ENCODING 'LATIN1' LC_COLLATE 'C' LC_CTYPE 'C' TEMPLATE template0")
-    with pytest.raises(NoPlan):
+    with pytest.raises(PlanUnavailableError):
         await suggest_index(primary._instance, "old", "postgres", "SELECT '€'")
     nested = f"{'(SELECT * FROM ' * 25}(VALUES (1)) v{') v' * 25}"
     assert await suggested(primary, f"SELECT * FROM {nested}") is None
     many = "SELECT " + ", ".join("(SELECT 1 FROM pg_class WHERE relname = '')" for _ in range(15))
-    with pytest.raises(NoPlan, match="longer than the server remembers"):
+    with pytest.raises(PlanUnavailableError, match="longer than the server remembers"):
         await suggested(primary, many + many[6:].replace("''", "'x'") * 3)
     for text in ("SELECT * FROM nowhere", "SELECT '", 'SELECT "', "SELECT $", "SELECT ((", "((", "\x00", "WITH"):
-        with pytest.raises(NoPlan):
+        with pytest.raises(PlanUnavailableError):
             await suggested(primary, text)
 
 
@@ -116,7 +116,7 @@ async def test_no_value_comes_into_the_log_of_the_server(lab: Lab) -> None:
     primary = await shop(lab)
     await lab.execute("a", "ALTER SYSTEM SET log_statement = 'all'")
     await lab.execute("a", "SELECT pg_reload_conf()")
-    with pytest.raises(NoPlan) as refusal:
+    with pytest.raises(PlanUnavailableError) as refusal:
         await suggested(primary, """SELECT * FROM "Order" WHERE "customer no" = 'my password'""")
     assert "password" not in str(refusal.value)
     assert await suggested(primary, """SELECT * FROM "Order" WHERE "customer no" = 1 AND state = 'my password'""")

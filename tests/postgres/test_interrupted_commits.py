@@ -12,7 +12,7 @@ import psycopg
 import pytest
 from aiohttp import web
 
-from holdfast.model.register import Configuration, Member, NodeRecord, NodeState, Phase, Quorum, Register
+from holdfast.model.register import ClusterState, EpochPhase, LeaderConfiguration, Member, NodeRecord, NodeState, Quorum
 from holdfast.postgres.server import Server
 from holdfast.proxy import commit_verifier
 from tests.ports import free_port
@@ -64,9 +64,9 @@ class Setup:
         await self.lab.until_rows("a", f"SELECT 1 {WAITING}")
         await connection.cancel_safe()
 
-    def limit_hold(self, hold_max_ms: int) -> None:
+    def limit_hold(self, hold_timeout_ms: int) -> None:
         assert self.cluster.proxy is not None
-        self.cluster.proxy.configure(self.cluster.settings(hold_max_ms=hold_max_ms))
+        self.cluster.proxy.configure(self.cluster.settings(hold_timeout_ms=hold_timeout_ms))
 
 
 @pytest.fixture
@@ -77,7 +77,7 @@ async def setup(lab: Lab, tmp_path: Path, request: pytest.FixtureRequest) -> Asy
     lab.settings_of("b", parameters=parameters)
     quorum = Quorum(frozenset({member("b")}), 1)
     await primary.set_quorum(quorum)
-    await lab.until(primary, lambda view: view.names_taken and view.synchronous_names == str(quorum))
+    await lab.until(primary, lambda view: view.standby_names_applied and view.synchronous_standby_names == str(quorum))
 
     async def report(request: web.Request) -> web.Response:
         assert request.headers["Authorization"] == "Bearer reader"
@@ -92,9 +92,9 @@ async def setup(lab: Lab, tmp_path: Path, request: pytest.FixtureRequest) -> Asy
     url = f"http://127.0.0.1:{port}"
     record = NodeRecord(member("a"), NodeState.PRIMARY, 1, "127.0.0.1", lab.upstream("a").port, url)
     await cluster.store.put(KEYS.node("a"), record.to_json())
-    committed = Configuration(member("a"), 1, quorum)
-    await cluster.write(Register("main", "c" * 32, "1", 1, Phase.SERVING, None, ("a", "b"), committed))
-    await cluster.start(users=f'app "{PASSWORD}"\nquiet "{PASSWORD}"\n', pooling=getattr(request, "param", "session"))
+    committed = LeaderConfiguration(member("a"), 1, quorum)
+    await cluster.write(ClusterState("main", "c" * 32, "1", 1, EpochPhase.SERVING, None, ("a", "b"), committed))
+    await cluster.start(users=f'app "{PASSWORD}"\nquiet "{PASSWORD}"\n', pool_mode=getattr(request, "param", "session"))
     yield Setup(lab, primary, member("b"), cluster, agent)
     await cluster.close()
     await agent.cleanup()
@@ -207,7 +207,7 @@ async def test_commit_released_by_emptied_standby_names_is_unknown(setup: Setup,
             await setup.lab.execute("a", "SELECT pg_reload_conf()")
             await setup.lab.until_rows("a", f"SELECT 1 {WAITING}", present=False)
             if is_undone:
-                await setup.primary._instance.change()
+                await setup.primary._instance.update_config()
 
     setup.limit_hold(500)
     async with await setup.connect() as connection:

@@ -16,10 +16,10 @@ from holdfast.model.server import ServerStatus
 from holdfast.model.settings import NodeSettings, parse_settings
 from holdfast.model.timeouts import Timeouts
 from holdfast.node.clock import monotonic_ms
-from holdfast.node.isolation import Isolation
+from holdfast.node.isolation import NodeIsolation
 from holdfast.postgres.config import REPLICATION_ROLE
-from holdfast.store.journal import Journal
-from holdfast.store.memory import MemoryStore
+from holdfast.store.journal import EventLog
+from holdfast.store.memory import MemoryDcs
 from tests.core.test_isolation import BACK, seen_by_n1
 from tests.node.firewall_trial import CONFIG
 from tests.postgres.lab import PASSWORD, Lab
@@ -44,8 +44,8 @@ async def test_only_agent_replication_and_investigator_are_let_in(lab: Lab) -> N
         await lab.execute("a", f"CREATE ROLE {role} LOGIN PASSWORD '{PASSWORD.replace(chr(39), chr(39) * 2)}'")
     await come_in(lab, "a", "app")
 
-    server.isolate(ONLY)
-    await server.settle_isolation()
+    server.set_isolation(ONLY)
+    await server.apply_isolation()
     for user in ("app", "postgres"):
         with pytest.raises(psycopg.OperationalError, match=REFUSED):
             await come_in(lab, "a", user)
@@ -54,11 +54,11 @@ async def test_only_agent_replication_and_investigator_are_let_in(lab: Lab) -> N
     await come_in(lab, "a", "investigator")
     await come_in(lab, "a", "investigator", host=str(lab.settings_of("a").socket_dir))
     await come_in(lab, "a", REPLICATION_ROLE)
-    assert await server.accepts_sessions(5000), "the agent"
+    assert await server.accepts_connections(5000), "the agent"
 
-    server.isolate(None)
+    server.set_isolation(None)
     await come_in(lab, "a", "investigator")
-    await server.settle_isolation()
+    await server.apply_isolation()
     await come_in(lab, "a", "app")
     await come_in(lab, "a", "postgres")
 
@@ -67,8 +67,8 @@ async def test_replication_to_and_from_an_isolated_server_goes_on(lab: Lab) -> N
     primary = await lab.primary("a")
     first, _ = await lab.standby("b")
     for server in (primary, first):
-        server.isolate(ONLY)
-        await server.settle_isolation()
+        server.set_isolation(ONLY)
+        await server.apply_isolation()
     second, _ = await lab.standby("c")  # it streams from an isolated server, as standbys of a new candidate do
     await primary.write_epoch_record(7)
     for standby in (first, second):
@@ -78,14 +78,14 @@ async def test_replication_to_and_from_an_isolated_server_goes_on(lab: Lab) -> N
 async def test_a_start_counts_at_once_and_what_is_told_meanwhile_is_not_undone(lab: Lab) -> None:
     server = await lab.primary("a")
     await server.stop("fast", 10_000)
-    server.isolate(ONLY)
-    await server.settle_isolation()  # nothing runs: nothing is touched
+    server.set_isolation(ONLY)
+    await server.apply_isolation()  # nothing runs: nothing is touched
     assert "Isolated" not in (lab.data_dir("a") / "pg_hba.conf").read_text()
     await server.start(standby=False)
     await lab.until(server, lambda view: view.status is ServerStatus.PRIMARY)
     with pytest.raises(psycopg.OperationalError, match=REFUSED):
         await come_in(lab, "a", "postgres")
-    server.isolate(None)
+    server.set_isolation(None)
     await server.set_quorum(NO_QUORUM)  # any change of settings brings it along
     await come_in(lab, "a", "postgres")
 
@@ -93,19 +93,19 @@ async def test_a_start_counts_at_once_and_what_is_told_meanwhile_is_not_undone(l
 async def test_what_could_not_be_done_is_settled_when_it_is_not_wanted_any_more(lab: Lab, tmp_path: Path) -> None:
     """A server that is just starting accepts no session, not even its agent's; later the node may be back."""
     server = await lab.primary("a")
-    store = MemoryStore("some-cluster", owner="n1")
+    store = MemoryDcs("some-cluster", owner="n1")
     settings = parse_settings(CONFIG.format(directory=tmp_path), NodeSettings, "here")
     done = asyncio.Event()
-    isolation = Isolation(settings, server, store, Journal(store, "n1", Timeouts()), done.set)
+    isolation = NodeIsolation(settings, server, store, EventLog(store, "n1", Timeouts()), done.set)
 
     async def look_until(seen: Callable[[], Observation], told: Callable[[str | None], bool]) -> None:
         async with asyncio.timeout(60):
-            while not told(isolation.told):
+            while not told(isolation.description):
                 done.clear()
-                isolation.look(seen())
+                isolation.observe(seen())
                 await asyncio.wait([asyncio.create_task(done.wait())], timeout=0.2)
 
-    isolation.look(seen_by_n1(now_ms=monotonic_ms(), **BACK))
+    isolation.observe(seen_by_n1(now_ms=monotonic_ms(), **BACK))
     await done.wait()
     assert server.pid is not None
     postmaster = psutil.Process(server.pid)
@@ -116,6 +116,6 @@ async def test_what_could_not_be_done_is_settled_when_it_is_not_wanted_any_more(
     finally:
         postmaster.resume()
     await look_until(lambda: seen_by_n1(now_ms=monotonic_ms(), **BACK), lambda told: told is None)
-    assert not isolation.shut
+    assert not isolation.blocks_clients
     await come_in(lab, "a", "postgres")
     await isolation.close()

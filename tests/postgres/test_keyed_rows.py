@@ -5,9 +5,9 @@ from __future__ import annotations
 import pytest
 from psycopg.conninfo import make_conninfo
 
-from holdfast.core.match.values import canonical, is_known
+from holdfast.core.match.values import canonicalize, is_supported_type
 from holdfast.model.errors import ConfigurationError
-from holdfast.postgres.keyed_rows import KeyedTable, databases
+from holdfast.postgres.keyed_rows import KeyedTable, list_databases
 from tests.postgres.lab import PASSWORD, Lab
 
 pytestmark = pytest.mark.live
@@ -39,27 +39,27 @@ async def test_rows_are_found_by_what_their_values_mean(lab: Lab) -> None:
     connection = await lab.connect("a")
     await connection.execute(TABLES)
     dsn = make_conninfo(connection.info.dsn, password=PASSWORD)
-    assert "postgres" in await databases(dsn)
+    assert "postgres" in await list_databases(dsn)
     async with KeyedTable.open(dsn, "public.odd table") as table:
         assert list(table.types) == list(SPELLED)
         for column, text in SPELLED.items():
-            value = canonical(text, table.types[column])
+            value = canonicalize(text, table.types[column])
             assert value is not None, column
             absent = {"m": "no such mood", "n": "1.501", "v": "abcd", "c": "DE FR"}.get(column, value)
-            (row,) = await table.rows([column], [(value,), (absent,)], is_known)
+            (row,) = await table.fetch_rows([column], [(value,), (absent,)], is_supported_type)
             assert row["a key"] == "x"
             printed = row[column]
             assert printed is not None
-            assert canonical(printed, table.types[column]) == value
+            assert canonicalize(printed, table.types[column]) == value
             if absent != value:
-                assert await table.rows([column], [(absent,)], is_known) == []
-        rows = await table.rows(["a key", "n"], [("x", "1.5"), ("y", "2"), ("y", "1")], is_known)
+                assert await table.fetch_rows([column], [(absent,)], is_supported_type) == []
+        rows = await table.fetch_rows(["a key", "n"], [("x", "1.5"), ("y", "2"), ("y", "1")], is_supported_type)
         assert [row["a key"] for row in rows] == ["x", "y"]
         unique = {name: await table.is_unique([name]) for name in ("a key", "n", "l", "v", "at", "u")}
         assert [name for name, holds in unique.items() if holds] == ["at"]
         assert await table.is_unique(["n", "u", "a key"])
     async with KeyedTable.open(dsn, "public.parts") as table:
-        assert await table.rows(["id"], [("1",)], is_known) == [{"id": "1", "at": "2026-05-05"}]
+        assert await table.fetch_rows(["id"], [("1",)], is_supported_type) == [{"id": "1", "at": "2026-05-05"}]
         assert not await table.is_unique(["id"])
     with pytest.raises(ConfigurationError, match=r"no table public\.none in postgres"):
         async with KeyedTable.open(dsn, "public.none"):

@@ -7,7 +7,7 @@ from typing import Any
 import psycopg
 import pytest
 
-from holdfast.model.lost import LostLog
+from holdfast.model.lost import LostTransactionReport
 from holdfast.model.outcome import EpochStart, XactStatus
 from holdfast.model.register import NO_QUORUM
 from holdfast.model.server import ServerStatus
@@ -39,15 +39,15 @@ async def test_what_became_of_an_id(lab: Lab) -> None:
     await session.execute("SET ROLE anybody")
     assert await (await session.execute(EPOCH.encode())).fetchall() == [(1,)]
     running = await begun(other)
-    statuses = [await server.transaction_status(xid) for xid in (committed, aborted, running, running + 1, 3)]
+    statuses = [await server.read_transaction_status(xid) for xid in (committed, aborted, running, running + 1, 3)]
     assert statuses == [
         XactStatus.COMMITTED,
         XactStatus.ABORTED,
         XactStatus.IN_PROGRESS,
         XactStatus.FUTURE,
-        XactStatus.FORGOTTEN,  # frozen when the cluster was made
+        XactStatus.TOO_OLD,  # frozen when the cluster was made
     ]
-    assert await server.transaction_status(2**63 + 5) is XactStatus.FUTURE
+    assert await server.read_transaction_status(2**63 + 5) is XactStatus.FUTURE
 
 
 async def test_an_epoch_begins_with_the_first_id_that_its_primary_gives_away(lab: Lab) -> None:
@@ -61,7 +61,7 @@ async def test_an_epoch_begins_with_the_first_id_that_its_primary_gives_away(lab
         await session.execute(statement.encode())
     await lab.until_equal(old, new)
     first, second = await lab.connect("b"), await lab.connect("b")
-    await new.detach()
+    await new.stop_streaming()
     lost = await begun(session)
     await session.execute("INSERT INTO t VALUES (3)")
     await session.execute("COMMIT")
@@ -79,9 +79,9 @@ async def test_an_epoch_begins_with_the_first_id_that_its_primary_gives_away(lab
     await new.set_quorum(NO_QUORUM)
     await new.write_epoch_record(2)
     await new.write_epoch_record(2)
-    fork = (await new.history_of(2))[0].switch_lsn
+    fork = (await new.read_timeline_history(2))[0].switch_lsn
     assert again == lost
-    assert (await new.epoch_starts())[1:] == (EpochStart(2, fork, lost),)
-    account = await old.rewind(lab.upstream("b"), await old.end_of_log(), nothing)
-    assert isinstance(account, LostLog)
-    assert ([t.xid for t in account.of_clients], account.next_xid) == ([lost], unheard + 1)
+    assert (await new.read_epoch_starts())[1:] == (EpochStart(2, fork, lost),)
+    account = await old.rewind(lab.upstream("b"), await old.find_end_of_wal(), nothing)
+    assert isinstance(account, LostTransactionReport)
+    assert ([t.xid for t in account.client_transactions], account.next_xid) == ([lost], unheard + 1)

@@ -14,13 +14,13 @@ import psycopg
 import pytest
 from pydantic import ValidationError
 
-from holdfast.model.errors import ConfigurationError, EnvironmentFault, PostgresError
+from holdfast.model.errors import ConfigurationError, HostEnvironmentError, PostgresError
 from holdfast.model.server import ServerStatus
 from holdfast.model.settings import PostgresSettings
 from holdfast.model.timeouts import Timeouts
 from holdfast.postgres.config import BARRIER
-from holdfast.postgres.disk import DiskSilent
-from holdfast.postgres.process import PidFile, Postmaster, processes_in
+from holdfast.postgres.disk import DiskTimeoutError
+from holdfast.postgres.process import PidFile, Postmaster, find_server_processes
 from tests.postgres.lab import DEADLINE_S, PARAMETERS, Lab
 
 pytestmark = pytest.mark.live
@@ -51,13 +51,13 @@ async def test_kill_leaves_nothing(lab: Lab) -> None:
     sessions = [await lab.connect("a") for _ in range(5)]
     writers = [asyncio.create_task(s.execute("SELECT pg_sleep(3600)")) for s in sessions]
     assert primary.pid is not None
-    assert len(processes_in(lab.data_dir("a"))) > 8
+    assert len(find_server_processes(lab.data_dir("a"))) > 8
     await primary.kill()
-    assert processes_in(lab.data_dir("a")) == []
+    assert find_server_processes(lab.data_dir("a")) == []
     assert primary.exited.is_set()
     assert primary.pid is None
     assert (await primary.view()).status is ServerStatus.STOPPED
-    assert processes_in(lab.data_dir("b")) != []
+    assert find_server_processes(lab.data_dir("b")) != []
     results = await asyncio.gather(*writers, return_exceptions=True)
     assert all(isinstance(r, psycopg.OperationalError) for r in results)
     await primary.kill()
@@ -69,30 +69,30 @@ async def test_kill_reaches_a_frozen_postmaster_and_its_orphans(lab: Lab) -> Non
     assert primary.pid is not None
     backend = await lab.connect("a")
     os.kill(primary.pid, signal.SIGSTOP)
-    assert not await primary.accepts_sessions(300)
+    assert not await primary.accepts_connections(300)
     with pytest.raises(PostgresError, match="did not stop"):
         await primary.stop("fast", 50, escalate=False)
     os.kill(backend.info.backend_pid, signal.SIGSTOP)
     os.kill(primary.pid, signal.SIGKILL)
     await primary.exited.wait()
-    assert processes_in(lab.data_dir("a")) != []
+    assert find_server_processes(lab.data_dir("a")) != []
     await primary.start(standby=False)  # ends the frozen orphan first
     await lab.until(primary, lambda v: v.status is ServerStatus.PRIMARY)
-    assert backend.info.backend_pid not in [p.pid for p in processes_in(lab.data_dir("a"))]
+    assert backend.info.backend_pid not in [p.pid for p in find_server_processes(lab.data_dir("a"))]
 
 
 async def test_a_frozen_server_is_unresponsive_and_then_well_again(lab: Lab) -> None:
     primary = await lab.primary("a")
     with lab.frozen("a"):
-        view = await primary.view(deadline_ms=100)
+        view = await primary.poll(deadline_ms=100)
         assert view.status is ServerStatus.UNRESPONSIVE
-        assert (await primary.view(deadline_ms=100)).status is ServerStatus.UNRESPONSIVE
-        turns = primary.processor_turns()
+        assert (await primary.poll(deadline_ms=100)).status is ServerStatus.UNRESPONSIVE
+        turns = primary.read_timeslice_counts()
         await asyncio.sleep(1)  # walwriter and others would have woken up
         assert turns is not None
-        assert primary.processor_turns() == turns
+        assert primary.read_timeslice_counts() == turns
     await lab.until(primary, lambda v: v.status is ServerStatus.PRIMARY)
-    assert primary.processor_turns() != turns
+    assert primary.read_timeslice_counts() != turns
 
 
 async def test_the_end_is_noticed(lab: Lab) -> None:
@@ -101,7 +101,7 @@ async def test_the_end_is_noticed(lab: Lab) -> None:
     assert primary.pid is not None
     os.kill(primary.pid, signal.SIGQUIT)
     await asyncio.wait_for(primary.exited.wait(), DEADLINE_S)
-    assert (await primary.view()).status is ServerStatus.STOPPED
+    assert (await primary.poll()).status is ServerStatus.STOPPED
 
 
 async def test_a_server_survives_its_starter_and_is_adopted(lab: Lab) -> None:
@@ -122,7 +122,7 @@ async def test_a_server_survives_its_starter_and_is_adopted(lab: Lab) -> None:
     assert primary.pid == int(lines[-1])
     assert not primary.exited.is_set()
     view = await lab.until(primary, lambda v: v.status is ServerStatus.PRIMARY)
-    assert view.synchronous_names == BARRIER
+    assert view.synchronous_standby_names == BARRIER
     os.kill(int(lines[-1]), signal.SIGQUIT)
     await asyncio.wait_for(primary.exited.wait(), DEADLINE_S)
     assert not await primary.adopt()
@@ -143,8 +143,8 @@ async def test_adoption_keeps_upstream_and_names(lab: Lab) -> None:
     await other.follow(lab.upstream("a"), member)  # nothing to do
     view = await lab.until(other, lambda v: v.streaming)
     assert view.upstream_host == f"127.0.0.1:{lab.settings_of('a').port}"
-    await other.detach()
-    assert not (await standby.view()).walreceiver
+    await other.stop_streaming()
+    assert not (await standby.poll()).has_walreceiver
 
 
 async def test_a_server_is_adopted_although_the_clock_was_set_since_its_start(lab: Lab) -> None:
@@ -168,23 +168,23 @@ async def test_a_server_whose_socket_was_removed_is_reached_by_its_port(lab: Lab
     primary = await lab.primary("a")
     remove_socket(lab)
     await primary._instance.close_sessions()
-    assert (await primary.view()).status is ServerStatus.PRIMARY
+    assert (await primary.poll()).status is ServerStatus.PRIMARY
     agent = lab.server("a")
     assert await agent.adopt()
     assert agent.pid == primary.pid
-    assert (await agent.view()).status is ServerStatus.PRIMARY
+    assert (await agent.poll()).status is ServerStatus.PRIMARY
 
 
 async def test_a_server_that_cannot_be_reached_at_all_is_started_anew(lab: Lab) -> None:
     """It serves, but its agent can tell it nothing."""
     primary = await lab.primary("a", hba=("local all all scram-sha-256",))
     remove_socket(lab)
-    assert (await primary.view()).status is ServerStatus.PRIMARY
+    assert (await primary.poll()).status is ServerStatus.PRIMARY
     await primary._instance.close_sessions()
-    assert (await primary.view()).status is ServerStatus.UNRESPONSIVE
+    assert (await primary.poll()).status is ServerStatus.UNRESPONSIVE
     agent = lab.server("a")
     assert await agent.adopt()
-    assert "cannot connect" in str((await agent.view()).restart_reason)
+    assert "cannot connect" in str((await agent.poll()).restart_reason)
     await agent.stop("fast", 10_000)
     await agent.start(standby=False)
     await lab.until(agent, lambda v: v.status is ServerStatus.PRIMARY)
@@ -200,16 +200,16 @@ async def test_an_agent_started_anew_gets_into_a_server_that_clients_have_filled
     agent = lab.server("a")
     assert await agent.adopt()
     await lab.until(agent, lambda v: v.status is ServerStatus.PRIMARY)
-    survey = await agent.survey()
-    assert survey.sessions > survey.sessions_max == 24 - 16  # clients may have no more
-    await agent.heartbeat(1)
-    await agent.confirm(1)
+    survey = await agent.sample_activity()
+    assert survey.sessions > survey.max_sessions == 24 - 16  # clients may have no more
+    await agent.write_heartbeat(1)
+    await agent.write_quorum_heartbeat(1)
     await agent.ensure_slots(["a", "b"])
-    await agent.restore_roles(leads=True)
-    await agent.client_sessions()
-    await agent.next_xid()
+    await agent.restore_roles(is_primary=True)
+    await agent.list_client_sessions()
+    await agent.read_next_xid()
     await agent.checkpoint()
-    await agent.settle_isolation()
+    await agent.apply_isolation()
     await agent.set_quorum(None)
 
 
@@ -241,7 +241,7 @@ async def test_faults_of_a_start_are_told_in_our_terms(lab: Lab) -> None:
     primary = await lab.primary("a")
     other = lab.server("b", port=lab.settings_of("a").port)
     await other.initialize()
-    with pytest.raises(EnvironmentFault, match=r"postgres\.port"):
+    with pytest.raises(HostEnvironmentError, match=r"postgres\.port"):
         await other.start(standby=False)
     await primary.stop("fast", 10_000)
     wrong = lab.server("a", parameters={"shared_buffers": "many"})
@@ -256,7 +256,7 @@ async def test_faults_of_a_start_are_told_in_our_terms(lab: Lab) -> None:
 
 
 async def test_a_checkpoint_that_does_not_end_says_what_to_look_at(lab: Lab) -> None:
-    primary = await lab.primary("a", timeouts=Timeouts(start_ms=1000))
+    primary = await lab.primary("a", timeouts=Timeouts(start_timeout_ms=1000))
     ((checkpointer,),) = await lab.execute("a", "SELECT pid FROM pg_stat_activity WHERE backend_type = 'checkpointer'")
     os.kill(checkpointer, signal.SIGSTOP)
     try:
@@ -273,7 +273,7 @@ async def test_a_start_that_dies_later_says_why(lab: Lab) -> None:
         segment.unlink()
     await primary.start(standby=False)
     await asyncio.wait_for(primary.exited.wait(), DEADLINE_S)
-    assert "checkpoint record" in str(primary.why_it_ended())
+    assert "checkpoint record" in str(primary.find_exit_error())
 
 
 def test_a_socket_path_that_is_too_long_is_refused(lab: Lab) -> None:
@@ -282,21 +282,21 @@ def test_a_socket_path_that_is_too_long_is_refused(lab: Lab) -> None:
 
 
 async def test_settings_that_the_disk_does_not_take_are_given_up_in_time_and_never_written_late(lab: Lab) -> None:
-    primary = await lab.primary("a", timeouts=Timeouts(statement_ms=1000))
+    primary = await lab.primary("a", timeouts=Timeouts(agent_statement_timeout_ms=1000))
     with hanging(lab.data_dir("a") / "pg_hba.conf"):
-        with pytest.raises(DiskSilent, match="did not answer within 1000 ms"):
+        with pytest.raises(DiskTimeoutError, match="did not answer within 1000 ms"):
             await primary.set_quorum(None)
         await primary.kill()
-        with pytest.raises(DiskSilent, match="has not answered an earlier call yet"):
+        with pytest.raises(DiskTimeoutError, match="has not answered an earlier call yet"):
             await primary.start(standby=False)  # a write of before could come after its own
     async with asyncio.timeout(DEADLINE_S):
         while True:
-            with contextlib.suppress(DiskSilent):
+            with contextlib.suppress(DiskTimeoutError):
                 await primary.start(standby=False)
                 break
             await asyncio.sleep(0.01)  # the thread ends by itself
     view = await lab.until(primary, lambda v: v.status is ServerStatus.PRIMARY)
-    assert view.synchronous_names == BARRIER
+    assert view.synchronous_standby_names == BARRIER
 
 
 @contextlib.contextmanager

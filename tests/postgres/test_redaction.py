@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from holdfast.postgres.capture.redaction import redacted_configuration, redacted_words
+from holdfast.postgres.capture.redaction import redact_configuration, redact_text
 
 
 @pytest.mark.parametrize(
@@ -26,7 +26,7 @@ from holdfast.postgres.capture.redaction import redacted_configuration, redacted
     ],
 )
 def test_a_password_in_a_configuration_file_is_hidden(line: str) -> None:
-    text = redacted_configuration(f"work_mem = 4MB\n{line}\nport = 1\n")
+    text = redact_configuration(f"work_mem = 4MB\n{line}\nport = 1\n")
     assert "sesame" not in text
     assert "se same" not in text
     assert text.startswith("work_mem = 4MB\n")
@@ -45,22 +45,22 @@ def test_a_password_in_a_configuration_file_is_hidden(line: str) -> None:
     ],
 )
 def test_a_password_in_a_statement_is_hidden(statement: str) -> None:
-    assert "sesame" not in redacted_words(statement)
+    assert "sesame" not in redact_text(statement)
 
 
 def test_what_is_no_password_stays() -> None:
     text = "password_encryption = scram-sha-256\nhost all all 127.0.0.1/32 password\nlisten_addresses = '*'\n"
-    assert redacted_configuration(text) == text
-    assert redacted_words("SELECT 1 FROM tokens") == "SELECT 1 FROM tokens"
+    assert redact_configuration(text) == text
+    assert redact_text("SELECT 1 FROM tokens") == "SELECT 1 FROM tokens"
 
 
 @given(st.text(alphabet="abc =#'\n\t\\$@:/", max_size=200))
 def test_lines_without_telling_words_are_left_alone(text: str) -> None:
     if "://" not in text:
-        assert redacted_configuration(text) == text
+        assert redact_configuration(text) == text
 
 
 @given(st.text(max_size=200))
 def test_any_text_is_taken(text: str) -> None:
-    redacted_configuration(text)
-    redacted_words(text)
+    redact_configuration(text)
+    redact_text(text)

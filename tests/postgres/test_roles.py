@@ -16,7 +16,7 @@ from holdfast.postgres import config
 from holdfast.postgres.config import REPLICATION_ROLE
 from holdfast.postgres.roles import SUPERUSER
 from holdfast.postgres.server import Server
-from holdfast.postgres.session import LockedOut
+from holdfast.postgres.session import AgentAuthenticationError
 from tests.postgres.lab import PASSWORD, Lab
 
 pytestmark = pytest.mark.live
@@ -34,12 +34,12 @@ pytestmark = pytest.mark.live
 )
 async def test_whoever_is_locked_out_is_let_in_again(lab: Lab, change: str) -> None:
     primary = await lab.primary("a")
-    assert await primary.restore_roles(leads=True) == ()
+    assert await primary.restore_roles(is_primary=True) == ()
     somebody = await lab.connect("a")
     for role in (SUPERUSER, REPLICATION_ROLE):
         await somebody.execute(change.format(role).encode())
-    assert sorted(await primary.restore_roles(leads=True)) == [REPLICATION_ROLE, SUPERUSER]
-    assert await primary.restore_roles(leads=True) == ()
+    assert sorted(await primary.restore_roles(is_primary=True)) == [REPLICATION_ROLE, SUPERUSER]
+    assert await primary.restore_roles(is_primary=True) == ()
     for role in (SUPERUSER, REPLICATION_ROLE):
         settings = lab.settings_of("a")
         way = make_conninfo(host=settings.host, port=settings.port, user=role, password=PASSWORD, dbname="postgres")
@@ -51,7 +51,7 @@ async def test_whoever_is_locked_out_is_let_in_again(lab: Lab, change: str) -> N
 async def test_a_standby_has_the_roles_of_its_primary(lab: Lab) -> None:
     await lab.primary("a")
     standby, _ = await lab.standby("b")
-    assert await standby.restore_roles(leads=False) == ()
+    assert await standby.restore_roles(is_primary=False) == ()
 
 
 async def locked_out(lab: Lab, node: str) -> Server:
@@ -60,7 +60,7 @@ async def locked_out(lab: Lab, node: str) -> Server:
         await somebody.execute("ALTER ROLE postgres PASSWORD 'another one'")
     agent = lab.server(node)
     assert await agent.adopt()
-    assert (await agent.view()).status is ServerStatus.UNRESPONSIVE
+    assert (await agent.poll()).status is ServerStatus.UNRESPONSIVE
     return agent
 
 
@@ -69,24 +69,24 @@ async def test_an_agent_that_has_no_session_gets_in_all_the_same(lab: Lab) -> No
     administrators = lab.data_dir("a") / "pg_ident.conf"
     administrators.write_text("theirs someone postgres\n")
     agent = await locked_out(lab, "a")
-    assert await agent.restore_roles(leads=False) == ()  # it cannot know yet that it leads
-    assert (await agent.view()).status is ServerStatus.PRIMARY
-    assert await agent.restore_roles(leads=True) == (SUPERUSER,)
+    assert await agent.restore_roles(is_primary=False) == ()  # it cannot know yet that it leads
+    assert (await agent.poll()).status is ServerStatus.PRIMARY
+    assert await agent.restore_roles(is_primary=True) == (SUPERUSER,)
     assert "peer" not in (lab.data_dir("a") / "pg_hba.conf").read_text()
     assert "theirs someone postgres" in administrators.read_text()
-    assert await agent.accepts_sessions(1000)
+    assert await agent.accepts_connections(1000)
 
 
 async def test_a_password_changed_in_its_file_counts_in_sessions_that_are_opened_again(lab: Lab) -> None:
     primary = await lab.primary("a")
     secret = lab.settings_of("a").superuser_password_file
     secret.write_text("a new one\n")
-    assert SUPERUSER in await primary.restore_roles(leads=True)
+    assert SUPERUSER in await primary.restore_roles(is_primary=True)
     somebody = await lab.connect("a", password="a new one")
     await somebody.execute(
         "SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE application_name = 'holdfast_agent'"
     )
-    assert (await primary.view()).status is ServerStatus.PRIMARY
+    assert (await primary.poll()).status is ServerStatus.PRIMARY
 
 
 async def test_a_full_disk_keeps_the_agent_out_only_as_long(lab: Lab, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -99,9 +99,9 @@ async def test_a_full_disk_keeps_the_agent_out_only_as_long(lab: Lab, monkeypatc
     with monkeypatch.context() as meanwhile:
         meanwhile.setattr(config, "write_if_changed", full)
         with pytest.raises(PostgresError, match="No space left"):
-            await agent.restore_roles(leads=False)
-    assert await agent.restore_roles(leads=False) == ()
-    assert (await agent.view()).status is ServerStatus.PRIMARY
+            await agent.restore_roles(is_primary=False)
+    assert await agent.restore_roles(is_primary=False) == ()
+    assert (await agent.poll()).status is ServerStatus.PRIMARY
 
 
 async def test_a_line_that_postgresql_does_not_read_is_asked_about_once(lab: Lab) -> None:
@@ -109,8 +109,8 @@ async def test_a_line_that_postgresql_does_not_read_is_asked_about_once(lab: Lab
     (lab.data_dir("a") / "pg_ident.conf").write_text("half a-line\n")
     agent = await locked_out(lab, "a")
     before = lab.server_log("a").count("FATAL")
-    with pytest.raises(LockedOut, match="its log says why"):
-        await agent.restore_roles(leads=False)
+    with pytest.raises(AgentAuthenticationError, match="its log says why"):
+        await agent.restore_roles(is_primary=False)
     assert lab.server_log("a").count("FATAL") - before <= 4
 
 
@@ -118,5 +118,5 @@ async def test_a_password_that_is_no_text_is_named(lab: Lab) -> None:
     primary = await lab.primary("a")
     lab.settings_of("a").superuser_password_file.write_bytes("müde".encode("latin-1"))
     with pytest.raises(ConfigurationError, match=r"superuser_password_file.*is not UTF-8"):
-        await primary.restore_roles(leads=True)
-    assert (await primary.view()).status is ServerStatus.PRIMARY
+        await primary.restore_roles(is_primary=True)
+    assert (await primary.poll()).status is ServerStatus.PRIMARY

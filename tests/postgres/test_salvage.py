@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from holdfast.model.lost import SCRIPT, UNDECIDED, LostLog, Tuples
+from holdfast.model.lost import IN_DOUBT_COMMENT, RECOVERY_SCRIPT, LostTransactionReport, TupleCounts
 from holdfast.model.timeouts import Timeouts
 from holdfast.postgres import waldump
 from holdfast.postgres.salvage import run
@@ -83,7 +83,7 @@ async def content(lab: Lab, node: str) -> dict[str, list[Any]]:
     return {name: await lab.execute(node, f"SELECT t::text FROM {name} t ORDER BY 1") for name in TABLES}
 
 
-async def lost_pair(lab: Lab, *, prepared: bool) -> tuple[LostLog, dict[str, list[Any]]]:
+async def lost_pair(lab: Lab, *, prepared: bool) -> tuple[LostTransactionReport, dict[str, list[Any]]]:
     two_phases = {**PARAMETERS, "max_prepared_transactions": "5"}
     lab.settings_of("b", parameters=two_phases)
     old = await lab.primary("a", parameters=two_phases)
@@ -91,7 +91,7 @@ async def lost_pair(lab: Lab, *, prepared: bool) -> tuple[LostLog, dict[str, lis
     session = await lab.connect("a")
     await session.execute(SCHEMA.encode())
     await lab.until_equal(old, new)
-    await new.detach()
+    await new.stop_streaming()
     for statements in TRANSACTIONS:
         async with session.transaction():
             for statement in statements:
@@ -106,8 +106,8 @@ async def lost_pair(lab: Lab, *, prepared: bool) -> tuple[LostLog, dict[str, lis
             await session.execute(statement.encode())
     expected = await content(lab, "a")
     await lab.replace(old, new)
-    lost = await old.rewind(lab.upstream("b"), await old.end_of_log(), nothing)
-    assert isinstance(lost, LostLog)
+    lost = await old.rewind(lab.upstream("b"), await old.find_end_of_wal(), nothing)
+    assert isinstance(lost, LostTransactionReport)
     return lost, expected
 
 
@@ -116,14 +116,14 @@ async def test_every_lost_row_comes_back_by_the_script(lab: Lab) -> None:
     salvage = lost.salvage
     assert salvage is not None
     assert salvage.notes == ()
-    assert salvage.is_whole
-    assert lost.unread == ""
-    assert len(lost.of_clients) == len(TRANSACTIONS) + 1
-    text = (Path(lost.evidence_dir) / SCRIPT).read_text()
+    assert salvage.is_complete
+    assert lost.read_error == ""
+    assert len(lost.client_transactions) == len(TRANSACTIONS) + 1
+    text = (Path(lost.evidence_dir) / RECOVERY_SCRIPT).read_text()
     await run_script(lab, "b", text)
     assert await content(lab, "b") == expected
     # What was prepared ends with ROLLBACK, until somebody decides otherwise.
-    await run_script(lab, "b", text.replace(f"ROLLBACK; {UNDECIDED}", "COMMIT;"))
+    await run_script(lab, "b", text.replace(f"ROLLBACK; {IN_DOUBT_COMMENT}", "COMMIT;"))
     assert await lab.execute("b", "SELECT words FROM plain WHERE id IN (12, 400) ORDER BY id") == [
         ("prepared",),
         ("prepared",),
@@ -145,7 +145,7 @@ async def lose(
     timeouts: Timeouts | None = None,
     shared_buffers: str = PARAMETERS["shared_buffers"],
     **more: Any,
-) -> LostLog:
+) -> LostTransactionReport:
     """What a former primary that is brought back says it lost; statements are separated by semicolons."""
     two_phases = {**PARAMETERS, "max_prepared_transactions": "5", "shared_buffers": shared_buffers}
     lab.settings_of("b", parameters=two_phases)
@@ -155,16 +155,16 @@ async def lose(
     for statement in shared.split(";"):
         await session.execute(statement.encode())
     await lab.until_equal(old, new)
-    await new.detach()
+    await new.stop_streaming()
     for statement in lost.split(";"):
         await session.execute(statement.encode())
     await lab.replace(old, new)
-    account = await old.rewind(lab.upstream("b"), await old.end_of_log(), nothing)
-    assert isinstance(account, LostLog)
+    account = await old.rewind(lab.upstream("b"), await old.find_end_of_wal(), nothing)
+    assert isinstance(account, LostTransactionReport)
     return account
 
 
-def rows_in(lost: LostLog) -> list[dict[str, Any]]:
+def rows_in(lost: LostTransactionReport) -> list[dict[str, Any]]:
     assert lost.salvage is not None
     file = lost.salvage.files.get(T)
     return [json.loads(s) for s in (Path(lost.evidence_dir) / file).read_text().splitlines()] if file else []
@@ -172,14 +172,14 @@ def rows_in(lost: LostLog) -> list[dict[str, Any]]:
 
 def modes_in(evidence: Path) -> tuple[set[int], set[int]]:
     """Of the directory, and of the files with rows."""
-    files = [evidence / SCRIPT, *(evidence / "rows").iterdir()]
+    files = [evidence / RECOVERY_SCRIPT, *(evidence / "rows").iterdir()]
     return {stat.S_IMODE(evidence.stat().st_mode)}, {stat.S_IMODE(path.stat().st_mode) for path in files}
 
 
-def notes_of(lost: LostLog) -> str:
+def notes_of(lost: LostTransactionReport) -> str:
     """Why not everything was read."""
     assert lost.salvage is not None
-    assert lost.salvage.is_whole is (lost.salvage.notes == ())
+    assert lost.salvage.is_complete is (lost.salvage.notes == ())
     return "; ".join(lost.salvage.notes)
 
 
@@ -190,7 +190,7 @@ async def test_rows_are_as_they_were_and_for_their_owner_alone(lab: Lab) -> None
     assert update["before"] == {"id": "1", "words": "one"}
     assert update["after"] == {"id": "1", "words": "uno"}
     assert (delete["change"], delete["before"], delete["after"]) == ("delete", {"id": "2", "words": "two"}, None)
-    assert [r["xid"] for r in (insert, update, delete)] == [t.xid for t in lost.of_clients]
+    assert [r["xid"] for r in (insert, update, delete)] == [t.xid for t in lost.client_transactions]
     assert modes_in(Path(lost.evidence_dir)) == ({0o700}, {0o600})
     assert not list(lab.root.rglob("salvage"))  # the copy
 
@@ -215,7 +215,7 @@ async def test_the_copy_never_finds_a_file_of_log_that_it_may_not_read(
     assert at_once == []
 
 
-async def lose_and_clean(lab: Lab, lost: str) -> LostLog:
+async def lose_and_clean(lab: Lab, lost: str) -> LostTransactionReport:
     """Afterwards the rows' page is cleaned of old versions, and written out: nothing else is left in memory."""
     crowd = "VACUUM t; INSERT INTO t SELECT i, repeat('x', 100) FROM generate_series(100, 40000) i"
     return await lose(lab, shared=f"{SMALL}; CHECKPOINT", lost=f"{lost}; {crowd}", shared_buffers="1MB")
@@ -256,7 +256,7 @@ async def test_what_a_checkpoint_made_unreadable_is_told(lab: Lab) -> None:
     assert {"id": "4", "words": "four"} in afters
     assert f"{T}: the row before of an update is not known any more, 1 times" in notes_of(lost)
     assert f"{T}: the row before of a delete is not known any more, 1 times" in notes_of(lost)
-    script = (Path(lost.evidence_dir) / SCRIPT).read_text()
+    script = (Path(lost.evidence_dir) / RECOVERY_SCRIPT).read_text()
     assert "-- what this row was before is not known any more: compare before you run it" in script
     await run_script(lab, "b", script)
     assert await lab.execute("b", "SELECT * FROM t ORDER BY id") == [
@@ -267,12 +267,12 @@ async def test_what_a_checkpoint_made_unreadable_is_told(lab: Lab) -> None:
 async def test_what_was_prepared_before_the_fork_is_rather_decided_on_the_new_primary(lab: Lab) -> None:
     prepared = f"{SMALL}; BEGIN; UPDATE t SET words = 'decided' WHERE id = 1; PREPARE TRANSACTION 'it''s'"
     lost = await lose(lab, shared=prepared, lost="COMMIT PREPARED 'it''s'")
-    (transaction,) = lost.of_clients
-    assert (transaction.open_as, transaction.prepared_as, notes_of(lost)) == ("it's", None, "")
+    (transaction,) = lost.client_transactions
+    assert (transaction.in_doubt_gid, transaction.prepared_gid, notes_of(lost)) == ("it's", None, "")
     assert [(r["before"], r["after"]) for r in rows_in(lost)] == [
         ({"id": "1", "words": "one"}, {"id": "1", "words": "decided"})
     ]
-    script = (Path(lost.evidence_dir) / SCRIPT).read_text()
+    script = (Path(lost.evidence_dir) / RECOVERY_SCRIPT).read_text()
     (wanted,) = [line for line in script.splitlines() if "COMMIT PREPARED" in line]
     await lab.execute("b", wanted.removeprefix("-- "))
     await run_script(lab, "b", script)
@@ -291,30 +291,30 @@ async def test_rows_are_read_as_their_table_was_at_that_moment(lab: Lab) -> None
         ({"id": "3", "words": "three", "more": None}, {"id": "3", "words": "three", "more": "5"}),
         (None, {"id": "9", "words": "new", "more": "9"}),
     ]
-    script = (Path(lost.evidence_dir) / SCRIPT).read_text()
+    script = (Path(lost.evidence_dir) / RECOVERY_SCRIPT).read_text()
     assert script.count("ROLLBACK; -- COMMIT when you have done what it did to the catalog") == 2
     assert script.count("-- it also changed pg_catalog.pg_") == 2
 
 
 async def test_the_salvage_is_bounded_in_time_and_the_node_comes_back_all_the_same(lab: Lab) -> None:
-    lost = await lose(lab, timeouts=Timeouts().model_copy(update={"salvage_ms": 1}))
-    assert "it took longer than timeouts.salvage_ms = 1" in notes_of(lost)
-    assert len(lost.of_clients) == 3
+    lost = await lose(lab, timeouts=Timeouts().model_copy(update={"salvage_timeout_ms": 1}))
+    assert "it took longer than timeouts.salvage_timeout_ms = 1" in notes_of(lost)
+    assert len(lost.client_transactions) == 3
     assert not list(lab.root.rglob("salvage"))
 
 
 async def test_the_salvage_is_bounded_in_size(lab: Lab, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(run, "ROWS_BYTES_MAX", 600)
+    monkeypatch.setattr(run, "MAX_ROWS_BYTES", 600)
     lost = await lose(lab)
     assert "the rest was not written" in notes_of(lost)
     assert 0 < len(rows_in(lost)) < 3
 
 
 async def test_too_many_rows_are_counted_and_not_read(lab: Lab, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(waldump, "WRITES_MAX", 50)
+    monkeypatch.setattr(waldump, "MAX_TRACKED_WRITES", 50)
     lost = await lose(lab, lost="INSERT INTO t SELECT i, 'many' FROM generate_series(3, 100) i")
     assert "too many to be read one by one" in notes_of(lost)
-    assert [t.relations for t in lost.of_clients] == [{T: Tuples(inserted=98)}]
+    assert [t.relations for t in lost.client_transactions] == [{T: TupleCounts(inserted=98)}]
 
 
 async def test_a_place_that_cannot_be_used_is_told_and_hinders_nobody(lab: Lab) -> None:
@@ -322,13 +322,13 @@ async def test_a_place_that_cannot_be_used_is_told_and_hinders_nobody(lab: Lab) 
     file.write_bytes(b"")
     lost = await lose(lab, salvage_dir=file)
     assert str(file) in notes_of(lost)
-    assert len(lost.of_clients) == 3
+    assert len(lost.client_transactions) == 3
 
 
 async def test_nothing_is_read_where_the_setting_says_so(lab: Lab) -> None:
     lost = await lose(lab, salvage=False)
-    assert (lost.salvage, len(lost.of_clients)) == (None, 3)
-    assert not (Path(lost.evidence_dir) / SCRIPT).exists()
+    assert (lost.salvage, len(lost.client_transactions)) == (None, 3)
+    assert not (Path(lost.evidence_dir) / RECOVERY_SCRIPT).exists()
 
 
 async def test_what_a_killed_agent_left_of_a_copy_is_gone_at_the_next_start(lab: Lab) -> None:

@@ -8,7 +8,7 @@ from collections.abc import AsyncIterator
 
 import pytest
 
-from holdfast.postgres.session import NoAnswer, Session
+from holdfast.postgres.session import NoResponseError, SuperuserSession
 from tests.postgres.lab import DEADLINE_S, PASSWORD, Lab
 
 pytestmark = pytest.mark.live
@@ -17,10 +17,12 @@ TAKEN, NEVER_GIVEN = 7, "SELECT pg_advisory_lock(7)"
 
 
 @contextlib.asynccontextmanager
-async def held_session(lab: Lab) -> AsyncIterator[Session]:
+async def held_session(lab: Lab) -> AsyncIterator[SuperuserSession]:
     """A session that has a connection already, as the agent's have."""
     settings = lab.settings_of("a")
-    session = Session(lambda: str(settings.socket_dir), settings.port, lambda: PASSWORD, deadline_ms=DEADLINE_S * 1000)
+    session = SuperuserSession(
+        lambda: str(settings.socket_dir), settings.port, lambda: PASSWORD, deadline_ms=DEADLINE_S * 1000
+    )
     try:
         await session.fetch("SELECT 1")
         yield session
@@ -41,7 +43,7 @@ async def test_a_statement_that_waits_for_a_lock_is_given_up_in_time_and_not_tri
     async with held_session(lab) as session:
         asked = asyncio.ensure_future(session.fetch(NEVER_GIVEN, deadline_ms=100))
         await ends(asked)
-        assert isinstance(asked.exception(), NoAnswer)
+        assert isinstance(asked.exception(), NoResponseError)
         await blocker.execute("SELECT pg_advisory_unlock(%s)", (TAKEN,))
         assert await session.fetch("SELECT 1") == [(1,)]
 
@@ -53,7 +55,7 @@ async def test_a_frozen_server_is_given_up_in_time(lab: Lab) -> None:
             for _ in range(2):  # of the session that was held, and of one that cannot be opened
                 asked = asyncio.ensure_future(session.fetch("SELECT 1", deadline_ms=100))
                 await ends(asked)
-                assert isinstance(asked.exception(), NoAnswer)
+                assert isinstance(asked.exception(), NoResponseError)
         assert await session.fetch("SELECT 1") == [(1,)]
 
 

@@ -12,15 +12,15 @@ from dataclasses import dataclass, replace
 import pytest
 
 from holdfast.model.register import Member
-from holdfast.model.report import Verdict, VerdictKind
+from holdfast.model.report import HealthState, HealthStatus
 from holdfast.model.timeouts import Timeouts
 from holdfast.node.clock import monotonic_ms
-from holdfast.node.peers import Peers
-from holdfast.node.reach import HttpReach
-from holdfast.node.slots import SlotKeeper
+from holdfast.node.peers import PeerMonitor
+from holdfast.node.reach import AgentClient
+from holdfast.node.slots import SlotManager
 from holdfast.postgres.server import Server
-from holdfast.store.journal import Journal
-from holdfast.store.memory import MemoryStore
+from holdfast.store.journal import EventLog
+from holdfast.store.memory import MemoryDcs
 from tests.core.builders import observation, peer, register
 from tests.postgres.lab import Lab, new_incarnation
 from tests.postgres.relay import Relay
@@ -42,7 +42,7 @@ async def test_slots_are_made_advanced_and_dropped(lab: Lab) -> None:
     assert await lab.execute("b", names) == [("holdfast_a",), ("holdfast_c",)]
     await lab.execute("a", "CREATE TABLE t AS SELECT generate_series(1, 10000) AS i")
     await lab.until_equal(primary, standby)
-    flushed = await primary.flushed_lsn()
+    flushed = await primary.read_flush_lsn()
     restart = "SELECT restart_lsn::text FROM pg_replication_slots WHERE slot_name = 'holdfast_c'"
     for server, node in ((primary, "a"), (standby, "b")):
         await server.advance_slots({"c": flushed, "unknown": flushed})
@@ -58,7 +58,7 @@ async def test_slots_are_made_advanced_and_dropped(lab: Lab) -> None:
 async def test_nobody_streams_without_a_slot(lab: Lab) -> None:
     primary = await lab.primary()
     standby, member = await lab.standby("b")
-    await standby.detach()
+    await standby.stop_streaming()
     await lab.until_rows("a", SENDERS, present=False)
     await primary.ensure_slots([])
     await standby.follow(lab.upstream("a"), member)
@@ -66,7 +66,7 @@ async def test_nobody_streams_without_a_slot(lab: Lab) -> None:
     assert await lab.execute("a", f"{SENDERS} AND state = 'streaming'") == []  # one is there while it is refused
     await primary.ensure_slots(["b"])
     await lab.until(standby, lambda v: v.streaming)
-    assert list(await primary.walsenders()) == ["b"]
+    assert list(await primary.list_walsenders()) == ["b"]
 
 
 async def test_a_standby_of_an_older_agent_is_seen_to_stream_through_no_slot(lab: Lab) -> None:
@@ -76,14 +76,14 @@ async def test_a_standby_of_an_older_agent_is_seen_to_stream_through_no_slot(lab
     conf = lab.settings_of("b").data_dir / "holdfast.conf"
     conf.write_text(conf.read_text().replace("primary_slot_name = 'holdfast_b'", "primary_slot_name = ''"))
     await lab.execute("b", "SELECT pg_reload_conf()")
-    await lab.until(standby, lambda v: v.streaming and not v.through_slot)
+    await lab.until(standby, lambda v: v.streaming and not v.uses_own_slot)
     await lab.until_rows("a", "SELECT 1 FROM pg_replication_slots WHERE active", present=False)
     updated = lab.server("b")
     assert await updated.adopt()
     await updated.follow(lab.upstream("a"), member)
-    await lab.until(updated, lambda v: v.streaming and v.through_slot)
+    await lab.until(updated, lambda v: v.streaming and v.uses_own_slot)
     await lab.until_rows("a", "SELECT 1 FROM pg_replication_slots WHERE active")
-    assert list(await primary.walsenders()) == ["b"]
+    assert list(await primary.list_walsenders()) == ["b"]
 
 
 async def test_a_slot_that_was_lost_is_made_anew(lab: Lab) -> None:
@@ -131,41 +131,41 @@ async def broken(lab: Lab) -> AsyncIterator[Broken]:
 async def test_a_broken_connection_is_given_up_in_time(lab: Lab, broken: Broken) -> None:
     """The walsender gives it up as soon as a walreceiver would, whatever the primary's own setting is."""
     assert await lab.execute("a", "SHOW wal_sender_timeout") == [("10s",)]
-    (before,) = (await broken.primary.walsenders()).values()
+    (before,) = (await broken.primary.list_walsenders()).values()
     await lab.until(broken.standby, lambda v: v.streaming)
-    (after,) = (await broken.primary.walsenders()).values()
+    (after,) = (await broken.primary.list_walsenders()).values()
     assert after.pid != before.pid
 
 
 async def test_a_walsender_whose_output_nobody_takes_can_be_ended(lab: Lab, broken: Broken) -> None:
-    (stuck,) = (await broken.primary.walsenders()).values()
+    (stuck,) = (await broken.primary.list_walsenders()).values()
     await lab.execute("a", "CREATE TABLE t AS SELECT repeat('x', 100) FROM generate_series(1, 200000)")
     ended = 0
-    while (await broken.primary.walsenders()).get("b", stuck).pid == stuck.pid:
+    while (await broken.primary.list_walsenders()).get("b", stuck).pid == stuck.pid:
         assert ended < 20
-        await broken.primary.end_walsender("b", stuck)
+        await broken.primary.terminate_walsender("b", stuck)
         ended += 1
         await asyncio.sleep(0.05)
     await lab.until(broken.standby, lambda v: v.streaming)
 
 
 @contextlib.asynccontextmanager
-async def kept(broken: Broken, **known: object) -> AsyncIterator[Journal]:
+async def kept(broken: Broken, **known: object) -> AsyncIterator[EventLog]:
     """The keeper of the primary's slots at work, and its journal; ``known`` is what the agent observes beside."""
     timeouts = Timeouts(heartbeat_interval_ms=400)
-    store = MemoryStore("main")
-    journal = Journal(store, "a", timeouts)
-    peers = Peers("a", timeouts, HttpReach(timeouts, "token"), dict, lambda: None)
+    store = MemoryDcs("main")
+    journal = EventLog(store, "a", timeouts)
+    peers = PeerMonitor("a", timeouts, AgentClient(timeouts, "token"), dict, lambda: None)
     nodes = replace(register(), voters=("a", "b"))
-    leader = observation(Member("a", "00000001"), server=await broken.primary.view(), register=nodes, **known)
-    keeper = SlotKeeper(broken.primary, timeouts, peers, journal, lambda: leader)
+    leader = observation(Member("a", "00000001"), server=await broken.primary.poll(), cluster_state=nodes, **known)
+    keeper = SlotManager(broken.primary, timeouts, peers, journal, lambda: leader)
     await keeper.ensure(leader)
 
     async def ask() -> None:
         while True:
-            view = await broken.standby.view()
+            view = await broken.standby.poll()
             said = {"status": view.status, "streaming": view.streaming}
-            peers.known["b"] = peer(broken.member, monotonic_ms(), **said)
+            peers.states["b"] = peer(broken.member, monotonic_ms(), **said)
             await asyncio.sleep(0.1)
 
     try:
@@ -180,10 +180,10 @@ async def kept(broken: Broken, **known: object) -> AsyncIterator[Journal]:
 
 
 async def test_the_keeper_ends_what_its_standby_has_given_up(lab: Lab, broken: Broken) -> None:
-    (stale,) = (await broken.primary.walsenders()).values()
+    (stale,) = (await broken.primary.list_walsenders()).values()
     async with kept(broken) as journal:
         await lab.until(broken.standby, lambda v: v.streaming)
-    (fresh,) = (await broken.primary.walsenders()).values()
+    (fresh,) = (await broken.primary.list_walsenders()).values()
     assert fresh.pid != stale.pid
     assert [(e.kind, e.detail["node"]) for e in journal.recent] == [("walsender.ended", "b")]
     assert "terminating connection due to administrator command" in lab.server_log("a")
@@ -193,7 +193,9 @@ async def stop_walsender(primary: Server) -> None:
     """Stop the one that holds the slot: of a broken connection it ends by itself after a while, and another comes."""
     stopped: set[int] = set()
     async with asyncio.timeout(60):
-        while not (holding := {sender.pid for sender in (await primary.walsenders()).values()}) or holding - stopped:
+        while (
+            not (holding := {sender.pid for sender in (await primary.list_walsenders()).values()}) or holding - stopped
+        ):
             for pid in holding:
                 with contextlib.suppress(ProcessLookupError):
                     os.kill(pid, signal.SIGSTOP)
@@ -209,7 +211,9 @@ async def test_one_that_stands_still_is_killed_only_while_every_commit_waits_for
             await asyncio.sleep(0.1)
     assert {e.kind for e in journal.recent} == {"walsender.ended"}
     assert not broken.primary.exited.is_set()
-    waiting = Verdict(Member("a", "00000001"), 1, VerdictKind.STANDBYS_AT_FAULT, "none confirms", "verdict.standbys")
+    waiting = HealthStatus(
+        Member("a", "00000001"), 1, HealthState.REPLICATION_STALLED, "none confirms", "health.replication-stall"
+    )
     async with kept(broken, verdict=waiting) as journal:
         await broken.primary.exited.wait()
     assert journal.recent[-1].kind == "walsender.killed"

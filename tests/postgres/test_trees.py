@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from holdfast.postgres.salvage import trees
-from holdfast.postgres.salvage.trees import can_share_blocks, copy_tree, on_thread
+from holdfast.postgres.salvage.trees import copy_tree, run_in_thread, supports_reflink
 
 
 async def test_a_tree_is_copied_without_what_is_left_out(tmp_path: Path) -> None:
@@ -48,7 +48,7 @@ async def test_nobody_writes_on_when_it_is_given_up(tmp_path: Path, monkeypatch:
         may_go_on.wait(60)
         return False
 
-    monkeypatch.setattr(trees, "_shares_blocks", hang)
+    monkeypatch.setattr(trees, "_try_reflink", hang)
     work = asyncio.create_task(copy_tree(source, target))
     assert await asyncio.to_thread(begun.wait, 60)
     work.cancel()
@@ -69,9 +69,9 @@ async def test_what_cannot_be_read_is_told(tmp_path: Path) -> None:
 def test_whether_blocks_are_shared_is_tried(tmp_path: Path) -> None:
     source, probe = tmp_path / "source", tmp_path / "probe"
     source.write_bytes(b"x" * 4096)
-    assert can_share_blocks(source, probe) in (True, False)
+    assert supports_reflink(source, probe) in (True, False)
     assert not probe.exists()
-    assert can_share_blocks(tmp_path / "nothing", probe) is False
+    assert supports_reflink(tmp_path / "nothing", probe) is False
 
 
 async def test_what_is_cancelled_on_a_thread_has_ended_when_the_cancellation_comes_back() -> None:
@@ -82,7 +82,7 @@ async def test_what_is_cancelled_on_a_thread_has_ended_when_the_cancellation_com
         go_on.wait(60)
         ended.set()
 
-    task = asyncio.create_task(on_thread(work))
+    task = asyncio.create_task(run_in_thread(work))
     await asyncio.to_thread(begun.wait, 60)
     task.cancel()
     await asyncio.sleep(0)

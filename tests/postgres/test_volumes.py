@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from holdfast.model.errors import ConfigurationError, EnvironmentFault
+from holdfast.model.errors import ConfigurationError, HostEnvironmentError
 from holdfast.model.register import Member
 from holdfast.model.server import ServerStatus
 from holdfast.postgres import foreign_files, volumes
@@ -67,11 +67,11 @@ async def test_clone_keeps_links_and_foreign_files_after_interruption_and_data_l
     assert not stale.exists()
     with monkeypatch.context() as interrupted:
         interrupted.setattr(volumes, "remove_shared_memory", lambda _: (lab.root / "missing").stat())
-        with pytest.raises(EnvironmentFault, match="missing"):
+        with pytest.raises(HostEnvironmentError, match="missing"):
             await clone(lab, standby)
-    assert (await standby.view()).status is ServerStatus.ABSENT
+    assert (await standby.poll()).status is ServerStatus.ABSENT
     shutil.rmtree(lab.root / "b/real")
-    (volumes.staging_in(lab.root / "b/wal") / "archive_status").mkdir(parents=True)  # left by a killed agent
+    (volumes.get_staging_dir(lab.root / "b/wal") / "archive_status").mkdir(parents=True)  # left by a killed agent
     await clone(lab, standby)
     await assert_intact(lab, standby, oid, files)
     with pytest.raises(OSError, match="another program"):  # pg_rewind would delete the other version's files
@@ -87,34 +87,34 @@ async def test_rewind_keeps_links_and_foreign_files_despite_permissions_and_conn
         await lab.until(server, lambda view: view.status is ServerStatus.STANDBY)
         await server.promote(epoch)
         await lab.until(server, lambda view: view.status is ServerStatus.PRIMARY)
-    await standby._instance.session("work").fetch("INSERT INTO public.t VALUES (2)")
+    await standby._instance.get_session("work").fetch("INSERT INTO public.t VALUES (2)")
     await standby.kill()
-    await primary._instance.session("work").fetch("ALTER DATABASE postgres CONNECTION LIMIT 0")
+    await primary._instance.get_session("work").fetch("ALTER DATABASE postgres CONNECTION LIMIT 0")
     files = add_files(lab, "b/real/server.key", "b/real/lost+found/1", "b/wal/notes", "b/space=1/notes")
     (lab.data_dir("b") / "pg_ident.conf").chmod(0o400)
     key, unreadable = add_files(lab, "a/data/server.key", "a/data/postgresql.conf.bak")
     key.chmod(0o444)
     unreadable.chmod(0)
     await lab.make_slots("a")
-    assert await primary.upkeep.check_files() == [unreadable]
-    await standby.rewind(lab.upstream("a"), await standby.end_of_log(), nothing)
+    assert await primary.repairs.check_files() == [unreadable]
+    await standby.rewind(lab.upstream("a"), await standby.find_end_of_wal(), nothing)
     assert not standby._instance.layout.tool_passfile.exists()
     await assert_intact(lab, standby, oid, files)
-    await primary.upkeep.check_files()
+    await primary.repairs.check_files()
     assert unreadable.exists()
 
 
 async def test_clone_refuses_directories_that_are_not_the_nodes(lab: Lab, monkeypatch: pytest.MonkeyPatch) -> None:
     _, standby, oid = await start_pair(lab)
     (segment,) = add_files(lab, "b/wal/000000010000000000000009")
-    with pytest.raises(EnvironmentFault, match=r"b/wal.*another server"):
+    with pytest.raises(HostEnvironmentError, match=r"b/wal.*another server"):
         await clone(lab, standby)
     segment.unlink()
     link = lab.data_dir("b") / "pg_tblspc" / oid
     link.unlink()
     link.symlink_to(lab.root / "a/space")
     for _ in ("on one host", "on shared storage"):
-        with pytest.raises(EnvironmentFault, match=r"a/space.*another server"):
+        with pytest.raises(HostEnvironmentError, match=r"a/space.*another server"):
             await clone(lab, standby)
         monkeypatch.setattr(volumes, "_is_used_by_another_server", lambda *_: False)
     (document,) = add_files(lab, "home/document")
@@ -140,7 +140,7 @@ async def test_clone_replaces_contents_of_mount_points(lab: Lab) -> None:
             await clone(lab, standby)
         foreign_files.protect_from_rewind(standby._instance.layout, lab.installation.major)
         assert not any(path.exists() for path in files)
-        foreign_files.put_back(standby._instance.layout, replace=True)
+        foreign_files.restore_set_aside(standby._instance.layout, replace=True)
         assert all(path.exists() for path in files)
         await lab.join(standby, "a", Member("b", new_incarnation()))
     finally:

@@ -6,13 +6,13 @@ import asyncio
 import socket
 from typing import Any
 
-from holdfast.proxy.routing import Target
+from holdfast.proxy.routing import ServerTarget
 from holdfast.proxy.server import ServerConnection
 from holdfast.wire import messages as m
-from holdfast.wire.frames import FrameCutter
-from holdfast.wire.parameters import Parameters
+from holdfast.wire.frames import FrameDecoder
+from holdfast.wire.parameters import ServerParameters
 
-HOLE = m.Report("WARNING", "01000", "canceling wait", routine="SyncRepWaitForLSN").encode(m.NOTICE)
+HOLE = m.ErrorReport("WARNING", "01000", "canceling wait", routine="SyncRepWaitForLSN").encode(m.NOTICE)
 BIG_BYTES = 300_000
 
 
@@ -64,14 +64,14 @@ _ERROR = m.error("22012", "division by zero").encode()
 class Backend:
     """A server's side of one connection: no PostgreSQL, but as consistent as the proxy can tell."""
 
-    def __init__(self, target: Target, sink: Sink, parameters: dict[str, str]) -> None:
+    def __init__(self, target: ServerTarget, sink: Sink, parameters: dict[str, str]) -> None:
         self.sink = sink
         self.connection = ServerConnection(target)
         self.connection.connection_made(sink)
-        self.connection.parameters = Parameters(parameters)
+        self.connection.parameters = ServerParameters(parameters)
         self.pending = bytearray()
         self._heard = 0
-        self._cutter = FrameCutter()
+        self._cutter = FrameDecoder()
         self._status = m.IDLE
         self._texts: dict[bytes, bytes] = {}
         self._portals: dict[bytes, bytes] = {}
@@ -184,7 +184,7 @@ class Backend:
         if word == b"insert":
             return (HOLE if b"hole" in words else b"") + _complete(b"INSERT 0 1")
         if word == b"notice":
-            return m.Report("NOTICE", "00000", "hello").encode(m.NOTICE) + _complete(b"CALL")
+            return m.ErrorReport("NOTICE", "00000", "hello").encode(m.NOTICE) + _complete(b"CALL")
         if word == b"set":
             return m.parameter_status("x", "changed") + _complete(b"SET")
         if word == b"copy":

@@ -11,26 +11,26 @@ from typing import Any, Protocol
 import psycopg
 
 from holdfast.model.event import Event
-from holdfast.model.keys import Keys
+from holdfast.model.keys import DcsKeys
 from holdfast.model.register import (
     NO_QUORUM,
-    Configuration,
+    ClusterState,
+    EpochPhase,
+    LeaderConfiguration,
     Member,
     NodeRecord,
     NodeState,
-    Phase,
-    Register,
 )
-from holdfast.model.settings import ListenerSettings, ProxySettings, StoreSettings
+from holdfast.model.settings import DcsSettings, ListenerSettings, ProxySettings
 from holdfast.model.timeouts import Timeouts
-from holdfast.proxy.lane import Purpose
+from holdfast.proxy.lane import EndpointKind
 from holdfast.proxy.run import Proxy
-from holdfast.proxy.users import Users
-from holdfast.store.memory import MemoryStore
+from holdfast.proxy.users import UserRegistry
+from holdfast.store.memory import MemoryDcs
 from tests.ports import free_port
 from tests.proxy.servers import PASSWORD, USER, Server
 
-KEYS = Keys("main")
+KEYS = DcsKeys("main")
 
 
 def member(name: str) -> Member:
@@ -49,17 +49,17 @@ class Cluster:
 
     def __init__(self, tmp_path: Path) -> None:
         self.tmp_path = tmp_path
-        self.store = MemoryStore("main")
+        self.store = MemoryDcs("main")
         self.proxy: Proxy | None = None
-        self.register: Register | None = None
+        self.register: ClusterState | None = None
         self.write_port = free_port()
         self.read_port = free_port()
 
     def settings(
         self,
         *,
-        hold_max_ms: int = 20_000,
-        server_connect_ms: int = 5000,
+        hold_timeout_ms: int = 20_000,
+        server_connect_timeout_ms: int = 5000,
         proxy_lease_s: int = Timeouts().proxy_lease_s,
         **listener: Any,
     ) -> ProxySettings:
@@ -77,15 +77,17 @@ class Cluster:
         }
         return ProxySettings(
             proxy=ListenerSettings(**values),
-            store=StoreSettings(endpoints=("http://127.0.0.1:1",)),
+            dcs=DcsSettings(endpoints=("http://127.0.0.1:1",)),
             timeouts=Timeouts(
-                hold_max_ms=hold_max_ms, server_connect_ms=server_connect_ms, proxy_lease_s=proxy_lease_s
+                hold_timeout_ms=hold_timeout_ms,
+                server_connect_timeout_ms=server_connect_timeout_ms,
+                proxy_lease_s=proxy_lease_s,
             ),
         )
 
     async def start(self, *, users: str | None = None, **settings_of: Any) -> Proxy:
         settings = self.settings(**settings_of)
-        known = Users.parse(users) if users is not None else Users.load(settings.proxy.users_file)
+        known = UserRegistry.parse(users) if users is not None else UserRegistry.load(settings.proxy.users_file)
         self.proxy = Proxy(settings, self.store, known)
         await self.proxy.start()
         return self.proxy
@@ -108,23 +110,23 @@ class Cluster:
         record = NodeRecord(member(server.name), state, epoch, "127.0.0.1", server.port, "http://127.0.0.1:1")
         await self.store.put(KEYS.node(server.name), record.to_json())
 
-    async def write(self, register: Register) -> None:
+    async def write(self, register: ClusterState) -> None:
         self.register = register
-        await self.store.put(KEYS.register, register.to_json())
+        await self.store.put(KEYS.cluster_state, register.to_json())
 
     async def serve(self, server: Address, epoch: int) -> None:
         """``server`` serves in ``epoch``."""
         await self.record(server, NodeState.PRIMARY, epoch)
-        leader = Configuration(member(server.name), epoch, NO_QUORUM)
+        leader = LeaderConfiguration(member(server.name), epoch, NO_QUORUM)
         if self.register is None:
-            await self.write(Register("main", "c" * 32, "1", epoch, Phase.SERVING, None, ("n1", "n2"), leader))
+            await self.write(ClusterState("main", "c" * 32, "1", epoch, EpochPhase.SERVING, None, ("n1", "n2"), leader))
         else:
-            register = replace(self.register, epoch=epoch, phase=Phase.RECRUITING, candidate=None)
-            await self.write(register.served_by(member(server.name), NO_QUORUM))
+            register = replace(self.register, epoch=epoch, phase=EpochPhase.ELECTING, candidate=None)
+            await self.write(register.with_leader(member(server.name), NO_QUORUM))
 
     async def open_epoch(self) -> None:
         assert self.register is not None
-        await self.write(self.register.opened())
+        await self.write(self.register.open_epoch())
 
     def dsn(self, *, read: bool = False, **more: str) -> str:
         values = {
@@ -169,7 +171,7 @@ class Pair:
         self.proxy = proxy
 
     def held(self) -> int:
-        return self.proxy.lanes[Purpose.WRITE].held
+        return self.proxy.endpoints[EndpointKind.WRITE].held_count
 
     async def wait_until_held(self, count: int) -> None:
         await until(lambda: self.held() == count)
@@ -184,7 +186,7 @@ class Pair:
         """The standby becomes the primary of epoch 2 (and of timeline 2)."""
         await asyncio.to_thread(self.n2.promote)
         await self.cluster.serve(self.n2, 2)
-        await until(lambda: self.proxy.routing.primary() is not None)
+        await until(lambda: self.proxy.routing.get_primary() is not None)
 
     async def fail_over(self) -> None:
         await self.lose_primary()

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from holdfast.local.machine import server_user
+from holdfast.local.machine import find_server_user
 from holdfast.model.register import NodeState
 from holdfast.proxy.loop import new_event_loop
 from holdfast.proxy.reactor import Reactor
@@ -30,7 +30,7 @@ def new_home() -> Path:
     """A directory that the servers' user may enter (pytest's own is closed to others)."""
     home = Path(tempfile.mkdtemp(prefix="holdfast-proxy-"))
     home.chmod(0o755)
-    user = server_user()
+    user = find_server_user()
     if user is not None:
         shutil.chown(home, user)
     return home

@@ -92,8 +92,8 @@ class Trio:
 
     async def replace_connections(self) -> None:
         """Close all server connections, as a switchover does."""
-        await until(lambda: all(relay.vacate() for relay in self.proxy._relays.values()))
-        for lane in self.proxy.lanes.values():
+        await until(lambda: all(relay.release_idle_server() for relay in self.proxy._sessions.values()))
+        for lane in self.proxy.endpoints.values():
             lane.pools.close()
 
 
@@ -122,7 +122,7 @@ async def trio(cluster: Cluster, servers: list[Server], request: pytest.FixtureR
     await cluster.serve(servers[0], 1)
     for standby in servers[1:]:
         await cluster.record(standby, NodeState.STANDBY, 1)
-    made = Trio(cluster, await cluster.start(pooling=request.param, auth="trust"), servers)
+    made = Trio(cluster, await cluster.start(pool_mode=request.param, auth_type="trust"), servers)
     yield made
     for client in made.clients:
         client.writer.close()

@@ -13,7 +13,7 @@ from typing import Any
 
 import psycopg
 
-from holdfast.local.machine import server_user
+from holdfast.local.machine import find_server_user
 from tests.ports import free_port
 
 PGBOUNCER = shutil.which("pgbouncer") or shutil.which("pgbouncer", path="/usr/sbin")
@@ -32,7 +32,7 @@ def pgbouncer(settings: str = "", databases: str = "app = host=127.0.0.1 port=1"
         f"auth_type=trust\nauth_file={users}\nadmin_users=admin\nstats_users=stats\nlog_connections=0\nlog_disconnections=0\n{settings}\n"
     )
     home.chmod(0o755)
-    process = subprocess.Popen([PGBOUNCER, str(config)], user=server_user(), stderr=subprocess.PIPE, cwd=home)
+    process = subprocess.Popen([PGBOUNCER, str(config)], user=find_server_user(), stderr=subprocess.PIPE, cwd=home)
     try:
         _wait_until_up(process)
         yield port

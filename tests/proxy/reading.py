@@ -11,12 +11,12 @@ from typing import Any
 import psycopg
 import pytest
 
-from holdfast.core.freshness import Reached, Standing
+from holdfast.core.freshness import StandbyEligibility, WalPosition
 from holdfast.model.lsn import Lsn
-from holdfast.model.policy import Route
+from holdfast.model.policy import ReadRoute
 from holdfast.model.register import NodeState
-from holdfast.proxy.pools import PoolKey, key_of
-from holdfast.proxy.replicas import Replica
+from holdfast.proxy.pools import PoolKey, make_pool_key
+from holdfast.proxy.replicas import ReadReplica
 from holdfast.proxy.routed import Routed
 from holdfast.wire import messages as m
 from tests.proxy.backend import Backend, Sink
@@ -37,12 +37,14 @@ async def pair(cluster: Any, make_server: Any, request: pytest.FixtureRequest) -
     await asyncio.to_thread(n1.wait_for, "select exists (select from pg_stat_replication where state = 'streaming')")
     await cluster.serve(n1, 1)
     await cluster.record(n2, NodeState.STANDBY, 1)
-    pooling = request.node.callspec.params.get("pooling", "session") if hasattr(request.node, "callspec") else "session"
+    pooling = (
+        request.node.callspec.params.get("pool_mode", "session") if hasattr(request.node, "callspec") else "session"
+    )
     yield Pair(cluster, n1, n2, await cluster.start(pooling=pooling))
     assert not faults
 
 
-def the_replica(pair: Pair) -> Replica:
+def the_replica(pair: Pair) -> ReadReplica:
     (replica,) = pair.proxy.replicas._members
     return replica
 
@@ -79,9 +81,9 @@ async def tried_there(pair: Pair, connection: Connection, sql: str) -> Any:
     """What the primary answers, once a standby was asked before."""
     counters = pair.proxy.replicas.counters
     while True:
-        redone = counters.redone
+        redone = counters.retried_on_primary
         value = await fetch(connection, sql)
-        if counters.redone > redone:
+        if counters.retried_on_primary > redone:
             return value
         await asyncio.sleep(0.01)
 
@@ -98,51 +100,51 @@ class RoutedWorld(World):
     def __init__(self) -> None:
         super().__init__("session", fast=True)
         told = {"x": "y", "standard_conforming_strings": "on"}
-        self.relay._replies.knows(told)
+        self.relay._replies.set_reported_parameters(told)
         replicas = self.lane.replicas
-        replicas.log_in_as = lambda user, database: None  # type: ignore[method-assign]
+        replicas.set_sampler_login = lambda user, database: None  # type: ignore[method-assign]
         self.primary = self.backends[0]
-        self.replica = Replica(replicas, replace(self._target, node="n2", is_primary=False))
+        self.replica = ReadReplica(replicas, replace(self._target, node="n2", is_primary=False))
         self.replica.sampler.target = self.replica.target
         replicas._members.append(self.replica)
         self.standby = self.new_reader()
         catalog = self.lane.databases.get_catalog("app", "standby n2")
-        catalog.due_s = catalog.affordable_s = math.inf  # these servers have no catalog
+        catalog.due_s = catalog.budget_available_s = math.inf  # these servers have no catalog
         self.relay.__class__ = RoutedSession
         assert isinstance(self.relay, Routed)
-        self.reads = self.relay.follow(Route.AUTO)._reads
+        self.reads = self.relay.enable_read_routing(ReadRoute.AUTO)._reads
         self.sampled()
-        self.reads._needed()  # what was before is taken for written
+        self.reads._get_required_positions()  # what was before is taken for written
         self.sampled()
 
     def new_reader(self) -> Backend:
         """One more connection to the standby, ready to be borrowed."""
         told = {"x": "y", "standard_conforming_strings": "on"}
         backend = Backend(self.replica.target, Sink(self._sock), told)
-        backend.connection.held.application_name = "test"
+        backend.connection.backend_state.application_name = "test"
         self.backends.append(backend)
-        replica, moments = self.replica, self.lane.replicas.moments
-        replica.sampler.born = replica.sampler.born or next(moments)
-        pool = replica.readers._pool(self.key)
-        pool.open += 1
-        replica.readers._opened[backend.connection] = next(moments), next(moments)
-        replica.sampler.proved = next(moments)
-        pool.made(backend.connection)
-        pool.give(backend.connection)
+        replica, moments = self.replica, self.lane.replicas.ticks
+        replica.sampler.connected_tick = replica.sampler.connected_tick or next(moments)
+        pool = replica.pools._get_pool(self.key)
+        pool.open_count += 1
+        replica.pools._open_ticks[backend.connection] = next(moments), next(moments)
+        replica.sampler.confirmed_tick = next(moments)
+        pool.add_connection(backend.connection)
+        pool.put(backend.connection)
         return backend
 
     @property
     def key(self) -> PoolKey:
         login = self.relay._login
-        return key_of(login.user, login.database, login.parameters.items())
+        return make_pool_key(login.user, login.database, login.parameters.items())
 
     def sampled(self, written: int = 100, replayed: int | None = None) -> None:
         """Both servers tell how far they are; the standby as far as the primary unless told otherwise."""
         replicas = self.lane.replicas
-        reached = Reached(1, Lsn(written))
-        replicas.primary.answer(replicas.primary.begin(), 0.0, reached, 0.0)
-        self.replica.sampler.reached = reached if replayed is None else Reached(1, Lsn(replayed))
-        self.replica.standing = Standing(is_in=True, lag_ms=0.0, is_known=True)
+        reached = WalPosition(1, Lsn(written))
+        replicas.primary.record_sample(replicas.primary.begin_sample(), 0.0, reached, 0.0)
+        self.replica.sampler.position = reached if replayed is None else WalPosition(1, Lsn(replayed))
+        self.replica.lag_state = StandbyEligibility(is_eligible=True, lag_ms=0.0, was_evaluated=True)
 
     def ask(self, data: bytes) -> Backend | None:
         """The client sends a batch and gets the answer; who was asked for it last."""

@@ -14,9 +14,9 @@ from typing import Any
 
 import psycopg
 
-from holdfast.local.machine import server_user
-from holdfast.local.processes import Process, descendants_of
-from holdfast.postgres.shared_memory import remove_shared_memory, shared_memory_of
+from holdfast.local.machine import find_server_user
+from holdfast.local.processes import ProcessHandle, find_descendants
+from holdfast.postgres.shared_memory import find_mapped_shared_memory, remove_shared_memory
 from tests.ports import free_port
 
 USER = "app"
@@ -36,7 +36,7 @@ class Server:
 
     def run(self, program: str, *arguments: str) -> None:
         command = [str(self.bin_dir / program), *arguments]
-        done = subprocess.run(command, user=server_user(), capture_output=True, cwd=self.home, check=False)
+        done = subprocess.run(command, user=find_server_user(), capture_output=True, cwd=self.home, check=False)
         assert done.returncode == 0, f"{program}: {done.stderr.decode()}"
 
     def init(self) -> None:
@@ -84,7 +84,7 @@ class Server:
         command += ["-k", str(self.home)]
         log = (self.home / f"{self.name}.log").open("ab")
         self.process = subprocess.Popen(
-            command, user=server_user(), stdout=log, stderr=log, cwd=self.home, start_new_session=True
+            command, user=find_server_user(), stdout=log, stderr=log, cwd=self.home, start_new_session=True
         )
         log.close()
         self._wait_until_ready()
@@ -143,15 +143,17 @@ class Server:
         """Kill the postmaster and every backend, as a crash of the host's memory would."""
         if self.process is None:
             return
-        postmaster = Process.of(self.process.pid) if self.process.poll() is None else None
+        postmaster = ProcessHandle.from_pid(self.process.pid) if self.process.poll() is None else None
         if postmaster is not None:
-            postmaster.send(signal.SIGSTOP)  # it forks nobody meanwhile
+            postmaster.send_signal(signal.SIGSTOP)  # it forks nobody meanwhile
             family = [
-                p for p in map(Process.of, (self.process.pid, *descendants_of(self.process.pid))) if p is not None
+                p
+                for p in map(ProcessHandle.from_pid, (self.process.pid, *find_descendants(self.process.pid)))
+                if p is not None
             ]
-            shared = shared_memory_of(*(process.pid for process in family))
+            shared = find_mapped_shared_memory(*(process.pid for process in family))
             for process in family:
-                process.send(signal.SIGKILL)
+                process.send_signal(signal.SIGKILL)
             for process in family:
                 process.wait(60)  # the end is enough: whoever adopts the orphans may be slow to reap them
             remove_shared_memory(shared)

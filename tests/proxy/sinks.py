@@ -14,36 +14,36 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any, cast
 
-from holdfast.model.settings import ListenerSettings, ProxySettings, StoreSettings
-from holdfast.model.suspect import Standing, Suspect
-from holdfast.proxy.client import Client, Endpoint
+from holdfast.model.settings import DcsSettings, ListenerSettings, ProxySettings
+from holdfast.model.suspect import QuarantinedQuery, QuarantineState
+from holdfast.proxy.client import ProxyClient, ProxyContext
 from holdfast.proxy.counters import ClassCounters
-from holdfast.proxy.footing import Trust
-from holdfast.proxy.lane import Lane, Purpose
-from holdfast.proxy.pool import Waiter
+from holdfast.proxy.footing import LeaseDeadline
+from holdfast.proxy.lane import Endpoint, EndpointKind
+from holdfast.proxy.pool import PoolWaiter
 from holdfast.proxy.reactor import Reactor
 from holdfast.proxy.relay import Relay
-from holdfast.proxy.routing import Routing, Target
-from holdfast.proxy.users import Users
+from holdfast.proxy.routing import Routing, ServerTarget
+from holdfast.proxy.users import UserRegistry
 from holdfast.wire import messages as m
 from holdfast.wire import sharing as wire_sharing
 from holdfast.wire import state as wire_state
 from holdfast.wire.fingerprint import fingerprint
-from holdfast.wire.loss import judge_loss
-from holdfast.wire.owed import Owed
-from holdfast.wire.startup import Login
+from holdfast.wire.loss import classify_connection_loss
+from holdfast.wire.owed import PendingResponse
+from holdfast.wire.startup import StartupMessage
 from tests.proxy.backend import Backend, Sink
 
 
 class Session(Relay):
     """With a dictionary, so that `World` can look on."""
 
-    place: Waiter | None = None
+    place: PoolWaiter | None = None
     """Where a task of it waits that was not the first to do so."""
 
-    def _wait_fully(self, data: bytes, waiter: Waiter) -> None:
+    def _wait_for_server_in_task(self, data: bytes, waiter: PoolWaiter) -> None:
         self.place = waiter
-        super()._wait_fully(data, waiter)
+        super()._wait_for_server_in_task(data, waiter)
 
     def _begin_state_check(self, response: bytes) -> bool:
         """Skip it: these servers have no catalog."""
@@ -54,7 +54,7 @@ class Session(Relay):
         """What comes once the task has ended."""
         place, self.place = self.place, None
         if place is not None and self.pool is not None:
-            self._forsake(place, self.pool)
+            self._abandon_waiter(place, self.pool)
 
 
 class Soon:
@@ -91,49 +91,56 @@ class World:
         self._sock, self._other = socket.socketpair()
         settings = ProxySettings(
             proxy=ListenerSettings(
-                users_file=Path("unused"), write_port=1, read_port=2, pooling=cast(Any, pooling), pool_size=3
+                users_file=Path("unused"), write_port=1, read_port=2, pool_mode=cast(Any, pooling), default_pool_size=3
             ),
-            store=StoreSettings(endpoints=("http://127.0.0.1:1",)),
+            dcs=DcsSettings(endpoints=("http://127.0.0.1:1",)),
         )
-        self._target = Target("n1", "127.0.0.1", 1, 1, True)
+        self._target = ServerTarget("n1", "127.0.0.1", 1, 1, True)
         self._reactor = Reactor()
-        self.trust = Trust()
-        self.lane = Lane(Purpose.WRITE, self._reactor, Routing("main"), Users.parse(""), settings, trust=self.trust)
-        self.lane.routing.primary = lambda: self._target  # type: ignore[method-assign]
-        self.lane.guard.is_on, self.lane.guard._name = guard, "token"
+        self.trust = LeaseDeadline()
+        self.lane = Endpoint(
+            EndpointKind.WRITE,
+            self._reactor,
+            Routing("main"),
+            UserRegistry.parse(""),
+            settings,
+            lease_deadline=self.trust,
+        )
+        self.lane.routing.get_primary = lambda: self._target  # type: ignore[method-assign]
+        self.lane.commit_tracker.is_enabled, self.lane.commit_tracker._token_prefix = guard, "token"
         self._fast = fast
         self.begin()
 
     def begin(self) -> None:
         """A session begins; of a former one only what the lane knows is left."""
-        wire_state._taints, wire_sharing._changes = itertools.count(1), itertools.count(1, 0)
+        wire_state._transaction_key_counter, wire_sharing._change_counter = itertools.count(1), itertools.count(1, 0)
         self.sink = Sink(self._sock)
-        self.client = Client(cast(Endpoint, None), self.lane)
+        self.client = ProxyClient(cast(ProxyContext, None), self.lane)
         self.client._transport = self.sink
-        login = Login(0, {"user": "app", "database": "app", "application_name": "test"}, ())
+        login = StartupMessage(0, {"user": "app", "database": "app", "application_name": "test"}, ())
         self.relay = Session(self.client, self.lane, login, 1, b"key!")
-        self.relay._may_fly = self._fast
-        self.relay._catalog.due_s = self.relay._catalog.affordable_s = math.inf
-        land = self.relay.land
+        self.relay._is_fast_path_allowed = self._fast
+        self.relay._catalog.due_s = self.relay._catalog.budget_available_s = math.inf
+        land = self.relay.fall_back
 
         def count() -> None:
-            self.landings += bool(self.relay._flight.data)
+            self.landings += bool(self.relay._fast_batch.data)
             land()
 
-        self.relay.land = count  # type: ignore[method-assign]
-        self.client.relay = self.relay
+        self.relay.fall_back = count  # type: ignore[method-assign]
+        self.client.session = self.relay
         self.backends: list[Backend] = []
         self.held_back = b""
         self.flights = self.landings = self.waits = self.gated = self.refused_at_gate = 0
         if self.relay.pool is None:
-            self.relay.begin(self._new_server().connection, {"x": "y"})
+            self.relay.start(self._new_server().connection, {"x": "y"})
         else:
-            self.relay.begin(None, {"x": "y"})
+            self.relay.start(None, {"x": "y"})
             for _ in range(2):
                 self._new_pooled()
 
     def close(self) -> None:
-        for task in (self.relay._attaching, self.lane.guard._asking):
+        for task in (self.relay._wait_task, self.lane.commit_tracker._lookup_task):
             if task is not None:
                 task.cancel()
         self._soon.close()
@@ -143,17 +150,17 @@ class World:
 
     def _new_server(self) -> Backend:
         backend = Backend(self._target, Sink(self._sock), {"x": "y"})
-        backend.connection.held.application_name = "test"
+        backend.connection.backend_state.application_name = "test"
         self.backends.append(backend)
         return backend
 
     def _new_pooled(self) -> None:
         pool = self.relay.pool
-        if pool is not None and pool.open < pool.limits.size:
-            pool.open += 1
+        if pool is not None and pool.open_count < pool.limits.size:
+            pool.open_count += 1
             server = self._new_server().connection
-            pool.made(server)
-            pool.give(server)
+            pool.add_connection(server)
+            pool.put(server)
 
     # events
 
@@ -164,7 +171,7 @@ class World:
         self.held_back = data[len(data) - kept :]
         if kept < len(data):
             self.client.data_received(data[: len(data) - kept])
-            self.flights += bool(self.relay._flight.data)
+            self.flights += bool(self.relay._fast_batch.data)
 
     def answer(self, percent: int) -> None:
         """A part of what the servers have to say arrives."""
@@ -177,39 +184,41 @@ class World:
 
     def lose(self) -> None:
         """The server of the moment breaks."""
-        server = self.relay.current
+        server = self.relay.server
         if server is not None:
             server.connection_lost(None)
 
     def attach(self) -> None:
         """A session that waits for a server gets one."""
         relay = self.relay
-        if (relay._attaching is None and relay._waiter is None) or self._at_gate() is not None:
+        if (relay._wait_task is None and relay._waiter is None) or self._at_gate() is not None:
             self._new_pooled()
             return
-        if not self.trust.is_fresh():
-            relay.land()
+        if not self.trust.is_valid():
+            relay.fall_back()
         relay.leave_place()
         backend = self._new_server()
         if relay.pool is not None:
-            relay.pool.open += relay.pool.open < relay.pool.limits.size  # else it is one of those that others had
-            relay.pool.made(backend.connection)
+            relay.pool.open_count += (
+                relay.pool.open_count < relay.pool.limits.size
+            )  # else it is one of those that others had
+            relay.pool.add_connection(backend.connection)
         if relay._waiter is not None and relay.pool is not None:
             self.waits += 1
-            relay.pool.give(backend.connection)
-        if relay._attaching is not None:
-            relay._attaching.cancel()
+            relay.pool.put(backend.connection)
+        if relay._wait_task is not None:
+            relay._wait_task.cancel()
             self._leave_line()
             relay.place = None  # if it was given a connection there, this is it
-            relay._go_on(backend.connection)
+            relay._resume_after_wait(backend.connection)
 
     def crowd(self) -> None:
         """Others have taken all the connections that are shared; nobody can while the primary is not believed."""
         pool = self.relay.pool
-        if pool is not None and self.trust.is_fresh():
-            while pool.take() is not None:
+        if pool is not None and self.trust.is_valid():
+            while pool.acquire_idle() is not None:
                 pass
-            pool.open = max(pool.open, pool.limits.size)
+            pool.open_count = max(pool.open_count, pool.limits.size)
 
     def _cancel_wait(self, task: asyncio.Task[None]) -> None:
         task.cancel()
@@ -219,9 +228,9 @@ class World:
     def _leave_line(self) -> None:
         """What a task that was cancelled does in its next turn, which it is not given."""
         pool = self.relay.pool
-        while pool is not None and pool._waiting:
-            waiter = pool._waiting.first
-            pool._waiting.remove(waiter)
+        while pool is not None and pool._wait_queue:
+            waiter = pool._wait_queue.first
+            pool._wait_queue.remove(waiter)
             waiter.forsake(pool)
 
     def give_up(self) -> None:
@@ -229,26 +238,26 @@ class World:
         relay, at_gate = self.relay, self._at_gate()
         if at_gate is not None:
             self.refused_at_gate += 1
-            self.lane.admission.gate.withdraw(relay._permit)
+            self.lane.admission.limiter.cancel_wait(relay._permit)
             del self.lane.admission._waiters[relay._permit]
             at_gate.set_result(m.error("53400", "it waited for too long"))
             self._go_in(at_gate)
         elif relay._waiter is not None:
-            relay.waited_in_vain()
-        elif relay._attaching is not None:
-            self._cancel_wait(relay._attaching)
-            relay._refusal = self.lane.waited_in_vain(relay.pool, relay.traffic_class)
-            relay._go_on(None)
+            relay.on_wait_timeout()
+        elif relay._wait_task is not None:
+            self._cancel_wait(relay._wait_task)
+            relay._rejection = self.lane.record_wait_timeout(relay.pool, relay.traffic_class)
+            relay._resume_after_wait(None)
 
     def shut(self) -> None:
         """Nobody else is let into the database."""
-        self.lane.admission.gate.limit = 0
+        self.lane.admission.limiter.limit = 0
 
     def open(self) -> None:
         """Everybody is."""
         at_gate = self._at_gate()
-        self.lane.admission.gate.limit = None
-        self.lane.admission._let_in()
+        self.lane.admission.limiter.limit = None
+        self.lane.admission._admit_waiters()
         if at_gate is not None:
             self._go_in(at_gate)
 
@@ -260,55 +269,57 @@ class World:
     def _go_in(self, waiting: asyncio.Future[Any]) -> None:
         """What a task does that waited at the gate."""
         relay = self.relay
-        if relay._attaching is None:
+        if relay._wait_task is None:
             self.gated += 1
             return
-        relay._attaching.cancel()
-        relay._refusal = waiting.result()
-        if relay._refusal is not None:
-            self.lane.counters.shed(relay.traffic_class)
-        if relay.current is None and relay._share is None:
-            self.lane.admission.give_back(relay._permit)
-        relay._go_on(None)
+        relay._wait_task.cancel()
+        relay._rejection = waiting.result()
+        if relay._rejection is not None:
+            self.lane.counters.record_shed(relay.traffic_class)
+        if relay.server is None and relay._pool_handle is None:
+            self.lane.admission.release_unused(relay._permit)
+        relay._resume_after_wait(None)
 
     def cancel(self) -> None:
         server = self.relay.cancel()
         if server is not None:
-            server.cancels += 1
+            server.pending_cancels += 1
 
     def cancelled(self) -> None:
         """All requests to cancel have arrived."""
         for backend in self.backends:
-            backend.connection.cancels = 0
-        self.relay.settle()
+            backend.connection.pending_cancels = 0
+        self.relay.release_pooled_server()
 
     def doubt(self, fresh: bool) -> None:
         """Whether the primary may be believed changes."""
-        self.trust.until_s = math.inf if fresh else -math.inf
+        self.trust.expires_s = math.inf if fresh else -math.inf
         if fresh:
             self.relay.reroute()
             self.lane.pools.reroute()
 
-    def suspect(self, sql: bytes, standing: Standing) -> None:
+    def suspect(self, sql: bytes, standing: QuarantineState) -> None:
         """A statement is suspected of the loss of a primary, and of no other one."""
         key, text = fingerprint(sql)
-        self.lane.quarantine.are([Suspect(key, text, (1,), standing, "suspect.crashed", 1, 1, 0)])
+        self.lane.quarantine.replace_queries(
+            [QuarantinedQuery(key, text, (1,), standing, "quarantine.crashed", 1, 1, 0)]
+        )
 
     def busy(self, busy: bool) -> None:
         """The client reads slowly, or does not any more."""
-        self.relay.client_busy(busy)
+        self.relay.on_client_backpressure(busy)
 
     def full(self, full: bool) -> None:
         """The server of the moment takes nothing, or all take again."""
         for backend in self.backends:
-            if not full and backend.connection.is_full:
+            if not full and backend.connection.is_write_buffer_full:
                 backend.connection.resume_writing()
-        if full and self.relay.current is not None:
-            self.relay.current.pause_writing()
+        if full and self.relay.server is not None:
+            self.relay.server.pause_writing()
 
     def let_go(self) -> None:
         self.relay.mark_unused()
-        self.relay.let_go()
+        self.relay.close_unused_server()
 
     def say(self, data: bytes) -> None:
         """The server of the moment says something of its own accord, or all do."""
@@ -320,10 +331,10 @@ class World:
 
     def look(self) -> None:
         """The session has to go on in the full way."""
-        self.relay.land()
+        self.relay.fall_back()
 
     def leave(self) -> None:
-        self.relay.client_lost()
+        self.relay.on_client_lost()
         self._leave_line()
 
     # comparing
@@ -331,7 +342,7 @@ class World:
     def heard(self) -> tuple[object, ...]:
         """All that the two sides have been told."""
         self._soon.run()
-        if self.relay._waiter is None and self.relay._attaching is None:
+        if self.relay._waiter is None and self.relay._wait_task is None:
             self.relay.leave_place()  # of a wait that was cancelled after it had been given one
             self._leave_line()
         for backend in self.backends:
@@ -353,44 +364,54 @@ class World:
     def known(self) -> dict[str, object]:
         """All that the session knows, in the terms of the full way."""
         relay = self.relay
-        relay.land()
-        ledger, state, replies, share = relay._ledger, relay._state, relay._replies, relay._share
+        relay.fall_back()
+        ledger, state, replies, share = relay._response_queue, relay._state, relay._replies, relay._pool_handle
         names = share.names if share is not None else None
         ids = {id(backend.connection): number for number, backend in enumerate(self.backends)}
         pool = relay.pool
         # For a connection whose place is reserved, or not yet; on the fast way it may have been let in before.
-        waits, gate = relay._attaching is not None, self.lane.admission.gate
+        waits, gate = relay._wait_task is not None, self.lane.admission.limiter
         return {
-            "ledger": (ledger.status, ledger.in_batch, ledger.skipping, ledger.executed, ledger.batch_failed),
-            "copying": (ledger.is_copying_in, ledger.may_answer_more),
-            "owed": [_described(owed) for owed in ledger.pending()],
-            "loss": judge_loss(ledger),
-            "reported": replies.reported,
-            "given up": (replies.given_up, replies.is_unconfirmed),
-            "cut": (replies._cutter._rest, replies._cutter._remaining, relay._client_cutter._rest),
+            "ledger": (ledger.status, ledger.in_batch, ledger.is_skipping, ledger.has_executed, ledger.batch_failed),
+            "copying": (ledger.is_copying_in, ledger.has_ignored_syncs),
+            "response": [_described(owed) for owed in ledger.pending()],
+            "loss": classify_connection_loss(ledger),
+            "reported_parameters": replies.reported_parameters,
+            "given up": (replies.abandon_reason, replies.is_commit_unconfirmed),
+            "cut": (replies._decoder._buffer, replies._decoder._remaining_bytes, relay._client_parser._buffer),
             "settings": list(state.settings.items()),
             "prepared": state.prepared,
             "by sql": state.prepared_by_sql,
             "pins": state.pins,
             "uncommitted": state._uncommitted,
-            "mark": state.mark,
+            "mark": state.settings_key,
             "texts": relay._requests.texts,
             "portals": relay._requests.portals,
-            "names": None if names is None else (names._made, names._told, names._unnamed_is_there),
+            "names": None if names is None else (names._definitions, names._pending_parses, names._has_unnamed),
             "held": [
                 (held.application_name, held.settings, list(held.prepared))
-                for held in (backend.connection.held for backend in self.backends)
+                for held in (backend.connection.backend_state for backend in self.backends)
             ],
-            "server": None if relay.current is None else ids[id(relay.current)],
-            "pool": None if pool is None else ([ids[id(server)] for server in pool.idle], waits or pool.open),
-            "gate": (relay._permit.is_in and not waits, gate.inside - (relay._permit.is_in and waits), gate.done),
-            "quarantine": (self._on_trial(), relay._custody.cell is not None),
+            "server": None if relay.server is None else ids[id(relay.server)],
+            "pool": None if pool is None else ([ids[id(server)] for server in pool.idle], waits or pool.open_count),
+            "access_control": (
+                relay._permit.is_admitted and not waits,
+                gate.in_flight - (relay._permit.is_admitted and waits),
+                gate.completed,
+            ),
+            "quarantine": (self._on_trial(), relay._quarantine_permit.entry is not None),
             "orphans": len(self.lane.orphans),
             "counters": self._counted(),
-            "flags": (relay._is_over, relay._is_discarding, relay._withheld, relay._lost_transaction, relay._refusal),
+            "flags": (
+                relay._is_closed,
+                relay._is_discarding,
+                relay._withheld_data,
+                relay._lost_transaction_reason,
+                relay._rejection,
+            ),
             "waits": waits,
         }
 
 
-def _described(owed: Owed) -> tuple[object, ...]:
-    return tuple(getattr(owed, name) for name in Owed.__slots__)
+def _described(owed: PendingResponse) -> tuple[object, ...]:
+    return tuple(getattr(owed, name) for name in PendingResponse.__slots__)

@@ -6,8 +6,8 @@ import asyncio
 
 import pytest
 
-from holdfast.core.admission.ramp import FLOOR
-from holdfast.proxy.lane import Purpose
+from holdfast.core.admission.ramp import MIN_CONCURRENCY
+from holdfast.proxy.lane import EndpointKind
 from tests.proxy.cluster import Cluster, until
 from tests.proxy.test_admission import Connection, admission, connections, rule
 
@@ -23,7 +23,7 @@ ONE_BY_ONE = "select pg_advisory_xact_lock(1), pg_sleep(0.003)"
 def settled(cluster: Cluster) -> int:
     adaptive = admission(cluster).adaptive
     assert adaptive is not None
-    return adaptive.settled
+    return adaptive.base_limit
 
 
 async def load(made: list[Connection], sql: list[str]) -> None:
@@ -37,29 +37,34 @@ async def load(made: list[Connection], sql: list[str]) -> None:
 
 
 async def test_the_limit_rises_while_nobody_is_in_the_way_and_falls_where_all_queue(served: Cluster) -> None:
-    await rule(served, statements_adaptive=True, statements_max=32)
-    assert settled(served) == FLOOR  # nothing is usual yet
+    await rule(served, adaptive_concurrency=True, max_concurrent_statements=32)
+    assert settled(served) == MIN_CONCURRENCY  # nothing is usual yet
     async with connections(served, CLIENTS) as made:
         sql = [ALONE]
         loading = asyncio.create_task(load(made, sql))
-        await until(lambda: settled(served) > FLOOR)
+        await until(lambda: settled(served) > MIN_CONCURRENCY)
         sql[0] = ONE_BY_ONE
-        await until(lambda: settled(served) == FLOOR)
+        await until(lambda: settled(served) == MIN_CONCURRENCY)
         status = admission(served).status()
-        assert status["adaptive"]["floor"] == FLOOR <= status["adaptive"]["limit"] <= status["limit"] + FLOOR
-        assert admission(served).gate.take_peak() <= 32
+        assert (
+            status["adaptive"]["floor"]
+            == MIN_CONCURRENCY
+            <= status["adaptive"]["limit"]
+            <= status["limit"] + MIN_CONCURRENCY
+        )
+        assert admission(served).limiter.take_peak() <= 32
         sql.clear()
         await loading
     assert served.proxy is not None
-    assert served.proxy.lanes[Purpose.WRITE].counters.statements_shed == 0
+    assert served.proxy.endpoints[EndpointKind.WRITE].counters.statements_shed == 0
 
 
 async def test_it_is_switched_on_and_off_at_run_time_and_stays_below_the_bound(served: Cluster) -> None:
-    await rule(served, statements_adaptive=True)
-    assert admission(served).gate.limit == FLOOR
-    await rule(served, statements_adaptive=True, statements_max=3)
-    assert admission(served).gate.limit == 3
-    await rule(served, statements_adaptive=False, statements_max=3)
-    assert (admission(served).gate.limit, admission(served).status()["adaptive"]) == (3, None)
-    await rule(served, statements_adaptive=True, admission=False)
-    assert admission(served).gate.limit is None
+    await rule(served, adaptive_concurrency=True)
+    assert admission(served).limiter.limit == MIN_CONCURRENCY
+    await rule(served, adaptive_concurrency=True, max_concurrent_statements=3)
+    assert admission(served).limiter.limit == 3
+    await rule(served, adaptive_concurrency=False, max_concurrent_statements=3)
+    assert (admission(served).limiter.limit, admission(served).status()["adaptive"]) == (3, None)
+    await rule(served, adaptive_concurrency=True, admission=False)
+    assert admission(served).limiter.limit is None

@@ -15,13 +15,13 @@ from typing import Any
 import psycopg
 import pytest
 
-from holdfast.core.admission.gate import LONG_MS, Gate
+from holdfast.core.admission.gate import LONG_RUNNING_MS, ConcurrencyLimiter
 from holdfast.core.admission.ramp import RULES
-from holdfast.local.held_back import held_back
+from holdfast.local.held_back import describe_restrictions
 from holdfast.model.policy import DEFAULT_POLICY
-from holdfast.model.ramp import Order, RampOrder
+from holdfast.model.ramp import RampAction, RampRequest
 from holdfast.proxy.admission import Admission
-from holdfast.proxy.lane import Purpose
+from holdfast.proxy.lane import EndpointKind
 from holdfast.proxy.relay import Relay
 from tests.proxy.cluster import KEYS, Cluster, Pair, fetch, until, wait_until_active
 from tests.proxy.servers import Server
@@ -33,21 +33,21 @@ Connection = psycopg.AsyncConnection[tuple[Any, ...]]
 
 def admission(cluster: Cluster) -> Admission:
     assert cluster.proxy is not None
-    return cluster.proxy.lanes[Purpose.WRITE].admission
+    return cluster.proxy.endpoints[EndpointKind.WRITE].admission
 
 
 @pytest.fixture(params=["session", "transaction"])
 async def served(cluster: Cluster, lasting: Server, request: pytest.FixtureRequest) -> Cluster:
     """A running proxy; who shares connections waits to be let in without a task of his own."""
     await cluster.serve(lasting, 1)
-    await cluster.start(pooling=request.param)
+    await cluster.start(pool_mode=request.param)
     return cluster
 
 
 async def rule(cluster: Cluster, *, long_ms: float = math.inf, **changes: Any) -> None:
     """Put a policy in force. A slow machine must not make statements long that are to keep others out."""
-    admission(cluster).gate.long_ms = long_ms
-    policy = DEFAULT_POLICY.changed(changes)
+    admission(cluster).limiter.long_running_ms = long_ms
+    policy = DEFAULT_POLICY.with_changes(changes)
     await cluster.store.put(KEYS.policy, policy.to_json())
     await until(lambda: cluster.proxy is not None and cluster.proxy.routing.policy == policy)
 
@@ -63,15 +63,15 @@ async def connections(cluster: Cluster, count: int, application_name: str = "app
 
 
 def waiting(cluster: Cluster) -> int:
-    return admission(cluster).gate.waiting
+    return admission(cluster).limiter.waiting
 
 
 def inside(cluster: Cluster) -> int:
-    return admission(cluster).gate.inside
+    return admission(cluster).limiter.in_flight
 
 
 async def test_a_limit_is_kept_at_the_server_and_everybody_gets_in(served: Cluster, lasting: Server) -> None:
-    await rule(served, statements_max=2)
+    await rule(served, max_concurrent_statements=2)
     active = "select count(*) from pg_stat_activity where state = 'active' and query like 'select pg_sleep(0.05)%'"
     async with connections(served, 12) as made:
         tasks = [asyncio.create_task(c.execute("select pg_sleep(0.05)")) for c in made]
@@ -82,11 +82,11 @@ async def test_a_limit_is_kept_at_the_server_and_everybody_gets_in(served: Clust
         await asyncio.gather(*tasks)
         assert max(seen) <= 4  # it looks at one session after the other, and may see one that ended and one that began
         assert inside(served) == waiting(served) == 0
-        assert admission(served).gate.waited >= 8
+        assert admission(served).limiter.queued_total >= 8
 
 
 async def test_a_transaction_is_inside_until_it_ends(served: Cluster) -> None:
-    await rule(served, statements_max=1)
+    await rule(served, max_concurrent_statements=1)
     async with connections(served, 2) as (first, second):
         await first.execute("begin")
         blocked = asyncio.create_task(fetch(second, "select %s::int", 7))
@@ -105,7 +105,9 @@ async def test_a_transaction_is_inside_until_it_ends(served: Cluster) -> None:
 
 
 async def test_too_many_and_too_long_are_refused_with_the_time_to_come_back(served: Cluster) -> None:
-    await rule(served, statements_max=1, classes={"normal": {"queue_max": 1, "wait_max_ms": 600_000}})
+    await rule(
+        served, max_concurrent_statements=1, classes={"normal": {"max_queue_length": 1, "queue_timeout_ms": 600_000}}
+    )
     async with connections(served, 3) as (first, second, third):
         await first.execute("begin")
         late = asyncio.create_task(second.execute("select 1"))
@@ -117,18 +119,20 @@ async def test_too_many_and_too_long_are_refused_with_the_time_to_come_back(serv
             assert found is not None
             assert f"Try again in {found[1]} ms" in (caught.value.diag.message_hint or "")
             assert third.info.transaction_status == psycopg.pq.TransactionStatus.IDLE
-        await rule(served, statements_max=1, classes={"normal": {"queue_max": 1, "wait_max_ms": 300}})
+        await rule(
+            served, max_concurrent_statements=1, classes={"normal": {"max_queue_length": 1, "queue_timeout_ms": 300}}
+        )
         with pytest.raises(psycopg.errors.ConfigurationLimitExceeded, match=r"waited \d+ ms, as long"):
             await late
         await first.execute("rollback")
         assert await fetch(second, "select 1") == await fetch(third, "select 1") == 1
         assert served.proxy is not None
-        assert served.proxy.lanes[Purpose.WRITE].counters.statements_shed == 3
+        assert served.proxy.endpoints[EndpointKind.WRITE].counters.statements_shed == 3
         assert admission(served).status()["classes"]["normal"]["refused"] == 3
 
 
 async def test_a_quota_holds_one_user_back_and_nobody_else(served: Cluster) -> None:
-    quota = {"databases": ["app"], "each": "user", "statements_max": 1, "wait_max_ms": 600_000}
+    quota = {"databases": ["app"], "quota_scope": "user", "max_concurrent_statements": 1, "queue_timeout_ms": 600_000}
     await rule(served, classes={"tenants": quota})
     async with connections(served, 3) as (first, second, third):
         name = first.info.user
@@ -136,8 +140,8 @@ async def test_a_quota_holds_one_user_back_and_nobody_else(served: Cluster) -> N
         blocked = asyncio.create_task(fetch(second, "select 7"))
         await until(lambda: waiting(served) == 1)
         status = admission(served).status()["classes"]["tenants"]
-        assert (status["inside"], status["waiting"], status["over_quota"]) == (1, 1, 1)
-        await rule(served, classes={"tenants": {**quota, "queue_max": 0}})
+        assert (status["in_flight"], status["waiting"], status["over_quota"]) == (1, 1, 1)
+        await rule(served, classes={"tenants": {**quota, "max_queue_length": 0}})
         with pytest.raises(psycopg.errors.TooManyConnections, match=f"user {name} may have 1 at once, its quota in"):
             await third.execute("select 1")
         await first.execute("commit")
@@ -145,7 +149,7 @@ async def test_a_quota_holds_one_user_back_and_nobody_else(served: Cluster) -> N
 
 
 async def test_a_rate_is_kept_without_anything_ending(served: Cluster) -> None:
-    await rule(served, classes={"normal": {"statements_per_s": 20}})
+    await rule(served, classes={"normal": {"max_statements_per_s": 20}})
     async with connections(served, 1) as (connection,):
         began = asyncio.get_running_loop().time()
         for _ in range(30):
@@ -154,7 +158,7 @@ async def test_a_rate_is_kept_without_anything_ending(served: Cluster) -> None:
 
 
 async def test_who_cancels_or_leaves_while_waiting_takes_no_place(served: Cluster) -> None:
-    await rule(served, statements_max=1)
+    await rule(served, max_concurrent_statements=1)
     async with connections(served, 3) as (first, second, third):
         await first.execute("begin")
         impatient = asyncio.create_task(second.execute("select 1"))
@@ -175,9 +179,9 @@ async def test_who_cancels_or_leaves_while_waiting_takes_no_place(served: Cluste
 
 async def test_a_client_that_goes_leaves_its_place_when_the_server_has_done(served: Cluster, lasting: Server) -> None:
     """Else clients that give up early and come again would pile up in the server what the gate keeps out."""
-    await rule(served, statements_max=1)
+    await rule(served, max_concurrent_statements=1)
     assert served.proxy is not None
-    orphans = served.proxy.lanes[Purpose.WRITE].orphans
+    orphans = served.proxy.endpoints[EndpointKind.WRITE].orphans
     works = "do 'begin perform pg_advisory_xact_lock(7); raise notice ''half''; perform pg_advisory_xact_lock(8); end'"
     with lasting.session("app") as holder:
         holder.execute("select pg_advisory_lock(7), pg_advisory_lock(8)")
@@ -202,7 +206,7 @@ async def test_a_client_that_goes_leaves_its_place_when_the_server_has_done(serv
 
 
 async def test_who_cancels_in_the_moment_of_being_let_in_runs_nothing(served: Cluster, lasting: Server) -> None:
-    await rule(served, statements_max=1)
+    await rule(served, max_concurrent_statements=1)
     assert served.proxy is not None
     async with connections(served, 2) as (first, second):
         await first.execute("create table if not exists crossed (n int)")
@@ -210,7 +214,7 @@ async def test_who_cancels_in_the_moment_of_being_let_in_runs_nothing(served: Cl
         crossing = asyncio.create_task(second.execute("insert into crossed values (1)"))
         await until(lambda: waiting(served) == 1)
         inside_now, in_line = (relay_of(served, c) for c in (first, second))
-        served.proxy.lanes[Purpose.WRITE].admission.give_back(inside_now._permit)
+        served.proxy.endpoints[EndpointKind.WRITE].admission.release_unused(inside_now._permit)
         assert in_line.cancel() is None  # before its task has run
         with pytest.raises(psycopg.errors.QueryCanceled):
             await crossing
@@ -223,11 +227,11 @@ async def test_who_cancels_in_the_moment_of_being_let_in_runs_nothing(served: Cl
 
 def relay_of(cluster: Cluster, connection: Connection) -> Relay:
     assert cluster.proxy is not None
-    return cluster.proxy._relays[connection.info.backend_pid]
+    return cluster.proxy._sessions[connection.info.backend_pid]
 
 
 async def test_a_refusal_does_not_overtake_an_answer(served: Cluster) -> None:
-    await rule(served, statements_max=1, classes={"normal": {"queue_max": 0}})
+    await rule(served, max_concurrent_statements=1, classes={"normal": {"max_queue_length": 0}})
     async with connections(served, 2) as (first, second):
         await first.execute("begin")
         with pytest.raises(psycopg.errors.TooManyConnections):
@@ -243,7 +247,7 @@ async def sync_and_execute(connection: Connection) -> None:
 
 
 async def test_who_holds_what_others_wait_for_is_let_in(served: Cluster) -> None:
-    await rule(served, statements_max=1)
+    await rule(served, max_concurrent_statements=1)
     async with connections(served, 2) as (owner, other):
         await owner.execute("select pg_advisory_lock(11)")
         waits = asyncio.create_task(other.execute("select pg_advisory_lock(11)"))
@@ -255,7 +259,9 @@ async def test_who_holds_what_others_wait_for_is_let_in(served: Cluster) -> None
 
 async def test_a_transaction_that_was_lost_is_rolled_back_without_a_place(pair: Pair) -> None:
     cluster = pair.cluster
-    await rule(cluster, statements_max=1, ramp_start_percent=100, classes={"normal": {"queue_max": 0}})
+    await rule(
+        cluster, max_concurrent_statements=1, ramp_start_percent=100, classes={"normal": {"max_queue_length": 0}}
+    )
     async with connections(cluster, 2) as (unlucky, other):
         await unlucky.execute("begin")
         await unlucky.execute("select 1")
@@ -272,8 +278,10 @@ async def test_a_transaction_that_was_lost_is_rolled_back_without_a_place(pair: 
 
 async def test_classes_keep_each_other_out_of_the_way(served: Cluster) -> None:
     """Reports fill their part and no more; what is critical goes past them."""
-    reports = {"application_names": ["reports"], "most_percent": 50}
-    await rule(served, statements_max=2, classes={"background": reports, "critical": {"application_names": ["pay"]}})
+    reports = {"application_names": ["reports"], "max_concurrency_percent": 50}
+    await rule(
+        served, max_concurrent_statements=2, classes={"background": reports, "critical": {"application_names": ["pay"]}}
+    )
     async with (
         connections(served, 3, application_name="reports") as slow,
         connections(served, 1, application_name="pay") as (pay,),
@@ -285,15 +293,20 @@ async def test_classes_keep_each_other_out_of_the_way(served: Cluster) -> None:
             assert await fetch(pay, "select %s::int", number) == number
         assert not any(task.done() for task in blocked)
         # The policy is changed while they wait: nobody is lost, and sessions belong to their new class at once.
-        await rule(served, statements_max=2, classes={"background": {**reports, "most_percent": 100}})
+        await rule(
+            served, max_concurrent_statements=2, classes={"background": {**reports, "max_concurrency_percent": 100}}
+        )
         await asyncio.gather(*blocked)
         await slow[0].execute("commit")
-        assert admission(served).status()["classes"]["background"]["inside"] == 0
+        assert admission(served).status()["classes"]["background"]["in_flight"] == 0
 
 
 async def test_without_admission_nothing_is_bounded(served: Cluster) -> None:
-    classes = {"critical": {"application_names": ["pay"]}, "normal": {"statements_max": 1, "yield_max_ms": 60_000}}
-    await rule(served, statements_max=1, admission=False, classes=classes)
+    classes = {
+        "critical": {"application_names": ["pay"]},
+        "normal": {"max_concurrent_statements": 1, "max_yield_ms": 60_000},
+    }
+    await rule(served, max_concurrent_statements=1, admission=False, classes=classes)
     async with connections(served, 1, application_name="pay") as important, connections(served, 2) as others:
         made = [*important, *others]
         for connection in made:
@@ -319,9 +332,9 @@ async def load(connections: list[Connection], stop: asyncio.Event) -> int:
     return sum(await asyncio.gather(*(one(connection) for connection in connections)))
 
 
-def allowed(gate: Gate) -> int:
+def allowed(gate: ConcurrencyLimiter) -> int:
     """Statements that may be inside now: those within the limit, and those that have been inside for long."""
-    return (60 if gate.limit is None else gate.limit) + sum(len(line.long) for line in gate.lines.values())
+    return (60 if gate.limit is None else gate.limit) + sum(len(line.long_running) for line in gate.queues.values())
 
 
 ACTIVE = "select count(*) from pg_stat_activity where state = 'active' and query = 'select pg_sleep(0.02)'"
@@ -329,12 +342,14 @@ ACTIVE = "select count(*) from pg_stat_activity where state = 'active' and query
 
 async def test_a_fresh_primary_meets_the_backlog_in_steps(pair: Pair) -> None:
     cluster, stop = pair.cluster, asyncio.Event()
-    await rule(cluster, long_ms=LONG_MS, ramp_window_s=4)  # so that a machine that is slow now does not take minutes
+    await rule(
+        cluster, long_ms=LONG_RUNNING_MS, ramp_window_s=4
+    )  # so that a machine that is slow now does not take minutes
     async with connections(cluster, 60) as made:
         loading = asyncio.create_task(load(made, stop))
-        await until(lambda: admission(cluster).status()["usual"] >= 40)
+        await until(lambda: admission(cluster).status()["baseline"] >= 40)
         await pair.fail_over()
-        gate, seen = admission(cluster).gate, []
+        gate, seen = admission(cluster).limiter, []
         with pair.n2.session("postgres") as server:
             while admission(cluster).ramp is not None:
                 # What the server itself says, beside what was allowed before and after it was asked.
@@ -350,7 +365,7 @@ async def test_a_fresh_primary_meets_the_backlog_in_steps(pair: Pair) -> None:
     assert [(active, most) for active, most in seen if active > 2 * most] == []
     assert min(most for _, most in seen) <= 8
     told = await cluster.told("ramp.", lambda events: events and events[-1].kind == "ramp.ended")
-    assert (told[0].kind, told[0].detail["percent"], told[-1].kind) == ("ramp.begun", 10, "ramp.ended")
+    assert (told[0].kind, told[0].detail["percent"], told[-1].kind) == ("ramp.started", 10, "ramp.ended")
     assert {e.kind for e in told[1:-1]} == {"ramp.step"}
     assert {e.rule for e in told[1:]} <= RULES.keys()
 
@@ -358,28 +373,30 @@ async def test_a_fresh_primary_meets_the_backlog_in_steps(pair: Pair) -> None:
 async def test_what_is_so_while_no_primary_serves_is_not_usual(cluster: Cluster, lasting: Server) -> None:
     """Also if nobody waits for one: the next primary would get the whole backlog at once."""
     await cluster.start()
-    assert admission(cluster).is_disturbed()
+    assert admission(cluster).is_server_unavailable()
     await cluster.serve(lasting, 1)
-    await until(lambda: not admission(cluster).is_disturbed())
+    await until(lambda: not admission(cluster).is_server_unavailable())
 
 
 async def test_a_person_may_hold_and_end_a_ramp(pair: Pair) -> None:
     cluster, stop = pair.cluster, asyncio.Event()
-    await rule(cluster, long_ms=LONG_MS, ramp_start_percent=1)  # many steps: time enough to say so
+    await rule(cluster, long_ms=LONG_RUNNING_MS, ramp_start_percent=1)  # many steps: time enough to say so
     async with connections(cluster, 60) as made:
         loading = asyncio.create_task(load(made, stop))
-        await until(lambda: admission(cluster).status()["usual"] >= 40)
+        await until(lambda: admission(cluster).status()["baseline"] >= 40)
         await pair.fail_over()
-        for wrong in (b"{}", RampOrder(1, Order.END).to_json()):  # unreadable, and meant for another epoch
-            await cluster.store.put(KEYS.ramp_order, wrong)
-        await cluster.store.put(KEYS.ramp_order, RampOrder(2, Order.HOLD).to_json())
+        for wrong in (b"{}", RampRequest(1, RampAction.END).to_json()):  # unreadable, and meant for another epoch
+            await cluster.store.put(KEYS.ramp_request, wrong)
+        await cluster.store.put(KEYS.ramp_request, RampRequest(2, RampAction.HOLD).to_json())
         await until(lambda: (now := admission(cluster).ramp) is not None and now.is_held)
-        limit = admission(cluster).gate.limit
+        limit = admission(cluster).limiter.limit
         assert limit is not None
         await asyncio.sleep(1.5)  # a healthy ramp would have gone on
-        assert admission(cluster).gate.limit == limit
-        assert any("RAMP of epoch 2" in words and "HELD" in words for words in held_back(pair.proxy.status()))
-        await cluster.store.put(KEYS.ramp_order, RampOrder(2, Order.END).to_json())
+        assert admission(cluster).limiter.limit == limit
+        assert any(
+            "RAMP of epoch 2" in words and "HELD" in words for words in describe_restrictions(pair.proxy.status())
+        )
+        await cluster.store.put(KEYS.ramp_request, RampRequest(2, RampAction.END).to_json())
         await until(lambda: admission(cluster).ramp is None)
         stop.set()
         await loading
@@ -387,7 +404,7 @@ async def test_a_person_may_hold_and_end_a_ramp(pair: Pair) -> None:
 
 async def test_those_who_wait_to_be_let_in_are_held_when_the_server_is_lost(pair: Pair) -> None:
     cluster = pair.cluster
-    await rule(cluster, statements_max=1, ramp_start_percent=100)
+    await rule(cluster, max_concurrent_statements=1, ramp_start_percent=100)
     async with connections(cluster, 4) as made:
         running = asyncio.create_task(made[0].execute("select pg_sleep(60)"))
         await wait_until_active(pair.n1, "select pg_sleep(60)")
@@ -409,7 +426,7 @@ async def test_those_who_wait_to_be_let_in_are_held_when_the_server_is_lost(pair
     "text", ["/* holdfast: class=background */ {}", "{} /*action='report',holdfast_class='background'*/"]
 )
 async def test_a_statement_names_its_class(served: Cluster, lasting: Server, text: str) -> None:
-    await rule(served, classes={"background": {"statements_max": 1}})
+    await rule(served, classes={"background": {"max_concurrent_statements": 1}})
     async with connections(served, 3) as (first, second, third):
         await first.execute(text.format("begin").encode())
         reading = asyncio.create_task(fetch(second, text.format("select 1")))
@@ -419,11 +436,11 @@ async def test_a_statement_names_its_class(served: Cluster, lasting: Server, tex
         await first.execute("commit")
         assert await reading == 1
         assert await fetch(second, "select 4") == 4
-        assert admission(served).gate.inside == 0
+        assert admission(served).limiter.in_flight == 0
 
 
 async def test_comments_that_name_classes_can_be_forbidden(served: Cluster) -> None:
-    await rule(served, classes={"background": {"statements_max": 1}}, class_comments=False)
+    await rule(served, classes={"background": {"max_concurrent_statements": 1}}, allow_client_class=False)
     async with connections(served, 2) as (first, second):
         await first.execute("/* holdfast: class=background */ begin")
         assert await fetch(second, "/* holdfast: class=background */ select 1") == 1
@@ -432,7 +449,7 @@ async def test_comments_that_name_classes_can_be_forbidden(served: Cluster) -> N
 
 async def class_inside(cluster: Cluster, session: Connection, comment: str = "") -> str:
     await session.execute(f"{comment} begin".encode())
-    (name,) = (name for name, line in admission(cluster).gate.lines.items() if line.inside)
+    (name,) = (name for name, line in admission(cluster).limiter.queues.items() if line.in_flight)
     await session.execute("commit")
     return name
 
@@ -444,7 +461,7 @@ async def test_a_session_names_its_class_as_it_connects_unless_that_is_forbidden
         assert await class_inside(served, session, "/* holdfast: class=unknown */") == "background"
         with pytest.raises(psycopg.errors.InvalidParameterValue, match="after connection start"):
             await session.execute("set holdfast.class = critical")
-        await rule(served, class_comments=False)
+        await rule(served, allow_client_class=False)
         assert await class_inside(served, session) == "normal"
 
 

@@ -11,7 +11,7 @@ import psycopg
 import pytest
 
 from holdfast.model.register import NodeState
-from holdfast.proxy.lane import Purpose
+from holdfast.proxy.lane import EndpointKind
 from tests.proxy.cluster import KEYS, Pair, fetch, until, wait_until_active
 
 pytestmark = pytest.mark.live
@@ -21,11 +21,11 @@ Connection = psycopg.AsyncConnection[tuple[Any, ...]]
 
 
 def let_go(pair: Pair) -> int:
-    return pair.proxy.lanes[Purpose.WRITE].counters.servers_let_go
+    return pair.proxy.endpoints[EndpointKind.WRITE].counters.idle_servers_closed
 
 
 async def announce(pair: Pair, epoch: int = 1) -> None:
-    await pair.cluster.store.put(KEYS.announced, str(epoch).encode())
+    await pair.cluster.store.put(KEYS.announced_switchover, str(epoch).encode())
 
 
 async def sessions_left(pair: Pair, count: int) -> None:
@@ -45,8 +45,8 @@ async def test_an_unused_session_is_let_go_and_has_all_it_had_at_its_next_statem
         assert await fetch(connection, "execute by_sql (41)") == 42
         assert await (await connection.execute("select %s::int * 2", [21], prepare=True)).fetchone() == (42,)
         assert await fetch(connection, "select pg_backend_pid()") != pid
-        counters = pair.proxy.lanes[Purpose.WRITE].counters
-        assert (counters.servers_let_go, counters.servers_lost, counters.transactions_lost) == (1, 0, 0)
+        counters = pair.proxy.endpoints[EndpointKind.WRITE].counters
+        assert (counters.idle_servers_closed, counters.servers_lost, counters.transactions_lost) == (1, 0, 0)
 
 
 @pytest.mark.parametrize(
@@ -109,7 +109,7 @@ async def test_readers_and_the_announcement_of_another_epoch_are_left_alone(pair
         await announce(pair, 1)
         await until(lambda: let_go(pair) == 1)
         assert await fetch(reader, "select pg_backend_pid()") == pid
-        assert pair.proxy.lanes[Purpose.READ].counters.servers_let_go == 0
+        assert pair.proxy.endpoints[EndpointKind.READ].counters.idle_servers_closed == 0
 
 
 async def test_those_let_go_wait_in_a_switchover_as_all_do(pair: Pair) -> None:
@@ -117,8 +117,8 @@ async def test_those_let_go_wait_in_a_switchover_as_all_do(pair: Pair) -> None:
     await announce(pair)
     await sessions_left(pair, 0)
     assert pair.cluster.register is not None
-    await pair.cluster.write(replace(pair.cluster.register, handover="n2"))
-    await until(lambda: pair.proxy.routing.is_handing_over())
+    await pair.cluster.write(replace(pair.cluster.register, switchover_target="n2"))
+    await until(lambda: pair.proxy.routing.is_switchover_pending())
     running = [asyncio.create_task(fetch(c, "select inet_server_port()")) for c in connections]
     await pair.wait_until_held(30)
     await asyncio.to_thread(pair.n1.stop)

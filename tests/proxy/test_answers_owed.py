@@ -8,7 +8,7 @@ from collections.abc import AsyncIterator
 
 import pytest
 
-from holdfast.model.suspect import Standing
+from holdfast.model.suspect import QuarantineState
 from holdfast.wire import messages as m
 from tests.proxy.backend import HOLE
 from tests.proxy.sinks import World
@@ -40,9 +40,9 @@ def kinds(data: bytes) -> str:
 
 def refuse(world: World, *, is_on: bool) -> None:
     """Nobody may wait to be let in, and nobody is."""
-    gate = world.lane.admission.gate
-    for line in gate.lines.values():
-        line.settings = line.settings.model_copy(update={"queue_max": 0 if is_on else 1000})
+    gate = world.lane.admission.limiter
+    for line in gate.queues.values():
+        line.settings = line.settings.model_copy(update={"max_queue_length": 0 if is_on else 1000})
     (world.shut if is_on else world.open)()
 
 
@@ -102,7 +102,7 @@ async def play(seed: int) -> None:
         told = kinds(bytes(world.sink.written))
         if not world.sink.is_closing():
             assert told.count("Z") == asked, (seed, happened, told)
-            assert world.lane.admission.gate.inside == 0, (seed, happened)
+            assert world.lane.admission.limiter.in_flight == 0, (seed, happened)
     finally:
         world.close()
 
@@ -140,7 +140,7 @@ async def test_a_read_that_was_refused_is_not_asked_when_a_later_transaction_is_
     assert not answered(world)
     world.send(m.query("insert into t values (2)"), 0)
     assert b"C57P01" in bytes(world.sink.written)
-    assert world.lane.counters.asked_again == 0
+    assert world.lane.counters.reads_retried == 0
 
 
 async def test_a_refused_repetition_may_have_been_executed(world: World) -> None:
@@ -163,7 +163,7 @@ async def test_a_refusal_to_write_after_the_first_row_is_a_doubt(world: World) -
     world.lose()
     world.attach()
     world.heard()
-    backend = next(b for b in world.backends if b.connection is world.relay.current)
+    backend = next(b for b in world.backends if b.connection is world.relay.server)
     answer = bytes(backend.pending)
     backend.pending[:] = answer[: answer.index(b"D\0\0\0")] + m.message(m.DATA_ROW, b"\0\1\0\0\0\1x")
     backend.pending += m.error("25006", "cannot execute UPDATE in a read-only transaction").encode()
@@ -177,8 +177,8 @@ async def test_a_place_is_given_back_by_who_is_refused_as_a_suspect(world: World
     world.shut()
     world.send(READ, 0)
     world.heard()
-    world.suspect(b"select 1", Standing.REFUSED)
+    world.suspect(b"select 1", QuarantineState.REFUSED)
     world.open()
     world.heard()
     assert b"C53400" in bytes(world.sink.written)
-    assert world.lane.admission.gate.inside == 0
+    assert world.lane.admission.limiter.in_flight == 0

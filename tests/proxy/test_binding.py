@@ -11,8 +11,8 @@ import pytest
 import trustme
 
 from holdfast.wire import messages as m
-from holdfast.wire.certificates import end_point_of
-from holdfast.wire.scram import BOUND_MECHANISM, ScramClient, derive_keys
+from holdfast.wire.certificates import compute_end_point_hash
+from holdfast.wire.scram import PLUS_MECHANISM, ScramClient, derive_keys
 from holdfast.wire.startup import TLS_REQUEST
 from tests.proxy.between import HOST, Between
 from tests.proxy.cluster import Cluster, fetch
@@ -80,16 +80,16 @@ async def test_what_counts_is_the_certificate_that_this_client_was_shown(
     write_certificate(trustme.CA(), tmp_path, "proxy")
     proxy.configure(cluster.settings(**shown))
 
-    scram = ScramClient("nonce", end_point_of(seen))
+    scram = ScramClient("nonce", compute_end_point_hash(seen))
     client.writer.write(m.startup_message({"user": USER, "database": "app"}))
     _, offer = await client.message()
-    assert scram.choose(offer[4:].decode().split("\0")) == BOUND_MECHANISM
-    client.writer.write(m.sasl_initial_response(BOUND_MECHANISM, scram.first()))
+    assert scram.choose_mechanism(offer[4:].decode().split("\0")) == PLUS_MECHANISM
+    client.writer.write(m.sasl_initial_response(PLUS_MECHANISM, scram.build_client_first()))
     _, challenge = await client.message()
-    proof = scram.prove(derive_keys(PASSWORD, *scram.challenge(challenge[4:])))
+    proof = scram.build_client_final(derive_keys(PASSWORD, *scram.handle_server_first(challenge[4:])))
     client.writer.write(m.message(m.PASSWORD, proof))
     _, final = await client.message()
-    scram.verify(final[4:])
+    scram.verify_server_final(final[4:])
     await client.until_ready()
     await client.close()
     async with await cluster.connect(**BOUND) as newer:

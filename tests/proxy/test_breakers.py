@@ -14,36 +14,36 @@ import pytest
 
 from holdfast.core.admission.breaker import BreakerState
 from holdfast.model.policy import DEFAULT_POLICY
-from holdfast.proxy.breakers import Breakers
-from holdfast.proxy.lane import Purpose
-from holdfast.proxy.routing import Target
+from holdfast.proxy.breakers import CircuitBreakers
+from holdfast.proxy.lane import EndpointKind
+from holdfast.proxy.routing import ServerTarget
 from holdfast.proxy.run import Proxy
-from holdfast.proxy.server import ServerNotReady, ServerUnavailable
+from holdfast.proxy.server import ServerNotReadyError, ServerUnavailableError
 from tests.proxy.cluster import KEYS, Cluster, Pair, fetch, until
 from tests.proxy.conftest import ServerMaker
 from tests.proxy.servers import PASSWORD, USER, Server
 
 pytestmark = pytest.mark.live
 
-TARGET = Target("n1", "127.0.0.1", 1, 1, is_primary=True)
+TARGET = ServerTarget("n1", "127.0.0.1", 1, 1, is_primary=True)
 
 
-async def fail(breakers: Breakers, times: int) -> None:
+async def fail(breakers: CircuitBreakers, times: int) -> None:
     for _ in range(times):
-        with contextlib.suppress(ServerUnavailable), breakers.trying(TARGET) as may_try:
+        with contextlib.suppress(ServerUnavailableError), breakers.attempt(TARGET) as may_try:
             assert may_try
-            raise ServerUnavailable("no answer")
+            raise ServerUnavailableError("no answer")
 
 
 async def test_of_a_thousand_sessions_at_once_one_probes() -> None:
     told: list[str] = []
-    breakers = Breakers(1000, lambda kind, epoch, detail: told.append(kind))
-    await fail(breakers, DEFAULT_POLICY.breaker_failures)
-    await until(lambda: breakers.admits(TARGET))
+    breakers = CircuitBreakers(1000, lambda kind, epoch, detail: told.append(kind))
+    await fail(breakers, DEFAULT_POLICY.breaker_failure_threshold)
+    await until(lambda: breakers.allows_attempt(TARGET))
     answer, may = asyncio.Event(), []
 
     async def ask() -> None:
-        with breakers.trying(TARGET) as may_try:
+        with breakers.attempt(TARGET) as may_try:
             may.append(may_try)
             if may_try:
                 await answer.wait()
@@ -58,27 +58,27 @@ async def test_of_a_thousand_sessions_at_once_one_probes() -> None:
 
 
 async def test_a_probe_that_is_cancelled_leaves_its_place_to_the_next() -> None:
-    breakers = Breakers(60_000)
-    await fail(breakers, DEFAULT_POLICY.breaker_failures)
-    await until(lambda: breakers.admits(TARGET))
+    breakers = CircuitBreakers(60_000)
+    await fail(breakers, DEFAULT_POLICY.breaker_failure_threshold)
+    await until(lambda: breakers.allows_attempt(TARGET))
 
     async def hang() -> None:
-        with breakers.trying(TARGET):
+        with breakers.attempt(TARGET):
             await asyncio.Event().wait()
 
     hanging = asyncio.create_task(hang())
-    await until(lambda: not breakers.admits(TARGET))
+    await until(lambda: not breakers.allows_attempt(TARGET))
     hanging.cancel()
     await asyncio.gather(hanging, return_exceptions=True)
-    assert breakers.admits(TARGET)
+    assert breakers.allows_attempt(TARGET)
 
 
 async def test_a_server_that_answers_no_is_alive() -> None:
-    breakers = Breakers(1000)
+    breakers = CircuitBreakers(1000)
     for _ in range(100):
-        with contextlib.suppress(ServerNotReady), breakers.trying(TARGET) as may_try:
+        with contextlib.suppress(ServerNotReadyError), breakers.attempt(TARGET) as may_try:
             assert may_try
-            raise ServerNotReady("the database system is starting up")
+            raise ServerNotReadyError("the database system is starting up")
     assert breakers.is_closed(TARGET)
 
 
@@ -117,16 +117,16 @@ async def test_clients_of_a_deaf_primary_are_held_and_it_meets_one_probe_at_a_ti
     deaf = Deaf("n1", unused_port)
     async with deaf.listening():
         await cluster.serve(deaf, 1)
-        proxy = await cluster.start(server_connect_ms=300)
+        proxy = await cluster.start(server_connect_timeout_ms=300)
         clients = [asyncio.create_task(cluster.connect()) for _ in range(60)]
         try:
-            await until(lambda: proxy.breakers.opened == 1 and deaf.open == 0)
+            await until(lambda: proxy.breakers.opened_count == 1 and deaf.open == 0)
             before, most = deaf.taken, 0
             while deaf.taken < before + 3:
                 most = max(most, deaf.open)
                 await asyncio.sleep(0.01)
             assert most == 1
-            assert proxy.lanes[Purpose.WRITE].held > 0
+            assert proxy.endpoints[EndpointKind.WRITE].held_count > 0
             assert not any(client.done() for client in clients)
         finally:
             for client in clients:
@@ -139,7 +139,7 @@ async def test_a_primary_that_wakes_up_is_used_again_by_all_who_were_held(
 ) -> None:
     n1 = await asyncio.to_thread(make_server, "n1")
     await cluster.serve(n1, 1)
-    proxy, postmaster = await cluster.start(server_connect_ms=300), n1.process
+    proxy, postmaster = await cluster.start(server_connect_timeout_ms=300), n1.process
     assert postmaster is not None
     await (await cluster.connect()).close()
     postmaster.send_signal(signal.SIGSTOP)
@@ -159,7 +159,7 @@ async def test_reads_leave_a_dead_standby_alone_and_come_back(pair: Pair) -> Non
     assert await fetch(reader, "select inet_server_port()") == pair.n2.port
     await asyncio.to_thread(pair.n2.kill)
     await until(lambda: not _idle(proxy))
-    for _ in range(DEFAULT_POLICY.breaker_failures + 1):
+    for _ in range(DEFAULT_POLICY.breaker_failure_threshold + 1):
         other = await cluster.connect(read=True)
         assert await fetch(other, "select inet_server_port()") == pair.n1.port
         await other.close()
@@ -177,17 +177,17 @@ async def test_reads_leave_a_dead_standby_alone_and_come_back(pair: Pair) -> Non
 
 def _idle(proxy: Proxy) -> bool:
     """Whether the reader has a server still."""
-    return any(r.current is not None for r in proxy._relays.values())
+    return any(r.server is not None for r in proxy._sessions.values())
 
 
 async def test_errors_of_sql_and_refused_logins_open_nothing(cluster: Cluster, lasting: Server) -> None:
     await cluster.serve(lasting, 1)
     proxy = await cluster.start(users=f'{USER} "{PASSWORD}"\nstranger "unknown there"\n')
-    for _ in range(2 * DEFAULT_POLICY.breaker_failures):
+    for _ in range(2 * DEFAULT_POLICY.breaker_failure_threshold):
         with pytest.raises(psycopg.OperationalError):
             await cluster.connect(user="stranger", password="unknown there")
     connection = await cluster.connect()
-    for _ in range(2 * DEFAULT_POLICY.breaker_failures):
+    for _ in range(2 * DEFAULT_POLICY.breaker_failure_threshold):
         with pytest.raises(psycopg.errors.DivisionByZero):
             await connection.execute("select 1/0")
     assert status(proxy) == {"n1": BreakerState.CLOSED.value}
@@ -197,14 +197,14 @@ async def test_errors_of_sql_and_refused_logins_open_nothing(cluster: Cluster, l
 async def test_the_policy_says_when_and_whether(cluster: Cluster, unused_port: int) -> None:
     deaf = Deaf("n1", unused_port)  # nobody listens: connections are refused
     await cluster.serve(deaf, 1)
-    proxy = await cluster.start(hold_max_ms=1000)
-    await cluster.store.put(KEYS.policy, DEFAULT_POLICY.changed({"breaker_failures": 0}).to_json())
-    await until(lambda: proxy.routing.policy.breaker_failures == 0)
+    proxy = await cluster.start(hold_timeout_ms=1000)
+    await cluster.store.put(KEYS.policy, DEFAULT_POLICY.with_changes({"breaker_failure_threshold": 0}).to_json())
+    await until(lambda: proxy.routing.policy.breaker_failure_threshold == 0)
     with pytest.raises(psycopg.OperationalError):
         await cluster.connect()
     assert status(proxy) == {"n1": "closed"}
-    await cluster.store.put(KEYS.policy, DEFAULT_POLICY.changed({"breaker_failures": 2}).to_json())
-    await until(lambda: proxy.routing.policy.breaker_failures == 2)
+    await cluster.store.put(KEYS.policy, DEFAULT_POLICY.with_changes({"breaker_failure_threshold": 2}).to_json())
+    await until(lambda: proxy.routing.policy.breaker_failure_threshold == 2)
     with pytest.raises(psycopg.OperationalError):
         await cluster.connect()
     assert status(proxy)["n1"] != "closed"

@@ -13,7 +13,7 @@ import psycopg
 import pytest
 
 from holdfast.model.policy import DEFAULT_POLICY
-from holdfast.proxy.lane import Lane, Purpose
+from holdfast.proxy.lane import Endpoint, EndpointKind
 from tests.proxy.cluster import KEYS, Cluster, Pair, fetch, until
 from tests.proxy.conftest import ServerMaker
 from tests.proxy.servers import USER, Server, frozen
@@ -22,17 +22,17 @@ from tests.proxy.test_admission import rule as bound
 
 pytestmark = pytest.mark.live
 
-REPORTS = {"application_names": ["reports"], "wait_max_ms": 1000}
+REPORTS = {"application_names": ["reports"], "queue_timeout_ms": 1000}
 BUSY = "all 1 server connections"
 
 
-def lane(cluster: Cluster) -> Lane:
+def lane(cluster: Cluster) -> Endpoint:
     assert cluster.proxy is not None
-    return cluster.proxy.lanes[Purpose.WRITE]
+    return cluster.proxy.endpoints[EndpointKind.WRITE]
 
 
 async def rule(cluster: Cluster, **classes: Any) -> None:
-    policy = DEFAULT_POLICY.changed({"classes": classes})
+    policy = DEFAULT_POLICY.with_changes({"classes": classes})
     await cluster.store.put(KEYS.policy, policy.to_json())
     await until(lambda: lane(cluster).admission.version > 0 and lane(cluster).routing.policy == policy)
 
@@ -41,7 +41,7 @@ async def rule(cluster: Cluster, **classes: Any) -> None:
 async def narrow(cluster: Cluster, lasting: Server) -> Cluster:
     """A proxy that has one connection for each pool."""
     await cluster.serve(lasting, 1)
-    await cluster.start(pooling="transaction", pool_size=1)
+    await cluster.start(pool_mode="transaction", default_pool_size=1)
     return cluster
 
 
@@ -124,8 +124,8 @@ async def test_who_waits_for_a_connection_waits_as_long_as_his_class_may(narrow:
 
 async def test_nobody_is_refused_for_a_wait_in_which_no_primary_served(pair: Pair) -> None:
     cluster = pair.cluster
-    pair.proxy.configure(cluster.settings(pooling="transaction", pool_size=1))
-    await rule(cluster, background={**REPORTS, "wait_max_ms": 0})
+    pair.proxy.configure(cluster.settings(pool_mode="transaction", default_pool_size=1))
+    await rule(cluster, background={**REPORTS, "queue_timeout_ms": 0})
     async with AsyncExitStack() as opened:
         reports = [await opened.enter_async_context(await cluster.connect(application_name="reports")) for _ in "123"]
         await pair.lose_primary()
@@ -164,8 +164,8 @@ async def test_who_gets_another_class_while_he_is_in_line_leaves_the_pool_of_the
 @pytest.mark.parametrize("is_taken", [False, True], ids=["kept", "taken"])
 async def test_a_slow_login_does_not_get_a_statement_past_the_bound(narrow: Cluster, is_taken: bool) -> None:
     """Its time inside begins with its server; if another has taken its place meanwhile, it waits for the next."""
-    await bound(narrow, statements_max=1, classes={"background": {**REPORTS, "wait_max_ms": 60_000}})
-    gate = lane(narrow).admission.gate
+    await bound(narrow, max_concurrent_statements=1, classes={"background": {**REPORTS, "queue_timeout_ms": 60_000}})
+    gate = lane(narrow).admission.limiter
     async with await narrow.connect() as shop, await narrow.connect(application_name="reports") as report:
         await shop.execute("begin")
         late = asyncio.create_task(report.execute("begin"))
@@ -174,22 +174,22 @@ async def test_a_slow_login_does_not_get_a_statement_past_the_bound(narrow: Clus
         with frozen(psutil.Process(await fetch(shop, "select pg_backend_pid()")).ppid()):
             await shop.execute("commit")
             if is_taken:
-                gate.long_ms = 0
+                gate.long_running_ms = 0
                 await shop.execute("begin")
-                gate.long_ms = math.inf
+                gate.long_running_ms = math.inf
             thawed_ms = time.monotonic() * 1000
         if is_taken:
             await until(lambda: late.done() or gate.waiting == 1)
-            assert gate.inside == 1
+            assert gate.in_flight == 1
             await shop.execute("commit")
         await late
-        assert gate.lines["background"].short.first.since_ms >= thawed_ms
+        assert gate.queues["background"].short_running.first.since_ms >= thawed_ms
 
 
 async def test_no_connections_are_made_for_whom_a_quota_keeps_waiting(narrow: Cluster) -> None:
     assert narrow.proxy is not None
-    narrow.proxy.configure(narrow.settings(pooling="transaction", pool_size=20))
-    await rule(narrow, normal={"statements_max": 1, "wait_max_ms": 60_000})
+    narrow.proxy.configure(narrow.settings(pool_mode="transaction", default_pool_size=20))
+    await rule(narrow, normal={"max_concurrent_statements": 1, "queue_timeout_ms": 60_000})
     async with connections(narrow, 12) as crowd:
         for number, session in enumerate(crowd):  # the connection that is there suits none of them as it is
             await session.execute(f"set work_mem = {100 + number}")
@@ -200,35 +200,35 @@ async def test_no_connections_are_made_for_whom_a_quota_keeps_waiting(narrow: Cl
 @pytest.mark.parametrize("why", ["paused", "full"])
 async def test_who_can_get_no_connection_uses_up_no_quota(cluster: Cluster, lasting: Server, why: str) -> None:
     await cluster.serve(lasting, 1)
-    proxy = await cluster.start(pooling="transaction", hold_max_ms=120_000)
-    await bound(cluster, classes={"normal": {"statements_max": 1}})
+    proxy = await cluster.start(pool_mode="transaction", hold_timeout_ms=120_000)
+    await bound(cluster, classes={"normal": {"max_concurrent_statements": 1}})
     async with await cluster.connect() as stuck, await cluster.connect(dbname="postgres") as other:
         try:
             if why == "paused":
-                await proxy.desk.orders.pause("app")
+                await proxy.admin_console.commands.pause("app")
             else:
                 lasting.query("alter database app connection limit 0")
-                lane(cluster).pools.leave("app")
-            await until(lambda: not any(pool.open for pool in lane(cluster).pools if pool.key.database == "app"))
+                lane(cluster).pools.close_idle_in_database("app")
+            await until(lambda: not any(pool.open_count for pool in lane(cluster).pools if pool.key.database == "app"))
             held = asyncio.create_task(fetch(stuck, "select 2"))
-            await until(lambda: lane(cluster).held == 1)
+            await until(lambda: lane(cluster).held_count == 1)
             assert await fetch(other, "select 1") == 1
         finally:
             lasting.query("alter database app connection limit -1")
             if why == "paused":
-                proxy.desk.orders.resume("app")
+                proxy.admin_console.commands.resume("app")
         assert await held == 2
 
 
 async def test_a_statement_that_was_held_counts_once_towards_a_rate(cluster: Cluster, lasting: Server) -> None:
     await cluster.serve(lasting, 1)
-    proxy = await cluster.start(pooling="transaction", hold_max_ms=120_000)
-    await bound(cluster, classes={"normal": {"statements_per_s": 0.01, "wait_max_ms": 1000}})
+    proxy = await cluster.start(pool_mode="transaction", hold_timeout_ms=120_000)
+    await bound(cluster, classes={"normal": {"max_statements_per_s": 0.01, "queue_timeout_ms": 1000}})
     async with await cluster.connect() as session:
-        await proxy.desk.orders.pause("app")
+        await proxy.admin_console.commands.pause("app")
         held = asyncio.create_task(fetch(session, "select 2"))
-        await until(lambda: lane(cluster).held == 1)
-        proxy.desk.orders.resume("app")
+        await until(lambda: lane(cluster).held_count == 1)
+        proxy.admin_console.commands.resume("app")
         assert await held == 2
         with pytest.raises(psycopg.OperationalError, match=r"0\.01 a second"):
             await session.execute("select 3")
@@ -238,7 +238,7 @@ async def test_a_class_named_at_login_gives_up_what_it_does_not_use(cluster: Clu
     server = make_server("n1")
     server.query(f"alter role {USER} connection limit 1")
     await cluster.serve(server, 1)
-    await cluster.start(pooling="transaction", pool_size=1)
+    await cluster.start(pool_mode="transaction", default_pool_size=1)
     async with await cluster.connect(options="-c holdfast.class=background") as report:
         await report.execute("select 1")
         async with await cluster.connect() as shop:

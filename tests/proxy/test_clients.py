@@ -189,16 +189,16 @@ async def test_slow_reader_is_not_buffered(served: Cluster, monkeypatch: pytest.
         connection.pgconn.send_query(b"select repeat('x', 1000000) from generate_series(1, 400)")
         connection.pgconn.flush()
         assert served.proxy is not None
-        relay = next(iter(served.proxy._relays.values()))
+        relay = next(iter(served.proxy._sessions.values()))
         paused = asyncio.Event()
-        original = Relay.client_busy
+        original = Relay.on_client_backpressure
 
         def watched(relay: Relay, busy: bool) -> None:
             original(relay, busy)
             if busy:
                 paused.set()
 
-        monkeypatch.setattr(Relay, "client_busy", watched)
+        monkeypatch.setattr(Relay, "on_client_backpressure", watched)
         await asyncio.wait_for(paused.wait(), 120)
         assert relay._client._transport is not None
         assert relay._client._transport.get_write_buffer_size() < 4 * 1024 * 1024

@@ -13,13 +13,13 @@ from pathlib import Path
 import pytest
 
 from tools.compile import (
-    COUNTING,
+    COVERAGE_FLAGS,
     MODULES,
-    CannotCompile,
+    CompileError,
     compile_modules,
     compiled_name,
-    compiler,
-    counted_modules,
+    compiler_command,
+    list_instrumented_modules,
 )
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -31,7 +31,7 @@ TESTS = (
 
 needs_compiler = pytest.mark.skipif(
     importlib.util.find_spec("Cython") is None
-    or shutil.which(compiler()[0]) is None
+    or shutil.which(compiler_command()[0]) is None
     or not Path(sysconfig.get_path("include"), "Python.h").exists(),
     reason="no Cython, no C compiler or no Python.h here",
 )
@@ -64,8 +64,8 @@ def test_a_module_that_counts_its_branches_works_without_anybody_who_looks(tmp_p
     sources = tmp_path / "src"
     shutil.copytree(ROOT / "src", sources, ignore=shutil.ignore_patterns("*.so", "__pycache__"))
     try:
-        compile_modules(sources, ["holdfast/wire/frames"], COUNTING)
-    except CannotCompile as reason:
+        compile_modules(sources, ["holdfast/wire/frames"], COVERAGE_FLAGS)
+    except CompileError as reason:
         if "needs GCC 12" in str(reason):
             pytest.skip("no GCC 12 here")
         raise
@@ -75,13 +75,13 @@ def test_a_module_that_counts_its_branches_works_without_anybody_who_looks(tmp_p
 
 def test_what_is_missing_is_named(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(sys, "executable", str(tmp_path / "python"))
-    with pytest.raises(CannotCompile, match="Cython needed"):
+    with pytest.raises(CompileError, match="Cython needed"):
         compile_modules(tmp_path)
 
 
 def test_modules_that_were_compiled_here_are_not_older_than_their_sources() -> None:
     old = []
-    for module in counted_modules(ROOT / "src"):
+    for module in list_instrumented_modules(ROOT / "src"):
         made = ROOT / "src" / compiled_name(module)
         sources = [ROOT / "src" / f"{module}.py", ROOT / "src" / f"{module}.pxd"]
         if made.exists() and any(s.exists() and s.stat().st_mtime > made.stat().st_mtime for s in sources):

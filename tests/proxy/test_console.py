@@ -11,10 +11,10 @@ import asyncpg
 import psycopg
 import pytest
 
-from holdfast.proxy.console.shows import SPOKEN
+from holdfast.proxy.console.shows import PGBOUNCER_VERSION
 from holdfast.proxy.console.tables import TABLES
 from holdfast.proxy.run import Proxy
-from holdfast.proxy.users import Users
+from holdfast.proxy.users import UserRegistry
 from tests.proxy.cluster import Cluster, fetch
 from tests.proxy.pgbouncer import PGBOUNCER, answer, pgbouncer
 from tests.proxy.servers import PASSWORD, USER, Server
@@ -44,7 +44,7 @@ async def test_tables_and_commands_are_those_of_pgbouncer(console: Cluster) -> N
         dsn = f"host=127.0.0.1 port={port} user=admin dbname=pgbouncer"
         ours = await console.connect(dbname="pgbouncer")
         theirs = await psycopg.AsyncConnection.connect(dsn, autocommit=True)
-        is_spoken = SPOKEN in await fetch(theirs, "show version")
+        is_spoken = PGBOUNCER_VERSION in await fetch(theirs, "show version")
         for table in TABLES:
             own, real = await answer(ours, f"show {table}"), await answer(theirs, f"show {table}")
             assert own.columns, table
@@ -121,7 +121,7 @@ async def test_who_may_do_what(console: Cluster) -> None:
 
 async def test_statistics_are_true(cluster: Cluster, lasting: Server) -> None:
     await cluster.serve(lasting, 1)
-    await cluster.start(admin_users=(USER,), pooling="transaction", pool_size=1)
+    await cluster.start(admin_users=(USER,), pool_mode="transaction", default_pool_size=1)
     console = await cluster.connect(dbname="pgbouncer")
     first, second = await cluster.connect(), await cluster.connect()
     await first.execute("begin")
@@ -147,7 +147,7 @@ async def test_statistics_are_true(cluster: Cluster, lasting: Server) -> None:
 
 async def test_settings_of_a_running_proxy(cluster: Cluster, lasting: Server) -> None:
     await cluster.serve(lasting, 1)
-    proxy = await cluster.start(admin_users=(USER,), pooling="transaction", pool_size=1)
+    proxy = await cluster.start(admin_users=(USER,), pool_mode="transaction", default_pool_size=1)
     console = await cluster.connect(dbname="pgbouncer")
     first, second = await cluster.connect(), await cluster.connect()
     await first.execute("begin")
@@ -156,13 +156,13 @@ async def test_settings_of_a_running_proxy(cluster: Cluster, lasting: Server) ->
     await console.execute("set default_pool_size = 2")
     assert await waiting == 7
     await console.execute("set query_wait_timeout = 1.5")
-    assert proxy.settings.timeouts.hold_max_ms == 1500
+    assert proxy.settings.timeouts.hold_timeout_ms == 1500
     with pytest.raises(psycopg.Error, match="SET failed") as refused:
         await console.execute("set default_pool_size = 0")
-    assert "proxy.pool_size: Input should be greater than or equal to 1" in str(refused.value)
+    assert "proxy.default_pool_size: Input should be greater than or equal to 1" in str(refused.value)
     with pytest.raises(psycopg.Error, match=r"proxy\.write_port in the configuration file"):
         await console.execute("set listen_port = 1")
-    assert proxy.settings.proxy.pool_size == 2
+    assert proxy.settings.proxy.default_pool_size == 2
     await asyncio.gather(first.close(), second.close(), console.close())
 
 
@@ -170,17 +170,19 @@ async def test_reload_reads_the_files_again(cluster: Cluster, lasting: Server) -
     await cluster.serve(lasting, 1)
     settings = cluster.settings(admin_users=(USER,))
     wanted = [settings]
-    proxy = cluster.proxy = Proxy(settings, cluster.store, Users.load(settings.proxy.users_file), lambda: wanted[-1])
+    proxy = cluster.proxy = Proxy(
+        settings, cluster.store, UserRegistry.load(settings.proxy.users_file), lambda: wanted[-1]
+    )
     await proxy.start()
     console = await cluster.connect(dbname="pgbouncer")
     notices: list[str | None] = []
     console.add_notice_handler(lambda diagnostic: notices.append(diagnostic.message_primary))
     users = settings.proxy.users_file
     users.write_text(users.read_text() + 'other "other password"\n')
-    wanted.append(cluster.settings(admin_users=(USER,), max_clients=77, api_port=1))
+    wanted.append(cluster.settings(admin_users=(USER,), max_client_conn=77, api_port=1))
     await console.execute("reload")
     assert notices == ["not before the proxy is started again: proxy.api_port"]
-    assert proxy.settings.proxy.max_clients == 77
+    assert proxy.settings.proxy.max_client_conn == 77
     other = await cluster.connect(user="other", password="other password", dbname="postgres")
     assert await fetch(other, "select current_user") == "other"
     users.write_text("nonsense\n")

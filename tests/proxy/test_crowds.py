@@ -9,10 +9,10 @@ from dataclasses import replace
 
 import psycopg
 import pytest
-from throng import Throng
+from throng import ClientSwarm
 
 from holdfast.model.policy import DEFAULT_POLICY
-from holdfast.proxy.lane import Purpose
+from holdfast.proxy.lane import EndpointKind
 from tests.proxy.cluster import KEYS, Cluster, fetch, until
 from tests.proxy.servers import PASSWORD, USER, Server
 
@@ -24,15 +24,15 @@ IDLE_BYTES_MAX = 5000
 
 async def test_an_idle_client_takes_little_room(cluster: Cluster, lasting: Server) -> None:
     await cluster.serve(lasting, 1)
-    await cluster.start(pooling="transaction")
-    throng = Throng("127.0.0.1", cluster.write_port, USER, PASSWORD, "app")
+    await cluster.start(pool_mode="transaction")
+    throng = ClientSwarm("127.0.0.1", cluster.write_port, USER, PASSWORD, "app")
     ours = [tracemalloc.Filter(True, f"*/{part}/*") for part in ("holdfast/proxy", "holdfast/wire", "asyncio")]
     try:
-        await asyncio.to_thread(throng.grow, 30)
-        await asyncio.to_thread(throng.ask, "select {}".format, 30)
+        await asyncio.to_thread(throng.add_clients, 30)
+        await asyncio.to_thread(throng.query_all, "select {}".format, 30)
         tracemalloc.start()
-        await asyncio.to_thread(throng.grow, 200)
-        answers = await asyncio.to_thread(throng.ask, "select {}".format, 30)
+        await asyncio.to_thread(throng.add_clients, 200)
+        answers = await asyncio.to_thread(throng.query_all, "select {}".format, 30)
         taken = sum(found.size for found in tracemalloc.take_snapshot().filter_traces(ours).statistics("filename"))
     finally:
         tracemalloc.stop()
@@ -43,23 +43,23 @@ async def test_an_idle_client_takes_little_room(cluster: Cluster, lasting: Serve
 
 async def test_who_is_held_behind_shared_connections_takes_no_task(cluster: Cluster, lasting: Server) -> None:
     await cluster.serve(lasting, 1)
-    proxy = await cluster.start(pooling="transaction", pool_size=2)
+    proxy = await cluster.start(pool_mode="transaction", default_pool_size=2)
     clients = [await cluster.connect() for _ in range(40)]
-    lane, serving = proxy.lanes[Purpose.WRITE], cluster.register
+    lane, serving = proxy.endpoints[EndpointKind.WRITE], cluster.register
     assert serving is not None
-    await cluster.write(replace(serving, handover="n2"))
-    await until(proxy.routing.is_handing_over)
+    await cluster.write(replace(serving, switchover_target="n2"))
+    await until(proxy.routing.is_switchover_pending)
     before = len(asyncio.all_tasks())
     running = [asyncio.create_task(fetch(client, f"select {n}")) for n, client in enumerate(clients)]
-    await until(lambda: lane.held == 40)
+    await until(lambda: lane.held_count == 40)
     assert len(asyncio.all_tasks()) < before + 40 + 10  # a few for the two who try to get a connection
     await clients[39].cancel_safe()
     with pytest.raises(psycopg.errors.QueryCanceled):
         await running.pop()
-    await until(lambda: lane.held == 39)
+    await until(lambda: lane.held_count == 39)
     await cluster.write(serving)
     assert await asyncio.gather(*running) == list(range(39))
-    assert lane.held == 0
+    assert lane.held_count == 0
     assert lane.counters.statements_held == 40
     for client in clients:
         await client.close()
@@ -68,13 +68,13 @@ async def test_who_is_held_behind_shared_connections_takes_no_task(cluster: Clus
 async def test_who_waits_to_be_let_in_takes_no_task(cluster: Cluster, lasting: Server) -> None:
     """More have a connection than may be in the database, and most have neither."""
     await cluster.serve(lasting, 1)
-    proxy = await cluster.start(pooling="transaction", pool_size=4)
-    policy = DEFAULT_POLICY.changed({"statements_max": 2})
+    proxy = await cluster.start(pool_mode="transaction", default_pool_size=4)
+    policy = DEFAULT_POLICY.with_changes({"max_concurrent_statements": 2})
     await cluster.store.put(KEYS.policy, policy.to_json())
     await until(lambda: proxy.routing.policy == policy)
     clients = [await cluster.connect() for _ in range(60)]
-    gate = proxy.lanes[Purpose.WRITE].admission.gate
-    gate.long_ms = math.inf
+    gate = proxy.endpoints[EndpointKind.WRITE].admission.limiter
+    gate.long_running_ms = math.inf
     first, second = clients[:2]
     await first.execute("begin")
     await second.execute("begin")
@@ -92,7 +92,7 @@ async def test_who_waits_to_be_let_in_takes_no_task(cluster: Cluster, lasting: S
     await first.execute("commit")
     assert await asyncio.gather(*running) == list(range(56))
     await second.execute("commit")
-    (pool,) = proxy.lanes[Purpose.WRITE].pools
-    assert (gate.inside, gate.waiting, pool.waiting, len(pool.idle)) == (0, 0, 0, pool.open)
+    (pool,) = proxy.endpoints[EndpointKind.WRITE].pools
+    assert (gate.in_flight, gate.waiting, pool.waiting_count, len(pool.idle)) == (0, 0, 0, pool.open_count)
     for client in clients:
         await client.close()

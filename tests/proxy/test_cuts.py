@@ -74,7 +74,7 @@ async def test_a_session_that_is_cut_after_any_byte_is_the_same(
     before, behind = (Scissors(Upstream("n1", "127.0.0.1", port)) for port in (cluster.write_port, lasting.port))
     async with before.running(), behind.running():
         await cluster.serve(Address(behind.upstream), 1)
-        await cluster.start(pooling=pooling)
+        await cluster.start(pool_mode=pooling)
         way = cluster.dsn(port=str(before.upstream.port), sslmode="disable")
         async with await psycopg.AsyncConnection.connect(way, autocommit=True) as connection:
             expected = await converse(connection)

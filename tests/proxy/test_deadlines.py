@@ -8,10 +8,10 @@ from typing import Any
 import psycopg
 import pytest
 
-from holdfast.core.admission.deadlines import Wait, overdue
+from holdfast.core.admission.deadlines import SessionWait, check_deadline
 from holdfast.model.timeouts import Timeouts
 from holdfast.model.traffic import TrafficClass
-from holdfast.proxy.lane import Purpose
+from holdfast.proxy.lane import EndpointKind
 from tests.proxy.cluster import Pair, fetch, until
 from tests.proxy.reading import AUTO, POOLINGS, settled
 from tests.proxy.reading import pair as pair
@@ -20,7 +20,7 @@ from tests.proxy.test_admission import inside, rule
 
 pytestmark = pytest.mark.live
 
-QUICK = {"limits_interval_ms": 100, "cancel_grace_ms": 100}
+QUICK = {"limit_check_interval_ms": 100, "cancel_grace_ms": 100}
 WAITS_FOR_STANDBYS = "select exists (select from pg_stat_activity where lower(wait_event) = 'syncrep')"
 
 
@@ -32,11 +32,11 @@ async def limit(pair: Pair, **limits: Any) -> None:
 
 
 def test_the_agent_has_its_time_first_and_each_statement_of_a_batch_its_own() -> None:
-    limits, times = TrafficClass(statement_max_ms=1000), Timeouts()
-    assert overdue(Wait("", 1), 6000, limits, times) is None
-    assert overdue(Wait("", 1), 6001, limits, times) is not None
-    assert overdue(Wait("", 3), 8000, limits, times) is None
-    assert overdue(Wait("", 0), 1e9, limits, times) is None
+    limits, times = TrafficClass(statement_timeout_ms=1000), Timeouts()
+    assert check_deadline(SessionWait("", 1), 6000, limits, times) is None
+    assert check_deadline(SessionWait("", 1), 6001, limits, times) is not None
+    assert check_deadline(SessionWait("", 3), 8000, limits, times) is None
+    assert check_deadline(SessionWait("", 0), 1e9, limits, times) is None
 
 
 @POOLINGS
@@ -45,14 +45,14 @@ async def test_a_process_that_stands_still_keeps_its_place_and_not_its_client(pa
     async with await cluster.connect(application_name="reports") as session:
         await session.execute("begin")
         with frozen(await fetch(session, "select pg_backend_pid()")):
-            await limit(pair, statement_max_ms=100)
-            with pytest.raises(psycopg.errors.QueryCanceled, match=r"classes\.background\.statement_max_ms is 100"):
+            await limit(pair, statement_timeout_ms=100)
+            with pytest.raises(psycopg.errors.QueryCanceled, match=r"classes\.background\.statement_timeout_ms is 100"):
                 await session.execute("update ledger set balance = 4711")
-            assert inside(cluster) == len(pair.proxy.lanes[Purpose.WRITE].orphans) == 1
+            assert inside(cluster) == len(pair.proxy.endpoints[EndpointKind.WRITE].orphans) == 1
     await until(lambda: inside(cluster) == 0)
     assert pair.n1.query("select balance from ledger for update", "app") == [(0,)]
-    (told,) = await cluster.told("session.given-up")
-    assert (told.rule, told.detail["statement"]) == ("limit.unanswered", "update ledger set balance = ?")
+    (told,) = await cluster.told("session.timed-out")
+    assert (told.rule, told.detail["statement"]) == ("limit.no-response", "update ledger set balance = ?")
 
 
 @POOLINGS
@@ -64,7 +64,7 @@ async def test_what_waits_for_standbys_is_neither_acknowledged_nor_shown(pair: P
         await asyncio.to_thread(pair.n1.set_standby_names, "nobody")
         commit = asyncio.create_task(one.execute("commit"))
         await asyncio.to_thread(pair.n1.wait_for, WAITS_FOR_STANDBYS)
-        await limit(pair, statement_max_ms=100)
+        await limit(pair, statement_timeout_ms=100)
         for session in (other, await connect(application_name="reports")):
             with pytest.raises(psycopg.errors.TransactionResolutionUnknown):
                 await session.execute("insert into ledger values (3, 3)")
@@ -78,12 +78,12 @@ async def test_what_waits_for_standbys_is_neither_acknowledged_nor_shown(pair: P
 @POOLINGS
 async def test_a_forgotten_transaction_is_ended_and_one_of_another_class_is_not(pair: Pair, pooling: str) -> None:
     cluster = pair.cluster
-    await limit(pair, idle_in_transaction_max_ms=100)
+    await limit(pair, idle_in_transaction_timeout_ms=100)
     async with await cluster.connect() as other, await cluster.connect(application_name="reports") as forgetful:
         await other.execute("begin")
         await forgetful.execute("select pg_sleep(1)")
         await forgetful.execute("begin; update ledger set balance = 1")
-        (told,) = await cluster.told("session.given-up")
+        (told,) = await cluster.told("session.timed-out")
         assert (told.rule, told.detail["application"]) == ("limit.idle", "reports")
         assert await fetch(other, "select balance from ledger for update") == 0
         with pytest.raises(psycopg.errors.IdleInTransactionSessionTimeout):
@@ -91,7 +91,7 @@ async def test_a_forgotten_transaction_is_ended_and_one_of_another_class_is_not(
 
 
 async def test_many_short_statements_are_no_long_one(pair: Pair) -> None:
-    await limit(pair, statement_max_ms=2000, idle_in_transaction_max_ms=2000)
+    await limit(pair, statement_timeout_ms=2000, idle_in_transaction_timeout_ms=2000)
 
     async def work(first: str, *, in_one_batch: bool = False) -> None:
         async with await pair.cluster.connect(application_name="reports") as session:
@@ -105,7 +105,7 @@ async def test_many_short_statements_are_no_long_one(pair: Pair) -> None:
 
 
 async def test_who_takes_another_name_is_not_held_to_the_limit_of_the_former(pair: Pair) -> None:
-    await limit(pair, statement_max_ms=100)
+    await limit(pair, statement_timeout_ms=100)
     async with await pair.cluster.connect(application_name="reports") as session:
         await session.execute("SET APPLICATION_NAME = etl; SELECT pg_sleep(1.5)")
     async with await pair.cluster.connect(application_name="reports") as session:
@@ -115,7 +115,7 @@ async def test_who_takes_another_name_is_not_held_to_the_limit_of_the_former(pai
 async def test_a_read_that_was_sent_to_a_standby_has_its_limit_too(pair: Pair) -> None:
     async with await pair.cluster.connect(application_name="reports", options=AUTO) as session:
         await settled(pair, session)
-        await limit(pair, statement_max_ms=2000)
+        await limit(pair, statement_timeout_ms=2000)
         readers = "select pid from pg_stat_activity where application_name = 'reports'"
 
         async def read_for_ever() -> None:

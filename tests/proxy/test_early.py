@@ -15,7 +15,7 @@ SESSIONS = "select pid, query from pg_stat_activity where usename = 'app' and ba
 
 async def choose(pair: Pair, name: str) -> None:
     assert pair.cluster.register is not None
-    await pair.cluster.write(pair.cluster.register.chosen(member(name)))
+    await pair.cluster.write(pair.cluster.register.with_candidate(member(name)))
 
 
 async def sessions(pair: Pair, count: int) -> list[tuple[int, str]]:
@@ -82,7 +82,7 @@ async def test_a_candidate_that_lets_nobody_in_costs_nothing(pair: Pair) -> None
         running = asyncio.create_task(fetch(connection, "select 7"))
         await pair.wait_until_held(1)
         await choose(pair, "n2")
-        await until(lambda: pair.proxy.routing.candidate() is not None)
+        await until(lambda: pair.proxy.routing.get_candidate() is not None)
         await asyncio.to_thread(pair.n2.start)
         await pair.promote()
         assert await running == 7
@@ -93,6 +93,6 @@ async def test_who_does_not_wait_is_not_logged_in(pair: Pair) -> None:
         await fetch(connection, "select 1")
         await pair.lose_primary()
         await choose(pair, "n2")
-        await until(lambda: pair.proxy.routing.candidate() is not None)
+        await until(lambda: pair.proxy.routing.get_candidate() is not None)
         await pair.promote()
         assert pair.n2.query(SESSIONS) == []

@@ -12,11 +12,11 @@ import psycopg
 import pytest
 import trustme
 
-from holdfast.local.machine import server_user
+from holdfast.local.machine import find_server_user
 from holdfast.model.errors import ConfigurationError
 from holdfast.proxy.run import Proxy
-from holdfast.proxy.succession import LOOK_S
-from holdfast.proxy.users import Users
+from holdfast.proxy.succession import POLL_INTERVAL_S
+from holdfast.proxy.users import UserRegistry
 from tests.proxy.cluster import Cluster, fetch, until
 from tests.proxy.servers import Server
 from tests.proxy.test_succession import predecessor_of
@@ -54,7 +54,7 @@ def shown(authority: trustme.CA, tmp_path: Path) -> dict[str, Any]:
 def encrypting(lasting: Server, authority: trustme.CA) -> Iterator[Server]:
     """The lasting primary, with a certificate."""
     certificate, key = write_certificate(authority, lasting.home, "server")
-    if (user := server_user()) is not None:
+    if (user := find_server_user()) is not None:
         shutil.chown(key, user)
     lasting.query(f"alter system set ssl_cert_file = '{certificate}'")
     lasting.query(f"alter system set ssl_key_file = '{key}'")
@@ -93,7 +93,7 @@ async def test_a_server_of_another_authority_is_not_talked_to(
 ) -> None:
     trustme.CA().cert_pem.write_to_path(tmp_path / "other.pem")
     await cluster.serve(encrypting, 1)
-    await cluster.start(server_tls_mode="verify-ca", server_tls_ca_file=tmp_path / "other.pem", hold_max_ms=300)
+    await cluster.start(server_tls_mode="verify-ca", server_tls_ca_file=tmp_path / "other.pem", hold_timeout_ms=300)
     with pytest.raises(psycopg.OperationalError, match="no primary could be reached"):
         await cluster.connect()
     assert "certificate verify failed" in capsys.readouterr().out
@@ -104,10 +104,10 @@ async def test_a_server_that_does_not_encrypt_is_used_unless_it_must(
     cluster: Cluster, lasting: Server, capsys: pytest.CaptureFixture[str]
 ) -> None:
     await cluster.serve(lasting, 1)
-    proxy = await cluster.start(server_tls_mode="prefer", hold_max_ms=300)
+    proxy = await cluster.start(server_tls_mode="prefer", hold_timeout_ms=300)
     async with await cluster.connect() as client:
         assert not await fetch(client, IS_ENCRYPTED)
-    proxy.configure(cluster.settings(server_tls_mode="require", hold_max_ms=300))
+    proxy.configure(cluster.settings(server_tls_mode="require", hold_timeout_ms=300))
     async with await cluster.connect() as client:
         with pytest.raises(psycopg.OperationalError, match="no primary could be reached"):
             await fetch(client, "select 1")
@@ -119,10 +119,10 @@ async def test_connections_from_before_are_not_used_once_servers_must_encrypt(
     cluster: Cluster, encrypting: Server
 ) -> None:
     await cluster.serve(encrypting, 1)
-    proxy = await cluster.start(pooling="transaction")
+    proxy = await cluster.start(pool_mode="transaction")
     async with await cluster.connect() as client:
         assert not await fetch(client, IS_ENCRYPTED)
-        proxy.configure(cluster.settings(pooling="transaction", server_tls_mode="require"))
+        proxy.configure(cluster.settings(pool_mode="transaction", server_tls_mode="require"))
         assert await fetch(client, IS_ENCRYPTED)
 
 
@@ -180,7 +180,7 @@ async def test_each_name_has_a_certificate(
         by_name[host] = {"cert_file": certificate, "key_file": key}
     await cluster.serve(lasting, 1)
     ours = tmp_path / "authority.pem"
-    settings: dict[str, Any] = {**shown, "tls_by_name": by_name, "tls_mode": "verify-ca", "tls_ca_file": ours}
+    settings: dict[str, Any] = {**shown, "tls_sni_certificates": by_name, "tls_mode": "verify-ca", "tls_ca_file": ours}
     proxy = await cluster.start(**settings)
     certificate, key = write_certificate(authority, tmp_path, "client")
     seen: dict[str, Any] = {"sslmode": "verify-full", "sslrootcert": str(ours), "channel_binding": "require"}
@@ -194,14 +194,14 @@ async def test_each_name_has_a_certificate(
     with pytest.raises(psycopg.OperationalError):
         await cluster.connect(host="db.example", **{**seen, "sslcert": "", "sslkey": ""})
     by_name["db.example"]["key_file"].unlink()
-    with pytest.raises(ConfigurationError, match=r"proxy\.tls_by_name\.db\.example: .*No such file"):
+    with pytest.raises(ConfigurationError, match=r"proxy\.tls_sni_certificates\.db\.example: .*No such file"):
         proxy.configure(cluster.settings(**settings))
 
 
 @pytest.mark.parametrize(
     ("settings", "named"),
     [
-        ({"tls_by_name": {"db.example": {"cert_file": "a", "key_file": "b"}}}, "tls_cert_file"),
+        ({"tls_sni_certificates": {"db.example": {"cert_file": "a", "key_file": "b"}}}, "tls_cert_file"),
         ({"tls_mode": "require"}, "tls_cert_file"),
         ({"server_tls_mode": "verify-full"}, "server_tls_ca_file"),
         ({"server_tls_mode": "verify-ca", "server_tls_ca_file": "/nowhere"}, "/nowhere"),
@@ -209,7 +209,7 @@ async def test_each_name_has_a_certificate(
 )
 async def test_what_is_missing_is_named(cluster: Cluster, settings: dict[str, Any], named: str) -> None:
     with pytest.raises(ConfigurationError, match=named):
-        Proxy(cluster.settings(**settings), cluster.store, Users.parse(""))
+        Proxy(cluster.settings(**settings), cluster.store, UserRegistry.parse(""))
 
 
 @pytest.mark.live
@@ -218,18 +218,18 @@ async def test_who_encrypts_stays_with_a_proxy_that_is_replaced(
 ) -> None:
     """And keeps the server connections that are there: for each statement a new one would be needed."""
     await cluster.serve(lasting, 1)
-    old = await cluster.start(pooling="transaction", **shown)
+    old = await cluster.start(pool_mode="transaction", **shown)
     connection = await cluster.connect(sslmode="require")
     pid = await fetch(connection, "select pg_backend_pid()")
     new = Proxy(old.settings, cluster.store, old.users)
     await new.start(await predecessor_of(old))
     try:
         await until(lambda: not old.ports.listeners)
-        looked_at_s = asyncio.get_running_loop().time() + 4 * LOOK_S
+        looked_at_s = asyncio.get_running_loop().time() + 4 * POLL_INTERVAL_S
         while asyncio.get_running_loop().time() < looked_at_s:
             assert await fetch(connection, "select pg_backend_pid()") == pid
         assert (len(old.clients), len(new.clients)) == (1, 0)
         await connection.close()
-        await old.incumbent.is_over.wait()
+        await old.takeover_server.completed.wait()
     finally:
         await new.stop()

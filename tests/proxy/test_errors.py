@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from holdfast.proxy.lane import Purpose
+from holdfast.proxy.lane import EndpointKind
 from tests.proxy.cluster import until
 from tests.proxy.differential import Response, Trio, servers, sqlstates, trio, values
 
@@ -27,14 +27,16 @@ async def test_login_errors_and_notices_are_unchanged(trio: Trio) -> None:
 
 async def test_connection_limit_is_reported_in_the_words_of_postgresql(trio: Trio) -> None:
     settings = trio.proxy.settings
-    trio.proxy.lanes[Purpose.WRITE].configure(trio.cluster.settings(hold_max_ms=500, pooling=settings.proxy.pooling))
+    trio.proxy.endpoints[EndpointKind.WRITE].configure(
+        trio.cluster.settings(hold_timeout_ms=500, pool_mode=settings.proxy.pool_mode)
+    )
     client = await trio.connect(user="app")
     await trio.replace_connections()
     trio.run("alter role app connection limit 0")
     try:
         direct = (await trio.connect(trio.servers[0].port, user="app")).greeting
         assert sqlstates(direct) == ["53300"]
-        if settings.proxy.pooling == "session":
+        if settings.proxy.pool_mode == "session":
             assert (await trio.connect(user="app")).greeting == direct
         (_, error), *_ = await client.send("select 1")
         assert (error["C"], error["M"]) == (b"53300", direct[0][1]["M"])

@@ -12,7 +12,7 @@ import pytest
 from hypothesis import HealthCheck, example, given, settings
 from hypothesis import strategies as st
 
-from holdfast.model.suspect import Standing
+from holdfast.model.suspect import QuarantineState
 from holdfast.wire import messages as m
 from tests.proxy.backend import HOLE
 from tests.proxy.sinks import World
@@ -150,7 +150,7 @@ REFUSED_IN_EITHER_LINE: list[Event] = [
 ]
 """All connections are lost and nobody is let in."""
 _REFUSED = re.compile(rb"E....SERROR\0VERROR\0C53[34]00\0.*?\0\0", re.DOTALL)
-_REFUSALS_COUNTED = ("statements_shed", "holds_ended")
+_REFUSALS_COUNTED = ("statements_shed", "holds_failed")
 
 some_time = st.sampled_from(
     (m.parameter_status("x", "z"), HOLE, m.fatal("57P01", "bye").encode(), m.ready_for_query(m.IDLE))
@@ -165,7 +165,7 @@ disturbance = st.one_of(
         ]
     ),
     st.tuples(st.just("say"), st.tuples(some_time)),
-    st.tuples(st.just("suspect"), st.tuples(st.sampled_from(COMMON), st.sampled_from(list(Standing)))),
+    st.tuples(st.just("suspect"), st.tuples(st.sampled_from(COMMON), st.sampled_from(list(QuarantineState)))),
 )
 waiting: st.SearchStrategy[list[Event]] = st.one_of(
     disturbance.map(lambda event: [event]), st.just([]), common.map(lambda data: [("send", (data, 0))])
@@ -283,10 +283,10 @@ def test_the_fast_way_does_what_the_full_way_does(pooling: str, guard: bool) -> 
     @example(
         [
             *_round(_whole(b"s1", b"select 3", b"", bytes(4))),
-            ("suspect", (b"select 1", Standing.REFUSED)),
+            ("suspect", (b"select 1", QuarantineState.REFUSED)),
             *_round(_prepared(b"s1", b"", bytes(4))),
             *_round(m.query("select 4")),
-            ("suspect", (b"select 1", Standing.ALONE)),
+            ("suspect", (b"select 1", QuarantineState.PROBATION)),
             ("send", (_prepared(b"s1", b"", bytes(4)), 0)),
             ("answer", (50,)),
             ("lose", ()),

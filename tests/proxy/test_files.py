@@ -8,7 +8,7 @@ from collections.abc import Iterator
 import pytest
 from structlog.testing import capture_logs
 
-from holdfast.proxy.files import SPARE, raise_limit
+from holdfast.proxy.files import RESERVED_FILES, raise_file_limit
 from tests.proxy.cluster import Cluster
 
 
@@ -27,8 +27,8 @@ async def test_a_proxy_takes_as_many_as_it_may(few_files: tuple[int, int], clust
     assert resource.getrlimit(resource.RLIMIT_NOFILE) == (few_files[1], few_files[1])
 
 
-@pytest.mark.parametrize(("missing", "told"), [(0, []), (1, ["proxy.few_files"])])
+@pytest.mark.parametrize(("missing", "told"), [(0, []), (1, ["proxy.file_limit_too_low"])])
 def test_it_says_how_many_are_missing(few_files: tuple[int, int], missing: int, told: list[str]) -> None:
     with capture_logs() as logs:
-        raise_limit(few_files[1] - SPARE + missing)
+        raise_file_limit(few_files[1] - RESERVED_FILES + missing)
     assert [entry["event"] for entry in logs] == told

@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from holdfast.proxy.garbage import GROWTH_MAX, QUIET_S, collect_in_pauses
+from holdfast.proxy.garbage import MAX_GROWTH_FACTOR, QUIET_PERIOD_S, collect_garbage_when_idle
 from tests.proxy.cluster import Cluster, until
 
 
@@ -26,7 +26,9 @@ async def test_the_oldest_are_looked_at_in_a_pause_or_when_it_gets_late() -> Non
 
     before = gc.get_threshold()
     gc.callbacks.append(note)
-    task = asyncio.create_task(collect_in_pauses(lambda: is_quiet, every_s=0.0, latest_s=1000.0, look_s=0.0))
+    task = asyncio.create_task(
+        collect_garbage_when_idle(lambda: is_quiet, interval_s=0.0, max_interval_s=1000.0, poll_interval_s=0.0)
+    )
     try:
         for _ in range(100):
             await asyncio.sleep(0)
@@ -38,7 +40,9 @@ async def test_the_oldest_are_looked_at_in_a_pause_or_when_it_gets_late() -> Non
         assert gc.get_threshold() == before
         is_quiet = False
         looked.clear()
-        task = asyncio.create_task(collect_in_pauses(lambda: is_quiet, every_s=0.0, latest_s=0.01, look_s=0.0))
+        task = asyncio.create_task(
+            collect_garbage_when_idle(lambda: is_quiet, interval_s=0.0, max_interval_s=0.01, poll_interval_s=0.0)
+        )
         await asyncio.wait_for(looked.wait(), 30)
     finally:
         task.cancel()
@@ -55,15 +59,17 @@ async def test_the_gap_between_two_statements_is_no_pause(served: Cluster) -> No
         asked_s = time.monotonic()
         await session.execute("select 1")
         await until(served.proxy.is_quiet)
-        assert time.monotonic() - asked_s >= QUIET_S
+        assert time.monotonic() - asked_s >= QUIET_PERIOD_S
 
 
 async def test_no_pause_is_waited_for_while_memory_grows() -> None:
-    task = asyncio.create_task(collect_in_pauses(lambda: False, every_s=0.0, latest_s=1000.0, look_s=0.0))
+    task = asyncio.create_task(
+        collect_garbage_when_idle(lambda: False, interval_s=0.0, max_interval_s=1000.0, poll_interval_s=0.0)
+    )
     try:
         await asyncio.sleep(0)
         before = gc.get_stats()[2]["collections"]
-        kept = [object() for _ in range(GROWTH_MAX * sys.getallocatedblocks())]
+        kept = [object() for _ in range(MAX_GROWTH_FACTOR * sys.getallocatedblocks())]
         async with asyncio.timeout(30):
             await until(lambda: gc.get_stats()[2]["collections"] > before)
         del kept

@@ -8,11 +8,11 @@ from typing import Any
 
 import pytest
 
-from holdfast.model.outcome import Outcome
-from holdfast.proxy.guard import CommitGuard
+from holdfast.model.outcome import TransactionOutcome
+from holdfast.proxy.guard import CommitTracker
 from holdfast.proxy.routing import Routing
 from holdfast.wire import messages as m
-from holdfast.wire.guard import Token
+from holdfast.wire.guard import CommitToken
 from tests.proxy.sinks import World
 
 TEXTS = (
@@ -138,7 +138,7 @@ async def test_a_statement_can_be_cancelled_and_a_guarded_commit_cannot() -> Non
     try:
         for statement in (m.query("insert into t values (1)"), EXTENDED_INSERT):
             world.send(statement, 0)
-            assert world.relay.cancel() is world.relay.current
+            assert world.relay.cancel() is world.relay.server
             world.cancelled()
             world.heard()
             world.answer(100)
@@ -158,22 +158,22 @@ async def test_a_statement_can_be_cancelled_and_a_guarded_commit_cannot() -> Non
         await asyncio.sleep(0)
 
 
-class Told(CommitGuard):
+class Told(CommitTracker):
     """Has been told of every transaction."""
 
-    def __init__(self, routing: Routing, outcome: Outcome) -> None:
+    def __init__(self, routing: Routing, outcome: TransactionOutcome) -> None:
         super().__init__(routing)
-        self.is_on, self.outcome = True, outcome
+        self.is_enabled, self.outcome = True, outcome
 
-    async def find_out(self, token: Token, limit_ms: int) -> Outcome:
+    async def resolve_outcome(self, token: CommitToken, timeout_ms: int) -> TransactionOutcome:
         return self.outcome
 
 
-async def lose(events: list[bytes], percent: int, outcome: Outcome) -> tuple[bytes, World]:
+async def lose(events: list[bytes], percent: int, outcome: TransactionOutcome) -> tuple[bytes, World]:
     """What the client hears from when the server is lost in the middle of the answer to the last of ``events``."""
     world = World("session", fast=True, guard=True)
 
-    world.lane.guard = Told(world.lane.routing, outcome)
+    world.lane.commit_tracker = Told(world.lane.routing, outcome)
     for data in events[:-1]:
         world.send(data, 0)
         world.heard()
@@ -183,7 +183,7 @@ async def lose(events: list[bytes], percent: int, outcome: Outcome) -> tuple[byt
     world.answer(percent)
     told = len(world.sink.written)
     world.lose()
-    waiting = world.relay._attaching
+    waiting = world.relay._wait_task
     if waiting is not None:
         await waiting
     heard = bytes(world.sink.written[told:])
@@ -199,31 +199,31 @@ INSERTED = m.message(m.COMMAND_COMPLETE, b"INSERT 0 1\0")
 
 
 async def test_a_lost_commit_is_answered_with_the_truth() -> None:
-    assert (await lose(BLOCK, 0, Outcome.COMMITTED))[0] == COMMITTED + READY
-    undone, world = await lose(BLOCK, 0, Outcome.ABORTED)
+    assert (await lose(BLOCK, 0, TransactionOutcome.COMMITTED))[0] == COMMITTED + READY
+    undone, world = await lose(BLOCK, 0, TransactionOutcome.ABORTED)
     assert b"C40001\0" in undone
     assert undone.endswith(READY)
     assert (world.lane.counters.transactions_lost, world.lane.counters.outcomes_unknown) == (1, 0)
-    unknown, world = await lose(BLOCK, 0, Outcome.UNKNOWN)
+    unknown, world = await lose(BLOCK, 0, TransactionOutcome.UNKNOWN)
     assert b"C08007\0" in unknown
     assert world.lane.counters.outcomes_unknown == 1
 
 
 @pytest.mark.parametrize("statement", [m.query("insert into t values (1)"), EXTENDED_INSERT], ids=["Query", "Execute"])
 async def test_a_statement_by_itself_has_its_tag_if_the_server_said_it(statement: bytes) -> None:
-    heard, _ = await lose([statement], 90, Outcome.COMMITTED)
+    heard, _ = await lose([statement], 90, TransactionOutcome.COMMITTED)
     assert heard == INSERTED + READY
-    heard, _ = await lose([statement], 0, Outcome.COMMITTED)
+    heard, _ = await lose([statement], 0, TransactionOutcome.COMMITTED)
     assert b"CVC001\0" in heard
     assert heard.endswith(READY)
-    heard, _ = await lose([statement], 90, Outcome.ABORTED)
+    heard, _ = await lose([statement], 90, TransactionOutcome.ABORTED)
     assert b"C40001\0" in heard
     assert INSERTED not in heard
 
 
 async def test_what_a_committed_transaction_set_is_kept() -> None:
     session = [m.query("begin"), m.query("set x = 1"), m.query("commit")]
-    _, world = await lose(session, 0, Outcome.COMMITTED)
+    _, world = await lose(session, 0, TransactionOutcome.COMMITTED)
     assert list(world.relay._state.settings) == ["x"]
-    _, world = await lose(session, 0, Outcome.ABORTED)
+    _, world = await lose(session, 0, TransactionOutcome.ABORTED)
     assert not world.relay._state.settings

@@ -11,7 +11,7 @@ import psycopg
 import pytest
 
 from holdfast.model.policy import DEFAULT_POLICY
-from holdfast.proxy.lane import Purpose
+from holdfast.proxy.lane import EndpointKind
 from tests.proxy.cluster import KEYS, Cluster, Pair, fetch, until
 from tests.proxy.conftest import with_oldest_and_newest
 from tests.proxy.servers import PASSWORD, USER, Server
@@ -26,9 +26,9 @@ Connection = psycopg.AsyncConnection[tuple[Any, ...]]
 async def guarded(cluster: Cluster, lasting: Server, request: pytest.FixtureRequest) -> AsyncIterator[Cluster]:
     """A running proxy that guards commits, in front of the lasting primary."""
     await cluster.serve(lasting, 1)
-    await cluster.store.put(KEYS.policy, DEFAULT_POLICY.changed({"commit_guard": True}).to_json())
-    proxy = await cluster.start(pooling=request.param, pool_size=1)
-    await until(lambda: proxy.lanes[Purpose.WRITE].guard.is_on)
+    await cluster.store.put(KEYS.policy, DEFAULT_POLICY.with_changes({"commit_tracking": True}).to_json())
+    proxy = await cluster.start(pool_mode=request.param, default_pool_size=1)
+    await until(lambda: proxy.endpoints[EndpointKind.WRITE].commit_tracker.is_enabled)
     lasting.query("drop table if exists guarded; create table guarded (n int); grant all on guarded to app", "app")
     lasting.query(
         "create or replace function forgets() returns int language plpgsql as "
@@ -65,7 +65,7 @@ async def write(connection: Connection, way: str, number: int) -> None:
 @pytest.mark.parametrize("way", ["query", "execute", "block", "block that forgets"])
 async def test_a_function_that_deallocates_everything_fails_no_commit(guarded: Cluster, forget: str, way: str) -> None:
     assert guarded.proxy is not None
-    guard = guarded.proxy.lanes[Purpose.WRITE].guard
+    guard = guarded.proxy.endpoints[EndpointKind.WRITE].commit_tracker
     async with await guarded.connect() as connection:
         connection.prepare_threshold = None  # its own would be gone, too
         for number in range(3):
@@ -100,14 +100,14 @@ async def test_one_token_does_not_speak_for_two_transactions(guarded: Cluster) -
 
 async def test_a_write_of_which_one_row_was_fetched_is_not_called_undone(pair: Pair) -> None:
     """Its Execute ends with PortalSuspended. No agent answers here, so its outcome stays unknown."""
-    await rule(pair.cluster, commit_guard=True)
-    port, lane = pair.cluster.write_port, pair.proxy.lanes[Purpose.WRITE]
+    await rule(pair.cluster, commit_tracking=True)
+    port, lane = pair.cluster.write_port, pair.proxy.endpoints[EndpointKind.WRITE]
     session = await asyncpg.connect(host="127.0.0.1", port=port, user=USER, password=PASSWORD, database="app")
     try:
         await asyncio.to_thread(pair.n1.set_standby_names, "nobody")
         writing = asyncio.create_task(session.fetchval("insert into ledger values (7, 7) returning account"))
         await until(lambda: bool(pair.n2.query("select 1 from ledger where account = 7", "app")))
-        lane.configure(pair.cluster.settings(hold_max_ms=2000))
+        lane.configure(pair.cluster.settings(hold_timeout_ms=2000))
         await pair.fail_over()
         with pytest.raises(asyncpg.TransactionResolutionUnknownError):
             await writing

@@ -10,7 +10,7 @@ import asyncpg
 import psycopg
 import pytest
 
-from holdfast.proxy.lane import Purpose
+from holdfast.proxy.lane import EndpointKind
 from tests.proxy.cluster import Cluster, Pair, fetch, until
 from tests.proxy.servers import PASSWORD, USER, Server
 
@@ -47,7 +47,7 @@ async def test_held_before_the_register_moves(pair: Pair) -> None:
     """The process is gone, nobody has said so yet: the proxy tries again until somebody does."""
     async with await pair.cluster.connect() as connection:
         await asyncio.to_thread(pair.n1.kill)
-        await until(lambda: pair.proxy.lanes[Purpose.WRITE].counters.servers_lost == 1)
+        await until(lambda: pair.proxy.endpoints[EndpointKind.WRITE].counters.servers_lost == 1)
         running = asyncio.create_task(fetch(connection, "select 1"))
         await pair.wait_until_held(1)
         await pair.cluster.open_epoch()
@@ -57,7 +57,7 @@ async def test_held_before_the_register_moves(pair: Pair) -> None:
 
 async def test_hold_ends(cluster: Cluster, lasting: Server) -> None:
     await cluster.serve(lasting, 1)
-    await cluster.start(hold_max_ms=1500)  # a login is held no longer than that, too
+    await cluster.start(hold_timeout_ms=1500)  # a login is held no longer than that, too
     async with await cluster.connect() as connection:
         await cluster.open_epoch()
         for _ in range(2):
@@ -68,7 +68,7 @@ async def test_hold_ends(cluster: Cluster, lasting: Server) -> None:
             await connection.execute("select %s", [1], prepare=True)
         assert connection.info.transaction_status == psycopg.pq.TransactionStatus.IDLE
         assert cluster.register is not None
-        await cluster.write(cluster.register.opened())
+        await cluster.write(cluster.register.open_epoch())
         # A server of timeline 1 must not serve epoch 4, so this one is refused too.
         await cluster.serve(lasting, 4)
         with pytest.raises(psycopg.errors.CannotConnectNow):
@@ -77,11 +77,11 @@ async def test_hold_ends(cluster: Cluster, lasting: Server) -> None:
 
 async def test_too_many_held(cluster: Cluster, lasting: Server) -> None:
     await cluster.serve(lasting, 1)
-    proxy = await cluster.start(hold_max_clients=1)
+    proxy = await cluster.start(max_held_clients=1)
     first, second = await cluster.connect(), await cluster.connect()
     await cluster.open_epoch()
     held = asyncio.create_task(first.execute("select 1"))
-    await until(lambda: proxy.lanes[Purpose.WRITE].held == 1)
+    await until(lambda: proxy.endpoints[EndpointKind.WRITE].held_count == 1)
     with pytest.raises(psycopg.errors.CannotConnectNow, match="1 clients wait already"):
         await second.execute("select 1")
     await first.cancel_safe()
@@ -97,8 +97,10 @@ async def test_handover_holds_and_releases(pair: Pair) -> None:
         await inside.execute("begin")
         assert pair.cluster.register is not None
         before = pair.cluster.register
-        await pair.cluster.write(replace(before, handover="n2"))
-        await until(lambda: pair.proxy.lanes[Purpose.WRITE].counters.servers_let_go == 1)  # the idle one's
+        await pair.cluster.write(replace(before, switchover_target="n2"))
+        await until(
+            lambda: pair.proxy.endpoints[EndpointKind.WRITE].counters.idle_servers_closed == 1
+        )  # the idle one's
         running = asyncio.create_task(fetch(connection, "select 3"))
         await pair.wait_until_held(1)
         assert await fetch(inside, "select pg_backend_pid()") == pid
@@ -110,8 +112,8 @@ async def test_handover_holds_and_releases(pair: Pair) -> None:
 async def test_switchover_loses_nothing(pair: Pair) -> None:
     connections = [await pair.cluster.connect() for _ in range(5)]
     assert pair.cluster.register is not None
-    await pair.cluster.write(replace(pair.cluster.register, handover="n2"))
-    await until(lambda: pair.proxy.routing.is_handing_over())
+    await pair.cluster.write(replace(pair.cluster.register, switchover_target="n2"))
+    await until(lambda: pair.proxy.routing.is_switchover_pending())
     running = [asyncio.create_task(fetch(c, "select inet_server_port()")) for c in connections]
     await pair.wait_until_held(5)
     await asyncio.to_thread(pair.n1.stop)

@@ -7,10 +7,10 @@ import asyncio
 import psycopg
 import pytest
 
-from holdfast.core.course import Course
+from holdfast.core.course import TrafficSeries
 from holdfast.model.event import Event
 from holdfast.model.policy import DEFAULT_POLICY
-from holdfast.proxy.lane import Purpose
+from holdfast.proxy.lane import EndpointKind
 from tests.proxy.cluster import KEYS, Cluster, Pair, fetch, until
 from tests.proxy.servers import Server
 
@@ -35,7 +35,7 @@ async def test_statements_that_waited_for_a_failover_are_told_with_the_longest_w
     waited_ms = (loop.time() - began_s) * 1000
     event = await told(pair.cluster)
     longest_ms = event.detail.pop("longest_ms")
-    course = Course.from_detail(event.detail.pop("course"))
+    course = TrafficSeries.from_detail(event.detail.pop("traffic"))
     assert course is not None
     assert (max(course.held), sum(course.done), sum(course.failed)) == (5, 5, 0)
     assert course.held[-1] == 0, "it ends when all was quiet"
@@ -51,12 +51,12 @@ async def test_statements_that_waited_for_a_failover_are_told_with_the_longest_w
 
 async def test_statements_that_waited_in_vain_are_told_as_refused(cluster: Cluster, lasting: Server) -> None:
     await cluster.serve(lasting, 1)
-    proxy = await cluster.start(hold_max_ms=200)
+    proxy = await cluster.start(hold_timeout_ms=200)
     async with await cluster.connect() as connection:
         await cluster.open_epoch()
         with pytest.raises(psycopg.OperationalError):
             await connection.execute("select 1")
-        assert proxy.lanes[Purpose.WRITE].counters.holds_ended == 1
+        assert proxy.endpoints[EndpointKind.WRITE].counters.holds_failed == 1
     event = await told(cluster)
     assert (event.detail["held"], event.detail["refused"]) == (1, 1)
 
@@ -65,9 +65,9 @@ async def test_each_class_is_told_of_by_itself(cluster: Cluster, lasting: Server
     """One session of the critical class waits and is refused; one of another has its transaction undone."""
     await cluster.serve(lasting, 1)
     classes = {"critical": {"application_names": ["shop"]}, "background": {"application_names": ["report"]}}
-    policy = DEFAULT_POLICY.changed({"classes": classes})
+    policy = DEFAULT_POLICY.with_changes({"classes": classes})
     await cluster.store.put(KEYS.policy, policy.to_json())
-    proxy = await cluster.start(hold_max_ms=2000)
+    proxy = await cluster.start(hold_timeout_ms=2000)
     await until(lambda: proxy.routing.policy == policy)
     shop = await cluster.connect(application_name="shop")
     report = await cluster.connect(application_name="report")
@@ -78,7 +78,7 @@ async def test_each_class_is_told_of_by_itself(cluster: Cluster, lasting: Server
         with pytest.raises(psycopg.OperationalError):
             await connection.execute("select 1")
         await connection.close()
-    assert proxy.lanes[Purpose.WRITE].counters.status()["classes"] == {
+    assert proxy.endpoints[EndpointKind.WRITE].counters.status()["classes"] == {
         "critical": {"held": 1, "refused": 1, "unknown": 0, "undone": 0},
         "background": {"held": 0, "refused": 0, "unknown": 0, "undone": 1},
     }

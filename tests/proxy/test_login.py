@@ -14,9 +14,9 @@ import pytest
 import trustme
 from structlog.testing import capture_logs
 
-from holdfast.model.errors import ConfigurationError, EnvironmentFault
+from holdfast.model.errors import ConfigurationError, HostEnvironmentError
 from holdfast.proxy.run import Proxy
-from holdfast.proxy.users import Users
+from holdfast.proxy.users import UserRegistry
 from holdfast.wire import messages as m
 from tests.proxy.cluster import Cluster, fetch, until
 from tests.proxy.servers import PASSWORD, USER, Server
@@ -71,7 +71,7 @@ async def test_garbage_closes_that_connection_only(served: Cluster) -> None:
 @pytest.mark.parametrize("garbage", [b"\0\0\0\0\0\0", b"Q\0\0\0\1", b"p\0\0\0\4", b"Q\xff\xff\xff\xff", b"P\0\0\0\5x"])
 async def test_garbage_of_a_logged_in_client(cluster: Cluster, lasting: Server, garbage: bytes) -> None:
     await cluster.serve(lasting, 1)
-    await cluster.start(auth="trust")
+    await cluster.start(auth_type="trust")
     async with await cluster.connect() as bystander:
         raw = await Raw.open(cluster.write_port)
         raw.writer.write(m.startup_message({"user": "trusted", "database": "app"}))
@@ -79,7 +79,7 @@ async def test_garbage_of_a_logged_in_client(cluster: Cluster, lasting: Server, 
         raw.writer.write(garbage)
         kind, body = await raw.message()
         assert kind == b"E"
-        assert m.read_report(body).sqlstate == "08P01"
+        assert m.read_error_report(body).sqlstate == "08P01"
         assert await raw.reader.read() == b""
         await raw.close()
         assert await fetch(bystander, "select 1") == 1
@@ -107,13 +107,13 @@ async def test_sqlstate_of_a_refused_login(served: Cluster) -> None:
     nonce = body[4:].split(b",")[0]
     raw.writer.write(m.message(m.PASSWORD, b"c=biws," + nonce + b",p=" + b"A" * 43 + b"="))
     kind, body = await raw.message()
-    assert (kind, m.read_report(body).sqlstate) == (b"E", "28P01")
+    assert (kind, m.read_error_report(body).sqlstate) == (b"E", "28P01")
     await raw.close()
 
 
 async def test_trust_still_asks_the_users_file(cluster: Cluster, lasting: Server) -> None:
     await cluster.serve(lasting, 1)
-    await cluster.start(auth="trust")
+    await cluster.start(auth_type="trust")
     async with await cluster.connect(password="anything") as connection:
         assert await fetch(connection, "select current_user") == USER
     assert "password authentication failed" in await refusal(cluster, user="other")
@@ -160,7 +160,7 @@ async def test_replication_goes_elsewhere(served: Cluster) -> None:
 
 async def test_too_many_clients(cluster: Cluster, lasting: Server) -> None:
     await cluster.serve(lasting, 1)
-    proxy = await cluster.start(max_clients=1)
+    proxy = await cluster.start(max_client_conn=1)
     async with await cluster.connect():
         assert "too many clients" in await refusal(cluster)
     await until(lambda: proxy.status()["clients"] == 0)
@@ -220,12 +220,12 @@ async def test_tls_settings(cluster: Cluster, tmp_path: Path) -> None:
     one: dict[str, Any] = {"tls_cert_file": tmp_path / "cert"}
     for files in (one, one | {"tls_key_file": tmp_path / "cert"}):
         with pytest.raises(ConfigurationError, match=r"proxy\.tls_cert_file"):
-            Proxy(cluster.settings(**files), cluster.store, Users.parse(""))
+            Proxy(cluster.settings(**files), cluster.store, UserRegistry.parse(""))
 
 
 async def test_newer_minor_versions_are_negotiated(cluster: Cluster, lasting: Server) -> None:
     await cluster.serve(lasting, 1)
-    await cluster.start(auth="trust")
+    await cluster.start(auth_type="trust")
     raw = await Raw.open(cluster.write_port)
     raw.writer.write(m.startup_message({"user": USER, "database": "app", "_pq_.new": "x"}, minor=9))
     kind, body = await raw.message()
@@ -258,7 +258,7 @@ async def test_cancel_with_a_wrong_key_does_nothing(served: Cluster) -> None:
 
 async def test_messages_in_tiny_pieces(cluster: Cluster, lasting: Server) -> None:
     await cluster.serve(lasting, 1)
-    await cluster.start(auth="trust")
+    await cluster.start(auth_type="trust")
     raw = await Raw.open(cluster.write_port)
     stream = m.startup_message({"user": USER, "database": "app"})
     stream += m.query("select 'a'") + m.message(m.PARSE, b"\0select 1\0\0\0") + m.SYNC_MESSAGE + m.query("select 'b'")
@@ -278,7 +278,7 @@ async def test_port_in_use(cluster: Cluster, setting: str) -> None:
 
     taken = await asyncio.start_server(refuse, "127.0.0.1", 0)
     port = taken.sockets[0].getsockname()[1]
-    with pytest.raises(EnvironmentFault, match=rf"proxy\.{setting}.*{port}.*in use"):
+    with pytest.raises(HostEnvironmentError, match=rf"proxy\.{setting}.*{port}.*in use"):
         await cluster.start(**{setting: port})
     taken.close()
     if setting != "write_port":  # the ports that could be had were given back
@@ -299,13 +299,13 @@ async def test_port_in_use(cluster: Cluster, setting: str) -> None:
 )
 def test_users_file(text: str, problem: str) -> None:
     with pytest.raises(ConfigurationError, match=problem) as caught:
-        Users.parse(text)
+        UserRegistry.parse(text)
     assert "SCRAM-SHA-256$4096:x" not in str(caught.value)
 
 
 def test_users_file_that_is_absent(tmp_path: Path) -> None:
     with pytest.raises(ConfigurationError, match=r"proxy\.users_file.*No such file"):
-        Users.load(tmp_path / "absent")
+        UserRegistry.load(tmp_path / "absent")
 
 
 async def test_status_endpoint(cluster: Cluster, lasting: Server, unused_port: int) -> None:
@@ -333,4 +333,4 @@ async def test_stop_tells_every_client(served: Cluster) -> None:
 
 
 def test_no_secret_is_shown() -> None:
-    assert PASSWORD not in repr(Users.parse(f'{USER} "{PASSWORD}"').__dict__)
+    assert PASSWORD not in repr(UserRegistry.parse(f'{USER} "{PASSWORD}"').__dict__)

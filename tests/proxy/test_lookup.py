@@ -16,10 +16,10 @@ import pytest
 from structlog.testing import capture_logs
 
 from holdfast.model.errors import ConfigurationError
-from holdfast.proxy.lane import Purpose
-from holdfast.proxy.limits import KEYS_OF_FOUND_MAX
+from holdfast.proxy.lane import EndpointKind
+from holdfast.proxy.limits import KEYS_PER_CACHED_USER_MAX
 from holdfast.proxy.run import Proxy
-from holdfast.proxy.users import KeysMissing, Users
+from holdfast.proxy.users import KeysMissingError, UserRegistry
 from holdfast.wire import messages as m
 from holdfast.wire.scram import derive_keys
 from tests.proxy.cluster import Cluster, Pair, fetch, until
@@ -66,7 +66,7 @@ async def test_a_user_of_the_servers_logs_in_as_the_docs_say(cluster: Cluster, l
         await cluster.serve(lasting, 1)
         users = "asker 'its password'".replace("'", '"')
         query = "select * from login_of($1)"
-        await cluster.start(users=users, auth_user="asker", auth_query=query, pooling=pooling)
+        await cluster.start(users=users, auth_user="asker", auth_query=query, pool_mode=pooling)
         async with await cluster.connect() as client, await cluster.connect(read=True, **OTHER) as other:
             assert await fetch(client, "select current_user") == USER
             assert await fetch(other, "select current_user") == "other"
@@ -105,7 +105,7 @@ async def test_authentication_query_ignores_role_defaults(cluster: Cluster, last
 @pytest.mark.live
 async def test_what_is_changed_counts_at_once(cluster: Cluster, counting: Server) -> None:
     await cluster.serve(counting, 1)
-    await cluster.start(auth_user=ASKER, auth_cache_s=0)
+    await cluster.start(auth_user=ASKER, auth_cache_ttl_s=0)
     for change, password in (
         ("password 'second'", "second"),
         ("password 'third'", "third"),
@@ -127,10 +127,10 @@ async def test_what_is_changed_counts_at_once(cluster: Cluster, counting: Server
 async def test_who_has_another_password_since_is_told_to_connect_again(cluster: Cluster, counting: Server) -> None:
     """Until somebody has logged in with the new one: then all sessions of the user can go on."""
     await cluster.serve(counting, 1)
-    proxy = await cluster.start(auth_user=ASKER, auth_cache_s=0, pooling="transaction")
+    proxy = await cluster.start(auth_user=ASKER, auth_cache_ttl_s=0, pool_mode="transaction")
     async with await cluster.connect(**OTHER) as idle, await cluster.connect(**OTHER) as former:
         await asyncio.to_thread(counting.query, "alter role other password 'second'")
-        proxy.lanes[Purpose.WRITE].pools.close()
+        proxy.endpoints[EndpointKind.WRITE].pools.close()
         with capture_logs() as logs, pytest.raises(psycopg.OperationalError, match="connect again"):
             await former.execute("select 1")
         (told,) = [entry for entry in logs if entry["event"] == "server.login_refused"]
@@ -143,11 +143,11 @@ async def test_who_has_another_password_since_is_told_to_connect_again(cluster: 
 @pytest.mark.live
 async def test_logins_that_come_together_share_a_question(cluster: Cluster, counting: Server) -> None:
     proxy = await cluster.start(auth_user=ASKER, auth_query=COUNTED)
-    lane = proxy.lanes[Purpose.WRITE]
+    lane = proxy.endpoints[EndpointKind.WRITE]
     leaving = await begin_login(cluster)
-    await until(lambda: lane.held == 1)
+    await until(lambda: lane.held_count == 1)
     coming = [asyncio.create_task(cluster.connect(**OTHER)) for _ in range(9)]
-    await until(lambda: len(proxy.clients) == 10 and lane.held == 1)
+    await until(lambda: len(proxy.clients) == 10 and lane.held_count == 1)
     await leaving.close()
     await until(lambda: len(proxy.clients) == 9)
     await cluster.serve(counting, 1)
@@ -164,7 +164,9 @@ async def test_a_crowd_shares_a_question_also_while_a_server_answers_at_once(
 ) -> None:
     await cluster.serve(counting, 1)
     everybody = COUNTED.replace("rolpassword", "'a password'")
-    proxy = await cluster.start(users="", auth="trust", auth_user=ASKER, auth_query=everybody, pooling="transaction")
+    proxy = await cluster.start(
+        users="", auth_type="trust", auth_user=ASKER, auth_query=everybody, pool_mode="transaction"
+    )
 
     async def log_in(count: int) -> None:
         crowd = [await Raw.open(cluster.write_port) for _ in range(count)]
@@ -185,7 +187,7 @@ async def test_a_crowd_shares_a_question_also_while_a_server_answers_at_once(
 async def test_who_comes_later_does_not_get_an_answer_of_before(cluster: Cluster, lasting: Server) -> None:
     await cluster.serve(lasting, 1)
     held_up = "select rolname, rolpassword from pg_authid, pg_advisory_xact_lock_shared(7) where rolname = $1"
-    await cluster.start(auth_user=ASKER, auth_query=held_up, server_connect_ms=60_000)
+    await cluster.start(auth_user=ASKER, auth_query=held_up, server_connect_timeout_ms=60_000)
     with lasting.session("postgres") as holding:
         holding.execute("select pg_advisory_lock(7)")
         coming = []
@@ -217,11 +219,11 @@ async def test_a_question_that_is_ended_with_its_server_is_asked_again(cluster: 
 @pytest.mark.live
 async def test_nobody_waits_for_a_question_whose_askers_have_gone(cluster: Cluster, lasting: Server) -> None:
     proxy = await cluster.start(auth_user=ASKER)
-    lane = proxy.lanes[Purpose.WRITE]
+    lane = proxy.endpoints[EndpointKind.WRITE]
     leaving = await begin_login(cluster)
-    await until(lambda: lane.held == 1)
+    await until(lambda: lane.held_count == 1)
     await leaving.close()
-    await until(lambda: lane.held == 0 and not proxy.clients)
+    await until(lambda: lane.held_count == 0 and not proxy.clients)
     await cluster.serve(lasting, 1)
     async with await cluster.connect(**OTHER) as client:
         assert await fetch(client, "select 1") == 1
@@ -256,14 +258,14 @@ async def test_what_hinders_the_question_is_logged_once(
 @pytest.mark.live
 async def test_a_server_that_does_not_answer_keeps_nobody_out_who_is_known(cluster: Cluster, lasting: Server) -> None:
     await cluster.serve(lasting, 1)
-    proxy = await cluster.start(auth_user=ASKER, server_connect_ms=1000)
+    proxy = await cluster.start(auth_user=ASKER, server_connect_timeout_ms=1000)
     async with await cluster.connect(**OTHER):
         pass
     slow = "select rolname, rolpassword from pg_authid, pg_sleep(60) where rolname = $1"
     proxy.configure(cluster.settings(auth_user=ASKER, auth_query=slow))
     async with await cluster.connect(**OTHER) as client:
         assert await fetch(client, "select current_user") == "other"
-    proxy.configure(cluster.settings(auth_user=ASKER, auth_query=slow, auth_cache_s=0, hold_max_ms=500))
+    proxy.configure(cluster.settings(auth_user=ASKER, auth_query=slow, auth_cache_ttl_s=0, hold_timeout_ms=500))
     assert "no primary could be reached within 500 ms" in await refusal(cluster, **OTHER)
     proxy.configure(cluster.settings())
     assert "password authentication failed" in await refusal(cluster, **OTHER)
@@ -271,7 +273,7 @@ async def test_a_server_that_does_not_answer_keeps_nobody_out_who_is_known(clust
 
 @pytest.mark.live
 async def test_during_a_failover_those_get_in_who_did_before(pair: Pair) -> None:
-    cluster, settings = pair.cluster, pair.cluster.settings(auth_user=ASKER, pooling="transaction")
+    cluster, settings = pair.cluster, pair.cluster.settings(auth_user=ASKER, pool_mode="transaction")
     pair.proxy.configure(settings)
     async with await cluster.connect(**OTHER) as client:
         assert await fetch(client, "select current_user") == "other"
@@ -290,10 +292,10 @@ async def test_during_a_failover_those_get_in_who_did_before(pair: Pair) -> None
 @pytest.mark.live
 async def test_a_question_at_a_server_that_stands_still_goes_to_the_next_one(pair: Pair) -> None:
     cluster = pair.cluster
-    pair.proxy.configure(cluster.settings(auth_user=ASKER, auth_cache_s=0))
+    pair.proxy.configure(cluster.settings(auth_user=ASKER, auth_cache_ttl_s=0))
     async with await cluster.connect(**OTHER):
         pass
-    (pool,) = pair.proxy.lanes[Purpose.WRITE].pools
+    (pool,) = pair.proxy.endpoints[EndpointKind.WRITE].pools
     (asked_on,) = pool.idle
     os.kill(asked_on.process_id, signal.SIGSTOP)
     coming = asyncio.create_task(cluster.connect(**OTHER))
@@ -307,13 +309,13 @@ async def test_a_question_at_a_server_that_stands_still_goes_to_the_next_one(pai
 @pytest.mark.live
 async def test_who_moves_to_another_proxy_takes_his_keys_along(cluster: Cluster, lasting: Server) -> None:
     await cluster.serve(lasting, 1)
-    old = await cluster.start(auth_user=ASKER, pooling="transaction")
+    old = await cluster.start(auth_user=ASKER, pool_mode="transaction")
     client = await cluster.connect(**OTHER)
     assert await fetch(client, "select 1") == 1
-    new = Proxy(old.settings, cluster.store, Users.load(old.settings.proxy.users_file))
+    new = Proxy(old.settings, cluster.store, UserRegistry.load(old.settings.proxy.users_file))
     await new.start(await predecessor_of(old))
     try:
-        await old.incumbent.is_over.wait()
+        await old.takeover_server.completed.wait()
         assert len(new.clients) == 1
         assert await fetch(client, "select current_user") == "other"
         await client.close()
@@ -325,42 +327,42 @@ SECRET = derive_keys("first", b"0123456789abcdef", 2)
 
 
 def test_keys_stay_for_as_long_as_somebody_needs_them() -> None:
-    users = Users.parse("")
-    users.found("app", SECRET.secret().to_stored())
-    session = users.who_may_log_in("app")
-    users.learn("app", SECRET)
-    users.forget_found()
-    assert not users.secret_of("app")[1]
-    assert users.keys_of("app", SECRET.salt, SECRET.iterations) == SECRET
+    users = UserRegistry.parse("")
+    users.update_queried_user("app", SECRET.to_secret().to_stored())
+    session = users.find_valid_user("app")
+    users.add_keys("app", SECRET)
+    users.clear_cache()
+    assert not users.get_secret("app")[1]
+    assert users.get_keys("app", SECRET.salt, SECRET.iterations) == SECRET
     del session
-    with pytest.raises(KeysMissing):
-        users.keys_of("app", SECRET.salt, SECRET.iterations)
+    with pytest.raises(KeysMissingError):
+        users.get_keys("app", SECRET.salt, SECRET.iterations)
 
 
 def test_keys_of_former_passwords_are_few() -> None:
-    users = Users.parse("")
-    made = [derive_keys(str(number), bytes((number,)) * 16, 1) for number in range(KEYS_OF_FOUND_MAX + 1)]
+    users = UserRegistry.parse("")
+    made = [derive_keys(str(number), bytes((number,)) * 16, 1) for number in range(KEYS_PER_CACHED_USER_MAX + 1)]
     for keys in made:
-        users.found("app", keys.secret().to_stored())
-        users.learn("app", keys)
-    assert dict(users.learned()) == {"app": made[1:]}
-    with pytest.raises(KeysMissing, match="another password"):
-        users.keys_of("app", made[0].salt, 1)
+        users.update_queried_user("app", keys.to_secret().to_stored())
+        users.add_keys("app", keys)
+    assert dict(users.iter_learned_keys()) == {"app": made[1:]}
+    with pytest.raises(KeysMissingError, match="another password"):
+        users.get_keys("app", made[0].salt, 1)
 
 
 def test_a_secret_ends_when_it_is_no_longer_valid() -> None:
-    users = Users.parse("")
+    users = UserRegistry.parse("")
     for until_s, is_valid in ((time.time() + 60, True), (time.time() - 60, False)):
-        users.found("app", SECRET.secret().to_stored(), until_s)
-        assert users.secret_of("app")[1] is is_valid
+        users.update_queried_user("app", SECRET.to_secret().to_stored(), until_s)
+        assert users.get_secret("app")[1] is is_valid
 
 
 def test_what_nobody_can_log_in_with_lets_nobody_in() -> None:
-    users = Users.parse("")
-    users.found("app", "a password")
+    users = UserRegistry.parse("")
+    users.update_queried_user("app", "a password")
     with pytest.raises(ConfigurationError, match="'app' as the servers know it: md5 secrets are not supported"):
-        users.found("app", "md5" + "0" * 32)
-    assert not users.secret_of("app")[1]
+        users.update_queried_user("app", "md5" + "0" * 32)
+    assert not users.get_secret("app")[1]
 
 
 def test_strangers_have_the_same_salt_at_every_proxy() -> None:
@@ -368,9 +370,9 @@ def test_strangers_have_the_same_salt_at_every_proxy() -> None:
     text = f'asker "{PASSWORD}"\n'
     salts = set()
     for more in ("", "second x"):
-        users = Users.parse(text + more)
-        users.disguise_by("asker")
-        users.found("plain", "a password")
-        salts.add(tuple(users.secret_of(name)[0].salt for name in ("nobody", "plain", "asker")))
+        users = UserRegistry.parse(text + more)
+        users.seed_mock_auth("asker")
+        users.update_queried_user("plain", "a password")
+        salts.add(tuple(users.get_secret(name)[0].salt for name in ("nobody", "plain", "asker")))
     assert len(salts) == 1
     assert len(set(*salts)) == 3

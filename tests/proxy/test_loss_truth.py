@@ -11,11 +11,11 @@ from typing import NamedTuple
 import pytest
 
 from holdfast.wire import messages as m
-from holdfast.wire.frames import FrameCutter
-from holdfast.wire.loss import Loss, judge_loss
-from holdfast.wire.owed import Ledger, Step
-from holdfast.wire.requests import Requests
-from holdfast.wire.sql import LONG_BYTES
+from holdfast.wire.frames import FrameDecoder
+from holdfast.wire.loss import ConnectionLoss, classify_connection_loss
+from holdfast.wire.owed import ResponseQueue, ResponseStep
+from holdfast.wire.requests import RequestTracker
+from holdfast.wire.sql import LONG_SQL_BYTES
 from tests.proxy.conftest import ServerMaker, with_oldest_and_newest
 from tests.proxy.test_guard import executed, parsed
 
@@ -46,7 +46,7 @@ class Batch(NamedTuple):
     """Of each Execute; None: it is a simple Query."""
 
     def encode(self) -> bytes:
-        texts = [text.replace("LONG", f"/*{'x' * LONG_BYTES}*/") for text in self.texts]
+        texts = [text.replace("LONG", f"/*{'x' * LONG_SQL_BYTES}*/") for text in self.texts]
         if self.rows_max is None:
             return m.query("; ".join(texts))
         execute = executed(b"", most=self.rows_max.to_bytes(4))
@@ -60,7 +60,7 @@ def a_batch(rng: random.Random) -> Batch:
 def ask(server: socket.socket, data: bytes) -> list[bytes]:
     """The messages of its answer."""
     server.sendall(data)
-    cutter = FrameCutter()
+    cutter = FrameDecoder()
     answer: list[bytes] = []
     while not answer or answer[-1][0] != m.READY_FOR_QUERY:
         more = server.recv(65536)
@@ -70,16 +70,16 @@ def ask(server: socket.socket, data: bytes) -> list[bytes]:
     return answer
 
 
-def verdicts(status: int, batches: Sequence[Batch], answer: Sequence[bytes]) -> Iterator[Loss]:
+def verdicts(status: int, batches: Sequence[Batch], answer: Sequence[bytes]) -> Iterator[ConnectionLoss]:
     """If all was sent at once, and the server is lost before each message of its answer."""
-    ledger, requests = Ledger(status), Requests()
-    buffer, frames = FrameCutter().feed(b"".join(batch.encode() for batch in batches))
+    ledger, requests = ResponseQueue(status), RequestTracker()
+    buffer, frames = FrameDecoder().feed(b"".join(batch.encode() for batch in batches))
     for kind, start, end in frames:
-        ledger.sent(kind, requests.read(kind, buffer, start, end))
+        ledger.on_sent(kind, requests.track(kind, buffer, start, end))
     for message in answer:
-        yield judge_loss(ledger)
-        if ledger.received(message[0]) is Step.READY:
-            ledger.ready(message[-1])
+        yield classify_connection_loss(ledger)
+        if ledger.on_received(message[0]) is ResponseStep.READY:
+            ledger.on_ready(message[-1])
 
 
 @with_oldest_and_newest
@@ -98,10 +98,10 @@ def test_what_is_called_not_committed_is_not(make_server: ServerMaker) -> None:
                 answer += ask(server, batch.encode())
                 commits.append(witness.execute("delete from written").rowcount > 0)
             for heard, loss in enumerate(verdicts(status, batches, answer)):
-                owed = zip(loss.answers, commits[-len(loss.answers) :], strict=True)
+                owed = zip(loss.responses, commits[-len(loss.responses) :], strict=True)
                 is_committed = any(told.needs_error and did for told, did in owed)
-                seen[is_committed, loss.unknown] += 1
-                if is_committed and not loss.unknown:
+                seen[is_committed, loss.is_outcome_unknown] += 1
+                if is_committed and not loss.is_outcome_unknown:
                     lies.append(f"{chr(status)} {batches} after {heard} messages")
     assert not lies, f"{len(lies)} of {seen.total()}, the shortest:\n" + "\n".join(sorted(lies, key=len)[:5])
     assert min(seen[True, True], seen[False, False]) > seen.total() / 10, "it must not be enough to know nothing"

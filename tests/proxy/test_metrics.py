@@ -7,9 +7,9 @@ import gc
 import psycopg
 import pytest
 
-from holdfast.metrics.exposition import exposition
-from holdfast.metrics.proxy import PROXY
-from holdfast.model.ramp import Order
+from holdfast.metrics.exposition import render_metrics
+from holdfast.metrics.proxy import PROXY_METRICS
+from holdfast.model.ramp import RampAction
 from tests.metrics.scraping import parsed, scrape
 from tests.proxy.cluster import Cluster, Pair, until
 from tests.proxy.reading import AUTO, settled
@@ -23,12 +23,12 @@ async def test_a_refusal_is_counted_beside_the_bound_that_caused_it(
     cluster: Cluster, lasting: Server, unused_port: int
 ) -> None:
     url = f"http://127.0.0.1:{unused_port}/metrics"
-    await cluster.start(pooling="transaction", pool_size=3, api_port=unused_port)
+    await cluster.start(pool_mode="transaction", default_pool_size=3, api_port=unused_port)
     before = await scrape(url)
     assert before["proxy_serving",] == before["proxy_statements_refused_total", "normal", "write"] == 0
     assert ("proxy_admission_limit", "write") not in before
     await cluster.serve(lasting, 1)
-    await rule(cluster, statements_max=1, classes={"normal": {"queue_max": 0}})
+    await rule(cluster, max_concurrent_statements=1, classes={"normal": {"max_queue_length": 0}})
     async with await cluster.connect() as first, await cluster.connect(options="-c work_mem=1MB") as second:
         await second.execute("select pg_sleep(0.05)")
         await first.execute("begin")
@@ -36,7 +36,7 @@ async def test_a_refusal_is_counted_beside_the_bound_that_caused_it(
             await second.execute("select 1")
         now = await scrape(url)
     assert now["proxy_serving",] == now["proxy_statements_refused_total", "normal", "write"] == 1
-    assert now["proxy_admission_limit", "write"] == now["policy_setting", "statements_max"] == 1
+    assert now["proxy_admission_limit", "write"] == now["policy_setting", "max_concurrent_statements"] == 1
     assert now["proxy_statements_inside", "normal", "write"] == now["proxy_transactions_total", "app"] == 1
     assert 0.05 <= now["proxy_transaction_seconds_total", "app"] < 50
     pool = "normal", "app", "write", "app"
@@ -50,16 +50,16 @@ async def test_reads_on_standbys_and_a_ramp_are_shown(pair: Pair) -> None:
         assert parsed(pair.proxy.metrics().decode())["proxy_reads_on_standbys_total",] == 1
         await until(lambda: parsed(pair.proxy.metrics().decode())["proxy_standby_readable", "n2"] == 1)
     gate = admission(pair.cluster)
-    gate.inherit({**gate.learned(), "peaks": [200] * 60})
-    gate.serves(2)
-    gate.ordered(Order.HOLD)
-    now = parsed(exposition(PROXY, pair.proxy.status()).decode())
+    gate.import_baseline({**gate.export_baseline(), "peaks": [200] * 60})
+    gate.on_primary_serving(2)
+    gate.apply_ramp_request(RampAction.HOLD)
+    now = parsed(render_metrics(PROXY_METRICS, pair.proxy.status()).decode())
     assert [now[f"proxy_{name}", "write"] for name in ("ramp_ratio", "ramp_held", "admission_limit")] == [0.1, 1, 20]
 
 
 async def test_a_database_that_does_not_exist_is_no_label(cluster: Cluster, lasting: Server) -> None:
     await cluster.serve(lasting, 1)
-    proxy = await cluster.start(pooling="transaction")
+    proxy = await cluster.start(pool_mode="transaction")
     gc.disable()  # its pool lives until garbage is looked for
     try:
         with pytest.raises(psycopg.OperationalError, match="does not exist"):

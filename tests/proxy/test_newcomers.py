@@ -8,8 +8,8 @@ from contextlib import closing
 
 import pytest
 
-from holdfast.drill.overload.crowd import CUT_OFF, UNFINISHED
-from holdfast.drill.overload.logins import Newcomers
+from holdfast.drill.overload.crowd import CONNECTION_LOST, UNFINISHED
+from holdfast.drill.overload.logins import LoginStorm
 from tests.proxy.cluster import Cluster, until
 from tests.proxy.servers import Server
 
@@ -18,20 +18,20 @@ pytestmark = pytest.mark.live
 
 async def fates(dsn: str, count: int) -> Counter[str]:
     told: Counter[str] = Counter()
-    with closing(Newcomers(dsn, "newcomers", lambda due_s, error: told.update([error]))) as newcomers:
+    with closing(LoginStorm(dsn, "newcomers", lambda due_s, error: told.update([error]))) as newcomers:
         for _ in range(count):
-            newcomers.come(0.0)
+            newcomers.start_login(0.0)
         await until(lambda: told.total() == count)
     return told
 
 
 async def test_each_one_logs_in_asks_and_stays(cluster: Cluster, lasting: Server) -> None:
     await cluster.serve(lasting, 1)
-    proxy = await cluster.start(pooling="transaction", pool_size=2)
+    proxy = await cluster.start(pool_mode="transaction", default_pool_size=2)
     told: list[str] = []
-    with closing(Newcomers(cluster.dsn(), "newcomers", lambda due_s, error: told.append(error))) as newcomers:
+    with closing(LoginStorm(cluster.dsn(), "newcomers", lambda due_s, error: told.append(error))) as newcomers:
         for _ in range(40):
-            newcomers.come(0.0)
+            newcomers.start_login(0.0)
         await until(lambda: len(told) == 40)
         assert (set(told), len(proxy.clients)) == ({""}, 40)
     assert b'proxy_transactions_total{database="app"} 40' in proxy.metrics()
@@ -46,8 +46,8 @@ async def test_who_is_not_served_is_counted_too(cluster: Cluster) -> None:
     with socket.socket() as door:
         door.bind(("127.0.0.1", 0))
         dsn, told = cluster.dsn(port=str(door.getsockname()[1])), []
-        assert await fates(dsn, 3) == {CUT_OFF: 3}
+        assert await fates(dsn, 3) == {CONNECTION_LOST: 3}
         door.listen()
-        with closing(Newcomers(dsn, "newcomers", lambda *fate: told.append(fate))) as newcomers:
-            newcomers.come(7.0)
+        with closing(LoginStorm(dsn, "newcomers", lambda *fate: told.append(fate))) as newcomers:
+            newcomers.start_login(7.0)
     assert told == [(7.0, UNFINISHED)]

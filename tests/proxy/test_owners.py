@@ -8,42 +8,42 @@ import socket
 import psycopg
 import pytest
 
-from holdfast.core.whose import Client, whose
-from holdfast.model.owner import Owner, Unanswered
-from holdfast.proxy.owners import NAMED_MAX, Owners
-from holdfast.proxy.routing import Target
+from holdfast.core.whose import InterruptedTransaction, attribute_transactions
+from holdfast.model.owner import ClientIdentity, InterruptedOutcome
+from holdfast.proxy.owners import LISTED_CLIENTS_MAX, InterruptedTransactions
+from holdfast.proxy.routing import ServerTarget
 from tests.proxy.cluster import Cluster, Pair, wait_until_active
 from tests.proxy.servers import USER
 
-PRIMARY = Target("n1", "127.0.0.1", 5432, 3, True)
-STANDBY = Target("n2", "127.0.0.1", 5432, 3, False)
-ALICE = Owner("alice", "app", "billing", "10.0.0.7:51234")
+PRIMARY = ServerTarget("n1", "127.0.0.1", 5432, 3, True)
+STANDBY = ServerTarget("n2", "127.0.0.1", 5432, 3, False)
+ALICE = ClientIdentity("alice", "app", "billing", "10.0.0.7:51234")
 
 
 def test_an_entry_has_room_for_each_kind() -> None:
-    owners = Owners()
-    assert owners.take() is None
-    for _ in range(NAMED_MAX + 5):
-        owners.lost(ALICE, PRIMARY, Unanswered.UNDONE)
-    owners.lost(ALICE, PRIMARY, Unanswered.UNKNOWN)
-    taken = owners.take()
+    owners = InterruptedTransactions()
+    assert owners.pop_detail() is None
+    for _ in range(LISTED_CLIENTS_MAX + 5):
+        owners.add(ALICE, PRIMARY, InterruptedOutcome.ROLLED_BACK)
+    owners.add(ALICE, PRIMARY, InterruptedOutcome.UNKNOWN)
+    taken = owners.pop_detail()
     assert taken is not None
-    assert (taken["unknown"], taken["undone"], taken["unnamed"]) == (1, NAMED_MAX + 5, 5)
+    assert (taken["unknown"], taken["undone"], taken["omitted_count"]) == (1, LISTED_CLIENTS_MAX + 5, 5)
     assert isinstance(taken["clients"], list)
     assert [c["outcome"] for c in taken["clients"] if isinstance(c, dict)].count("unknown") == 1
-    assert owners.take() is None
+    assert owners.pop_detail() is None
 
 
 def test_what_a_standby_answered_is_nobodys_loss() -> None:
-    owners = Owners()
-    owners.lost(ALICE, STANDBY, Unanswered.UNKNOWN)
-    assert owners.take() is None
+    owners = InterruptedTransactions()
+    owners.add(ALICE, STANDBY, InterruptedOutcome.UNKNOWN)
+    assert owners.pop_detail() is None
 
 
-async def named(cluster: Cluster, count: int) -> dict[str, Client]:
+async def named(cluster: Cluster, count: int) -> dict[str, InterruptedTransaction]:
     """The clients that the journal names, by their applications."""
-    events = await cluster.told("", lambda events: len(whose(events).clients) >= count)
-    return {client.owner.application: client for client in whose(events).clients}
+    events = await cluster.told("", lambda events: len(attribute_transactions(events).transactions) >= count)
+    return {client.client.application: client for client in attribute_transactions(events).transactions}
 
 
 @pytest.mark.live
@@ -66,11 +66,11 @@ async def test_a_primary_killed_during_commits_names_user_application_and_addres
         await commit
     clients = await named(pair.cluster, 2)
     assert clients.keys() == {"committing", "thinking"}
-    assert clients["committing"].owner == Owner(USER, "app", "committing", where[committing])
-    assert clients["committing"].told is Unanswered.UNKNOWN
+    assert clients["committing"].client == ClientIdentity(USER, "app", "committing", where[committing])
+    assert clients["committing"].outcome is InterruptedOutcome.UNKNOWN
     assert (clients["committing"].node, clients["committing"].epoch) == ("n1", 1)
-    assert clients["thinking"].owner == Owner(USER, "app", "thinking", where[thinking])
-    assert clients["thinking"].told is Unanswered.UNDONE
+    assert clients["thinking"].client == ClientIdentity(USER, "app", "thinking", where[thinking])
+    assert clients["thinking"].outcome is InterruptedOutcome.ROLLED_BACK
     for connection in (committing, thinking, idle):
         await connection.close()
 

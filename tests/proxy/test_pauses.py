@@ -9,7 +9,7 @@ from typing import Any
 import psycopg
 import pytest
 
-from holdfast.proxy.lane import Purpose
+from holdfast.proxy.lane import EndpointKind
 from holdfast.proxy.server import ServerConnection
 from holdfast.wire.state import ReplayStep
 from tests.proxy.cluster import Cluster, Pair, fetch, until
@@ -63,13 +63,13 @@ class Room:
     async def wait_until_paused(self) -> None:
         proxy = self.cluster.proxy
         assert proxy is not None
-        await until(lambda: proxy.desk.house.databases.holds("app"))
+        await until(lambda: proxy.admin_console.proxy.databases.is_database_paused("app"))
 
 
 @pytest.fixture
 async def room(cluster: Cluster, lasting: Server, pooling: str) -> AsyncIterator[Room]:
     await cluster.serve(lasting, 1)
-    await cluster.start(admin_users=(USER,), pooling=pooling, pool_size=5)
+    await cluster.start(admin_users=(USER,), pool_mode=pooling, default_pool_size=5)
     made = Room(cluster, lasting, await cluster.connect(dbname="pgbouncer"))
     yield made
     await asyncio.gather(made.console.close(), *(client.close() for client in made.clients))
@@ -186,7 +186,7 @@ async def test_a_failover_ends_no_pause_nor_resume_a_failover(pair: Pair, poolin
     cluster, proxy = pair.cluster, pair.proxy
     proxy.configure(
         proxy.settings.model_copy(
-            update={"proxy": proxy.settings.proxy.model_copy(update={"admin_users": (USER,), "pooling": pooling})}
+            update={"proxy": proxy.settings.proxy.model_copy(update={"admin_users": (USER,), "pool_mode": pooling})}
         )
     )
     console, client = await cluster.connect(dbname="pgbouncer"), await cluster.connect()
@@ -201,7 +201,7 @@ async def test_a_failover_ends_no_pause_nor_resume_a_failover(pair: Pair, poolin
     await cluster.open_epoch()  # and is lost to the register as well
     await until(lambda: proxy.routing.epoch == 3)
     await console.execute("resume app")
-    await until(lambda: proxy.lanes[Purpose.WRITE].held == 1)
+    await until(lambda: proxy.endpoints[EndpointKind.WRITE].held_count == 1)
     assert not held.done()
     await asyncio.to_thread(pair.n2.kill)
     held.cancel()
@@ -221,7 +221,7 @@ async def test_kill_ends_sessions_and_lets_nobody_in(room: Room) -> None:
     coming = asyncio.create_task(fetch(await room.client(), "select 1"))
     proxy = room.cluster.proxy
     assert proxy is not None
-    await until(lambda: any(relay.waits_since_s for relay in proxy._relays.values()))
+    await until(lambda: any(relay.waiting_since_s for relay in proxy._sessions.values()))
     assert await fetch(elsewhere, "select 1") == 1
     assert not coming.done()
     await room.console.execute("resume app")

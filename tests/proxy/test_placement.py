@@ -9,9 +9,9 @@ from pathlib import Path
 
 import pytest
 
-from holdfast.core.freshness import Reached
-from holdfast.proxy.lane import Lane, Purpose
-from holdfast.proxy.routing import Target
+from holdfast.core.freshness import WalPosition
+from holdfast.proxy.lane import Endpoint, EndpointKind
+from holdfast.proxy.routing import ServerTarget
 from tests.proxy.cluster import until
 from tests.proxy.differential import SYNC, RawClient, Trio, execute, parse, servers, sqlstates, trio, values
 from tests.proxy.servers import Server
@@ -37,11 +37,11 @@ def paused(*standbys: Server) -> Iterator[None]:
 
 
 async def write(trio: Trio, wait_ms: int) -> tuple[str, str]:
-    """Change the balance and ``read_wait_ms``; return the new balance and its token."""
+    """Change the balance and ``read_wait_timeout_ms``; return the new balance and its token."""
     writer = await trio.connect()
     balance, token = values(await writer.send("update ledger set balance = balance + 1", READ, "show holdfast.lsn"))
     routing = trio.proxy.routing
-    routing.policy = routing.policy.model_copy(update={"read_wait_ms": wait_ms, "read_lag_max_ms": 600_000})
+    routing.policy = routing.policy.model_copy(update={"read_wait_timeout_ms": wait_ms, "max_read_lag_ms": 600_000})
     return balance, token
 
 
@@ -52,7 +52,9 @@ async def connect_reader(trio: Trio, **parameters: str) -> RawClient:
 async def test_token_is_honoured_however_it_is_set(trio: Trio) -> None:
     trio.run("select")
     await connect_reader(trio)
-    await until(lambda: len(trio.proxy.replicas.near()) == 2)  # else the paused standbys would be avoided anyway
+    await until(
+        lambda: len(trio.proxy.replicas.list_readable()) == 2
+    )  # else the paused standbys would be avoided anyway
     with paused(*trio.servers[1:]):
         balance, token = await write(trio, wait_ms=10)
         setting = f"set holdfast.wait_for = '{token}'"
@@ -82,25 +84,25 @@ async def test_token_is_honoured_however_it_is_set(trio: Trio) -> None:
 
 async def test_token_waits_for_a_standby_and_can_be_cancelled(trio: Trio) -> None:
     reader = await connect_reader(trio)
-    (relay,) = trio.proxy._relays.values()
+    (relay,) = trio.proxy._sessions.values()
     with paused(trio.servers[1]):
         with paused(trio.servers[2]):
             balance, token = await write(trio, wait_ms=10_000)
             await reader.send(f"set holdfast.wait_for = '{token}'")
             cancelled = asyncio.create_task(reader.send(READ))
-            await until(lambda: relay.waits_since_s is not None)
+            await until(lambda: relay.waiting_since_s is not None)
             relay.cancel()
             assert sqlstates(await cancelled) == ["57014"]
             waiting = asyncio.create_task(reader.send(READ, PORT))
-            await until(lambda: relay.waits_since_s is not None)
+            await until(lambda: relay.waiting_since_s is not None)
         assert values(await waiting) == [balance, str(trio.servers[2].port)]
 
 
 async def test_new_connection_stays_on_its_standby_if_all_have_the_token(trio: Trio) -> None:
     balance, token = await write(trio, wait_ms=0)
-    reader, lane = await connect_reader(trio), trio.proxy.lanes[Purpose.READ]
+    reader, lane = await connect_reader(trio), trio.proxy.endpoints[EndpointKind.READ]
     await reader.send(f"set holdfast.wait_for = '{token}'")
-    await until(lambda: len(lane.find_replayed(Reached.parse(token))) == len(trio.servers))
+    await until(lambda: len(lane.find_caught_up_targets(WalPosition.parse(token))) == len(trio.servers))
     await trio.replace_connections()
     opened = lane.counters.servers_opened
     assert values(await reader.send(READ, "select pg_is_in_recovery()")) == [balance, "t"]
@@ -148,10 +150,10 @@ async def test_import_finds_the_server_that_exported_the_snapshot(trio: Trio) ->
 async def test_import_is_refused_if_two_servers_have_the_identifier(
     trio: Trio, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    async def find_all(lane: Lane, *_: object) -> list[Target]:
-        return lane.routing.standbys()
+    async def find_all(lane: Endpoint, *_: object) -> list[ServerTarget]:
+        return lane.routing.list_standbys()
 
-    monkeypatch.setattr(Lane, "find_exporters", find_all)
+    monkeypatch.setattr(Endpoint, "find_snapshot_exporters", find_all)
     importer = await connect_reader(trio)
     response = await importer.send(f"{BEGIN}; set transaction snapshot '00000003-00000002-1'")
     assert b"more than one server" in response[0][1]["M"]

@@ -14,7 +14,7 @@ from pydantic import ValidationError
 
 from holdfast.model.policy import DEFAULT_POLICY
 from holdfast.model.register import NodeState
-from holdfast.proxy.lane import Lane, Purpose
+from holdfast.proxy.lane import Endpoint, EndpointKind
 from tests.proxy.cluster import KEYS, Cluster, Pair, fetch, until
 from tests.proxy.conftest import ServerMaker, with_oldest_and_newest
 from tests.proxy.servers import PASSWORD, USER, Server
@@ -34,7 +34,7 @@ class Pooled:
 
     async def start(self, size: int, **more: Any) -> None:
         await self.cluster.serve(self.server, 1)
-        await self.cluster.start(pooling="transaction", pool_size=size, **more)
+        await self.cluster.start(pool_mode="transaction", default_pool_size=size, **more)
 
     async def connect(self, **more: Any) -> Connection:
         connection = await self.cluster.connect(**more)
@@ -45,18 +45,18 @@ class Pooled:
         return int(await fetch(connection, "select pg_backend_pid()"))
 
     @property
-    def _lane(self) -> Lane:
+    def _lane(self) -> Endpoint:
         assert self.cluster.proxy is not None
-        return self.cluster.proxy.lanes[Purpose.WRITE]
+        return self.cluster.proxy.endpoints[EndpointKind.WRITE]
 
     def pools(self) -> list[dict[str, Any]]:
         return self._lane.pools.status()
 
     def held(self) -> int:
-        return self._lane.held
+        return self._lane.held_count
 
     def inside(self) -> int:
-        return self._lane.admission.gate.inside
+        return self._lane.admission.limiter.in_flight
 
     def opened(self) -> int:
         """Connections to servers since the start."""
@@ -111,13 +111,13 @@ async def test_a_transaction_keeps_its_connection_and_others_wait_for_it(pooled:
 
 
 async def test_who_waits_too_long_is_told_of_the_pool(pooled: Pooled) -> None:
-    await pooled.start(1, hold_max_ms=1500)
+    await pooled.start(1, hold_timeout_ms=1500)
     first, second = await pooled.connect(), await pooled.connect()
     async with first.transaction():
         await first.execute("select 1")
         with pytest.raises(psycopg.errors.TooManyConnections, match="all 1 server connections") as refused:
             await second.execute("select 1")
-        assert "proxy.pool_size" in str(refused.value.diag.message_hint)
+        assert "proxy.default_pool_size" in str(refused.value.diag.message_hint)
     assert await fetch(second, "select 1") == 1, "the session goes on"
 
 
@@ -296,16 +296,18 @@ async def test_a_refused_switchover_takes_nothing_from_a_session_that_cannot_be_
     await owner.execute("create temp table mine as select 7 as kept")
     register = pooled.cluster.register
     assert register is not None
-    await pooled.cluster.write(register.handing_over("n2"))
+    await pooled.cluster.write(register.with_switchover_target("n2"))
     waiting = asyncio.create_task(fetch(owner, "select kept from mine"))
     await until(lambda: pooled.held() == 1)
-    await pooled.cluster.write(register.handing_over("n2").handing_over(None))
+    await pooled.cluster.write(register.with_switchover_target("n2").with_switchover_target(None))
     assert await waiting == 7
 
 
 async def test_a_bound_and_a_smaller_pool_starve_nobody(pooled: Pooled) -> None:
     await pooled.start(2)
-    await pooled.cluster.store.put(KEYS.policy, DEFAULT_POLICY.changed({"statements_max": "3"}).to_json())
+    await pooled.cluster.store.put(
+        KEYS.policy, DEFAULT_POLICY.with_changes({"max_concurrent_statements": "3"}).to_json()
+    )
     clients = [await pooled.connect() for _ in range(12)]
 
     async def work(client: Connection) -> None:
@@ -401,7 +403,7 @@ async def test_a_crowd_never_opens_more_than_the_pool(pooled: Pooled) -> None:
 
 
 async def test_unused_and_old_connections_are_closed(pooled: Pooled) -> None:
-    await pooled.start(4, pool_idle_s=0.1)
+    await pooled.start(4, server_idle_timeout_s=0.1)
     client = await pooled.connect()
     await client.execute("select 1")
     await until(lambda: all(p["open"] == 0 for p in pooled.pools()))
@@ -410,16 +412,16 @@ async def test_unused_and_old_connections_are_closed(pooled: Pooled) -> None:
 
 def test_the_narrowest_setting_counts(cluster: Cluster) -> None:
     by = {"app": "transaction", "@reports": "transaction", "app@reports": "session"}
-    proxy = cluster.settings(pooling_by=by).proxy
+    proxy = cluster.settings(pool_mode_overrides=by).proxy
     logins = [("app", "reports"), ("app", "app"), ("etl", "reports"), ("etl", "app")]
-    assert [proxy.pooling_of(*login) for login in logins] == ["session", "transaction", "transaction", "session"]
+    assert [proxy.get_pool_mode(*login) for login in logins] == ["session", "transaction", "transaction", "session"]
     with pytest.raises(ValidationError, match="'@' names nobody: write `user`"):
-        cluster.settings(pooling_by={"@": "session"})
+        cluster.settings(pool_mode_overrides={"@": "session"})
 
 
 async def test_one_user_may_pool_and_another_not(pooled: Pooled) -> None:
     await pooled.cluster.serve(pooled.server, 1)
-    await pooled.cluster.start(pooling="transaction", pooling_by={"app@postgres": "session"})
+    await pooled.cluster.start(pool_mode="transaction", pool_mode_overrides={"app@postgres": "session"})
     alone, shared = await pooled.connect(dbname="postgres"), await pooled.connect()
     await alone.execute("select 1")
     await shared.execute("select 1")
@@ -442,7 +444,7 @@ async def test_a_failover_is_a_wait(cluster: Cluster, make_server: ServerMaker) 
     await asyncio.to_thread(n1.wait_for, "select exists (select from pg_stat_replication where state = 'streaming')")
     await cluster.serve(n1, 1)
     await cluster.record(n2, NodeState.STANDBY, 1)
-    pair = Pair(cluster, n1, n2, await cluster.start(pooling="transaction", pool_size=3))
+    pair = Pair(cluster, n1, n2, await cluster.start(pool_mode="transaction", default_pool_size=3))
     clients = [await cluster.connect() for _ in range(30)]
     for _ in range(7):
         await asyncio.gather(*(fetch(c, "select %s::int", 1) for c in clients))

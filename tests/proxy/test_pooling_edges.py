@@ -14,8 +14,8 @@ import pytest_asyncio
 
 from holdfast.model.register import NodeRecord, NodeState
 from holdfast.proxy import server
-from holdfast.proxy.lane import Purpose
-from holdfast.proxy.limits import CONNECTS_AT_ONCE
+from holdfast.proxy.lane import EndpointKind
+from holdfast.proxy.limits import CONCURRENT_CONNECTS_MAX
 from holdfast.wire import messages as m
 from tests.proxy.cluster import KEYS, Cluster, fetch, member, until
 from tests.proxy.conftest import with_oldest_and_newest
@@ -90,7 +90,7 @@ async def copying(pooled: Pooled) -> Raw:
 
 
 async def test_a_copy_that_fails_in_the_middle_of_a_message_hurts_nobody_else(pooled: Pooled) -> None:
-    await pooled.start(1, auth="trust")
+    await pooled.start(1, auth_type="trust")
     first, second = await copying(pooled), await Raw.open(pooled)
     half = m.message(m.COPY_DATA, b"x" * 600_000)[:300_000]
     first.writer.write(m.message(m.COPY_DATA, b"no number\n" * 20_000) + half)
@@ -103,7 +103,7 @@ async def test_a_copy_that_fails_in_the_middle_of_a_message_hurts_nobody_else(po
 
 
 async def test_a_client_that_goes_in_the_middle_of_a_message_leaves_nothing_behind(pooled: Pooled) -> None:
-    await pooled.start(1, auth="trust")
+    await pooled.start(1, auth_type="trust")
     raw = await copying(pooled)
     raw.writer.write(m.message(m.COPY_DATA, b"1\n" * 300_000)[:400_000])
     await raw.writer.drain()
@@ -113,7 +113,7 @@ async def test_a_client_that_goes_in_the_middle_of_a_message_leaves_nothing_behi
 
 
 async def test_a_client_that_goes_between_two_messages_of_a_copy_leaves_nothing_behind(pooled: Pooled) -> None:
-    await pooled.start(1, auth="trust")
+    await pooled.start(1, auth_type="trust")
     raw = await copying(pooled)
     raw.writer.write(m.message(m.COPY_DATA, b"1\n"))
     await raw.writer.drain()
@@ -123,7 +123,7 @@ async def test_a_client_that_goes_between_two_messages_of_a_copy_leaves_nothing_
 
 
 async def test_a_client_that_was_held_back_in_a_copy_goes_on_after_it_failed(pooled: Pooled) -> None:
-    await pooled.start(1, auth="trust")
+    await pooled.start(1, auth_type="trust")
     raw = await copying(pooled)
     raw.writer.write(m.message(m.COPY_DATA, b"no number\n") + m.message(m.COPY_DATA, b"1\n" * 30_000) * 400)
     await raw.until(m.READY_FOR_QUERY)
@@ -154,7 +154,7 @@ async def test_settings_of_the_same_name_that_are_about_different_things(pooled:
 
 
 async def test_a_login_is_told_of_nobody_elses_settings(pooled: Pooled) -> None:
-    await pooled.start(2, auth="trust")
+    await pooled.start(2, auth_type="trust")
     first = await Raw.open(pooled)
     await first.ask("set client_encoding = 'latin1'; set timezone = 'Asia/Tokyo'")
     second = await Raw.open(pooled)
@@ -260,7 +260,7 @@ async def test_tables_of_one_name_in_two_schemas(pooled: Pooled) -> None:
 
 
 async def test_a_cancel_whose_sender_hangs_up_is_passed_on(pooled: Pooled) -> None:
-    await pooled.start(1, auth="trust")
+    await pooled.start(1, auth_type="trust")
     raw = await Raw.open(pooled)
     raw.writer.write(m.query("select pg_sleep(60)"))
     await until(lambda: bool(pooled.pools()) and pooled.pools()[0]["open"] > pooled.pools()[0]["idle"])
@@ -279,20 +279,20 @@ async def test_a_pinned_session_stays_where_it_is_when_its_agent_moves(pooled: P
     await owner.execute("create temp table mine as select 7 as kept")
     register = pooled.cluster.register
     assert register is not None
-    await pooled.cluster.write(register.handing_over("n2"))
+    await pooled.cluster.write(register.with_switchover_target("n2"))
     waiting = asyncio.create_task(fetch(owner, "select kept from mine"))
     await until(lambda: pooled.held() == 1)
     server = pooled.server
     moved = NodeRecord(member(server.name), NodeState.PRIMARY, 1, "127.0.0.1", server.port, "http://127.0.0.1:2")
     await pooled.cluster.store.put(KEYS.node(server.name), moved.to_json())
-    await pooled.cluster.write(register.handing_over("n2").handing_over(None))
+    await pooled.cluster.write(register.with_switchover_target("n2").with_switchover_target(None))
     assert await waiting == 7
 
 
 @pytest.mark.parametrize("pooling", ["session", "transaction"])
 async def test_what_was_sent_together_with_a_goodbye_still_runs(pooled: Pooled, pooling: str) -> None:
     await pooled.cluster.serve(pooled.server, 1)
-    await pooled.cluster.start(pooling=pooling, auth="trust")
+    await pooled.cluster.start(pool_mode=pooling, auth_type="trust")
     raw = await Raw.open(pooled)
     await raw.ask(f"create table last_words_{pooling} (a int)")
     raw.writer.write(m.query(f"insert into last_words_{pooling} values (1)") + m.TERMINATE_MESSAGE)
@@ -321,20 +321,26 @@ async def test_who_is_refused_a_new_connection_takes_one_that_is_given_back(pool
 async def test_who_has_too_many_connections_keeps_nobody_else_waiting(pooled: Pooled, pooling: str) -> None:
     await pooled.cluster.serve(pooled.server, 1)
     users = f'other "other password"\n{USER} "{PASSWORD}"'
-    size = 2 * CONNECTS_AT_ONCE
-    proxy = await pooled.cluster.start(users=users, pooling=pooling, pool_size=size, auth="trust", hold_max_ms=120_000)
-    crowd = [await asyncio.open_connection("127.0.0.1", pooled.cluster.write_port) for _ in range(CONNECTS_AT_ONCE)]
+    size = 2 * CONCURRENT_CONNECTS_MAX
+    proxy = await pooled.cluster.start(
+        users=users, pool_mode=pooling, default_pool_size=size, auth_type="trust", hold_timeout_ms=120_000
+    )
+    crowd = [
+        await asyncio.open_connection("127.0.0.1", pooled.cluster.write_port) for _ in range(CONCURRENT_CONNECTS_MAX)
+    ]
     for reader, writer in crowd:
         writer.write(m.startup_message({"user": "other", "database": "postgres"}))
         await reader.readuntil(m.ready_for_query(m.IDLE))
     pooled.server.query("alter role other connection limit 0")
     try:
-        assert all(relay.vacate() for relay in proxy._relays.values())
-        proxy.lanes[Purpose.WRITE].pools.close()
+        assert all(relay.release_idle_server() for relay in proxy._sessions.values())
+        proxy.endpoints[EndpointKind.WRITE].pools.close()
         await until(lambda: not any(pool["open"] for pool in pooled.pools()))
         for _, writer in crowd:
             writer.write(m.query("select 1"))
-        await until(lambda: max(pooled.held(), *(pool["waiting"] for pool in pooled.pools()), 0) == CONNECTS_AT_ONCE)
+        await until(
+            lambda: max(pooled.held(), *(pool["waiting"] for pool in pooled.pools()), 0) == CONCURRENT_CONNECTS_MAX
+        )
         async with asyncio.timeout(60):  # half of what a statement is held for
             assert await fetch(await pooled.connect(), "select 1") == 1
     finally:
@@ -347,7 +353,7 @@ async def test_who_has_too_many_connections_keeps_nobody_else_waiting(pooled: Po
 
 async def test_a_setting_that_is_on_its_way_counts_for_what_is_parsed_behind_it(pooled: Pooled) -> None:
     """Else others of the same text are given a statement whose literals were read with that setting."""
-    await pooled.start(1, auth="trust")
+    await pooled.start(1, auth_type="trust")
     first, second = await Raw.open(pooled), await Raw.open(pooled)
     sql = "select extract(epoch from timestamptz '2020-01-01 00:00')::bigint"
     await second.send(parse("s", sql), m.SYNC_MESSAGE)
@@ -359,7 +365,7 @@ async def test_a_setting_that_is_on_its_way_counts_for_what_is_parsed_behind_it(
 
 
 async def test_a_query_in_the_place_of_a_sync_gives_the_connection_back(pooled: Pooled) -> None:
-    await pooled.start(1, auth="trust")
+    await pooled.start(1, auth_type="trust")
     raw = await Raw.open(pooled)
     await raw.send(parse("s", "select 1"), m.message(m.FLUSH), m.query("select 2"))
     assert [pool["idle"] for pool in pooled.pools()] == [1]
@@ -368,7 +374,7 @@ async def test_a_query_in_the_place_of_a_sync_gives_the_connection_back(pooled: 
 
 async def test_statements_that_a_block_has_taken_away_are_made_again(pooled: Pooled) -> None:
     """Whoever meets that first is told; the connection is not spoilt for all others."""
-    await pooled.start(1, auth="trust")
+    await pooled.start(1, auth_type="trust")
     first, second = await Raw.open(pooled), await Raw.open(pooled)
     for name, number in (("s", 7), ("t", 8)):
         await second.send(parse(name, f"select {number}"), m.SYNC_MESSAGE)
@@ -383,13 +389,13 @@ async def test_statements_that_a_block_has_taken_away_are_made_again(pooled: Poo
 async def test_nothing_is_kept_of_statements_that_are_gone(pooled: Pooled, pooling: str) -> None:
     """Drivers give each statement a name of its own, so that their number grows for as long as a client is there."""
     await pooled.cluster.serve(pooled.server, 1)
-    proxy = await pooled.cluster.start(pooling=pooling, auth="trust")
+    proxy = await pooled.cluster.start(pool_mode=pooling, auth_type="trust")
     raw = await Raw.open(pooled)
     for number in range(10):
         await raw.send(parse(f"s{number}", f"select {number}"), m.SYNC_MESSAGE)
         await raw.ask(f"deallocate s{number}")
         await raw.send(parse(f"wrong{number}", f"select {number} wrong wrong"), m.SYNC_MESSAGE)
-    (relay,) = proxy._relays.values()
+    (relay,) = proxy._sessions.values()
     assert relay._requests.texts == relay._state._dropped.parses == {}
     raw.writer.close()
 
@@ -398,8 +404,8 @@ async def test_a_server_that_reads_nothing_while_it_works_is_not_lost(
     pooled: Pooled, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Its client sends more than all buffers hold."""
-    monkeypatch.setattr(server, "SILENCE_MS", 500)
-    await pooled.start(1, auth="trust")
+    monkeypatch.setattr(server, "DEAD_PEER_TIMEOUT_MS", 500)
+    await pooled.start(1, auth_type="trust")
     raw = await Raw.open(pooled)
     long = m.query(f"select 1 /* {'x' * 200_000} */")
     raw.writer.write(m.query("select pg_sleep(3)") + long * 100)
@@ -409,11 +415,11 @@ async def test_a_server_that_reads_nothing_while_it_works_is_not_lost(
 
 
 async def test_a_statement_that_is_there_is_not_made_again(pooled: Pooled) -> None:
-    await pooled.start(1, auth="trust")
+    await pooled.start(1, auth_type="trust")
     raw = await Raw.open(pooled)
     await raw.send(parse("s", "select 1"), m.SYNC_MESSAGE)
     (refused, body), *_ = await raw.send(parse("s", "select 2"), m.SYNC_MESSAGE)
-    report = m.read_report(body)
+    report = m.read_error_report(body)
     assert (refused, report.sqlstate, report.text) == (m.ERROR, "42P05", 'prepared statement "s" already exists')
     assert (m.DATA_ROW, b"\0\1\0\0\0\x011") in await raw.send(run("s"), m.SYNC_MESSAGE)
     await raw.ask("deallocate all")
@@ -423,7 +429,7 @@ async def test_a_statement_that_is_there_is_not_made_again(pooled: Pooled) -> No
 
 
 async def test_what_was_not_made_in_a_transaction_takes_the_place_of_nothing(pooled: Pooled) -> None:
-    await pooled.start(1, auth="trust")
+    await pooled.start(1, auth_type="trust")
     raw = await Raw.open(pooled)
     await raw.ask("begin; savepoint a")
     await raw.send(parse("s", "select 1"), m.SYNC_MESSAGE)
@@ -434,7 +440,7 @@ async def test_what_was_not_made_in_a_transaction_takes_the_place_of_nothing(poo
 
 
 async def test_a_deallocate_in_a_failed_transaction_fails_once(pooled: Pooled) -> None:
-    await pooled.start(1, auth="trust")
+    await pooled.start(1, auth_type="trust")
     raw = await Raw.open(pooled)
     await raw.send(parse("s1", "select 1"), m.SYNC_MESSAGE)
     await raw.ask("do $$ begin execute 'deallocate all'; end $$")

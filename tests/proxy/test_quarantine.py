@@ -15,11 +15,11 @@ from typing import Any
 import psycopg
 import pytest
 
-from holdfast.core.admission.suspicion import judged
+from holdfast.core.admission.suspicion import apply_operator_decision
 from holdfast.model.crash import BackendEvidence, CrashReport
 from holdfast.model.policy import DEFAULT_POLICY
-from holdfast.model.suspect import Standing, Suspect, Verdict
-from holdfast.proxy.lane import Purpose
+from holdfast.model.suspect import QuarantineDecision, QuarantinedQuery, QuarantineState
+from holdfast.proxy.lane import EndpointKind
 from holdfast.proxy.quarantine import Quarantine
 from holdfast.wire import messages as m
 from holdfast.wire.fingerprint import fingerprint
@@ -49,17 +49,19 @@ def shown(cluster: Cluster) -> dict[str, dict[str, Any]]:
     return {entry["id"]: entry for entry in quarantine(cluster).status()}
 
 
-async def record(cluster: Cluster) -> Suspect | None:
-    entry = await cluster.store.get(KEYS.suspect(ID))
-    return None if entry is None else Suspect.from_json(entry.value)
+async def record(cluster: Cluster) -> QuarantinedQuery | None:
+    entry = await cluster.store.get(KEYS.quarantined_query(ID))
+    return None if entry is None else QuarantinedQuery.from_json(entry.value)
 
 
-async def accuse(cluster: Cluster, standing: Standing = Standing.ALONE, sessions: int = 1, sql: str = DEATH) -> Suspect:
+async def accuse(
+    cluster: Cluster, standing: QuarantineState = QuarantineState.PROBATION, sessions: int = 1, sql: str = DEATH
+) -> QuarantinedQuery:
     """As another proxy would."""
     key = fingerprint(sql.encode()).id
-    suspect = Suspect(key, "select …", (1,), standing, "suspect.crashed", sessions, 1, 4e12)
-    await cluster.store.put(KEYS.suspect(key), suspect.to_json())
-    await until(lambda: (key in shown(cluster)) is suspect.is_held)
+    suspect = QuarantinedQuery(key, "select …", (1,), standing, "quarantine.crashed", sessions, 1, 4e12)
+    await cluster.store.put(KEYS.quarantined_query(key), suspect.to_json())
+    await until(lambda: (key in shown(cluster)) is suspect.is_restricted)
     return suspect
 
 
@@ -86,7 +88,7 @@ async def busy(cluster: Cluster, sessions: int = 4) -> AsyncIterator[None]:
 
 async def report_crash(cluster: Cluster, server: Server, pid: int) -> None:
     """Attribute a crash to a backend, as the agent does."""
-    report = CrashReport("crash", server.name, BackendEvidence(pid, "suspect.crashed", f"backend {pid} crashed"))
+    report = CrashReport("crash", server.name, BackendEvidence(pid, "quarantine.crashed", f"backend {pid} crashed"))
     await cluster.store.put(KEYS.crashes + server.name, report.to_json())
 
 
@@ -115,7 +117,7 @@ async def test_statement_of_the_crashed_backend_is_put_on_probation_and_others_a
         await pair.promote()
         assert list(shown(cluster)) == [ID]
         known = await until_recorded(cluster)
-        assert (known.standing, known.epochs, known.rule) == (Standing.ALONE, (1,), "suspect.crashed")
+        assert (known.state, known.epochs, known.rule) == (QuarantineState.PROBATION, (1,), "quarantine.crashed")
         assert "death" not in known.text
         running = asyncio.create_task(killers[0].execute(DEATH))
         await wait_until_active(pair.n2, DEATH.replace("'", "''"))
@@ -124,7 +126,7 @@ async def test_statement_of_the_crashed_backend_is_put_on_probation_and_others_a
         other = await cluster.connect()
         assert await fetch(other, "select 1") == 1
         await other.execute(NORMAL)
-        assert shown(cluster)[ID]["inside"] == 1
+        assert shown(cluster)[ID]["in_flight"] == 1
         await other.execute("begin")
         with pytest.raises(psycopg.errors.ConfigurationLimitExceeded, match="on trial") as refusal:
             await other.execute(QUICK)  # whoever may hold locks does not wait for others
@@ -140,7 +142,7 @@ async def test_statement_of_the_crashed_backend_is_put_on_probation_and_others_a
             await connection.close()
 
 
-async def until_recorded(cluster: Cluster) -> Suspect:
+async def until_recorded(cluster: Cluster) -> QuarantinedQuery:
     await until(partial(_has, cluster, None))
     known = await record(cluster)
     assert known is not None
@@ -155,8 +157,8 @@ async def test_a_second_primary_that_dies_under_a_suspect_on_trial_keeps_it_refu
     await report_crash(cluster, pair.n1, await find_backend(pair.n1, DEATH))  # the report may precede the loss
     await pair.fail_over()
     await lost(running)
-    known = await until_changed(cluster, Standing.REFUSED)
-    assert (known.rule, known.standing) == ("suspect.again", Standing.REFUSED)
+    known = await until_changed(cluster, QuarantineState.REFUSED)
+    assert (known.rule, known.state) == ("quarantine.repeat-crash", QuarantineState.REFUSED)
     with pytest.raises(psycopg.errors.ConfigurationLimitExceeded, match="is refused"):
         await killer.execute(DEATH)
     assert await fetch(killer, "select 1") == 1
@@ -164,24 +166,26 @@ async def test_a_second_primary_that_dies_under_a_suspect_on_trial_keeps_it_refu
         pair.n2.query, "select count(*) from pg_stat_activity where query like '%death%' and pid <> pg_backend_pid()"
     )
     assert count == 0
-    await cluster.store.put(KEYS.suspect(ID), judged(known, Verdict.RELEASE, 5e12).to_json())
+    await cluster.store.put(
+        KEYS.quarantined_query(ID), apply_operator_decision(known, QuarantineDecision.RELEASE, 5e12).to_json()
+    )
     await until(lambda: ID not in shown(cluster))
     await killer.execute(QUICK)
-    told = await cluster.told("suspect.accused")
-    assert [(e.rule, e.epoch, e.detail["standing"]) for e in told] == [("suspect.again", 1, "refused")]
+    told = await cluster.told("quarantine.added")
+    assert [(e.rule, e.epoch, e.detail["standing"]) for e in told] == [("quarantine.repeat-crash", 1, "refused")]
     await killer.close()
 
 
-async def until_changed(cluster: Cluster, standing: Standing) -> Suspect:
+async def until_changed(cluster: Cluster, standing: QuarantineState) -> QuarantinedQuery:
     await until(partial(_has, cluster, standing))
     known = await record(cluster)
     assert known is not None
     return known
 
 
-async def _has(cluster: Cluster, standing: Standing | None) -> bool:
+async def _has(cluster: Cluster, standing: QuarantineState | None) -> bool:
     known = await record(cluster)
-    return known is not None and standing in (None, known.standing)
+    return known is not None and standing in (None, known.state)
 
 
 @pytest.mark.parametrize("pooling", ["session", "transaction"])
@@ -189,22 +193,22 @@ async def test_a_suspect_that_does_no_harm_is_let_in_with_more_and_then_released
     cluster: Cluster, lasting: Server, pooling: str
 ) -> None:
     await cluster.serve(lasting, 1)
-    await cluster.start(pooling=pooling)
+    await cluster.start(pool_mode=pooling)
     await accuse(cluster, sessions=2)
     made = [await cluster.connect() for _ in range(12)]
     most = 0
 
     async def run(connection: Connection) -> None:
         nonlocal most
-        while quarantine(cluster).is_on:
+        while quarantine(cluster).is_enabled:
             await connection.execute(QUICK, prepare=True)
-            if quarantine(cluster).is_on:
-                most = max(most, shown(cluster)[ID]["inside"])
+            if quarantine(cluster).is_enabled:
+                most = max(most, shown(cluster)[ID]["in_flight"])
 
     await asyncio.gather(*(run(connection) for connection in made))
     assert most <= 8
-    known = await until_changed(cluster, Standing.RELEASED)
-    assert known.rule == "suspect.harmless"
+    known = await until_changed(cluster, QuarantineState.RELEASED)
+    assert known.rule == "quarantine.probation-passed"
     for connection in made:
         await connection.close()
 
@@ -213,11 +217,11 @@ async def test_waiting_to_be_let_in_is_not_held_against_a_suspect(cluster: Clust
     """After a promotion, when suspects are on trial, everybody waits for a place."""
     await cluster.serve(lasting, 1)
     proxy = await cluster.start()
-    policy = DEFAULT_POLICY.changed({"statements_max": 1})
+    policy = DEFAULT_POLICY.with_changes({"max_concurrent_statements": 1})
     await cluster.store.put(KEYS.policy, policy.to_json())
     await until(lambda: proxy.routing.policy == policy)
-    gate = proxy.lanes[Purpose.WRITE].admission.gate
-    gate.long_ms = math.inf
+    gate = proxy.endpoints[EndpointKind.WRITE].admission.limiter
+    gate.long_running_ms = math.inf
     await accuse(cluster)
     suspect, other = await cluster.connect(), await cluster.connect()
     slow = DEATH.replace("60", "0.2")
@@ -236,8 +240,8 @@ async def test_waiting_to_be_let_in_is_not_held_against_a_suspect(cluster: Clust
 async def test_whoever_waits_for_a_suspect_may_cancel_leave_or_wait_too_long(cluster: Cluster, lasting: Server) -> None:
     await cluster.serve(lasting, 1)
     proxy = await cluster.start()
-    policy = DEFAULT_POLICY.changed({"classes": {"background": {"users": [], "application_names": ["short"]}}})
-    policy = policy.changed({"classes": {"background": {"wait_max_ms": 50}}})
+    policy = DEFAULT_POLICY.with_changes({"classes": {"background": {"users": [], "application_names": ["short"]}}})
+    policy = policy.with_changes({"classes": {"background": {"queue_timeout_ms": 50}}})
     await cluster.store.put(KEYS.policy, policy.to_json())
     await until(lambda: proxy.routing.policy == policy)
     await accuse(cluster)
@@ -257,12 +261,12 @@ async def test_whoever_waits_for_a_suspect_may_cancel_leave_or_wait_too_long(clu
     await asyncio.gather(waiting[1], return_exceptions=True)
     await gone.close()
     await until(lambda: shown(cluster)[ID]["waiting"] == 0)
-    assert shown(cluster)[ID]["inside"] == 1
+    assert shown(cluster)[ID]["in_flight"] == 1
     await first.cancel_safe()
     with pytest.raises(psycopg.errors.QueryCanceled):
         await running
     await cancelled.execute(QUICK)  # its place is free again
-    await until(lambda: shown(cluster)[ID]["inside"] == 0)
+    await until(lambda: shown(cluster)[ID]["in_flight"] == 0)
     for connection in (first, cancelled, short):
         await connection.close()
 
@@ -281,10 +285,10 @@ async def test_a_client_that_leaves_its_suspect_running_keeps_the_place_until_it
     gone.close()
     await lost(running)
     assert cluster.proxy is not None
-    await until(lambda: len(cluster.proxy.lanes[Purpose.WRITE].orphans) == 1)  # type: ignore[union-attr]
+    await until(lambda: len(cluster.proxy.endpoints[EndpointKind.WRITE].orphans) == 1)  # type: ignore[union-attr]
     waiting = asyncio.create_task(waiter.execute(QUICK))
     await until(lambda: shown(cluster)[ID]["waiting"] == 1)
-    assert shown(cluster)[ID]["inside"] == 1
+    assert shown(cluster)[ID]["in_flight"] == 1
     ended = "select pg_cancel_backend(pid) from pg_stat_activity where query like '%pg_sleep(60)%' and usename = 'app'"
     await asyncio.to_thread(lasting.query, ended)
     await waiting
@@ -294,7 +298,7 @@ async def test_a_client_that_leaves_its_suspect_running_keeps_the_place_until_it
 async def test_in_the_middle_of_a_batch_a_refusal_ends_the_session(cluster: Cluster, lasting: Server) -> None:
     await cluster.serve(lasting, 1)
     await cluster.start()
-    await accuse(cluster, Standing.REFUSED)
+    await accuse(cluster, QuarantineState.REFUSED)
     connection = await cluster.connect()
 
     async def run() -> None:
@@ -310,10 +314,10 @@ async def test_in_the_middle_of_a_batch_a_refusal_ends_the_session(cluster: Clus
 
 async def test_a_switchover_suspects_nobody_and_the_policy_may_do_without(pair: Pair) -> None:
     cluster = pair.cluster
-    await cluster.store.put(KEYS.policy, DEFAULT_POLICY.changed({"quarantine": "off"}).to_json())
+    await cluster.store.put(KEYS.policy, DEFAULT_POLICY.with_changes({"quarantine": "off"}).to_json())
     await until(lambda: pair.proxy.routing.policy.quarantine.value == "off")
-    suspect = Suspect(ID, "select …", (1,), Standing.REFUSED, "suspect.again", 1, 1, 4e12)
-    await cluster.store.put(KEYS.suspect(ID), suspect.to_json())
+    suspect = QuarantinedQuery(ID, "select …", (1,), QuarantineState.REFUSED, "quarantine.repeat-crash", 1, 1, 4e12)
+    await cluster.store.put(KEYS.quarantined_query(ID), suspect.to_json())
     killer = await cluster.connect()
     await killer.execute(QUICK)
     running = asyncio.create_task(killer.execute(DEATH))
@@ -328,13 +332,13 @@ async def test_a_switchover_suspects_nobody_and_the_policy_may_do_without(pair: 
 async def test_automatic_ban_expires_and_ban_by_the_operator_remains(cluster: Cluster, lasting: Server) -> None:
     await cluster.serve(lasting, 1)
     await cluster.start()
-    kept = judged(await accuse(cluster, sql=LONG), Verdict.KEEP, 0)
-    await cluster.store.put(KEYS.suspect(kept.id), kept.to_json())
+    kept = apply_operator_decision(await accuse(cluster, sql=LONG), QuarantineDecision.KEEP, 0)
+    await cluster.store.put(KEYS.quarantined_query(kept.id), kept.to_json())
     recent = await accuse(cluster, sql=NORMAL)
-    banned = await accuse(cluster, Standing.REFUSED)
-    await cluster.store.put(KEYS.suspect(ID), replace(banned, at_ms=0).to_json())
-    (released,) = await cluster.told("suspect.released")
-    assert (released.rule, released.detail["suspect"]) == ("suspect.expired", ID)
+    banned = await accuse(cluster, QuarantineState.REFUSED)
+    await cluster.store.put(KEYS.quarantined_query(ID), replace(banned, at_ms=0).to_json())
+    (released,) = await cluster.told("quarantine.released")
+    assert (released.rule, released.detail["query"]) == ("quarantine.expired", ID)
     assert set(shown(cluster)) == {kept.id, recent.id}
     assert await record(cluster) is None
     async with await cluster.connect() as connection:
@@ -360,7 +364,7 @@ async def test_statement_running_during_an_unrelated_crash_is_neither_quarantine
 
 async def test_both_ports_hold_the_same_suspects(pair: Pair) -> None:
     cluster = pair.cluster
-    await cluster.store.put(KEYS.suspect("x"), b"{}")  # a record that cannot be read does no harm
+    await cluster.store.put(KEYS.quarantined_query("x"), b"{}")  # a record that cannot be read does no harm
     await accuse(cluster)
     writer, reader = await cluster.connect(options=AUTO), await cluster.connect(read=True)
     await settled(pair, writer)
@@ -372,7 +376,7 @@ async def test_both_ports_hold_the_same_suspects(pair: Pair) -> None:
     with pytest.raises(psycopg.errors.QueryCanceled):
         await running
     await waiting
-    await accuse(cluster, Standing.REFUSED)
+    await accuse(cluster, QuarantineState.REFUSED)
     await until(lambda: shown(cluster)[ID]["standing"] == "refused")
     with pytest.raises(psycopg.errors.ConfigurationLimitExceeded, match="is refused"):
         await reader.execute(QUICK)
@@ -403,12 +407,12 @@ async def test_a_suspect_that_takes_a_standby_with_it_gets_no_other_server(pair:
         with pytest.raises(psycopg.errors.TransactionResolutionUnknown):
             await running
         await report_crash(cluster, pair.n2, pid)
-        await cluster.told("suspect.accused")
+        await cluster.told("quarantine.added")
         with pytest.raises(psycopg.errors.ConfigurationLimitExceeded, match="is refused"):
             await reader.execute(LONG)
         assert await fetch(reader, "select inet_server_port()") == pair.n1.port
-    (told,) = await cluster.told("suspect.accused")
-    assert (told.rule, told.detail["standing"]) == ("suspect.again", "refused")
+    (told,) = await cluster.told("quarantine.added")
+    assert (told.rule, told.detail["standing"]) == ("quarantine.repeat-crash", "refused")
 
 
 @pytest.mark.parametrize("is_stopped", [True, False])
@@ -421,7 +425,7 @@ async def test_a_standby_that_is_stopped_or_taken_out_accuses_nobody(pair: Pair,
         if is_stopped:
             await asyncio.to_thread(pair.n2.stop)
         else:
-            policy = DEFAULT_POLICY.changed({"nodes": {"n2": {"readable": False}}})
+            policy = DEFAULT_POLICY.with_changes({"nodes": {"n2": {"readable": False}}})
             await cluster.store.put(KEYS.policy, policy.to_json())
         with pytest.raises(psycopg.errors.TransactionResolutionUnknown):
             await running
@@ -435,10 +439,10 @@ async def test_kill_in_the_console_accuses_nobody(pair: Pair) -> None:
     async with await cluster.connect(read=True) as reader:
         running = asyncio.create_task(reader.execute(DEATH))
         await wait_until_active(pair.n2, DEATH.replace("'", "''"))
-        pair.proxy.desk.orders.kill(reader.info.dbname)
+        pair.proxy.admin_console.commands.kill(reader.info.dbname)
         with pytest.raises(psycopg.OperationalError):
             await running
-    assert (shown(cluster)[ID]["standing"], shown(cluster)[ID]["inside"]) == ("alone", 0)
+    assert (shown(cluster)[ID]["standing"], shown(cluster)[ID]["in_flight"]) == ("alone", 0)
 
 
 async def test_a_client_that_leaves_in_the_middle_of_a_batch_accuses_nobody(pair: Pair) -> None:
@@ -447,7 +451,7 @@ async def test_a_client_that_leaves_in_the_middle_of_a_batch_accuses_nobody(pair
     await accuse(cluster)
     reader = await cluster.connect(read=True)
     os.write(reader.fileno(), m.message(m.PARSE, b"\0" + QUICK.encode() + b"\0\0\0"))
-    await until(lambda: shown(cluster)[ID]["inside"] == 1)
+    await until(lambda: shown(cluster)[ID]["in_flight"] == 1)
     await reader.close()
-    await until(lambda: shown(cluster)[ID]["inside"] == 0)
+    await until(lambda: shown(cluster)[ID]["in_flight"] == 0)
     assert shown(cluster)[ID]["standing"] == "alone"

@@ -9,10 +9,10 @@ from collections.abc import AsyncIterator
 
 import pytest
 
-from holdfast.proxy.pools import PoolKey, PoolLimits, key_of
-from holdfast.proxy.readers import PAUSE_MAX_S, PAUSE_S, SPARE_S, Readers
-from holdfast.proxy.routing import Target
-from holdfast.proxy.server import ServerConnection, ServerRefused
+from holdfast.proxy.pools import PoolKey, PoolLimits, make_pool_key
+from holdfast.proxy.readers import INITIAL_BACKOFF_S, MAX_BACKOFF_S, RECLAIM_IDLE_S, StandbyPools
+from holdfast.proxy.routing import ServerTarget
+from holdfast.proxy.server import ServerConnection, ServerRefusedError
 from holdfast.wire import messages as m
 from tests.proxy.backend import Sink
 
@@ -24,11 +24,11 @@ class Run:
 
     def __init__(self, moments: itertools.count[int]) -> None:
         self.moments = moments
-        self.born = next(moments)
-        self.proved = self.born
+        self.connected_tick = next(moments)
+        self.confirmed_tick = self.connected_tick
 
-    def want(self) -> None:
-        self.proved = next(self.moments)
+    def request_sample(self) -> None:
+        self.confirmed_tick = next(self.moments)
 
 
 class Standby:
@@ -40,23 +40,23 @@ class Standby:
         self.is_full = False
         self.now_s = 0.0
         moments = itertools.count(1)
-        limits = PoolLimits(size=SIZE, idle_s=600, lifetime_s=3600, wait_s=0)
-        self.readers = Readers(Run(moments), limits, moments, self.connect, lambda: None, lambda: self.now_s)
+        limits = PoolLimits(size=SIZE, idle_timeout_s=600, lifetime_s=3600, wait_timeout_s=0)
+        self.readers = StandbyPools(Run(moments), limits, moments, self.connect, lambda: None, lambda: self.now_s)
 
     async def connect(self, parameters: dict[str, str]) -> ServerConnection:
         if self.is_full:
             self.logins.append(None)
-            raise ServerRefused(m.fatal("53300", "sorry, too many clients already"))
-        server = ServerConnection(Target("n2", "127.0.0.1", 1, 1, False))
+            raise ServerRefusedError(m.fatal("53300", "sorry, too many clients already"))
+        server = ServerConnection(ServerTarget("n2", "127.0.0.1", 1, 1, False))
         server.connection_made(Sink(self.sock))
         self.logins.append(server)
         return server
 
     async def borrow(self, key: PoolKey) -> ServerConnection | None:
         """One attempt, and whatever it has begun is done."""
-        server = self.readers.borrow(key, "test")
-        while self.readers._opening:
-            await asyncio.gather(*self.readers._opening)
+        server = self.readers.acquire(key, "test")
+        while self.readers._open_tasks:
+            await asyncio.gather(*self.readers._open_tasks)
         return server
 
     def end(self) -> None:
@@ -80,7 +80,7 @@ async def standby() -> AsyncIterator[Standby]:
 
 
 def key(options: str = "", database: str = "app") -> PoolKey:
-    return key_of("app", database, (("options", options),))
+    return make_pool_key("app", database, (("options", options),))
 
 
 async def test_a_standby_that_lets_nobody_in_is_asked_again_after_a_pause(standby: Standby) -> None:
@@ -88,14 +88,14 @@ async def test_a_standby_that_lets_nobody_in_is_asked_again_after_a_pause(standb
     for _ in range(50):
         assert await standby.borrow(key()) is None
     assert len(standby.logins) == 1
-    standby.now_s += PAUSE_S
+    standby.now_s += INITIAL_BACKOFF_S
     for _ in range(50):
         await standby.borrow(key())
     assert len(standby.logins) == 2
-    standby.now_s += PAUSE_S  # the second pause is longer
+    standby.now_s += INITIAL_BACKOFF_S  # the second pause is longer
     await standby.borrow(key())
     assert len(standby.logins) == 2
-    standby.now_s += PAUSE_MAX_S
+    standby.now_s += MAX_BACKOFF_S
     standby.is_full = False
     assert await standby.borrow(key()) is None
     assert await standby.borrow(key()) is standby.logins[-1]
@@ -125,7 +125,7 @@ async def test_a_session_with_options_of_its_own_gets_the_place_of_what_is_unuse
         await standby.borrow(key(f"-c a={n}"))
         used.append(await standby.borrow(key(f"-c a={n}")))
     await standby.borrow(key("idle"))
-    standby.now_s += SPARE_S
+    standby.now_s += RECLAIM_IDLE_S
     for _ in range(3):
         got = await standby.borrow(key("new"))
         standby.end()
@@ -140,14 +140,14 @@ async def test_pools_that_nobody_uses_are_forgotten(standby: Standby) -> None:
         await standby.borrow(key(f"-c a={n}"))
     standby.is_full = False
     await standby.borrow(key())
-    standby.now_s += 2 * PAUSE_MAX_S
+    standby.now_s += 2 * MAX_BACKOFF_S
     standby.readers.expire()
     assert len(standby.readers._pools) == 1
     server = await standby.borrow(key())
     standby.now_s += 601
     standby.readers.expire()
     assert server is not None
-    standby.readers.give_back(key(), server, is_fit=False)
+    standby.readers.release(key(), server, is_reusable=False)
     standby.end()
     standby.readers.expire()
     assert not standby.readers._pools

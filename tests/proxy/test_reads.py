@@ -9,12 +9,12 @@ from typing import Any
 import psycopg
 import pytest
 
-from holdfast.model.keys import Keys
-from holdfast.model.policy import Policy, Route
+from holdfast.model.keys import DcsKeys
+from holdfast.model.policy import Policy, ReadRoute
 from holdfast.model.register import NodeState
-from holdfast.proxy.lane import Purpose
+from holdfast.proxy.lane import EndpointKind
 from holdfast.proxy.routed import Routed
-from holdfast.wire.readonly import READING
+from holdfast.wire.readonly import READ_ONLY_FUNCTIONS
 from tests.proxy.cluster import Pair, fetch, until
 from tests.proxy.reading import AUTO, POOLINGS, on_standby, pair, settled, the_replica, there, tried_there
 from tests.proxy.servers import USER, Server
@@ -32,7 +32,7 @@ async def test_reads_go_to_the_standby_and_all_else_to_the_primary(pair: Pair, p
         await settled(pair, connection)
         assert await there(pair, connection, "select balance from ledger") == 0
         assert await there(pair, connection, "select balance from ledger where account = %s", 1) == 0
-        assert len(pair.proxy.lanes[Purpose.WRITE].pools.status()) == (pooling == "transaction")
+        assert len(pair.proxy.endpoints[EndpointKind.WRITE].pools.status()) == (pooling == "transaction")
         assert await on_standby(pair, connection, "select pg_is_in_recovery()") == (False, False)
         assert await on_standby(pair, connection, "select 1 from ledger for update") == (1, False)
         async with connection.transaction():
@@ -70,12 +70,12 @@ async def test_a_session_reads_what_it_has_written(pair: Pair) -> None:
             assert await fetch(connection, "select balance from ledger") == n
         await settled(pair, connection)
         assert await there(pair, connection, "select balance from ledger") == 39
-    assert counters.on_primary_written > 0
+    assert counters.on_primary_not_replayed > 0
 
 
 async def test_another_session_is_shown_what_its_token_names(pair: Pair) -> None:
     counters = pair.proxy.replicas.counters
-    await pair.cluster.store.put(Keys("main").policy, Policy(read_wait_ms=10_000).to_json())
+    await pair.cluster.store.put(DcsKeys("main").policy, Policy(read_wait_timeout_ms=10_000).to_json())
     async with await pair.cluster.connect() as writer, await pair.cluster.connect(options=AUTO) as reader:
         await settled(pair, reader)
         await asyncio.to_thread(pair.n2.query, "select pg_wal_replay_pause()")
@@ -89,29 +89,29 @@ async def test_another_session_is_shown_what_its_token_names(pair: Pair) -> None
         assert not reading.done()
         await asyncio.to_thread(pair.n2.query, "select pg_wal_replay_resume()")
         assert (await reading)[0] == 7
-        assert counters.waited_in_vain == 0
+        assert counters.wait_timeouts == 0
 
 
 async def test_a_token_is_waited_for_no_longer_than_the_policy_says(pair: Pair) -> None:
     counters = pair.proxy.replicas.counters
-    await pair.cluster.store.put(Keys("main").policy, Policy(read_wait_ms=50).to_json())
+    await pair.cluster.store.put(DcsKeys("main").policy, Policy(read_wait_timeout_ms=50).to_json())
     async with await pair.cluster.connect() as writer, await pair.cluster.connect(options=AUTO) as reader:
         await settled(pair, reader)
         await asyncio.to_thread(pair.n2.query, "select pg_wal_replay_pause()")
         await writer.execute("update ledger set balance = 8")
         await reader.execute(f"set holdfast.wait_for = '{await fetch(writer, 'show holdfast.lsn')}'")
         assert await on_standby(pair, reader, "select balance from ledger") == (8, False)
-        assert counters.waited_in_vain == 1
+        assert counters.wait_timeouts == 1
         with pytest.raises(psycopg.errors.InvalidParameterValue, match=r"holdfast\.wait_for"):
             await reader.execute("set holdfast.wait_for = 'yesterday'")
         await reader.execute("reset holdfast.wait_for")
-        assert counters.waited_in_vain == 1
+        assert counters.wait_timeouts == 1
         await asyncio.to_thread(pair.n2.query, "select pg_wal_replay_resume()")
 
 
 async def test_a_wait_can_be_cancelled(pair: Pair) -> None:
     counters = pair.proxy.replicas.counters
-    await pair.cluster.store.put(Keys("main").policy, Policy(read_wait_ms=60_000).to_json())
+    await pair.cluster.store.put(DcsKeys("main").policy, Policy(read_wait_timeout_ms=60_000).to_json())
     async with await pair.cluster.connect(options=AUTO) as reader:
         await settled(pair, reader)
         await reader.execute("set holdfast.wait_for = '1:FF/0'")
@@ -129,7 +129,7 @@ async def test_a_read_on_a_standby_can_be_cancelled(pair: Pair) -> None:
         await settled(pair, reader)
         slow = "select count(*) from generate_series(1, 10000000000) as many(n)"
         reading = asyncio.create_task(fetch(reader, slow))
-        await until(lambda: bool(the_replica(pair).reading))
+        await until(lambda: bool(the_replica(pair).active_reads))
         await reader.cancel_safe()
         with pytest.raises(psycopg.errors.QueryCanceled):
             await reading
@@ -175,13 +175,13 @@ async def test_what_a_standby_cannot_do_the_primary_does(pair: Pair) -> None:
         await connection.execute("create view hidden as select nextval('counted') as a")
         await settled(pair, connection)
         assert await tried_there(pair, connection, "select a from passing") == 3
-        redone = counters.redone
+        redone = counters.retried_on_primary
         assert await on_standby(pair, connection, "select a from passing") == (3, False)
-        assert counters.redone == redone
+        assert counters.retried_on_primary == redone
         first = await tried_there(pair, connection, "select a from hidden")
-        redone = counters.redone
+        redone = counters.retried_on_primary
         assert [await fetch(connection, "select a from hidden") for _ in range(3)] == [first + n for n in (1, 2, 3)]
-        assert counters.redone == redone
+        assert counters.retried_on_primary == redone
         with pytest.raises(psycopg.errors.UndefinedTable):
             await connection.execute("select * from nowhere")
         assert await fetch(connection, "select 1") == 1
@@ -238,15 +238,15 @@ async def test_a_lost_standby_is_not_noticed(pair: Pair) -> None:
         await settled(pair, connection)
         slow = "select count(*) from generate_series(1, 3000000) as many(n)"
         reading = asyncio.create_task(fetch(connection, slow))
-        await until(lambda: bool(the_replica(pair).reading))
+        await until(lambda: bool(the_replica(pair).active_reads))
         await asyncio.to_thread(pair.n2.kill)
         assert await reading == 3_000_000
         assert await on_standby(pair, connection, "select balance from ledger") == (0, False)
 
 
 async def test_a_read_does_not_wait_for_a_lock_that_is_held_by_replay_that_stands_still(pair: Pair) -> None:
-    policy = Policy(read_lag_max_ms=300, read_back_ms=100)
-    await pair.cluster.store.put(Keys("main").policy, policy.to_json())
+    policy = Policy(max_read_lag_ms=300, standby_readmit_delay_ms=100)
+    await pair.cluster.store.put(DcsKeys("main").policy, policy.to_json())
     locked = "select exists (select from pg_locks where mode = 'AccessExclusiveLock' and relation::regclass::text = "
     async with await pair.cluster.connect(options=AUTO) as reader, await pair.cluster.connect() as writer:
         await writer.execute("create table flushed as select 1 as a")
@@ -256,12 +256,12 @@ async def test_a_read_does_not_wait_for_a_lock_that_is_held_by_replay_that_stand
             await asyncio.to_thread(pair.n1.query, "update flushed set a = 2", "app")
             await until(lambda: asyncio.to_thread(lambda: bool(pair.n2.query(f"{locked}'ledger')", "app")[0][0])))
             await asyncio.to_thread(pair.n2.query, "select pg_wal_replay_pause()")
-            served = the_replica(pair).served
+            served = the_replica(pair).reads_served
             reading = asyncio.create_task(fetch(reader, "select balance from ledger"))
-            await until(lambda: bool(the_replica(pair).reading))
+            await until(lambda: bool(the_replica(pair).active_reads))
         await writer.execute("update ledger set balance = 6")
         assert await reading == 6
-        assert the_replica(pair).served == served
+        assert the_replica(pair).reads_served == served
         await asyncio.to_thread(pair.n2.query, "select pg_wal_replay_resume()")
 
 
@@ -283,7 +283,7 @@ async def test_a_session_may_begin_and_end_it_at_any_time(pair: Pair) -> None:
         for _ in range(2):
             assert not (await on_standby(pair, connection, "select 1"))[1]
         await connection.execute("set holdfast.route = auto")
-        (relay,) = pair.proxy._relays.values()
+        (relay,) = pair.proxy._sessions.values()
         assert isinstance(relay, Routed)
         await settled(pair, connection)
         await connection.execute("begin")
@@ -296,8 +296,8 @@ async def test_a_session_may_begin_and_end_it_at_any_time(pair: Pair) -> None:
 
 
 async def test_the_policy_names_users_and_databases(pair: Pair) -> None:
-    policy = Policy(route_by={f"{USER}@app": Route.AUTO})
-    await pair.cluster.store.put(Keys("main").policy, policy.to_json())
+    policy = Policy(route_overrides={f"{USER}@app": ReadRoute.AUTO})
+    await pair.cluster.store.put(DcsKeys("main").policy, policy.to_json())
     await until(lambda: pair.proxy.routing.policy == policy)
     async with await pair.cluster.connect() as connection:
         await settled(pair, connection)
@@ -307,14 +307,14 @@ async def test_the_policy_names_users_and_databases(pair: Pair) -> None:
 
 async def test_a_standby_that_falls_behind_leaves_and_comes_back(pair: Pair) -> None:
     """On both ports: sessions of the read-only one move to the primary meanwhile."""
-    policy = Policy(read_lag_max_ms=300, read_back_ms=100)
-    await pair.cluster.store.put(Keys("main").policy, policy.to_json())
+    policy = Policy(max_read_lag_ms=300, standby_readmit_delay_ms=100)
+    await pair.cluster.store.put(DcsKeys("main").policy, policy.to_json())
     async with await pair.cluster.connect(read=True) as reader, await pair.cluster.connect() as writer:
         assert await fetch(reader, WHO) == pair.n2.port
-        await until(lambda: bool(pair.proxy.replicas._members) and the_replica(pair).standing.is_in)
+        await until(lambda: bool(pair.proxy.replicas._members) and the_replica(pair).lag_state.is_eligible)
         await asyncio.to_thread(pair.n2.query, "select pg_wal_replay_pause()")
         await writer.execute("update ledger set balance = 9")
-        await until(lambda: not the_replica(pair).standing.is_in)
+        await until(lambda: not the_replica(pair).lag_state.is_eligible)
         assert await fetch(reader, WHO) == pair.n1.port
         assert await fetch(reader, "select balance from ledger") == 9
         with pytest.raises(psycopg.errors.ReadOnlySqlTransaction):
@@ -322,7 +322,7 @@ async def test_a_standby_that_falls_behind_leaves_and_comes_back(pair: Pair) -> 
         async with await pair.cluster.connect(read=True) as late:
             assert await fetch(late, WHO) == pair.n1.port
         await asyncio.to_thread(pair.n2.query, "select pg_wal_replay_resume()")
-        await until(lambda: the_replica(pair).standing.is_in)
+        await until(lambda: the_replica(pair).lag_state.is_eligible)
         assert await fetch(reader, WHO) == pair.n2.port
         status = pair.proxy.status()["reads"]
         assert isinstance(status, dict)
@@ -333,10 +333,10 @@ async def test_a_standby_that_falls_behind_leaves_and_comes_back(pair: Pair) -> 
 async def test_a_quiet_cluster_keeps_its_standby_while_a_transaction_goes_on(pair: Pair, bytes_written: int) -> None:
     """What it has written is not flushed, or to the middle of a record; and one that is behind leaves even so."""
     replicas = pair.proxy.replicas
-    policy = Policy(read_lag_max_ms=300, read_back_ms=100)
-    await pair.cluster.store.put(Keys("main").policy, policy.to_json())
+    policy = Policy(max_read_lag_ms=300, standby_readmit_delay_ms=100)
+    await pair.cluster.store.put(DcsKeys("main").policy, policy.to_json())
     async with await pair.cluster.connect(read=True) as reader, await pair.cluster.connect() as writer:
-        await until(lambda: bool(replicas._members) and the_replica(pair).standing.is_in)
+        await until(lambda: bool(replicas._members) and the_replica(pair).lag_state.is_eligible)
         await asyncio.to_thread(
             pair.n1.query,
             "alter table ledger add noted text; alter table ledger alter noted set storage external",
@@ -349,15 +349,15 @@ async def test_a_quiet_cluster_keeps_its_standby_while_a_transaction_goes_on(pai
         await asyncio.to_thread(pair.n1.wait_for, sql)
         samples = replicas.counters.samples
         await until(lambda: replicas.counters.samples > samples + 12)
-        assert the_replica(pair).standing.left == 0
+        assert the_replica(pair).lag_state.exclusion_count == 0
         assert await fetch(reader, WHO) == pair.n2.port
         await asyncio.to_thread(pair.n2.query, "select pg_wal_replay_pause()")
         async with await pair.cluster.connect() as other:
             await other.execute("update ledger set balance = 9")
-        await until(lambda: not the_replica(pair).standing.is_in)
+        await until(lambda: not the_replica(pair).lag_state.is_eligible)
         assert await fetch(reader, WHO) == pair.n1.port
         await asyncio.to_thread(pair.n2.query, "select pg_wal_replay_resume()")
-        await until(lambda: the_replica(pair).standing.is_in)
+        await until(lambda: the_replica(pair).lag_state.is_eligible)
 
 
 async def test_a_standby_that_has_all_up_to_the_end_of_a_segment_shows_it(pair: Pair) -> None:
@@ -369,7 +369,7 @@ async def test_a_standby_that_has_all_up_to_the_end_of_a_segment_shows_it(pair: 
         await asyncio.to_thread(pair.n1.query, "select pg_switch_wal()")
         await connection.execute(f"set holdfast.wait_for = '{await fetch(connection, 'show holdfast.lsn')}'")
         assert await there(pair, connection, "select balance from ledger") == 3
-        assert counters.waited_in_vain == 0
+        assert counters.wait_timeouts == 0
 
 
 async def test_sessions_of_the_read_only_port_are_spread(pair: Pair, make_server: Any) -> None:
@@ -377,7 +377,7 @@ async def test_sessions_of_the_read_only_port_are_spread(pair: Pair, make_server
     sql = "select count(*) = 2 from pg_stat_replication where state = 'streaming'"
     await asyncio.to_thread(pair.n1.wait_for, sql)
     await pair.cluster.record(n3, NodeState.STANDBY, 1)
-    await until(lambda: len(pair.proxy.routing.standbys()) == 2)
+    await until(lambda: len(pair.proxy.routing.list_standbys()) == 2)
     ports, connections = [], []
     try:
         for _ in range(6):
@@ -392,9 +392,9 @@ async def test_sessions_of_the_read_only_port_are_spread(pair: Pair, make_server
 async def test_nobody_is_asked_for_positions_unless_somebody_reads_from_standbys(pair: Pair) -> None:
     async with await pair.cluster.connect() as connection:
         await connection.execute("update ledger set balance = 0")
-        assert type(next(iter(pair.proxy._relays.values()))).__name__ == "Relay"
+        assert type(next(iter(pair.proxy._sessions.values()))).__name__ == "Relay"
     assert pair.proxy.replicas.counters.samples == 0
-    assert pair.proxy.lanes[Purpose.READ].replicas is pair.proxy.lanes[Purpose.WRITE].replicas
+    assert pair.proxy.endpoints[EndpointKind.READ].replicas is pair.proxy.endpoints[EndpointKind.WRITE].replicas
 
 
 async def test_an_unnamed_statement_that_a_standby_parsed_is_the_primarys_as_well(pair: Pair) -> None:
@@ -437,7 +437,7 @@ async def test_what_is_taken_for_reading_is_immutable_or_stable(pair: Pair) -> N
     """By the catalog of PostgreSQL itself: all functions of such a name, in the only schema that counts."""
     sql = (
         "select coalesce(string_agg(distinct proname, ' '), '') from pg_proc "
-        f"where proname = any('{{{','.join(sorted(READING))}}}') and pronamespace = 'pg_catalog'::regnamespace "
+        f"where proname = any('{{{','.join(sorted(READ_ONLY_FUNCTIONS))}}}') and pronamespace = 'pg_catalog'::regnamespace "
         "and provolatile not in ('i', 's')"
     )
     assert await asyncio.to_thread(pair.n1.query, sql, "app") in ("", [("",)], [""])

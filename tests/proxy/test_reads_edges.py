@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from holdfast.model.policy import Route
-from holdfast.model.suspect import Standing
+from holdfast.model.policy import ReadRoute
+from holdfast.model.suspect import QuarantineState
 from holdfast.wire import messages as m
 from holdfast.wire.sharing import PREPARED_MAX
 from tests.proxy.reading import RoutedWorld, world
@@ -43,30 +43,30 @@ async def test_a_connection_is_read_if_the_client_has_caught_up(world: RoutedWor
 async def test_what_only_seems_to_read_counts_as_written_if_the_primary_answers_it(world: RoutedWorld) -> None:
     """Unless a standby has answered its like: it can have written nothing there."""
     assert world.ask(READ) is world.standby
-    world.reads._route = Route.PRIMARY
+    world.reads._route = ReadRoute.PRIMARY
     for sql, writes in (("select 2", False), ("select 1 from hidden", True), ("select 1 from t2", True)):
         assert world.ask(m.query(sql)) is world.primary
-        world.reads._route = Route.AUTO
+        world.reads._route = ReadRoute.AUTO
         assert world.ask(READ) is (world.primary if writes else world.standby)
         world.sampled()
         assert world.ask(READ) is world.standby
-        world.reads._route = Route.PRIMARY
+        world.reads._route = ReadRoute.PRIMARY
 
 
 async def test_what_a_standby_could_not_answer_counts_as_written(world: RoutedWorld) -> None:
     assert world.ask(m.query("select 1/0 from hidden")) is world.primary
-    assert world.replica.served == 0
+    assert world.replica.reads_served == 0
     assert world.ask(READ) is world.primary
     world.sampled()
     assert world.ask(READ) is world.standby
 
 
 async def test_what_waited_for_a_token_in_vain_counts_as_written(world: RoutedWorld) -> None:
-    world.relay._state.own["holdfast.wait_for"] = "set holdfast.wait_for = '1:F/0'"
+    world.relay._state.proxy_settings["holdfast.wait_for"] = "set holdfast.wait_for = '1:F/0'"
     assert world.ask(m.query("select 1 from hidden")) is None
     world.sampled()
-    del world.relay._state.own["holdfast.wait_for"]
-    (waiting,) = [task for task in [world.reads._waiting] if task is not None]
+    del world.relay._state.proxy_settings["holdfast.wait_for"]
+    (waiting,) = [task for task in [world.reads._wait_task] if task is not None]
     world.standby.connection.abort("gone")
     world.sampled()
     world.lane.replicas._wake()
@@ -75,11 +75,11 @@ async def test_what_waited_for_a_token_in_vain_counts_as_written(world: RoutedWo
 
 
 async def test_what_is_suspected_while_it_waits_for_a_token_is_asked_of_the_primary(world: RoutedWorld) -> None:
-    world.relay._state.own["holdfast.wait_for"] = "set holdfast.wait_for = '1:0/C8'"
+    world.relay._state.proxy_settings["holdfast.wait_for"] = "set holdfast.wait_for = '1:0/C8'"
     assert world.ask(READ) is None
-    waiting = world.reads._waiting
+    waiting = world.reads._wait_task
     assert waiting is not None
-    world.suspect(b"select 1", Standing.ALONE)
+    world.suspect(b"select 1", QuarantineState.PROBATION)
     world.sampled(200)
     world.lane.replicas._wake()
     await waiting
@@ -96,7 +96,7 @@ async def test_what_a_standby_does_not_answer_for_long_is_asked_of_the_primary_u
     world.reads._sent_s -= 60
     sampler = world.replica.sampler
     sampler.failures, sampler.is_down = 2, is_down
-    world.lane.replicas.heard_nothing(sampler)
+    world.lane.replicas.on_sample_failure(sampler)
     assert bytes(world.primary.sink.written) == (b"" if is_down else READ)
     assert (b"Nothing was changed" in world.sink.written) is is_down
 
@@ -113,8 +113,8 @@ async def test_an_unnamed_statement_outlives_the_standby_that_was_lost_while_it_
 async def test_what_a_standby_has_not_answered_when_it_leaves_is_asked_of_the_primary(world: RoutedWorld) -> None:
     world.client.data_received(READ)
     replicas = world.lane.replicas
-    replicas._judge(world.replica.sampler, 20_000.0)
-    assert not world.replica.reading
+    replicas._update_lag_state(world.replica.sampler, 20_000.0)
+    assert not world.replica.active_reads
     assert bytes(world.primary.sink.written) == READ
 
 
@@ -130,10 +130,10 @@ def give_most(world: RoutedWorld) -> None:
 
 async def test_what_is_passed_on_when_a_standby_leaves_is_finished(world: RoutedWorld) -> None:
     give_most(world)
-    world.lane.replicas._judge(world.replica.sampler, 20_000.0)
-    assert world.replica.reading
+    world.lane.replicas._update_lag_state(world.replica.sampler, 20_000.0)
+    assert world.replica.active_reads
     world.answer(100)
-    assert not world.replica.reading
+    assert not world.replica.active_reads
     assert world.sink.written.endswith(m.ready_for_query(m.IDLE))
     assert not world.primary.sink.written
 
@@ -142,7 +142,7 @@ async def test_what_is_passed_on_is_finished_if_the_standbys_record_changes(worl
     """Nobody else reads on that connection afterwards. What was not passed on is asked of the primary."""
     replicas = world.lane.replicas
     replicas._has_login.set()
-    replicas.routing.primary = lambda: None  # type: ignore[method-assign]
+    replicas.routing.get_primary = lambda: None  # type: ignore[method-assign]
     give_most(world)
     replicas.reroute()
     assert world.standby.connection.is_open
@@ -156,7 +156,7 @@ async def test_what_is_not_passed_on_is_asked_elsewhere_if_the_standbys_record_c
     replicas = world.lane.replicas
     replicas._has_login.set()
     world.client.data_received(READ)
-    replicas.routing.primary = lambda: None  # type: ignore[method-assign]
+    replicas.routing.get_primary = lambda: None  # type: ignore[method-assign]
     replicas.reroute()
     assert not world.standby.connection.is_open
     assert bytes(world.primary.sink.written) == READ
@@ -194,9 +194,9 @@ async def test_a_statement_that_only_reads_is_read_by_its_name(world: RoutedWorl
     assert world.ask(parse(b"select 7")) is world.primary
     world.sampled()
     assert world.ask(RUN) is world.standby
-    world.reads._route = Route.PRIMARY
+    world.reads._route = ReadRoute.PRIMARY
     assert world.ask(RUN) is world.primary
-    world.reads._route = Route.AUTO
+    world.reads._route = ReadRoute.AUTO
     assert world.ask(READ) is world.standby
 
 
@@ -210,14 +210,14 @@ async def test_settings_that_a_standby_refuses_are_not_told_to_it_again_at_once(
     assert world.ask(m.query("select 2")) is world.primary
     assert not reader.sink.written
     world.relay._state.settings.clear()
-    world.relay._state._settings_mark = None
+    world.relay._state._settings_key_cache = None
     world.sampled()
     assert world.ask(READ) is reader
 
 
 async def test_nobody_waits_whose_token_is_shown(world: RoutedWorld) -> None:
     """What the session itself has written is not known to be there yet: that is not waited for."""
-    world.relay._state.own["holdfast.wait_for"] = "set holdfast.wait_for = '1:0/32'"
+    world.relay._state.proxy_settings["holdfast.wait_for"] = "set holdfast.wait_for = '1:0/32'"
     assert world.ask(READ) is world.standby
     assert world.ask(m.query("insert into t")) is world.primary
     assert world.ask(READ) is world.primary
@@ -237,14 +237,14 @@ async def test_a_cancelled_read_is_not_asked_again_when_its_standby_is_lost(worl
 
 async def test_a_connection_that_may_meet_a_late_cancel_is_used_by_nobody_else(world: RoutedWorld) -> None:
     world.client.data_received(m.query("select 1/0"))
-    world.standby.connection.is_doubtful = True
+    world.standby.connection.has_unconfirmed_cancel = True
     world.standby.listen()
     world.answer(100)
     assert not world.standby.connection.is_open
 
 
 async def test_a_statement_that_was_closed_in_front_of_a_failed_read_is_not_taken_for_there(world: RoutedWorld) -> None:
-    held = world.standby.connection.held
+    held = world.standby.connection.backend_state
     held.prepared.update((b"holdfast_%d" % n, b"") for n in range(PREPARED_MAX))
     assert world.ask(parse(b"select 1/0")) is world.primary
     world.sampled()
@@ -257,15 +257,15 @@ async def test_a_statement_that_was_closed_in_front_of_a_failed_read_is_not_take
 async def test_an_unnamed_statement_is_told_to_the_primary_when_that_may_begin_again(world: RoutedWorld) -> None:
     """Not while a switchover holds what begins: the statement behind it would go through."""
     assert world.ask(PARSE_UNNAMED + RUN_UNNAMED) is world.standby
-    world.reads._route = Route.PRIMARY
+    world.reads._route = ReadRoute.PRIMARY
     world.primary.connection.on_hold = True
     assert world.ask(RUN_UNNAMED) is None
     world.client.data_received(READ)  # and it is not forgotten for what comes behind
     assert not world.primary.sink.written
-    assert world.relay._attaching is not None
-    world.relay._attaching.cancel()
+    assert world.relay._wait_task is not None
+    world.relay._wait_task.cancel()
     world.primary.connection.on_hold = False
-    world.relay._go_on(world.primary.connection)
+    world.relay._resume_after_wait(world.primary.connection)
     assert bytes(world.primary.sink.written) == PARSE_UNNAMED + RUN_UNNAMED + READ
     before = len(world.sink.written)
     world.primary.listen()
@@ -275,7 +275,7 @@ async def test_an_unnamed_statement_is_told_to_the_primary_when_that_may_begin_a
 
 async def test_an_unnamed_statement_is_told_once_to_a_new_primary(world: RoutedWorld) -> None:
     assert world.ask(PARSE_UNNAMED + RUN_UNNAMED) is world.standby
-    world.reads._route = Route.PRIMARY
+    world.reads._route = ReadRoute.PRIMARY
     world.primary.connection.on_hold = True
     assert world.ask(RUN_UNNAMED) is None
     world.attach()

@@ -7,14 +7,26 @@ from functools import partial
 
 import pytest
 
-from holdfast.proxy.answers import is_paused, none_reached, pool_is_busy, server_is_full, too_many_wait
-from holdfast.wire.messages import Report
+from holdfast.proxy.answers import (
+    build_connection_limit_error,
+    build_database_paused_error,
+    build_hold_limit_error,
+    build_no_server_error,
+    build_pool_exhausted_error,
+)
+from holdfast.wire.messages import ErrorReport
 
-REFUSALS = partial(is_paused, "app"), partial(none_reached, "primary"), partial(pool_is_busy, 20)
+REFUSALS = (
+    partial(build_database_paused_error, "app"),
+    partial(build_no_server_error, "primary"),
+    partial(build_pool_exhausted_error, 20),
+)
 
 
-@pytest.mark.parametrize("refuse", [*REFUSALS, partial(server_is_full, "too many clients"), too_many_wait])
-def test_who_are_refused_together_do_not_return_together(refuse: Callable[[int], Report]) -> None:
+@pytest.mark.parametrize(
+    "refuse", [*REFUSALS, partial(build_connection_limit_error, "too many clients"), build_hold_limit_error]
+)
+def test_who_are_refused_together_do_not_return_together(refuse: Callable[[int], ErrorReport]) -> None:
     told_ms = set()
     for report in (refuse(3000) for _ in range(200)):
         retry_ms = int((report.detail or "").removeprefix("retry_after_ms="))

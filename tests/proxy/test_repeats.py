@@ -9,11 +9,11 @@ from typing import Any
 import psycopg
 import pytest
 
-from holdfast.model.keys import Keys
+from holdfast.model.keys import DcsKeys
 from holdfast.model.policy import Policy
 from holdfast.model.register import NodeState
 from holdfast.model.timeouts import ProxyTimeouts
-from holdfast.proxy.lane import Purpose
+from holdfast.proxy.lane import EndpointKind
 from holdfast.proxy.routed import Routed
 from tests.proxy.cluster import Pair, fetch, until, wait_until_active
 from tests.proxy.reading import AUTO, settled
@@ -29,7 +29,7 @@ LONG = "select count(*) from generate_series(1, 9999) a, generate_series(1, 9999
 
 @pytest.fixture(params=["session", "transaction"])
 async def sharing(pair: Pair, request: pytest.FixtureRequest) -> Pair:
-    pair.proxy.configure(pair.cluster.settings(pooling=request.param))
+    pair.proxy.configure(pair.cluster.settings(pool_mode=request.param))
     return pair
 
 
@@ -50,8 +50,8 @@ async def lost_while_it_waits(pair: Pair, query: str, run: Callable[[], Awaitabl
     return running
 
 
-def asked_again(pair: Pair) -> int:
-    return pair.proxy.lanes[Purpose.WRITE].counters.asked_again
+def reads_retried(pair: Pair) -> int:
+    return pair.proxy.endpoints[EndpointKind.WRITE].counters.reads_retried
 
 
 async def simply(connection: Connection) -> Any:
@@ -77,7 +77,7 @@ async def test_a_read_is_asked_again(sharing: Pair, ask: Callable[[Connection], 
         await sharing.wait_until_held(1)
         await sharing.promote()
         assert await running == 42
-        assert asked_again(sharing) == 1
+        assert reads_retried(sharing) == 1
         assert connection.info.transaction_status == psycopg.pq.TransactionStatus.IDLE
         await connection.execute("update ledger set balance = 5")  # no later transaction is READ ONLY
         assert await ask(connection) == 42
@@ -98,7 +98,7 @@ async def test_what_writes_behind_a_view_is_not_done_twice(sharing: Pair) -> Non
         await sharing.promote()
         with pytest.raises(psycopg.errors.TransactionResolutionUnknown):
             await running
-        assert asked_again(sharing) == 1
+        assert reads_retried(sharing) == 1
         assert await fetch(connection, "select n from bumped") == 0
         await connection.execute(query)
         assert await fetch(connection, "select n from bumped") == 1
@@ -110,7 +110,7 @@ async def test_what_may_write_is_not_asked_again(sharing: Pair, query: str) -> N
         running = await lost_while_it_waits(sharing, query, lambda: connection.execute(query))
         with pytest.raises(psycopg.errors.TransactionResolutionUnknown):
             await running
-        assert asked_again(sharing) == 0
+        assert reads_retried(sharing) == 0
 
 
 async def test_a_read_that_was_lost_twice_is_given_up(sharing: Pair) -> None:
@@ -120,12 +120,12 @@ async def test_a_read_that_was_lost_twice_is_given_up(sharing: Pair) -> None:
         await asyncio.to_thread(sharing.n2.promote)
         locking = await asyncio.to_thread(locked, sharing.n2)
         await sharing.cluster.serve(sharing.n2, 2)
-        await until(lambda: sharing.proxy.lanes[Purpose.WRITE].held == 0)
+        await until(lambda: sharing.proxy.endpoints[EndpointKind.WRITE].held_count == 0)
         await wait_until_active(sharing.n2, READ)
         await asyncio.to_thread(sharing.n2.kill)
         with pytest.raises(psycopg.errors.TransactionResolutionUnknown):
             await running
-        assert asked_again(sharing) == 1
+        assert reads_retried(sharing) == 1
         locking.close()
 
 
@@ -142,9 +142,9 @@ async def test_a_cancelled_wait_ends(sharing: Pair) -> None:
 
 def ran_for_long(pair: Pair) -> None:
     """The read of the only session, which a standby answers, began longer ago."""
-    (relay,) = pair.proxy._relays.values()
+    (relay,) = pair.proxy._sessions.values()
     assert isinstance(relay, Routed)
-    relay._reads._sent_s -= ProxyTimeouts().repeat_max_ms / 1000
+    relay._reads._sent_s -= ProxyTimeouts().max_retryable_read_ms / 1000
 
 
 async def test_a_read_that_was_lost_with_its_standby_and_with_the_primary_is_given_up(sharing: Pair) -> None:
@@ -157,7 +157,7 @@ async def test_a_read_that_was_lost_with_its_standby_and_with_the_primary_is_giv
         await sharing.lose_primary()
         with pytest.raises(psycopg.errors.TransactionResolutionUnknown):
             await running
-        assert asked_again(sharing) == 0
+        assert reads_retried(sharing) == 0
 
 
 async def test_what_had_run_for_long_when_its_standby_was_lost_is_not_asked_of_the_primary(pair: Pair) -> None:
@@ -179,8 +179,8 @@ async def test_what_had_run_for_long_when_its_standby_was_taken_out_is_asked_of_
         running = asyncio.ensure_future(connection.execute(LONG))
         await wait_until_active(pair.n2, LONG)
         ran_for_long(pair)
-        policy = Policy().changed({"nodes": {"n2": {"readable": False}}})
-        await pair.cluster.store.put(Keys("main").policy, policy.to_json())
+        policy = Policy().with_changes({"nodes": {"n2": {"readable": False}}})
+        await pair.cluster.store.put(DcsKeys("main").policy, policy.to_json())
         await wait_until_active(pair.n1, LONG)
         await connection.cancel_safe()
         with pytest.raises(psycopg.errors.QueryCanceled):
@@ -189,10 +189,10 @@ async def test_what_had_run_for_long_when_its_standby_was_taken_out_is_asked_of_
 
 async def test_a_read_that_was_lost_with_two_standbys_is_given_up(pair: Pair, make_server: Any) -> None:
     """The connection to the second one was there before the first one was lost."""
-    pair.proxy.configure(pair.cluster.settings(pooling="transaction"))
+    pair.proxy.configure(pair.cluster.settings(pool_mode="transaction"))
     n3: Server = await asyncio.to_thread(make_server, "n3", pair.n1)
     await pair.cluster.record(n3, NodeState.STANDBY, 1)
-    await until(lambda: len(pair.proxy.routing.standbys()) == 2)
+    await until(lambda: len(pair.proxy.routing.list_standbys()) == 2)
     who = "select inet_server_port()"
     async with await pair.cluster.connect(read=True) as one, await pair.cluster.connect(read=True) as two:
         async with one.transaction(), two.transaction():
@@ -204,4 +204,4 @@ async def test_a_read_that_was_lost_with_two_standbys_is_given_up(pair: Pair, ma
             await asyncio.to_thread(server.kill)
         with pytest.raises(psycopg.errors.TransactionResolutionUnknown):
             await running
-        assert pair.proxy.lanes[Purpose.READ].counters.asked_again == 1
+        assert pair.proxy.endpoints[EndpointKind.READ].counters.reads_retried == 1

@@ -10,9 +10,9 @@ import pytest
 
 from holdfast.model.policy import Policy
 from holdfast.model.register import NodeState
-from holdfast.proxy.lane import Purpose
+from holdfast.proxy.lane import EndpointKind
 from holdfast.proxy.routing import Routing
-from holdfast.store.contract import Entry, Put, Resync, Snapshot
+from holdfast.store.contract import DcsEntry, DcsSnapshot, KeyPut, WatchResync
 from tests.proxy.cluster import KEYS, Cluster, Pair, fetch, member, until, wait_until_active
 from tests.proxy.conftest import ServerMaker
 from tests.proxy.servers import Server
@@ -24,7 +24,7 @@ async def test_server_of_an_old_epoch_is_refused(pair: Pair) -> None:
     async with await pair.cluster.connect() as connection:
         await pair.cluster.open_epoch()
         await pair.cluster.serve(pair.n1, 2)  # but its timeline is 1
-        refused = pair.proxy.lanes[Purpose.WRITE].counters
+        refused = pair.proxy.endpoints[EndpointKind.WRITE].counters
         running = asyncio.create_task(fetch(connection, "select pg_is_in_recovery(), 1"))
         await until(lambda: refused.servers_refused > 2)
         assert not running.done()
@@ -45,7 +45,7 @@ async def test_a_server_that_never_answers_is_left_when_the_register_moves(clust
     hole = await asyncio.start_server(say_nothing, "127.0.0.1", 0)
     silent = SimpleNamespace(name="n9", port=hole.sockets[0].getsockname()[1])
     await cluster.serve(silent, 1)
-    await cluster.start(server_connect_ms=60_000)
+    await cluster.start(server_connect_timeout_ms=60_000)
     connecting = asyncio.create_task(cluster.connect())
     await accepted.wait()
     await cluster.serve(lasting, 1)
@@ -59,7 +59,7 @@ async def test_a_server_that_never_answers_is_left_when_the_register_moves(clust
 async def test_reads_take_turns(pair: Pair, make_server: ServerMaker) -> None:
     n3 = await asyncio.to_thread(make_server, "n3", pair.n1)
     await pair.cluster.record(n3, NodeState.STANDBY, 1)
-    await until(lambda: len(pair.proxy.routing.standbys()) == 2)
+    await until(lambda: len(pair.proxy.routing.list_standbys()) == 2)
     connections = [await pair.cluster.connect(read=True) for _ in range(6)]
     ports = [await fetch(connection, "select inet_server_port()") for connection in connections]
     assert sorted(ports) == sorted([pair.n2.port, n3.port] * 3)
@@ -98,7 +98,7 @@ async def test_reads_go_to_the_standby_and_leave_it_when_it_rises(pair: Pair) ->
     await pair.lose_primary()
     assert await fetch(idle, "select pg_is_in_recovery()") is True  # reads go on
     assert pair.cluster.register is not None
-    await pair.cluster.write(pair.cluster.register.chosen(member("n2")))
+    await pair.cluster.write(pair.cluster.register.with_candidate(member("n2")))
     sessions = "select count(*) = 0 from pg_stat_activity where usename = 'app'"
     await asyncio.to_thread(pair.n2.wait_for, sessions)
     await pair.promote()
@@ -117,7 +117,7 @@ async def test_reads_return_to_a_standby(pair: Pair) -> None:
         assert await fetch(connection, "select pg_is_in_recovery()") is False
         await connection.execute("set work_mem = '5MB'")
         await pair.cluster.record(pair.n2, NodeState.STANDBY, 1)
-        await until(lambda: bool(pair.proxy.routing.standbys()))
+        await until(lambda: bool(pair.proxy.routing.list_standbys()))
         assert await fetch(connection, "select pg_is_in_recovery()") is True
         assert await fetch(connection, "show work_mem") == "5MB"
 
@@ -137,7 +137,7 @@ async def test_reads_stay_on_a_standby_that_follows(pair: Pair, make_server: Ser
 def test_a_policy_that_cannot_be_read_lifts_no_bound_after_a_break_either() -> None:
     """Another version may have written it, and this proxy is still to be replaced."""
     routing = Routing("main")
-    routing.apply(Put(Entry(KEYS.policy, Policy(statements_max=4).to_json(), 7)))
-    for entries, bound in ((Entry(KEYS.policy, b'{"of": "tomorrow"}', 8),), 4), ((), None):
-        routing.apply(Resync(Snapshot(entries, 9)))
-        assert routing.policy.statements_max == bound
+    routing.apply(KeyPut(DcsEntry(KEYS.policy, Policy(max_concurrent_statements=4).to_json(), 7)))
+    for entries, bound in ((DcsEntry(KEYS.policy, b'{"of": "tomorrow"}', 8),), 4), ((), None):
+        routing.apply(WatchResync(DcsSnapshot(entries, 9)))
+        assert routing.policy.max_concurrent_statements == bound

@@ -14,8 +14,8 @@ from typing import Any
 import psycopg
 import pytest
 
-from holdfast.proxy.catalog import Catalog
-from holdfast.proxy.lane import Purpose
+from holdfast.proxy.catalog import CatalogCache
+from holdfast.proxy.lane import EndpointKind
 from holdfast.wire import messages as m
 from tests.proxy.cluster import Cluster, Pair, fetch, until, wait_until_active
 from tests.proxy.conftest import with_oldest_and_newest
@@ -155,7 +155,7 @@ async def connect(cluster: Cluster) -> AsyncIterator[Connect]:
 @pytest.fixture
 async def pooled(cluster: Cluster, lasting: Server) -> AsyncIterator[Cluster]:
     await cluster.serve(lasting, 1)
-    await cluster.start(pooling="transaction", pool_size=1, hold_max_ms=10_000)
+    await cluster.start(pool_mode="transaction", default_pool_size=1, hold_timeout_ms=10_000)
     yield cluster
     lasting.query("drop schema if exists state cascade", "app")
 
@@ -168,12 +168,12 @@ def install(server: Server, sql: str) -> None:
 
 def count_idle(cluster: Cluster) -> int:
     assert cluster.proxy is not None
-    return sum(len(pool.idle) for pool in cluster.proxy.lanes[Purpose.WRITE].pools)
+    return sum(len(pool.idle) for pool in cluster.proxy.endpoints[EndpointKind.WRITE].pools)
 
 
-def get_catalog(cluster: Cluster) -> Catalog:
+def get_catalog(cluster: Cluster) -> CatalogCache:
     assert cluster.proxy is not None
-    return cluster.proxy.databases.get_catalog("app", Purpose.WRITE)
+    return cluster.proxy.databases.get_catalog("app", EndpointKind.WRITE)
 
 
 async def wait_for_replay(pair: Pair) -> None:
@@ -326,7 +326,7 @@ async def test_known_function_is_verified_without_budget(pooled: Cluster, lastin
     owner, other = await connect(), await connect()
     await owner.execute("select 1")
     catalog = get_catalog(pooled)
-    catalog.due_s = catalog.affordable_s = math.inf
+    catalog.due_s = catalog.budget_available_s = math.inf
     async with owner.transaction():
         await owner.execute("select enter()")
         for _ in range(10):
@@ -341,7 +341,7 @@ async def test_late_discovery_retires_pooled_connection(pooled: Cluster, lasting
     await owner.execute("select 1")
     install(lasting, ENTER)
     catalog = get_catalog(pooled)
-    catalog.due_s = catalog.affordable_s = math.inf
+    catalog.due_s = catalog.budget_available_s = math.inf
     await owner.execute("select enter()")
     catalog.due_s = 0
     await other.execute("select 1")
@@ -380,12 +380,12 @@ async def test_late_discovery_verifies_idle_session(served: Cluster, lasting: Se
     await client.execute("select 1")
     install(lasting, ENTER)
     try:
-        catalog.due_s = catalog.affordable_s = math.inf
+        catalog.due_s = catalog.budget_available_s = math.inf
         await client.execute("select enter()")
         catalog.due_s = 0
         catalog._check_idle()
         assert served.proxy is not None
-        (relay,) = served.proxy._relays.values()
+        (relay,) = served.proxy._sessions.values()
         await until(lambda: "my.tenant" in relay._state.settings)
     finally:
         lasting.query("drop schema state cascade", "app")

@@ -7,7 +7,7 @@ from dataclasses import asdict
 
 import pytest
 
-from holdfast.proxy.moving import Moving
+from holdfast.proxy.moving import SessionSnapshot
 from holdfast.wire import messages as m
 from tests.proxy.cluster import until
 from tests.proxy.differential import SYNC, RawClient, Response, Trio, execute, parse, servers, sqlstates, trio, values
@@ -31,7 +31,7 @@ CHANGES = {
 FORMS: dict[str, tuple[bytes | str, bytes | str]] = {
     "named": (parse("s", SELECT) + SYNC, RUN),
     "described": (parse("s", SELECT) + m.describe_statement(b"s") + RUN, m.describe_statement(b"s") + RUN),
-    "unnamed": (parse("", SELECT) + SYNC, execute("", "1") + SYNC),
+    "omitted_count": (parse("", SELECT) + SYNC, execute("", "1") + SYNC),
     "sql": (f"prepare s as {SELECT}", "execute s(1)"),
 }
 
@@ -115,7 +115,7 @@ async def test_standby_does_not_return_another_shape(trio: Trio) -> None:
 
     async def was_tried_on_standby() -> bool:
         assert sqlstates(await compare([routed, reader], RUN)) == ["0A000"]
-        return counters.redone > 0
+        return counters.retried_on_primary > 0
 
     await until(was_tried_on_standby)
 
@@ -125,8 +125,8 @@ async def test_shapes_survive_serialization_for_online_restart(trio: Trio) -> No
     before, after = await trio.connect(), await trio.connect()
     await before.send(parse("s", SELECT) + SYNC)
     await trio.replace_connections()
-    source, destination = trio.proxy._relays.values()
-    Moving(**json.loads(json.dumps(asdict(Moving.of(source, 0))))).arrive(destination)
+    source, destination = trio.proxy._sessions.values()
+    SessionSnapshot(**json.loads(json.dumps(asdict(SessionSnapshot.from_session(source, 0))))).restore(destination)
     trio.run("alter table t drop note")
     assert sqlstates(await after.send(RUN)) == ["0A000"]
 
@@ -139,7 +139,7 @@ async def test_server_lost_during_verification_is_invisible(trio: Trio) -> None:
     await direct.send("begin; lock t")
     client.writer.write(RUN)
     await until(lambda: bool(trio.servers[0].query("select 1 from pg_locks where not granted")))
-    (server,) = (relay.current for relay in trio.proxy._relays.values() if relay.current is not None)
+    (server,) = (relay.server for relay in trio.proxy._sessions.values() if relay.server is not None)
     server.abort("test")
     await direct.send("commit")
     assert values(await client.read()) == ["11"]

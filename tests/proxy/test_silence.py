@@ -6,7 +6,7 @@ import struct
 
 import pytest
 
-from holdfast.proxy.silence import LOOKS, Silence
+from holdfast.proxy.silence import DEAD_PEER_CHECKS, DeadPeerDetector
 
 PAUSE_MS = 1000
 
@@ -20,9 +20,12 @@ def info(probes: int, unacknowledged: int, last_ack_ms: int) -> bytes:
 
 @pytest.mark.parametrize(("probes", "unacknowledged"), [(0, 3), (2, 0)])
 def test_a_host_that_acknowledges_nothing_is_gone(probes: int, unacknowledged: int) -> None:
-    silence = Silence()
-    looks = [silence.lasts(info(probes, unacknowledged, 1500 + look * PAUSE_MS), PAUSE_MS) for look in range(LOOKS)]
-    assert looks == [False] * (LOOKS - 1) + [True]
+    silence = DeadPeerDetector()
+    looks = [
+        silence.check_dead(info(probes, unacknowledged, 1500 + look * PAUSE_MS), PAUSE_MS)
+        for look in range(DEAD_PEER_CHECKS)
+    ]
+    assert looks == [False] * (DEAD_PEER_CHECKS - 1) + [True]
 
 
 @pytest.mark.parametrize(
@@ -34,10 +37,10 @@ def test_a_host_that_acknowledges_nothing_is_gone(probes: int, unacknowledged: i
     ],
 )
 def test_one_that_is_there_is_not(seen: bytes) -> None:
-    silence = Silence()
-    assert not any(silence.lasts(seen, PAUSE_MS) for _ in range(10))
+    silence = DeadPeerDetector()
+    assert not any(silence.check_dead(seen, PAUSE_MS) for _ in range(10))
 
 
 def test_something_that_was_sent_after_a_rest_is_waited_for() -> None:
-    silence = Silence()
-    assert not any(silence.lasts(info(0, 1, last_ms), PAUSE_MS) for last_ms in (9000, 900, 9000, 900, 9000, 900))
+    silence = DeadPeerDetector()
+    assert not any(silence.check_dead(info(0, 1, last_ms), PAUSE_MS) for last_ms in (9000, 900, 9000, 900, 9000, 900))

@@ -11,7 +11,7 @@ import psycopg
 import pytest
 
 from holdfast.model.policy import DEFAULT_POLICY
-from holdfast.proxy.lane import Lane, Purpose
+from holdfast.proxy.lane import Endpoint, EndpointKind
 from holdfast.wire.fingerprint import fingerprint
 from tests.proxy.cluster import KEYS, Cluster, Pair, fetch, until
 from tests.proxy.servers import PASSWORD, USER, Server
@@ -29,15 +29,15 @@ class Shop:
         self.server = server
         self.notices: list[str] = []
 
-    async def begin(self, *, pooling: str = "session", hold_max_ms: int = 300, **policy: Any) -> None:
+    async def begin(self, *, pooling: str = "session", hold_timeout_ms: int = 300, **policy: Any) -> None:
         self.server.query("drop table if exists goods; create table goods as select 1 as id, 10 as price", "app")
         self.server.query(f"grant all on goods to {USER}", "app")
         await self.cluster.serve(self.server, 1)
-        await self.cluster.start(pooling=pooling, hold_max_ms=hold_max_ms)
-        await self.rule(stale_answers_mib=8, **policy)
+        await self.cluster.start(pool_mode=pooling, hold_timeout_ms=hold_timeout_ms)
+        await self.rule(stale_cache_mib=8, **policy)
 
     async def rule(self, **policy: Any) -> None:
-        wanted = DEFAULT_POLICY.changed(policy)
+        wanted = DEFAULT_POLICY.with_changes(policy)
         await self.cluster.store.put(KEYS.policy, wanted.to_json())
         await until(lambda: self.cluster.proxy is not None and self.cluster.proxy.routing.policy == wanted)
 
@@ -55,17 +55,17 @@ class Shop:
     async def _hand_over(self, to: str | None) -> None:
         register = self.cluster.register
         assert register is not None
-        await self.cluster.write(replace(register, handover=to))
-        await until(lambda: self.lane.routing.is_handing_over() is (to is not None))
+        await self.cluster.write(replace(register, switchover_target=to))
+        await until(lambda: self.lane.routing.is_switchover_pending() is (to is not None))
 
     @property
-    def lane(self) -> Lane:
+    def lane(self) -> Endpoint:
         assert self.cluster.proxy is not None
-        return self.cluster.proxy.lanes[Purpose.WRITE]
+        return self.cluster.proxy.endpoints[EndpointKind.WRITE]
 
     @property
     def given(self) -> int:
-        return self.lane.stale.given
+        return self.lane.stale_cache.hits
 
 
 @pytest.fixture
@@ -113,7 +113,7 @@ async def test_it_is_the_answer_of_the_same_user_with_the_same_settings(shop: Sh
 
 
 async def test_an_answer_that_is_too_old_is_not_given(shop: Shop) -> None:
-    await shop.begin(stale_by={fingerprint(b"select price from goods").id: 300})
+    await shop.begin(max_staleness_s_by_query={fingerprint(b"select price from goods").id: 300})
     async with await shop.connect() as one:
         assert await fetch(one, "/* holdfast: stale=1 */ select id from goods") == 1
         assert await fetch(one, "select price from goods") == 10
@@ -192,7 +192,7 @@ async def test_statements_without_a_name(shop: Shop, pooling: str) -> None:
 
 async def test_where_a_server_is_attached_it_is_asked_if_the_statement_has_no_name(shop: Shop) -> None:
     """It would not have the unnamed statement that comes after it."""
-    await shop.begin(statements_max=1, classes={"normal": {"queue_max": 0}})
+    await shop.begin(max_concurrent_statements=1, classes={"normal": {"max_queue_length": 0}})
     async with await shop.connect() as one, await shop.connect() as two:
         assert await fetch(two, PRICE.replace("$1::int", "%s"), 5) == 15
         await one.execute("begin")
@@ -205,12 +205,12 @@ async def test_where_a_server_is_attached_it_is_asked_if_the_statement_has_no_na
 
 @pytest.mark.parametrize("pooling", ["session", "transaction"])
 async def test_who_is_shed_or_waits_in_vain_gets_the_last_answer(shop: Shop, pooling: str) -> None:
-    classes: dict[str, Any] = {"normal": {"queue_max": 1, "wait_max_ms": 200}}
-    await shop.begin(pooling=pooling, statements_max=1, classes=classes)
+    classes: dict[str, Any] = {"normal": {"max_queue_length": 1, "queue_timeout_ms": 200}}
+    await shop.begin(pooling=pooling, max_concurrent_statements=1, classes=classes)
     async with await shop.connect() as one, await shop.connect() as two, await shop.connect() as three:
         assert await fetch(two, READ) == 10
         await one.execute("begin")
-        gate = shop.lane.admission.gate
+        gate = shop.lane.admission.limiter
         waiting = asyncio.create_task(fetch(two, READ))
         await until(lambda: gate.waiting == 1 or waiting.done())
         assert await fetch(three, READ) == 10, "the queue is full"
@@ -223,12 +223,12 @@ async def test_who_is_shed_or_waits_in_vain_gets_the_last_answer(shop: Shop, poo
 
 
 async def test_a_cancelled_statement_is_cancelled(shop: Shop) -> None:
-    await shop.begin(statements_max=1)
+    await shop.begin(max_concurrent_statements=1)
     async with await shop.connect() as one, await shop.connect() as two:
         assert await fetch(two, READ) == 10
         await one.execute("begin")
         waiting = asyncio.create_task(fetch(two, READ))
-        gate = shop.lane.admission.gate
+        gate = shop.lane.admission.limiter
         await until(lambda: gate.waiting == 1)
         await two.cancel_safe()
         with pytest.raises(psycopg.errors.QueryCanceled):
@@ -240,19 +240,19 @@ async def test_it_is_off_unless_asked_for(shop: Shop) -> None:
     await shop.begin()
     async with await shop.connect() as one:
         assert await fetch(one, READ) == 10
-        await shop.rule(stale_answers_mib=0)
+        await shop.rule(stale_cache_mib=0)
         await shop.close()
         await refused(one, READ)
-        await shop.rule(stale_answers_mib=8)
+        await shop.rule(stale_cache_mib=8)
         await refused(one, READ)
     assert shop.given == 0
 
 
 async def test_where_the_primary_fails_one_statement_tries_and_the_others_need_not_wait(pair: Pair) -> None:
-    policy = DEFAULT_POLICY.changed({"stale_answers_mib": 8})
+    policy = DEFAULT_POLICY.with_changes({"stale_cache_mib": 8})
     await pair.cluster.store.put(KEYS.policy, policy.to_json())
     await until(lambda: pair.proxy.routing.policy == policy)
-    stale = pair.proxy.lanes[Purpose.WRITE].stale
+    stale = pair.proxy.endpoints[EndpointKind.WRITE].stale_cache
     async with await pair.cluster.connect() as one, await pair.cluster.connect() as two:
         await one.execute("create table priced as select 10 as price")
         read = "/* holdfast: stale=300 */ select price from priced"
@@ -261,9 +261,9 @@ async def test_where_the_primary_fails_one_statement_tries_and_the_others_need_n
         trying = asyncio.create_task(fetch(one, read))
         await pair.wait_until_held(1)
         assert await fetch(two, read) == 10
-        assert (stale.given, trying.done()) == (1, False)
+        assert (stale.hits, trying.done()) == (1, False)
         await pair.cluster.open_epoch()
         await pair.promote()
         assert await trying == 10
         assert await fetch(two, read) == 10
-    assert stale.given == 1
+    assert stale.hits == 1

@@ -15,7 +15,7 @@ import pytest
 import pytest_asyncio
 
 from holdfast.proxy.reactor import Reactor
-from holdfast.proxy.streams import ACCEPTS_AT_ONCE, Listener, Stream, connect
+from holdfast.proxy.streams import ACCEPT_BATCH_SIZE, SocketListener, SocketTransport, connect
 from holdfast.proxy.syscalls import READ_BYTES
 from holdfast.runtime.sockets import listen
 from tests.proxy.recorder import HIGH_BYTES, Recorder
@@ -29,7 +29,7 @@ class Pair:
         ours.setblocking(False)
         self.peer.setblocking(False)
         self.protocol = Recorder()
-        self.stream = Stream(reactor, ours, self.protocol, HIGH_BYTES)
+        self.stream = SocketTransport(reactor, ours, self.protocol, HIGH_BYTES)
 
     async def read(self, count: int) -> bytes:
         loop = asyncio.get_running_loop()
@@ -122,9 +122,9 @@ async def test_the_end_of_file_closes_after_what_came_before(pair: Pair) -> None
 async def test_a_reset_is_an_error(reactor: Reactor) -> None:
     (listening,) = await listen("127.0.0.1", 0, 5)
     server = asyncio.get_running_loop().create_future()
-    listener = Listener(reactor, [listening], server.set_result)
+    listener = SocketListener(reactor, [listening], server.set_result)
     protocol = Recorder()
-    stream = Stream(reactor, await connect(*listening.getsockname()), protocol, HIGH_BYTES)
+    stream = SocketTransport(reactor, await connect(*listening.getsockname()), protocol, HIGH_BYTES)
     accepted: socket.socket = await server
     accepted.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, b"\x01\0\0\0\0\0\0\0")
     accepted.close()
@@ -203,11 +203,11 @@ async def test_a_crowd_of_clients_is_accepted(reactor: Reactor) -> None:
 
     def take(sock: socket.socket) -> None:
         accepted.append(sock)
-        if len(accepted) == 3 * ACCEPTS_AT_ONCE:
+        if len(accepted) == 3 * ACCEPT_BATCH_SIZE:
             all_in.set()
 
-    listener = Listener(reactor, [listening], take)
-    clients = [socket.create_connection(listening.getsockname()) for _ in range(3 * ACCEPTS_AT_ONCE)]
+    listener = SocketListener(reactor, [listening], take)
+    clients = [socket.create_connection(listening.getsockname()) for _ in range(3 * ACCEPT_BATCH_SIZE)]
     async with asyncio.timeout(10):
         await all_in.wait()
     assert not any(sock.getblocking() for sock in accepted)
@@ -222,7 +222,7 @@ async def test_without_a_free_descriptor_it_goes_on_accepting_later(
     monkeypatch.setattr("holdfast.proxy.streams.ACCEPT_PAUSE_S", 0.01)
     (listening,) = await listen("127.0.0.1", 0, 8)
     came = asyncio.get_running_loop().create_future()
-    listener = Listener(reactor, [listening], came.set_result)
+    listener = SocketListener(reactor, [listening], came.set_result)
     client = socket.create_connection(listening.getsockname())
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     taken: list[int] = []

@@ -13,10 +13,10 @@ from typing import Any
 import psycopg
 import pytest
 
-from holdfast.proxy.moving import Moving
+from holdfast.proxy.moving import SessionSnapshot
 from holdfast.proxy.run import Proxy
-from holdfast.proxy.succession import _address_of, find_predecessor
-from holdfast.proxy.users import Users
+from holdfast.proxy.succession import _build_takeover_address, find_predecessor
+from holdfast.proxy.users import UserRegistry
 from tests.ports import free_port
 from tests.proxy.cluster import Cluster, fetch, until
 from tests.proxy.servers import USER
@@ -28,8 +28,8 @@ pytestmark = [pytest.mark.live, pytest.mark.parametrize("pooling", ["transaction
 
 
 def new_proxy(change: Change, **listener: Any) -> Proxy:
-    settings = change.cluster.settings(pooling=change.pooling, **listener)
-    proxy = Proxy(settings, change.cluster.store, Users.load(settings.proxy.users_file))
+    settings = change.cluster.settings(pool_mode=change.pooling, **listener)
+    proxy = Proxy(settings, change.cluster.store, UserRegistry.load(settings.proxy.users_file))
     change.new.append(proxy)
     return proxy
 
@@ -78,9 +78,9 @@ async def test_the_new_one_is_killed_before_it_has_anybody(change: Change) -> No
     clients = await crowd(change, 20)
     predecessor = await change.predecessor()
     ports = [sock.getsockname()[1] for sockets in predecessor.ports.values() for sock in sockets]
-    await predecessor._channel.tell({"serves": True, "ports": ports})
+    await predecessor._channel.send({"serves_writes": True, "ports": ports})
     await until(lambda: not change.old.clients)
-    assert not change.old.incumbent.is_over.is_set()
+    assert not change.old.takeover_server.completed.is_set()
     predecessor._channel.close()
     for sockets in predecessor.ports.values():
         for sock in sockets:
@@ -93,15 +93,15 @@ async def test_the_new_one_is_killed_before_it_has_anybody(change: Change) -> No
 async def test_the_new_one_is_stopped_in_the_middle(change: Change) -> None:
     clients = await crowd(change, 80)
     new, stops, stayed = new_proxy(change), list[asyncio.Task[None]](), list[int]()
-    take_in = new.take_in
+    take_in = new.adopt_client
 
-    def take_some(sock: socket.socket, moving: Moving) -> None:
+    def take_some(sock: socket.socket, moving: SessionSnapshot) -> None:
         take_in(sock, moving)
         if len(new.clients) == 30 and not stops:
             stayed.append(len(change.old.clients))
             stops.append(asyncio.create_task(new.stop()))
 
-    new.take_in = take_some  # type: ignore[method-assign]
+    new.adopt_client = take_some  # type: ignore[method-assign]
     await new.start(await change.predecessor())
     await until(lambda: bool(stops))
     await stops[0]
@@ -124,7 +124,7 @@ async def test_a_client_whose_file_is_dropped_comes_later(change: Change, monkey
     monkeypatch.setattr(socket, "recv_fds", drop_the_fifth)
     new = new_proxy(change)
     await new.start(predecessor)
-    await change.old.incumbent.is_over.wait()
+    await change.old.takeover_server.completed.wait()
     assert await alive(clients) == 15
 
 
@@ -138,14 +138,14 @@ async def test_one_follows_the_other_while_somebody_stays_with_the_first(change:
     others = await crowd(change, 10)
     assert len(first.clients) == 1
     running = asyncio.create_task(staying.execute("select pg_sleep(60)"))
-    await until(lambda: any(lane.admission.gate.inside for lane in first.lanes.values()))
+    await until(lambda: any(lane.admission.limiter.in_flight for lane in first.endpoints.values()))
     await staying.cancel_safe()  # by the third, and the second
     with pytest.raises(psycopg.errors.QueryCanceled):
         await running
-    assert not second.incumbent.is_over.is_set()
+    assert not second.takeover_server.completed.is_set()
     await staying.close()
-    await first.incumbent.is_over.wait()
-    await second.incumbent.is_over.wait()
+    await first.takeover_server.completed.wait()
+    await second.takeover_server.completed.wait()
     assert await alive(others) == 10
 
 
@@ -163,7 +163,7 @@ async def test_no_free_file_when_the_successor_comes(change: Change, monkeypatch
     (await change.predecessor())._channel.close()  # the old one waits for the next then
     await failed.wait()
     new = await change.take_over()
-    await change.old.incumbent.is_over.wait()
+    await change.old.takeover_server.completed.wait()
     assert new.ports.listeners
 
 
@@ -171,17 +171,17 @@ async def test_who_is_in_a_disabled_database_stays_there(change: Change) -> None
     connection = await change.cluster.connect()
     change.old.databases.get("app").is_disabled = True
     new = await change.take_over()
-    await change.old.incumbent.is_over.wait()
+    await change.old.takeover_server.completed.wait()
     assert await alive([connection]) == 1
-    assert not new.databases.lets_in("app")
+    assert not new.databases.accepts_logins("app")
 
 
 async def test_a_console_is_closed(change: Change) -> None:
     """What is said there would not be heard where the clients are."""
-    change.old.configure(change.cluster.settings(pooling=change.pooling, admin_users=(USER,)))
+    change.old.configure(change.cluster.settings(pool_mode=change.pooling, admin_users=(USER,)))
     console = await psycopg.AsyncConnection.connect(change.cluster.dsn(dbname="pgbouncer"), autocommit=True)
     await change.take_over(admin_users=(USER,))
-    await change.old.incumbent.is_over.wait()
+    await change.old.takeover_server.completed.wait()
     with pytest.raises(psycopg.OperationalError, match="the proxy was replaced"):
         await console.execute("PAUSE app")
     await console.close()
@@ -197,7 +197,7 @@ async def test_a_port_that_the_new_one_has_not_refuses_at_once(change: Change) -
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="another user can only be had by root")
 async def test_a_stranger_who_has_the_name_keeps_nobody_from_starting(cluster: Cluster, pooling: str) -> None:
-    name = _address_of(cluster.settings(pooling=pooling).proxy)
+    name = _build_takeover_address(cluster.settings(pool_mode=pooling).proxy)
     script = (
         "import os, socket, sys\nos.setgid(65534); os.setuid(65534)\n"
         f"s = socket.socket(socket.AF_UNIX); s.bind({name!r}); s.listen(); print(flush=True); sys.stdin.read()"
@@ -207,6 +207,6 @@ async def test_a_stranger_who_has_the_name_keeps_nobody_from_starting(cluster: C
     assert stranger.stdout is not None
     await stranger.stdout.readline()
     try:
-        assert await find_predecessor(cluster.settings(pooling=pooling).proxy) is None
+        assert await find_predecessor(cluster.settings(pool_mode=pooling).proxy) is None
     finally:
         await stranger.communicate(b"")

@@ -14,8 +14,8 @@ import pytest_asyncio
 import trustme
 
 from holdfast.proxy.reactor import TLS_RECORD_BYTES, Reactor
-from holdfast.proxy.streams import Stream
-from holdfast.proxy.tls import shake_hands
+from holdfast.proxy.streams import SocketTransport
+from holdfast.proxy.tls import perform_handshake
 from tests.proxy.recorder import HIGH_BYTES, Recorder
 
 NAME = "proxy.example"
@@ -25,7 +25,7 @@ MANY = 3_000_000
 class Encrypted:
     """A stream, and the client at the other end, which blocks in a thread."""
 
-    def __init__(self, protocol: Recorder, stream: Stream, client: ssl.SSLSocket) -> None:
+    def __init__(self, protocol: Recorder, stream: SocketTransport, client: ssl.SSLSocket) -> None:
         self.protocol, self.stream, self.client = protocol, stream, client
 
     async def read(self, count: int) -> bytes:
@@ -58,9 +58,9 @@ async def pair(
     ours.setblocking(False)
     peer.settimeout(10)
     shaking = asyncio.to_thread(client.wrap_socket, peer, server_hostname=NAME, suppress_ragged_eofs=False)
-    accepted, encrypted = await asyncio.gather(shake_hands(reactor, ours, server), shaking)
+    accepted, encrypted = await asyncio.gather(perform_handshake(reactor, ours, server), shaking)
     protocol = Recorder()
-    pair = Encrypted(protocol, Stream(reactor, accepted, protocol, HIGH_BYTES), encrypted)
+    pair = Encrypted(protocol, SocketTransport(reactor, accepted, protocol, HIGH_BYTES), encrypted)
     yield pair
     pair.stream.abort()
     pair.client.close()
@@ -135,7 +135,7 @@ async def test_a_record_that_was_tampered_with_ends_the_connection(pair: Encrypt
 
 
 async def test_what_encrypts_goes_when_the_connection_closes(pair: Encrypted) -> None:
-    encryption = pair.stream.wire.socket._sslobj  # type: ignore[attr-defined]
+    encryption = pair.stream.socket.raw_socket._sslobj  # type: ignore[attr-defined]
     pair.stream.abort()
     assert sys.getrefcount(encryption) == 2, "it takes kilobytes, and the stream may be there for long"
 
@@ -147,6 +147,6 @@ async def test_a_handshake_that_is_given_up_leaves_nothing_open(
     ours.setblocking(False)
     with pytest.raises(TimeoutError):
         async with asyncio.timeout(0.01):
-            await shake_hands(reactor, ours, contexts[0])
+            await perform_handshake(reactor, ours, contexts[0])
     assert await asyncio.to_thread(peer.recv, 1) == b""
     peer.close()

@@ -4,14 +4,14 @@ from __future__ import annotations
 
 import asyncio
 
-from holdfast.proxy.turns import Turns
+from holdfast.proxy.turns import LoginThrottle
 
 
 async def test_few_go_on_in_each_turn_of_the_event_loop_and_in_order() -> None:
-    turns, went_on = Turns(at_once=3), list[int]()
+    turns, went_on = LoginThrottle(batch_size=3), list[int]()
 
     async def one(number: int) -> None:
-        await turns.mine()
+        await turns.wait()
         went_on.append(number)
 
     tasks = [asyncio.create_task(one(number)) for number in range(20)]
@@ -27,9 +27,9 @@ async def test_few_go_on_in_each_turn_of_the_event_loop_and_in_order() -> None:
 
 
 async def test_who_comes_later_has_his_turn_too() -> None:
-    turns = Turns(at_once=1)
+    turns = LoginThrottle(batch_size=1)
     for _ in range(3):
         future = asyncio.get_running_loop().create_future()
-        turns.wake(future)
+        turns.enqueue(future)
         async with asyncio.timeout(10):
             await future

@@ -4,17 +4,19 @@ from __future__ import annotations
 
 import asyncio
 
-from holdfast.proxy.holds import Vanguard
+from holdfast.proxy.holds import FirstAttemptLatch
 
 
-async def go(vanguard: Vanguard, version: int | None, seen: list[str], name: str, until: asyncio.Event) -> None:
-    async with vanguard.before(version):
+async def go(
+    vanguard: FirstAttemptLatch, version: int | None, seen: list[str], name: str, until: asyncio.Event
+) -> None:
+    async with vanguard.attempt(version):
         seen.append(name)
         await until.wait()
 
 
 async def test_the_others_follow_once_the_first_is_through() -> None:
-    vanguard, seen, may_end = Vanguard(), list[str](), asyncio.Event()
+    vanguard, seen, may_end = FirstAttemptLatch(), list[str](), asyncio.Event()
     others_may_end = asyncio.Event()
     others_may_end.set()
     first = asyncio.create_task(go(vanguard, 7, seen, "first", may_end))
@@ -29,7 +31,7 @@ async def test_the_others_follow_once_the_first_is_through() -> None:
 
 
 async def test_nobody_waits_for_long_for_one_who_meets_a_dead_server() -> None:
-    vanguard, seen, never, at_once = Vanguard(), list[str](), asyncio.Event(), asyncio.Event()
+    vanguard, seen, never, at_once = FirstAttemptLatch(), list[str](), asyncio.Event(), asyncio.Event()
     at_once.set()
     first = asyncio.create_task(go(vanguard, 1, seen, "first", never))
     other = asyncio.create_task(go(vanguard, 1, seen, "other", at_once))

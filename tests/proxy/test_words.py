@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from holdfast.wire.readonly import GRAMMAR, TYPES
+from holdfast.wire.readonly import KEYWORDS, TYPES
 from tests.proxy.conftest import with_oldest_and_newest
 from tests.proxy.servers import Server
 
@@ -15,7 +15,7 @@ pytestmark = pytest.mark.live
 def test_nobody_can_call_a_function_by_a_word_of_the_grammar(lasting: Server) -> None:
     """Unquoted, that is: such words are reserved, or cannot be the name of a function (pg_get_keywords)."""
     kept = {word for (word,) in lasting.query("select word from pg_get_keywords() where catcode in ('R', 'C')")}
-    assert set() == (GRAMMAR | TYPES) - kept
+    assert set() == (KEYWORDS | TYPES) - kept
 
 
 @with_oldest_and_newest

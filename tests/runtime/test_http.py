@@ -16,7 +16,7 @@ from aiohttp import web
 from structlog.testing import capture_logs
 
 from holdfast.runtime import http
-from holdfast.runtime.http import HttpServer, Route, cache_under_load
+from holdfast.runtime.http import HttpRoute, HttpServer, cache_under_load
 from holdfast.runtime.sockets import LISTEN_BACKLOG, listen
 from tests.flood import exchange, flood, read_until_closed
 from tests.ports import free_port
@@ -40,9 +40,9 @@ async def server(port: int, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Ht
         return web.json_response([request.get_extra_info("peername"), len(await request.read())])
 
     monkeypatch.setattr(http, "read_file_limit", lambda: 8 * CAPACITY)
-    monkeypatch.setattr(http, "HTTP_ANONYMOUS_S", 300)
+    monkeypatch.setattr(http, "HTTP_ANONYMOUS_TIMEOUT_S", 300)
     pages = {"/health": lambda: web.Response(text="up"), "/large": lambda: web.Response(body=bytes(LARGE_BYTES))}
-    server = HttpServer(pages, [Route("POST", "/echo", echo, ["secret"])])
+    server = HttpServer(pages, [HttpRoute("POST", "/echo", echo, ["secret"])])
     await server.start(await listen("127.0.0.1", port, LISTEN_BACKLOG))
     yield server
     await server.stop()
@@ -97,7 +97,7 @@ async def test_fragmented_request_gets_complete_large_response(port: int) -> Non
 async def test_stalled_connection_is_closed_at_the_deadline(
     server: HttpServer, port: int, payload: bytes, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(http, "HTTP_ANONYMOUS_S", 0.05)
+    monkeypatch.setattr(http, "HTTP_ANONYMOUS_TIMEOUT_S", 0.05)
     async with flood(port, [payload]) as (sock,), asyncio.timeout(30):
         await exchange(port, HEALTH)  # accepted after the stalled one
         await until(lambda: len(server.pending) == 0)

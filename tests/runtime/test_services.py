@@ -13,7 +13,7 @@ from holdfast.model.health import HealthFinding
 from holdfast.model.timeouts import Timeouts
 from holdfast.runtime.services import OptionalServices
 
-TIMEOUTS = Timeouts(retry_min_ms=4, retry_max_ms=16)
+TIMEOUTS = Timeouts(min_retry_delay_ms=4, max_retry_delay_ms=16)
 
 
 @pytest.mark.parametrize(

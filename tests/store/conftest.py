@@ -6,10 +6,10 @@ from pathlib import Path
 
 import pytest
 
-from holdfast.model.settings import StoreSettings
+from holdfast.model.settings import DcsSettings
 from holdfast.model.timeouts import Timeouts
-from holdfast.store.contract import Change
-from holdfast.store.etcd import EtcdStore
+from holdfast.store.contract import WatchEvent
+from holdfast.store.etcd import EtcdDcs
 from holdfast.store.etcd_installation import EtcdInstallation, find_etcd
 from tests.ports import free_port
 
@@ -91,11 +91,11 @@ async def world(request: pytest.FixtureRequest, cluster: str) -> AsyncIterator[W
 
 
 @pytest.fixture
-async def watching() -> AsyncIterator[Callable[[AsyncIterator[Change]], Watcher]]:
+async def watching() -> AsyncIterator[Callable[[AsyncIterator[WatchEvent]], Watcher]]:
     """Starts watchers and ends them with the test."""
     watchers: list[Watcher] = []
 
-    def start(changes: AsyncIterator[Change]) -> Watcher:
+    def start(changes: AsyncIterator[WatchEvent]) -> Watcher:
         watchers.append(Watcher(changes))
         return watchers[-1]
 
@@ -105,12 +105,12 @@ async def watching() -> AsyncIterator[Callable[[AsyncIterator[Change]], Watcher]
 
 
 @pytest.fixture
-async def etcd_store(cluster: str) -> AsyncIterator[Callable[..., EtcdStore]]:
+async def etcd_store(cluster: str) -> AsyncIterator[Callable[..., EtcdDcs]]:
     """Makes stores on given settings and closes them with the test."""
-    stores: list[EtcdStore] = []
+    stores: list[EtcdDcs] = []
 
-    def make(settings: StoreSettings, timeouts: Timeouts | None = None) -> EtcdStore:
-        stores.append(EtcdStore(settings, cluster, timeouts or Timeouts()))
+    def make(settings: DcsSettings, timeouts: Timeouts | None = None) -> EtcdDcs:
+        stores.append(EtcdDcs(settings, cluster, timeouts or Timeouts()))
         return stores[-1]
 
     yield make

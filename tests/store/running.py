@@ -15,17 +15,17 @@ from typing import Any, Protocol
 import aiohttp
 from aiohttp import web
 
-from holdfast.model.settings import StoreSettings
+from holdfast.model.settings import DcsSettings
 from holdfast.model.timeouts import Timeouts
-from holdfast.store.contract import Change, Connected, Deleted, Disconnected, Put, Resync, Store
-from holdfast.store.etcd import EtcdStore
+from holdfast.store.contract import Dcs, KeyDeleted, KeyPut, WatchConnected, WatchDisconnected, WatchEvent, WatchResync
+from holdfast.store.etcd import EtcdDcs
 from holdfast.store.etcd_installation import EtcdInstallation
 from holdfast.store.etcd_server import PrivateEtcd
-from holdfast.store.memory import Fault, MemoryBackend, MemoryStore
+from holdfast.store.memory import DcsFault, MemoryBackend, MemoryDcs
 from tests.ports import free_port
 
 PATIENCE_S = 60
-QUICK = Timeouts(store_request_ms=300)
+QUICK = Timeouts(dcs_request_timeout_ms=300)
 
 
 class EtcdProcess:
@@ -63,7 +63,7 @@ class EtcdProcess:
         self._server.prepare()
         with self.log_file.open("ab") as log:
             self._process = subprocess.Popen(
-                self._server.command(), stdin=subprocess.DEVNULL, stdout=log, stderr=log, start_new_session=True
+                self._server.build_command(), stdin=subprocess.DEVNULL, stdout=log, stderr=log, start_new_session=True
             )
 
     def wait_until_healthy(self) -> None:
@@ -97,8 +97,8 @@ class EtcdProcess:
             self._process.wait()
         self._process = None
 
-    def settings(self) -> StoreSettings:
-        return StoreSettings(endpoints=(self.url,))
+    def settings(self) -> DcsSettings:
+        return DcsSettings(endpoints=(self.url,))
 
     async def post(self, path: str, body: dict[str, Any], token: str | None = None) -> dict[str, Any]:
         headers = {"Authorization": token} if token else {}
@@ -154,9 +154,9 @@ class LossyRelay:
 class World(Protocol):
     """A store with its surroundings: a test connects to it and breaks it."""
 
-    def connect(self, owner: str | None = None) -> Store: ...
+    def connect(self, owner: str | None = None) -> Dcs: ...
 
-    async def connect_lossy(self) -> tuple[Store, Callable[[bool], None]]:
+    async def connect_lossy(self) -> tuple[Dcs, Callable[[bool], None]]:
         """A store, and what says whether the answers to its writes are lost on the way back."""
         ...
 
@@ -173,26 +173,26 @@ class MemoryWorld:
     def __init__(self, cluster: str) -> None:
         self.backend = MemoryBackend()
         self._cluster = cluster
-        self._stores: list[Store] = []
+        self._stores: list[Dcs] = []
 
-    def connect(self, owner: str | None = None) -> Store:
-        store = MemoryStore(self._cluster, self.backend, journal_entries_max=200, owner=owner)
+    def connect(self, owner: str | None = None) -> Dcs:
+        store = MemoryDcs(self._cluster, self.backend, max_events=200, owner=owner)
         self._stores.append(store)
         return store
 
-    async def connect_lossy(self) -> tuple[Store, Callable[[bool], None]]:
-        store = MemoryStore(self._cluster, self.backend, QUICK)
+    async def connect_lossy(self) -> tuple[Dcs, Callable[[bool], None]]:
+        store = MemoryDcs(self._cluster, self.backend, QUICK)
         self._stores.append(store)
-        return store, lambda lossy: store.set_fault(Fault.ANSWER_LOST if lossy else Fault.NONE)
+        return store, lambda lossy: store.set_fault(DcsFault.RESPONSE_LOST if lossy else DcsFault.NONE)
 
     async def compact(self) -> None:
         self.backend.compact()
 
     def take_down(self) -> None:
-        self.backend.set_fault(Fault.REFUSED)
+        self.backend.set_fault(DcsFault.REFUSED)
 
     def bring_back(self) -> None:
-        self.backend.set_fault(Fault.NONE)
+        self.backend.set_fault(DcsFault.NONE)
 
     async def close(self) -> None:
         for store in self._stores:
@@ -203,19 +203,19 @@ class EtcdWorld:
     def __init__(self, cluster: str, process: EtcdProcess) -> None:
         self._cluster = cluster
         self._process = process
-        self._stores: list[Store] = []
+        self._stores: list[Dcs] = []
         self._relays: list[LossyRelay] = []
         self._down = False
 
-    def connect(self, owner: str | None = None) -> Store:
-        store = EtcdStore(self._process.settings(), self._cluster, Timeouts(), journal_entries_max=200, owner=owner)
+    def connect(self, owner: str | None = None) -> Dcs:
+        store = EtcdDcs(self._process.settings(), self._cluster, Timeouts(), max_events=200, owner=owner)
         self._stores.append(store)
         return store
 
-    async def connect_lossy(self) -> tuple[Store, Callable[[bool], None]]:
+    async def connect_lossy(self) -> tuple[Dcs, Callable[[bool], None]]:
         relay = LossyRelay(self._process.url)
         self._relays.append(relay)
-        store = EtcdStore(StoreSettings(endpoints=(await relay.start(),)), self._cluster, QUICK)
+        store = EtcdDcs(DcsSettings(endpoints=(await relay.start(),)), self._cluster, QUICK)
         self._stores.append(store)
         return store, relay.lose
 
@@ -242,8 +242,8 @@ class EtcdWorld:
 class Watcher:
     """Collects a watch's changes in the background; `until` waits for what a test wants to see."""
 
-    def __init__(self, changes: AsyncIterator[Change]) -> None:
-        self.seen: list[Change] = []
+    def __init__(self, changes: AsyncIterator[WatchEvent]) -> None:
+        self.seen: list[WatchEvent] = []
         self._changes = changes
         self._news = asyncio.Condition()
         self._task = asyncio.create_task(self._collect())
@@ -271,23 +271,23 @@ class Watcher:
 
     @property
     def live(self) -> bool:
-        states = [change for change in self.seen if isinstance(change, Connected | Disconnected)]
-        return bool(states) and isinstance(states[-1], Connected)
+        states = [change for change in self.seen if isinstance(change, WatchConnected | WatchDisconnected)]
+        return bool(states) and isinstance(states[-1], WatchConnected)
 
     @property
     def puts(self) -> list[bytes]:
-        return [change.entry.value for change in self.seen if isinstance(change, Put)]
+        return [change.entry.value for change in self.seen if isinstance(change, KeyPut)]
 
     @property
     def deleted(self) -> list[str]:
-        return [change.key for change in self.seen if isinstance(change, Deleted)]
+        return [change.key for change in self.seen if isinstance(change, KeyDeleted)]
 
     @property
     def revisions(self) -> list[int]:
         return [
-            change.entry.revision if isinstance(change, Put) else change.revision
+            change.entry.revision if isinstance(change, KeyPut) else change.revision
             for change in self.seen
-            if isinstance(change, Put | Deleted)
+            if isinstance(change, KeyPut | KeyDeleted)
         ]
 
     @property
@@ -295,15 +295,15 @@ class Watcher:
         """The keys as the changes so far add up to."""
         keys: dict[str, bytes] = {}
         for change in self.seen:
-            if isinstance(change, Resync):
+            if isinstance(change, WatchResync):
                 keys = {entry.key: entry.value for entry in change.snapshot.entries}
-            elif isinstance(change, Put):
+            elif isinstance(change, KeyPut):
                 keys[change.entry.key] = change.entry.value
-            elif isinstance(change, Deleted):
+            elif isinstance(change, KeyDeleted):
                 keys.pop(change.key, None)
         return keys
 
-    def count(self, kind: type[Change]) -> int:
+    def count(self, kind: type[WatchEvent]) -> int:
         return sum(isinstance(change, kind) for change in self.seen)
 
     async def close(self) -> None:

@@ -11,26 +11,26 @@ from pathlib import Path
 import pytest
 import trustme
 
-from holdfast.model.errors import ConfigurationError, StoreUnavailable
-from holdfast.model.keys import Keys
-from holdfast.model.settings import StoreSettings
+from holdfast.model.errors import ConfigurationError, DcsUnavailableError
+from holdfast.model.keys import DcsKeys
+from holdfast.model.settings import DcsSettings
 from holdfast.model.timeouts import Timeouts
-from holdfast.store.contract import Change, Resync
-from holdfast.store.etcd import EtcdStore
+from holdfast.store.contract import WatchEvent, WatchResync
+from holdfast.store.etcd import EtcdDcs
 from holdfast.store.etcd_installation import EtcdInstallation
 
 from .running import PATIENCE_S, EtcdProcess, Watcher
 
-Watching = Callable[[AsyncIterator[Change]], Watcher]
-MakeStore = Callable[..., EtcdStore]
+Watching = Callable[[AsyncIterator[WatchEvent]], Watcher]
+MakeStore = Callable[..., EtcdDcs]
 
 NOWHERE = ("http://127.0.0.1:1",)
 SECURE_NOWHERE = ("https://127.0.0.1:1",)
 
 
 @pytest.fixture
-def keys(cluster: str) -> Keys:
-    return Keys(cluster)
+def keys(cluster: str) -> DcsKeys:
+    return DcsKeys(cluster)
 
 
 @dataclass(frozen=True)
@@ -85,12 +85,12 @@ def secure_etcd(
         process.stop()
 
 
-async def until_it_answers(store: EtcdStore) -> None:
+async def until_it_answers(store: EtcdDcs) -> None:
     async with asyncio.timeout(PATIENCE_S):
         while True:
             try:
                 await store.server_version()
-            except StoreUnavailable:
+            except DcsUnavailableError:
                 await asyncio.sleep(0.02)
             else:
                 return
@@ -98,9 +98,9 @@ async def until_it_answers(store: EtcdStore) -> None:
 
 @pytest.mark.live
 async def test_tls_with_a_client_certificate(
-    secure_etcd: EtcdProcess, certificates: Certificates, keys: Keys, etcd_store: MakeStore, watching: Watching
+    secure_etcd: EtcdProcess, certificates: Certificates, keys: DcsKeys, etcd_store: MakeStore, watching: Watching
 ) -> None:
-    settings = StoreSettings(
+    settings = DcsSettings(
         endpoints=(secure_etcd.url,),
         ca_file=certificates.ca,
         cert_file=certificates.client,
@@ -110,30 +110,30 @@ async def test_tls_with_a_client_certificate(
     await until_it_answers(store)
     watcher = watching(store.watch(keys.prefix))
     await watcher.until_live()
-    assert await store.compare_and_swap(keys.register, b"1", 0) is not None
+    assert await store.compare_and_swap(keys.cluster_state, b"1", 0) is not None
     lease = await store.grant_lease(60)
     assert await store.keep_alive(lease)
-    await watcher.until(lambda w: w.now == {keys.register: b"1"})
+    await watcher.until(lambda w: w.now == {keys.cluster_state: b"1"})
 
-    def changed(**differences: Path | None) -> EtcdStore:
+    def changed(**differences: Path | None) -> EtcdDcs:
         return etcd_store(settings.model_copy(update=differences))
 
     with pytest.raises(ConfigurationError, match=r"set store\.ca_file"):
-        await changed(ca_file=None).get(keys.register)
+        await changed(ca_file=None).get(keys.cluster_state)
     with pytest.raises(ConfigurationError, match=r"set store\.cert_file and store\.key_file"):
-        await changed(cert_file=None, key_file=None).get(keys.register)
+        await changed(cert_file=None, key_file=None).get(keys.cluster_state)
     with pytest.raises(ConfigurationError, match=r"set store\.cert_file and store\.key_file"):
-        await changed(cert_file=certificates.stranger, key_file=certificates.stranger_key).get(keys.register)
-    plain = etcd_store(StoreSettings(endpoints=(secure_etcd.url.replace("https", "http"),)))
-    with pytest.raises(StoreUnavailable, match=r"store\.endpoints.*is it http:// or https://"):
-        await plain.get(keys.register)
+        await changed(cert_file=certificates.stranger, key_file=certificates.stranger_key).get(keys.cluster_state)
+    plain = etcd_store(DcsSettings(endpoints=(secure_etcd.url.replace("https", "http"),)))
+    with pytest.raises(DcsUnavailableError, match=r"store\.endpoints.*is it http:// or https://"):
+        await plain.get(keys.cluster_state)
 
 
 @pytest.mark.live
-async def test_https_to_an_etcd_without_tls(shared_etcd: EtcdProcess, keys: Keys, etcd_store: MakeStore) -> None:
-    store = etcd_store(StoreSettings(endpoints=(shared_etcd.url.replace("http", "https"),)))
-    with pytest.raises(StoreUnavailable, match=r"store\.endpoints.*is it http:// or https://"):
-        await store.get(keys.register)
+async def test_https_to_an_etcd_without_tls(shared_etcd: EtcdProcess, keys: DcsKeys, etcd_store: MakeStore) -> None:
+    store = etcd_store(DcsSettings(endpoints=(shared_etcd.url.replace("http", "https"),)))
+    with pytest.raises(DcsUnavailableError, match=r"store\.endpoints.*is it http:// or https://"):
+        await store.get(keys.cluster_state)
 
 
 def encoded(text: str) -> str:
@@ -159,8 +159,8 @@ class Protected:
     root_token: str
     password_file: Path
 
-    def settings(self, user: str | None = "agent") -> StoreSettings:
-        return StoreSettings(
+    def settings(self, user: str | None = "agent") -> DcsSettings:
+        return DcsSettings(
             endpoints=(self.process.url,), user=user, password_file=self.password_file if user is not None else None
         )
 
@@ -178,13 +178,15 @@ async def protected(installation: EtcdInstallation, tmp_path: Path) -> AsyncIter
 
 
 @pytest.mark.live
-async def test_user_and_password(protected: Protected, keys: Keys, etcd_store: MakeStore, watching: Watching) -> None:
+async def test_user_and_password(
+    protected: Protected, keys: DcsKeys, etcd_store: MakeStore, watching: Watching
+) -> None:
     store = etcd_store(protected.settings())
     watcher = watching(store.watch(keys.prefix))
     await watcher.until_live()
     await asyncio.gather(*(store.put(keys.node(f"n{i}"), b"") for i in range(10)))
     lease = await store.grant_lease(60)
-    await store.put(keys.register, b"1", lease)
+    await store.put(keys.cluster_state, b"1", lease)
     assert await store.keep_alive(lease)
     await store.revoke_lease(lease)
     await store.delete_prefix(keys.nodes)
@@ -193,45 +195,45 @@ async def test_user_and_password(protected: Protected, keys: Keys, etcd_store: M
 
 @pytest.mark.live
 async def test_a_token_that_etcd_forgot_is_renewed(
-    protected: Protected, keys: Keys, etcd_store: MakeStore, watching: Watching
+    protected: Protected, keys: DcsKeys, etcd_store: MakeStore, watching: Watching
 ) -> None:
     store = etcd_store(protected.settings())
     watcher = watching(store.watch(keys.prefix))
     await watcher.until_live()
-    first = await store.compare_and_swap(keys.register, b"1", 0)
+    first = await store.compare_and_swap(keys.cluster_state, b"1", 0)
     assert first is not None
     protected.process.stop()  # its simple tokens live in memory
     await watcher.until(lambda w: not w.live)
     protected.process.start()
-    second = await store.compare_and_swap(keys.register, b"2", first)
+    second = await store.compare_and_swap(keys.cluster_state, b"2", first)
     assert second is not None
     await watcher.until(lambda w: w.puts == [b"1", b"2"] and w.live)
-    assert watcher.count(Resync) == 1
+    assert watcher.count(WatchResync) == 1
 
 
 @pytest.mark.live
 async def test_a_changed_password_is_read_anew(
-    protected: Protected, keys: Keys, etcd_store: MakeStore, watching: Watching
+    protected: Protected, keys: DcsKeys, etcd_store: MakeStore, watching: Watching
 ) -> None:
     store = etcd_store(protected.settings())
-    await store.put(keys.register, b"1")
+    await store.put(keys.cluster_state, b"1")
     await protected.process.post(
         "/v3/auth/user/changepw", {"name": "agent", "password": "changed"}, protected.root_token
     )
-    with pytest.raises(StoreUnavailable, match=r"store\.password_file|invalid user ID or password"):
-        await store.put(keys.register, b"2")  # it has worked: the world has changed, not the setting
+    with pytest.raises(DcsUnavailableError, match=r"store\.password_file|invalid user ID or password"):
+        await store.put(keys.cluster_state, b"2")  # it has worked: the world has changed, not the setting
     watcher = watching(store.watch(keys.prefix))
     await watcher.until(lambda w: bool(w.seen))
     assert not watcher.live
     protected.password_file.write_text("changed")
     await watcher.until_live()
-    await store.put(keys.register, b"3")
-    await watcher.until(lambda w: w.now == {keys.register: b"3"})
+    await store.put(keys.cluster_state, b"3")
+    await watcher.until(lambda w: w.now == {keys.cluster_state: b"3"})
 
 
 @pytest.mark.live
 async def test_an_expired_token_is_renewed(
-    installation: EtcdInstallation, tmp_path: Path, keys: Keys, etcd_store: MakeStore
+    installation: EtcdInstallation, tmp_path: Path, keys: DcsKeys, etcd_store: MakeStore
 ) -> None:
     process = EtcdProcess(installation, tmp_path, extra=("--bcrypt-cost=4", "--auth-token-ttl=1"))
     try:
@@ -240,7 +242,7 @@ async def test_an_expired_token_is_renewed(
         password_file.write_text("right")
         await protect(process)
         store = etcd_store(Protected(process, "", password_file).settings())
-        first = await store.compare_and_swap(keys.register, b"1", 0)
+        first = await store.compare_and_swap(keys.cluster_state, b"1", 0)
         token = store._gateway._token
         assert token is not None
         last: int | None = first
@@ -248,23 +250,25 @@ async def test_an_expired_token_is_renewed(
             while store._gateway._token == token:  # etcd looks once a second which have expired
                 # asking with the token prolongs its life, so that there is nothing to ask for but the clock
                 await asyncio.sleep(2.5)
-                last = await store.compare_and_swap(keys.register, b"2", last or 0)
+                last = await store.compare_and_swap(keys.cluster_state, b"2", last or 0)
                 assert last is not None
     finally:
         process.stop()
 
 
 @pytest.mark.live
-async def test_wrong_access_is_named(protected: Protected, keys: Keys, etcd_store: MakeStore, tmp_path: Path) -> None:
+async def test_wrong_access_is_named(
+    protected: Protected, keys: DcsKeys, etcd_store: MakeStore, tmp_path: Path
+) -> None:
     with pytest.raises(ConfigurationError, match=r"set store\.user and store\.password_file"):
-        await etcd_store(protected.settings(None)).get(keys.register)
+        await etcd_store(protected.settings(None)).get(keys.cluster_state)
     with pytest.raises(ConfigurationError, match=r"'nobody' \(store\.user\).*/holdfast/"):
-        await etcd_store(protected.settings("nobody")).get(keys.register)
+        await etcd_store(protected.settings("nobody")).get(keys.cluster_state)
     protected.password_file.write_text("wrong")
     for user in ("agent", "unknown"):
         store = etcd_store(protected.settings(user))
         with pytest.raises(ConfigurationError, match=r"store\.password_file") as caught:
-            await store.get(keys.register)
+            await store.get(keys.cluster_state)
         assert str(protected.password_file) in str(caught.value)
         with pytest.raises(ConfigurationError, match=r"store\.password_file"):
             await anext(store.watch(keys.prefix))
@@ -272,17 +276,17 @@ async def test_wrong_access_is_named(protected: Protected, keys: Keys, etcd_stor
 
 @pytest.mark.live
 async def test_a_user_for_an_etcd_without_users(
-    shared_etcd: EtcdProcess, keys: Keys, etcd_store: MakeStore, tmp_path: Path
+    shared_etcd: EtcdProcess, keys: DcsKeys, etcd_store: MakeStore, tmp_path: Path
 ) -> None:
     password_file = tmp_path / "password"
     password_file.write_text("right")
-    settings = StoreSettings(endpoints=(shared_etcd.url,), user="agent", password_file=password_file)
+    settings = DcsSettings(endpoints=(shared_etcd.url,), user="agent", password_file=password_file)
     with pytest.raises(ConfigurationError, match=r"remove store\.user"):
-        await etcd_store(settings).get(keys.register)
+        await etcd_store(settings).get(keys.cluster_state)
 
 
-def settings_of(endpoints: tuple[str, ...], **values: object) -> StoreSettings:
-    return StoreSettings.model_validate({"endpoints": endpoints, **values})
+def settings_of(endpoints: tuple[str, ...], **values: object) -> DcsSettings:
+    return DcsSettings.model_validate({"endpoints": endpoints, **values})
 
 
 def test_wrong_files_are_named_before_anything_is_sent(tmp_path: Path, certificates: Certificates) -> None:
@@ -310,10 +314,10 @@ def test_wrong_files_are_named_before_anything_is_sent(tmp_path: Path, certifica
     ]
     for settings, message in cases:
         with pytest.raises(ConfigurationError, match=message):
-            EtcdStore(settings, "main", Timeouts())
+            EtcdDcs(settings, "main", Timeouts())
 
 
 async def test_nobody_there(etcd_store: MakeStore) -> None:
-    store = etcd_store(StoreSettings(endpoints=("http://127.0.0.1:1", "http://no-such-host.invalid:2379")))
-    with pytest.raises(StoreUnavailable, match=r"store\.endpoints.*127\.0\.0\.1:1.*no-such-host\.invalid"):
+    store = etcd_store(DcsSettings(endpoints=("http://127.0.0.1:1", "http://no-such-host.invalid:2379")))
+    with pytest.raises(DcsUnavailableError, match=r"store\.endpoints.*127\.0\.0\.1:1.*no-such-host\.invalid"):
         await store.get("/holdfast/x")

@@ -16,11 +16,11 @@ from typing import NamedTuple
 import psutil
 import pytest
 
-from holdfast.model.errors import ConfigurationError, EnvironmentFault
-from holdfast.model.settings import StoreSettings
+from holdfast.model.errors import ConfigurationError, HostEnvironmentError
+from holdfast.model.settings import DcsSettings
 from holdfast.model.timeouts import Timeouts
 from holdfast.store import etcd_installation
-from holdfast.store.etcd import EtcdStore
+from holdfast.store.etcd import EtcdDcs
 from holdfast.store.etcd_installation import EtcdInstallation, find_etcd
 from holdfast.store.etcd_server import PrivateEtcd, check_port_free
 from holdfast.store.etcd_version import is_supported, parse_version, survives_kill
@@ -77,7 +77,7 @@ def nothing_named(monkeypatch: pytest.MonkeyPatch, request: pytest.FixtureReques
 def fetched(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     """Where ./holdfast would put an etcd: nothing is there yet."""
     path = tmp_path / "fetched" / "etcd"
-    monkeypatch.setattr(etcd_installation, "FETCHED", path)
+    monkeypatch.setattr(etcd_installation, "FETCHED_ETCD_PATH", path)
     return path
 
 
@@ -117,11 +117,11 @@ def test_of_two_weak_ones_the_systems_is_used(tmp_path: Path, fetched: Path, mon
 @pytest.mark.usefixtures("fetched")
 def test_no_etcd_at_all(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("PATH", str(tmp_path))
-    with pytest.raises(EnvironmentFault, match=r"install etcd 3\.4\.22, 3\.5\.6 or newer .*or set HOLDFAST_ETCD"):
+    with pytest.raises(HostEnvironmentError, match=r"install etcd 3\.4\.22, 3\.5\.6 or newer .*or set HOLDFAST_ETCD"):
         find_etcd()
     old = pretending(tmp_path / "old", "3.3.25")
     monkeypatch.setenv("PATH", str(old.parent))
-    with pytest.raises(EnvironmentFault, match=f"{old} is version 3.3.25, too old.*set HOLDFAST_ETCD"):
+    with pytest.raises(HostEnvironmentError, match=f"{old} is version 3.3.25, too old.*set HOLDFAST_ETCD"):
         find_etcd()
 
 
@@ -224,8 +224,8 @@ async def server(public_dir: Path, request: pytest.FixtureRequest) -> AsyncItera
         await each.stop(kill=True)
 
 
-def store_of(etcd: PrivateEtcd) -> EtcdStore:
-    return EtcdStore(StoreSettings(endpoints=(etcd.endpoint,)), "main", Timeouts())
+def store_of(etcd: PrivateEtcd) -> EtcdDcs:
+    return EtcdDcs(DcsSettings(endpoints=(etcd.endpoint,)), "main", Timeouts())
 
 
 @pytest.mark.live
@@ -293,13 +293,13 @@ async def test_a_frozen_one_can_be_stopped(server: MakeServer) -> None:
 async def test_one_that_ends_at_once_tells_why(server: MakeServer) -> None:
     etcd = server(extra_arguments=["--no-such-flag"])
     await etcd.start()
-    with pytest.raises(EnvironmentFault, match=r"etcd ended with status \d+: .*etcd\.log"):
+    with pytest.raises(HostEnvironmentError, match=r"etcd ended with status \d+: .*etcd\.log"):
         await etcd.wait_until_ready()
     damaged = server()
     (damaged.data_dir / "member" / "snap").mkdir(parents=True)
     (damaged.data_dir / "member" / "snap" / "db").write_bytes(b"\0" * 8192)
     await damaged.start()
-    with pytest.raises(EnvironmentFault, match=r"etcd ended with status"):
+    with pytest.raises(HostEnvironmentError, match=r"etcd ended with status"):
         await damaged.wait_until_ready()
 
 
@@ -309,15 +309,16 @@ DEAF = "trap '' TERM; echo deaf; exec sleep 600"  # what is ignored stays ignore
 async def test_one_that_does_not_end_is_killed_only_on_demand(server: MakeServer, public_dir: Path) -> None:
     path = script(public_dir / "deaf", DEAF)
     etcd = server(
-        installation=EtcdInstallation(path, "3.5.9", "test"), timeouts=Timeouts(store_stop_ms=500, store_start_ms=500)
+        installation=EtcdInstallation(path, "3.5.9", "test"),
+        timeouts=Timeouts(etcd_stop_timeout_ms=500, etcd_start_timeout_ms=500),
     )
     await etcd.start()
-    with pytest.raises(EnvironmentFault, match=r"does not answer at .*timeouts\.store_start_ms.*etcd\.log"):
+    with pytest.raises(HostEnvironmentError, match=r"does not answer at .*timeouts\.etcd_start_timeout_ms.*etcd\.log"):
         await etcd.wait_until_ready()
     async with asyncio.timeout(PATIENCE_S):
         while "deaf" not in etcd.log_file.read_text():  # noqa: ASYNC110 - a file tells nobody that it has grown
             await asyncio.sleep(0.02)
-    with pytest.raises(EnvironmentFault, match=r"does not end after 500 ms \(timeouts\.store_stop_ms\)"):
+    with pytest.raises(HostEnvironmentError, match=r"does not end after 500 ms \(timeouts\.etcd_stop_timeout_ms\)"):
         await etcd.stop()
     assert etcd.pid is not None
     await etcd.stop(kill=True)
@@ -332,7 +333,9 @@ async def test_a_port_in_use_is_named(server: MakeServer, public_dir: Path) -> N
         port = taken.getsockname()[1]
         for ports, name in ((Ports(port, free_port()), "client_port"), (Ports(free_port(), port), "peer_port")):
             etcd = server(ports, installation)
-            with pytest.raises(EnvironmentFault, match=f"{name} {port} on 127.0.0.1 cannot be used .*choose another"):
+            with pytest.raises(
+                HostEnvironmentError, match=f"{name} {port} on 127.0.0.1 cannot be used .*choose another"
+            ):
                 await etcd.start()
     assert not (public_dir / "data").exists()
 
@@ -343,20 +346,22 @@ async def test_no_disk_space(server: MakeServer, public_dir: Path, monkeypatch: 
 
     monkeypatch.setattr(shutil, "disk_usage", lambda path: Usage(10 << 20))
     etcd = server(installation=EtcdInstallation(pretending(public_dir / "a", "3.5.9"), "3.5.9", "test"))
-    with pytest.raises(EnvironmentFault, match=f"no disk space for etcd: {etcd.data_dir} has 10 MB free and needs 256"):
+    with pytest.raises(
+        HostEnvironmentError, match=f"no disk space for etcd: {etcd.data_dir} has 10 MB free and needs 256"
+    ):
         await etcd.start()
 
 
 async def test_a_data_directory_that_cannot_be(server: MakeServer, public_dir: Path) -> None:
     (public_dir / "data").write_text("a file")
     etcd = server(installation=EtcdInstallation(pretending(public_dir / "a", "3.5.9"), "3.5.9", "test"))
-    with pytest.raises(EnvironmentFault, match=f"data directory {etcd.data_dir} cannot be used"):
+    with pytest.raises(HostEnvironmentError, match=f"data directory {etcd.data_dir} cannot be used"):
         await etcd.start()
 
 
 async def test_an_executable_that_went_away(server: MakeServer, public_dir: Path) -> None:
     etcd = server(installation=EtcdInstallation(public_dir / "gone", "3.5.9", "test"))
-    with pytest.raises(EnvironmentFault, match="gone cannot be started"):
+    with pytest.raises(HostEnvironmentError, match="gone cannot be started"):
         await etcd.start()
 
 
@@ -365,7 +370,7 @@ def test_the_command_is_complete(tmp_path: Path) -> None:
     etcd = PrivateEtcd(
         installation, tmp_path / "data", 23790, 23800, tmp_path / "log", extra_arguments=["--log-level=warn"]
     )
-    command = etcd.command()
+    command = etcd.build_command()
     assert command[0] == "/usr/bin/etcd"
     assert command[-1] == "--log-level=warn"
     assert {

@@ -7,64 +7,64 @@ from collections.abc import AsyncIterator, Callable
 
 import pytest
 
-from holdfast.model.errors import StoreUnavailable
+from holdfast.model.errors import DcsUnavailableError
 from holdfast.model.timeouts import Timeouts
-from holdfast.store.contract import Change, Connected, Disconnected, Put, Resync
-from holdfast.store.memory import Fault, MemoryBackend, MemoryStore
+from holdfast.store.contract import KeyPut, WatchConnected, WatchDisconnected, WatchEvent, WatchResync
+from holdfast.store.memory import DcsFault, MemoryBackend, MemoryDcs
 
 from .running import Watcher
 
-Watching = Callable[[AsyncIterator[Change]], Watcher]
+Watching = Callable[[AsyncIterator[WatchEvent]], Watcher]
 
-QUICK = Timeouts(store_request_ms=50, store_silence_ms=200)
+QUICK = Timeouts(dcs_request_timeout_ms=50, dcs_watch_timeout_ms=200)
 
 
 async def test_a_lost_answer_is_not_a_lost_write() -> None:
     backend = MemoryBackend()
-    store, other = MemoryStore("main", backend, QUICK), MemoryStore("main", backend, QUICK)
-    store.set_fault(Fault.ANSWER_LOST)
-    with pytest.raises(StoreUnavailable):
+    store, other = MemoryDcs("main", backend, QUICK), MemoryDcs("main", backend, QUICK)
+    store.set_fault(DcsFault.RESPONSE_LOST)
+    with pytest.raises(DcsUnavailableError):
         await store.compare_and_swap("/x", b"1", 0)
     entry = await other.get("/x")
     assert entry is not None
     assert entry.value == b"1"
 
 
-@pytest.mark.parametrize("fault", [Fault.REFUSED, Fault.SILENT])
-async def test_a_client_that_is_cut_off_is_alone_in_that(fault: Fault, watching: Watching) -> None:
+@pytest.mark.parametrize("fault", [DcsFault.REFUSED, DcsFault.TIMEOUT])
+async def test_a_client_that_is_cut_off_is_alone_in_that(fault: DcsFault, watching: Watching) -> None:
     backend = MemoryBackend()
-    store, other = MemoryStore("main", backend, QUICK), MemoryStore("main", backend, QUICK)
+    store, other = MemoryDcs("main", backend, QUICK), MemoryDcs("main", backend, QUICK)
     cut, whole = watching(store.watch("/")), watching(other.watch("/"))
     await cut.until_live()
     store.set_fault(fault)
     await cut.until(lambda w: not w.live)
-    with pytest.raises(StoreUnavailable):
+    with pytest.raises(DcsUnavailableError):
         await store.put("/x", b"1")
     await other.put("/x", b"2")
     await whole.until(lambda w: w.puts == [b"2"])
     assert cut.puts == []
-    store.set_fault(Fault.NONE)
+    store.set_fault(DcsFault.NONE)
     await cut.until_live()
-    assert [type(c) for c in cut.seen] == [Resync, Connected, Disconnected, Put, Connected]
-    assert whole.count(Disconnected) == 0
+    assert [type(c) for c in cut.seen] == [WatchResync, WatchConnected, WatchDisconnected, KeyPut, WatchConnected]
+    assert whole.count(WatchDisconnected) == 0
 
 
 async def test_a_short_silence_is_none(watching: Watching) -> None:
-    store = MemoryStore("main", timeouts=Timeouts(store_silence_ms=60_000))
+    store = MemoryDcs("main", timeouts=Timeouts(dcs_watch_timeout_ms=60_000))
     watcher = watching(store.watch("/"))
     await watcher.until_live()
-    store.set_fault(Fault.SILENT)
+    store.set_fault(DcsFault.TIMEOUT)
     await asyncio.sleep(0)
-    store.set_fault(Fault.NONE)
+    store.set_fault(DcsFault.NONE)
     await store.put("/x", b"1")
     await watcher.until(lambda w: w.puts == [b"1"])
-    assert watcher.count(Disconnected) == 0
+    assert watcher.count(WatchDisconnected) == 0
 
 
 async def test_leases_end_by_the_clock_that_was_given(watching: Watching) -> None:
     now_s = 100.0
     backend = MemoryBackend(clock=lambda: now_s)
-    store = MemoryStore("main", backend)
+    store = MemoryDcs("main", backend)
     watcher = watching(store.watch("/"))
     lease = await store.grant_lease(5)
     await store.put("/x", b"1", lease)
@@ -81,7 +81,7 @@ async def test_leases_end_by_the_clock_that_was_given(watching: Watching) -> Non
 
 async def test_a_restored_backup_is_a_resync(watching: Watching) -> None:
     backend = MemoryBackend()
-    store = MemoryStore("main", backend)
+    store = MemoryDcs("main", backend)
     await store.put("/x", b"old")
     backup = backend.backup()
     revision = backend.revision
@@ -92,7 +92,7 @@ async def test_a_restored_backup_is_a_resync(watching: Watching) -> None:
     backend.restore(backup)
     await watcher.until(lambda w: w.now == {"/x": b"old"})
     assert backend.revision == revision
-    assert watcher.count(Resync) == 2
+    assert watcher.count(WatchResync) == 2
     await store.put("/x", b"newer")
     await watcher.until(lambda w: w.now == {"/x": b"newer"})
 
@@ -100,7 +100,7 @@ async def test_a_restored_backup_is_a_resync(watching: Watching) -> None:
 async def test_the_leases_of_a_backup_come_back_with_it_and_end_as_in_etcd() -> None:
     now_s = 0.0
     backend = MemoryBackend(lambda: now_s)
-    store = MemoryStore("main", backend)
+    store = MemoryDcs("main", backend)
     await store.put("/x", b"leased", await store.grant_lease(2))
     backup = backend.backup()
     now_s = 100.0

@@ -6,11 +6,11 @@ from dataclasses import replace
 
 import pytest
 
-from holdfast.testing.breaks import RULES
-from holdfast.testing.campaign import wiring_of
+from holdfast.testing.breaks import MUTANT_DESCRIPTIONS
+from holdfast.testing.campaign import create_factory
 from holdfast.testing.checks import PROPERTIES
-from holdfast.testing.plan import plan_of
-from holdfast.testing.run import run
+from holdfast.testing.plan import generate_plan
+from holdfast.testing.run import run_simulation
 
 CAUGHT = {
     "intersect": 7539,
@@ -38,16 +38,18 @@ CAUGHT = {
 
 
 def test_every_rule_has_a_seed() -> None:
-    assert set(CAUGHT) == set(RULES)
+    assert set(CAUGHT) == set(MUTANT_DESCRIPTIONS)
 
 
 @pytest.mark.parametrize("rule", CAUGHT)
 def test_it_is_noticed_when_left_out(rule: str) -> None:
     """The faults of the seed, under as many other orders of events as it takes when the product has changed since."""
-    plan = plan_of(CAUGHT[rule])
+    plan = generate_plan(CAUGHT[rule])
     tried = (replace(plan, seed=seed) for seed in (plan.seed, *range(40)))
-    caught = next((run_ for p in tried if (run_ := run(p, wiring_of(rule))).violation is not None), None)
+    caught = next(
+        (run_ for p in tried if (run_ := run_simulation(p, create_factory(rule))).violation is not None), None
+    )
     assert caught is not None
     assert caught.violation is not None
     assert caught.violation.kind in PROPERTIES
-    assert run(caught.plan).violation is None, "it fails without a rule being left out"
+    assert run_simulation(caught.plan).violation is None, "it fails without a rule being left out"

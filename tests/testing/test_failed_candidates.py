@@ -7,13 +7,13 @@ import random
 import pytest
 
 from holdfast.testing.faults import Fault
-from holdfast.testing.plan import Plan
-from holdfast.testing.run import run
+from holdfast.testing.plan import FaultPlan
+from holdfast.testing.run import run_simulation
 
 FAILING_MS = 20_000
 
 
-def make_plan(seed: int) -> Plan:
+def make_plan(seed: int) -> FaultPlan:
     """Return a plan in which the favoured standby fails, others may lag, and agents may restart."""
     rng = random.Random(seed)
     nodes, step = rng.choice((3, 3, 4, 5)), rng.choice(("start", "promotion"))
@@ -25,14 +25,14 @@ def make_plan(seed: int) -> Plan:
             faults.append(Fault(rng.randrange(1500, 2400), "part", ("n1", f"n{number}"), 1200))
     for number in rng.sample(range(1, nodes + 1), rng.randrange(3)):
         faults.append(Fault(rng.randrange(3000, 8000), "kill-agent", (f"n{number}",), 200))
-    return Plan(seed, nodes, tuple(sorted(faults, key=lambda fault: fault.at_ms)))
+    return FaultPlan(seed, nodes, tuple(sorted(faults, key=lambda fault: fault.at_ms)))
 
 
 @pytest.mark.parametrize("seed", [0, 1, 2, 116])
 def test_another_node_serves_without_loss_while_the_candidate_keeps_failing(seed: int) -> None:
-    result = run(make_plan(seed))
+    result = run_simulation(make_plan(seed))
     assert result.violation is None
-    events = [note.what for note in result.timeline]
+    events = [note.message for note in result.trace]
     repaired = next(index for index, event in enumerate(events) if event.startswith("over: fail-at"))
     assert any(event.startswith("epoch.serving") for event in events[:repaired])
 
@@ -59,7 +59,7 @@ at 4500 kill-agent n3 for 200
     ids=["start", "promotion"],
 )
 def test_second_election_chooses_another_candidate(nodes: int, script: str) -> None:
-    result = run(Plan(1, nodes, tuple(map(Fault.parse, script.strip().splitlines()))))
+    result = run_simulation(FaultPlan(1, nodes, tuple(map(Fault.parse, script.strip().splitlines()))))
     assert result.violation is None
-    first, second = (note.detail["candidate"] for note in result.timeline if note.what.startswith("candidate.chosen"))
+    first, second = (note.detail["candidate"] for note in result.trace if note.message.startswith("candidate.chosen"))
     assert first == f"n{nodes}" != second

@@ -8,12 +8,12 @@ import pytest
 
 from holdfast.model.timeouts import Timeouts
 from holdfast.testing.faults import Fault
-from holdfast.testing.plan import Plan
-from holdfast.testing.run import Result, run
-from holdfast.testing.scenario import told
+from holdfast.testing.plan import FaultPlan
+from holdfast.testing.run import SimulationResult, run_simulation
+from holdfast.testing.scenario import format_trace
 
 SEEDS = range(3)
-WATCHED_MS = 2 * Timeouts().lease_ms
+WATCHED_MS = 2 * Timeouts().leader_lease_ms
 
 CLUSTERS = {
     "strict": ("at 700 policy durability=strict",),
@@ -29,22 +29,22 @@ HARMLESS = (
     "freeze-host n1 for 500",
     "isolate n1 for 400",
     "isolate n2 for 4000",
-    "store-down for 6000",
-    "store-silent for 6000",
+    "dcs-down for 6000",
+    "dcs-unresponsive for 6000",
 )
 
 
-def played(seed: int, before: tuple[str, ...], what: str) -> Result:
+def played(seed: int, before: tuple[str, ...], what: str) -> SimulationResult:
     """With the times of production; the fault comes at any moment of a heartbeat."""
     fault = Fault.parse(f"at {4000 + random.Random(seed).randrange(1000)} {what}")
-    last_word = Fault(fault.at_ms + (fault.for_ms or 0) + WATCHED_MS, "policy", ("paused=false",))
-    return run(Plan(seed, 3, (*map(Fault.parse, before), fault, last_word)), timeouts=Timeouts())
+    last_word = Fault(fault.at_ms + (fault.duration_ms or 0) + WATCHED_MS, "policy", ("paused=false",))
+    return run_simulation(FaultPlan(seed, 3, (*map(Fault.parse, before), fault, last_word)), timeouts=Timeouts())
 
 
-def harm(result: Result) -> list[str]:
+def harm(result: SimulationResult) -> list[str]:
     """Each epoch that was opened, and each server that had to be started again."""
     assert (result.violation, result.recovered) == (None, True)
-    return [line for line in told(result) if "recruiting" in line or "postgres.started" in line]
+    return [line for line in format_trace(result) if "recruiting" in line or "postgres.started" in line]
 
 
 @pytest.mark.parametrize("what", HARMLESS)
@@ -52,19 +52,19 @@ def harm(result: Result) -> list[str]:
 def test_the_primary_stays(cluster: str, what: str) -> None:
     for seed in SEEDS:
         result = played(seed, CLUSTERS[cluster], what)
-        assert not harm(result), "\n".join(told(result))
+        assert not harm(result), "\n".join(format_trace(result))
 
 
 def test_a_primary_that_acknowledges_alone_does_not_outlast_its_agent_by_a_lease() -> None:
-    result = played(0, CLUSTERS["asynchronous"], f"kill-agent n1 for {Timeouts().lease_ms}")
+    result = played(0, CLUSTERS["asynchronous"], f"kill-agent n1 for {Timeouts().leader_lease_ms}")
     assert harm(result)
 
 
 def test_who_stood_still_together_with_the_primary_asks_it_before_calling_it_silent() -> None:
-    """As on a host of virtual machines; for less than `silence_ms`, but the last answers were not new either."""
+    """As on a host of virtual machines; for less than `unreachable_timeout_ms`, but the last answers were not new either."""
     for seed, at_ms in enumerate(range(6500, 7500, 50)):
         everybody = ("freeze-host n2", "freeze-agent w1", "freeze-host n1")
         frozen = (f"at {at_ms} {what} for 1300" for what in everybody)
         script = ("at 700 policy durability=degrading", *frozen, "at 10000 policy paused=false")
-        result = run(Plan(seed, 2, tuple(map(Fault.parse, script)), witnesses=1), timeouts=Timeouts())
-        assert not harm(result), "\n".join(map(str, result.timeline))
+        result = run_simulation(FaultPlan(seed, 2, tuple(map(Fault.parse, script)), witnesses=1), timeouts=Timeouts())
+        assert not harm(result), "\n".join(map(str, result.trace))

@@ -8,32 +8,32 @@ import pytest
 
 from holdfast.model.timeouts import Timeouts
 from holdfast.testing.faults import Fault
-from holdfast.testing.plan import Plan
-from holdfast.testing.run import Result, run
-from holdfast.testing.scenario import told
+from holdfast.testing.plan import FaultPlan
+from holdfast.testing.run import SimulationResult, run_simulation
+from holdfast.testing.scenario import format_trace
 
 ONLY_THE_LEADER_KNOWS_A_NEWER_REGISTER = (
-    "at 4000 back-up-store",
+    "at 4000 back-up-dcs",
     "at 4100 part n2 store for 1500",
     "at 4100 part n3 store for 1500",
     "at 4200 policy durability=strict",
     "at 4700 policy durability=asynchronous",
-    "at 5400 restore-store",
+    "at 5400 restore-dcs",
 )
-LONGER = ("at 2000 timeouts n1 lease_ms=12000", "at 2100 kill-agent n1 for 100")
+LONGER = ("at 2000 timeouts n1 leader_lease_ms=12000", "at 2100 kill-agent n1 for 100")
 PLEDGED = "at 3000 part n1 store for 22000"
 CASES = {
     "the leader alone distrusts the register": ONLY_THE_LEADER_KNOWS_A_NEWER_REGISTER,
     "the leader has a longer lease than the others": LONGER,
-    "the store is put back to a shorter one": ("at 1900 back-up-store", *LONGER, "at 10100 restore-store"),
+    "the store is put back to a shorter one": ("at 1900 back-up-dcs", *LONGER, "at 10100 restore-dcs"),
     "that lease lives by pledges": (*LONGER, PLEDGED),
     "who pledged is started anew": (*LONGER, PLEDGED, "at 10100 kill-agent n2 for 50", "at 10100 kill-agent n3 for 50"),
 }
 
 
-def played(seed: int, *faults: str) -> Result:
+def played(seed: int, *faults: str) -> SimulationResult:
     script = ("at 700 policy durability=asynchronous", *faults)
-    return run(Plan(seed, 3, tuple(map(Fault.parse, script))), timeouts=Timeouts())
+    return run_simulation(FaultPlan(seed, 3, tuple(map(Fault.parse, script))), timeouts=Timeouts())
 
 
 @pytest.mark.parametrize("case", CASES)
@@ -50,4 +50,4 @@ def test_a_leader_that_is_back_with_all_of_its_log_has_given_itself_no_pledge() 
         cuts = (f"at {at_ms} cut n1 {other} for 1500" for other in ("n2", "n3"))
         result = played(seed, *cuts, f"at {at_ms + 300} crash-host n1 for 2000", "at 18000 policy paused=false")
         assert result.violation is None
-        assert not [line for line in told(result) if "rewind.begun" in line]
+        assert not [line for line in format_trace(result) if "rewind.started" in line]

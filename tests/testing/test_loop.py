@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 
-from holdfast.testing.loop import Process, SimulatedLoop
+from holdfast.testing.loop import SimulatedLoop, SimulatedProcess
 
 
 def world() -> SimulatedLoop:
@@ -21,29 +21,29 @@ async def tick(seen: list[float], loop: SimulatedLoop) -> None:
 def test_time_jumps_to_the_next_timer() -> None:
     loop = world()
     seen: list[float] = []
-    loop.spawn(Process("a"), tick(seen, loop))
+    loop.spawn(SimulatedProcess("a"), tick(seen, loop))
     loop.run_until(3600.5)
     assert seen == [float(n) for n in range(3601)]
-    loop.end()
+    loop.shut_down()
 
 
 def test_a_frozen_process_goes_on_where_it_was_and_a_killed_one_never() -> None:
     loop = world()
-    frozen, killed = Process("frozen"), Process("killed")
-    seen: dict[Process, list[float]] = {frozen: [], killed: []}
+    frozen, killed = SimulatedProcess("frozen"), SimulatedProcess("killed")
+    seen: dict[SimulatedProcess, list[float]] = {frozen: [], killed: []}
     for process, times in seen.items():
         loop.spawn(process, tick(times, loop))
-    loop.after(1500, loop.freeze, frozen)
-    loop.after(1500, loop.kill, killed)
-    loop.after(4200, loop.thaw, frozen)
+    loop.schedule(1500, loop.freeze, frozen)
+    loop.schedule(1500, loop.kill, killed)
+    loop.schedule(4200, loop.thaw, frozen)
     loop.run_until(6.0)
     assert seen[killed] == [0.0, 1.0]
     assert seen[frozen] == [0.0, 1.0, 4.2, 5.2]
-    loop.end()
+    loop.shut_down()
 
 
 def test_what_a_killed_process_would_clean_up_is_not_cleaned_up() -> None:
-    loop, process, cleaned = world(), Process("a"), []
+    loop, process, cleaned = world(), SimulatedProcess("a"), []
 
     async def work() -> None:
         try:
@@ -52,10 +52,10 @@ def test_what_a_killed_process_would_clean_up_is_not_cleaned_up() -> None:
             cleaned.append(loop.time())
 
     loop.spawn(process, work())
-    loop.after(1000, loop.kill, process)
+    loop.schedule(1000, loop.kill, process)
     loop.run_until(60.0)
     assert cleaned == []
-    loop.end()
+    loop.shut_down()
 
 
 def test_who_is_cancelled_first_is_not_chance() -> None:
@@ -79,9 +79,9 @@ def test_who_is_cancelled_first_is_not_chance() -> None:
         loop = world()
         ended: list[int] = []
         litter: list[object] = []
-        loop.spawn(Process("a"), group(ended, litter))
+        loop.spawn(SimulatedProcess("a"), group(ended, litter))
         loop.run_until(5.0)
-        loop.end()
+        loop.shut_down()
         orders.append(ended)
     assert sorted(orders[0]) == list(range(40))
     assert orders[0] == orders[1]

@@ -15,11 +15,11 @@ from click.testing import CliRunner
 
 import holdfast
 from holdfast.cli import main
-from holdfast.testing.breaks import RULES
-from holdfast.testing.campaign import wiring_of
+from holdfast.testing.breaks import MUTANT_DESCRIPTIONS
+from holdfast.testing.campaign import create_factory
 from holdfast.testing.faults import Fault
-from holdfast.testing.plan import plan_of
-from holdfast.testing.run import run
+from holdfast.testing.plan import generate_plan
+from holdfast.testing.run import run_simulation
 from holdfast.testing.shrink import shrink
 
 
@@ -43,17 +43,17 @@ def test_nothing_waits_in_a_way_that_depends_on_the_version_of_python() -> None:
 
 @pytest.mark.parametrize("seed", [3, 4, 200012])
 def test_one_seed_is_one_run_whatever_the_order_of_sets(seed: int) -> None:
-    assert digest(seed, "1") == digest(seed, "2") == run(plan_of(seed)).digest
+    assert digest(seed, "1") == digest(seed, "2") == run_simulation(generate_plan(seed)).digest
 
 
 def test_runs_do_not_influence_each_other() -> None:
-    first = run(plan_of(7)).digest
-    run(plan_of(8), wiring_of("barrier"))
-    assert run(plan_of(7)).digest == first
+    first = run_simulation(generate_plan(7)).digest
+    run_simulation(generate_plan(8), create_factory("barrier"))
+    assert run_simulation(generate_plan(7)).digest == first
 
 
 def test_a_fault_is_read_as_it_is_written() -> None:
-    for text in ("at 1500 kill-postgres n1", "at 20 part n1 store for 300", "at 7 store-down for 5"):
+    for text in ("at 1500 kill-postgres n1", "at 20 part n1 store for 300", "at 7 dcs-down for 5"):
         assert str(Fault.parse(text)) == text
     for text in ("at 1500", "1500 kill-postgres n1", "at 5 no-such-fault n1"):
         with pytest.raises(ValueError, match="not a fault"):
@@ -63,10 +63,12 @@ def test_a_fault_is_read_as_it_is_written() -> None:
 def test_a_failing_run_is_made_smaller() -> None:
     too_late = Fault(100_000, "delay", ("5",), 300)
     needless = (Fault(1400, "delay", ("5",), 300), Fault(1600, "loss", ("0.05",), 200), too_late)
-    broken = plan_of(11)
+    broken = generate_plan(11)
     plan = replace(broken, faults=tuple(sorted((*needless, *broken.faults), key=lambda fault: fault.at_ms)))
-    wiring = wiring_of("closed-until-serving")
-    failed = next(r for seed in range(50) if (r := run(replace(plan, seed=seed), wiring)).violation is not None)
+    wiring = create_factory("closed-until-serving")
+    failed = next(
+        r for seed in range(50) if (r := run_simulation(replace(plan, seed=seed), wiring)).violation is not None
+    )
     small = shrink(failed, wiring)
     assert small.violation is not None
     assert failed.violation is not None
@@ -104,7 +106,7 @@ def test_ranges_of_seeds_can_be_collected(tmp_path: Path) -> None:
 
 def test_rules_can_be_listed_and_unknown_ones_are_refused() -> None:
     listed = json.loads(CliRunner().invoke(main, ["sim", "rules", "--json"]).output)
-    assert [entry["rule"] for entry in listed] == list(RULES)
+    assert [entry["rule"] for entry in listed] == list(MUTANT_DESCRIPTIONS)
     refused = CliRunner().invoke(main, ["sim", "run", "--break", "none-such"])
     assert refused.exit_code == 2
     assert "none-such" in refused.output

@@ -7,16 +7,18 @@ from pathlib import Path
 
 import pytest
 
-from holdfast.testing.scenario import Scenario
+from holdfast.testing.scenario import SimulationScenario
 
 FILES = sorted((Path(__file__).parent / "scenarios").glob("*.txt"))
 
 
 @pytest.mark.parametrize("file", FILES, ids=lambda file: file.stem)
 def test_it_happens_as_it_is_written(file: Path) -> None:
-    scenario = Scenario.read(file)
-    result, happened = scenario.play()
+    scenario = SimulationScenario.read(file)
+    result, happened = scenario.run()
     assert result.violation is None
     if os.environ.get("HOLDFAST_REWRITE") == "1":
         scenario.write(file, happened)
-    assert Scenario.read(file).expected == happened, "explain the difference, then run it with HOLDFAST_REWRITE=1"
+    assert SimulationScenario.read(file).expected == happened, (
+        "explain the difference, then run it with HOLDFAST_REWRITE=1"
+    )

@@ -15,7 +15,7 @@ from cryptography.x509.oid import NameOID
 from hypothesis import given
 from hypothesis import strategies as st
 
-from holdfast.wire.certificates import end_point_of
+from holdfast.wire.certificates import compute_end_point_hash
 
 SHA256_RSA = bytes.fromhex("2a864886f70d01010b")
 RSA = rsa.generate_private_key(65537, 2048)
@@ -34,24 +34,24 @@ def certificate(key: Any, algorithm: Any, rsa_padding: Any = None) -> bytes:
 def test_the_hash_is_that_of_the_signature(kind: str, algorithm: hashes.HashAlgorithm) -> None:
     pss = padding.PSS(padding.MGF1(algorithm), algorithm.digest_size) if kind == "pss" else None
     shown = certificate(EC if kind == "ec" else RSA, algorithm, pss)
-    assert end_point_of(shown) == hashlib.new(algorithm.name, shown).digest()
+    assert compute_end_point_hash(shown) == hashlib.new(algorithm.name, shown).digest()
 
 
 @pytest.mark.parametrize("weak", ["2a864886f70d010104", "2a864886f70d010105"], ids=["md5", "sha1"])
 def test_what_is_too_weak_is_replaced(weak: str) -> None:
     shown = certificate(RSA, hashes.SHA256()).replace(SHA256_RSA, bytes.fromhex(weak))
-    assert end_point_of(shown) == hashlib.sha256(shown).digest()
+    assert compute_end_point_hash(shown) == hashlib.sha256(shown).digest()
 
 
 def test_nothing_is_defined_for_some() -> None:
-    assert end_point_of(certificate(ed25519.Ed25519PrivateKey.generate(), None)) is None
+    assert compute_end_point_hash(certificate(ed25519.Ed25519PrivateKey.generate(), None)) is None
 
 
 @given(st.binary(max_size=60))
 def test_what_is_no_certificate_has_none(data: bytes) -> None:
-    assert end_point_of(data) is None
+    assert compute_end_point_hash(data) is None
 
 
 @given(st.integers(min_value=0, max_value=700))
 def test_what_is_cut_off_has_none(length: int) -> None:
-    assert end_point_of(certificate(EC, hashes.SHA256())[:-1][:length]) is None
+    assert compute_end_point_hash(certificate(EC, hashes.SHA256())[:-1][:length]) is None

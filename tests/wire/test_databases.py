@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from holdfast.wire.databases import database_to_leave
+from holdfast.wire.databases import find_exclusive_database
 
 
 @pytest.mark.parametrize(
@@ -27,4 +27,4 @@ from holdfast.wire.databases import database_to_leave
     ],
 )
 def test_database_to_leave(sql: str, name: str | None) -> None:
-    assert database_to_leave(sql.encode()) == name
+    assert find_exclusive_database(sql.encode()) == name

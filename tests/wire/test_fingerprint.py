@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from holdfast.wire.fingerprint import READ_BYTES_MAX, TEXT_MAX, does_work, fingerprint
+from holdfast.wire.fingerprint import READ_BYTES_MAX, TEXT_LENGTH_MAX, fingerprint, has_data_statement
 
 SAME = (
     ("select * from t where id = 1", "SELECT *\n FROM t  WHERE id=42"),
@@ -55,8 +55,8 @@ def test_the_text_is_for_people() -> None:
     "sql", ["begin", "COMMIT", "rollback to a", "set x = 1", "", "commit prepared 'x'", "end; begin"]
 )
 def test_what_begins_ends_or_sets_does_no_work(sql: str) -> None:
-    assert not does_work(sql.encode())
-    assert does_work(f"{sql}; select 1".encode())
+    assert not has_data_statement(sql.encode())
+    assert has_data_statement(f"{sql}; select 1".encode())
 
 
 literals = st.one_of(
@@ -89,7 +89,7 @@ def test_rows_of_values_do_not_matter_however_many(rows: int, size: int) -> None
 @given(st.binary(max_size=6000))
 def test_any_bytes_have_a_short_text_and_an_id(sql: bytes) -> None:
     found = fingerprint(sql)
-    assert len(found.text) <= TEXT_MAX
+    assert len(found.text) <= TEXT_LENGTH_MAX
     assert len(found.id) == 12
 
 

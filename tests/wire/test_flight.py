@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from holdfast.wire import messages as m
-from holdfast.wire.flight import Flight, is_plain
+from holdfast.wire.flight import FastBatch, is_plain
 
 PARSE = m.message(m.PARSE, b"\0select 1\0\0\0")
 BIND = m.message(m.BIND, b"\0\0\0\0\0\0\0\0")
@@ -15,13 +15,13 @@ EXECUTE = m.message(m.EXECUTE, b"\0\0\0\0\0")
 
 def test_a_batch_that_binds_nothing_is_none() -> None:
     """What portal it is about is known to the full way only."""
-    flight = Flight()
-    assert flight.begin(PARSE + BIND + DESCRIBE + EXECUTE + m.SYNC_MESSAGE, {})
-    flight.forget()
+    flight = FastBatch()
+    assert flight.try_begin(PARSE + BIND + DESCRIBE + EXECUTE + m.SYNC_MESSAGE, {})
+    flight.reset()
     for data in (DESCRIBE, EXECUTE, PARSE + DESCRIBE):
-        assert not flight.begin(data + m.SYNC_MESSAGE, {b"": b"select 1"})
-    assert flight.begin(PARSE + m.SYNC_MESSAGE, {})
-    assert (flight.portal, flight.bind_at, flight.bind_end) == (b"", 0, 0)
+        assert not flight.try_begin(data + m.SYNC_MESSAGE, {b"": b"select 1"})
+    assert flight.try_begin(PARSE + m.SYNC_MESSAGE, {})
+    assert (flight.portal, flight.bind_start, flight.bind_end) == (b"", 0, 0)
 
 
 @pytest.mark.parametrize(

@@ -4,23 +4,23 @@ from __future__ import annotations
 
 import pytest
 
-from holdfast.model.errors import ProtocolViolation
+from holdfast.model.errors import ProtocolViolationError
 from holdfast.wire import messages as m
-from holdfast.wire.held import Held
-from holdfast.wire.parameters import Parameters
-from holdfast.wire.replies import Replies
-from holdfast.wire.requests import Requests
+from holdfast.wire.held import BackendState
+from holdfast.wire.parameters import ServerParameters
+from holdfast.wire.replies import ResponseTracker
+from holdfast.wire.requests import RequestTracker
 from holdfast.wire.state import SessionState
 
 CLIENTS, SERVERS, OTHERS = 17, 4711, 4712
 
 
-def replies() -> Replies:
-    made = Replies(Requests(), SessionState(), None)
+def replies() -> ResponseTracker:
+    made = ResponseTracker(RequestTracker(), SessionState(), None)
     made.process_id = CLIENTS
-    held = Held()
+    held = BackendState()
     held.process_id = SERVERS
-    made.begin(m.IDLE, Parameters(), held)
+    made.attach(m.IDLE, ServerParameters(), held)
     return made
 
 
@@ -37,9 +37,9 @@ def notification(process_id: int) -> bytes:
 )
 def test_the_sender_is_one_that_the_client_knows(sender: int, told: int) -> None:
     notice = m.message(m.NOTICE, b"\0")
-    assert replies().take(notice + notification(sender) + notice) == notice + notification(told) + notice
+    assert replies().feed(notice + notification(sender) + notice) == notice + notification(told) + notice
 
 
 def test_one_without_a_sender_is_a_violation() -> None:
-    with pytest.raises(ProtocolViolation):
-        replies().take(m.message(m.NOTIFICATION, b"\0"))
+    with pytest.raises(ProtocolViolationError):
+        replies().feed(m.message(m.NOTIFICATION, b"\0"))

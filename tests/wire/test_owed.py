@@ -8,40 +8,40 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from holdfast.model.errors import ProtocolViolation
+from holdfast.model.errors import ProtocolViolationError
 from holdfast.wire import messages as m
-from holdfast.wire.owed import ASIDE, TABLE, Ledger, Owed, Reply, Step
+from holdfast.wire.owed import ASYNC_MESSAGES, TRANSITIONS, PendingResponse, ResponseQueue, ResponseState, ResponseStep
 
 CLIENT = dict(zip("QPBDECHSFdcfX", map(ord, "QPBDECHSFdcfX"), strict=True))
 
 
-def talk(ledger: Ledger, script: str) -> None:
+def talk(ledger: ResponseQueue, script: str) -> None:
     """``>QPB`` sends, ``<12Z`` receives (``Z`` idle, ``T`` after a Z-less script is a row description)."""
     for word in script.split():
         side, kinds = word[0], word[1:]
         for kind in kinds:
             if side == ">":
-                ledger.sent(ord(kind))
+                ledger.on_sent(ord(kind))
             elif kind == "Z":
-                assert ledger.received(ord("Z")) is Step.READY
-                ledger.ready(m.IDLE)
+                assert ledger.on_received(ord("Z")) is ResponseStep.READY
+                ledger.on_ready(m.IDLE)
             else:
-                ledger.received(ord(kind))
+                ledger.on_received(ord(kind))
 
 
-@pytest.mark.parametrize("reply", list(Reply))
-def test_every_pair(reply: Reply) -> None:
+@pytest.mark.parametrize("reply", list(ResponseState))
+def test_every_pair(reply: ResponseState) -> None:
     """Each type of message, under each state, is what the table says, an aside, or a violation."""
     for kind in range(256):
-        ledger = Ledger()
-        ledger._queue = deque([Owed(reply)])
-        if kind in ASIDE:
-            assert ledger.received(kind) is Step.ASIDE
-        elif kind in TABLE[reply]:
-            assert ledger.received(kind) is TABLE[reply][kind][0]
+        ledger = ResponseQueue()
+        ledger._queue = deque([PendingResponse(reply)])
+        if kind in ASYNC_MESSAGES:
+            assert ledger.on_received(kind) is ResponseStep.ASYNC
+        elif kind in TRANSITIONS[reply]:
+            assert ledger.on_received(kind) is TRANSITIONS[reply][kind][0]
         else:
-            with pytest.raises(ProtocolViolation):
-                ledger.received(kind)
+            with pytest.raises(ProtocolViolationError):
+                ledger.on_received(kind)
 
 
 @pytest.mark.parametrize(
@@ -80,7 +80,7 @@ def test_every_pair(reply: Reply) -> None:
     ],
 )
 def test_conversations(script: str) -> None:
-    ledger = Ledger()
+    ledger = ResponseQueue()
     talk(ledger, script)
     assert ledger.is_idle
     talk(ledger, ">Q <CZ")
@@ -107,19 +107,19 @@ def test_conversations(script: str) -> None:
     ],
 )
 def test_violations(script: str) -> None:
-    with pytest.raises(ProtocolViolation):
-        talk(Ledger(), script)
+    with pytest.raises(ProtocolViolationError):
+        talk(ResponseQueue(), script)
 
 
 def test_unknown_status() -> None:
-    ledger = Ledger()
-    ledger.sent(m.QUERY)
-    with pytest.raises(ProtocolViolation, match="status"):
-        ledger.ready(ord("?"))
+    ledger = ResponseQueue()
+    ledger.on_sent(m.QUERY)
+    with pytest.raises(ProtocolViolationError, match="status"):
+        ledger.on_ready(ord("?"))
 
 
 def test_a_batch_is_open_until_its_sync() -> None:
-    ledger = Ledger()
+    ledger = ResponseQueue()
     talk(ledger, ">PBEH <12C")
     assert not ledger.is_between_statements
     talk(ledger, ">S")
@@ -129,7 +129,7 @@ def test_a_batch_is_open_until_its_sync() -> None:
 
 
 def test_an_error_without_a_question_is_unsolicited() -> None:
-    assert Ledger().received(m.ERROR) is Step.UNSOLICITED
+    assert ResponseQueue().on_received(m.ERROR) is ResponseStep.UNSOLICITED
 
 
 class ServerModel:
@@ -187,47 +187,47 @@ BATCHES = ["Q", "QddHc", "Qdf", "PBDES", "PBEddcS", "PBESddcS", "PBEBES", "PS", 
 @given(st.lists(st.sampled_from(BATCHES), max_size=5), st.data())
 def test_no_count_is_lost(batches: list[str], data: st.DataObject) -> None:
     """Batches one after the other, any of them ahead of the server's answers inside of a batch."""
-    ledger, server = Ledger(), ServerModel(data)
+    ledger, server = ResponseQueue(), ServerModel(data)
     for batch in batches:
         sent = deque(batch)
         server.may_copy = batch != "PBEBES"  # the rest would be sent into the copy, which is a client's error
         while sent or server.inbox:
             if sent and (not server.inbox or data.draw(st.booleans())):
                 kind = ord(sent.popleft())
-                ledger.sent(kind)
+                ledger.on_sent(kind)
                 server.inbox.append(kind)
             else:
                 for kind in server.step():
-                    if ledger.received(kind) is Step.READY:
-                        ledger.ready(m.IDLE)
+                    if ledger.on_received(kind) is ResponseStep.READY:
+                        ledger.on_ready(m.IDLE)
         if server.copying is not None:  # the batch lacked the end of a copy that began
             finish = "c" if server.copying == m.QUERY else "cS"
             for kind in finish.encode():
-                ledger.sent(kind)
+                ledger.on_sent(kind)
                 server.inbox.append(kind)
             while server.inbox:
                 for kind in server.step():
-                    if ledger.received(kind) is Step.READY:
-                        ledger.ready(m.IDLE)
+                    if ledger.on_received(kind) is ResponseStep.READY:
+                        ledger.on_ready(m.IDLE)
         assert ledger.is_idle, batch
 
 
 @given(st.lists(st.tuples(st.booleans(), st.integers(0, 255)), max_size=30))
 def test_garbage(events: list[tuple[bool, int]]) -> None:
-    ledger = Ledger()
+    ledger = ResponseQueue()
     for sent, kind in events:
         try:
             if sent:
-                ledger.sent(kind)
-            elif ledger.received(kind) is Step.READY:
-                ledger.ready(m.IDLE)
-        except ProtocolViolation:
+                ledger.on_sent(kind)
+            elif ledger.on_received(kind) is ResponseStep.READY:
+                ledger.on_ready(m.IDLE)
+        except ProtocolViolationError:
             return
 
 
 def test_a_query_ends_what_was_sent_before_it() -> None:
     """No Sync has to follow, unless the server had skipped the Query, too."""
-    ledger = Ledger()
+    ledger = ResponseQueue()
     talk(ledger, ">PHQ <1CZ")
     assert ledger.is_idle
     talk(ledger, ">PQ <E")

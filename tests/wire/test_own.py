@@ -6,14 +6,23 @@ import pytest
 
 from holdfast.model.lsn import Lsn
 from holdfast.wire import messages as m
-from holdfast.wire.frames import FrameCutter
-from holdfast.wire.own import LSN_SQL, ROUTE, WAIT_FOR, in_place_of, route_at_login, setting_of, token_of, with_own
+from holdfast.wire.frames import FrameDecoder
+from holdfast.wire.own import (
+    LSN_SQL,
+    ROUTE,
+    WAIT_FOR,
+    get_proxy_setting,
+    get_startup_route,
+    parse_lsn_token,
+    rewrite_messages,
+    rewrite_sql,
+)
 from holdfast.wire.state import SessionState
 
 
 @pytest.mark.parametrize("sql", ["show holdfast.lsn", "SHOW Holdfast.LSN;", "/* a */ show  holdfast.lsn"])
 def test_the_position_is_asked_of_the_server(sql: str) -> None:
-    assert in_place_of(sql.encode()) == LSN_SQL
+    assert rewrite_sql(sql.encode()) == LSN_SQL
 
 
 @pytest.mark.parametrize(
@@ -31,7 +40,7 @@ def test_the_position_is_asked_of_the_server(sql: str) -> None:
     ],
 )
 def test_what_is_right_goes_to_the_server_as_it_is(sql: str) -> None:
-    assert in_place_of(sql.encode()) is None
+    assert rewrite_sql(sql.encode()) is None
 
 
 @pytest.mark.parametrize(
@@ -45,7 +54,7 @@ def test_what_is_right_goes_to_the_server_as_it_is(sql: str) -> None:
     ],
 )
 def test_what_is_wrong_is_refused_by_the_server(sql: str, says: str) -> None:
-    instead = in_place_of(sql.encode())
+    instead = rewrite_sql(sql.encode())
     assert instead is not None
     assert says.encode() in instead
     assert instead.count(b"$holdfast$") == 2
@@ -54,7 +63,9 @@ def test_what_is_wrong_is_refused_by_the_server(sql: str, says: str) -> None:
 def test_both_protocols_are_heard_and_the_rest_of_a_message_stays() -> None:
     parse = m.message(m.PARSE, b"name\0show holdfast.lsn\0\0\1\0\0\0\x17")
     plain = m.query("select 1")
-    buffer, frames = with_own(*FrameCutter().feed(plain + m.query("SHOW holdfast.lsn") + parse + m.SYNC_MESSAGE))
+    buffer, frames = rewrite_messages(
+        *FrameDecoder().feed(plain + m.query("SHOW holdfast.lsn") + parse + m.SYNC_MESSAGE)
+    )
     parts = [buffer[start:end] for _, start, end in frames]
     made = m.message(m.PARSE, b"name\0" + LSN_SQL + b"\0\0\1\0\0\0\x17")
     assert parts == [plain, m.query(LSN_SQL), made, m.SYNC_MESSAGE]
@@ -62,28 +73,28 @@ def test_both_protocols_are_heard_and_the_rest_of_a_message_stays() -> None:
 
 def test_the_sessions_settings_are_in_force_as_far_as_they_were_committed() -> None:
     state = SessionState()
-    state.completed(b"set holdfast.route = auto", 0, b"SET")
-    assert setting_of(state.own, ROUTE) == ""
-    state.ended(m.IDLE, failed=False)
-    assert setting_of(state.own, ROUTE) == "auto"
+    state.on_command_complete(b"set holdfast.route = auto", 0, b"SET")
+    assert get_proxy_setting(state.proxy_settings, ROUTE) == ""
+    state.on_ready(m.IDLE, failed=False)
+    assert get_proxy_setting(state.proxy_settings, ROUTE) == "auto"
     assert state.settings == {}  # no other server needs to be told
-    state.completed(b"set holdfast.wait_for = '7:0/10'", 0, b"SET")
-    state.ended(m.IDLE, failed=True)
-    assert setting_of(state.own, WAIT_FOR) == ""
-    state.completed(b"select set_config('holdfast.wait_for', '7:0/10', false)", 0, b"SELECT 1")
-    state.ended(m.IDLE, failed=False)
-    assert setting_of(state.own, WAIT_FOR) == "7:0/10"
-    state.completed(b"reset holdfast.route", 0, b"RESET")
-    state.ended(m.IDLE, failed=False)
-    assert setting_of(state.own, ROUTE) == ""
-    state.completed(b"discard all", 0, b"DISCARD ALL")
-    state.ended(m.IDLE, failed=False)
-    assert state.own == {}
+    state.on_command_complete(b"set holdfast.wait_for = '7:0/10'", 0, b"SET")
+    state.on_ready(m.IDLE, failed=True)
+    assert get_proxy_setting(state.proxy_settings, WAIT_FOR) == ""
+    state.on_command_complete(b"select set_config('holdfast.wait_for', '7:0/10', false)", 0, b"SELECT 1")
+    state.on_ready(m.IDLE, failed=False)
+    assert get_proxy_setting(state.proxy_settings, WAIT_FOR) == "7:0/10"
+    state.on_command_complete(b"reset holdfast.route", 0, b"RESET")
+    state.on_ready(m.IDLE, failed=False)
+    assert get_proxy_setting(state.proxy_settings, ROUTE) == ""
+    state.on_command_complete(b"discard all", 0, b"DISCARD ALL")
+    state.on_ready(m.IDLE, failed=False)
+    assert state.proxy_settings == {}
 
 
 def test_tokens() -> None:
-    assert token_of(" 7:0/3000148 ") == (7, Lsn.parse("0/3000148"))
-    assert [token_of(text) for text in ("", "7", "0/1", "-1:0/1", "7:", "x:0/1")] == [None] * 6
+    assert parse_lsn_token(" 7:0/3000148 ") == (7, Lsn.parse("0/3000148"))
+    assert [parse_lsn_token(text) for text in ("", "7", "0/1", "-1:0/1", "7:", "x:0/1")] == [None] * 6
 
 
 @pytest.mark.parametrize(
@@ -99,4 +110,4 @@ def test_tokens() -> None:
     ],
 )
 def test_a_start_up_message_may_say_it(parameters: dict[str, str], route: str) -> None:
-    assert route_at_login(parameters) == route
+    assert get_startup_route(parameters) == route

@@ -11,11 +11,11 @@ from hypothesis import strategies as st
 
 from holdfast.wire import messages as m
 from holdfast.wire import sharing
-from holdfast.wire.held import Held
-from holdfast.wire.parameters import Parameters
-from holdfast.wire.replies import Replies
-from holdfast.wire.requests import Requests
-from holdfast.wire.sharing import SharedNames
+from holdfast.wire.held import BackendState
+from holdfast.wire.parameters import ServerParameters
+from holdfast.wire.replies import ResponseTracker
+from holdfast.wire.requests import RequestTracker
+from holdfast.wire.sharing import PreparedStatementMap
 from holdfast.wire.state import SessionState
 
 DONE = b"a portal without rows that has run, and cannot be run again"
@@ -137,27 +137,27 @@ class Client:
 
     def __init__(self) -> None:
         self.state = SessionState()
-        self.requests = Requests()
-        self.names = SharedNames()
-        self.replies = Replies(self.requests, self.state, self.names)
+        self.requests = RequestTracker()
+        self.names = PreparedStatementMap()
+        self.replies = ResponseTracker(self.requests, self.state, self.names)
 
-    def attach(self, held: Held) -> None:
-        self.replies.begin(m.IDLE, Parameters(), held)
-        self.names.attached()
-        self.requests.ended()
+    def attach(self, held: BackendState) -> None:
+        self.replies.attach(m.IDLE, ServerParameters(), held)
+        self.names.on_attach()
+        self.requests.clear_portals()
 
-    def send(self, messages: list[bytes], held: Held) -> bytes:
+    def send(self, messages: list[bytes], held: BackendState) -> bytes:
         out = b""
         for message in messages:
-            owed = self.requests.read(message[0], message, 0, len(message))
-            out += self.names.send(message[0], owed, message, held, self.replies.ledger) or message
-            self.replies.ledger.sent(message[0], owed)
+            owed = self.requests.track(message[0], message, 0, len(message))
+            out += self.names.translate(message[0], owed, message, held, self.replies.queue) or message
+            self.replies.queue.on_sent(message[0], owed)
         return out
 
     def hear(self, data: bytes) -> bytes:
-        heard = self.replies.take(data)
-        if self.replies.is_over:
-            self.names.settled(self.state.prepared)
+        heard = self.replies.feed(data)
+        if self.replies.became_idle:
+            self.names.reconcile(self.state.prepared)
         return heard
 
 
@@ -201,7 +201,7 @@ def test_every_client_is_answered_as_on_a_connection_of_its_own(
     turns: list[tuple[int, int, list[bytes]]], fragments: int
 ) -> None:
     clients, own = [Client() for _ in range(3)], [Backend() for _ in range(3)]
-    backends, held = [Backend(), Backend()], [Held(), Held()]
+    backends, held = [Backend(), Backend()], [BackendState(), BackendState()]
     for who, where, messages in turns:
         client = clients[who]
         client.attach(held[where])
@@ -209,13 +209,13 @@ def test_every_client_is_answered_as_on_a_connection_of_its_own(
         answers = backends[where].take(client.send(messages, held[where]))
         heard = b"".join(client.hear(answers[at : at + fragments]) for at in range(0, len(answers), fragments))
         assert kinds(heard) == kinds(expected)
-        assert client.replies.ledger.is_idle
+        assert client.replies.queue.is_idle
         there = {name for name in backends[where].statements if name}
         assert there.issuperset(held[where].prepared), "what is said to be there is there"
 
 
 def test_who_makes_a_statement_again_is_refused_and_keeps_the_first() -> None:
-    client, backend, held = Client(), Backend(), Held()
+    client, backend, held = Client(), Backend(), BackendState()
     client.attach(held)
     client.hear(backend.take(client.send([parse(b"a", b"select 1"), m.SYNC_MESSAGE], held)))
     for text in (b"select 1", b"select 2"):
@@ -227,27 +227,27 @@ def test_who_makes_a_statement_again_is_refused_and_keeps_the_first() -> None:
 
 
 def test_a_statement_that_was_lost_with_its_server_may_be_made_again() -> None:
-    client, backend, held = Client(), Backend(), Held()
-    client.attach(Held())
-    client.send([parse(b"a", b"select 1")], Held())
+    client, backend, held = Client(), Backend(), BackendState()
+    client.attach(BackendState())
+    client.send([parse(b"a", b"select 1")], BackendState())
     client.attach(held)
     heard = client.hear(backend.take(client.send([parse(b"a", b"select 2"), m.SYNC_MESSAGE], held)))
     assert kinds(heard)[0][0] == m.PARSE_COMPLETE
 
 
 def test_what_deallocate_all_takes_away_is_not_found_behind_it_in_the_same_batch() -> None:
-    client, backend, held = Client(), Backend(), Held()
+    client, backend, held = Client(), Backend(), BackendState()
     client.attach(held)
     client.hear(backend.take(client.send([parse(b"a", b"select 1"), m.SYNC_MESSAGE], held)))
     drop = [parse(b"d", b"deallocate all"), bind(b"d"), EXECUTE]
-    elsewhere, fresh = Backend(), Held()
+    elsewhere, fresh = Backend(), BackendState()
     client.attach(fresh)
     heard = kinds(client.hear(elsewhere.take(client.send([*drop, bind(b"a"), m.SYNC_MESSAGE], fresh))))
     assert [kind for kind, _ in heard][-2:] == [m.ERROR, m.READY_FOR_QUERY]
 
 
 def test_a_parse_that_fails_takes_the_unnamed_statement_away() -> None:
-    client, own, backend, held = Client(), Backend(), Backend(), Held()
+    client, own, backend, held = Client(), Backend(), Backend(), BackendState()
     for messages in (
         [parse(b"", b"select 1"), parse(b"", BAD), m.SYNC_MESSAGE],
         [bind(b""), EXECUTE, m.SYNC_MESSAGE],
@@ -258,7 +258,7 @@ def test_a_parse_that_fails_takes_the_unnamed_statement_away() -> None:
 
 
 def test_a_statement_is_made_once_for_all_who_have_it() -> None:
-    first, second, backend, held = Client(), Client(), Backend(), Held()
+    first, second, backend, held = Client(), Client(), Backend(), BackendState()
     for client in (first, second):
         client.attach(held)
         client.hear(backend.take(client.send([parse(b"mine", b"select 1"), m.SYNC_MESSAGE], held)))
@@ -272,11 +272,11 @@ def test_a_statement_is_made_once_for_all_who_have_it() -> None:
 
 def test_statements_that_are_used_least_are_closed(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(sharing, "PREPARED_MAX", 3)
-    owner, other, backend, held = Client(), Client(), Backend(), Held()
+    owner, other, backend, held = Client(), Client(), Backend(), BackendState()
     names = [b"s%d" % n for n in range(6)]
     owner.attach(held)
     owner.hear(backend.take(owner.send([*(parse(n, b"select " + n) for n in names), m.SYNC_MESSAGE], held)))
-    other.attach(fresh := Held())
+    other.attach(fresh := BackendState())
     server = Backend()
     owner.attach(fresh)
     for name in (*names, *names[:2]):
@@ -288,8 +288,8 @@ def test_statements_that_are_used_least_are_closed(monkeypatch: pytest.MonkeyPat
 
 def test_one_that_was_used_since_stays(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(sharing, "PREPARED_MAX", 2)
-    monkeypatch.setattr(sharing, "ORDERED_FROM", 1)
-    client, backend, held = Client(), Backend(), Held()
+    monkeypatch.setattr(sharing, "LRU_THRESHOLD", 1)
+    client, backend, held = Client(), Backend(), BackendState()
     client.attach(held)
 
     def use(*messages: bytes) -> None:
@@ -306,11 +306,11 @@ def test_one_that_was_used_since_stays(monkeypatch: pytest.MonkeyPatch) -> None:
 
 def test_one_that_is_closed_to_make_room_is_made_again_in_the_same_batch(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(sharing, "PREPARED_MAX", 3)
-    client, backend, held = Client(), Backend(), Held()
+    client, backend, held = Client(), Backend(), BackendState()
     client.attach(held)
     names = [b"s%d" % n for n in range(3)]
     client.hear(backend.take(client.send([*(parse(n, b"select " + n) for n in names), m.SYNC_MESSAGE], held)))
-    elsewhere, fresh = Backend(), Held()
+    elsewhere, fresh = Backend(), BackendState()
     client.attach(fresh)
     client.hear(elsewhere.take(client.send([parse(b"new", b"select new"), m.SYNC_MESSAGE], fresh)))
     client.attach(held)
@@ -321,7 +321,7 @@ def test_one_that_is_closed_to_make_room_is_made_again_in_the_same_batch(monkeyp
 
 
 def test_nobody_uses_or_closes_a_statement_by_its_shared_name() -> None:
-    owner, thief, backend, held = Client(), Client(), Backend(), Held()
+    owner, thief, backend, held = Client(), Client(), Backend(), BackendState()
     owner.attach(held)
     owner.hear(backend.take(owner.send([parse(b"mine", b"select 1"), m.SYNC_MESSAGE], held)))
     (shared,) = held.prepared
@@ -332,7 +332,7 @@ def test_nobody_uses_or_closes_a_statement_by_its_shared_name() -> None:
 
 
 def test_nobody_meets_the_unnamed_statement_of_another() -> None:
-    owner, other, backend, held = Client(), Client(), Backend(), Held()
+    owner, other, backend, held = Client(), Client(), Backend(), BackendState()
     owner.attach(held)
     owner.hear(backend.take(owner.send([parse(b"", b"select 1"), m.SYNC_MESSAGE], held)))
     other.attach(held)
@@ -344,7 +344,7 @@ def test_nobody_meets_the_unnamed_statement_of_another() -> None:
 
 
 def test_nobody_meets_the_unnamed_statement_of_another_in_place_of_one_that_was_not_made() -> None:
-    owner, other, backend, held = Client(), Client(), Backend(), Held()
+    owner, other, backend, held = Client(), Client(), Backend(), BackendState()
     owner.attach(held)
     owner.hear(backend.take(owner.send([parse(b"", b"select 1"), m.SYNC_MESSAGE], held)))
     other.attach(held)
@@ -355,7 +355,7 @@ def test_nobody_meets_the_unnamed_statement_of_another_in_place_of_one_that_was_
 
 def test_who_makes_a_statement_makes_room_for_it(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(sharing, "PREPARED_MAX", 3)
-    backend, held = Backend(), Held()
+    backend, held = Backend(), BackendState()
     for number in range(9):
         client = Client()
         client.attach(held)
@@ -367,7 +367,7 @@ def test_who_makes_a_statement_makes_room_for_it(monkeypatch: pytest.MonkeyPatch
 
 
 def test_long_statements_are_not_remembered_for_ever() -> None:
-    client, backend, held = Client(), Backend(), Held()
+    client, backend, held = Client(), Backend(), BackendState()
     tracemalloc.start()
     try:
         for number in range(500):

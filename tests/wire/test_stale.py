@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 
 from holdfast.wire import messages as m
-from holdfast.wire.flight import Flight
-from holdfast.wire.stale import question_of, tolerance_in
+from holdfast.wire.flight import FastBatch
+from holdfast.wire.stale import build_cache_key, parse_max_staleness
 
 
 @pytest.mark.parametrize(
@@ -24,7 +24,7 @@ from holdfast.wire.stale import question_of, tolerance_in
     ],
 )
 def test_a_text_says_how_old_its_answer_may_be(text: bytes, seconds: int | None) -> None:
-    assert tolerance_in(text) == seconds
+    assert parse_max_staleness(text) == seconds
 
 
 def batch(
@@ -36,10 +36,10 @@ def batch(
 
 
 def question(data: bytes, texts: dict[bytes, bytes] | None = None, types: bytes = b"\0\0") -> tuple[bytes, ...] | None:
-    flight = Flight()
-    assert flight.begin(data, texts or {})
+    flight = FastBatch()
+    assert flight.try_begin(data, texts or {})
     made = {name: m.message(m.PARSE, name + b"\0" + sql + b"\0" + types) for name, sql in (texts or {}).items()}
-    return question_of(flight, made)
+    return build_cache_key(flight, made)
 
 
 def test_the_names_of_statements_make_no_difference() -> None:
@@ -51,11 +51,11 @@ def test_the_names_of_statements_make_no_difference() -> None:
 
 
 def test_a_text_that_the_server_has_not_taken_asks_nothing() -> None:
-    flight = Flight()
-    assert flight.begin(batch(b"a", parse=None), {b"a": b"select $1"})
-    assert question_of(flight, {}) is None
-    assert question_of(flight, {b"a": m.message(m.PARSE, b"a\0select $2\0\0\0")}) is None
-    assert question_of(flight, {b"a": m.query("prepare a as select $1")}) is None
+    flight = FastBatch()
+    assert flight.try_begin(batch(b"a", parse=None), {b"a": b"select $1"})
+    assert build_cache_key(flight, {}) is None
+    assert build_cache_key(flight, {b"a": m.message(m.PARSE, b"a\0select $2\0\0\0")}) is None
+    assert build_cache_key(flight, {b"a": m.query("prepare a as select $1")}) is None
 
 
 def test_all_else_does() -> None:

@@ -6,15 +6,15 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from holdfast.model.errors import ProtocolViolation
+from holdfast.model.errors import ProtocolViolationError
 from holdfast.wire import messages as m
 from holdfast.wire.startup import (
     CancelRequest,
     GssRequest,
-    Login,
+    StartupMessage,
     TlsRequest,
     UnsupportedVersion,
-    cut_packet,
+    pop_startup_packet,
 )
 
 names = st.text(st.characters(exclude_characters="\0", exclude_categories=["Cs"]), min_size=1, max_size=20)
@@ -31,10 +31,10 @@ def test_login(parameters: dict[str, str], user: str, minor: int) -> None:
     buffer = bytearray()
     for byte in stream[:-1]:
         buffer.append(byte)
-        assert cut_packet(buffer) is None
+        assert pop_startup_packet(buffer) is None
     buffer += stream[-1:] + b"more"
-    login = cut_packet(buffer)
-    assert isinstance(login, Login)
+    login = pop_startup_packet(buffer)
+    assert isinstance(login, StartupMessage)
     assert buffer == b"more"
     known = {k: v for k, v in given_parameters.items() if not k.startswith("_pq_.")}
     assert (login.minor, login.parameters, login.user) == (minor, known, user)
@@ -42,20 +42,20 @@ def test_login(parameters: dict[str, str], user: str, minor: int) -> None:
 
 
 def test_database_defaults_to_the_user() -> None:
-    login = cut_packet(bytearray(m.startup_message({"user": "a"})))
-    assert isinstance(login, Login)
+    login = pop_startup_packet(bytearray(m.startup_message({"user": "a"})))
+    assert isinstance(login, StartupMessage)
     assert login.database == "a"
 
 
 @pytest.mark.parametrize("size", [1, 4, 32, 256])
 def test_cancel_keys_of_any_length(size: int) -> None:
-    assert cut_packet(bytearray(m.cancel_request(7, b"k" * size))) == CancelRequest(7, b"k" * size)
+    assert pop_startup_packet(bytearray(m.cancel_request(7, b"k" * size))) == CancelRequest(7, b"k" * size)
 
 
 def test_encryption_requests() -> None:
-    assert cut_packet(bytearray(packet(80877103))) == TlsRequest()
-    assert cut_packet(bytearray(packet(80877104))) == GssRequest()
-    assert cut_packet(bytearray(packet(2 << 16, b"x"))) == UnsupportedVersion(2, 0)
+    assert pop_startup_packet(bytearray(packet(80877103))) == TlsRequest()
+    assert pop_startup_packet(bytearray(packet(80877104))) == GssRequest()
+    assert pop_startup_packet(bytearray(packet(2 << 16, b"x"))) == UnsupportedVersion(2, 0)
 
 
 @pytest.mark.parametrize(
@@ -78,15 +78,15 @@ def test_encryption_requests() -> None:
     ],
 )
 def test_malformed(raw: bytes) -> None:
-    with pytest.raises(ProtocolViolation):
-        cut_packet(bytearray(raw))
+    with pytest.raises(ProtocolViolationError):
+        pop_startup_packet(bytearray(raw))
 
 
 @given(st.binary(max_size=400))
 def test_garbage(raw: bytes) -> None:
     buffer = bytearray(raw)
     try:
-        while cut_packet(buffer) is not None:
+        while pop_startup_packet(buffer) is not None:
             pass
-    except ProtocolViolation:
+    except ProtocolViolationError:
         return

@@ -3,15 +3,15 @@ from __future__ import annotations
 import pytest
 
 from holdfast.wire import messages as m
-from holdfast.wire.effects import Pin
+from holdfast.wire.effects import PinReason
 from holdfast.wire.state import SessionState
 
 
 def run(state: SessionState, *statements: str, status: int = m.IDLE, failed: bool = False) -> None:
     """Each statement completes in a Query of its own; the last ends with ``status``."""
     for sql in statements:
-        state.completed(sql.encode(), 0, sql.split()[0].upper().encode())
-    state.ended(status, failed)
+        state.on_command_complete(sql.encode(), 0, sql.split()[0].upper().encode())
+    state.on_ready(status, failed)
 
 
 def test_settings_survive_only_a_commit() -> None:
@@ -22,7 +22,7 @@ def test_settings_survive_only_a_commit() -> None:
     run(state, "set d = 1", failed=True)
     run(state, "set e = 1", status=m.IN_TRANSACTION)
     assert list(state.settings) == ["a", "b"]
-    state.lost()
+    state.on_connection_lost()
     run(state, "commit")
     assert list(state.settings) == ["a", "b"]
 
@@ -30,8 +30,8 @@ def test_settings_survive_only_a_commit() -> None:
 def test_commit_of_a_failed_transaction_keeps_nothing() -> None:
     state = SessionState()
     run(state, "set a = 1", status=m.IN_FAILED_TRANSACTION, failed=True)
-    state.completed(b"commit", 0, b"ROLLBACK")
-    state.ended(m.IDLE, False)
+    state.on_command_complete(b"commit", 0, b"ROLLBACK")
+    state.on_ready(m.IDLE, False)
     assert state.settings == {}
 
 
@@ -58,8 +58,8 @@ def test_the_last_word_on_a_setting_counts_and_comes_last() -> None:
 def test_statement_by_its_place() -> None:
     state = SessionState()
     sql = b"select 1; set a = 1; ; set b = 1"
-    state.completed(sql, 1, b"SET")
-    state.ended(m.IDLE, False)
+    state.on_command_complete(sql, 1, b"SET")
+    state.on_ready(m.IDLE, False)
     assert list(state.settings) == ["a"]
 
 
@@ -69,7 +69,7 @@ def test_pins_and_discard() -> None:
     run(state, "rollback")
     assert state.pins == set()
     run(state, "select pg_advisory_lock(1)", failed=True)
-    assert state.pins == {Pin.ADVISORY_LOCK}  # a rollback does not release it
+    assert state.pins == {PinReason.ADVISORY_LOCK}  # a rollback does not release it
     run(state, "listen x")
     run(state, "discard all")
     assert state.pins == set()
@@ -80,7 +80,7 @@ def test_cursors_pin_until_the_last_one_is_closed() -> None:
     run(state, "declare a cursor with hold for select 1", 'declare "B" cursor with hold for select 1')
     run(state, "declare c cursor for select 1", status=m.IN_TRANSACTION)
     run(state, "close c", "close a")
-    assert state.pins == {Pin.CURSOR}
+    assert state.pins == {PinReason.CURSOR}
     run(state, 'close "B"')
     assert state.pins == set()
     run(state, "declare a cursor with hold for select 1", "close all")
@@ -89,22 +89,22 @@ def test_cursors_pin_until_the_last_one_is_closed() -> None:
 
 def test_prepared_statements() -> None:
     state = SessionState()
-    state.parsed(b"a", m.message(m.PARSE, b"a\0select 1\0\0\0"))
-    state.parsed(b"b", m.message(m.PARSE, b"b\0select 2\0\0\0"))
+    state.add_prepared(b"a", m.message(m.PARSE, b"a\0select 1\0\0\0"))
+    state.add_prepared(b"b", m.message(m.PARSE, b"b\0select 2\0\0\0"))
     run(state, "prepare c as select 3")
     run(state, "deallocate a")
-    state.closed(b"b")
-    (step,) = state.replay(m.IDLE)
+    state.remove_prepared(b"b")
+    (step,) = state.build_replay(m.IDLE)
     assert step.name == b"c"
     assert step.message == m.query("prepare c as select 3")
-    state.parsed(b"", m.message(m.PARSE, b"\0select 4\0\0\0"))
+    state.add_prepared(b"", m.message(m.PARSE, b"\0select 4\0\0\0"))
     run(state, "deallocate all")
     assert list(state.prepared) == [b""]
 
 
 @pytest.mark.parametrize("status", [m.IN_TRANSACTION, m.IN_FAILED_TRANSACTION])
 def test_a_failed_transaction_is_replayed_as_one(status: int) -> None:
-    begin, spoil = SessionState().replay(status)
+    begin, spoil = SessionState().build_replay(status)
     assert begin.message == m.query("begin")
     assert spoil.may_fail
 
@@ -112,9 +112,9 @@ def test_a_failed_transaction_is_replayed_as_one(status: int) -> None:
 def test_bytes_survive() -> None:
     state = SessionState()
     sql = "set application_name = 'Zoë ☂'".encode()
-    state.completed(sql, 0, b"SET")
-    state.ended(m.IDLE, False)
-    assert state.replay(m.IDLE)[0].message == m.query(sql)
+    state.on_command_complete(sql, 0, b"SET")
+    state.on_ready(m.IDLE, False)
+    assert state.build_replay(m.IDLE)[0].message == m.query(sql)
 
 
 def test_savepoints_of_one_name() -> None:
@@ -130,59 +130,59 @@ def test_savepoints_of_one_name() -> None:
 @pytest.mark.parametrize(
     ("prepared", "pins"),
     [
-        ("prepare p as select pg_advisory_lock(1)", {Pin.ADVISORY_LOCK}),
-        ("prepare p (int) as select pg_try_advisory_lock($1)", {Pin.ADVISORY_LOCK}),
-        ("prepare p (text) as select set_config('a.b', $1, false)", {Pin.SETTING}),
+        ("prepare p as select pg_advisory_lock(1)", {PinReason.ADVISORY_LOCK}),
+        ("prepare p (int) as select pg_try_advisory_lock($1)", {PinReason.ADVISORY_LOCK}),
+        ("prepare p (text) as select set_config('a.b', $1, false)", {PinReason.SETTING}),
         ("prepare p as select 1", set()),
         ("prepare p as select pg_advisory_xact_lock(1)", set()),
     ],
 )
-def test_what_a_prepared_statement_does_counts_when_it_is_executed(prepared: str, pins: set[Pin]) -> None:
+def test_what_a_prepared_statement_does_counts_when_it_is_executed(prepared: str, pins: set[PinReason]) -> None:
     state = SessionState()
     run(state, prepared)
     assert state.pins == set()
-    state.completed(b"execute p (1)", 0, b"SELECT 1")
-    state.ended(m.IDLE, False)
+    state.on_command_complete(b"execute p (1)", 0, b"SELECT 1")
+    state.on_ready(m.IDLE, False)
     run(state, "deallocate p")
     assert state.pins == pins
 
 
 def test_a_statement_of_the_protocol_executed_by_sql() -> None:
     state = SessionState()
-    state.parsed(b"p", m.message(m.PARSE, b"p\0select pg_advisory_lock(1)\0\0\0"))
-    state.completed(b"/* again */ EXECUTE p", 0, b"SELECT 1")
-    assert state.pins == {Pin.ADVISORY_LOCK}
+    state.add_prepared(b"p", m.message(m.PARSE, b"p\0select pg_advisory_lock(1)\0\0\0"))
+    state.on_command_complete(b"/* again */ EXECUTE p", 0, b"SELECT 1")
+    assert state.pins == {PinReason.ADVISORY_LOCK}
 
 
 def test_a_prepared_statement_that_failed_may_have_taken_its_lock_before() -> None:
     state = SessionState()
     run(state, "prepare p as select pg_advisory_lock(1), 1 / 0")
-    state.failed(b"execute p")
-    assert state.pins == {Pin.ADVISORY_LOCK}
+    state.on_error(b"execute p")
+    assert state.pins == {PinReason.ADVISORY_LOCK}
     state.pins = frozenset()
-    state.failed(b"execute q")
+    state.on_error(b"execute q")
     assert state.pins == set()
 
 
 @pytest.mark.parametrize(
     ("sql", "pins"),
     [
-        ("select 5 as balance into pg_temp.ledger", {Pin.TEMPORARY}),
-        ("select 5 as balance into local temporary table ledger", {Pin.TEMPORARY}),
-        ('create table "pg_temp".ledger as select 5', {Pin.TEMPORARY}),
-        ("do $$ begin create temp table ledger (a int); end $$", {Pin.TEMPORARY}),
-        ("do 'begin perform pg_advisory_lock(1); end'", {Pin.ADVISORY_LOCK}),
-        ("do $$ begin perform set_config('a.b', '1', false); end $$", {Pin.SETTING}),
-        ("do $$ begin set statement_timeout = 1; end $$", {Pin.SETTING}),
-        ("do $$ begin perform 1; execute 'SET search_path = ' || 'other'; end $$", {Pin.SETTING}),
+        ("select 5 as balance into pg_temp.ledger", {PinReason.TEMPORARY}),
+        ("select 5 as balance into local temporary table ledger", {PinReason.TEMPORARY}),
+        ('create table "pg_temp".ledger as select 5', {PinReason.TEMPORARY}),
+        ("do $$ begin create temp table ledger (a int); end $$", {PinReason.TEMPORARY}),
+        ("do 'begin perform pg_advisory_lock(1); end'", {PinReason.ADVISORY_LOCK}),
+        ("do $$ begin perform set_config('a.b', '1', false); end $$", {PinReason.SETTING}),
+        ("do $$ begin set statement_timeout = 1; end $$", {PinReason.SETTING}),
+        ("do $$ begin perform 1; execute 'SET search_path = ' || 'other'; end $$", {PinReason.SETTING}),
         ("do $$ begin set local statement_timeout = 1; update t set a = 1; end $$", set()),
         ("do $$ begin perform pg_advisory_xact_lock(1); update attempts set template = 1; end $$", set()),
         ("select attempts, template into tempting from t", set()),
-        ("explain (analyze) create temp table ledger as select 5", {Pin.TEMPORARY}),
+        ("explain (analyze) create temp table ledger as select 5", {PinReason.TEMPORARY}),
         ("explain create temp table ledger as select 5", set()),
     ],
 )
-def test_what_is_temporary_or_done_in_a_block(sql: str, pins: set[Pin]) -> None:
+def test_what_is_temporary_or_done_in_a_block(sql: str, pins: set[PinReason]) -> None:
     state = SessionState()
     run(state, sql)
     assert state.pins == pins
@@ -198,7 +198,7 @@ def test_a_comment_that_ends_at_a_carriage_return_hides_no_statement_from_what_i
 def test_execute_counts_wherever_it_stands(sql: str) -> None:
     state = SessionState()
     run(state, "prepare p as select pg_advisory_lock(1)", sql)
-    assert state.pins == {Pin.ADVISORY_LOCK}
+    assert state.pins == {PinReason.ADVISORY_LOCK}
 
 
 def test_a_column_of_that_name_executes_nothing() -> None:

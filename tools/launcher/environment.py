@@ -13,10 +13,10 @@ LOCKS = {RUN: "requirements.lock", DEV: "requirements-dev.lock"}
 
 SERVERS = {"postgresql": "HOLDFAST_PG_BINDIR", "etcd": "HOLDFAST_ETCD"}
 """What Holdfast starts, and the variables that name another one."""
-STARTING = ("demo", "drill", "test", "up")  # the commands that start them
-FETCHED = "programs"  # beside the environments, so that a new one finds what was fetched for the last
-LINK = "holdfast-programs"  # to that, in each environment: the product looks there
-RECORD = "found"  # in FETCHED: a line for each server with its name and path
+SERVER_COMMANDS = ("demo", "drill", "test", "up")  # the commands that start them
+PROGRAMS_DIR = "programs"  # beside the environments, so that a new one finds what was fetched for the last
+PROGRAMS_LINK = "holdfast-programs"  # to that, in each environment: the product looks there
+SERVER_PATHS_FILE = "found"  # in FETCHED: a line for each server with its name and path
 RETRY_S = 3600
 """The tests run without servers too, and wait for a download that fails no more often than this."""
 
@@ -29,66 +29,66 @@ KEPT_SETTINGS = {
     "SYSTEM_CERTS HTTP_TIMEOUT HTTP_CONNECT_TIMEOUT HTTP_RETRIES OFFLINE CACHE_DIR NO_CACHE CONFIG_FILE NO_CONFIG "
     "KEYRING_PROVIDER LINK_MODE PYTHON_INSTALL_DIR PYTHON_INSTALL_MIRROR PYTHON_DOWNLOADS CONCURRENT_DOWNLOADS",
 }
-PYTHON_ODDITIES = (
+UNSAFE_PYTHON_VARIABLES = (
     "PYTHONPATH PYTHONHOME PYTHONSTARTUP PYTHONUSERBASE PYTHONEXECUTABLE PYTHONPLATLIBDIR PYTHONINSPECT PYTHONOPTIMIZE "
     "PYTHONWARNINGS PYTHONDONTWRITEBYTECODE __PYVENV_LAUNCHER__ VIRTUAL_ENV CONDA_PREFIX"
 )
 """Without bytecode that is kept, every process of a cluster compiles the sources again: half of its start."""
 
 
-class Problem(Exception):
+class LauncherError(Exception):
     """Something that stops the start; the message names the fix."""
 
 
-def say(message: str) -> None:
+def print_status(message: str) -> None:
     """Print a line for the user; standard output belongs to the command."""
     sys.stderr.write(f"holdfast: {message}\n")
     sys.stderr.flush()
 
 
-def home() -> str:
+def home_dir() -> str:
     """The user's home, or "" where there is none."""
-    found = os.environ.get("HOME") or os.path.expanduser("~")
-    return found if os.path.isabs(found) and os.path.isdir(found) else ""
+    path = os.environ.get("HOME") or os.path.expanduser("~")
+    return path if os.path.isabs(path) and os.path.isdir(path) else ""
 
 
-def places() -> "list[str]":
+def candidate_dirs() -> "list[str]":
     """Directories that may hold environments, best first."""
     if os.environ.get("HOLDFAST_ENV_DIR"):
         return [os.path.abspath(os.environ["HOLDFAST_ENV_DIR"])]
-    found = [os.path.join(ROOT, ".venv-holdfast")]
+    directories = [os.path.join(ROOT, ".venv-holdfast")]
     cache = os.environ.get("XDG_CACHE_HOME", "")
     if os.path.isabs(cache):
-        found.append(os.path.join(cache, "holdfast"))
-    if home():
-        found.append(os.path.join(home(), ".cache", "holdfast"))
+        directories.append(os.path.join(cache, "holdfast"))
+    if home_dir():
+        directories.append(os.path.join(home_dir(), ".cache", "holdfast"))
     private = f"holdfast-{os.getuid()}"
-    return found + [os.path.join(top, private) for top in ("/var/tmp", os.environ.get("TMPDIR") or "/tmp")]
+    return directories + [os.path.join(top, private) for top in ("/var/tmp", os.environ.get("TMPDIR") or "/tmp")]
 
 
-def is_trusted(place: str) -> bool:
+def is_trusted(env_root: str) -> bool:
     """Whether only we, root or the clone's owner can have put something there."""
     try:
-        owner = os.lstat(place).st_uid
+        owner = os.lstat(env_root).st_uid
     except OSError:
         return False
-    return owner in (0, os.getuid(), os.stat(ROOT).st_uid) and not os.path.islink(place)
+    return owner in (0, os.getuid(), os.stat(ROOT).st_uid) and not os.path.islink(env_root)
 
 
-def make_place(place: str) -> str:
+def create_env_root(env_root: str) -> str:
     """Make a directory for environments; returns why that is impossible, or ""."""
     try:
-        os.makedirs(place, mode=0o755 if place.startswith(ROOT + os.sep) else 0o700, exist_ok=True)
-        with open(os.path.join(place, ".lock"), "a"):
+        os.makedirs(env_root, mode=0o755 if env_root.startswith(ROOT + os.sep) else 0o700, exist_ok=True)
+        with open(os.path.join(env_root, ".lock"), "a"):
             pass
-        if os.statvfs(place).f_flag & getattr(os, "ST_NOEXEC", 0):
+        if os.statvfs(env_root).f_flag & getattr(os, "ST_NOEXEC", 0):
             return "its file system is mounted noexec"
     except OSError as error:
         return str(error.strerror)
-    return "" if is_trusted(place) else "it belongs to somebody else"
+    return "" if is_trusted(env_root) else "it belongs to somebody else"
 
 
-def key_of(kind: str) -> str:
+def environment_name(kind: str) -> str:
     """Name of an environment: another lock, Python or place of the clone means another environment."""
     digest = hashlib.sha256()
     for part in (FORMAT, ROOT, sys.version, sys.base_prefix, os.environ.get("HOLDFAST_PYTHON", "")):
@@ -98,27 +98,27 @@ def key_of(kind: str) -> str:
         with open(os.path.join(ROOT, lock), "rb") as stream:
             digest.update(stream.read() + b"\0")
     except OSError as error:
-        raise Problem(f"cannot read {lock}: {error.strerror}; the clone is not complete") from error
+        raise LauncherError(f"cannot read {lock}: {error.strerror}; the clone is not complete") from error
     return f"{kind}-{digest.hexdigest()[:16]}"
 
 
-def python_of(env: str) -> str:
+def python_path(env: str) -> str:
     """The interpreter of an environment."""
     return os.path.join(env, "bin", "python")
 
 
 def is_complete(env: str) -> bool:
     """Whether an environment was made to its end and its Python is still there."""
-    return os.access(os.path.join(env, MARKER), os.R_OK) and os.access(python_of(env), os.X_OK)
+    return os.access(os.path.join(env, MARKER), os.R_OK) and os.access(python_path(env), os.X_OK)
 
 
-def existing(kinds: "tuple[str, ...]") -> str:
+def find_environment(kinds: "tuple[str, ...]") -> str:
     """The first complete environment of these kinds, or ""."""
     for kind in kinds:
-        key = key_of(kind)
-        for place in places():
-            env = os.path.join(place, key)
-            if is_complete(env) and is_trusted(place):
+        key = environment_name(kind)
+        for env_root in candidate_dirs():
+            env = os.path.join(env_root, key)
+            if is_complete(env) and is_trusted(env_root):
                 return env
     return ""
 
@@ -126,32 +126,32 @@ def existing(kinds: "tuple[str, ...]") -> str:
 def missing_servers(env: str) -> "list[str]":
     """Servers that no variable names and that are not, or no longer, where they were found."""
     try:
-        with open(os.path.join(os.path.dirname(env), FETCHED, RECORD), encoding="utf-8") as stream:
-            found = dict(line.rstrip("\n").split("\t") for line in stream)
+        with open(os.path.join(os.path.dirname(env), PROGRAMS_DIR, SERVER_PATHS_FILE), encoding="utf-8") as stream:
+            paths = dict(line.rstrip("\n").split("\t") for line in stream)
     except (OSError, ValueError):
-        found = {}
+        paths = {}
     named = [name for name, variable in SERVERS.items() if os.environ.get(variable)]
-    return [name for name in SERVERS if name not in named and not os.path.exists(found.get(name, ""))]
+    return [name for name in SERVERS if name not in named and not os.path.exists(paths.get(name, ""))]
 
 
-def wants_servers(env: str, words: "list[str]") -> bool:
+def needs_servers(env: str, argv: "list[str]") -> bool:
     """Whether to look for servers before this command: it starts them, and one is missing."""
-    if words[:1] not in [[word] for word in STARTING] or not missing_servers(env):
+    if argv[:1] not in [[word] for word in SERVER_COMMANDS] or not missing_servers(env):
         return False
     try:
-        tried = os.stat(os.path.join(os.path.dirname(env), FETCHED, RECORD)).st_mtime
+        last_attempt = os.stat(os.path.join(os.path.dirname(env), PROGRAMS_DIR, SERVER_PATHS_FILE)).st_mtime
     except OSError:
         return True
-    return words[0] != "test" or not 0 <= time.time() - tried < RETRY_S
+    return argv[0] != "test" or not 0 <= time.time() - last_attempt < RETRY_S
 
 
 def clean_environ() -> "dict[str, str]":
     """The user's environment without what would lead Python, pip or uv astray."""
-    return {name: value for name, value in os.environ.items() if not _leads_astray(name)}
+    return {name: value for name, value in os.environ.items() if not _is_unsafe_variable(name)}
 
 
-def _leads_astray(name: str) -> bool:
+def _is_unsafe_variable(name: str) -> bool:
     prefix, _, rest = name.partition("_")
     if prefix in KEPT_SETTINGS:
         return rest not in KEPT_SETTINGS[prefix].split() and not name.startswith("UV_INDEX_")
-    return name in PYTHON_ODDITIES.split()
+    return name in UNSAFE_PYTHON_VARIABLES.split()

@@ -14,43 +14,43 @@ import sys
 import time
 
 from tools.launcher.environment import (
-    FETCHED,
-    LINK,
     LOCKS,
     MARKER,
+    PROGRAMS_DIR,
+    PROGRAMS_LINK,
     ROOT,
-    Problem,
+    LauncherError,
+    candidate_dirs,
     clean_environ,
-    home,
+    create_env_root,
+    environment_name,
+    home_dir,
     is_complete,
     is_trusted,
-    key_of,
-    make_place,
-    places,
-    python_of,
-    say,
+    print_status,
+    python_path,
 )
 
-OLDEST = (3, 11)
-KNOWN = ("3.13", "3.12", "3.11", "3.14")  # in the order of preference, when the default python3 is too old
-OWN_PYTHONS = (".pyenv/versions/{}*/bin/python3", ".local/share/uv/python/cpython-{}*/bin/python3")
+MIN_PYTHON = (3, 11)
+PYTHON_VERSIONS = ("3.13", "3.12", "3.11", "3.14")  # in the order of preference, when the default python3 is too old
+USER_PYTHON_PATTERNS = (".pyenv/versions/{}*/bin/python3", ".local/share/uv/python/cpython-{}*/bin/python3")
 GET_UV = "uv (https://docs.astral.sh/uv/)"
-FIXES = {  # what an installer says, and what helps
+HINTS = {  # what an installer says, and what helps
     r"no space left|quota exceeded": "make space on the disk, or set HOLDFAST_ENV_DIR to a directory on another one",
     r"certificate.verify.failed|peer certificate|unknownissuer": "name your certificate authorities: PIP_CERT for pip, "
     "SSL_CERT_FILE for uv",
     r"Retrying \(|timed out|resolution|dns error|sending request|proxyerror|connection (reset|refused)": "check the "
     "network. Behind a proxy set HTTPS_PROXY; with a mirror set PIP_INDEX_URL or UV_DEFAULT_INDEX",
 }
-OTHER_FIX = "see above. HOLDFAST_INSTALLER=uv, venv or pip tries another way, HOLDFAST_PYTHON another Python"
+DEFAULT_HINT = "see above. HOLDFAST_INSTALLER=uv, venv or pip tries another way, HOLDFAST_PYTHON another Python"
 
 
-class InstallFailed(Exception):
+class InstallError(Exception):
     """A step of an installer failed."""
 
-    def __init__(self, what: str, output: str) -> None:
-        super().__init__(what)
-        self.what = what
+    def __init__(self, step: str, output: str) -> None:
+        super().__init__(step)
+        self.step = step
         self.output = output
 
 
@@ -59,28 +59,28 @@ class InstallFailed(Exception):
 
 def which(name: str, mode: int = os.F_OK | os.X_OK) -> str:
     """A program on PATH or in the usual directories of a user's own programs, or ""."""
-    own = [os.path.join(home(), d) for d in (".local/bin", ".cargo/bin")] if home() else []
-    found = shutil.which(name, mode, os.pathsep.join([os.environ.get("PATH", os.defpath), *own]))
-    return os.path.abspath(found) if found else ""
+    own = [os.path.join(home_dir(), d) for d in (".local/bin", ".cargo/bin")] if home_dir() else []
+    path = shutil.which(name, mode, os.pathsep.join([os.environ.get("PATH", os.defpath), *own]))
+    return os.path.abspath(path) if path else ""
 
 
-def ask(command: "list[str]", errors: bool = False) -> str:
+def capture_output(command: "list[str]", errors: bool = False) -> str:
     """Standard output of a short command, or "" if it fails; with ``errors`` whatever it prints."""
     stderr = subprocess.STDOUT if errors else subprocess.DEVNULL
     try:
-        done = subprocess.run(
+        result = subprocess.run(
             command, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=stderr, env=clean_environ(), timeout=60
         )
     except (OSError, subprocess.TimeoutExpired) as error:
         return str(error) if errors else ""
-    return done.stdout.decode("utf-8", "replace").strip() if done.returncode == 0 or errors else ""
+    return result.stdout.decode("utf-8", "replace").strip() if result.returncode == 0 or errors else ""
 
 
 def python_version(python: str) -> str:
     """Version of an interpreter such as "3.11.2", or "" if it does not do for Holdfast."""
     code = "import sys; print(sys.implementation.name, '%d.%d.%d' % sys.version_info[:3])"
-    name, _, version = ask([python, "-I", "-c", code]).partition(" ")
-    new_enough = version and tuple(int(n) for n in version.split(".")[:2]) >= OLDEST
+    name, _, version = capture_output([python, "-I", "-c", code]).partition(" ")
+    new_enough = version and tuple(int(n) for n in version.split(".")[:2]) >= MIN_PYTHON
     return version if name == "cpython" and new_enough else ""
 
 
@@ -88,22 +88,24 @@ def python_candidates() -> "list[str]":
     """Interpreters to try besides the one that runs this file, the preferred versions first."""
     patterns = ["/usr/local/bin/python{}"]
     patterns += [os.path.join(top, "versions/{}*/bin/python3") for top in (os.environ.get("PYENV_ROOT"),) if top]
-    patterns += [os.path.join(home(), own) for own in OWN_PYTHONS if home()]
-    found = [which("python" + version) for version in KNOWN]
-    found += [path for version in KNOWN for pattern in patterns for path in glob.glob(pattern.format(version))]
-    return [path for path in found if path]
+    patterns += [os.path.join(home_dir(), own) for own in USER_PYTHON_PATTERNS if home_dir()]
+    candidates = [which("python" + version) for version in PYTHON_VERSIONS]
+    candidates += [
+        path for version in PYTHON_VERSIONS for pattern in patterns for path in glob.glob(pattern.format(version))
+    ]
+    return [path for path in candidates if path]
 
 
 def find_python() -> "tuple[str, str]":
     """Path and version of a Python that does, or two empty strings."""
-    wanted = os.environ.get("HOLDFAST_PYTHON", "")
-    if wanted:
-        path = which(wanted)
+    requested = os.environ.get("HOLDFAST_PYTHON", "")
+    if requested:
+        path = which(requested)
         version = python_version(path) if path else ""
         if not version:
-            raise Problem(f"HOLDFAST_PYTHON={wanted} is no CPython 3.11 or newer: set it to one, or unset it")
+            raise LauncherError(f"HOLDFAST_PYTHON={requested} is no CPython 3.11 or newer: set it to one, or unset it")
         return path, version
-    if sys.version_info >= OLDEST and sys.implementation.name == "cpython" and sys.executable:
+    if sys.version_info >= MIN_PYTHON and sys.implementation.name == "cpython" and sys.executable:
         return sys.executable, "{}.{}.{}".format(*sys.version_info)
     for path in python_candidates():
         version = python_version(path)
@@ -112,10 +114,10 @@ def find_python() -> "tuple[str, str]":
     return "", ""
 
 
-def outside_pip(python: str) -> "list[str]":
+def find_external_pip(python: str) -> "list[str]":
     """How to run a pip that is not in the environment; "{env}" stands for the environment's Python. [] if none."""
     for command in ([python, "-m", "pip"], [which("pip3")], [which("pip")]):
-        words = ask([*command, "--version"]).split() if command[0] else []
+        words = capture_output([*command, "--version"]).split() if command[0] else []
         # pip --python came with 22.3.
         if len(words) > 1 and words[0] == "pip" and tuple(int(n) for n in words[1].split(".")[:2]) >= (22, 3):
             return [*command, "--python", "{env}"]
@@ -125,29 +127,31 @@ def outside_pip(python: str) -> "list[str]":
     return ["{env}", zipapp] if zipapp else []
 
 
-def installers(python: str) -> "list[tuple[str, list[str]]]":
+def find_installers(python: str) -> "list[tuple[str, list[str]]]":
     """Ways to make an environment that this machine has, best first: a name and the command of uv or an outside pip."""
     forced = os.environ.get("HOLDFAST_INSTALLER", "")
     if forced not in ("", "uv", "venv", "pip"):
-        raise Problem(f"HOLDFAST_INSTALLER={forced}: set it to uv, venv or pip, or unset it")
-    found: list[tuple[str, list[str]]] = []
+        raise LauncherError(f"HOLDFAST_INSTALLER={forced}: set it to uv, venv or pip, or unset it")
+    candidates: list[tuple[str, list[str]]] = []
     uv = which("uv")
     if uv and forced in ("", "uv"):
-        found.append(("uv", [uv]))
-    has_pip_inside = python and ask([python, "-I", "-c", "import venv, ensurepip; print(ensurepip.version())"])
+        candidates.append(("uv", [uv]))
+    has_pip_inside = python and capture_output(
+        [python, "-I", "-c", "import venv, ensurepip; print(ensurepip.version())"]
+    )
     if has_pip_inside and forced in ("", "venv"):
-        found.append(("venv", []))
+        candidates.append(("venv", []))
     if (python and not has_pip_inside and forced != "uv") or forced == "pip":
-        pip = outside_pip(python) if ask([python, "-I", "-c", "import venv; print(1)"]) else []
+        pip = find_external_pip(python) if capture_output([python, "-I", "-c", "import venv; print(1)"]) else []
         if pip:
-            found.append(("pip", pip))
-    return found
+            candidates.append(("pip", pip))
+    return candidates
 
 
 # -- making an environment --------------------------------------------------------------------------------------------
 
 
-def run_step(what: str, command: "list[str]", lock_fd: int, cwd: str = ROOT) -> str:
+def run_step(step: str, command: "list[str]", lock_fd: int, cwd: str = ROOT) -> str:
     """Run one command, telling now and then how it goes; returns its output, raises InstallFailed with it."""
     # The lock is handed down: should we be killed, it stays taken until the installer has ended too.
     child = subprocess.Popen(
@@ -161,7 +165,7 @@ def run_step(what: str, command: "list[str]", lock_fd: int, cwd: str = ROOT) -> 
         start_new_session=True,  # pip starts a second pip: one signal ends both
     )
     assert child.stdout is not None
-    output, started, told = b"", time.monotonic(), time.monotonic()
+    output, started, reported_at = b"", time.monotonic(), time.monotonic()
     try:
         while True:
             if select.select([child.stdout], [], [], 1.0)[0]:
@@ -169,12 +173,12 @@ def run_step(what: str, command: "list[str]", lock_fd: int, cwd: str = ROOT) -> 
                 if not chunk:
                     break
                 output += chunk
-            if time.monotonic() - told > 5.0:
-                told = time.monotonic()
+            if time.monotonic() - reported_at > 5.0:
+                reported_at = time.monotonic()
                 lines = output.decode("utf-8", "replace").strip().splitlines() or [""]
-                say(f"  {what} ({told - started:.0f} s) {lines[-1].strip()[:90]}")
+                print_status(f"  {step} ({reported_at - started:.0f} s) {lines[-1].strip()[:90]}")
         if child.wait() != 0:
-            raise InstallFailed(what, output.decode("utf-8", "replace"))
+            raise InstallError(step, output.decode("utf-8", "replace"))
         return output.decode("utf-8", "replace")
     finally:
         if child.poll() is None:
@@ -185,7 +189,7 @@ def run_step(what: str, command: "list[str]", lock_fd: int, cwd: str = ROOT) -> 
 
 def has_user_cache() -> bool:
     """Whether pip and uv can keep their caches where they like."""
-    cache = os.environ.get("XDG_CACHE_HOME", "") or (os.path.join(home(), ".cache") if home() else "")
+    cache = os.environ.get("XDG_CACHE_HOME", "") or (os.path.join(home_dir(), ".cache") if home_dir() else "")
     try:
         os.makedirs(cache, mode=0o700, exist_ok=True)
     except OSError:
@@ -199,25 +203,29 @@ def install_environ() -> "dict[str, str]":
     environ.update(PIP_NO_INPUT="1", PIP_DISABLE_PIP_VERSION_CHECK="1", PIP_USER="0", PIP_REQUIRE_VIRTUALENV="0")
     environ.update(PYTHONNOUSERSITE="1", NO_COLOR="1", UV_NO_PROGRESS="1", PIP_PROGRESS_BAR="off")
     if not has_user_cache():
-        scratch = next((place for place in places() if is_trusted(place) and os.access(place, os.W_OK)), "")
+        scratch = next(
+            (env_root for env_root in candidate_dirs() if is_trusted(env_root) and os.access(env_root, os.W_OK)), ""
+        )
         for name in ("UV_CACHE_DIR", "PIP_CACHE_DIR", "UV_PYTHON_INSTALL_DIR"):
             environ.setdefault(name, os.path.join(scratch, name.lower()))
     return environ
 
 
-def install_commands(env: str, kind: str, python: str, way: "tuple[str, list[str]]") -> "list[tuple[str, list[str]]]":
+def install_commands(
+    env: str, kind: str, python: str, installer: "tuple[str, list[str]]"
+) -> "list[tuple[str, list[str]]]":
     """The steps of one installer."""
-    name, command = way
+    name, command = installer
     lock = os.path.join(ROOT, LOCKS[kind])
-    inside = python_of(env)
+    env_python = python_path(env)
     if name == "uv":
         base = ["--python", python, "--no-python-downloads"] if python else ["--python", ">=3.11,<3.14"]
-        into = ["--python", inside, "--require-hashes", "--compile-bytecode"]
+        into = ["--python", env_python, "--require-hashes", "--compile-bytecode"]
         return [
             ("making a virtual environment", [*command, "venv", "--no-project", *base, env]),
             ("installing packages", [*command, "pip", "sync", *into, lock]),
         ]
-    pip = [inside, "-m", "pip"] if name == "venv" else [word.replace("{env}", inside) for word in command]
+    pip = [env_python, "-m", "pip"] if name == "venv" else [word.replace("{env}", env_python) for word in command]
     # --ignore-installed: a pip from outside sees its own neighbours as installed already.
     pip += ["install", "--no-deps", "--ignore-installed", "--require-hashes", "--no-warn-script-location", "-r"]
     return [
@@ -226,70 +234,70 @@ def install_commands(env: str, kind: str, python: str, way: "tuple[str, list[str
     ]
 
 
-def fill(env: str, kind: str, python: str, way: "tuple[str, list[str]]", lock_fd: int) -> None:
+def populate_environment(env: str, kind: str, python: str, installer: "tuple[str, list[str]]", lock_fd: int) -> None:
     """Make an environment from nothing with one installer; raises InstallFailed."""
     shutil.rmtree(env, ignore_errors=True)
-    for what, command in install_commands(env, kind, python, way):
-        run_step(what, command, lock_fd)
+    for step, command in install_commands(env, kind, python, installer):
+        run_step(step, command, lock_fd)
     code = "import aiohttp, click, psycopg, pydantic, sysconfig; print(sysconfig.get_path('purelib'))"
-    site = ask([python_of(env), "-c", code])
+    site = capture_output([python_path(env), "-c", code])
     if not site:
-        raise InstallFailed("checking the packages", ask([python_of(env), "-c", code], errors=True))
+        raise InstallError("checking the packages", capture_output([python_path(env), "-c", code], errors=True))
     with open(os.path.join(site, "holdfast.pth"), "w", encoding="utf-8") as stream:
         stream.write(os.path.join(ROOT, "src") + "\n")
-    os.symlink(os.path.join(os.pardir, FETCHED), os.path.join(env, LINK))
-    facts = {"python": python, "installer": way[0], "lock": LOCKS[kind]}
+    os.symlink(os.path.join(os.pardir, PROGRAMS_DIR), os.path.join(env, PROGRAMS_LINK))
+    metadata = {"python": python, "installer": installer[0], "lock": LOCKS[kind]}
     with open(os.path.join(env, MARKER + ".new"), "w", encoding="utf-8") as stream:
-        json.dump(facts, stream)
+        json.dump(metadata, stream)
         stream.flush()
         os.fsync(stream.fileno())
     os.rename(os.path.join(env, MARKER + ".new"), os.path.join(env, MARKER))
 
 
-def take_lock(place: str) -> int:
+def acquire_lock(env_root: str) -> int:
     """Keep other launches from making environments in this place; returns the descriptor that holds the lock."""
-    fd = os.open(os.path.join(place, ".lock"), os.O_RDWR | os.O_CREAT, 0o644)
+    fd = os.open(os.path.join(env_root, ".lock"), os.O_RDWR | os.O_CREAT, 0o644)
     try:
         fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
     except OSError as error:
         if error.errno in (errno.EWOULDBLOCK, errno.EACCES):
-            say("waiting for another ./holdfast that is making the environment")
+            print_status("waiting for another ./holdfast that is making the environment")
             fcntl.flock(fd, fcntl.LOCK_EX)
         elif error.errno not in (errno.ENOLCK, errno.EOPNOTSUPP, errno.ENOSYS):  # a file system without locks
             raise
     return fd
 
 
-def choose_place() -> str:
+def choose_env_root() -> str:
     """The best directory that we may write to."""
     refused = []
-    for place in places():
-        why = make_place(place)
-        if not why:
-            return place
-        refused.append(f"{place} ({why})")
-    fix = "set HOLDFAST_ENV_DIR to a directory that you can write to"
-    raise Problem("no place for the environment: {}; {}".format(", ".join(refused), fix))
+    for env_root in candidate_dirs():
+        reason = create_env_root(env_root)
+        if not reason:
+            return env_root
+        refused.append(f"{env_root} ({reason})")
+    hint = "set HOLDFAST_ENV_DIR to a directory that you can write to"
+    raise LauncherError("no place for the environment: {}; {}".format(", ".join(refused), hint))
 
 
 def make_environment(kind: str) -> str:
     """Make the environment with the first installer that manages it; returns its directory."""
     python, version = find_python()
-    ways = installers(python)
-    if not python and not any(name == "uv" for name, _ in ways):
+    installers = find_installers(python)
+    if not python and not any(name == "uv" for name, _ in installers):
         here = f"{sys.version_info[0]}.{sys.version_info[1]} ({sys.executable})"
-        fix = f"install Python 3.11 or newer, or {GET_UV}, which brings one; HOLDFAST_PYTHON names one"
-        raise Problem(f"needs CPython 3.11 or newer; this is {here}. To fix it, {fix}")
-    if not ways:
-        fix = f"install Python's venv with pip (Debian, Ubuntu: apt install python3-venv), or {GET_UV}"
-        raise Problem(f"no way to install packages for Python {version} ({python}). To fix it, {fix}")
-    place = choose_place()
-    env = os.path.join(place, key_of(kind))
-    lock_fd = take_lock(place)
+        hint = f"install Python 3.11 or newer, or {GET_UV}, which brings one; HOLDFAST_PYTHON names one"
+        raise LauncherError(f"needs CPython 3.11 or newer; this is {here}. To fix it, {hint}")
+    if not installers:
+        hint = f"install Python's venv with pip (Debian, Ubuntu: apt install python3-venv), or {GET_UV}"
+        raise LauncherError(f"no way to install packages for Python {version} ({python}). To fix it, {hint}")
+    env_root = choose_env_root()
+    env = os.path.join(env_root, environment_name(kind))
+    lock_fd = acquire_lock(env_root)
     try:
         if not is_complete(env):
-            say(f"making the environment in {env}")
-            try_each(ways, env, kind, python, f"{version} ({python})" if python else "from uv", lock_fd)
+            print_status(f"making the environment in {env}")
+            try_installers(installers, env, kind, python, f"{version} ({python})" if python else "from uv", lock_fd)
     finally:
         if not is_complete(env):
             shutil.rmtree(env, ignore_errors=True)
@@ -297,28 +305,30 @@ def make_environment(kind: str) -> str:
     return env
 
 
-def try_each(ways: "list[tuple[str, list[str]]]", env: str, kind: str, python: str, shown: str, lock_fd: int) -> None:
+def try_installers(
+    installers: "list[tuple[str, list[str]]]", env: str, kind: str, python: str, python_label: str, lock_fd: int
+) -> None:
     """Make an environment with the first installer that manages it; raises Problem when none does."""
     names = {"uv": "uv", "venv": "venv and pip", "pip": "venv and an outside pip"}
-    for number, way in enumerate(ways, 1):
-        say(f"  with Python {shown} by {names[way[0]]}")
+    for number, installer in enumerate(installers, 1):
+        print_status(f"  with Python {python_label} by {names[installer[0]]}")
         try:
-            fill(env, kind, python, way, lock_fd)
+            populate_environment(env, kind, python, installer, lock_fd)
             return
-        except InstallFailed as failure:
-            if number == len(ways):
-                raise Problem(explain_failure(failure)) from failure
-            say(f"  {failure.what} failed: {' '.join(failure.output.split())[-300:]}")
+        except InstallError as failure:
+            if number == len(installers):
+                raise LauncherError(format_failure(failure)) from failure
+            print_status(f"  {failure.step} failed: {' '.join(failure.output.split())[-300:]}")
 
 
-def fix_for(output: str) -> str:
+def find_hint(output: str) -> str:
     """What helps against a failure, going by what the installer said."""
-    return next((fix for signs, fix in FIXES.items() if re.search(signs, output, re.IGNORECASE)), OTHER_FIX)
+    return next((hint for pattern, hint in HINTS.items() if re.search(pattern, output, re.IGNORECASE)), DEFAULT_HINT)
 
 
-def explain_failure(failure: InstallFailed) -> str:
+def format_failure(failure: InstallError) -> str:
     """One message for a failed installation: what, the end of the output, the fix."""
     retry = re.compile(r"WARNING: Retrying .*")  # pip says it five times, at length
     lines = [line[:200] for line in retry.sub("", failure.output).splitlines() if line.strip()][-12:]
-    told = retry.findall(failure.output)[-1:] + lines
-    return "{} failed:\n    {}\nTo fix it, {}".format(failure.what, "\n    ".join(told), fix_for(failure.output))
+    details = retry.findall(failure.output)[-1:] + lines
+    return "{} failed:\n    {}\nTo fix it, {}".format(failure.step, "\n    ".join(details), find_hint(failure.output))

@@ -1,7 +1,7 @@
 """PostgreSQL and etcd for a machine that has none: builds of its distribution, unpacked beside the environments.
 
-Nothing is installed on the system, and root is not needed. `from_debian` takes packages of Debian or Ubuntu,
-`from_conda` those of conda-forge. Whatever fails here is said and stops nothing: most of Holdfast runs without servers.
+Nothing is installed on the system, and root is not needed. `fetch_from_debian` takes packages of Debian or Ubuntu,
+`fetch_from_conda` those of conda-forge. Whatever fails here is said and stops nothing: most of Holdfast runs without servers.
 """
 
 import contextlib
@@ -12,15 +12,23 @@ import re
 import shutil
 from typing import Callable
 
-from tools.launcher.environment import FETCHED, RECORD, SERVERS, home, missing_servers, python_of, say
-from tools.launcher.installing import InstallFailed, ask, run_step, take_lock, which
+from tools.launcher.environment import (
+    PROGRAMS_DIR,
+    SERVER_PATHS_FILE,
+    SERVERS,
+    home_dir,
+    missing_servers,
+    print_status,
+    python_path,
+)
+from tools.launcher.installing import InstallError, acquire_lock, capture_output, run_step, which
 
 PACKAGES = {"postgresql": "postgresql", "etcd": "etcd-server"}  # of Debian and Ubuntu
 APT = ["env", "LC_ALL=C", "apt-get", "--quiet", "-o", "APT::Sandbox::User=root", "-o", "Acquire::Retries=1"]
 APT += ["-o", "Acquire::http::Timeout=20", "-o", "Acquire::https::Timeout=20"]
 NEEDS_LISTS = re.compile(r"unable to locate package|no installation candidate|can't find a source|404 +not found", re.I)
-CONDAS = ("micromamba", "mamba", "conda")
-Way = Callable[[str, str, int], None]
+CONDA_PROGRAMS = ("micromamba", "mamba", "conda")
+FetchMethod = Callable[[str, str, int], None]
 WRAPPER = """#!/bin/sh
 top=${{0%/bin/*}}
 LD_LIBRARY_PATH="{}${{LD_LIBRARY_PATH:+:$LD_LIBRARY_PATH}}" exec "$top/{}" "$@"
@@ -29,100 +37,103 @@ LD_LIBRARY_PATH="{}${{LD_LIBRARY_PATH:+:$LD_LIBRARY_PATH}}" exec "$top/{}" "$@"
 
 def provide_servers(env: str) -> None:
     """Look for the servers that an environment's Holdfast needs, and fetch those that are missing."""
-    place = os.path.dirname(env)
-    if not os.access(place, os.W_OK):
+    env_root = os.path.dirname(env)
+    if not os.access(env_root, os.W_OK):
         return  # somebody else's environment; the command says what is missing
-    lock_fd = take_lock(place)
+    lock_fd = acquire_lock(env_root)
     try:
-        wanted = missing_servers(env)  # none if another start was faster
-        if wanted:
-            seen = take_inventory(env)
-            for name in wanted:
-                if seen[name]["lacks"]:
-                    seen[name] = fetch(name, env, seen[name], lock_fd)
-            write_record(os.path.join(place, FETCHED), seen)
+        missing = missing_servers(env)  # none if another start was faster
+        if missing:
+            inventory = read_inventory(env)
+            for name in missing:
+                if inventory[name]["lacks"]:
+                    inventory[name] = fetch(name, env, inventory[name], lock_fd)
+            write_server_paths(os.path.join(env_root, PROGRAMS_DIR), inventory)
     except OSError as error:
-        say("note: cannot look for PostgreSQL and etcd: {}: {}".format(error.filename, error.strerror))
+        print_status("note: cannot look for PostgreSQL and etcd: {}: {}".format(error.filename, error.strerror))
     finally:
         os.close(lock_fd)
 
 
-def take_inventory(env: str) -> "dict[str, dict[str, str]]":
+def read_inventory(env: str) -> "dict[str, dict[str, str]]":
     """What Holdfast itself finds: for each server ``path`` and ``lacks`` (see holdfast.local.inventory)."""
-    answer = ask([python_of(env), "-P", "-m", "holdfast.local.inventory"])
+    output = capture_output([python_path(env), "-P", "-m", "holdfast.local.inventory"])
     # Without an answer nothing is fetched: the command will tell what is wrong.
-    return dict(json.loads(answer)) if answer else {name: {"path": "", "lacks": ""} for name in SERVERS}
+    return dict(json.loads(output)) if output else {name: {"path": "", "lacks": ""} for name in SERVERS}
 
 
-def write_record(directory: str, seen: "dict[str, dict[str, str]]") -> None:
+def write_server_paths(directory: str, inventory: "dict[str, dict[str, str]]") -> None:
     """Keep where the servers are, for `missing_servers` of the next start."""
     os.makedirs(directory, exist_ok=True)
-    path = os.path.join(directory, RECORD)
+    path = os.path.join(directory, SERVER_PATHS_FILE)
     with open(path + ".new", "w", encoding="utf-8") as stream:
-        stream.writelines("{}\t{}\n".format(name, server["path"]) for name, server in seen.items())
+        stream.writelines("{}\t{}\n".format(name, server["path"]) for name, server in inventory.items())
     os.rename(path + ".new", path)
 
 
 def fetch(name: str, env: str, before: "dict[str, str]", lock_fd: int) -> "dict[str, str]":
     """Fetch a server in the first way that brings a better one than ``before``; returns what there is then."""
-    why = []
-    for shown, bring in ways():
-        say("  fetching {} {}".format(name, shown))
+    reasons = []
+    for label, method in list_fetch_methods():
+        print_status("  fetching {} {}".format(name, label))
         try:
-            return fetch_by(bring, name, env, before, lock_fd)
-        except InstallFailed as failure:
-            why.append("{}: {}".format(failure.what, (failure.output.strip().splitlines() or [""])[-1][:200]))
-    say("note: " + before["lacks"])
-    say("  It could not be fetched: " + ("; ".join(why) or "that takes apt-get, or one of " + ", ".join(CONDAS)))
+            return fetch_with(method, name, env, before, lock_fd)
+        except InstallError as failure:
+            reasons.append("{}: {}".format(failure.step, (failure.output.strip().splitlines() or [""])[-1][:200]))
+    print_status("note: " + before["lacks"])
+    print_status(
+        "  It could not be fetched: "
+        + ("; ".join(reasons) or "that takes apt-get, or one of " + ", ".join(CONDA_PROGRAMS))
+    )
     return before
 
 
-def fetch_by(bring: "Way", name: str, env: str, before: "dict[str, str]", lock_fd: int) -> "dict[str, str]":
+def fetch_with(method: "FetchMethod", name: str, env: str, before: "dict[str, str]", lock_fd: int) -> "dict[str, str]":
     """Fetch a server in one way; raises InstallFailed, and leaves nothing, if that is no better than ``before``."""
-    target = os.path.join(os.path.dirname(env), FETCHED, name)
+    target = os.path.join(os.path.dirname(env), PROGRAMS_DIR, name)
     os.makedirs(os.path.dirname(target), exist_ok=True)
     shutil.rmtree(target, ignore_errors=True)  # of a start that was killed
     better = False
     try:
-        bring(name, target, lock_fd)
-        now = take_inventory(env)[name]
+        method(name, target, lock_fd)
+        now = read_inventory(env)[name]
         better = bool(now["path"]) and not (before["path"] and now["lacks"])
         if not better:
-            raise InstallFailed("trying it", now["lacks"])
+            raise InstallError("trying it", now["lacks"])
         return now
     finally:
         if not better:
             shutil.rmtree(target, ignore_errors=True)
 
 
-def ways() -> "list[tuple[str, Way]]":
+def list_fetch_methods() -> "list[tuple[str, FetchMethod]]":
     """How this machine can fetch servers, best first."""
-    found = []  # type: list[tuple[str, Way]]
+    methods = []  # type: list[tuple[str, FetchMethod]]
     if which("apt-get") and which("dpkg-deb"):
-        found.append(("by apt-get", from_debian))
-    if any(map(which, CONDAS)):
-        found.append(("from conda-forge", from_conda))
-    return found
+        methods.append(("by apt-get", fetch_from_debian))
+    if any(map(which, CONDA_PROGRAMS)):
+        methods.append(("from conda-forge", fetch_from_conda))
+    return methods
 
 
 # -- Debian and Ubuntu ------------------------------------------------------------------------------------------------
 
 
-def from_debian(name: str, target: str, lock_fd: int) -> None:
+def fetch_from_debian(name: str, target: str, lock_fd: int) -> None:
     """Unpack the distribution's packages; raises InstallFailed."""
     work = os.path.join(target, "packages")
     lists = os.path.join(work, "lists")
     os.makedirs(os.path.join(lists, "partial"))
     try:
         download(name, work, [], lock_fd)
-    except InstallFailed as failure:
+    except InstallError as failure:
         if not NEEDS_LISTS.search(failure.output):
             raise
         # A container comes without lists of packages, and old ones name packages that are gone: so have our own.
-        own = ["-o", "Dir::State::Lists=" + lists, "-o", "Dir::Cache=" + work]
-        with contextlib.suppress(InstallFailed):  # one source of several, perhaps: the download will tell
-            run_step("reading the lists of packages", [*APT, *own, "update"], lock_fd, work)
-        download(name, work, own, lock_fd)
+        list_options = ["-o", "Dir::State::Lists=" + lists, "-o", "Dir::Cache=" + work]
+        with contextlib.suppress(InstallError):  # one source of several, perhaps: the download will tell
+            run_step("reading the lists of packages", [*APT, *list_options, "update"], lock_fd, work)
+        download(name, work, list_options, lock_fd)
     for package in sorted(glob.glob(os.path.join(work, "*.deb"))):
         run_step("unpacking " + os.path.basename(package), ["dpkg-deb", "--extract", package, target], lock_fd)
     shutil.rmtree(work)
@@ -145,7 +156,7 @@ def postgresql_packages(plan: str) -> "list[str]":
     """Of what `apt-get --simulate install postgresql` would install, what its programs need; raises InstallFailed."""
     majors = re.findall(r"^Inst postgresql-(\d+) ", plan, re.MULTILINE)
     if not majors:
-        raise InstallFailed("choosing packages", "the distribution has no newer PostgreSQL than the one installed")
+        raise InstallError("choosing packages", "the distribution has no newer PostgreSQL than the one installed")
     libraries = re.findall(r"^Inst (lib\S+)", plan, re.MULTILINE)
     # Compiled queries need LLVM, ten times the size of all the rest. A second C library would not fit the first.
     needed = [library for library in libraries if not re.match(r"libllvm|libc6|libc-|.*-perl$", library)]
@@ -173,19 +184,19 @@ def wrap_postgresql(target: str) -> None:
 # -- conda-forge ------------------------------------------------------------------------------------------------------
 
 
-def from_conda(name: str, target: str, lock_fd: int) -> None:
+def fetch_from_conda(name: str, target: str, lock_fd: int) -> None:
     """Make a conda environment of the server alone; raises InstallFailed."""
-    if name == "postgresql" and os.getuid() == 0 and not is_open(target):
+    if name == "postgresql" and os.getuid() == 0 and not is_world_traversable(target):
         # It finds its files by the path that it was installed to: a copy elsewhere does not run.
-        fix = "root's servers run as another user, who cannot enter {}: set HOLDFAST_ENV_DIR to an open directory"
-        raise InstallFailed("installing from conda-forge", fix.format(target))
+        hint = "root's servers run as another user, who cannot enter {}: set HOLDFAST_ENV_DIR to an open directory"
+        raise InstallError("installing from conda-forge", hint.format(target))
     work = target + ".packages"
     # With a home of its own it leaves nothing in the user's.
     settings = ["HOME=" + work, "CONDA_PKGS_DIRS=" + work, "MAMBA_ROOT_PREFIX=" + work]
-    mirrors = os.path.join(home(), ".condarc")
-    if home() and os.path.exists(mirrors) and "CONDARC" not in os.environ:
+    mirrors = os.path.join(home_dir(), ".condarc")
+    if home_dir() and os.path.exists(mirrors) and "CONDARC" not in os.environ:
         settings.append("CONDARC=" + mirrors)
-    conda = next(filter(None, map(which, CONDAS)))
+    conda = next(filter(None, map(which, CONDA_PROGRAMS)))
     create = [conda, "create", "--yes", "--prefix", target, "--override-channels", "--channel", "conda-forge", name]
     os.makedirs(work, exist_ok=True)
     try:
@@ -194,7 +205,7 @@ def from_conda(name: str, target: str, lock_fd: int) -> None:
         shutil.rmtree(work, ignore_errors=True)
 
 
-def is_open(path: str) -> bool:
+def is_world_traversable(path: str) -> bool:
     """Whether everybody may enter the directories above."""
-    above = os.path.dirname(path)
-    return bool(os.stat(above).st_mode & 0o001) and (above == "/" or is_open(above))
+    parent = os.path.dirname(path)
+    return bool(os.stat(parent).st_mode & 0o001) and (parent == "/" or is_world_traversable(parent))

@@ -14,7 +14,7 @@ import importlib
 import click
 
 from holdfast import __version__
-from holdfast.cli.failures import reported
+from holdfast.cli.failures import report_errors
 
 _COMMANDS = {
     "approve": "holdfast.cli.policy:approve",
@@ -56,16 +56,16 @@ class _LazyGroup(click.Group):
         return sorted(_COMMANDS)
 
     def get_command(self, ctx: click.Context, cmd_name: str) -> click.Command | None:
-        place = _COMMANDS.get(cmd_name)
-        if place is None:
+        target = _COMMANDS.get(cmd_name)
+        if target is None:
             return None
-        module, _, name = place.partition(":")
+        module, _, name = target.partition(":")
         command = getattr(importlib.import_module(module), name)
         assert isinstance(command, click.Command)
         return command
 
     def invoke(self, ctx: click.Context) -> object:
-        with reported(ctx):
+        with report_errors(ctx):
             return super().invoke(ctx)
 
 

@@ -1,6 +1,6 @@
 """``python -m holdfast.cli``."""
 
 from holdfast.cli import main
-from holdfast.cli.output import command_name
+from holdfast.cli.output import get_command_name
 
-main(prog_name=command_name())
+main(prog_name=get_command_name())

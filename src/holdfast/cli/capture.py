@@ -8,13 +8,13 @@ from typing import TYPE_CHECKING
 
 import click
 
-from holdfast.cli.clusters import with_cluster
-from holdfast.cli.failures import FAILED
+from holdfast.cli.clusters import run_with_cluster
+from holdfast.cli.failures import EXIT_FAILED
 from holdfast.cli.output import directory_option, echo, json_option, print_json
-from holdfast.core.words import amount, duration, plural
+from holdfast.core.words import format_count, format_duration, pluralize
 
 if TYPE_CHECKING:
-    from holdfast.model.capture import Capture
+    from holdfast.model.capture import CaptureManifest
 
 node_option = click.option("--node", help="Only captures of this node.")
 epoch_option = click.option("--epoch", type=int, help="Only captures of this epoch.")
@@ -36,24 +36,24 @@ def capture() -> None:
 @click.pass_context
 def list_captures(ctx: click.Context, directory: Path, as_json: bool) -> None:
     """List every capture, oldest first. Exit status 1 if a node does not answer: its own are missing."""
-    from holdfast.local.captures import read_all
+    from holdfast.local.captures import read_captures
 
-    captures, silent = with_cluster(directory, read_all)
+    captures, unreachable = run_with_cluster(directory, read_captures)
     if as_json:
-        print_json({"captures": [_short(c) for c in captures], "silent": silent})
+        print_json({"captures": [_summarize_capture(c) for c in captures], "unreachable": unreachable})
     else:
-        for one in captures:
-            lacks = f", lacks {plural(len(one.lacking), 'thing')}" if one.lacking else ""
-            sent = f", sent to {one.sent_to}" if one.sent_to is not None else ""
+        for entry in captures:
+            missing_text = f", lacks {pluralize(len(entry.missing_items), 'thing')}" if entry.missing_items else ""
+            sent = f", sent to {entry.sent_to}" if entry.sent_to is not None else ""
             echo(
-                f"{_at(one.begun_at_ms)}  {one.node:8} epoch {one.epoch:<5} {one.state.value:11} "
-                f"{plural(len(one.files), 'file')}, {amount(one.size_bytes)} bytes{lacks}{sent}"
+                f"{_format_timestamp(entry.started_at_ms)}  {entry.node:8} epoch {entry.epoch:<5} {entry.state.value:11} "
+                f"{pluralize(len(entry.files), 'file')}, {format_count(entry.size_bytes)} bytes{missing_text}{sent}"
             )
         if not captures:
-            echo("Nothing was captured: no node has failed, or the policy's capture_wait_s is 0.")
-        if silent:
-            echo(f"no answer from {', '.join(silent)}: their captures are missing here", err=True)
-    ctx.exit(FAILED if silent else 0)
+            echo("Nothing was captured: no node has failed, or the policy's capture_timeout_s is 0.")
+        if unreachable:
+            echo(f"no answer from {', '.join(unreachable)}: their captures are missing here", err=True)
+    ctx.exit(EXIT_FAILED if unreachable else 0)
 
 
 @capture.command("show")
@@ -66,11 +66,11 @@ def show(node: str | None, epoch: int | None, path: Path | None, directory: Path
     """Show one capture, the newest that is meant: what it has, what it lacks, and why."""
     import json
 
-    one = _one(directory, node, epoch, path)
+    entry = _select_capture(directory, node, epoch, path)
     if as_json:
-        print_json(json.loads(one.to_json()))
+        print_json(json.loads(entry.to_json()))
         return
-    _tell(one)
+    _print_capture(entry)
 
 
 @capture.command("verify")
@@ -89,20 +89,22 @@ def verify(
     """
     from dataclasses import asdict
 
-    from holdfast.postgres.capture.keep import verify as compare
+    from holdfast.postgres.capture.keep import verify_capture as compare
 
-    found, problems = compare(path or Path(_one(directory, node, epoch, None).directory))
+    manifest, problems = compare(path or Path(_select_capture(directory, node, epoch, None).directory))
     if as_json:
         print_json(
-            {"directory": found.directory, "state": found.state.value, "files": len(found.files),
+            {"directory": manifest.directory, "state": manifest.state.value, "files": len(manifest.files),
              "is_intact": not problems, "problems": [asdict(p) for p in problems]}
         )  # fmt: skip
     else:
         for problem in problems:
-            echo(f"{problem.path}: {problem.words}")
-        verdict = "all as the manifest says" if not problems else plural(len(problems), "problem")
-        echo(f"{plural(len(found.files), 'file')}, {amount(found.size_bytes)} bytes ({found.state}): {verdict}")
-    ctx.exit(FAILED if problems else 0)
+            echo(f"{problem.path}: {problem.message}")
+        summary = "all as the manifest says" if not problems else pluralize(len(problems), "problem")
+        echo(
+            f"{pluralize(len(manifest.files), 'file')}, {format_count(manifest.size_bytes)} bytes ({manifest.state}): {summary}"
+        )
+    ctx.exit(EXIT_FAILED if problems else 0)
 
 
 @capture.command("decrypt")
@@ -130,67 +132,71 @@ def decrypt(
     as_json: bool,
 ) -> None:
     """Write the files of an encrypted capture in plain, below a new directory. `age -d` reads each of them as well."""
-    from holdfast.postgres.capture.keep import decrypt as open_all
+    from holdfast.postgres.capture.keep import decrypt_capture as open_all
 
-    source = path or Path(_one(directory, node, epoch, None).directory)
+    source = path or Path(_select_capture(directory, node, epoch, None).directory)
     written = open_all(source, identity, target)
     if as_json:
-        print_json({"to": str(target.absolute()), "files": len(written)})
+        print_json({"target": str(target.absolute()), "files": len(written)})
     else:
-        echo(f"{plural(len(written), 'file')} are in {target}; anybody who can read them can read your rows")
+        echo(f"{pluralize(len(written), 'file')} are in {target}; anybody who can read them can read your rows")
 
 
-def _one(directory: Path, node: str | None, epoch: int | None, path: Path | None) -> Capture:
-    from holdfast.local.captures import read_all, the_one
+def _select_capture(directory: Path, node: str | None, epoch: int | None, path: Path | None) -> CaptureManifest:
+    from holdfast.local.captures import read_captures, select_capture
     from holdfast.postgres.capture.keep import read_capture
 
     if path is not None:
         return read_capture(path)
-    return the_one(*with_cluster(directory, read_all), node, epoch)
+    return select_capture(*run_with_cluster(directory, read_captures), node, epoch)
 
 
-def _tell(one: Capture) -> None:
-    echo(f"{one.node}, epoch {one.epoch}, before a {one.occasion}: {one.state}")
-    ended = "" if one.ended_at_ms is None else f", took {duration(one.ended_at_ms - one.begun_at_ms)}"
-    echo(f"  begun {_at(one.begun_at_ms)}{ended}" + "".join(f"; {note}" for note in one.notes))
-    if one.end is not None:
-        fork = "" if one.fork_lsn is None else f", the fork was at {one.fork_lsn}"
-        echo(f"  its log ended at {one.end.lsn} of timeline {one.end.timeline}{fork}")
+def _print_capture(entry: CaptureManifest) -> None:
+    echo(f"{entry.node}, epoch {entry.epoch}, before a {entry.trigger}: {entry.state}")
+    ended = "" if entry.ended_at_ms is None else f", took {format_duration(entry.ended_at_ms - entry.started_at_ms)}"
+    echo(f"  begun {_format_timestamp(entry.started_at_ms)}{ended}" + "".join(f"; {note}" for note in entry.notes))
+    if entry.end_of_wal is not None:
+        divergence_text = "" if entry.divergence_lsn is None else f", the fork was at {entry.divergence_lsn}"
+        echo(f"  its log ended at {entry.end_of_wal.lsn} of timeline {entry.end_of_wal.timeline}{divergence_text}")
     counts: dict[str, tuple[int, int]] = {}
-    for file in one.files:
+    for file in entry.files:
         files, size_bytes = counts.get(file.kind.value, (0, 0))
         counts[file.kind.value] = files + 1, size_bytes + file.size_bytes
     for kind, (files, size_bytes) in counts.items():
-        echo(f"  {kind:14} {plural(files, 'file')}, {amount(size_bytes)} bytes")
-    for left in one.left_out:
-        more = f" ({plural(left.files, 'file')}, {amount(left.size_bytes)} bytes)" if left.size_bytes else ""
-        detail = f": {left.detail}" if left.detail else ""
-        echo(f"  without {left.what}{more}: {left.reason.explained}{detail}")
-    if one.snapshot is not None:
-        echo(f"  snapshot of the volume: {'made' if one.snapshot.ok else 'failed'}, {one.snapshot.words}")
-    if one.encrypted_to:
-        echo(f"  encrypted to {', '.join(one.encrypted_to)}")
-    if one.sent_to is not None:
-        echo(f"  sent to {one.sent_to}, as {Path(one.directory).name}")
-    echo(f"  in {one.directory}")
+        echo(f"  {kind:14} {pluralize(files, 'file')}, {format_count(size_bytes)} bytes")
+    for omitted in entry.omitted:
+        size_text = (
+            f" ({pluralize(omitted.file_count, 'file')}, {format_count(omitted.size_bytes)} bytes)"
+            if omitted.size_bytes
+            else ""
+        )
+        detail = f": {omitted.detail}" if omitted.detail else ""
+        echo(f"  without {omitted.name}{size_text}: {omitted.reason.description}{detail}")
+    if entry.snapshot is not None:
+        echo(f"  snapshot of the volume: {'made' if entry.snapshot.ok else 'failed'}, {entry.snapshot.message}")
+    if entry.encrypted_to:
+        echo(f"  encrypted to {', '.join(entry.encrypted_to)}")
+    if entry.sent_to is not None:
+        echo(f"  sent to {entry.sent_to}, as {Path(entry.directory).name}")
+    echo(f"  in {entry.directory}")
 
 
-def _short(one: Capture) -> dict[str, object]:
+def _summarize_capture(entry: CaptureManifest) -> dict[str, object]:
     return {
-        "node": one.node,
-        "epoch": one.epoch,
-        "occasion": one.occasion.value,
-        "state": one.state.value,
-        "begun_at_ms": one.begun_at_ms,
-        "ended_at_ms": one.ended_at_ms,
-        "files": len(one.files),
-        "bytes": one.size_bytes,
-        "lacking": [item.what for item in one.lacking],
-        "encrypted": bool(one.encrypted_to),
-        "directory": one.directory,
-        "sent_to": one.sent_to,
+        "node": entry.node,
+        "epoch": entry.epoch,
+        "trigger": entry.trigger.value,
+        "state": entry.state.value,
+        "started_at_ms": entry.started_at_ms,
+        "ended_at_ms": entry.ended_at_ms,
+        "files": len(entry.files),
+        "bytes": entry.size_bytes,
+        "lacking": [item.name for item in entry.missing_items],
+        "encrypted": bool(entry.encrypted_to),
+        "directory": entry.directory,
+        "sent_to": entry.sent_to,
     }
 
 
-def _at(at_ms: int) -> str:
+def _format_timestamp(at_ms: int) -> str:
     return f"{datetime.fromtimestamp(at_ms / 1000, UTC):%Y-%m-%d %H:%M:%S} UTC"

@@ -6,8 +6,8 @@ from collections.abc import Awaitable, Callable
 from pathlib import Path
 from typing import TYPE_CHECKING, TypeVar
 
-from holdfast.cli.failures import run
-from holdfast.model.errors import HoldfastError, StoreUnavailable
+from holdfast.cli.failures import run_async
+from holdfast.model.errors import DcsUnavailableError, HoldfastError
 
 if TYPE_CHECKING:
     from holdfast.local.cluster import LocalCluster
@@ -15,7 +15,7 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 
 
-def with_cluster(directory: Path, work: Callable[[LocalCluster], Awaitable[T]]) -> T:
+def run_with_cluster(directory: Path, operation: Callable[[LocalCluster], Awaitable[T]]) -> T:
     """Run ``work`` on the cluster of a directory.
 
     Raises ConfigurationError if there is none, HoldfastError if nothing of it runs, and what ``work`` raises.
@@ -28,12 +28,12 @@ def with_cluster(directory: Path, work: Callable[[LocalCluster], Awaitable[T]]) 
 
     async def whole() -> T:
         try:
-            return await work(cluster)
-        except StoreUnavailable as error:
-            if cluster.state().is_alive or cluster.has_leftovers():
+            return await operation(cluster)
+        except DcsUnavailableError as error:
+            if cluster.read_supervisor_state().is_alive or cluster.has_running_processes():
                 raise
             raise HoldfastError(f"nothing runs of the cluster in {directory}: `holdfast up` starts it again") from error
         finally:
             await cluster.close()
 
-    return run(whole())
+    return run_async(whole())

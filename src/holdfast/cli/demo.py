@@ -6,8 +6,8 @@ from pathlib import Path
 
 import click
 
-from holdfast.cli.failures import FAILED, run
-from holdfast.cli.trial import Trial, drill_options, try_on_own_cluster
+from holdfast.cli.failures import EXIT_FAILED, run_async
+from holdfast.cli.trial import DrillArguments, drill_options, run_on_temporary_cluster
 
 
 @click.command()
@@ -22,11 +22,11 @@ from holdfast.cli.trial import Trial, drill_options, try_on_own_cluster
     help="Where the cluster's files go meanwhile: a new or empty directory.  [default: a temporary one]",
 )
 @click.pass_context
-def demo(ctx: click.Context, trial: Trial, nodes: int, keep: bool, directory: Path | None) -> None:
+def demo(ctx: click.Context, trial: DrillArguments, nodes: int, keep: bool, directory: Path | None) -> None:
     """Watch a real cluster lose its primary under load and go on about a second later, with nothing lost.
 
     Makes a cluster in a temporary directory, runs the drill primary-crash on it, and leaves nothing behind but the
     report.
     """
-    passed = run(try_on_own_cluster(trial, nodes=nodes, keep=keep, directory=directory))
-    ctx.exit(0 if passed else FAILED)
+    passed = run_async(run_on_temporary_cluster(trial, nodes=nodes, keep=keep, directory=directory))
+    ctx.exit(0 if passed else EXIT_FAILED)

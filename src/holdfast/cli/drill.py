@@ -9,25 +9,25 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from holdfast.cli.failures import FAILED, run
-from holdfast.cli.output import Steps, as_typed, json_option, print_json
+from holdfast.cli.failures import EXIT_FAILED, run_async
+from holdfast.cli.output import StepPrinter, expand_commands, json_option, print_json
 from holdfast.cli.trial import (
     STANDARD_OUTPUT,
-    Trial,
-    check_places,
+    DrillArguments,
+    check_output_paths,
     drill_options,
-    try_on_own_cluster,
-    try_on_running_cluster,
+    run_on_existing_cluster,
+    run_on_temporary_cluster,
 )
 
 if TYPE_CHECKING:
-    from holdfast.drill.archive import Entry
+    from holdfast.drill.archive import ArchiveEntry
     from holdfast.drill.scenario import Drill
 
 ALL = "all"
-ON_LOOPBACK = "primary-crash"
+LOOPBACK_DRILL = "primary-crash"
 """The one drill that needs no hosts of its own."""
-HISTORY = "history.jsonl"
+HISTORY_FILE = "history.jsonl"
 
 
 @click.group()
@@ -35,14 +35,14 @@ def drill() -> None:
     """Break a cluster on purpose, and account for every write."""
 
 
-def _catalogue() -> dict[str, Drill]:
+def _load_catalogue() -> dict[str, Drill]:
     from holdfast.drill.catalogue import CATALOGUE
 
     return CATALOGUE
 
 
-def _known(ctx: click.Context, parameter: click.Parameter, value: str) -> str:
-    names = [*_catalogue(), ALL]
+def _validate_drill_name(ctx: click.Context, parameter: click.Parameter, value: str) -> str:
+    names = [*_load_catalogue(), ALL]
     if value not in names:
         raise click.BadParameter(f"{value!r} is no drill; there are {', '.join(names)}.")
     return value
@@ -52,7 +52,7 @@ def _known(ctx: click.Context, parameter: click.Parameter, value: str) -> str:
 @json_option
 def list_drills(as_json: bool) -> None:
     """Say which drills there are."""
-    drills = _catalogue().values()
+    drills = _load_catalogue().values()
     if as_json:
         print_json(
             [
@@ -62,12 +62,12 @@ def list_drills(as_json: bool) -> None:
         )
         return
     width = max(len(d.name) for d in drills)
-    for each in drills:
-        click.echo(f"{each.name:{width}}  {each.title[0].lower()}{each.title[1:]}")
+    for item in drills:
+        click.echo(f"{item.name:{width}}  {item.title[0].lower()}{item.title[1:]}")
 
 
 @drill.command("run")
-@click.argument("name", callback=_known)
+@click.argument("name", callback=_validate_drill_name)
 @drill_options
 @click.option("--runs", type=click.IntRange(1, 1000), default=None, help="Run it so often, with seeds from --seed on.")
 @click.option(
@@ -92,7 +92,7 @@ def list_drills(as_json: bool) -> None:
 def run_drill(
     ctx: click.Context,
     name: str,
-    trial: Trial,
+    trial: DrillArguments,
     runs: int | None,
     place: str | None,
     afresh: bool,
@@ -100,75 +100,81 @@ def run_drill(
     nodes: int | None,
 ) -> None:
     """Run one drill, or `all`; exit status 0 only if every run passed: nothing lost, the cluster whole again."""
-    on_loopback = place == "loopback" or (place is None and name == ON_LOOPBACK and runs is None)
+    on_loopback = place == "loopback" or (place is None and name == LOOPBACK_DRILL and runs is None)
     if not on_loopback and directory is None:
         if nodes is not None or trial.hard:
             raise click.UsageError("--nodes and --hard are for primary-crash on loopback.")
         ctx.exit(_run_on_hosts(name, trial, runs, afresh))
-    if name != ON_LOOPBACK:
-        raise click.UsageError(f"{name} needs hosts of its own: leave out --on and --dir ({ON_LOOPBACK} needs none).")
+    if name != LOOPBACK_DRILL:
+        raise click.UsageError(
+            f"{name} needs hosts of its own: leave out --on and --dir ({LOOPBACK_DRILL} needs none)."
+        )
     if runs is not None:
         raise click.UsageError("--runs is for hosts of its own: leave out --on and --dir.")
     if directory is None:
-        passed = run(try_on_own_cluster(trial, nodes=3 if nodes is None else nodes))
+        passed = run_async(run_on_temporary_cluster(trial, nodes=3 if nodes is None else nodes))
     elif nodes is not None:
         raise click.UsageError("--nodes is for a cluster of the drill's own: leave out --dir or --nodes.")
     else:
-        passed = run(try_on_running_cluster(trial, directory))
-    ctx.exit(0 if passed else FAILED)
+        passed = run_async(run_on_existing_cluster(trial, directory))
+    ctx.exit(0 if passed else EXIT_FAILED)
 
 
-def _run_on_hosts(name: str, trial: Trial, runs: int | None, afresh: bool) -> int:
+def _run_on_hosts(name: str, drill_args: DrillArguments, runs: int | None, afresh: bool) -> int:
     """Go to a network of our own, run, print the table; returns the exit status."""
     from holdfast.cli.logs import configure_quiet_logs
     from holdfast.drill import hosts
 
-    check_places(trial)
-    hosts.enter([sys.executable, "-m", "holdfast.cli", *sys.argv[1:]])
+    check_output_paths(drill_args)
+    hosts.enter_namespace([sys.executable, "-m", "holdfast.cli", *sys.argv[1:]])
     configure_quiet_logs()
-    entries, left = run(_campaign(name, trial, runs, afresh))
-    _write_json(trial, entries, alone=runs is None and name != ALL)
-    return 0 if all(e.result is not None and e.result.passed for e in entries) and not left else FAILED
+    entries, remaining = run_async(_run_campaign(name, drill_args, runs, afresh))
+    _write_json(drill_args, entries, single_run=runs is None and name != ALL)
+    return 0 if all(e.result is not None and e.result.passed for e in entries) and not remaining else EXIT_FAILED
 
 
-async def _campaign(name: str, trial: Trial, runs: int | None, afresh: bool) -> tuple[list[Entry], int]:
-    from holdfast.drill.archive import Archive, phase_table, summarize, table
-    from holdfast.drill.campaign import Campaign, Turn, run_campaign, turns_of
+async def _run_campaign(
+    name: str, drill_args: DrillArguments, runs: int | None, afresh: bool
+) -> tuple[list[ArchiveEntry], int]:
+    from holdfast.drill.archive import DrillArchive, format_phase_table, format_table, summarize
+    from holdfast.drill.campaign import Campaign, PlannedRun, plan_runs, run_campaign
     from holdfast.drill.progress import make_observer
     from holdfast.drill.runner import DrillOptions
 
-    to_stderr = trial.json_file == STANDARD_OUTPUT
-    steps = Steps(err=to_stderr)
-    drills = list(_catalogue().values()) if name == ALL else [_catalogue()[name]]
-    archive = Archive(trial.report_dir.absolute() / HISTORY)
-    place = trial.report_dir.absolute() / f"unfinished-{name}.json"
-    campaign = Campaign.resume(place, turns_of(drills, runs or 1, trial.seed), afresh=afresh)
+    to_stderr = drill_args.json_file == STANDARD_OUTPUT
+    steps = StepPrinter(err=to_stderr)
+    drills = list(_load_catalogue().values()) if name == ALL else [_load_catalogue()[name]]
+    archive = DrillArchive(drill_args.report_dir.absolute() / HISTORY_FILE)
+    state_file = drill_args.report_dir.absolute() / f"unfinished-{name}.json"
+    campaign = Campaign.resume(state_file, plan_runs(drills, runs or 1, drill_args.seed), afresh=afresh)
     if campaign.done:
-        steps(f"going on where an earlier run ended: {len(campaign.done)} of {len(campaign.turns)} are done")
+        steps(f"going on where an earlier run ended: {len(campaign.done)} of {len(campaign.runs)} are done")
 
-    def options_of(turn: Turn) -> DrillOptions:
-        page = f"{turn.drill.name}-{turn.seed}.html" if len(campaign.turns) > 1 else "report.html"
-        return DrillOptions(report_path=trial.report_dir.absolute() / page)
+    def options_of(planned_run: PlannedRun) -> DrillOptions:
+        page = f"{planned_run.drill.name}-{planned_run.seed}.html" if len(campaign.runs) > 1 else "report.html"
+        return DrillOptions(report_path=drill_args.report_dir.absolute() / page)
 
-    await run_campaign(campaign, archive, options_of, lambda: make_observer(plain=trial.plain, err=to_stderr), steps)
-    entries = archive.entries()[-len(campaign.turns) :]
-    if len(campaign.turns) > 1:
+    await run_campaign(
+        campaign, archive, options_of, lambda: make_observer(plain=drill_args.plain, err=to_stderr), steps
+    )
+    entries = archive.read_entries()[-len(campaign.runs) :]
+    if len(campaign.runs) > 1:
         rows = summarize(entries)
         click.echo("", err=to_stderr)
-        for line in (*table(rows), "", *phase_table(rows)):
+        for line in (*format_table(rows), "", *format_phase_table(rows)):
             click.echo(line, err=to_stderr)
-    return entries, len(campaign.left)
+    return entries, len(campaign.remaining)
 
 
-def _write_json(trial: Trial, entries: list[Entry], *, alone: bool) -> None:
-    if trial.json_file is None:
+def _write_json(drill_args: DrillArguments, entries: list[ArchiveEntry], *, single_run: bool) -> None:
+    if drill_args.json_file is None:
         return
-    found: Any = [entry.as_run() for entry in entries]
-    text = json.dumps(found[-1] if alone else {"runs": found}, indent=2) + "\n"
-    if trial.json_file == STANDARD_OUTPUT:
+    runs: Any = [entry.to_run_dict() for entry in entries]
+    text = json.dumps(runs[-1] if single_run else {"runs": runs}, indent=2) + "\n"
+    if drill_args.json_file == STANDARD_OUTPUT:
         click.echo(text, nl=False)
     else:
-        trial.json_file.write_text(text)
+        drill_args.json_file.write_text(text)
 
 
 @drill.command("history")
@@ -184,28 +190,28 @@ def _write_json(trial: Trial, entries: list[Entry], *, alone: bool) -> None:
 @click.option("--table", "as_table", is_flag=True, help="One line for each drill and settings instead of each run.")
 def history(as_json: bool, report_dir: Path, as_table: bool) -> None:
     """Say what earlier drills on hosts found; runs may be compared only if their settings' hash is the same."""
-    from holdfast.core.words import duration
-    from holdfast.drill.archive import Archive, phase_table, summarize, table
+    from holdfast.core.words import format_duration
+    from holdfast.drill.archive import DrillArchive, format_phase_table, format_table, summarize
 
-    entries = Archive(report_dir / HISTORY).entries()
+    entries = DrillArchive(report_dir / HISTORY_FILE).read_entries()
     if as_json:
-        print_json({"runs": [{"at": entry.at, **entry.as_run()} for entry in entries]})
+        print_json({"runs": [{"at": entry.started_at, **entry.to_run_dict()} for entry in entries]})
         return
     if not entries:
-        click.echo(as_typed(f"no drill has left a result in {report_dir} yet: `holdfast drill run all` does"))
+        click.echo(expand_commands(f"no drill has left a result in {report_dir} yet: `holdfast drill run all` does"))
         return
     if as_table:
         rows = summarize(entries)
-        for line in (*table(rows), "", *phase_table(rows)):
+        for line in (*format_table(rows), "", *format_phase_table(rows)):
             click.echo(line)
         return
     for entry in entries:
         result = entry.result
         if result is None:
-            click.echo(f"{entry.at}  {'':19}  {entry.drill:32} seed {entry.seed:<4} NOT RUN: {entry.not_run}")
+            click.echo(f"{entry.started_at}  {'':19}  {entry.drill:32} seed {entry.seed:<4} NOT RUN: {entry.not_run}")
             continue
-        word = "passed" if result.passed else "FAILED"
+        outcome = "passed" if result.passed else "FAILED"
         click.echo(
-            f"{entry.at}  {result.settings[:19]}  {entry.drill:32} seed {entry.seed:<4} {word}  "
-            f"stall {duration(result.rto_ms)}, lost {result.writes.lost}"
+            f"{entry.started_at}  {result.settings[:19]}  {entry.drill:32} seed {entry.seed:<4} {outcome}  "
+            f"stall {format_duration(result.rto_ms)}, lost {result.writes.lost}"
         )

@@ -11,12 +11,12 @@ from typing import TYPE_CHECKING
 
 import click
 
-from holdfast.cli.clusters import with_cluster
-from holdfast.cli.failures import FAILED
+from holdfast.cli.clusters import run_with_cluster
+from holdfast.cli.failures import EXIT_FAILED
 from holdfast.cli.output import directory_option, echo, json_option, print_json
 
 if TYPE_CHECKING:
-    from holdfast.core.story import Line, Story
+    from holdfast.core.story import FailoverHistory, HistoryEntry
 
 _TITLES = {
     "cluster": "What a voter does about the register: phase of the epoch, what it sees",
@@ -39,66 +39,72 @@ def explain(ctx: click.Context, last: bool, directory: Path, as_json: bool) -> N
     """
     if last:
         ctx.exit(_explain_last(directory, as_json))
-    from holdfast.core.explain import rows
+    from holdfast.core.explain import list_rules
 
-    found = rows()
+    rule_rows = list_rules()
     if as_json:
-        print_json([asdict(row) for row in found])
+        print_json([asdict(row) for row in rule_rows])
         return
-    state, seen, rule = (max(len(getattr(row, column)) for row in found) for column in ("state", "input", "rule"))
-    for table, of_table in groupby(found, key=lambda row: row.table):
+    state, input_width, rule = (
+        max(len(getattr(row, column)) for row in rule_rows) for column in ("state", "input", "rule")
+    )
+    for table, table_rows in groupby(rule_rows, key=lambda row: row.table):
         echo(f"{_TITLES.get(table, table)}\n")
-        for row in of_table:
-            echo(f"  {row.state:{state}}  {row.input:{seen}}  {row.rule:{rule}}  {row.comment}")
+        for row in table_rows:
+            echo(f"  {row.state:{state}}  {row.input:{input_width}}  {row.rule:{rule}}  {row.description}")
         echo("")
 
 
 def _explain_last(directory: Path, as_json: bool) -> int:
-    from holdfast.local.outlook import read_story
+    from holdfast.local.outlook import read_last_failover
 
-    story, from_store = with_cluster(directory, read_story)
+    history, from_dcs = run_with_cluster(directory, read_last_failover)
     if as_json:
-        print_json({"source": "store" if from_store else "agents", "story": None if story is None else asdict(story)})
-    elif story is None:
+        print_json(
+            {"source": "store" if from_dcs else "agents", "history": None if history is None else asdict(history)}
+        )
+    elif history is None:
         echo("Nobody has taken over from anybody yet.")
     else:
-        _print_story(story, from_store)
-    return FAILED if story is None else 0
+        _print_history(history, from_dcs)
+    return EXIT_FAILED if history is None else 0
 
 
-def _print_story(story: Story, from_store: bool) -> None:
-    began = datetime.fromtimestamp(story.began_at_ms / 1000, UTC)
-    echo(story.headline)
+def _print_history(history: FailoverHistory, from_dcs: bool) -> None:
+    began = datetime.fromtimestamp(history.began_at_ms / 1000, UTC)
+    echo(history.headline)
     echo(f"It began on {began:%Y-%m-%d} at {began:%H:%M:%S.%f}"[:-3] + " UTC.")
-    if not from_store:
+    if not from_dcs:
         echo("The store does not answer: this is what the agents that answer remember.")
     echo("")
-    print_lines(story.lines)
+    print_timeline(history.entries)
     echo("")
-    for name, words in (
+    for name, text in (
         ("opened_ms", "an epoch was open"),
         ("chosen_ms", "a candidate was chosen"),
         ("promoted_ms", "it had left recovery"),
         ("serving_ms", "it served writes"),
-        ("old_back_ms", f"{story.old} was back as a standby"),
+        ("rejoined_ms", f"{history.old_primary} was back as a standby"),
     ):
-        value = getattr(story, name)
-        echo(f"{'-' if value is None else _after(value):>10}  {words if value is not None else 'not yet: ' + words}")
+        value = getattr(history, name)
+        echo(
+            f"{'-' if value is None else _format_offset(value):>10}  {text if value is not None else 'not yet: ' + text}"
+        )
 
 
-def print_lines(lines: Sequence[Line]) -> None:
+def print_timeline(lines: Sequence[HistoryEntry]) -> None:
     """What happened, line by line, each with the rule and the evidence that led to it."""
-    who = max(len(line.who) for line in lines)
+    source_width = max(len(line.source) for line in lines)
     for line in lines:
-        echo(f"{_after(line.offset_ms):>10}  {line.who:{who}}  {line.says}")
-        for detail in _details(line):
-            echo(f"{'':{who + 14}}{detail}")
+        echo(f"{_format_offset(line.offset_ms):>10}  {line.source:{source_width}}  {line.message}")
+        for detail in _format_details(line):
+            echo(f"{'':{source_width + 14}}{detail}")
 
 
-def _details(line: Line) -> list[str]:
-    rule = [f"rule {line.rule}: {line.why}"] if line.rule and line.why else []
+def _format_details(line: HistoryEntry) -> list[str]:
+    rule = [f"rule {line.rule}: {line.rule_description}"] if line.rule and line.rule_description else []
     return [*rule, *line.evidence]
 
 
-def _after(ms: int) -> str:
+def _format_offset(ms: int) -> str:
     return f"+{ms} ms" if ms < 10_000 else f"+{ms / 1000:.1f} s"

@@ -14,22 +14,22 @@ from typing import Any, TypeVar
 
 import click
 
-from holdfast.cli.output import as_typed, echo
-from holdfast.model.errors import ConfigurationError, EnvironmentFault, HoldfastError, StoreUnavailable
+from holdfast.cli.output import echo, expand_commands
+from holdfast.model.errors import ConfigurationError, DcsUnavailableError, HoldfastError, HostEnvironmentError
 
-FAILED, BAD_INPUT, BUG, INTERRUPTED, TERMINATED = 1, 2, 70, 130, 143
+EXIT_FAILED, EXIT_BAD_INPUT, EXIT_BUG, EXIT_INTERRUPTED, EXIT_TERMINATED = 1, 2, 70, 130, 143
 
-_PROCESSES = {"node", "proxy", "supervise", "witness"}
+_DAEMON_COMMANDS = {"node", "proxy", "supervise", "witness"}
 
 T = TypeVar("T")
 
 
-class Terminated(Exception):
+class TerminatedError(Exception):
     """SIGTERM asked us to stop, and we have cleaned up."""
 
 
 @contextmanager
-def reported(ctx: click.Context) -> Iterator[None]:
+def report_errors(ctx: click.Context) -> Iterator[None]:
     """Turn what a command raises into its last line and its exit status."""
     try:
         yield
@@ -37,41 +37,43 @@ def reported(ctx: click.Context) -> Iterator[None]:
         raise
     except KeyboardInterrupt:
         echo("interrupted", err=True)
-        ctx.exit(INTERRUPTED)
-    except Terminated:
-        ctx.exit(TERMINATED)
-    except (ConfigurationError, EnvironmentFault, StoreUnavailable) as error:
-        _say(error)
-        ctx.exit(BAD_INPUT)
+        ctx.exit(EXIT_INTERRUPTED)
+    except TerminatedError:
+        ctx.exit(EXIT_TERMINATED)
+    except (ConfigurationError, HostEnvironmentError, DcsUnavailableError) as error:
+        _print_error(error)
+        ctx.exit(EXIT_BAD_INPUT)
     except HoldfastError as error:
-        _say(error)
-        ctx.exit(FAILED)
+        _print_error(error)
+        ctx.exit(EXIT_FAILED)
     except BrokenPipeError:
         # Nobody reads us any more (`holdfast status | head -1`): not worth a word.
         os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
-        ctx.exit(FAILED)
+        ctx.exit(EXIT_FAILED)
     except Exception as error:
-        what = f"Error: a bug in Holdfast: {type(error).__name__}: {error}"
-        if ctx.invoked_subcommand in _PROCESSES:
+        message = f"Error: a bug in Holdfast: {type(error).__name__}: {error}"
+        if ctx.invoked_subcommand in _DAEMON_COMMANDS:
             # Their standard error is a log already: the details belong there.
             traceback.print_exc()
-            echo(what, err=True)
+            echo(message, err=True)
         else:
-            echo(f"{what} (the details are in {_keep_traceback()})", err=True)
-        raise click.exceptions.Exit(BUG) from error
+            echo(f"{message} (the details are in {_save_traceback()})", err=True)
+        raise click.exceptions.Exit(EXIT_BUG) from error
 
 
-def _say(error: HoldfastError) -> None:
-    echo(as_typed(f"Error: {error}"), err=True)
+def _print_error(error: HoldfastError) -> None:
+    echo(expand_commands(f"Error: {error}"), err=True)
 
 
-def _keep_traceback() -> str:
+def _save_traceback() -> str:
     with tempfile.NamedTemporaryFile("w", prefix="holdfast-error-", suffix=".log", delete=False) as file:
         traceback.print_exc(file=file)
     return file.name
 
 
-def run(work: Coroutine[Any, Any, T], loop_factory: Callable[[], asyncio.AbstractEventLoop] | None = None) -> T:
+def run_async(
+    coroutine: Coroutine[Any, Any, T], loop_factory: Callable[[], asyncio.AbstractEventLoop] | None = None
+) -> T:
     """Run to the end, or until Ctrl-C or SIGTERM cancels it; it cleans up in both cases.
 
     Raises KeyboardInterrupt or Terminated then.
@@ -89,10 +91,10 @@ def run(work: Coroutine[Any, Any, T], loop_factory: Callable[[], asyncio.Abstrac
 
         asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, terminate)
         try:
-            return await work
+            return await coroutine
         except asyncio.CancelledError:
             if terminated:
-                raise Terminated from None
+                raise TerminatedError from None
             raise
 
     with asyncio.Runner(loop_factory=loop_factory) as runner:

@@ -8,12 +8,12 @@ from typing import TYPE_CHECKING
 
 import click
 
-from holdfast.cli.clusters import with_cluster
-from holdfast.cli.failures import FAILED
-from holdfast.cli.output import as_typed, directory_option, echo, json_option, print_json
+from holdfast.cli.clusters import run_with_cluster
+from holdfast.cli.failures import EXIT_FAILED
+from holdfast.cli.output import directory_option, echo, expand_commands, json_option, print_json
 
 if TYPE_CHECKING:
-    from holdfast.core.forecast import Estimate, Forecast, Takeover
+    from holdfast.core.forecast import ClusterForecast, DurationEstimate, FailoverForecast
     from holdfast.local.cluster import LocalCluster
 
 
@@ -36,64 +36,69 @@ def forecast(ctx: click.Context, directory: Path, report_dir: Path, as_json: boo
     """
     from holdfast.local.outlook import read_forecast
 
-    found = with_cluster(directory, lambda cluster: read_forecast(cluster, _by_drills(cluster, report_dir)))
+    prediction = run_with_cluster(
+        directory, lambda cluster: read_forecast(cluster, _estimate_from_drills(cluster, report_dir))
+    )
     if as_json:
-        print_json(asdict(found))
+        print_json(asdict(prediction))
     else:
-        for line in _lines(found):
-            echo(as_typed(line))
-    ctx.exit(0 if found.if_primary_died.candidate is not None else FAILED)
+        for line in _format_forecast(prediction):
+            echo(expand_commands(line))
+    ctx.exit(0 if prediction.on_primary_loss.candidate is not None else EXIT_FAILED)
 
 
-def _by_drills(cluster: LocalCluster, report_dir: Path) -> Estimate | None:
+def _estimate_from_drills(cluster: LocalCluster, report_dir: Path) -> DurationEstimate | None:
     """How long writes stalled in drills of a crash under the settings of this cluster."""
-    from holdfast.core.forecast import Estimate
-    from holdfast.drill.archive import Archive, summarize
+    from holdfast.core.forecast import DurationEstimate
+    from holdfast.drill.archive import DrillArchive, summarize
 
-    for row in summarize(Archive(report_dir.absolute() / "history.jsonl").entries()):
-        same = row.drill == "primary-crash" and row.settings == cluster.settings_hash
-        if same and row.median_stall_ms is not None and row.worst_stall_ms is not None:
+    for row in summarize(DrillArchive(report_dir.absolute() / "history.jsonl").read_entries()):
+        is_comparable = row.drill == "primary-crash" and row.settings == cluster.settings_hash
+        if is_comparable and row.median_stall_ms is not None and row.worst_stall_ms is not None:
             count = f"{row.runs} drills" if row.runs > 1 else "one drill"
-            words = f"by {count} of primary-crash under these settings (at worst {row.worst_stall_ms:,.0f} ms)"
-            return Estimate(round(row.median_stall_ms), words)
+            text = f"by {count} of primary-crash under these settings (at worst {row.worst_stall_ms:,.0f} ms)"
+            return DurationEstimate(round(row.median_stall_ms), text)
     return None
 
 
-def _lines(found: Forecast) -> list[str]:
-    if found.primary is None:
-        return [found.if_primary_died.because, *(f"  {o}" for o in found.if_primary_died.obstacles)]
-    if found.primary_lost is not None:
-        return [f"The primary {found.primary} is lost ({found.primary_lost}):", *_takeover(found.if_primary_died, "  ")]
-    lines = [f"If the primary {found.primary} died now:", *_takeover(found.if_primary_died, "  ")]
-    for standby in found.if_standby_died:
-        writes = "writes would go on" if standby.writes_go_on else "writes would wait until a standby is back"
-        lines += ["", f"If standby {standby.node} died now: {writes}. If {found.primary} died after it:"]
-        lines += _takeover(standby.then_primary, "  ")
+def _format_forecast(prediction: ClusterForecast) -> list[str]:
+    if prediction.primary is None:
+        return [prediction.on_primary_loss.reason, *(f"  {o}" for o in prediction.on_primary_loss.blockers)]
+    if prediction.primary_failure is not None:
+        return [
+            f"The primary {prediction.primary} is lost ({prediction.primary_failure}):",
+            *_format_takeover(prediction.on_primary_loss, "  "),
+        ]
+    lines = [f"If the primary {prediction.primary} died now:", *_format_takeover(prediction.on_primary_loss, "  ")]
+    for standby in prediction.on_standby_loss:
+        writes = "writes would go on" if standby.writes_continue else "writes would wait until a standby is back"
+        lines += ["", f"If standby {standby.node} died now: {writes}. If {prediction.primary} died after it:"]
+        lines += _format_takeover(standby.subsequent_failover, "  ")
     return lines
 
 
-def _takeover(takeover: Takeover, indent: str) -> list[str]:
+def _format_takeover(takeover: FailoverForecast, indent: str) -> list[str]:
     if takeover.candidate is None:
-        lines = [f"nobody could take over: {takeover.because}"]
+        lines = [f"nobody could take over: {takeover.reason}"]
     else:
         lines = [
-            f"candidate  {takeover.candidate}: {takeover.because}",
-            f"RPO        {_rpo(takeover)}",
-            f"RTO        {_rto(takeover)}",
+            f"candidate  {takeover.candidate}: {takeover.reason}",
+            f"RPO        {_format_rpo(takeover)}",
+            f"RTO        {_format_rto(takeover)}",
         ]
-    lines += [f"in the way  {obstacle}" for obstacle in takeover.obstacles]
+    lines += [f"in the way  {obstacle}" for obstacle in takeover.blockers]
     return [indent + line for line in lines]
 
 
-def _rpo(takeover: Takeover) -> str:
+def _format_rpo(takeover: FailoverForecast) -> str:
     if takeover.rpo_bytes is None:
         return "unknown: commits are local, and how far the candidate is behind cannot be told"
-    if takeover.local_commits:
+    if takeover.is_async:
         return f"{takeover.rpo_bytes:,} bytes of log, and what is acknowledged in the last moment: commits are local"
     return "nothing that was acknowledged is lost"
 
 
-def _rto(takeover: Takeover) -> str:
+def _format_rto(takeover: FailoverForecast) -> str:
     if takeover.rto is None:
         return "unknown: no failover and no drill to go by yet"
     return f"about {takeover.rto.ms:,} ms {takeover.rto.source}"

@@ -11,19 +11,19 @@ from typing import TYPE_CHECKING
 
 import click
 
-from holdfast.cli.clusters import with_cluster
+from holdfast.cli.clusters import run_with_cluster
 from holdfast.cli.output import directory_option, echo, json_option, print_json
 from holdfast.model.quoting import escape_for_terminal
 
 if TYPE_CHECKING:
-    from holdfast.core.history import Selection
+    from holdfast.core.history import EventFilter
     from holdfast.local.cluster import LocalCluster
     from holdfast.model.event import Event
 
 _UNITS_S = {"s": 1, "min": 60, "h": 3600, "d": 86_400}
 
 
-def _moment_ms(ctx: click.Context, param: click.Parameter, value: str | None) -> float | None:
+def _parse_time_ms(ctx: click.Context, param: click.Parameter, value: str | None) -> float | None:
     """A moment, in Unix milliseconds: so long ago, or a date and time (UTC if it names no zone)."""
     if value is None:
         return None
@@ -31,16 +31,18 @@ def _moment_ms(ctx: click.Context, param: click.Parameter, value: str | None) ->
     if ago is not None:
         return (time.time() - int(ago[1]) * _UNITS_S[ago[2]]) * 1000
     try:
-        moment = datetime.fromisoformat(value)
+        parsed = datetime.fromisoformat(value)
     except ValueError:
-        wanted = "a time such as 10min (ago) or 2026-11-30T12:00"
-        raise click.BadParameter(f"{value!r} is not {wanted}.", ctx, param) from None
-    return (moment if moment.tzinfo is not None else moment.replace(tzinfo=UTC)).timestamp() * 1000
+        expected = "a time such as 10min (ago) or 2026-11-30T12:00"
+        raise click.BadParameter(f"{value!r} is not {expected}.", ctx, param) from None
+    return (parsed if parsed.tzinfo is not None else parsed.replace(tzinfo=UTC)).timestamp() * 1000
 
 
 @click.command()
-@click.option("--since", "since_ms", metavar="TIME", callback=_moment_ms, help="From then on: 10min, 2h, or a date.")
-@click.option("--until", "until_ms", metavar="TIME", callback=_moment_ms, help="Until then.")
+@click.option(
+    "--since", "since_ms", metavar="TIME", callback=_parse_time_ms, help="From then on: 10min, 2h, or a date."
+)
+@click.option("--until", "until_ms", metavar="TIME", callback=_parse_time_ms, help="Until then.")
 @click.option("--kind", "kinds", metavar="PATTERN", multiple=True, help="Such as epoch.opened or 'capture.*'.")
 @click.option("--host", "sources", metavar="PATTERN", multiple=True, help="Who noted it: n1, or 'proxy *'.")
 @click.option("--people", is_flag=True, help="Only what a person ordered or did: who, and from where.")
@@ -64,43 +66,43 @@ def history(
     Entries of all hosts are in the order of cause and effect, also where clocks differ. The journal keeps the newest
     10,000; while the store is away it is what the agents that answer remember.
     """
-    from holdfast.core.history import Selection, selected
+    from holdfast.core.history import EventFilter, filter_events
 
-    wanted = Selection(since_ms, until_ms, kinds, sources, people)
+    event_filter = EventFilter(since_ms, until_ms, kinds, sources, people)
     if follow:
-        with_cluster(directory, lambda cluster: _follow(cluster, wanted, last, as_json))
+        run_with_cluster(directory, lambda cluster: _follow(cluster, event_filter, last, as_json))
         return
     from holdfast.local.outlook import read_events
 
-    events, from_store = with_cluster(directory, read_events)
-    found = selected(events, wanted, last)
+    events, from_dcs = run_with_cluster(directory, read_events)
+    matching = filter_events(events, event_filter, last)
     if as_json:
-        print_json([asdict(event) for event in found])
+        print_json([asdict(event) for event in matching])
         return
-    for event in found:
-        echo(_line(event))
-    if not found:
+    for event in matching:
+        echo(_format_line(event))
+    if not matching:
         echo("There is no such entry.")
-    if not from_store:
+    if not from_dcs:
         echo("\nThe store does not answer: this is what the agents that answer remember.")
 
 
-async def _follow(cluster: LocalCluster, wanted: Selection, last: int | None, as_json: bool) -> None:
-    from holdfast.core.history import selected
-    from holdfast.local.evidence import follow
+async def _follow(cluster: LocalCluster, event_filter: EventFilter, last: int | None, as_json: bool) -> None:
+    from holdfast.core.history import filter_events
+    from holdfast.local.evidence import follow_events
 
     first = True
-    async for events in follow(cluster):
-        for event in selected(events, wanted, last if first else None):
-            click.echo(event.to_json() if as_json else escape_for_terminal(_line(event)))
+    async for events in follow_events(cluster):
+        for event in filter_events(events, event_filter, last if first else None):
+            click.echo(event.to_json() if as_json else escape_for_terminal(_format_line(event)))
         first = False
 
 
-def _line(event: Event) -> str:
-    from holdfast.core.story import sentence_of
+def _format_line(event: Event) -> str:
+    from holdfast.core.story import format_event
 
     at = datetime.fromtimestamp(event.time_ms / 1000, UTC)
     rule = f"  [{event.rule}]" if event.rule else ""
     return f"{at:%Y-%m-%d %H:%M:%S}.{at.microsecond // 1000:03}  {event.source:8}  {event.kind:18}  " + (
-        f"{sentence_of(event)}{rule}"
+        f"{format_event(event)}{rule}"
     )

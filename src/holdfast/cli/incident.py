@@ -12,38 +12,46 @@ from typing import TYPE_CHECKING
 
 import click
 
-from holdfast.cli.clusters import with_cluster
-from holdfast.cli.failures import FAILED
+from holdfast.cli.clusters import run_with_cluster
+from holdfast.cli.failures import EXIT_FAILED
 from holdfast.cli.lost import print_clients
-from holdfast.cli.output import as_typed, directory_option, echo, json_option, print_json
+from holdfast.cli.output import directory_option, echo, expand_commands, json_option, print_json
 
 if TYPE_CHECKING:
-    from holdfast.core.chain import Chain
-    from holdfast.core.cost import Objectives
+    from holdfast.core.chain import ChainReport
+    from holdfast.core.cost import ServiceObjectives
     from holdfast.core.incident import Incident
     from holdfast.local.cluster import LocalCluster
-    from holdfast.local.incidents import Record
+    from holdfast.local.incidents import IncidentLog
 
 _UNITS_MS = {"ms": 1, "s": 1000, "min": 60_000}
 
 number_argument = click.argument("number", type=int, required=False)
 
 
-def _time_ms(ctx: click.Context, param: click.Parameter, value: str | None) -> int | None:
+def _parse_duration_ms(ctx: click.Context, param: click.Parameter, value: str | None) -> int | None:
     """A time with its unit, in milliseconds."""
     if value is None:
         return None
-    found = re.fullmatch(r"(\d+(?:\.\d+)?)\s*(ms|s|min)", value)
-    if found is None:
+    match = re.fullmatch(r"(\d+(?:\.\d+)?)\s*(ms|s|min)", value)
+    if match is None:
         raise click.BadParameter(f"{value!r} is no time with a unit, such as 500ms, 2s or 1.5min.", ctx, param)
-    return round(float(found[1]) * _UNITS_MS[found[2]])
+    return round(float(match[1]) * _UNITS_MS[match[2]])
 
 
 _rto_option = click.option(
-    "--rto", "rto_ms", metavar="TIME", callback=_time_ms, help="The longest stall that was promised, such as 2s."
+    "--rto",
+    "rto_ms",
+    metavar="TIME",
+    callback=_parse_duration_ms,
+    help="The longest stall that was promised, such as 2s.",
 )
 _rpo_option = click.option(
-    "--rpo", "rpo_ms", metavar="TIME", callback=_time_ms, help="How far back what is lost may reach, such as 0s."
+    "--rpo",
+    "rpo_ms",
+    metavar="TIME",
+    callback=_parse_duration_ms,
+    help="How far back what is lost may reach, such as 0s.",
 )
 _availability_option = click.option(
     "--availability",
@@ -70,16 +78,18 @@ def list_incidents(directory: Path, as_json: bool) -> None:
 
     The number is the epoch that ended it. The journal keeps the newest 10,000 entries.
     """
-    record = _read(directory)
+    incident_log = _read_incidents(directory)
     if as_json:
-        print_json([_short(i) for i in record.incidents])
+        print_json([_summarize_incident(i) for i in incident_log.incidents])
         return
-    if not record.incidents:
+    if not incident_log.incidents:
         echo("Nobody has taken over from anybody yet.")
-    for one in record.incidents:
-        stall = "-" if one.stall_ms is None else f"{one.stall_ms} ms"
-        echo(f"{one.number:>5}  {_at(one):%Y-%m-%d %H:%M:%S} UTC  {stall:>9}  {one.summary[0]}")
-    _say_who_told(record)
+    for selected in incident_log.incidents:
+        stall = "-" if selected.stall_ms is None else f"{selected.stall_ms} ms"
+        echo(
+            f"{selected.number:>5}  {_get_start_time(selected):%Y-%m-%d %H:%M:%S} UTC  {stall:>9}  {selected.summary[0]}"
+        )
+    _warn_if_dcs_unavailable(incident_log)
 
 
 @incident.command("show")
@@ -106,15 +116,18 @@ def show(
     if follow:
         if as_json:
             raise click.UsageError("--follow draws for people: leave --json out, and ask again.")
-        with_cluster(directory, lambda cluster: _follow(cluster, number))
+        run_with_cluster(directory, lambda cluster: _follow(cluster, number))
         return
-    record = _read(directory)
-    one, objectives = record.one(number), _objectives(record, rto_ms, rpo_ms, availability)
+    incident_log = _read_incidents(directory)
+    selected, objectives = (
+        incident_log.get_incident(number),
+        _resolve_objectives(incident_log, rto_ms, rpo_ms, availability),
+    )
     if as_json:
-        print_json(_whole(one, objectives))
+        print_json(_serialize_incident(selected, objectives))
         return
-    _print(one, objectives)
-    _say_who_told(record)
+    _print_incident(selected, objectives)
+    _warn_if_dcs_unavailable(incident_log)
 
 
 @incident.command("report")
@@ -138,26 +151,29 @@ def report(
 
     Without NUMBER it is of the last one; without --html and --markdown the page goes to incident-NUMBER.html.
     """
-    from holdfast.pages.incident import incident_markdown, incident_page
-    from holdfast.pages.page import write_whole
+    from holdfast.pages.incident import render_incident_html, render_incident_markdown
+    from holdfast.pages.page import write_report_file
 
-    record = _read(directory)
-    one, objectives = record.one(number), _objectives(record, rto_ms, rpo_ms, availability)
-    accounts = record.accounts_of(one)
+    incident_log = _read_incidents(directory)
+    selected, objectives = (
+        incident_log.get_incident(number),
+        _resolve_objectives(incident_log, rto_ms, rpo_ms, availability),
+    )
+    lost_reports = incident_log.get_lost_reports(selected)
     if html is None and markdown is None:
-        html = Path(f"incident-{one.number}.html")
+        html = Path(f"incident-{selected.number}.html")
     if html is not None:
-        write_whole(html, incident_page(one, record.cluster, accounts, objectives))
+        write_report_file(html, render_incident_html(selected, incident_log.cluster, lost_reports, objectives))
     if markdown is not None:
-        write_whole(markdown, incident_markdown(one, record.cluster, accounts, objectives))
+        write_report_file(markdown, render_incident_markdown(selected, incident_log.cluster, lost_reports, objectives))
     written = {
         kind: str(path.absolute()) for kind, path in (("html", html), ("markdown", markdown)) if path is not None
     }
-    with_cluster(directory, lambda cluster: _note_report(cluster, one.number, list(written.values())))
+    run_with_cluster(directory, lambda cluster: _record_report(cluster, selected.number, list(written.values())))
     if as_json:
-        print_json({"incident": one.number, **written})
+        print_json({"incident": selected.number, **written})
         return
-    for line in one.summary:
+    for line in selected.summary:
         echo(line)
     for path in written.values():
         echo(f"The report is in {path}")
@@ -173,10 +189,12 @@ def export(number: int | None, everything: bool, directory: Path, as_json: bool)
 
     Without NUMBER they are those of the last one. `holdfast incident verify --file` checks what was written.
     """
-    record = _read(directory)
+    incident_log = _read_incidents(directory)
     if everything and number is not None:
         raise click.UsageError("--everything is the whole journal: leave the number out.")
-    events = record.events if everything else record.whole_events_of(record.one(number))
+    events = (
+        incident_log.events if everything else incident_log.get_contiguous_events(incident_log.get_incident(number))
+    )
     if as_json:
         print_json([asdict(event) for event in events])
         return
@@ -202,156 +220,172 @@ def verify(ctx: click.Context, path: Path | None, directory: Path, as_json: bool
     """
     from holdfast.local.evidence import verify_cluster, verify_file
 
-    found = verify_file(path) if path is not None else with_cluster(directory, verify_cluster)
+    verification = verify_file(path) if path is not None else run_with_cluster(directory, verify_cluster)
     if as_json:
-        print_json({"intact": found.intact, **asdict(found)})
+        print_json({"intact": verification.intact, **asdict(verification)})
     else:
-        for chain in found.chains:
+        for chain in verification.chains:
             _print_chain(chain)
-        for name in found.unreadable:
+        for name in verification.unreadable:
             echo(f"cannot be read: {name}")
-    ctx.exit(0 if found.intact else FAILED)
+    ctx.exit(0 if verification.intact else EXIT_FAILED)
 
 
-def _print_chain(chain: Chain) -> None:
+def _print_chain(chain: ChainReport) -> None:
     span = "none of its entries" if chain.first is None else f"entries {chain.first} to {chain.last}"
     older = f", and {chain.unlinked} without a link" if chain.unlinked else ""
-    echo(f"{chain.source}: {span}{older}: {'intact' if chain.intact else 'BROKEN'}")
-    for each in chain.breaks:
-        which = f"entry {each.number}" if each.number == each.until else f"entries {each.number} to {each.until}"
-        what = "" if each.event is None else f" ({each.event.kind}, {_moment(each.event.time_ms)})"
-        echo(f"  {each.harm.value}: {which}{what} {each.says}")
+    echo(f"{chain.source}: {span}{older}: {'intact' if chain.is_intact else 'BROKEN'}")
+    for chain_break in chain.breaks:
+        range_text = (
+            f"entry {chain_break.first_number}"
+            if chain_break.first_number == chain_break.last_number
+            else f"entries {chain_break.first_number} to {chain_break.last_number}"
+        )
+        event_text = (
+            ""
+            if chain_break.event is None
+            else f" ({chain_break.event.kind}, {_format_timestamp(chain_break.event.time_ms)})"
+        )
+        echo(f"  {chain_break.kind.value}: {range_text}{event_text} {chain_break.message}")
 
 
-async def _note_report(cluster: LocalCluster, number: int, files: list[str]) -> None:
-    from holdfast.local.orders import note_deed
+async def _record_report(cluster: LocalCluster, number: int, files: list[str]) -> None:
+    from holdfast.local.orders import record_audit_event
 
-    await note_deed(cluster, "incident.reported", incident=number, files=[*files])
+    await record_audit_event(cluster, "incident.reported", incident=number, files=[*files])
 
 
 async def _follow(cluster: LocalCluster, number: int | None) -> None:
     """Draw the steps whenever the journal grows, and each second while one runs; a report may be written later."""
-    from holdfast.local.evidence import wait_for_entries
-    from holdfast.local.incidents import read_record
+    from holdfast.local.evidence import wait_for_events
+    from holdfast.local.incidents import read_incident_log
 
-    async for _ in wait_for_entries(cluster, at_least_every_s=1.0):
-        record = await read_record(cluster)
-        one = record.one(number)
+    async for _ in wait_for_events(cluster, max_interval_s=1.0):
+        incident_log = await read_incident_log(cluster)
+        selected = incident_log.get_incident(number)
         click.clear()
-        echo(f"Incident {one.number}: {one.summary[0]}\n")
-        _print_steps(one)
-        if all(s.is_over for s in one.steps if s.step.letter != "R"):
+        echo(f"Incident {selected.number}: {selected.summary[0]}\n")
+        _print_steps(selected)
+        if all(s.is_finished for s in selected.steps if s.step.letter != "R"):
             return
 
 
-def _print_steps(one: Incident) -> None:
-    from holdfast.cli.playbook import drawn
+def _print_steps(selected: Incident) -> None:
+    from holdfast.cli.playbook import render_steps
 
-    for line in drawn(one.steps, time.time() * 1000 - one.story.began_at_ms):
-        echo(as_typed(f"  {line}"))
-
-
-def _read(directory: Path) -> Record:
-    from holdfast.local.incidents import read_record
-
-    return with_cluster(directory, read_record)
+    for line in render_steps(selected.steps, time.time() * 1000 - selected.history.began_at_ms):
+        echo(expand_commands(f"  {line}"))
 
 
-def _objectives(
-    record: Record, rto_ms: int | None, rpo_ms: int | None, availability_percent: float | None
-) -> Objectives:
-    promised = record.promised
+def _read_incidents(directory: Path) -> IncidentLog:
+    from holdfast.local.incidents import read_incident_log
+
+    return run_with_cluster(directory, read_incident_log)
+
+
+def _resolve_objectives(
+    incident_log: IncidentLog, rto_ms: int | None, rpo_ms: int | None, availability_percent: float | None
+) -> ServiceObjectives:
+    configured = incident_log.objectives
     return replace(
-        promised,
-        rto_ms=promised.rto_ms if rto_ms is None else rto_ms,
-        rpo_ms=promised.rpo_ms if rpo_ms is None else rpo_ms,
-        availability_percent=promised.availability_percent if availability_percent is None else availability_percent,
+        configured,
+        rto_ms=configured.rto_ms if rto_ms is None else rto_ms,
+        rpo_ms=configured.rpo_ms if rpo_ms is None else rpo_ms,
+        availability_percent=configured.availability_percent if availability_percent is None else availability_percent,
     )
 
 
-def _say_who_told(record: Record) -> None:
-    if not record.from_store:
+def _warn_if_dcs_unavailable(incident_log: IncidentLog) -> None:
+    if not incident_log.from_dcs:
         echo("\nThe store does not answer: this is what the agents that answer remember.")
 
 
-def _at(one: Incident) -> datetime:
-    return datetime.fromtimestamp(one.story.began_at_ms / 1000, UTC)
+def _get_start_time(selected: Incident) -> datetime:
+    return datetime.fromtimestamp(selected.history.began_at_ms / 1000, UTC)
 
 
-def _moment(at_ms: float) -> str:
+def _format_timestamp(at_ms: float) -> str:
     return f"{datetime.fromtimestamp(at_ms / 1000, UTC):%Y-%m-%d %H:%M:%S} UTC"
 
 
-def _short(one: Incident) -> dict[str, object]:
+def _summarize_incident(selected: Incident) -> dict[str, object]:
     return {
-        "number": one.number,
-        "switchover": one.story.switchover,
-        "began_at_ms": one.story.began_at_ms,
-        "old": one.story.old,
-        "new": one.story.new,
-        "stall_ms": one.stall_ms,
-        "nothing_lost": one.losses.proved,
-        "summary": one.summary,
+        "number": selected.number,
+        "switchover": selected.history.switchover,
+        "began_at_ms": selected.history.began_at_ms,
+        "old": selected.history.old_primary,
+        "new": selected.history.new_primary,
+        "stall_ms": selected.stall_ms,
+        "nothing_lost": selected.losses.nothing_lost,
+        "summary": selected.summary,
     }
 
 
-def _whole(one: Incident, objectives: Objectives) -> dict[str, object]:
-    from holdfast.core.incident import against, cost_of
+def _serialize_incident(selected: Incident, objectives: ServiceObjectives) -> dict[str, object]:
+    from holdfast.core.incident import compute_incident_slo_impact, describe_against_objectives
 
-    cost = asdict(cost_of(objectives, one))
-    return {**_short(one), **asdict(one), "against_objectives": against(objectives, one), "cost": cost}
+    cost = asdict(compute_incident_slo_impact(objectives, selected))
+    return {
+        **_summarize_incident(selected),
+        **asdict(selected),
+        "against_objectives": describe_against_objectives(objectives, selected),
+        "cost": cost,
+    }
 
 
-def _print(one: Incident, objectives: Objectives) -> None:
-    from holdfast.cli.explain import print_lines
-    from holdfast.core.incident import against
-    from holdfast.core.words import duration
+def _print_incident(selected: Incident, objectives: ServiceObjectives) -> None:
+    from holdfast.cli.explain import print_timeline
+    from holdfast.core.incident import describe_against_objectives
+    from holdfast.core.words import format_duration
 
-    echo(f"Incident {one.number}, {_at(one):%Y-%m-%d %H:%M:%S} UTC\n")
-    for line in (*one.summary, *against(objectives, one)):
+    echo(f"Incident {selected.number}, {_get_start_time(selected):%Y-%m-%d %H:%M:%S} UTC\n")
+    for line in (*selected.summary, *describe_against_objectives(objectives, selected)):
         echo(f"  {line}")
     echo("\nHow far it is")
-    _print_steps(one)
+    _print_steps(selected)
     echo("\nWhere the time went")
-    for part in one.parts:
-        echo(f"  {part.name:8}  {duration(part.ms):>9}  {part.meaning}")
-    _print_classes(one, objectives)
+    for phase in selected.phases:
+        echo(f"  {phase.name:8}  {format_duration(phase.ms):>9}  {phase.description}")
+    _print_classes(selected, objectives)
     echo("\nWhy it may have happened")
-    for cause in one.causes:
-        echo(f"  {cause.what}")
-        for words in cause.evidence:
-            echo(f"      {words}")
-        if cause.look_at:
-            echo(f"      look at {cause.look_at}")
-    if not one.causes:
+    for cause in selected.causes:
+        echo(f"  {cause.description}")
+        for text in cause.evidence:
+            echo(f"      {text}")
+        if cause.hint:
+            echo(f"      look at {cause.hint}")
+    if not selected.causes:
         echo("  The journal tells of nothing that would explain it.")
-    if one.losses.doubts:
+    if selected.losses.doubts:
         echo("\nWhat is in doubt")
-        for doubt in one.losses.doubts:
+        for doubt in selected.losses.doubts:
             echo(f"  {doubt}")
-    if one.whose.clients:
+    if selected.attribution.transactions:
         echo("\nWhose transactions the lost server took with it")
-        print_clients(one.whose)
-    if one.evidence:
+        print_clients(selected.attribution)
+    if selected.evidence:
         echo("\nWhat was taken as evidence")
-        for words in one.evidence:
-            echo(f"  {words}")
-    if one.guardrails:
+        for text in selected.evidence:
+            echo(f"  {text}")
+    if selected.recommendations:
         echo("\nWhat would make the next time better")
-        for guardrail in one.guardrails:
-            echo(f"  {guardrail.what}" + as_typed(f": `{guardrail.command}`" if guardrail.command else ""))
+        for recommendation in selected.recommendations:
+            echo(
+                f"  {recommendation.description}"
+                + expand_commands(f": `{recommendation.command}`" if recommendation.command else "")
+            )
     echo("\nWhat happened")
-    print_lines(one.story.lines)
+    print_timeline(selected.history.entries)
 
 
-def _print_classes(one: Incident, objectives: Objectives) -> None:
-    from holdfast.core.cost import CLASS_HEAD, class_rows
-    from holdfast.core.incident import cost_of
+def _print_classes(selected: Incident, objectives: ServiceObjectives) -> None:
+    from holdfast.core.cost import CLASS_TABLE_HEADER, build_class_rows
+    from holdfast.core.incident import compute_incident_slo_impact
 
-    told = () if one.impact is None else one.impact.classes
-    if not told:
+    class_impacts = () if selected.impact is None else selected.impact.classes
+    if not class_impacts:
         return
-    rows = [CLASS_HEAD, *class_rows(told, cost_of(objectives, one))]
+    rows = [CLASS_TABLE_HEADER, *build_class_rows(class_impacts, compute_incident_slo_impact(objectives, selected))]
     widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
     echo("\nWhat clients met, by class")
     for first, *rest in rows:

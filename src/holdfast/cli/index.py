@@ -10,21 +10,21 @@ from typing import TYPE_CHECKING
 
 import click
 
-from holdfast.cli.clusters import with_cluster
-from holdfast.cli.output import Bars, as_typed, directory_option, echo, json_option, print_json
-from holdfast.core.words import plural
+from holdfast.cli.clusters import run_with_cluster
+from holdfast.cli.output import ProgressBars, directory_option, echo, expand_commands, json_option, print_json
+from holdfast.core.words import pluralize
 
 if TYPE_CHECKING:
-    from holdfast.core.indexing.building import BuildLook
+    from holdfast.core.indexing.building import IndexBuildProgress
     from holdfast.local.cluster import LocalCluster
-    from holdfast.local.indexes import Suggestion
+    from holdfast.local.indexes import IndexSuggestion
 
 
 @click.group()
 def index() -> None:
     """List and build indexes that stopped statements miss, and remove what is left of a build.
 
-    The agent of the primary stops what runs for longer than its class may (`statement_max_ms`). What it has to stop
+    The agent of the primary stops what runs for longer than its class may (`statement_timeout_ms`). What it has to stop
     again it makes a plan of, without running it, and names the index that would spare it the reading of a whole table.
     """
 
@@ -36,19 +36,25 @@ def list_indexes(directory: Path, as_json: bool) -> None:
     """Show the suggested indexes, the newest first, and what is left of builds that did not end."""
     from holdfast.local.indexes import read_indexes
 
-    found = with_cluster(directory, read_indexes)
+    report = run_with_cluster(directory, read_indexes)
     if as_json:
-        suggestions = [{**asdict(each), "gain": round(each.index.gain, 1)} for each in found.suggestions]
-        left = [{"database": database, **asdict(one)} for database, some in found.leftovers.items() for one in some]
-        print_json({"suggestions": suggestions, "leftovers": left})
+        suggestions = [
+            {**asdict(suggested), "gain": round(suggested.index.cost_ratio, 1)} for suggested in report.suggestions
+        ]
+        invalid = [
+            {"database": database, **asdict(item)}
+            for database, items in report.invalid_indexes.items()
+            for item in items
+        ]
+        print_json({"suggestions": suggestions, "invalid_indexes": invalid})
         return
-    for suggestion in found.suggestions:
-        echo("\n".join(_lines(suggestion)))
-    for database, leftovers in found.leftovers.items():
-        for leftover in leftovers:
-            words = f"{database}.{leftover} is left of a build that did not end, and slows writes down"
-            echo(as_typed(f"{words}: `holdfast index drop-invalid`"))
-    if not found.suggestions and not found.leftovers:
+    for suggestion in report.suggestions:
+        echo("\n".join(_format_suggestion(suggestion)))
+    for database, invalid_indexes in report.invalid_indexes.items():
+        for invalid_index in invalid_indexes:
+            text = f"{database}.{invalid_index} is left of a build that did not end, and slows writes down"
+            echo(expand_commands(f"{text}: `holdfast index drop-invalid`"))
+    if not report.suggestions and not report.invalid_indexes:
         echo("no statement that was stopped is known to miss an index")
 
 
@@ -64,22 +70,22 @@ def build(statement: str, directory: Path, as_json: bool) -> None:
     """
     from holdfast.local.indexes import build_index
 
-    bars = Bars(hidden=as_json)
+    bars = ProgressBars(hidden=as_json)
 
-    def tell(look: BuildLook) -> None:
-        bars.show(look.phase, look.done, look.total)
+    def tell(progress: IndexBuildProgress) -> None:
+        bars.show(progress.phase, progress.done, progress.total)
 
     async def built(cluster: LocalCluster) -> tuple[str, int]:
         try:
             return await build_index(cluster, statement, tell)
         finally:
-            bars.end()
+            bars.finish()
 
-    name, took_ms = with_cluster(directory, built)
+    name, duration_ms = run_with_cluster(directory, built)
     if as_json:
-        print_json({"name": name, "took_ms": took_ms})
+        print_json({"name": name, "duration_ms": duration_ms})
     else:
-        echo(f"{name} is built, in {took_ms / 1000:.1f} s")
+        echo(f"{name} is built, in {duration_ms / 1000:.1f} s")
 
 
 @index.command("drop-invalid")
@@ -87,19 +93,21 @@ def build(statement: str, directory: Path, as_json: bool) -> None:
 @json_option
 def drop_invalid(directory: Path, as_json: bool) -> None:
     """Remove what is left of builds that did not end; indexes that others began are left alone."""
-    from holdfast.local.indexes import drop_leftovers
+    from holdfast.local.indexes import drop_invalid_indexes
 
-    dropped = with_cluster(directory, drop_leftovers)
+    dropped = run_with_cluster(directory, drop_invalid_indexes)
     if as_json:
         print_json({"dropped": dropped})
     else:
         echo("\n".join(f"{name} is removed" for name in dropped) or "nothing is left of any build")
 
 
-def _lines(found: Suggestion) -> Iterator[str]:
-    wanted = found.index
-    since = datetime.fromtimestamp(found.at_ms / 1000).astimezone()
-    yield f"{found.id}  {found.standing.value:8}  since {since:%Y-%m-%d %H:%M:%S %Z}  {found.statement}"
-    how = "as the planner says" if wanted.is_verified else "estimated, not verified: the extension hypopg is not there"
-    yield f"              {wanted.database}: {wanted.place}, {wanted.gain:.0f} times cheaper ({how})"
-    yield f"              stopped {plural(found.stopped, 'time')}; it takes about {wanted.size_bytes / 1024**2:.0f} MB"
+def _format_suggestion(suggestion: IndexSuggestion) -> Iterator[str]:
+    proposal = suggestion.index
+    since = datetime.fromtimestamp(suggestion.at_ms / 1000).astimezone()
+    yield f"{suggestion.id}  {suggestion.status.value:8}  since {since:%Y-%m-%d %H:%M:%S %Z}  {suggestion.statement}"
+    basis = (
+        "as the planner says" if proposal.is_verified else "estimated, not verified: the extension hypopg is not there"
+    )
+    yield f"              {proposal.database}: {proposal.display_name}, {proposal.cost_ratio:.0f} times cheaper ({basis})"
+    yield f"              stopped {pluralize(suggestion.cancel_count, 'time')}; it takes about {proposal.size_bytes / 1024**2:.0f} MB"

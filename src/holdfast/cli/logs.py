@@ -11,8 +11,8 @@ from typing import Any, TextIO, cast
 
 import structlog
 
-LINES_WAITING_MAX = 20_000
-_LAST_WORDS_S = 2.0
+MAX_QUEUED_LINES = 20_000
+_DRAIN_TIMEOUT_S = 2.0
 
 
 class BackgroundWriter:
@@ -22,9 +22,9 @@ class BackgroundWriter:
     goes on.
     """
 
-    def __init__(self, stream: TextIO, limit: int = LINES_WAITING_MAX) -> None:
+    def __init__(self, stream: TextIO, limit: int = MAX_QUEUED_LINES) -> None:
         self._stream = stream
-        self._waiting: queue.Queue[str] = queue.Queue(limit)
+        self._queue: queue.Queue[str] = queue.Queue(limit)
         self._dropped = 0
         self._idle = threading.Event()
         self._idle.set()
@@ -35,7 +35,7 @@ class BackgroundWriter:
         """Take it; returns at once."""
         self._idle.clear()
         try:
-            self._waiting.put_nowait(text)
+            self._queue.put_nowait(text)
         except queue.Full:
             self._dropped += 1
         return len(text)
@@ -43,37 +43,37 @@ class BackgroundWriter:
     def flush(self) -> None:
         """The thread does that."""
 
-    def drain(self, timeout_s: float = _LAST_WORDS_S) -> None:
+    def drain(self, timeout_s: float = _DRAIN_TIMEOUT_S) -> None:
         """Wait until everything is written, at most that long."""
         self._idle.wait(timeout_s)
 
     def _run(self) -> None:
         while True:
-            text, dropped = self._waiting.get(), self._dropped
+            text, dropped = self._queue.get(), self._dropped
             if dropped:
                 text = f"... {dropped} writes to this log were dropped ...\n{text}"
             try:
                 self._stream.write(text)
-                if self._waiting.empty():
+                if self._queue.empty():
                     self._stream.flush()
                 self._dropped -= dropped
             except OSError:
                 self._dropped += 1
-            if self._waiting.empty():
+            if self._queue.empty():
                 self._idle.set()
 
 
 def configure_process_logs(**context: Any) -> None:
     """Log to standard error: JSON lines, or for people if that is a terminal. ``context`` goes into every line."""
-    people = sys.stderr.isatty()
+    is_terminal = sys.stderr.isatty()
     structlog.configure(
         processors=[
             structlog.contextvars.merge_contextvars,
             structlog.processors.add_log_level,
             structlog.processors.TimeStamper(fmt="iso", utc=True),
             structlog.processors.StackInfoRenderer(),
-            *([] if people else [structlog.processors.format_exc_info]),
-            structlog.dev.ConsoleRenderer() if people else structlog.processors.JSONRenderer(),
+            *([] if is_terminal else [structlog.processors.format_exc_info]),
+            structlog.dev.ConsoleRenderer() if is_terminal else structlog.processors.JSONRenderer(),
         ],
         wrapper_class=structlog.make_filtering_bound_logger(logging.INFO),
         logger_factory=structlog.PrintLoggerFactory(cast(TextIO, BackgroundWriter(sys.stderr))),

@@ -9,23 +9,23 @@ from typing import TYPE_CHECKING
 
 import click
 
-from holdfast.cli.clusters import with_cluster
-from holdfast.cli.failures import FAILED
+from holdfast.cli.clusters import run_with_cluster
+from holdfast.cli.failures import EXIT_FAILED
 from holdfast.cli.match import match
 from holdfast.cli.output import directory_option, echo, json_option, print_json
 from holdfast.model.errors import ConfigurationError
 
 if TYPE_CHECKING:
-    from holdfast.core.losses import Proof
-    from holdfast.core.whose import Whose
+    from holdfast.core.losses import LossAssessment
+    from holdfast.core.whose import Attribution
     from holdfast.local.cluster import LocalCluster
     from holdfast.local.lost import SalvagedRow
-    from holdfast.model.lost import LostLog, LostTransaction
+    from holdfast.model.lost import LostTransaction, LostTransactionReport
 
-_VALUE_CHARACTERS = 60
+_MAX_VALUE_LENGTH = 60
 """Of a value in a line for people; ``--json`` and the files have all of it."""
 
-_CLIENTS_MAX = 50
+_MAX_CLIENTS_SHOWN = 50
 """Clients that are listed for people."""
 
 node_option = click.option("--node", help="Only the log of this node.")
@@ -52,21 +52,28 @@ def show(ctx: click.Context, directory: Path, as_json: bool) -> None:
     transaction their server took with it, as the proxies saw them. Exit status 1 if a node does not answer: its list
     is missing.
     """
-    from holdfast.local.lost import read_lost, read_proof, read_whose
+    from holdfast.local.lost import read_attribution, read_loss_assessment, read_lost_reports
 
-    async def work(cluster: LocalCluster) -> tuple[list[LostLog], list[str], Proof, list[LostLog], Whose]:
-        accounts, silent = await read_lost(cluster)
-        return accounts, silent, *await read_proof(cluster, accounts, silent), await read_whose(cluster)
+    async def work(
+        cluster: LocalCluster,
+    ) -> tuple[list[LostTransactionReport], list[str], LossAssessment, list[LostTransactionReport], Attribution]:
+        reports, unreachable = await read_lost_reports(cluster)
+        return (
+            reports,
+            unreachable,
+            *await read_loss_assessment(cluster, reports, unreachable),
+            await read_attribution(cluster),
+        )
 
-    accounts, silent, proof, synchronous, unanswered = with_cluster(directory, work)
+    reports, unreachable, loss_assessment, synchronous, attribution = run_with_cluster(directory, work)
     if as_json:
-        listed = [_as_json(a, quorum_required=a in synchronous) for a in accounts]
-        proved = {"nothing_lost": proof.nothing_lost, "doubts": proof.doubts}
-        print_json({"accounts": listed, "silent": silent, **proved, "unanswered": asdict(unanswered)})
+        listed = [_serialize_report(a, quorum_required=a in synchronous) for a in reports]
+        proved = {"nothing_lost": loss_assessment.nothing_lost, "doubts": loss_assessment.doubts}
+        print_json({"accounts": listed, "unreachable": unreachable, **proved, "unanswered": asdict(attribution)})
     else:
-        _tell(accounts, silent, proof, synchronous)
-        _tell_whose(unanswered)
-    ctx.exit(FAILED if silent else 0)
+        _print_reports(reports, unreachable, loss_assessment, synchronous)
+        _print_attribution(attribution)
+    ctx.exit(EXIT_FAILED if unreachable else 0)
 
 
 @lost.command("rows")
@@ -81,17 +88,17 @@ def rows(table: str | None, node: str | None, epoch: int | None, directory: Path
     They were read before the old primary was taken back, and are on its host, in the directory that `holdfast lost
     show` names: `rows/` holds a file of JSON lines for each table. Only their owner can read them.
     """
-    from holdfast.local.lost import rows_of
+    from holdfast.local.lost import read_salvaged_rows
 
-    account = _one_with_rows(directory, node, epoch)
-    found = list(rows_of(account, table))
-    notes = account.salvage.notes if account.salvage is not None else ()
+    report = _select_report_with_rows(directory, node, epoch)
+    salvaged_rows = list(read_salvaged_rows(report, table))
+    notes = report.salvage.notes if report.salvage is not None else ()
     if as_json:
-        chosen = {"node": account.member.node, "epoch": account.epoch}
-        print_json({**chosen, "is_whole": not notes, "notes": notes, "rows": [asdict(row) for row in found]})
+        chosen = {"node": report.member.node, "epoch": report.epoch}
+        print_json({**chosen, "is_whole": not notes, "notes": notes, "rows": [asdict(row) for row in salvaged_rows]})
         return
-    for row in found:
-        echo(_row_in_words(row))
+    for row in salvaged_rows:
+        echo(_format_row(row))
     for note in notes:
         echo(f"not whole: {note}", err=True)
 
@@ -107,174 +114,179 @@ def script(node: str | None, epoch: int | None, directory: Path, as_json: bool) 
     Every statement names the row as it was: one that somebody has changed meanwhile is left alone, and so is a key that
     is taken.
     """
-    from holdfast.local.lost import script_of
+    from holdfast.local.lost import read_script
 
-    account = _one_with_rows(directory, node, epoch)
-    text = script_of(account)
-    notes = account.salvage.notes if account.salvage is not None else ()
+    report = _select_report_with_rows(directory, node, epoch)
+    text = read_script(report)
+    notes = report.salvage.notes if report.salvage is not None else ()
     if as_json:
-        print_json({"node": account.member.node, "epoch": account.epoch, "notes": notes, "sql": text})
+        print_json({"node": report.member.node, "epoch": report.epoch, "notes": notes, "sql": text})
         return
     click.echo(text, nl=False)
     for note in notes:
         echo(f"not whole: {note}", err=True)
 
 
-def _one_with_rows(directory: Path, node: str | None, epoch: int | None) -> LostLog:
+def _select_report_with_rows(directory: Path, node: str | None, epoch: int | None) -> LostTransactionReport:
     """The log whose rows are meant; raises ConfigurationError unless it is exactly one."""
-    from holdfast.core.losses import covered
-    from holdfast.local.lost import read_lost, without_doubles
+    from holdfast.core.losses import find_duplicate_reports
+    from holdfast.local.lost import drop_duplicate_reports, read_lost_reports
 
-    accounts, silent = with_cluster(directory, read_lost)
-    there = [a for a in accounts if a.salvage is not None]
-    found = [a for a in there if node in (None, a.member.node) and epoch in (None, a.epoch)]
-    found = found if node is not None else without_doubles(found)
-    if len(found) == 1:
-        other = covered(accounts).get(accounts.index(found[0]))
+    reports, unreachable = run_with_cluster(directory, read_lost_reports)
+    with_rows = [a for a in reports if a.salvage is not None]
+    matching = [a for a in with_rows if node in (None, a.member.node) and epoch in (None, a.epoch)]
+    matching = matching if node is not None else drop_duplicate_reports(matching)
+    if len(matching) == 1:
+        other = find_duplicate_reports(reports).get(reports.index(matching[0]))
         if other is not None:
-            echo(f"{_as_covered(other)}: bring back the rows of one of them, not of both", err=True)
-        return found[0]
-    choices = ", ".join(f"--node {a.member.node} --epoch {a.epoch}" for a in there) or "none at all"
-    unknown = f" ({', '.join(silent)} did not answer)" if silent else ""
-    what = "of more than one log" if found else "of no such log"
-    raise ConfigurationError(f"rows {what} were read; choose one with --node and --epoch: {choices}{unknown}")
+            echo(f"{_format_duplicate_notice(other)}: bring back the rows of one of them, not of both", err=True)
+        return matching[0]
+    choices = ", ".join(f"--node {a.member.node} --epoch {a.epoch}" for a in with_rows) or "none at all"
+    unknown = f" ({', '.join(unreachable)} did not answer)" if unreachable else ""
+    problem = "of more than one log" if matching else "of no such log"
+    raise ConfigurationError(f"rows {problem} were read; choose one with --node and --epoch: {choices}{unknown}")
 
 
 # -- in words ---------------------------------------------------------------------------------------------------------
 
 
-def _tell(accounts: list[LostLog], silent: list[str], proof: Proof, synchronous: list[LostLog]) -> None:
-    from holdfast.core.losses import NOT_CHECKED, covered
+def _print_reports(
+    reports: list[LostTransactionReport],
+    unreachable: list[str],
+    loss_assessment: LossAssessment,
+    synchronous: list[LostTransactionReport],
+) -> None:
+    from holdfast.core.losses import NOT_CHECKED, find_duplicate_reports
 
-    doubles = covered(accounts)
-    for i, account in enumerate(accounts):
-        own = len(account.transactions) - len(account.of_clients)
+    duplicates = find_duplicate_reports(reports)
+    for i, report in enumerate(reports):
+        internal_count = len(report.transactions) - len(report.client_transactions)
         echo(
-            f"{account.member.node}, replaced by epoch {account.epoch}: {account.lost_bytes:,} bytes of log beyond "
-            f"{account.fork_lsn}, {len(account.of_clients)} transactions of clients ({own} of Holdfast's own)"
+            f"{report.member.node}, replaced by epoch {report.epoch}: {report.lost_bytes:,} bytes of log beyond "
+            f"{report.divergence_lsn}, {len(report.client_transactions)} transactions of clients ({internal_count} of Holdfast's own)"
         )
-        for transaction in account.of_clients:
-            echo(f"  {_in_words(transaction)}")
-        if i in doubles:
-            echo(f"  {_as_covered(doubles[i])}")
-        if account in synchronous and account.of_clients:
+        for transaction in report.client_transactions:
+            echo(f"  {_format_transaction(transaction)}")
+        if i in duplicates:
+            echo(f"  {_format_duplicate_notice(duplicates[i])}")
+        if report in synchronous and report.client_transactions:
             echo("  the quorum never confirmed them, so a session that waited for it received no acknowledgement")
-        if account.unread:
-            echo(f"  not listed to the end: {account.unread}")
-        for words in account.left_out:
-            echo(f"  not copied: {words}")
-        _tell_rows(account)
-        echo(f"  evidence: {account.evidence_dir}")
-    if not accounts:
+        if report.read_error:
+            echo(f"  not listed to the end: {report.read_error}")
+        for text in report.omitted:
+            echo(f"  not copied: {text}")
+        _print_salvage_summary(report)
+        echo(f"  evidence: {report.evidence_dir}")
+    if not reports:
         echo("no divergent WAL has been listed")
-    if silent:
-        echo(f"no answer from {', '.join(silent)}: what they know is missing here", err=True)
-    if proof.nothing_lost:
+    if unreachable:
+        echo(f"no answer from {', '.join(unreachable)}: what they know is missing here", err=True)
+    if loss_assessment.nothing_lost:
         echo("Nothing that was acknowledged is lost: proved from the WAL of every former primary.")
         echo(f"Not checked: {NOT_CHECKED}.")
-    for doubt in proof.doubts:
+    for doubt in loss_assessment.doubts:
         echo(f"It is unknown whether acknowledged commits were lost: {doubt}.")
 
 
-def _tell_whose(unanswered: Whose) -> None:
-    if unanswered.clients:
+def _print_attribution(attribution: Attribution) -> None:
+    if attribution.transactions:
         echo("Clients whose transaction their server took with it:")
-        print_clients(unanswered)
+        print_clients(attribution)
 
 
-def print_clients(unanswered: Whose) -> None:
+def print_clients(attribution: Attribution) -> None:
     """One line for each client, the newest last."""
-    clients = unanswered.clients
-    if len(clients) > _CLIENTS_MAX:
-        echo(f"  {len(clients) - _CLIENTS_MAX:,} earlier ones: --json has them")
-    for client in clients[-_CLIENTS_MAX:]:
+    clients = attribution.transactions
+    if len(clients) > _MAX_CLIENTS_SHOWN:
+        echo(f"  {len(clients) - _MAX_CLIENTS_SHOWN:,} earlier ones: --json has them")
+    for client in clients[-_MAX_CLIENTS_SHOWN:]:
         at = datetime.fromtimestamp(client.at_ms / 1000, UTC)
         where = f"on {client.node} in epoch {client.epoch}"
-        echo(f"  {at:%Y-%m-%d %H:%M:%S} UTC  {client.told.value:7}  {client.owner.in_words}, {where}")
-    if unanswered.unnamed:
-        echo(f"  and {unanswered.unnamed:,} more that their proxies did not name")
+        echo(f"  {at:%Y-%m-%d %H:%M:%S} UTC  {client.outcome.value:7}  {client.client.description}, {where}")
+    if attribution.omitted_count:
+        echo(f"  and {attribution.omitted_count:,} more that their proxies did not name")
 
 
-def _as_covered(other: LostLog) -> str:
+def _format_duplicate_notice(other: LostTransactionReport) -> str:
     return f"all of these transactions are in the list of {other.member.node}, too (epoch {other.epoch})"
 
 
-def _tell_rows(account: LostLog) -> None:
-    found = account.salvage
-    if found is None:
+def _print_salvage_summary(report: LostTransactionReport) -> None:
+    salvage = report.salvage
+    if salvage is None:
         return
-    tables = f" of {len(found.files)} tables" if found.files else ""
-    echo(f"  rows: {found.rows} changes{tables} were read in {found.took_ms / 1000:.1f} s")
-    for note in found.notes:
+    tables = f" of {len(salvage.files)} tables" if salvage.files else ""
+    echo(f"  rows: {salvage.rows} changes{tables} were read in {salvage.duration_ms / 1000:.1f} s")
+    for note in salvage.notes:
         echo(f"  not whole: {note}")
 
 
-def _in_words(transaction: LostTransaction) -> str:
-    wrote = ", ".join(
-        f"{name}: " + " ".join(f"{count} {kind}" for kind, count in _counts(tuples).items())
+def _format_transaction(transaction: LostTransaction) -> str:
+    changes_text = ", ".join(
+        f"{name}: " + " ".join(f"{count} {kind}" for kind, count in _count_tuples(tuples).items())
         for name, tuples in transaction.relations.items()
     )
-    state = "committed" if transaction.prepared_as is None else f"prepared as {transaction.prepared_as!r}"
-    if transaction.open_as is not None:
-        state = f"prepared before as {transaction.open_as!r}, committed"
+    state = "committed" if transaction.prepared_gid is None else f"prepared as {transaction.prepared_gid!r}"
+    if transaction.in_doubt_gid is not None:
+        state = f"prepared before as {transaction.in_doubt_gid!r}, committed"
     more = ", and perhaps more before what was read of the log" if transaction.is_partial else ""
-    owner = f"  of {transaction.owner.in_words}" if transaction.owner is not None else ""
+    client_text = f"  of {transaction.client.description}" if transaction.client is not None else ""
     tokens = "".join(f"  token {token}" for token in transaction.tokens)
-    return f"xid {transaction.xid}  {state} {transaction.committed_at}  {wrote}{more}{owner}{tokens}"
+    return f"xid {transaction.xid}  {state} {transaction.committed_at}  {changes_text}{more}{client_text}{tokens}"
 
 
-def _row_in_words(row: SalvagedRow) -> str:
-    before, after = (None if image is None else _values(image) for image in (row.before, row.after))
+def _format_row(row: SalvagedRow) -> str:
+    before, after = (None if image is None else _format_values(image) for image in (row.before, row.after))
     images = " -> ".join(image for image in (before, after) if image is not None)
     return f"{row.table}  xid {row.xid}  {row.change}  {images or 'not known any more'}"
 
 
-def _values(image: dict[str, str | None]) -> str:
-    return "(" + ", ".join(f"{name} {_value(value)}" for name, value in image.items()) + ")"
+def _format_values(image: dict[str, str | None]) -> str:
+    return "(" + ", ".join(f"{name} {_format_value(value)}" for name, value in image.items()) + ")"
 
 
-def _value(value: str | None) -> str:
+def _format_value(value: str | None) -> str:
     if value is None:
         return "NULL"
-    if len(value) <= _VALUE_CHARACTERS:
+    if len(value) <= _MAX_VALUE_LENGTH:
         return repr(value)
-    return f"{value[:_VALUE_CHARACTERS]!r}… ({len(value):,} characters)"
+    return f"{value[:_MAX_VALUE_LENGTH]!r}… ({len(value):,} characters)"
 
 
-def _counts(tuples: object) -> dict[str, int]:
+def _count_tuples(tuples: object) -> dict[str, int]:
     return {kind: n for kind in ("inserted", "updated", "deleted") if (n := getattr(tuples, kind))}
 
 
-def _as_json(account: LostLog, *, quorum_required: bool) -> dict[str, object]:
-    from holdfast.core.losses import is_empty
+def _serialize_report(report: LostTransactionReport, *, quorum_required: bool) -> dict[str, object]:
+    from holdfast.core.losses import has_no_client_transactions
 
     return {
-        "node": account.member.node,
-        "incarnation": account.member.incarnation,
-        "epoch": account.epoch,
-        "timeline": account.timeline,
-        "fork_lsn": str(account.fork_lsn),
-        "end_lsn": str(account.end_lsn),
-        "lost_bytes": account.lost_bytes,
-        "evidence_dir": account.evidence_dir,
-        "left_out": list(account.left_out),
-        "unread": account.unread,
-        "proved_unacknowledged": is_empty(account),
+        "node": report.member.node,
+        "incarnation": report.member.incarnation,
+        "epoch": report.epoch,
+        "timeline": report.timeline,
+        "divergence_lsn": str(report.divergence_lsn),
+        "end_lsn": str(report.end_lsn),
+        "lost_bytes": report.lost_bytes,
+        "evidence_dir": report.evidence_dir,
+        "omitted": list(report.omitted),
+        "unread": report.read_error,
+        "proved_unacknowledged": has_no_client_transactions(report),
         "quorum_required": quorum_required,
-        "rows": None if account.salvage is None else asdict(account.salvage),
+        "rows": None if report.salvage is None else asdict(report.salvage),
         "transactions": [
             {
                 "xid": t.xid,
                 "lsn": str(t.lsn),
                 "committed_at": t.committed_at,
                 "subxids": list(t.subxids),
-                "prepared_as": t.prepared_as,
-                "open_as": t.open_as,
+                "prepared_gid": t.prepared_gid,
+                "in_doubt_gid": t.in_doubt_gid,
                 "is_partial": t.is_partial,
-                "owner": None if t.owner is None else asdict(t.owner),
+                "owner": None if t.client is None else asdict(t.client),
                 "tokens": list(t.tokens),
-                "relations": {name: _counts(tuples) for name, tuples in t.relations.items()},
+                "relations": {name: _count_tuples(tuples) for name, tuples in t.relations.items()},
             }
-            for t in account.of_clients
+            for t in report.client_transactions
         ],
     }

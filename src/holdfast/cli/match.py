@@ -10,21 +10,21 @@ from typing import TYPE_CHECKING, TextIO
 
 import click
 
-from holdfast.cli.clusters import with_cluster
-from holdfast.cli.failures import FAILED
+from holdfast.cli.clusters import run_with_cluster
+from holdfast.cli.failures import EXIT_FAILED
 from holdfast.cli.output import directory_option, echo, json_option, print_json
-from holdfast.core.words import amount, plural
-from holdfast.model.errors import ConfigurationError, EnvironmentFault
+from holdfast.core.words import format_count, pluralize
+from holdfast.model.errors import ConfigurationError, HostEnvironmentError
 
 if TYPE_CHECKING:
-    from holdfast.core.match.matcher import Pair
-    from holdfast.core.match.rules import Verdict
+    from holdfast.core.match.matcher import ColumnPair
+    from holdfast.core.match.rules import ReconcileAction
     from holdfast.local.cluster import LocalCluster
-    from holdfast.local.match.run import Found, Ledger, Matched
+    from holdfast.local.match.run import ExternalLedger, ReconcileFinding, ReconcileResult
 
-_SHOWN = 20
+_MAX_SHOWN = 20
 """Of each rule; ``--list`` has all of them."""
-_TELL_S = 2.0
+_PROGRESS_INTERVAL_S = 2.0
 
 
 @click.command("match")
@@ -86,33 +86,38 @@ def match(
     --sql the transactions to re-apply are written as a script; nothing here runs it. Exit status 1 if something is left
     to be done, or if a node does not answer: what it lost is missing.
     """
-    from holdfast.local.match.run import Request
-    from holdfast.local.match.run import match as match_ledger
+    from holdfast.local.match.run import ReconcileRequest
+    from holdfast.local.match.run import reconcile as match_ledger
     from holdfast.local.match.script import write_script
 
-    request = Request(
-        _ledger(ledger, query, kind, delimiter, null), table, _pairs("--key", keys), _pairs("--compare", compared)
+    request = ReconcileRequest(
+        _open_ledger(ledger, query, kind, delimiter, null),
+        table,
+        _parse_column_pairs("--key", keys),
+        _parse_column_pairs("--compare", compared),
     )
-    progress = _Progress(hidden=as_json)
-    with _List(list_file) as written:
+    progress = _ProgressPrinter(hidden=as_json)
+    with _FindingsFile(list_file) as findings_file:
 
-        async def work(cluster: LocalCluster) -> Matched:
+        async def work(cluster: LocalCluster) -> ReconcileResult:
             try:
-                return await match_ledger(cluster, request, lambda found: written.add(_as_json(found)), progress.show)
+                return await match_ledger(
+                    cluster, request, lambda finding: findings_file.add(_serialize_finding(finding)), progress.show
+                )
             finally:
-                progress.end()
+                progress.finish()
 
-        matched = with_cluster(directory, work)
-    rolled_back = write_script(sql_file, matched) if sql_file is not None else 0
+        result = run_with_cluster(directory, work)
+    rolled_back = write_script(sql_file, result) if sql_file is not None else 0
     if as_json:
-        print_json(_whole(matched, sql_file, list_file, rolled_back))
+        print_json(_serialize_result(result, sql_file, list_file, rolled_back))
     else:
-        _tell(matched, request.ledger.name)
-        _tell_script(matched, sql_file, rolled_back)
-    ctx.exit(FAILED if matched.left or matched.silent else 0)
+        _print_result(result, request.ledger.name)
+        _print_script_summary(result, sql_file, rolled_back)
+    ctx.exit(EXIT_FAILED if result.unresolved_count or result.unreachable else 0)
 
 
-def _ledger(ledger: str, query: str | None, kind: str | None, delimiter: str | None, null: str) -> Ledger:
+def _open_ledger(ledger: str, query: str | None, kind: str | None, delimiter: str | None, null: str) -> ExternalLedger:
     from holdfast.local.match.files import FileLedger
     from holdfast.local.match.query import QueryLedger, is_dsn
 
@@ -127,58 +132,58 @@ def _ledger(ledger: str, query: str | None, kind: str | None, delimiter: str | N
     return QueryLedger(ledger, query)
 
 
-def _pairs(option: str, given: tuple[str, ...]) -> tuple[Pair, ...]:
-    from holdfast.core.match.matcher import Pair
+def _parse_column_pairs(option: str, arguments: tuple[str, ...]) -> tuple[ColumnPair, ...]:
+    from holdfast.core.match.matcher import ColumnPair
 
-    pairs: list[Pair] = []
-    for text in given:
+    pairs: list[ColumnPair] = []
+    for text in arguments:
         column, _, ledger_column = text.partition("=")
         if not column or text.endswith("="):
             raise ConfigurationError(f"{option} {text!r}: write COLUMN, or COLUMN=LEDGER_COLUMN if the names differ")
         if column in (pair.column for pair in pairs):
             raise ConfigurationError(f"{option} {column}: it is given twice")
-        pairs.append(Pair(column, ledger_column or column))
+        pairs.append(ColumnPair(column, ledger_column or column))
     return tuple(pairs)
 
 
-class _Progress:
+class _ProgressPrinter:
     """A line now and then, for what takes longer than two seconds."""
 
     def __init__(self, *, hidden: bool) -> None:
         self._hidden = hidden
-        self._told_s = time.monotonic()
-        self._is_open = False
+        self._last_print_s = time.monotonic()
+        self._line_open = False
 
-    def show(self, entries: int, share: float | None) -> None:
+    def show(self, entries: int, fraction: float | None) -> None:
         """How far it is."""
         now_s = time.monotonic()
-        if self._hidden or now_s - self._told_s < _TELL_S:
+        if self._hidden or now_s - self._last_print_s < _PROGRESS_INTERVAL_S:
             return
-        self._told_s, self._is_open = now_s, True
-        done = "" if share is None else f", {share:.0%} of the ledger"
-        click.echo(f"\r  {amount(entries)} entries read{done} ", err=True, nl=False)
+        self._last_print_s, self._line_open = now_s, True
+        done = "" if fraction is None else f", {fraction:.0%} of the ledger"
+        click.echo(f"\r  {format_count(entries)} entries read{done} ", err=True, nl=False)
 
-    def end(self) -> None:
+    def finish(self) -> None:
         """Leave the last line as it is."""
-        if self._is_open:
+        if self._line_open:
             echo(err=True)
-            self._is_open = False
+            self._line_open = False
 
 
-class _List:
+class _FindingsFile:
     """The file of ``--list``, for its owner's eyes only."""
 
     def __init__(self, path: Path | None) -> None:
         self._path = path
         self._file: TextIO | None = None
 
-    def __enter__(self) -> _List:
+    def __enter__(self) -> _FindingsFile:
         if self._path is not None:
             try:
                 self._path.unlink(missing_ok=True)
                 descriptor = os.open(self._path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
             except OSError as error:
-                raise EnvironmentFault(f"--list {self._path} cannot be written: {error.strerror}") from error
+                raise HostEnvironmentError(f"--list {self._path} cannot be written: {error.strerror}") from error
             self._file = os.fdopen(descriptor, "w", encoding="utf-8")
         return self
 
@@ -186,149 +191,157 @@ class _List:
         if self._file is not None:
             self._file.close()
 
-    def add(self, found: dict[str, object]) -> None:
+    def add(self, finding: dict[str, object]) -> None:
         """One line."""
         if self._file is not None:
-            self._file.write(json.dumps(found) + "\n")
+            self._file.write(json.dumps(finding) + "\n")
 
 
 # -- in words ---------------------------------------------------------------------------------------------------------
 
 
-def _tell(matched: Matched, ledger: str) -> None:
-    from holdfast.core.match.matcher import counted
-    from holdfast.core.match.rules import RULES, Verdict
+def _print_result(result: ReconcileResult, ledger: str) -> None:
+    from holdfast.core.match.matcher import count_by_action
+    from holdfast.core.match.rules import RULES, ReconcileAction
 
-    entries, rows = counted(matched.entries), counted(matched.rows)
-    total = sum(matched.entries.values()), sum(matched.rows.values())
-    echo(f"{ledger} against {matched.table}: {_counts(*total)}")
-    for verdict in Verdict:
-        if entries[verdict] or rows[verdict]:
-            echo(f"  {verdict.value:14}  {_counts(entries[verdict], rows[verdict])}")
-    for rule, (verdict, why) in RULES.items():
-        if verdict is not Verdict.NOTHING and rule in matched.listed:
-            echo(f"\n{verdict.value}: {why} ({rule})")
-            _tell_listed(matched, rule)
-    for keys, count, what in (
-        (matched.twice_in_ledger, matched.twice_in_ledger_count, "in the ledger more than once"),
-        (matched.twice_lost, len(matched.twice_lost), "lost more than once, inserted each time"),
+    entries, rows = count_by_action(result.entry_counts), count_by_action(result.row_counts)
+    total = sum(result.entry_counts.values()), sum(result.row_counts.values())
+    echo(f"{ledger} against {result.table}: {_format_counts(*total)}")
+    for action in ReconcileAction:
+        if entries[action] or rows[action]:
+            echo(f"  {action.value:14}  {_format_counts(entries[action], rows[action])}")
+    for rule, (action, reason) in RULES.items():
+        if action is not ReconcileAction.NOTHING and rule in result.findings:
+            echo(f"\n{action.value}: {reason} ({rule})")
+            _print_findings(result, rule)
+    for keys, count, label in (
+        (result.duplicate_ledger_keys, result.duplicate_ledger_count, "in the ledger more than once"),
+        (result.duplicate_lost_keys, len(result.duplicate_lost_keys), "lost more than once, inserted each time"),
     ):
         if keys:
-            echo(f"\n{what}: {', '.join(_key(key) for key in list(keys)[:_SHOWN])}{_more(len(keys))}")
+            echo(
+                f"\n{label}: {', '.join(_format_key(key) for key in list(keys)[:_MAX_SHOWN])}{_format_overflow(len(keys))}"
+            )
             if count > len(keys):
-                echo(f"  {amount(count)} entries in all repeat a key")
-    if not matched.is_unique:
+                echo(f"  {format_count(count)} entries in all repeat a key")
+    if not result.is_unique:
         echo("\nno unique index covers the key: rows that share it cannot be told apart")
-    for gap in matched.gaps:
+    for gap in result.gaps:
         echo(f"not everything that was lost is known: {gap}", err=True)
 
 
-def _tell_listed(matched: Matched, rule: str) -> None:
-    found = matched.listed[rule]
-    for each in found[:_SHOWN]:
-        echo(f"  {_in_words(matched, each)}")
-    count = matched.entries[rule] + matched.rows[rule]
-    if count > _SHOWN:
-        echo(f"  and {amount(count - _SHOWN)} more: --list FILE writes all of them")
+def _print_findings(result: ReconcileResult, rule: str) -> None:
+    findings = result.findings[rule]
+    for item in findings[:_MAX_SHOWN]:
+        echo(f"  {_format_finding(result, item)}")
+    count = result.entry_counts[rule] + result.row_counts[rule]
+    if count > _MAX_SHOWN:
+        echo(f"  and {format_count(count - _MAX_SHOWN)} more: --list FILE writes all of them")
 
 
-def _tell_script(matched: Matched, sql_file: Path | None, rolled_back: int) -> None:
-    from holdfast.local.match.script import in_words
+def _print_script_summary(result: ReconcileResult, sql_file: Path | None, rolled_back: int) -> None:
+    from holdfast.local.match.script import format_transaction_ref
 
-    chosen = sorted(matched.selection.transactions)
-    if not matched.left:
+    chosen = sorted(result.selection.transactions)
+    if not result.unresolved_count:
         echo("\nNothing is left to be done.")
     if chosen:
-        echo(f"\n{plural(len(chosen), 'transaction')} to re-apply, each of them whole:")
-    for number in chosen[:_SHOWN]:
-        where = matched.transactions[number]
-        echo(f"  {in_words(where)}, committed {where.lost.committed_at}: {', '.join(where.lost.relations)}")
-        mixed = matched.selection.mixed.get(number, {})
+        echo(f"\n{pluralize(len(chosen), 'transaction')} to re-apply, each of them whole:")
+    for number in chosen[:_MAX_SHOWN]:
+        ref = result.transactions[number]
+        echo(
+            f"  {format_transaction_ref(ref)}, committed {ref.transaction.committed_at}: {', '.join(ref.transaction.relations)}"
+        )
+        mixed = result.selection.other_actions.get(number, {})
         if mixed:
-            others = ", ".join(f"{count} to {_do(verdict)}" for verdict, count in mixed.items())
-            echo(f"    holds other rows of {matched.table}, too: {others}")
-        for needed in matched.selection.needs.get(number, ()):
-            echo(f"    changed further what {in_words(matched.transactions[needed])} had lost, which is not here")
-    if len(chosen) > _SHOWN:
-        echo(f"  and {amount(len(chosen) - _SHOWN)} more")
+            others = ", ".join(f"{count} to {_format_action(action)}" for action, count in mixed.items())
+            echo(f"    holds other rows of {result.table}, too: {others}")
+        for needed in result.selection.dependencies.get(number, ()):
+            echo(
+                f"    changed further what {format_transaction_ref(result.transactions[needed])} had lost, which is not here"
+            )
+    if len(chosen) > _MAX_SHOWN:
+        echo(f"  and {format_count(len(chosen) - _MAX_SHOWN)} more")
     if sql_file is not None:
         echo(f"The script is in {sql_file}: read it, and run it on the primary with psql -f")
         if rolled_back:
-            echo(f"  {plural(rolled_back, 'transaction')} in it ends with ROLLBACK, for you to decide; it says why")
+            echo(f"  {pluralize(rolled_back, 'transaction')} in it ends with ROLLBACK, for you to decide; it says why")
     elif chosen:
         echo("Add --sql FILE for the script of them.")
 
 
-def _do(verdict: Verdict) -> str:
-    return {"nothing to do": "leave", "differs": "look at", "look": "look at"}.get(verdict.value, verdict.value)
+def _format_action(action: ReconcileAction) -> str:
+    return {"nothing to do": "leave", "differs": "look at", "review": "look at"}.get(action.value, action.value)
 
 
-def _in_words(matched: Matched, found: Found) -> str:
-    from holdfast.local.match.script import in_words
+def _format_finding(result: ReconcileResult, finding: ReconcileFinding) -> str:
+    from holdfast.local.match.script import format_transaction_ref
 
-    if found.entry is not None:
-        values = ", ".join(f"{name} {'NULL' if v is None else repr(v)}" for name, v in found.entry.values.items())
-        return f"{found.entry.position}: {values}"
-    assert found.transaction is not None
-    where = matched.transactions[found.transaction]
-    key = "" if found.key is None else f" of {_key(found.key)}"
-    return f"lost: {found.change}{key} by {in_words(where)}, committed {where.lost.committed_at}"
+    if finding.entry is not None:
+        values = ", ".join(f"{name} {'NULL' if v is None else repr(v)}" for name, v in finding.entry.values.items())
+        return f"{finding.entry.position}: {values}"
+    assert finding.transaction is not None
+    ref = result.transactions[finding.transaction]
+    key = "" if finding.key is None else f" of {_format_key(finding.key)}"
+    return f"lost: {finding.change}{key} by {format_transaction_ref(ref)}, committed {ref.transaction.committed_at}"
 
 
-def _counts(entries: int, rows: int) -> str:
-    words = [
-        f"{amount(count)} {one if count == 1 else many}"
-        for count, one, many in ((entries, "entry", "entries"), (rows, "lost row", "lost rows"))
+def _format_counts(entries: int, rows: int) -> str:
+    parts = [
+        f"{format_count(count)} {singular if count == 1 else plural_form}"
+        for count, singular, plural_form in ((entries, "entry", "entries"), (rows, "lost row", "lost rows"))
         if count
     ]
-    return ", ".join(words) or "nothing"
+    return ", ".join(parts) or "nothing"
 
 
-def _key(key: tuple[str, ...]) -> str:
+def _format_key(key: tuple[str, ...]) -> str:
     return key[0] if len(key) == 1 else f"({', '.join(key)})"
 
 
-def _more(count: int) -> str:
-    return f" and {count - _SHOWN} more" if count > _SHOWN else ""
+def _format_overflow(count: int) -> str:
+    return f" and {count - _MAX_SHOWN} more" if count > _MAX_SHOWN else ""
 
 
 # -- for programs -----------------------------------------------------------------------------------------------------
 
 
-def _as_json(found: Found) -> dict[str, object]:
-    from holdfast.core.match.rules import verdict_of
+def _serialize_finding(finding: ReconcileFinding) -> dict[str, object]:
+    from holdfast.core.match.rules import get_action
 
-    told: dict[str, object] = {"rule": found.rule, "verdict": verdict_of(found.rule).value, "key": found.key}
-    if found.entry is not None:
-        return {**told, "position": found.entry.position, "entry": dict(found.entry.values)}
-    return {**told, "transaction": found.transaction, "change": found.change}
+    fields: dict[str, object] = {"rule": finding.rule, "verdict": get_action(finding.rule).value, "key": finding.key}
+    if finding.entry is not None:
+        return {**fields, "position": finding.entry.position, "entry": dict(finding.entry.values)}
+    return {**fields, "transaction": finding.transaction, "change": finding.change}
 
 
-def _whole(matched: Matched, sql_file: Path | None, list_file: Path | None, rolled_back: int) -> dict[str, object]:
-    from holdfast.core.match.matcher import counted
-    from holdfast.local.match.run import LISTED_MAX
+def _serialize_result(
+    result: ReconcileResult, sql_file: Path | None, list_file: Path | None, rolled_back: int
+) -> dict[str, object]:
+    from holdfast.core.match.matcher import count_by_action
+    from holdfast.local.match.run import MAX_LISTED
 
-    selection = matched.selection
-    rules = sorted({*matched.entries, *matched.rows})
+    selection = result.selection
+    rules = sorted({*result.entry_counts, *result.row_counts})
     return {
-        "table": matched.table,
-        "left": matched.left,
-        "entries": counted(matched.entries),
-        "rows": counted(matched.rows),
-        "rules": {rule: {"entries": matched.entries[rule], "rows": matched.rows[rule]} for rule in rules},
-        "found": [_as_json(each) for listed in matched.listed.values() for each in listed],
-        "found_at_most": LISTED_MAX,
-        "more_than_once": {"ledger": list(matched.twice_in_ledger), "lost": matched.twice_lost},
-        "key_is_unique": matched.is_unique,
-        "gaps": matched.gaps,
-        "silent": matched.silent,
+        "table": result.table,
+        "left": result.unresolved_count,
+        "entries": count_by_action(result.entry_counts),
+        "rows": count_by_action(result.row_counts),
+        "rules": {rule: {"entries": result.entry_counts[rule], "rows": result.row_counts[rule]} for rule in rules},
+        "found": [_serialize_finding(item) for listed in result.findings.values() for item in listed],
+        "found_at_most": MAX_LISTED,
+        "more_than_once": {"ledger": list(result.duplicate_ledger_keys), "lost": result.duplicate_lost_keys},
+        "key_is_unique": result.is_unique,
+        "gaps": result.gaps,
+        "unreachable": result.unreachable,
         "transactions": [
             {
-                "transaction": n, "node": w.account.member.node, "epoch": w.account.timeline, "xid": w.lost.xid,
-                "committed_at": w.lost.committed_at, "prepared_as": w.lost.prepared_as,
-                "reapply": n in selection.transactions, "needs": selection.needs.get(n, ()),
+                "transaction": n, "node": w.report.member.node, "epoch": w.report.timeline, "xid": w.transaction.xid,
+                "committed_at": w.transaction.committed_at, "prepared_gid": w.transaction.prepared_gid,
+                "reapply": n in selection.transactions, "needs": selection.dependencies.get(n, ()),
             }
-            for n, w in enumerate(matched.transactions)
+            for n, w in enumerate(result.transactions)
         ],
         "sql": None if sql_file is None else str(sql_file.absolute()),
         "ends_with_rollback": rolled_back,

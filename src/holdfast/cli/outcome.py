@@ -9,10 +9,10 @@ from typing import TYPE_CHECKING
 
 import click
 
-from holdfast.cli.clusters import with_cluster
-from holdfast.cli.failures import FAILED
+from holdfast.cli.clusters import run_with_cluster
+from holdfast.cli.failures import EXIT_FAILED
 from holdfast.cli.output import directory_option, echo, json_option, print_json
-from holdfast.model.outcome import Outcome, OutcomeAnswer, OwnQuestion, parse_epoch, parse_position, parse_xid
+from holdfast.model.outcome import AppTokenQuery, OutcomeResult, TransactionOutcome, parse_epoch, parse_lsn, parse_xid
 from holdfast.model.token import parse_token
 
 if TYPE_CHECKING:
@@ -47,46 +47,46 @@ def outcome(
     is never given away again, and without --epoch and --lsn only what the log still has of it can be told. Exit
     status 1 if the outcome is unknown.
     """
-    from holdfast.local.outcome import find_outcome, find_own_token
+    from holdfast.local.outcome import find_outcome, find_outcome_by_token
 
     in_epoch = None if epoch is None else parse_epoch(epoch)
     if is_token or _XID.fullmatch(transaction) is None:
-        question = OwnQuestion(parse_token(transaction), in_epoch, parse_position(lsn))
+        query = AppTokenQuery(parse_token(transaction), in_epoch, parse_lsn(lsn))
 
-        async def work(cluster: LocalCluster) -> OutcomeAnswer:
-            return await find_own_token(cluster, question)
+        async def work(cluster: LocalCluster) -> OutcomeResult:
+            return await find_outcome_by_token(cluster, query)
 
     else:
         if lsn is not None:
             raise click.UsageError(f"--lsn tells where a token was written, and {transaction} is an id: add --token.")
         xid = parse_xid(transaction)
 
-        async def work(cluster: LocalCluster) -> OutcomeAnswer:
+        async def work(cluster: LocalCluster) -> OutcomeResult:
             return await find_outcome(cluster, xid, in_epoch)
 
-    answer = with_cluster(directory, work)
+    answer = run_with_cluster(directory, work)
     if as_json:
         print_json(json.loads(answer.to_json()))
     else:
-        _tell(answer)
-    ctx.exit(FAILED if answer.outcome is Outcome.UNKNOWN else 0)
+        _print_answer(answer)
+    ctx.exit(EXIT_FAILED if answer.outcome is TransactionOutcome.UNKNOWN else 0)
 
 
-_THERE = {
+_PRESENCE_MESSAGES = {
     True: "what it did is in the database",
     False: "what it did is not in the database",
     None: "whether what it did is in the database is not known",
 }
 
 
-def _tell(answer: OutcomeAnswer) -> None:
-    where = "" if answer.epoch is None else f" of epoch {answer.epoch}"
-    what = () if answer.token is None else (f"token {answer.token}",)
-    what = what if answer.xid is None else (*what, f"transaction {answer.xid}")
-    echo(f"{', '.join(what)}{where}: {answer.outcome.value}")
-    echo(f"  {_THERE[answer.is_there]}")
-    echo(f"  rule {answer.rule}: {answer.why}")
-    for words in answer.evidence:
-        echo(f"  {words}")
-    for epoch in answer.epochs:
+def _print_answer(answer: OutcomeResult) -> None:
+    epoch_text = "" if answer.epoch is None else f" of epoch {answer.epoch}"
+    subject = () if answer.token is None else (f"token {answer.token}",)
+    subject = subject if answer.xid is None else (*subject, f"transaction {answer.xid}")
+    echo(f"{', '.join(subject)}{epoch_text}: {answer.outcome.value}")
+    echo(f"  {_PRESENCE_MESSAGES[answer.is_present]}")
+    echo(f"  rule {answer.rule}: {answer.reason}")
+    for text in answer.evidence:
+        echo(f"  {text}")
+    for epoch in answer.candidate_epochs:
         echo(f"  it may be the one of epoch {epoch}: add --epoch {epoch}")

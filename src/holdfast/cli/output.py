@@ -22,7 +22,7 @@ DEFAULT_DIRECTORY = Path("holdfast-data")
 _DIRECTORY_KEY = "holdfast.directory"
 
 
-def _note_directory(ctx: click.Context, parameter: click.Parameter, value: Path) -> Path:
+def _remember_directory(ctx: click.Context, parameter: click.Parameter, value: Path) -> Path:
     ctx.meta[_DIRECTORY_KEY] = value
     return value
 
@@ -33,19 +33,19 @@ directory_option = click.option(
     type=click.Path(file_okay=False, path_type=Path),
     default=DEFAULT_DIRECTORY,
     show_default=True,
-    callback=_note_directory,
+    callback=_remember_directory,
     help="Directory of the cluster.",
 )
 json_option = click.option("--json", "as_json", is_flag=True, help="Print one JSON object instead of text.")
 
 
-COMMAND_VARIABLE = "HOLDFAST_COMMAND"
+COMMAND_ENV_VAR = "HOLDFAST_COMMAND"
 """How the command was typed; `./holdfast` hands it down."""
 
 
-def command_name() -> str:
+def get_command_name() -> str:
     """The command as people type it here."""
-    return os.environ.get(COMMAND_VARIABLE) or "holdfast"
+    return os.environ.get(COMMAND_ENV_VAR) or "holdfast"
 
 
 def echo(text: str = "", *, err: bool = False) -> None:
@@ -53,44 +53,44 @@ def echo(text: str = "", *, err: bool = False) -> None:
     click.echo(escape_for_terminal(text), err=err)
 
 
-def as_typed(text: str) -> str:
+def expand_commands(text: str) -> str:
     """A text in which the commands in backquotes can be typed as they stand: for the cluster that was asked for."""
-    return _COMMAND.sub(lambda found: f"`{command_name()} {found[1]}{_directory_of(found[1])}`", text)
+    return _COMMAND.sub(lambda match: f"`{get_command_name()} {match[1]}{_format_dir_option(match[1])}`", text)
 
 
 _COMMAND = re.compile(r"`holdfast ([^`]+)`")
 
 
-def _directory_of(words: str) -> str:
+def _format_dir_option(arguments: str) -> str:
     """The ``--dir`` that a command needs to meet the same cluster as the one that is running."""
     ctx = click.get_current_context(silent=True)
     directory = ctx.meta.get(_DIRECTORY_KEY, DEFAULT_DIRECTORY) if ctx is not None else DEFAULT_DIRECTORY
-    if ctx is None or directory == DEFAULT_DIRECTORY or " --dir" in words:
+    if ctx is None or directory == DEFAULT_DIRECTORY or " --dir" in arguments:
         return ""
     command: click.Command | None = ctx.find_root().command
-    for word in words.split():
+    for word in arguments.split():
         if not isinstance(command, click.Group):
             break
         command = command.get_command(ctx, word)
-    takes_one = command is not None and any("--dir" in parameter.opts for parameter in command.params)
-    return f" --dir {shlex.quote(str(directory))}" if takes_one else ""
+    accepts_dir = command is not None and any("--dir" in parameter.opts for parameter in command.params)
+    return f" --dir {shlex.quote(str(directory))}" if accepts_dir else ""
 
 
-class Steps:
+class StepPrinter:
     """Lines that say what has just happened and how long it took so far; silent for programs."""
 
     def __init__(self, *, quiet: bool = False, err: bool = False) -> None:
         self._quiet = quiet
         self._err = err
-        self._began_at = time.monotonic()
+        self._started_at = time.monotonic()
 
-    def __call__(self, words: str) -> None:
+    def __call__(self, text: str) -> None:
         """Tell one step."""
         if not self._quiet:
-            echo(f"{time.monotonic() - self._began_at:6.1f} s  {as_typed(words)}", err=self._err)
+            echo(f"{time.monotonic() - self._started_at:6.1f} s  {expand_commands(text)}", err=self._err)
 
 
-class Bars:
+class ProgressBars:
     """One bar after the other, for what is done in parts; none for programs."""
 
     def __init__(self, *, hidden: bool) -> None:
@@ -102,7 +102,7 @@ class Bars:
     def show(self, label: str, done: int, total: int) -> None:
         """How far it is now; another label is another bar."""
         if label != self._label:
-            self.end()
+            self.finish()
             self._label, self._shown = label, 0
             self._bar = click.progressbar(length=max(total, 1), label=label, hidden=self._hidden)
             self._bar.__enter__()
@@ -110,7 +110,7 @@ class Bars:
         self._bar.update(done - self._shown)
         self._shown = done
 
-    def end(self) -> None:
+    def finish(self) -> None:
         """Leave the last bar as it is."""
         if self._bar is not None:
             self._bar.__exit__(None, None, None)

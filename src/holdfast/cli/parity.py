@@ -8,13 +8,13 @@ from typing import TYPE_CHECKING
 
 import click
 
-from holdfast.cli.failures import FAILED, run
-from holdfast.cli.output import Bars, as_typed, directory_option, echo, json_option, print_json
-from holdfast.core.words import plural
+from holdfast.cli.failures import EXIT_FAILED, run_async
+from holdfast.cli.output import ProgressBars, directory_option, echo, expand_commands, json_option, print_json
+from holdfast.core.words import pluralize
 
 if TYPE_CHECKING:
-    from holdfast.local.parity import Progress
-    from holdfast.model.parity import Mismatch, Parity
+    from holdfast.local.parity import ComparisonProgress
+    from holdfast.model.parity import ConsistencyReport, TableMismatch
 
 
 @click.command()
@@ -55,67 +55,75 @@ def parity(
     """
     from holdfast.cli.logs import configure_quiet_logs
     from holdfast.local.cluster import LocalCluster
-    from holdfast.local.orders import note_deed
-    from holdfast.local.parity import Pace, compare_standbys, take_out_of_reads
+    from holdfast.local.orders import record_audit_event
+    from holdfast.local.parity import DutyCycle, compare_standbys, exclude_from_reads
 
     configure_quiet_logs()
     cluster = LocalCluster.open(directory)
-    bars = Bars(hidden=as_json)
+    bars = ProgressBars(hidden=as_json)
 
-    def show(far: Progress) -> None:
-        bars.show(far.node, far.done_blocks, far.total_blocks)
+    def show(progress: ComparisonProgress) -> None:
+        bars.show(progress.node, progress.done_blocks, progress.total_blocks)
 
-    async def work() -> tuple[list[Parity], list[str]]:
+    async def work() -> tuple[list[ConsistencyReport], list[str]]:
         try:
-            found = await compare_standbys(cluster, nodes, tables, Pace(share), check_indexes=indexes, progress=show)
-            bad = [] if keep_reading else [parity.node for parity in found if not parity.is_standby_sound]
-            for node in bad:
-                await take_out_of_reads(cluster, node)
-            outcome = "; ".join(_verdict(parity) for parity in found)
-            await note_deed(cluster, "parity.checked", outcome=outcome, holds=all(p.holds for p in found))
-            return found, bad
+            results = await compare_standbys(
+                cluster, nodes, tables, DutyCycle(share), check_indexes=indexes, progress=show
+            )
+            inconsistent = [] if keep_reading else [parity.node for parity in results if not parity.is_standby_intact]
+            for node in inconsistent:
+                await exclude_from_reads(cluster, node)
+            outcome = "; ".join(_format_summary(parity) for parity in results)
+            await record_audit_event(
+                cluster, "parity.checked", outcome=outcome, holds=all(p.is_consistent for p in results)
+            )
+            return results, inconsistent
         finally:
-            bars.end()
+            bars.finish()
             await cluster.close()
 
-    found, taken_out = run(work())
-    holds = all(parity.holds for parity in found)
+    results, excluded = run_async(work())
+    consistent = all(parity.is_consistent for parity in results)
     if as_json:
-        print_json({"holds": holds, "taken_out": taken_out, "nodes": [asdict(parity) for parity in found]})
+        print_json({"holds": consistent, "taken_out": excluded, "nodes": [asdict(parity) for parity in results]})
     else:
-        for each in found:
-            _tell(each)
-        for node in taken_out:
-            echo(as_typed(f"nobody reads from {node} any more, until `holdfast policy set {node}.readable=true`"))
-    ctx.exit(0 if holds else FAILED)
+        for result in results:
+            _print_result(result)
+        for node in excluded:
+            echo(
+                expand_commands(f"nobody reads from {node} any more, until `holdfast policy set {node}.readable=true`")
+            )
+    ctx.exit(0 if consistent else EXIT_FAILED)
 
 
-def _tell(found: Parity) -> None:
-    what = f"{plural(found.rows, 'row')} of {plural(found.tables, 'table')} compared in {found.seconds:.1f} s"
-    indexes = f", {found.indexes} B-trees checked" if found.indexes else ""
-    echo(f"{_verdict(found)} (timeline {found.timeline}, replayed {found.replayed_lsn}): {what}{indexes}")
-    for mismatch in found.mismatches:
-        echo(f"  {_in_words(mismatch)}")
-    for damage in found.damage:
-        echo(f"  damaged on {damage.node}: {damage.what}")
-    if found.undecided:
-        echo(f"  {plural(found.undecided, 'row')} were being changed whenever they were looked at")
-    for skipped in found.skipped:
+def _print_result(result: ConsistencyReport) -> None:
+    summary = (
+        f"{pluralize(result.rows, 'row')} of {pluralize(result.tables, 'table')} compared in {result.duration_s:.1f} s"
+    )
+    indexes = f", {result.indexes} B-trees checked" if result.indexes else ""
+    echo(f"{_format_summary(result)} (timeline {result.timeline}, replayed {result.replayed_lsn}): {summary}{indexes}")
+    for mismatch in result.mismatches:
+        echo(f"  {_format_mismatch(mismatch)}")
+    for damage in result.corruptions:
+        echo(f"  damaged on {damage.node}: {damage.message}")
+    if result.inconclusive_rows:
+        echo(f"  {pluralize(result.inconclusive_rows, 'row')} were being changed whenever they were looked at")
+    for skipped in result.skipped:
         echo(f"  not compared: {skipped}")
 
 
-def _verdict(found: Parity) -> str:
-    as_far = ", as far as it was compared" if found.skipped else ""
-    verdict = f"has what {found.primary} has{as_far}" if found.holds else f"DIFFERS from {found.primary}"
-    return f"{found.node} {verdict}"
+def _format_summary(result: ConsistencyReport) -> str:
+    qualifier = ", as far as it was compared" if result.skipped else ""
+    summary = f"has what {result.primary} has{qualifier}" if result.is_consistent else f"DIFFERS from {result.primary}"
+    return f"{result.node} {summary}"
 
 
-def _in_words(m: Mismatch) -> str:
+def _format_mismatch(m: TableMismatch) -> str:
     counts = {"missing": m.missing, "too many": m.extra, "different": m.different}
-    found = ", ".join(f"{count} {word}" for word, count in counts.items() if count)
+    counts_text = ", ".join(f"{count} {word}" for word, count in counts.items() if count)
     blocks = f"block {m.first_block}" if m.first_block == m.last_block else f"blocks {m.first_block} to {m.last_block}"
     more = m.missing + m.extra + m.different - len(m.keys)
     if m.first_key != m.last_key:
         blocks += f", keys {m.first_key} to {m.last_key}"
     keys = ", ".join(m.keys) + (f" and {more} more" if more > 0 else "")
-    return f"{m.table}: {found}, in {blocks}: {keys}"
+    return f"{m.table}: {counts_text}, in {blocks}: {keys}"

@@ -5,35 +5,35 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from typing import TYPE_CHECKING
 
-from holdfast.core.words import duration
+from holdfast.core.words import format_duration
 
 if TYPE_CHECKING:
-    from holdfast.core.playbook import Standing
+    from holdfast.core.playbook import StepStatus
 
 WIDTH = 32
 """Of the timeline, in characters."""
-_MARKS = {"waiting": "·", "running": "▸", "done": "✓", "not done": "✗"}
+_STATE_SYMBOLS = {"waiting": "·", "running": "▸", "completed": "✓", "not done": "✗"}
 
 
-def drawn(steps: Sequence[Standing], now_ms: float) -> Iterator[str]:
+def render_steps(steps: Sequence[StepStatus], now_ms: float) -> Iterator[str]:
     """A line for each step; ``now_ms`` counts from the first sign, as the steps' times do."""
-    from holdfast.core.playbook import State
+    from holdfast.core.playbook import StepState
 
-    moments = [ms for s in steps if s.step.letter != "R" for ms in (s.began_ms, s.ended_ms) if ms is not None]
-    if any(s.state is State.RUNNING for s in steps):
-        moments.append(round(now_ms))
-    whole_ms = max(moments, default=0) or 1
+    times_ms = [ms for s in steps if s.step.letter != "R" for ms in (s.began_ms, s.ended_ms) if ms is not None]
+    if any(s.state is StepState.RUNNING for s in steps):
+        times_ms.append(round(now_ms))
+    total_ms = max(times_ms, default=0) or 1
     for s in steps:
-        bar = _bar(s, whole_ms, now_ms)
-        took = "" if s.ended_ms is None or s.began_ms is None else duration(s.ended_ms - s.began_ms)
-        says = f"{s.state.value}: {s.says}" if s.says else s.state.value
-        yield f"{_MARKS[s.state.value]} {s.step.letter} {s.step.name:17} {bar} {took:>9}  {says}"
+        bar = _render_bar(s, total_ms, now_ms)
+        elapsed = "" if s.ended_ms is None or s.began_ms is None else format_duration(s.ended_ms - s.began_ms)
+        message = f"{s.state.value}: {s.message}" if s.message else s.state.value
+        yield f"{_STATE_SYMBOLS[s.state.value]} {s.step.letter} {s.step.name:17} {bar} {elapsed:>9}  {message}"
 
 
-def _bar(s: Standing, whole_ms: int, now_ms: float) -> str:
+def _render_bar(s: StepStatus, total_ms: int, now_ms: float) -> str:
     if s.began_ms is None:
         return " " * WIDTH
     ended_ms = now_ms if s.ended_ms is None else s.ended_ms
-    first = min(WIDTH - 1, int(WIDTH * max(0, s.began_ms) / whole_ms))
-    last = min(WIDTH, max(first + 1, round(WIDTH * ended_ms / whole_ms)))
+    first = min(WIDTH - 1, int(WIDTH * max(0, s.began_ms) / total_ms))
+    last = min(WIDTH, max(first + 1, round(WIDTH * ended_ms / total_ms)))
     return " " * first + ("█" if s.ended_ms is not None else "▒") * (last - first) + " " * (WIDTH - last)

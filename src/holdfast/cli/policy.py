@@ -8,8 +8,8 @@ from typing import Any
 
 import click
 
-from holdfast.cli.clusters import with_cluster
-from holdfast.cli.output import as_typed, directory_option, json_option, print_json
+from holdfast.cli.clusters import run_with_cluster
+from holdfast.cli.output import directory_option, expand_commands, json_option, print_json
 from holdfast.model.errors import ConfigurationError
 
 
@@ -25,20 +25,20 @@ def show(directory: Path, as_json: bool) -> None:
     """Show the policy in force, each setting with its meaning."""
     from holdfast.model.policy import Policy
 
-    now = with_cluster(directory, lambda cluster: cluster.policy())
+    current = run_with_cluster(directory, lambda cluster: cluster.read_policy())
     if as_json:
-        print_json(now.model_dump(mode="json"))
+        print_json(current.model_dump(mode="json"))
         return
     for name, field in Policy.model_fields.items():
         if name not in ("nodes", "classes", "format"):
-            click.echo(f"{name:30} {_text(getattr(now, name)):14} {field.description}")
-    for node, tags in sorted(now.nodes.items()):
+            click.echo(f"{name:30} {_format_value(getattr(current, name)):14} {field.description}")
+    for node, tags in sorted(current.nodes.items()):
         for name, field in type(tags).model_fields.items():
-            click.echo(f"{node + '.' + name:30} {_text(getattr(tags, name)):14} {field.description}")
-    for name, traffic_class in now.traffic_classes().items():
+            click.echo(f"{node + '.' + name:30} {_format_value(getattr(tags, name)):14} {field.description}")
+    for name, traffic_class in current.get_traffic_classes().items():
         values = traffic_class.model_dump(mode="json")
-        said = "  ".join(f"{key}={json.dumps(value)}" for key, value in values.items() if value != [])
-        click.echo(f"classes.{name:22} {said}".rstrip())
+        summary = "  ".join(f"{key}={json.dumps(value)}" for key, value in values.items() if value != [])
+        click.echo(f"classes.{name:22} {summary}".rstrip())
 
 
 @policy.command("set")
@@ -52,7 +52,7 @@ def set_policy(changes: tuple[str, ...], directory: Path, as_json: bool) -> None
     `confirmations=2` (`confirmations=` for the default, of any setting), `n3.promotable=false`, `n2.priority=10`,
     `classes.background.users=etl,reports` (`classes.background=` for a class as it was).
     """
-    _give(directory, "/policy", parse_changes(changes), as_json)
+    _send_request(directory, "/policy", parse_changes(changes), as_json)
 
 
 @click.command()
@@ -60,7 +60,7 @@ def set_policy(changes: tuple[str, ...], directory: Path, as_json: bool) -> None
 @json_option
 def pause(directory: Path, as_json: bool) -> None:
     """Agents look on and touch nothing until `holdfast resume`: for work on the servers by hand."""
-    _give(directory, "/policy", {"paused": True}, as_json)
+    _send_request(directory, "/policy", {"paused": True}, as_json)
 
 
 @click.command()
@@ -68,7 +68,7 @@ def pause(directory: Path, as_json: bool) -> None:
 @json_option
 def resume(directory: Path, as_json: bool) -> None:
     """Agents act again."""
-    _give(directory, "/policy", {"paused": False}, as_json)
+    _send_request(directory, "/policy", {"paused": False}, as_json)
 
 
 @click.command()
@@ -76,46 +76,48 @@ def resume(directory: Path, as_json: bool) -> None:
 @json_option
 def approve(directory: Path, as_json: bool) -> None:
     """Approve the failover that waits for a person (policy promotion=approved)."""
-    _give(directory, "/approve", {}, as_json)
+    _send_request(directory, "/approve", {}, as_json)
 
 
-def parse_changes(words: tuple[str, ...]) -> dict[str, Any]:
+def parse_changes(assignments: tuple[str, ...]) -> dict[str, Any]:
     """``NAME=VALUE`` words as changes of a policy; raises ConfigurationError for a word that is none."""
     changes: dict[str, Any] = {}
-    for word in words:
-        name, equals, text = word.partition("=")
+    for assignment in assignments:
+        name, equals, text = assignment.partition("=")
         if not equals or not name:
-            raise ConfigurationError(f"{word!r} is not NAME=VALUE, such as durability=degrading or n2.priority=10")
+            raise ConfigurationError(
+                f"{assignment!r} is not NAME=VALUE, such as durability=degrading or n2.priority=10"
+            )
         node, dot, tag = name.partition(".")
         if dot and node == "classes":
-            _change_class(changes.setdefault("classes", {}), word, tag, text)
+            _apply_class_change(changes.setdefault("classes", {}), assignment, tag, text)
         elif dot:
-            changes.setdefault("nodes", {}).setdefault(node, {})[tag] = _value(text)
+            changes.setdefault("nodes", {}).setdefault(node, {})[tag] = _parse_value(text)
         else:
-            changes[name] = _value(text)
+            changes[name] = _parse_value(text)
     return changes
 
 
-def _change_class(changes: dict[str, Any], word: str, name: str, text: str) -> None:
+def _apply_class_change(changes: dict[str, Any], assignment: str, name: str, text: str) -> None:
     """``CLASS.SETTING=VALUE``, or ``CLASS=`` for all of one."""
     traffic_class, dot, setting = name.partition(".")
     if not dot:
         if text:
             example = f"`classes.{name}.share=20`, or `classes.{name}=` for the class as it was"
-            raise ConfigurationError(f"{word!r} does not say which setting of the class: {example}")
+            raise ConfigurationError(f"{assignment!r} does not say which setting of the class: {example}")
         changes[traffic_class] = None
         return
-    value = _value(text)
-    if setting in _LISTS and value is not None and not isinstance(value, list):
+    value = _parse_value(text)
+    if setting in _LIST_SETTINGS and value is not None and not isinstance(value, list):
         value = [part.strip() for part in text.split(",")]
     fields = changes.get(traffic_class)
     changes[traffic_class] = {**(fields or {}), setting: value}
 
 
-_LISTS = ("users", "databases", "application_names")
+_LIST_SETTINGS = ("users", "databases", "application_names")
 
 
-def _value(text: str) -> object:
+def _parse_value(text: str) -> object:
     if text == "":
         return None
     try:
@@ -124,15 +126,15 @@ def _value(text: str) -> object:
         return text
 
 
-def _text(value: object) -> str:
+def _format_value(value: object) -> str:
     return "-" if value is None or value == "" else str(value).lower() if isinstance(value, bool) else str(value)
 
 
-def _give(directory: Path, path: str, body: dict[str, Any], as_json: bool) -> None:
-    from holdfast.local.orders import order
+def _send_request(directory: Path, path: str, body: dict[str, Any], as_json: bool) -> None:
+    from holdfast.local.orders import send_request
 
-    message = with_cluster(directory, lambda cluster: order(cluster, path, body))
+    message = run_with_cluster(directory, lambda cluster: send_request(cluster, path, body))
     if as_json:
         print_json({"ok": True, "message": message})
     else:
-        click.echo(as_typed(message))
+        click.echo(expand_commands(message))

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, TypeVar
 
 import click
 
-from holdfast.cli.failures import Terminated, run
+from holdfast.cli.failures import TerminatedError, run_async
 
 if TYPE_CHECKING:
     from pydantic import BaseModel
@@ -23,7 +23,7 @@ _config_option = click.option(
 )
 
 
-def _load(path: Path, kind: type[SettingsT]) -> SettingsT:
+def _load_settings(path: Path, settings_type: type[SettingsT]) -> SettingsT:
     from holdfast.model.errors import ConfigurationError
     from holdfast.model.settings import parse_settings
 
@@ -33,7 +33,7 @@ def _load(path: Path, kind: type[SettingsT]) -> SettingsT:
         raise ConfigurationError(f"--config {path}: not a text file ({error.reason})") from error
     except OSError as error:
         raise ConfigurationError(f"--config {path}: {error.strerror}") from error
-    return parse_settings(text, kind, str(path))
+    return parse_settings(text, settings_type, str(path))
 
 
 @click.command()
@@ -45,21 +45,21 @@ def node(config: Path, bootstrap: bool) -> None:
     from holdfast.model.settings import NodeSettings
     from holdfast.node.clock import BootTimeLoop
 
-    settings = _load(config, NodeSettings)
+    settings = _load_settings(config, NodeSettings)
     configure_process_logs(node=settings.node.name)
-    with contextlib.suppress(Terminated):
-        run(_run_node(settings, bootstrap=bootstrap), BootTimeLoop)
+    with contextlib.suppress(TerminatedError):
+        run_async(_run_agent(settings, bootstrap=bootstrap), BootTimeLoop)
 
 
-async def _run_node(settings: NodeSettings, *, bootstrap: bool) -> None:
+async def _run_agent(settings: NodeSettings, *, bootstrap: bool) -> None:
     from holdfast.node.run import run_node
-    from holdfast.store.etcd import EtcdStore
+    from holdfast.store.etcd import EtcdDcs
 
-    store = EtcdStore(settings.store, settings.cluster.name, settings.timeouts, owner=settings.node.name)
+    dcs = EtcdDcs(settings.dcs, settings.cluster.name, settings.timeouts, owner=settings.node.name)
     try:
-        await run_node(settings, store, bootstrap=bootstrap)
+        await run_node(settings, dcs, bootstrap=bootstrap)
     finally:
-        await store.close()
+        await dcs.close()
 
 
 @click.command()
@@ -70,21 +70,21 @@ def witness(config: Path) -> None:
     from holdfast.model.settings import WitnessSettings
     from holdfast.node.clock import BootTimeLoop
 
-    settings = _load(config, WitnessSettings)
+    settings = _load_settings(config, WitnessSettings)
     configure_process_logs(witness=settings.witness.name)
-    with contextlib.suppress(Terminated):
-        run(_run_witness(settings), BootTimeLoop)
+    with contextlib.suppress(TerminatedError):
+        run_async(_run_witness(settings), BootTimeLoop)
 
 
 async def _run_witness(settings: WitnessSettings) -> None:
     from holdfast.node.run import run_witness
-    from holdfast.store.etcd import EtcdStore
+    from holdfast.store.etcd import EtcdDcs
 
-    store = EtcdStore(settings.store, settings.cluster.name, settings.timeouts, owner=settings.witness.name)
+    dcs = EtcdDcs(settings.dcs, settings.cluster.name, settings.timeouts, owner=settings.witness.name)
     try:
-        await run_witness(settings, store)
+        await run_witness(settings, dcs)
     finally:
-        await store.close()
+        await dcs.close()
 
 
 @click.command()
@@ -100,22 +100,24 @@ def proxy(config: Path, take_over: bool) -> None:
     from holdfast.model.settings import ProxySettings
     from holdfast.proxy.loop import new_event_loop
 
-    settings = _load(config, ProxySettings)
+    settings = _load_settings(config, ProxySettings)
     configure_process_logs(proxy=f"{settings.proxy.host}:{settings.proxy.write_port}")
-    with contextlib.suppress(Terminated):
-        run(_run_proxy(settings, lambda: _load(config, ProxySettings), takes_over=take_over), new_event_loop)
+    with contextlib.suppress(TerminatedError):
+        run_async(
+            _run_proxy(settings, lambda: _load_settings(config, ProxySettings), takes_over=take_over), new_event_loop
+        )
 
 
-async def _run_proxy(settings: ProxySettings, read: Callable[[], ProxySettings], *, takes_over: bool) -> None:
+async def _run_proxy(settings: ProxySettings, read_settings: Callable[[], ProxySettings], *, takes_over: bool) -> None:
     from holdfast.proxy.process import run_proxy
-    from holdfast.store.etcd import EtcdStore
+    from holdfast.store.etcd import EtcdDcs
 
     owner = f"proxy {settings.proxy.host}:{settings.proxy.write_port}"
-    store = EtcdStore(settings.store, settings.cluster.name, settings.timeouts, owner=owner)
+    dcs = EtcdDcs(settings.dcs, settings.cluster.name, settings.timeouts, owner=owner)
     try:
-        await run_proxy(settings, store, read, takes_over=takes_over)
+        await run_proxy(settings, dcs, read_settings, take_over=takes_over)
     finally:
-        await store.close()
+        await dcs.close()
 
 
 @click.command(hidden=True)
@@ -126,9 +128,9 @@ def supervise(directory: Path, tied: bool, remove: bool) -> None:
     """Keep the processes of a local cluster alive."""
     import asyncio
 
-    from holdfast.local.supervisor import AlreadySupervised, Supervisor
+    from holdfast.local.supervisor import AlreadySupervisedError, Supervisor
 
     try:
         asyncio.run(Supervisor(directory / "run", tied=tied, remove=directory if remove else None).run())
-    except AlreadySupervised:
+    except AlreadySupervisedError:
         raise click.ClickException(f"another supervisor already runs the cluster in {directory}") from None

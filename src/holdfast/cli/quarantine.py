@@ -10,12 +10,12 @@ from typing import TYPE_CHECKING
 
 import click
 
-from holdfast.cli.clusters import with_cluster
-from holdfast.cli.output import as_typed, directory_option, echo, json_option, print_json
+from holdfast.cli.clusters import run_with_cluster
+from holdfast.cli.output import directory_option, echo, expand_commands, json_option, print_json
 
 if TYPE_CHECKING:
     from holdfast.local.cluster import LocalCluster
-    from holdfast.model.suspect import Suspect
+    from holdfast.model.suspect import QuarantinedQuery
 
 
 @click.group()
@@ -24,7 +24,7 @@ def quarantine() -> None:
 
     A statement is quarantined if its backend crashed the server or used excessive memory at the time of a crash. The
     proxies admit it on probation, one execution at a time, and refuse it after a second crash. Automatic quarantine
-    expires after `quarantine_s`; see also the policy setting `quarantine`.
+    expires after `quarantine_duration_s`; see also the policy setting `quarantine`.
     """
 
 
@@ -33,15 +33,15 @@ def quarantine() -> None:
 @json_option
 def list_suspects(directory: Path, as_json: bool) -> None:
     """Show all suspects, the newest first, and what speaks against them."""
-    from holdfast.local.quarantine import read_suspects
+    from holdfast.local.quarantine import read_quarantined_queries
 
-    suspects = with_cluster(directory, read_suspects)
+    queries = run_with_cluster(directory, read_quarantined_queries)
     if as_json:
-        print_json([asdict(suspect) for suspect in suspects])
+        print_json([asdict(query) for query in queries])
         return
-    for suspect in suspects:
-        echo("\n".join(_lines(suspect)))
-    if not suspects:
+    for query in queries:
+        echo("\n".join(_format_query(query)))
+    if not queries:
         echo("no statement is suspected of anything")
 
 
@@ -51,15 +51,15 @@ def list_suspects(directory: Path, as_json: bool) -> None:
 def show_fingerprint(sql: str, as_json: bool) -> None:
     """Show the fingerprint of a statement: what it has in common with those that differ only in their values.
 
-    Nobody is asked; any text will do, with values or with $1 in their place. The policy's `stale_by` names it, too.
+    Nobody is asked; any text will do, with values or with $1 in their place. The policy's `max_staleness_s_by_query` names it, too.
     """
     from holdfast.wire.fingerprint import fingerprint
 
-    found = fingerprint(sql.encode())
+    result = fingerprint(sql.encode())
     if as_json:
-        print_json({"id": found.id, "statement": found.text})
+        print_json({"id": result.id, "statement": result.text})
         return
-    echo(f"{found.id}  {found.text}")
+    echo(f"{result.id}  {result.text}")
 
 
 @quarantine.command("release")
@@ -68,7 +68,7 @@ def show_fingerprint(sql: str, as_json: bool) -> None:
 @json_option
 def release(suspect: str, directory: Path, as_json: bool) -> None:
     """Let everybody run it again."""
-    _judge(directory, suspect, "release", as_json)
+    _send_decision(directory, suspect, "release", as_json)
 
 
 @quarantine.command("keep")
@@ -77,29 +77,29 @@ def release(suspect: str, directory: Path, as_json: bool) -> None:
 @json_option
 def keep(suspect: str, directory: Path, as_json: bool) -> None:
     """Refuse the statement until the operator releases it. This ban does not expire."""
-    _judge(directory, suspect, "keep", as_json)
+    _send_decision(directory, suspect, "keep", as_json)
 
 
-def _judge(directory: Path, suspect: str, verdict: str, as_json: bool) -> None:
-    from holdfast.local.orders import order
+def _send_decision(directory: Path, query_id: str, decision: str, as_json: bool) -> None:
+    from holdfast.local.orders import send_request
 
     async def given(cluster: LocalCluster) -> str:
-        return await order(cluster, "/suspect", {"suspect": suspect, "verdict": verdict})
+        return await send_request(cluster, "/suspect", {"query": query_id, "verdict": decision})
 
-    message = with_cluster(directory, given)
+    message = run_with_cluster(directory, given)
     if as_json:
         print_json({"ok": True, "message": message})
     else:
-        echo(as_typed(message))
+        echo(expand_commands(message))
 
 
-def _lines(suspect: Suspect) -> Iterator[str]:
+def _format_query(query: QuarantinedQuery) -> Iterator[str]:
     from holdfast.core.admission.suspicion import RULES
 
-    since = datetime.fromtimestamp(suspect.at_ms / 1000).astimezone()
-    epochs = ", ".join(map(str, suspect.epochs))
-    yield f"{suspect.id}  {suspect.standing.value:8}  since {since:%Y-%m-%d %H:%M:%S %Z}  {suspect.text}"
-    yield f"              {suspect.rule}: {RULES.get(suspect.rule, 'recorded by another version')}"
-    yield f"              epoch {epochs}; running in {suspect.sessions} sessions, for {suspect.ran_ms} ms"
-    if suspect.evidence:
-        yield f"              evidence: {suspect.evidence}"
+    since = datetime.fromtimestamp(query.at_ms / 1000).astimezone()
+    epochs = ", ".join(map(str, query.epochs))
+    yield f"{query.id}  {query.state.value:8}  since {since:%Y-%m-%d %H:%M:%S %Z}  {query.text}"
+    yield f"              {query.rule}: {RULES.get(query.rule, 'recorded by another version')}"
+    yield f"              epoch {epochs}; running in {query.sessions} sessions, for {query.runtime_ms} ms"
+    if query.evidence:
+        yield f"              evidence: {query.evidence}"

@@ -8,8 +8,8 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from holdfast.cli.clusters import with_cluster
-from holdfast.cli.output import as_typed, directory_option, json_option, print_json
+from holdfast.cli.clusters import run_with_cluster
+from holdfast.cli.output import directory_option, expand_commands, json_option, print_json
 
 if TYPE_CHECKING:
     from holdfast.local.cluster import LocalCluster
@@ -31,12 +31,12 @@ def show(directory: Path, as_json: bool) -> None:
     """Show who is inside, who waits and who was refused, by class, and the step of the ramp."""
     from holdfast.local.ramp import read_admission
 
-    admission = with_cluster(directory, read_admission)
+    admission = run_with_cluster(directory, read_admission)
     if as_json:
         print_json(admission)
         return
-    for port, now in admission.items():
-        click.echo("\n".join(_lines(port, now)))
+    for port, state in admission.items():
+        click.echo("\n".join(_format_port(port, state)))
 
 
 @ramp.command("hold")
@@ -44,7 +44,7 @@ def show(directory: Path, as_json: bool) -> None:
 @json_option
 def hold(directory: Path, as_json: bool) -> None:
     """Stay at this step until `holdfast ramp resume`."""
-    _give(directory, "hold", as_json)
+    _send_request(directory, "hold", as_json)
 
 
 @ramp.command("resume")
@@ -52,7 +52,7 @@ def hold(directory: Path, as_json: bool) -> None:
 @json_option
 def resume(directory: Path, as_json: bool) -> None:
     """Go on by the rules."""
-    _give(directory, "resume", as_json)
+    _send_request(directory, "resume", as_json)
 
 
 @ramp.command("faster")
@@ -60,7 +60,7 @@ def resume(directory: Path, as_json: bool) -> None:
 @json_option
 def faster(directory: Path, as_json: bool) -> None:
     """Take the next step now."""
-    _give(directory, "faster", as_json)
+    _send_request(directory, "faster", as_json)
 
 
 @ramp.command("end")
@@ -68,53 +68,53 @@ def faster(directory: Path, as_json: bool) -> None:
 @json_option
 def end(directory: Path, as_json: bool) -> None:
     """Let everybody in."""
-    _give(directory, "end", as_json)
+    _send_request(directory, "end", as_json)
 
 
-def _give(directory: Path, wanted: str, as_json: bool) -> None:
-    from holdfast.local.orders import order
+def _send_request(directory: Path, action: str, as_json: bool) -> None:
+    from holdfast.local.orders import send_request
 
     async def given(cluster: LocalCluster) -> str:
-        return await order(cluster, "/ramp", {"order": wanted})
+        return await send_request(cluster, "/ramp", {"order": action})
 
-    message = with_cluster(directory, given)
+    message = run_with_cluster(directory, given)
     if as_json:
         print_json({"ok": True, "message": message})
     else:
-        click.echo(as_typed(message))
+        click.echo(expand_commands(message))
 
 
-def _lines(port: str, now: dict[str, Any]) -> Iterator[str]:
-    limit = "any number" if now["limit"] is None else f"at most {now['limit']}"
-    yield f"{port}: {limit} at once; {now['inside']} inside, {now['waiting']} wait; usual is {now['usual']}"
-    climb = now["ramp"]
-    if climb is not None:
-        held = ", HELD by a person" if climb["held"] else ""
-        since = f"{climb['since_ms'] / 1000:.1f} s after it began (window: {climb['window_s']} s)"
-        yield f"  ramp of epoch {climb['epoch']}: {climb['percent']} % of the usual {climb['usual']}, {since}{held}"
-        yield from _server_lines(climb.get("server") or {}, climb.get("strained_by") or [])
-    found = now["adaptive"]
-    if found is not None:
-        trial = f", one step {found['trial']} on trial" if found["trial"] is not None else ""
-        latency = f" at {found['latency_ms']:.1f} ms inside" if found["latency_ms"] is not None else ""
-        yield f"  found by trial: {found['limit']} at once{latency}{trial}"
-    for name, line in now["classes"].items():
-        over = f", {line['over_quota']} of these over quota" if line.get("over_quota") else ""
-        yield f"  {name:16} {line['inside']:6} inside {line['waiting']:6} wait{over} {line['refused']:6} refused"
+def _format_port(port: str, state: dict[str, Any]) -> Iterator[str]:
+    limit = "any number" if state["limit"] is None else f"at most {state['limit']}"
+    yield f"{port}: {limit} at once; {state['in_flight']} inside, {state['waiting']} wait; usual is {state['baseline']}"
+    ramp_state = state["ramp"]
+    if ramp_state is not None:
+        held = ", HELD by a person" if ramp_state["held"] else ""
+        since = f"{ramp_state['since_ms'] / 1000:.1f} s after it began (window: {ramp_state['window_s']} s)"
+        yield f"  ramp of epoch {ramp_state['epoch']}: {ramp_state['percent']} % of the usual {ramp_state['baseline']}, {since}{held}"
+        yield from _format_server_load(ramp_state.get("server") or {}, ramp_state.get("saturation_signals") or [])
+    adaptive = state["adaptive"]
+    if adaptive is not None:
+        trial = f", one step {adaptive['probation']} on trial" if adaptive["probation"] is not None else ""
+        latency = f" at {adaptive['latency_ms']:.1f} ms inside" if adaptive["latency_ms"] is not None else ""
+        yield f"  found by trial: {adaptive['limit']} at once{latency}{trial}"
+    for name, class_state in state["classes"].items():
+        over = f", {class_state['over_quota']} of these over quota" if class_state.get("over_quota") else ""
+        yield f"  {name:16} {class_state['in_flight']:6} inside {class_state['waiting']:6} wait{over} {class_state['refused']:6} refused"
 
 
-def _server_lines(load: dict[str, float | None], strained_by: list[str]) -> Iterator[str]:
+def _format_server_load(load: dict[str, float | None], saturation_signals: list[str]) -> Iterator[str]:
     """What the primary says of itself."""
-    said = [words.format(load[name]) for name, words in _READINGS.items() if load.get(name) is not None]
-    if said:
-        yield f"  the primary says: {', '.join(said)}"
-    if strained_by:
-        names = ", ".join(name.rpartition("_")[0].replace("_", " ") for name in strained_by)
+    parts = [template.format(load[name]) for name, template in _LOAD_FORMATS.items() if load.get(name) is not None]
+    if parts:
+        yield f"  the primary says: {', '.join(parts)}"
+    if saturation_signals:
+        names = ", ".join(name.rpartition("_")[0].replace("_", " ") for name in saturation_signals)
         yield f"  it has stepped back because of these: {names}"
 
 
-_READINGS = {
-    "standbys_ms": "commits wait {:.0f} ms for standbys",
+_LOAD_FORMATS = {
+    "sync_wait_ms": "commits wait {:.0f} ms for standbys",
     "io_wait_percent": "{:.0f} % of the statements wait for the disk",
     "cache_miss_percent": "{:.0f} % of the blocks are not in the cache",
 }

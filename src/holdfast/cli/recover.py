@@ -8,12 +8,12 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from holdfast.cli.failures import run
-from holdfast.cli.output import Steps, as_typed, directory_option, json_option, print_json
+from holdfast.cli.failures import run_async
+from holdfast.cli.output import StepPrinter, directory_option, expand_commands, json_option, print_json
 
 if TYPE_CHECKING:
     from holdfast.local.cluster import LocalCluster
-    from holdfast.local.recovery import Proposal
+    from holdfast.local.recovery import RebuildProposal
 
 
 @click.command()
@@ -37,49 +37,49 @@ def recover(directory: Path, dry_run: bool, ignored: tuple[str, ...], yes: bool,
     configure_quiet_logs()
     if not (dry_run or yes) and (as_json or not sys.stdin.isatty()):
         raise click.UsageError("nobody can be asked here: look with --dry-run first, then say --yes.")
-    run(_recover(LocalCluster.open(directory), frozenset(ignored), dry_run=dry_run, yes=yes, as_json=as_json))
+    run_async(_recover(LocalCluster.open(directory), frozenset(ignored), dry_run=dry_run, yes=yes, as_json=as_json))
 
 
 async def _recover(cluster: LocalCluster, ignored: frozenset[str], *, dry_run: bool, yes: bool, as_json: bool) -> None:
-    from holdfast.local.recovery import carry_out, propose
+    from holdfast.local.recovery import apply_rebuild, propose_rebuild
 
     try:
-        proposal = await propose(cluster, ignored)
+        proposal = await propose_rebuild(cluster, ignored)
         if not as_json:
-            _show(proposal)
+            _print_proposal(proposal)
         if dry_run:
-            _report(proposal, as_json, done=False)
+            _print_result(proposal, as_json, done=False)
             return
         if not yes:
             click.confirm("Write this register?", abort=True)
-        steps = Steps(quiet=as_json)
-        await carry_out(cluster, proposal)
-        steps(f"epoch {proposal.recovery.register.epoch} is open")
+        steps = StepPrinter(quiet=as_json)
+        await apply_rebuild(cluster, proposal)
+        steps(f"epoch {proposal.recovery.cluster_state.epoch} is open")
         await cluster.wait_until_serving(steps)
         steps("a primary serves")
-        _report(proposal, as_json, done=True)
+        _print_result(proposal, as_json, done=True)
     finally:
         await cluster.close()
 
 
-def _show(proposal: Proposal) -> None:
-    for line in (*([proposal.unreadable] if proposal.unreadable else []), *proposal.recovery.because):
+def _print_proposal(proposal: RebuildProposal) -> None:
+    for line in (*([proposal.parse_error] if proposal.parse_error else []), *proposal.recovery.reasons):
         click.echo(f"  {line}")
     for risk in proposal.recovery.risks:
         click.echo(f"  RISK {risk}")
-    click.echo(as_typed("  the policy is the one that the store has now (see `holdfast policy show`)"))
+    click.echo(expand_commands("  the policy is the one that the store has now (see `holdfast policy show`)"))
 
 
-def _report(proposal: Proposal, as_json: bool, *, done: bool) -> None:
-    register = proposal.recovery.register
-    found: dict[str, Any] = {
+def _print_result(proposal: RebuildProposal, as_json: bool, *, done: bool) -> None:
+    cluster_state = proposal.recovery.cluster_state
+    result: dict[str, Any] = {
         "done": done,
-        "epoch": register.epoch,
-        "newest_log": register.committed.leader.node,
-        "because": list(proposal.recovery.because),
+        "epoch": cluster_state.epoch,
+        "newest_log": cluster_state.committed.leader.node,
+        "because": list(proposal.recovery.reasons),
         "risks": list(proposal.recovery.risks),
     }
     if as_json:
-        print_json(found)
+        print_json(result)
     elif not done:
         click.echo("Nothing was written: leave --dry-run out to do it.")

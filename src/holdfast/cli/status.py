@@ -11,8 +11,8 @@ from typing import TYPE_CHECKING
 
 import click
 
-from holdfast.cli.failures import FAILED, run
-from holdfast.cli.output import as_typed, directory_option, json_option, print_json
+from holdfast.cli.failures import EXIT_FAILED, run_async
+from holdfast.cli.output import directory_option, expand_commands, json_option, print_json
 from holdfast.model.health import Severity
 from holdfast.model.quoting import escape_for_terminal
 
@@ -35,19 +35,19 @@ def status(ctx: click.Context, directory: Path, watch: bool, as_json: bool) -> N
 
     configure_quiet_logs()
     cluster = LocalCluster.open(directory)
-    healthy = run(_watch(cluster, as_json) if watch else _once(cluster, as_json))
-    ctx.exit(0 if healthy else FAILED)
+    healthy = run_async(_watch(cluster, as_json) if watch else _show_once(cluster, as_json))
+    ctx.exit(0 if healthy else EXIT_FAILED)
 
 
-async def _once(cluster: LocalCluster, as_json: bool) -> bool:
+async def _show_once(cluster: LocalCluster, as_json: bool) -> bool:
     from holdfast.local.status import read_status
 
     try:
-        now = await read_status(cluster)
+        snapshot = await read_status(cluster)
     finally:
         await cluster.close()
-    _show(now, as_json)
-    return now.healthy
+    _show(snapshot, as_json)
+    return snapshot.healthy
 
 
 async def _watch(cluster: LocalCluster, as_json: bool) -> bool:
@@ -56,7 +56,7 @@ async def _watch(cluster: LocalCluster, as_json: bool) -> bool:
 
     from holdfast.local.status import read_status
 
-    interval_s = cluster.timeouts.local_watch_ms / 1000
+    interval_s = cluster.timeouts.local_watch_interval_ms / 1000
     console = Console()
     try:
         if as_json or not console.is_terminal:
@@ -65,22 +65,22 @@ async def _watch(cluster: LocalCluster, as_json: bool) -> bool:
                 await asyncio.sleep(interval_s)
         with Live(console=console, auto_refresh=False) as live:
             while True:
-                live.update(_picture(await read_status(cluster)), refresh=True)
+                live.update(_render_status(await read_status(cluster)), refresh=True)
                 await asyncio.sleep(interval_s)
     finally:
         await cluster.close()
 
 
-def _show(now: ClusterStatus, as_json: bool) -> None:
+def _show(snapshot: ClusterStatus, as_json: bool) -> None:
     if as_json:
-        print_json(now.to_dict())
+        print_json(snapshot.to_dict())
         return
     from rich.console import Console
 
-    Console(highlight=False).print(_picture(now), soft_wrap=True)
+    Console(highlight=False).print(_render_status(snapshot), soft_wrap=True)
 
 
-def _picture(now: ClusterStatus) -> RenderableType:
+def _render_status(snapshot: ClusterStatus) -> RenderableType:
     from rich.console import Group
     from rich.table import Table
     from rich.text import Text
@@ -88,123 +88,129 @@ def _picture(now: ClusterStatus) -> RenderableType:
     table = Table(box=None, pad_edge=False, padding=(0, 2, 0, 0))
     for heading in ("node", "role", "epoch", "position", "lag", "streams", "in quorum", "agent", "port"):
         table.add_column(heading, justify="right" if heading in ("epoch", "lag", "port") else "left")
-    for node in now.nodes:
-        is_primary = node.name == now.primary
+    for node in snapshot.nodes:
+        is_primary = node.name == snapshot.primary
         table.add_row(
             node.name,
-            Text(_role(node), style="bold green" if is_primary else "" if node.streaming else "yellow"),
+            Text(_format_role(node), style="bold green" if is_primary else "" if node.streaming else "yellow"),
             "-" if node.epoch is None else str(node.epoch),
             node.position or "-",
             "-" if node.lag_bytes is None else f"{node.lag_bytes:,} B",
             "" if is_primary else "yes" if node.streaming else "no",
-            "leads" if is_primary else "yes" if node.member else "no",
+            "leads" if is_primary else "yes" if node.in_quorum else "no",
             "alive" if node.agent_alive else Text("silent", style="red"),
             str(node.postgres_port),
         )
     return Group(
-        f"{now.directory}: {_state(now)}",
+        f"{snapshot.directory}: {_format_state(snapshot)}",
         table,
-        *(Text(escape_for_terminal(as_typed(words)), style=style) for words, style in _news(now)),
-        Text("health      ok") if now.healthy else Text("health      NOT OK", style="bold red"),
-        f"durability  {now.durability or '-'}",
-        f"tolerates   {now.tolerates}",
-        *(Text(escape_for_terminal(as_typed(f"            but {obstacle}"))) for obstacle in now.obstacles),
-        *map(Text, _policy(now)),
-        *_caches(now),
-        *_planned(now),
-        *_voters(now),
-        f"write       {now.write_address}    read  {now.read_address}",
-        *_under("metrics", [f"{url}  {name}" for name, url in now.metrics.items()]),
+        *(Text(escape_for_terminal(expand_commands(text)), style=style) for text, style in _collect_notices(snapshot)),
+        Text("health      ok") if snapshot.healthy else Text("health      NOT OK", style="bold red"),
+        f"durability  {snapshot.durability or '-'}",
+        f"tolerates   {snapshot.tolerates}",
+        *(Text(escape_for_terminal(expand_commands(f"            but {blocker}"))) for blocker in snapshot.blockers),
+        *map(Text, _format_policy(snapshot)),
+        *_format_caches(snapshot),
+        *_format_scheduled_switchover(snapshot),
+        *_render_voters(snapshot),
+        f"write       {snapshot.write_address}    read  {snapshot.read_address}",
+        *_format_section("metrics", [f"{url}  {name}" for name, url in snapshot.metrics.items()]),
     )
 
 
-def _state(now: ClusterStatus) -> str:
-    if not now.running:
+def _format_state(snapshot: ClusterStatus) -> str:
+    if not snapshot.running:
         return "stopped"
-    if now.primary_lost is not None:
-        return f"epoch {now.epoch}, {now.primary} is lost ({now.primary_lost})"
-    return f"epoch {now.epoch}, {_PHASES.get(now.phase or '', now.phase)}"
+    if snapshot.primary_lost is not None:
+        return f"epoch {snapshot.epoch}, {snapshot.primary} is lost ({snapshot.primary_lost})"
+    return f"epoch {snapshot.epoch}, {_PHASE_DESCRIPTIONS.get(snapshot.phase or '', snapshot.phase)}"
 
 
-_PHASES = {
-    "recruiting": "recruiting: standbys stop listening to the old primary, and the one with the most log is chosen",
+_PHASE_DESCRIPTIONS = {
+    "electing": "recruiting: standbys stop listening to the old primary, and the one with the most log is chosen",
     "promoting": "promoting: the chosen one is taking over",
 }
 
 
-def _role(node: NodeStatus) -> str:
+def _format_role(node: NodeStatus) -> str:
     """What it is, or was when it was last heard of."""
     return node.role if node.agent_alive or node.role == "unknown" else f"was {node.role}"
 
 
-def _news(now: ClusterStatus) -> Iterator[tuple[str, str]]:
+def _collect_notices(snapshot: ClusterStatus) -> Iterator[tuple[str, str]]:
     """What is out of the ordinary, each with its style, the most urgent last."""
-    for node in now.nodes:
+    for node in snapshot.nodes:
         if node.progress:
             yield f"{node.name}: {node.progress}", ""
         if node.isolated:
             yield f"ISOLATED {node.name}: {node.isolated}", "yellow"
-    for name, findings in (*((node.name, node.findings) for node in now.nodes), *now.findings.items()):
+    for name, findings in (*((node.name, node.findings) for node in snapshot.nodes), *snapshot.findings.items()):
         for finding in findings:
             style = "bold red" if finding.severity is Severity.ALARM else "yellow"
             yield f"{finding.severity.name} {name}: {finding}", style
-    for words in sorted({words for node in now.nodes if node.cache is not None for words in node.cache.missing}):
-        yield f"caches are not kept warm: {words}", "yellow"
-    for words in now.held_back:
-        yield words, "yellow"
-    for trouble in now.troubles:
-        yield trouble, "bold red" if "ALARM" in trouble else "yellow"
-    if now.running and not now.supervised:
-        yield f"its supervisor is gone: what dies stays dead until `holdfast up --dir {now.directory}`", "red"
-    if now.paused:
+    for text in sorted(
+        {text for node in snapshot.nodes if node.cache is not None for text in node.cache.missing_extensions}
+    ):
+        yield f"caches are not kept warm: {text}", "yellow"
+    for text in snapshot.proxy_restrictions:
+        yield text, "yellow"
+    for problem in snapshot.problems:
+        yield problem, "bold red" if "ALARM" in problem else "yellow"
+    if snapshot.running and not snapshot.supervised:
+        yield f"its supervisor is gone: what dies stays dead until `holdfast up --dir {snapshot.directory}`", "red"
+    if snapshot.paused:
         yield "PAUSED: agents look on and touch nothing until `holdfast resume`", "bold"
-    for name in now.unread:
+    for name in snapshot.unreadable_nodes:
         yield f"nobody reads from {name}, as the policy says (`holdfast policy set {name}.readable=true`)", "yellow"
-    if now.waiting:
-        yield f"WAITS: {now.waiting}", "bold red"
+    if snapshot.wait_reason:
+        yield f"WAITS: {snapshot.wait_reason}", "bold red"
 
 
-def _policy(now: ClusterStatus) -> list[str]:
+def _format_policy(snapshot: ClusterStatus) -> list[str]:
     """What somebody has changed, as it would be typed."""
-    changes = [f"{name}={_typed(value)}" for name, value in now.policy_changes.items()]
-    rest = as_typed(f"{'else ' if changes else ''}the defaults (`holdfast policy show`)")
-    return _under("policy", [*changes, rest]) if now.policy else []
+    changes = [f"{name}={_format_setting(value)}" for name, value in snapshot.policy_changes.items()]
+    rest = expand_commands(f"{'else ' if changes else ''}the defaults (`holdfast policy show`)")
+    return _format_section("policy", [*changes, rest]) if snapshot.policy else []
 
 
-def _typed(value: object) -> str:
+def _format_setting(value: object) -> str:
     return ",".join(value) if isinstance(value, list) else value if isinstance(value, str) else json.dumps(value)
 
 
-def _under(heading: str, lines: list[str]) -> list[str]:
+def _format_section(heading: str, lines: list[str]) -> list[str]:
     return [f"{'' if number else heading:12}{line}" for number, line in enumerate(lines)]
 
 
-def _caches(now: ClusterStatus) -> list[str]:
+def _format_caches(snapshot: ClusterStatus) -> list[str]:
     """How much of what is hot on the primary others have in their caches, if somebody sees to that."""
-    known = [(node.name, node.cache) for node in now.nodes if node.cache is not None and node.cache.hot_blocks]
+    known = [(node.name, node.cache) for node in snapshot.nodes if node.cache is not None and node.cache.hot_blocks]
     warm = [f"{name} has {100 - 100 * cache.missing_blocks // cache.hot_blocks} %" for name, cache in known]
     return [f"caches      {', '.join(warm)} of what is hot on the primary"] if warm else []
 
 
-def _planned(now: ClusterStatus) -> list[str]:
-    plan = now.planned_switchover
+def _format_scheduled_switchover(snapshot: ClusterStatus) -> list[str]:
+    plan = snapshot.planned_switchover
     if plan is None:
         return []
     at = datetime.fromtimestamp(plan.at_ms / 1000).astimezone()
-    return [f"planned     switchover to {plan.to or 'the most suitable standby'} at {at:%Y-%m-%d %H:%M:%S %Z}"]
+    return [f"planned     switchover to {plan.target or 'the most suitable standby'} at {at:%Y-%m-%d %H:%M:%S %Z}"]
 
 
-def _voters(now: ClusterStatus) -> list[RenderableType]:
+def _render_voters(snapshot: ClusterStatus) -> list[RenderableType]:
     """What each voter thinks of the primary, and how many must agree."""
     from rich.text import Text
 
-    if not now.voters:
+    if not snapshot.voters:
         return []
-    lost = sum(voter.would_fail_over for voter in now.voters)
-    count = f"{lost} of {len(now.voters)} voters hold the primary for lost; {now.votes_needed} must agree"
+    lost = sum(voter.would_fail_over for voter in snapshot.voters)
+    count = f"{lost} of {len(snapshot.voters)} voters hold the primary for lost; {snapshot.votes_needed} must agree"
     lines: list[RenderableType] = [f"voters      {count}"]
-    for voter in now.voters:
-        style = "red" if voter.would_fail_over else "" if voter.verdict == "healthy" else "yellow"
-        held = f"holds {voter.about_in_words} for {voter.verdict}" if voter.verdict is not None else "has no verdict"
-        lines.append(Text(f"            {voter.name}  {held}: {voter.evidence}", style=style))
+    for voter in snapshot.voters:
+        style = "red" if voter.would_fail_over else "" if voter.health_status == "healthy" else "yellow"
+        assessment = (
+            f"holds {voter.subject_text} for {voter.health_status}"
+            if voter.health_status is not None
+            else "has no verdict"
+        )
+        lines.append(Text(f"            {voter.name}  {assessment}: {voter.evidence}", style=style))
     return lines

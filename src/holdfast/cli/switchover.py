@@ -8,8 +8,8 @@ from pathlib import Path
 
 import click
 
-from holdfast.cli.clusters import with_cluster
-from holdfast.cli.output import Steps, directory_option, json_option, print_json
+from holdfast.cli.clusters import run_with_cluster
+from holdfast.cli.output import StepPrinter, directory_option, json_option, print_json
 
 
 @click.command()
@@ -34,12 +34,12 @@ def switchover(
         raise click.UsageError("--dry-run, --at and --cancel exclude each other, and --cancel takes no --to.")
     at = switching.parse_time(when, datetime.now(UTC)) if when is not None else None
     if cancel:
-        _tell(as_json, with_cluster(directory, switching.cancel))
+        _print_result(as_json, run_with_cluster(directory, switching.cancel_switchover))
     elif at is not None:
-        planned = with_cluster(directory, lambda cluster: switching.plan(cluster, target, at))
-        _tell(as_json, planned, at=at.isoformat())
+        planned = run_with_cluster(directory, lambda cluster: switching.schedule_switchover(cluster, target, at))
+        _print_result(as_json, planned, at=at.isoformat())
     elif dry_run:
-        lines = with_cluster(directory, lambda cluster: switching.rehearse(cluster, target))
+        lines = run_with_cluster(directory, lambda cluster: switching.dry_run_switchover(cluster, target))
         if as_json:
             print_json({"ok": True, "dry_run": True, "message": lines[0], "steps": lines[1:]})
         else:
@@ -49,19 +49,19 @@ def switchover(
 
 
 def _switch_over(directory: Path, target: str | None, as_json: bool) -> None:
-    steps = Steps(quiet=as_json)
+    steps = StepPrinter(quiet=as_json)
     steps(f"asking the primary to hand over to {target or 'the most suitable standby'}")
-    began_at = time.monotonic()
-    message = with_cluster(directory, lambda cluster: cluster.switch_over(target))
+    started_at = time.monotonic()
+    message = run_with_cluster(directory, lambda cluster: cluster.switch_over(target))
     if as_json:
-        duration_ms = round((time.monotonic() - began_at) * 1000)
+        duration_ms = round((time.monotonic() - started_at) * 1000)
         print_json({"ok": True, "message": message, "duration_ms": duration_ms})
     else:
         steps(message)
 
 
-def _tell(as_json: bool, message: str, **more: str) -> None:
+def _print_result(as_json: bool, message: str, **extra: str) -> None:
     if as_json:
-        print_json({"ok": True, "message": message, **more})
+        print_json({"ok": True, "message": message, **extra})
     else:
-        click.echo("; ".join((message, *more.values())))
+        click.echo("; ".join((message, *extra.values())))

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from holdfast.cli.output import Steps
+from holdfast.cli.output import StepPrinter
 
 if TYPE_CHECKING:
     from holdfast.drill.result import DrillResult
@@ -22,7 +22,7 @@ STANDARD_OUTPUT = Path("-")
 
 
 @dataclass(frozen=True, slots=True)
-class Trial:
+class DrillArguments:
     """What was asked for on the command line."""
 
     seed: int
@@ -33,13 +33,13 @@ class Trial:
 
 
 def drill_options(command: Callable[..., Any]) -> Callable[..., Any]:
-    """Add the options of a drill to a command, which takes them as one `Trial`."""
+    """Add the options of a drill to a command, which takes them as one `DrillArguments`."""
 
     @functools.wraps(command)
     def with_trial(
         *args: Any, seed: int, plain: bool, hard: bool, json_file: Path | None, report_dir: Path, **rest: Any
     ) -> Any:
-        return command(*args, trial=Trial(seed, plain, hard, json_file, report_dir), **rest)
+        return command(*args, trial=DrillArguments(seed, plain, hard, json_file, report_dir), **rest)
 
     options = (
         click.option("--json", "json_file", type=click.Path(path_type=Path), help="Write the result there (- prints)."),
@@ -62,19 +62,23 @@ def drill_options(command: Callable[..., Any]) -> Callable[..., Any]:
     return with_trial
 
 
-async def try_on_own_cluster(trial: Trial, *, nodes: int, keep: bool = False, directory: Path | None = None) -> bool:
+async def run_on_temporary_cluster(
+    trial: DrillArguments, *, nodes: int, keep: bool = False, directory: Path | None = None
+) -> bool:
     """Run the drill on a cluster that is made for it; True if it passed."""
     from holdfast.cli.logs import configure_quiet_logs
     from holdfast.local.bringup import temporary_cluster
 
     configure_quiet_logs()
-    check_places(trial)
-    steps = Steps(err=trial.json_file == STANDARD_OUTPUT)
-    cluster_made = temporary_cluster(nodes=nodes, progress=steps, directory=directory, meanwhile=_load_drill)
-    async with cluster_made as cluster:
-        result = await _drill(trial, cluster, steps)
+    check_output_paths(trial)
+    steps = StepPrinter(err=trial.json_file == STANDARD_OUTPUT)
+    cluster_context = temporary_cluster(
+        nodes=nodes, progress=steps, directory=directory, on_primary_ready=_preload_drill_modules
+    )
+    async with cluster_context as cluster:
+        result = await _run_drill(trial, cluster, steps)
         if keep:
-            cluster.keep()
+            cluster.detach()
     if keep:
         root = cluster.layout.root
         steps(f"the cluster runs on in {root}: writes at port {cluster.file.ports.write}")
@@ -82,32 +86,32 @@ async def try_on_own_cluster(trial: Trial, *, nodes: int, keep: bool = False, di
     return result.passed
 
 
-async def try_on_running_cluster(trial: Trial, directory: Path) -> bool:
+async def run_on_existing_cluster(trial: DrillArguments, directory: Path) -> bool:
     """Run the drill on the cluster of a directory, which must run; True if it passed."""
     from holdfast.cli.logs import configure_quiet_logs
     from holdfast.local.cluster import LocalCluster
     from holdfast.model.errors import ConfigurationError
 
     configure_quiet_logs()
-    check_places(trial)
+    check_output_paths(trial)
     cluster = LocalCluster.open(directory)
-    if not cluster.state().is_alive:
+    if not cluster.read_supervisor_state().is_alive:
         raise ConfigurationError(
             f"--dir {directory}: the cluster does not run; `holdfast up --dir {directory}` starts it"
         )
     try:
-        result = await _drill(trial, cluster, Steps(err=trial.json_file == STANDARD_OUTPUT))
+        result = await _run_drill(trial, cluster, StepPrinter(err=trial.json_file == STANDARD_OUTPUT))
     finally:
         await cluster.close()
     return result.passed
 
 
-def _load_drill() -> None:
+def _preload_drill_modules() -> None:
     import holdfast.drill.primary_crash
     import holdfast.drill.progress  # noqa: F401
 
 
-async def _drill(trial: Trial, cluster: LocalCluster, steps: Steps) -> DrillResult:
+async def _run_drill(trial: DrillArguments, cluster: LocalCluster, steps: StepPrinter) -> DrillResult:
     from holdfast.drill.primary_crash import run_primary_crash
     from holdfast.drill.progress import make_observer
     from holdfast.drill.runner import DrillOptions
@@ -131,7 +135,7 @@ async def _drill(trial: Trial, cluster: LocalCluster, steps: Steps) -> DrillResu
     return result
 
 
-def check_places(trial: Trial) -> None:
+def check_output_paths(trial: DrillArguments) -> None:
     """Say now, not after the drill, that its result could not be written."""
     from holdfast.model.errors import ConfigurationError
 
@@ -141,12 +145,14 @@ def check_places(trial: Trial) -> None:
             raise ConfigurationError(
                 f"--json {trial.json_file}: cannot be written: choose a file in a directory that exists"
             )
-    place = trial.report_dir.absolute()
-    while not place.exists():
-        place = place.parent
+    existing_dir = trial.report_dir.absolute()
+    while not existing_dir.exists():
+        existing_dir = existing_dir.parent
     try:
-        tempfile.TemporaryFile(dir=place).close()  # what the permissions say is not always true (/proc, for root)
+        tempfile.TemporaryFile(
+            dir=existing_dir
+        ).close()  # what the permissions say is not always true (/proc, for root)
     except OSError:
         raise ConfigurationError(
-            f"--report {trial.report_dir}: {place} is not a directory that can be written to: choose another"
+            f"--report {trial.report_dir}: {existing_dir} is not a directory that can be written to: choose another"
         ) from None

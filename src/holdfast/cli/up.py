@@ -7,8 +7,8 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from holdfast.cli.failures import run
-from holdfast.cli.output import Steps, as_typed, directory_option, json_option, print_json
+from holdfast.cli.failures import run_async
+from holdfast.cli.output import StepPrinter, directory_option, expand_commands, json_option, print_json
 
 if TYPE_CHECKING:
     from holdfast.local.cluster import LocalCluster
@@ -24,31 +24,33 @@ def up(directory: Path, nodes: int | None, witness: bool, port: int | None, as_j
     """Start the cluster of a directory in the background; make a new one if there is none."""
     from holdfast.cli.logs import configure_quiet_logs
     from holdfast.local.bringup import bring_up
-    from holdfast.local.orders import note_deed
+    from holdfast.local.orders import record_audit_event
 
     configure_quiet_logs()
-    steps = Steps(quiet=as_json)
+    steps = StepPrinter(quiet=as_json)
 
     async def work() -> tuple[dict[str, Any], bool]:
         cluster, started = await bring_up(directory, nodes=nodes, port=port, progress=steps, witness=witness)
         try:
             if started:
-                await note_deed(cluster, "cluster.started")
-            return describe(cluster), started
+                await record_audit_event(cluster, "cluster.started")
+            return describe_cluster(cluster), started
         finally:
             await cluster.close()
 
-    found, started = run(work())
+    description, started = run_async(work())
     if as_json:
-        print_json({**found, "started": started})
+        print_json({**description, "started_at": started})
         return
     click.echo("" if started else "It runs already.\n")
-    click.echo(f"write  {found['write_dsn_hint']}\nread   {found['read_dsn_hint']}")
-    click.echo(f"\nThe password of role app is in {found['app_password_file']}.")
-    click.echo(as_typed(f"Look with `holdfast status --dir {directory}`, stop with `holdfast down --dir {directory}`."))
+    click.echo(f"write  {description['write_dsn_hint']}\nread   {description['read_dsn_hint']}")
+    click.echo(f"\nThe password of role app is in {description['app_password_file']}.")
+    click.echo(
+        expand_commands(f"Look with `holdfast status --dir {directory}`, stop with `holdfast down --dir {directory}`.")
+    )
 
 
-def describe(cluster: LocalCluster) -> dict[str, Any]:
+def describe_cluster(cluster: LocalCluster) -> dict[str, Any]:
     """How to reach a cluster, without its passwords."""
     ports = cluster.file.ports
     return {
@@ -74,21 +76,21 @@ def down(directory: Path, as_json: bool) -> None:
 
     configure_quiet_logs()
     cluster = LocalCluster.open(directory)
-    steps = Steps(quiet=as_json)
+    steps = StepPrinter(quiet=as_json)
     steps("stopping the proxy, the nodes and the store")
-    ran = run(_stop(cluster))
+    was_running = run_async(_stop(cluster))
     if as_json:
-        print_json({"directory": str(cluster.layout.root), "stopped": ran})
+        print_json({"directory": str(cluster.layout.root), "stopped": was_running})
     else:
-        steps("everything has stopped" if ran else "nothing ran")
+        steps("everything has stopped" if was_running else "nothing ran")
 
 
 async def _stop(cluster: LocalCluster) -> bool:
-    from holdfast.local.orders import note_deed
+    from holdfast.local.orders import record_audit_event
 
     try:
-        if cluster.state().supervisor is not None:
-            await note_deed(cluster, "cluster.stopped")
+        if cluster.read_supervisor_state().supervisor is not None:
+            await record_audit_event(cluster, "cluster.stopped")
         return await cluster.stop()
     finally:
         await cluster.close()

@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from enum import StrEnum
 
 from holdfast.core.choice import ChoiceReason
-from holdfast.model.register import Member, Quorum, RegisterAge
+from holdfast.model.register import ClusterStateVersion, Member, Quorum
 
 
 @dataclass(frozen=True, slots=True)
@@ -15,22 +15,22 @@ class Initialize:
 
 
 @dataclass(frozen=True, slots=True)
-class CreateRegister:
+class CreateClusterState:
     """Create the register, absent so far: epoch 1, promoting this node."""
 
 
 @dataclass(frozen=True, slots=True)
-class PersistPromise:
+class PersistPromisedEpoch:
     """Write the promise to disk, fsynced, before anything that follows."""
 
     epoch: int
 
 
 @dataclass(frozen=True, slots=True)
-class RememberRegister:
+class PersistStateVersion:
     """Write down how new the register is, so that an older one is not obeyed after a restart either."""
 
-    age: RegisterAge
+    version: ClusterStateVersion
 
 
 @dataclass(frozen=True, slots=True)
@@ -39,28 +39,28 @@ class Detach:
 
 
 @dataclass(frozen=True, slots=True)
-class ReportRecruit:
+class JoinElection:
     """Tell the store that this node joined the epoch, and where its log ends."""
 
     epoch: int
 
 
 @dataclass(frozen=True, slots=True)
-class Start:
+class StartPostgres:
     """Start PostgreSQL: as a standby of nobody, or as a primary closed by the barrier."""
 
     standby: bool
 
 
 @dataclass(frozen=True, slots=True)
-class Stop:
+class StopPostgres:
     """Stop PostgreSQL. ``immediate`` fences: no checkpoint, everything killed past a short deadline."""
 
     immediate: bool
 
 
 @dataclass(frozen=True, slots=True)
-class Kill:
+class KillPostgres:
     """Kill every process of PostgreSQL."""
 
 
@@ -79,7 +79,7 @@ class Promote:
 
 
 @dataclass(frozen=True, slots=True)
-class WriteMarker:
+class WriteBarrier:
     """Write this leadership's record; where it ends is the marker that the quorum must flush."""
 
     epoch: int
@@ -93,21 +93,21 @@ class CommitConfiguration:
 
 
 @dataclass(frozen=True, slots=True)
-class TellPostgres:
+class ApplyPostgresQuorum:
     """Set ``synchronous_standby_names``."""
 
     quorum: Quorum
 
 
 @dataclass(frozen=True, slots=True)
-class TellRegister:
+class ApplyDcsQuorum:
     """Swap the committed quorum in the register."""
 
     quorum: Quorum
 
 
 @dataclass(frozen=True, slots=True)
-class ReadEndOfLog:
+class ReadEndOfWal:
     """Read where the log of the stopped directory ends."""
 
 
@@ -126,17 +126,17 @@ class Clone:
 
 
 @dataclass(frozen=True, slots=True)
-class HandOver:
+class StopForSwitchover:
     """Let running transactions end within a bound, then stop fast while the target still streams."""
 
 
 @dataclass(frozen=True, slots=True)
-class CancelHandOver:
+class CancelSwitchover:
     """Give the switchover up: the leader goes on."""
 
 
 @dataclass(frozen=True, slots=True)
-class AskPeers:
+class PollPeers:
     """Ask every peer now."""
 
 
@@ -148,7 +148,7 @@ class OpenEpoch:
 
 
 @dataclass(frozen=True, slots=True)
-class NameSuccessor:
+class OpenSwitchoverEpoch:
     """Swap the register to the next epoch, promoting the one that has all of the log of this stopped leader."""
 
     candidate: Member
@@ -167,7 +167,7 @@ class RevokeLease:
     """See to it that the lost leader's lease can be renewed no more."""
 
 
-class Awaited(StrEnum):
+class WaitCondition(StrEnum):
     """What a failover may wait for."""
 
     NODES = "nodes"
@@ -177,15 +177,15 @@ class Awaited(StrEnum):
 
 
 @dataclass(frozen=True, slots=True)
-class Await:
+class ReportWait:
     """Tell people what the cluster waits for."""
 
     reason: str
-    what: Awaited = Awaited.NODES
+    condition: WaitCondition = WaitCondition.NODES
 
 
 @dataclass(frozen=True, slots=True)
-class Alarm:
+class RaiseAlarm:
     """Tell people; touch nothing."""
 
     reason: str
@@ -193,30 +193,30 @@ class Alarm:
 
 Action = (
     Initialize
-    | CreateRegister
-    | PersistPromise
-    | RememberRegister
+    | CreateClusterState
+    | PersistPromisedEpoch
+    | PersistStateVersion
     | Detach
-    | ReportRecruit
-    | Start
-    | Stop
-    | Kill
+    | JoinElection
+    | StartPostgres
+    | StopPostgres
+    | KillPostgres
     | Follow
     | Promote
-    | WriteMarker
+    | WriteBarrier
     | CommitConfiguration
-    | TellPostgres
-    | TellRegister
-    | ReadEndOfLog
+    | ApplyPostgresQuorum
+    | ApplyDcsQuorum
+    | ReadEndOfWal
     | Rewind
     | Clone
-    | HandOver
-    | CancelHandOver
-    | AskPeers
+    | StopForSwitchover
+    | CancelSwitchover
+    | PollPeers
     | OpenEpoch
-    | NameSuccessor
+    | OpenSwitchoverEpoch
     | ChooseCandidate
     | RevokeLease
-    | Await
-    | Alarm
+    | ReportWait
+    | RaiseAlarm
 )

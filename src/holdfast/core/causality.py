@@ -10,22 +10,22 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from holdfast.model.event import Event, Stamp
+from holdfast.model.event import Event, HlcTimestamp
 
-DRIFT_MAX_US = 24 * 3600 * 1_000_000
+MAX_DRIFT_US = 24 * 3600 * 1_000_000
 """A stamp further ahead of the own wall clock is not believed, or one host in the year 2100 took everybody there."""
 
 
-def next_stamp(last: Stamp, wall_us: int) -> Stamp:
+def next_timestamp(last: HlcTimestamp, wall_us: int) -> HlcTimestamp:
     """For something that happens now: later than ``last``, at the wall clock's time if that is later, too."""
-    return Stamp(wall_us) if wall_us > last.us else Stamp(last.us, last.count + 1)
+    return HlcTimestamp(wall_us) if wall_us > last.us else HlcTimestamp(last.us, last.counter + 1)
 
 
-def believed(seen: Stamp, wall_us: int, drift_max_us: int = DRIFT_MAX_US) -> bool:
+def is_within_drift(seen: HlcTimestamp, wall_us: int, max_drift_us: int = MAX_DRIFT_US) -> bool:
     """Whether a stamp from elsewhere is near enough to the own wall clock to be followed."""
-    return seen.us - wall_us <= drift_max_us
+    return seen.us - wall_us <= max_drift_us
 
 
-def in_order(events: Iterable[Event]) -> list[Event]:
+def sort_causally(events: Iterable[Event]) -> list[Event]:
     """Entries of all writers, causes before what they led to; of the same time, each writer's in its own order."""
-    return sorted(events, key=lambda e: (e.order, e.source, e.link.number if e.link is not None else 0))
+    return sorted(events, key=lambda e: (e.sort_key, e.source, e.link.number if e.link is not None else 0))

@@ -11,139 +11,143 @@ from typing import NamedTuple
 
 from pydantic import JsonValue
 
-from holdfast.core.story import Story, changes_in_words
-from holdfast.core.symptoms import Sign, signs_of
-from holdfast.core.words import duration
+from holdfast.core.story import FailoverHistory, format_policy_changes
+from holdfast.core.symptoms import SymptomKind, parse_symptoms
+from holdfast.core.words import format_duration
 from holdfast.model.event import Event
 from holdfast.model.register import Quorum
-from holdfast.model.report import VerdictKind
+from holdfast.model.report import HealthState
 
 RECENT_MS = 15 * 60 * 1000
 """A change of settings counts as a candidate for this long."""
-CPU_WAITS_PERCENT, IO_WAITS_PERCENT, MEMORY_WAITS_PERCENT = 60.0, 50.0, 10.0
+CPU_PRESSURE_PERCENT, IO_PRESSURE_PERCENT, MEMORY_PRESSURE_PERCENT = 60.0, 50.0, 10.0
 """Of ten seconds, in which something waited (/proc/pressure, "some"): from here on it is worth a look."""
 SESSIONS_PERCENT = 90.0
-_EVIDENCE_MAX = 6
+_MAX_EVIDENCE = 6
 
 
 @dataclass(frozen=True, slots=True)
-class Candidate:
+class PossibleCause:
     """One thing that may have caused it. ``evidence`` says who saw what; ``look_at`` is where to find out more."""
 
-    what: str
+    description: str
     evidence: tuple[str, ...]
-    look_at: str = ""
+    hint: str = ""
 
 
 @dataclass(frozen=True, slots=True)
-class Guardrail:
+class Recommendation:
     """Something to change or to prove; ``command`` can be typed as it stands, if there is one."""
 
-    what: str
+    description: str
     command: str = ""
 
 
-class _Reason(NamedTuple):
-    what: str
-    look_at: str
+class _CauseTemplate(NamedTuple):
+    description: str
+    hint: str
     drill: str
 
 
-_REASONS = {
-    "verdict.process-gone": _Reason(
+_CAUSES_BY_RULE = {
+    "health.process-gone": _CauseTemplate(
         "its PostgreSQL ended: a crash, the kernel's out-of-memory killer, or a person",
         "the end of PostgreSQL's log on {old}, and `journalctl -k` there for killed processes",
         "primary-crash",
     ),
-    "verdict.refused": _Reason(
+    "health.refused": _CauseTemplate(
         "its PostgreSQL and its agent were gone while the host was there: a reboot, or processes that were ended",
         "`last -x` and `journalctl -b -1` on {old}",
         "host-loss",
     ),
-    "verdict.other-directory": _Reason(
+    "health.other-directory": _CauseTemplate(
         "its data directory was replaced by another one", "who changed disks or directories on {old}", "lost-disk"
     ),
-    "verdict.silence": _Reason(
+    "health.unreachable": _CauseTemplate(
         "its host, its network or its power failed: nothing was heard of it on any path",
         "the console of {old}, its switch ports, and `journalctl -k -b -1` there",
         "power-loss",
     ),
-    "verdict.disk-full": _Reason(
+    "health.disk-full": _CauseTemplate(
         "there was no room left on its disk",
         "what grew there: log kept for a standby or an archive that is stuck, temporary files, data",
         "disk-full",
     ),
-    "verdict.storage-stall": _Reason(
+    "health.storage-stall": _CauseTemplate(
         "its disk took no more writes",
         "`journalctl -k` on {old} for its device, and the storage below it (limits of a volume, a path that failed)",
         "storage-stall",
     ),
-    "verdict.no-commit": _Reason(
+    "health.no-commit": _CauseTemplate(
         "its PostgreSQL committed nothing, and its disk was not seen to be why",
         "what PostgreSQL's processes on {old} waited for, in its log",
         "database-freeze",
     ),
-    "verdict.no-session": _Reason(
+    "health.no-connection": _CauseTemplate(
         "its PostgreSQL let nobody in any more, though its host answered",
         "PostgreSQL's log on {old}; a stopped or starved postmaster",
         "postmaster-freeze",
     ),
 }
-_LESS = {VerdictKind.OVERLOADED.value, VerdictKind.STANDBYS_AT_FAULT.value, VerdictKind.DISK_FULL.value}
+_DEGRADED_STATUSES = {HealthState.OVERLOADED.value, HealthState.REPLICATION_STALLED.value, HealthState.DISK_FULL.value}
 """Verdicts that open no epoch, or need not, and may tell why a later one did."""
 
 
-def causes_of(story: Story, own: Sequence[Event], before: Sequence[Event]) -> tuple[Candidate, ...]:
+def find_causes(
+    history: FailoverHistory, incident_events: Sequence[Event], earlier_events: Sequence[Event]
+) -> tuple[PossibleCause, ...]:
     """Candidates, the likeliest first; ``own`` is the incident's part of the journal, ``before`` what precedes it."""
-    opened = [e for e in own if e.kind == "epoch.opened"]
-    against = [e for e in own if e.kind == "verdict.changed" and e.time_ms <= opened[0].time_ms]
+    opened = [e for e in incident_events if e.kind == "epoch.opened"]
+    health_events = [e for e in incident_events if e.kind == "health_status.changed" and e.time_ms <= opened[0].time_ms]
     return (
-        *_asked_for(story, own),
-        *_by_verdict(story, against),
-        *_by_symptoms(story, (*before, *own)),
-        *_by_load(against),
-        *_slow_before(story, (*before, *own), against),
-        *_changed_before(story, before),
+        *_find_switchover_cause(history, incident_events),
+        *_find_health_causes(history, health_events),
+        *_find_symptom_causes(history, (*earlier_events, *incident_events)),
+        *_find_load_causes(health_events),
+        *_find_prior_degradation(history, (*earlier_events, *incident_events), health_events),
+        *_find_policy_changes(history, earlier_events),
     )
 
 
-def _asked_for(story: Story, own: Sequence[Event]) -> Iterator[Candidate]:
-    if story.switchover:
-        begun = next(e for e in own if e.kind == "handover.begun")
-        yield Candidate("it was asked for", (f"{begun.source} was told to hand over to {begun.detail.get('target')}",))
+def _find_switchover_cause(history: FailoverHistory, incident_events: Sequence[Event]) -> Iterator[PossibleCause]:
+    if history.switchover:
+        begun = next(e for e in incident_events if e.kind == "switchover.started")
+        yield PossibleCause(
+            "it was asked for", (f"{begun.source} was told to hand over to {begun.detail.get('target')}",)
+        )
 
 
-def _by_verdict(story: Story, against: Sequence[Event]) -> Iterator[Candidate]:
+def _find_health_causes(history: FailoverHistory, health_events: Sequence[Event]) -> Iterator[PossibleCause]:
     by_rule: dict[str, list[Event]] = {}
-    for event in against:
-        if event.rule in _REASONS and event.detail.get("about") == story.old:
+    for event in health_events:
+        if event.rule in _CAUSES_BY_RULE and event.detail.get("about") == history.old_primary:
             by_rule.setdefault(event.rule, []).append(event)
     for rule, events in sorted(by_rule.items(), key=lambda item: -len(item[1])):
-        reason = _REASONS[rule]
+        reason = _CAUSES_BY_RULE[rule]
         evidence = tuple(f"{e.source}: {e.detail.get('evidence')}" for e in events)
-        yield Candidate(reason.what, evidence, reason.look_at.format(old=story.old))
+        yield PossibleCause(reason.description, evidence, reason.hint.format(old=history.old_primary))
 
 
-_SIGNS: dict[str, tuple[str, str]] = {
-    Sign.LOCKS.value: (
+_CAUSES_BY_SYMPTOM: dict[str, tuple[str, str]] = {
+    SymptomKind.LOCKS.value: (
         "sessions waited for each other's locks",
         "what that session does between its statements; idle_in_transaction_session_timeout and lock_timeout",
     ),
-    Sign.LONG.value: ("statements ran for long", "`EXPLAIN` of them on {new}, and pg_stat_statements"),
-    Sign.ALIKE.value: (
+    SymptomKind.LONG_QUERY.value: ("statements ran for long", "`EXPLAIN` of them on {new}, and pg_stat_statements"),
+    SymptomKind.IDENTICAL_QUERIES.value: (
         "most of what was under way was one statement",
         "`EXPLAIN` of it on {new}; who sends it, and whether all of them at once",
     ),
-    Sign.WHOLE_SCAN.value: (
+    SymptomKind.FULL_SCAN.value: (
         "a large table was read from end to end: an index may be missing",
         "`EXPLAIN` on {new} of the statements that name it",
     ),
-    Sign.CHECKPOINT.value: (
+    SymptomKind.CHECKPOINT.value: (
         "a checkpoint kept the disk busy",
         "the lines of log_checkpoints in its log; max_wal_size and checkpoint_completion_target",
     ),
-    Sign.MEMORY.value: ("memory ran out", "`free`, work_mem times sessions, swap, the limit of its cgroup"),
-    Sign.RESTART.value: (
+    SymptomKind.MEMORY.value: ("memory ran out", "`free`, work_mem times sessions, swap, the limit of its cgroup"),
+    SymptomKind.PENDING_RESTART.value: (
         "settings wait for a restart: they are in force since, if it came back",
         "pg_settings where pending_restart, and who changed them",
     ),
@@ -151,172 +155,209 @@ _SIGNS: dict[str, tuple[str, str]] = {
 """What a sign of `core.symptoms` may mean, and where to look."""
 
 
-_TOLD_LATER_MS = 5000
+_SYMPTOM_DELAY_MS = 5000
 """What a server in trouble shows takes seconds to ask for, and another one may serve before it is in the journal."""
 
 
-def _by_symptoms(story: Story, events: Sequence[Event]) -> Iterator[Candidate]:
+def _find_symptom_causes(history: FailoverHistory, events: Sequence[Event]) -> Iterator[PossibleCause]:
     """What the old primary noted of itself when its trouble began."""
-    said: dict[str, dict[str, None]] = {}
-    for sign, words in _signs_before(story, events):
-        said.setdefault(sign, {})[words] = None
-    for sign, (what, look_at) in _SIGNS.items():
-        if sign in said:
-            yield Candidate(what, tuple(said[sign])[:_EVIDENCE_MAX], look_at.format(new=story.new or "a standby"))
+    evidence: dict[str, dict[str, None]] = {}
+    for symptom_kind, text in _collect_symptoms(history, events):
+        evidence.setdefault(symptom_kind, {})[text] = None
+    for symptom_kind, (description, hint) in _CAUSES_BY_SYMPTOM.items():
+        if symptom_kind in evidence:
+            yield PossibleCause(
+                description,
+                tuple(evidence[symptom_kind])[:_MAX_EVIDENCE],
+                hint.format(new=history.new_primary or "a standby"),
+            )
 
 
-def _signs_before(story: Story, events: Sequence[Event]) -> Iterator[tuple[str, str]]:
+def _collect_symptoms(history: FailoverHistory, events: Sequence[Event]) -> Iterator[tuple[str, str]]:
     """Signs with who saw what and when, of the old primary, until another one served."""
-    since_ms = story.began_at_ms - RECENT_MS
-    until_ms = story.began_at_ms + (story.serving_ms or RECENT_MS) + _TOLD_LATER_MS
+    since_ms = history.began_at_ms - RECENT_MS
+    until_ms = history.began_at_ms + (history.serving_ms or RECENT_MS) + _SYMPTOM_DELAY_MS
     for event in events:
-        if event.kind == "primary.troubled" and event.source == story.old and since_ms <= event.time_ms <= until_ms:
-            ago = _before(story.began_at_ms - event.time_ms)
-            for sign, says in signs_of(event.detail.get("symptoms")):
-                yield sign, f"{event.source}, {ago}: {says}"
+        if (
+            event.kind == "primary.symptoms_detected"
+            and event.source == history.old_primary
+            and since_ms <= event.time_ms <= until_ms
+        ):
+            ago = _format_offset(history.began_at_ms - event.time_ms)
+            for symptom_kind, message in parse_symptoms(event.detail.get("symptoms")):
+                yield symptom_kind, f"{event.source}, {ago}: {message}"
 
 
-def _before(ms: float) -> str:
-    return f"{duration(ms)} before" if ms > 0 else f"{duration(-ms)} after the first sign"
+def _format_offset(ms: float) -> str:
+    return f"{format_duration(ms)} before" if ms > 0 else f"{format_duration(-ms)} after the first sign"
 
 
 _PRESSURES = (
-    ("cpu_waits_percent", CPU_WAITS_PERCENT, "the processor was short", "what ran there: `ps`, pg_stat_statements"),
-    ("io_waits_percent", IO_WAITS_PERCENT, "the disk was busy", "`iostat -x`, checkpoints and vacuum in the log"),
-    ("memory_waits_percent", MEMORY_WAITS_PERCENT, "memory was short", "`free`, work_mem times sessions, swap"),
-    ("sessions_percent", SESSIONS_PERCENT, "nearly all sessions were taken", "pools of the applications"),
+    ("cpu_waits_percent", CPU_PRESSURE_PERCENT, "the processor was short", "what ran there: `ps`, pg_stat_statements"),
+    ("io_waits_percent", IO_PRESSURE_PERCENT, "the disk was busy", "`iostat -x`, checkpoints and vacuum in the log"),
+    ("memory_waits_percent", MEMORY_PRESSURE_PERCENT, "memory was short", "`free`, work_mem times sessions, swap"),
+    ("overload_sessions_percent", SESSIONS_PERCENT, "nearly all sessions were taken", "pools of the applications"),
 )
 
 
-def _by_load(against: Sequence[Event]) -> Iterator[Candidate]:
-    for name, limit, what, look_at in _PRESSURES:
-        seen = [(e, reading) for e in against for reading in _readings(e) if _figure(reading, name) >= limit]
-        if seen:
-            event, reading = max(seen, key=lambda pair: _figure(pair[1], name))
-            yield Candidate(what, (f"{event.source}: {reading.get('says')}",), look_at)
+def _find_load_causes(health_events: Sequence[Event]) -> Iterator[PossibleCause]:
+    for name, limit, description, hint in _PRESSURES:
+        matching = [
+            (e, reading) for e in health_events for reading in _get_readings(e) if _get_metric(reading, name) >= limit
+        ]
+        if matching:
+            event, reading = max(matching, key=lambda pair: _get_metric(pair[1], name))
+            yield PossibleCause(description, (f"{event.source}: {reading.get('message')}",), hint)
 
 
-def _slow_before(story: Story, events: Sequence[Event], against: Sequence[Event]) -> Iterator[Candidate]:
-    since_ms, until_ms = story.began_at_ms - RECENT_MS, max((e.time_ms for e in against), default=story.began_at_ms)
-    seen = [
+def _find_prior_degradation(
+    history: FailoverHistory, events: Sequence[Event], health_events: Sequence[Event]
+) -> Iterator[PossibleCause]:
+    since_ms, until_ms = (
+        history.began_at_ms - RECENT_MS,
+        max((e.time_ms for e in health_events), default=history.began_at_ms),
+    )
+    matching = [
         e
         for e in events
-        if e.kind == "verdict.changed"
+        if e.kind == "health_status.changed"
         and since_ms <= e.time_ms <= until_ms
-        and e.detail.get("verdict") in _LESS
-        and e.detail.get("about") == story.old
-        and e.rule not in {a.rule for a in against if a.rule in _REASONS}
+        and e.detail.get("verdict") in _DEGRADED_STATUSES
+        and e.detail.get("about") == history.old_primary
+        and e.rule not in {a.rule for a in health_events if a.rule in _CAUSES_BY_RULE}
     ]
-    if seen:
-        said = tuple(
-            f"{e.source}, {duration(max(0.0, story.began_at_ms - e.time_ms))} before: {e.detail.get('evidence')}"
-            for e in seen[-3:]
+    if matching:
+        evidence = tuple(
+            f"{e.source}, {format_duration(max(0.0, history.began_at_ms - e.time_ms))} before: {e.detail.get('evidence')}"
+            for e in matching[-3:]
         )
-        yield Candidate("it was not well before it was lost", said, "what began at that time")
+        yield PossibleCause("it was not well before it was lost", evidence, "what began at that time")
 
 
-def _changed_before(story: Story, before: Sequence[Event]) -> Iterator[Candidate]:
-    said: list[str] = []
-    for event in before:
-        if event.kind == "policy.changed" and story.began_at_ms - event.time_ms <= RECENT_MS:
+def _find_policy_changes(history: FailoverHistory, earlier_events: Sequence[Event]) -> Iterator[PossibleCause]:
+    evidence: list[str] = []
+    for event in earlier_events:
+        if event.kind == "policy.changed" and history.began_at_ms - event.time_ms <= RECENT_MS:
             changes = event.detail.get("changes")
-            words = changes_in_words(changes) if isinstance(changes, dict) else str(changes)
-            words += f", by {event.detail['by']}" if "by" in event.detail else ""
-            ago = duration(story.began_at_ms - event.time_ms)
-            said.append(f"{ago} before: {words}")
-    if said:
-        yield Candidate("the policy was changed shortly before", tuple(said[-_EVIDENCE_MAX:]), "`holdfast history`")
+            text = format_policy_changes(changes) if isinstance(changes, dict) else str(changes)
+            text += f", by {event.detail['author']}" if "author" in event.detail else ""
+            ago = format_duration(history.began_at_ms - event.time_ms)
+            evidence.append(f"{ago} before: {text}")
+    if evidence:
+        yield PossibleCause(
+            "the policy was changed shortly before", tuple(evidence[-_MAX_EVIDENCE:]), "`holdfast history`"
+        )
 
 
-def _readings(event: Event) -> list[Mapping[str, JsonValue]]:
+def _get_readings(event: Event) -> list[Mapping[str, JsonValue]]:
     readings = event.detail.get("readings")
     return [r for r in readings if isinstance(r, dict)] if isinstance(readings, list) else []
 
 
-def _figure(reading: Mapping[str, JsonValue], name: str) -> float:
-    figures = reading.get("figures")
-    value = figures.get(name) if isinstance(figures, dict) else None
+def _get_metric(reading: Mapping[str, JsonValue], name: str) -> float:
+    metrics = reading.get("measurements")
+    value = metrics.get(name) if isinstance(metrics, dict) else None
     return float(value) if isinstance(value, int | float) else 0.0
 
 
 # ---- what to change -----------------------------------------------------------------------------------------------
 
 
-def guardrails_for(
-    story: Story, own: Sequence[Event], before: Sequence[Event] = (), *, refused: int, unknown: int = 0
-) -> tuple[Guardrail, ...]:
+def build_recommendations(
+    history: FailoverHistory,
+    incident_events: Sequence[Event],
+    earlier_events: Sequence[Event] = (),
+    *,
+    refused: int,
+    unknown: int = 0,
+) -> tuple[Recommendation, ...]:
     """What would make the next time better.
 
     ``refused`` statements waited in vain, of ``unknown`` ones their clients do not know what became.
     """
     return (
-        *_for_commits(own),
-        *_for_clients(refused, unknown),
-        *_for_load(story, (*before, *own)),
-        *_for_standbys(story, own),
-        *_to_be_proved(story, own),
+        *_recommend_for_durability(incident_events),
+        *_recommend_for_clients(refused, unknown),
+        *_recommend_for_load(history, (*earlier_events, *incident_events)),
+        *_recommend_for_standbys(history, incident_events),
+        *_recommend_drill(history, incident_events),
     )
 
 
-def _for_commits(own: Sequence[Event]) -> Iterator[Guardrail]:
-    opened = [Quorum.parse(str(e.detail.get("quorum", ""))) for e in own if e.kind == "epoch.opened"]
-    if any(quorum is not None and quorum.k == 0 for quorum in opened):
-        yield Guardrail(
+def _recommend_for_durability(incident_events: Sequence[Event]) -> Iterator[Recommendation]:
+    opened = [Quorum.parse(str(e.detail.get("quorum", ""))) for e in incident_events if e.kind == "epoch.opened"]
+    if any(quorum is not None and quorum.num_sync == 0 for quorum in opened):
+        yield Recommendation(
             "Commits were local, so that what was acknowledged last could be lost: let a standby confirm them",
             "holdfast policy set durability=strict",
         )
 
 
-def _for_clients(refused: int, unknown: int) -> Iterator[Guardrail]:
+def _recommend_for_clients(refused: int, unknown: int) -> Iterator[Recommendation]:
     if refused:
-        yield Guardrail("Statements were refused that could have waited: raise `timeouts.hold_max_ms` of the proxies")
+        yield Recommendation(
+            "Statements were refused that could have waited: raise `timeouts.hold_timeout_ms` of the proxies"
+        )
     if unknown:
-        yield Guardrail(
+        yield Recommendation(
             "Clients were not told what became of their commits: let the proxies find out for them, if they do not yet",
-            "holdfast policy set commit_guard=true",
+            "holdfast policy set commit_tracking=true",
         )
 
 
-_TOO_MUCH = {Sign.LONG.value, Sign.ALIKE.value, Sign.WHOLE_SCAN.value}
+_OVERLOAD_SYMPTOMS = {SymptomKind.LONG_QUERY.value, SymptomKind.IDENTICAL_QUERIES.value, SymptomKind.FULL_SCAN.value}
 
 
-def _for_load(story: Story, events: Sequence[Event]) -> Iterator[Guardrail]:
-    signs = {sign for sign, _ in _signs_before(story, events)}
-    verdicts = {e.detail.get("verdict") for e in events if _is_recent_verdict(story, e)}
-    if signs & _TOO_MUCH or VerdictKind.OVERLOADED.value in verdicts:
-        yield Guardrail(
+def _recommend_for_load(history: FailoverHistory, events: Sequence[Event]) -> Iterator[Recommendation]:
+    symptom_kinds = {symptom_kind for symptom_kind, _ in _collect_symptoms(history, events)}
+    statuses = {e.detail.get("verdict") for e in events if _is_recent_health_event(history, e)}
+    if symptom_kinds & _OVERLOAD_SYMPTOMS or HealthState.OVERLOADED.value in statuses:
+        yield Recommendation(
             "More came at once than the server bears: let the proxies find how much that is, if they do not yet",
-            "holdfast policy set statements_adaptive=true",
+            "holdfast policy set adaptive_concurrency=true",
         )
-    if Sign.LOCKS.value in signs:
-        yield Guardrail(
+    if SymptomKind.LOCKS.value in symptom_kinds:
+        yield Recommendation(
             "A session kept locks that others waited for: set `idle_in_transaction_session_timeout` and `lock_timeout` "
             "for its role (ALTER ROLE … SET)"
         )
 
 
-def _is_recent_verdict(story: Story, event: Event) -> bool:
-    is_about_old = event.kind == "verdict.changed" and event.detail.get("about") == story.old
-    return is_about_old and story.began_at_ms - event.time_ms <= RECENT_MS
+def _is_recent_health_event(history: FailoverHistory, event: Event) -> bool:
+    is_about_old = event.kind == "health_status.changed" and event.detail.get("about") == history.old_primary
+    return is_about_old and history.began_at_ms - event.time_ms <= RECENT_MS
 
 
-def _for_standbys(story: Story, own: Sequence[Event]) -> Iterator[Guardrail]:
-    kinds = {e.kind for e in own}
+def _recommend_for_standbys(history: FailoverHistory, incident_events: Sequence[Event]) -> Iterator[Recommendation]:
+    kinds = {e.kind for e in incident_events}
     if "rewind.failed" in kinds:
-        yield Guardrail(
+        yield Recommendation(
             "The old primary could not be rewound and was copied anew: keep more log (`wal_keep_size` in "
             "`postgres.parameters`)"
         )
-    if story.old is not None and story.new not in (None, story.old) and story.old_back_ms is None:
-        yield Guardrail(f"{story.old} is not back: until it is, there is one standby less", "holdfast status")
-    served = [Quorum.parse(str(e.detail.get("quorum", ""))) for e in own if e.kind == "epoch.serving"]
-    if served and served[-1] is not None and 0 < len(served[-1].members) == served[-1].k and not story.old_back_ms:
-        yield Guardrail("No standby could be spared afterwards: have one more of them", "holdfast forecast")
+    if (
+        history.old_primary is not None
+        and history.new_primary not in (None, history.old_primary)
+        and history.rejoined_ms is None
+    ):
+        yield Recommendation(
+            f"{history.old_primary} is not back: until it is, there is one standby less", "holdfast status"
+        )
+    served = [Quorum.parse(str(e.detail.get("quorum", ""))) for e in incident_events if e.kind == "epoch.serving"]
+    if (
+        served
+        and served[-1] is not None
+        and 0 < len(served[-1].members) == served[-1].num_sync
+        and not history.rejoined_ms
+    ):
+        yield Recommendation("No standby could be spared afterwards: have one more of them", "holdfast forecast")
 
 
-def _to_be_proved(story: Story, own: Sequence[Event]) -> Iterator[Guardrail]:
-    if story.switchover:
+def _recommend_drill(history: FailoverHistory, incident_events: Sequence[Event]) -> Iterator[Recommendation]:
+    if history.switchover:
         return
-    rules = [e.rule for e in own if e.kind == "verdict.changed" and e.rule in _REASONS]
-    drill = _REASONS[rules[0]].drill if rules and rules[0] is not None else "primary-crash"
-    yield Guardrail("Prove that it goes as well the next time, on a cluster of its own", f"holdfast drill run {drill}")
+    rules = [e.rule for e in incident_events if e.kind == "health_status.changed" and e.rule in _CAUSES_BY_RULE]
+    drill = _CAUSES_BY_RULE[rules[0]].drill if rules and rules[0] is not None else "primary-crash"
+    yield Recommendation(
+        "Prove that it goes as well the next time, on a cluster of its own", f"holdfast drill run {drill}"
+    )

@@ -8,36 +8,36 @@ from enum import StrEnum
 
 from holdfast.core.actions import (
     Action,
-    AskPeers,
-    Await,
-    Awaited,
-    CancelHandOver,
+    CancelSwitchover,
     ChooseCandidate,
     OpenEpoch,
+    PollPeers,
+    ReportWait,
     RevokeLease,
+    WaitCondition,
 )
-from holdfast.core.choice import Choice, Wishes, choose, within
-from holdfast.core.durability import Allowance, allowance_of, is_local, is_revoked
-from holdfast.core.leadership import Situation
-from holdfast.core.observation import Observation, Peer
-from holdfast.core.obstacle import Obstacle, obstacle
-from holdfast.core.quorum import recruits_suffice
-from holdfast.model.errors import ProtocolViolation
-from holdfast.model.policy import Promotion
-from holdfast.model.register import Member, Phase, Register
-from holdfast.model.report import NodeReport, Verdict, VerdictKind
+from holdfast.core.choice import CandidateChoice, SelectionCriteria, choose_candidate, is_within_loss_limit
+from holdfast.core.durability import WalLossLimit, get_loss_limit, is_async, is_lease_revoked
+from holdfast.core.leadership import ObservedState
+from holdfast.core.observation import Observation, PeerState
+from holdfast.core.obstacle import FailoverBlocker, explain_prevote_failure
+from holdfast.core.quorum import has_enough_participants
+from holdfast.model.errors import ProtocolViolationError
+from holdfast.model.policy import PromotionMode
+from holdfast.model.register import ClusterState, EpochPhase, Member
+from holdfast.model.report import HealthState, HealthStatus, NodeReport
 from holdfast.model.server import ServerStatus
 
 
-class Signal(StrEnum):
+class CoordinationTrigger(StrEnum):
     """What calls for coordination."""
 
-    QUIET = "quiet"
-    SUSPECTED = "suspected"
+    IDLE = "idle"
+    LEADER_FAILED = "leader_failed"
     """A majority of the voters, or the leader's own agent, holds that the one that leads is lost."""
-    LEASED = "leased"
+    LEASE_ACTIVE = "lease_active"
     """Commits were local, the leader has not joined, and it could still renew its lease."""
-    ENOUGH = "enough"
+    CANDIDATE_READY = "candidate_ready"
     """A safe candidate is among the recruits."""
     STALLED = "stalled"
     """The phase has not advanced for its time."""
@@ -48,293 +48,330 @@ class CoordinationRule:
     """One row of the second table."""
 
     id: str
-    comment: str
-    act: Callable[[Observation, Register], tuple[Action, ...]]
-    moves_to: Phase | None = None
+    description: str
+    build_actions: Callable[[Observation, ClusterState], tuple[Action, ...]]
+    next_phase: EpochPhase | None = None
 
 
 @dataclass(frozen=True, slots=True)
-class Coordination:
+class CoordinationDecision:
     """What to do now for the cluster, and the rule that says so."""
 
-    phase: Phase
-    signal: Signal
+    phase: EpochPhase
+    trigger: CoordinationTrigger
     rule: CoordinationRule
     actions: tuple[Action, ...]
 
 
-_UNFIT = (Situation.ABSENT.value, Situation.REBUILDING.value, Situation.SILENT.value, Situation.FOREIGN_WAL.value)
+_INELIGIBLE_STATES = (
+    ObservedState.ABSENT.value,
+    ObservedState.REBUILDING.value,
+    ObservedState.UNRESPONSIVE.value,
+    ObservedState.FOREIGN_WAL.value,
+)
 
 
-def willing_members(o: Observation, register: Register, since_ms: int) -> frozenset[Member]:
+def find_available_members(o: Observation, cluster_state: ClusterState, since_ms: int) -> frozenset[Member]:
     """The directories that would join an epoch now, by answers not older than ``since_ms``; the own one included."""
-    willing = {
+    available = {
         p.report.member
         for p in o.peers.values()
         if p.report is not None
         and p.report.member is not None
-        and p.answered_ms is not None
-        and p.answered_ms >= since_ms
-        and would_join(p.report, register)
+        and p.responded_ms is not None
+        and p.responded_ms >= since_ms
+        and would_join(p.report, cluster_state)
     }
-    is_unfit = o.rebuilding or o.has_foreign_wal or o.server.status is ServerStatus.UNRESPONSIVE
-    if o.member is not None and not is_unfit:
-        willing.add(o.member)
-    counted_on = register.committed.quorum.members | {register.committed.leader}
-    return frozenset(m for m in willing if m in counted_on or _has_log_of_epoch(o, register, m))
+    is_ineligible = o.rebuilding or o.has_foreign_wal or o.server.status is ServerStatus.UNRESPONSIVE
+    if o.member is not None and not is_ineligible:
+        available.add(o.member)
+    committed_members = cluster_state.committed.quorum.members | {cluster_state.committed.leader}
+    return frozenset(m for m in available if m in committed_members or _has_wal_of_epoch(o, cluster_state, m))
 
 
-def _has_log_of_epoch(o: Observation, register: Register, member: Member) -> bool:
+def _has_wal_of_epoch(o: Observation, cluster_state: ClusterState, member: Member) -> bool:
     """Whether a directory that the quorum does not name has followed this leader, or this candidate.
 
     It can follow the next one, too.
     """
     peer = o.peers.get(member.node)
-    position = o.own_log_end() if member == o.member else peer.report.position if peer and peer.report else None
-    return position is not None and position.timeline in (register.committed.epoch, register.epoch)
+    position = o.get_end_of_wal() if member == o.member else peer.report.position if peer and peer.report else None
+    return position is not None and position.timeline in (cluster_state.committed.epoch, cluster_state.epoch)
 
 
-def would_join(report: NodeReport, register: Register) -> bool:
+def would_join(report: NodeReport, cluster_state: ClusterState) -> bool:
     """Whether a node that says this would join the next epoch: who does not hear the store would not hear of it."""
-    return report.store_connected and _is_fit(report, register)
+    return report.dcs_connected and _is_eligible(report, cluster_state)
 
 
-def _is_fit(report: NodeReport, register: Register) -> bool:
-    return report.promised <= register.epoch and report.situation not in _UNFIT and report.alarm is None
+def _is_eligible(report: NodeReport, cluster_state: ClusterState) -> bool:
+    return (
+        report.promised_epoch <= cluster_state.epoch
+        and report.observed_state not in _INELIGIBLE_STATES
+        and report.alarm is None
+    )
 
 
-def prevote_passes(o: Observation, register: Register, willing: frozenset[Member]) -> bool:
+def prevote_passes(o: Observation, cluster_state: ClusterState, available: frozenset[Member]) -> bool:
     """Whether an epoch opened now could be recruited, and its candidate pass the barrier."""
-    promotable = [m for m in willing if o.policy.promotable(m.node)]
-    enough = recruits_suffice(register.committed, willing) or any(_is_near(o, register, m) for m in promotable)
-    barred = 1 if o.policy.local_commits_allowed else 1 + (o.policy.confirmations or 1)
-    return enough and bool(promotable) and len(willing) >= barred
+    promotable = [m for m in available if o.policy.is_promotable(m.node)]
+    enough = has_enough_participants(cluster_state.committed, available) or any(
+        _is_within_lag(o, cluster_state, m) for m in promotable
+    )
+    barrier_nodes = 1 if o.policy.allows_async_commit else 1 + (o.policy.synchronous_node_count or 1)
+    return enough and bool(promotable) and len(available) >= barrier_nodes
 
 
-def _is_near(o: Observation, register: Register, member: Member) -> bool:
+def _is_within_lag(o: Observation, cluster_state: ClusterState, member: Member) -> bool:
     """Whether commits were local and, as far as is known, the member lacks no more than the policy lets go."""
-    if not is_local(register.committed.quorum) or o.lease is None or o.lease.lsn is None:
+    if not is_async(cluster_state.committed.quorum) or o.lease is None or o.lease.lsn is None:
         return False
     peer = o.peers.get(member.node)
-    position = o.own_log_end() if member == o.member else peer.report.position if peer and peer.report else None
-    allowance = Allowance(register.committed.epoch, o.lease.lsn, o.policy.maximum_lag_bytes)
-    return position is not None and within(position, allowance)
+    position = o.get_end_of_wal() if member == o.member else peer.report.position if peer and peer.report else None
+    loss_limit = WalLossLimit(cluster_state.committed.epoch, o.lease.lsn, o.policy.max_failover_lag_bytes)
+    return position is not None and is_within_loss_limit(position, loss_limit)
 
 
-def _open(o: Observation, register: Register, why: str, state: str) -> tuple[Action, ...]:
+def _try_open_epoch(o: Observation, cluster_state: ClusterState, reason: str, summary: str) -> tuple[Action, ...]:
     """``why`` is for the journal; ``state`` is what people are told while it cannot be done, and does not tick."""
     since_ms = o.suspected_since_ms if o.suspected_since_ms is not None else o.now_ms
-    if prevote_passes(o, register, willing_members(o, register, since_ms)):
-        return (OpenEpoch(why),)
-    asked_ms = [p.asked_ms or 0 for p in o.peers.values()]
-    if any(ms < since_ms for ms in asked_ms):
-        return (AskPeers(),)
-    if o.now_ms - since_ms < o.timeouts.store_silence_ms and any(_reconnects(p, register) for p in o.peers.values()):
+    if prevote_passes(o, cluster_state, find_available_members(o, cluster_state, since_ms)):
+        return (OpenEpoch(reason),)
+    polled_ms = [p.polled_ms or 0 for p in o.peers.values()]
+    if any(ms < since_ms for ms in polled_ms):
+        return (PollPeers(),)
+    if o.now_ms - since_ms < o.timeouts.dcs_watch_timeout_ms and any(
+        _is_reconnecting(p, cluster_state) for p in o.peers.values()
+    ):
         # Who watched through the endpoint beside the lost leader is back within moments: wait for no heartbeat.
-        return (AskPeers(),) if o.now_ms - max(asked_ms) >= o.timeouts.busy_tick_interval_ms else ()
-    return (Await(f"{state}: nobody can take over safely: {_obstacle(o, register, since_ms)}"),)
+        return (PollPeers(),) if o.now_ms - max(polled_ms) >= o.timeouts.busy_loop_interval_ms else ()
+    return (ReportWait(f"{summary}: nobody can take over safely: {_find_blocker(o, cluster_state, since_ms)}"),)
 
 
-def _obstacle(o: Observation, register: Register, since_ms: int) -> Obstacle:
-    answering: dict[str, Member | None] = {
+def _find_blocker(o: Observation, cluster_state: ClusterState, since_ms: int) -> FailoverBlocker:
+    responding: dict[str, Member | None] = {
         name: p.report.member
         for name, p in o.peers.items()
-        if p.report is not None and p.answered_ms is not None and p.answered_ms >= since_ms
-        and name in register.data_nodes
+        if p.report is not None and p.responded_ms is not None and p.responded_ms >= since_ms
+        and name in cluster_state.data_nodes
     }  # fmt: skip
-    if o.node in register.data_nodes:
-        answering[o.node] = o.member
-    return obstacle(register.committed, willing_members(o, register, since_ms), answering, o.policy)
+    if o.node in cluster_state.data_nodes:
+        responding[o.node] = o.member
+    return explain_prevote_failure(
+        cluster_state.committed, find_available_members(o, cluster_state, since_ms), responding, o.policy
+    )
 
 
-def _reconnects(peer: Peer, register: Register) -> bool:
+def _is_reconnecting(peer: PeerState, cluster_state: ClusterState) -> bool:
     """Whether all that a peer lacks to join an epoch is its connection to the store."""
     report = peer.report
-    return report is not None and report.member is not None and not report.store_connected and _is_fit(report, register)
-
-
-def _lost(o: Observation, register: Register) -> tuple[str, str]:
-    """Why the one that leads is replaced, for the journal, and in words that do not tick."""
-    about = register.candidate or register.committed.leader
-    if o.verdict is None:
-        return "suspected by the voters", f"{about.node} is suspected"
-    return o.verdict.evidence, f"{about.node} is {o.verdict.kind.value}"
-
-
-def _suspected(o: Observation, register: Register) -> tuple[Action, ...]:
-    why, state = _lost(o, register)
-    if o.policy.promotion is Promotion.APPROVED and o.approved_epoch != register.epoch:
-        words = f"{state}: a failover waits for `holdfast approve`, as the policy asks"
-        return (Await(words, Awaited.APPROVAL),)
-    return _open(o, register, why, state)
-
-
-def _replace_lost(o: Observation, register: Register) -> tuple[Action, ...]:
-    return _open(o, register, *_lost(o, register))
-
-
-def _stalled(o: Observation, register: Register) -> tuple[Action, ...]:
-    words = f"{register.phase.value} did not advance"
-    return _open(o, register, words, words)
-
-
-def best_choice(o: Observation, register: Register) -> Choice | None:
-    """The candidate that the recruits of this epoch allow."""
-    recruits = [r for r in o.recruits if r.epoch == register.epoch]
-    wishes = Wishes(
-        preferred=register.handover,
-        leader_may_lead=o.now_ms - o.phase_since_ms >= o.timeouts.leader_restart_grace_ms,
-        leader_failed=register.epoch - register.committed.epoch > 2,
-        policy=o.policy,
-        allowance=allowance_of(o, register),
-        failed=register.failed_candidates,
+    return (
+        report is not None
+        and report.member is not None
+        and not report.dcs_connected
+        and _is_eligible(report, cluster_state)
     )
-    return choose(register.committed, recruits, wishes)
 
 
-def _choose(o: Observation, register: Register) -> tuple[Action, ...]:
+def _describe_failure(o: Observation, cluster_state: ClusterState) -> tuple[str, str]:
+    """Why the one that leads is replaced, for the journal, and in words that do not tick."""
+    subject = cluster_state.candidate or cluster_state.committed.leader
+    if o.health_status is None:
+        return "suspected by the voters", f"{subject.node} is suspected"
+    return o.health_status.reason, f"{subject.node} is {o.health_status.state.value}"
+
+
+def _on_leader_failed(o: Observation, cluster_state: ClusterState) -> tuple[Action, ...]:
+    reason, summary = _describe_failure(o, cluster_state)
+    if o.policy.promotion is PromotionMode.APPROVED and o.approved_epoch != cluster_state.epoch:
+        text = f"{summary}: a failover waits for `holdfast approve`, as the policy asks"
+        return (ReportWait(text, WaitCondition.APPROVAL),)
+    return _try_open_epoch(o, cluster_state, reason, summary)
+
+
+def _on_candidate_failed(o: Observation, cluster_state: ClusterState) -> tuple[Action, ...]:
+    return _try_open_epoch(o, cluster_state, *_describe_failure(o, cluster_state))
+
+
+def _on_stalled(o: Observation, cluster_state: ClusterState) -> tuple[Action, ...]:
+    text = f"{cluster_state.phase.value} did not advance"
+    return _try_open_epoch(o, cluster_state, text, text)
+
+
+def find_best_candidate(o: Observation, cluster_state: ClusterState) -> CandidateChoice | None:
+    """The candidate that the recruits of this epoch allow."""
+    participants = [r for r in o.participants if r.epoch == cluster_state.epoch]
+    criteria = SelectionCriteria(
+        preferred=cluster_state.switchover_target,
+        allow_former_leader=o.now_ms - o.phase_since_ms >= o.timeouts.leader_restart_grace_ms,
+        leader_failed=cluster_state.epoch - cluster_state.committed.epoch > 2,
+        policy=o.policy,
+        loss_limit=get_loss_limit(o, cluster_state),
+        failed_candidates=cluster_state.failed_candidates,
+    )
+    return choose_candidate(cluster_state.committed, participants, criteria)
+
+
+def _choose(o: Observation, cluster_state: ClusterState) -> tuple[Action, ...]:
     """The one to be chosen says so itself, and goes on at once; others do it for him only if he does not.
 
     If all tried, he would mostly hear that another was first, and lose the time of two more questions to the store.
     """
-    choice = best_choice(o, register)
+    choice = find_best_candidate(o, cluster_state)
     if choice is None:
         return ()
     recent_ms = o.now_ms - 2 * o.timeouts.heartbeat_interval_ms
-    leader, failed = register.committed.leader, register.failed_candidates
-    missing = willing_members(o, register, recent_ms) - {r.member for r in o.recruits}
-    waited_ms = o.now_ms - (o.enough_since_ms if o.enough_since_ms is not None else o.now_ms)
-    grace_ms = o.timeouts.recruit_grace_ms if missing - {leader} else 0
-    unpolled = set(register.data_nodes) - {o.node, *o.peers, *(r.member.node for r in o.recruits)}  # after a restart
+    leader, failed = cluster_state.committed.leader, cluster_state.failed_candidates
+    missing = find_available_members(o, cluster_state, recent_ms) - {r.member for r in o.participants}
+    waited_ms = o.now_ms - (o.candidate_ready_since_ms if o.candidate_ready_since_ms is not None else o.now_ms)
+    grace_ms = o.timeouts.election_grace_ms if missing - {leader} else 0
+    unpolled = set(cluster_state.data_nodes) - {
+        o.node,
+        *o.peers,
+        *(r.member.node for r in o.participants),
+    }  # after a restart
     if failed and choice.candidate in (*failed, leader) and (unpolled or missing.difference(failed)):
         grace_ms = o.timeouts.leader_restart_grace_ms  # a node that is about to join may allow a better choice
     if choice.candidate != o.member:
-        grace_ms += o.timeouts.recruit_grace_ms
+        grace_ms += o.timeouts.election_grace_ms
     if waited_ms < grace_ms:
         return ()
     return (ChooseCandidate(choice.candidate, choice.reason),)
 
 
-def _nothing(o: Observation, register: Register) -> tuple[Action, ...]:
+def _no_action(o: Observation, cluster_state: ClusterState) -> tuple[Action, ...]:
     return ()
 
 
-def _revoke(o: Observation, register: Register) -> tuple[Action, ...]:
+def _revoke_lease(o: Observation, cluster_state: ClusterState) -> tuple[Action, ...]:
     return (RevokeLease(),)
 
 
-def _expire(o: Observation, register: Register) -> tuple[Action, ...]:
-    return (CancelHandOver(),)
+def _cancel_switchover(o: Observation, cluster_state: ClusterState) -> tuple[Action, ...]:
+    return (CancelSwitchover(),)
 
 
 _OPEN = CoordinationRule(
-    "epoch.suspect", "pre-vote; if the epoch could be recruited and barred, open it", _suspected, Phase.RECRUITING
+    "epoch.leader-failed",
+    "pre-vote; if the epoch could be recruited and barred, open it",
+    _on_leader_failed,
+    EpochPhase.ELECTING,
 )
 _REPLACE = CoordinationRule(
-    "epoch.replace", "pre-vote, then open the next epoch in place of a stalled one", _stalled, Phase.RECRUITING
+    "epoch.replace", "pre-vote, then open the next epoch in place of a stalled one", _on_stalled, EpochPhase.ELECTING
 )
-_QUIET = CoordinationRule("epoch.quiet", "nothing calls for the voters", _nothing)
+_IDLE = CoordinationRule("epoch.idle", "nothing calls for the voters", _no_action)
 
-COORDINATION: dict[tuple[Phase, Signal], CoordinationRule] = {
-    (Phase.SERVING, Signal.QUIET): _QUIET,
-    (Phase.SERVING, Signal.SUSPECTED): _OPEN,
-    (Phase.SERVING, Signal.STALLED): CoordinationRule(
-        "handover.expire", "a switchover whose leader does not go on with it is given up for it", _expire
+COORDINATION_TABLE: dict[tuple[EpochPhase, CoordinationTrigger], CoordinationRule] = {
+    (EpochPhase.SERVING, CoordinationTrigger.IDLE): _IDLE,
+    (EpochPhase.SERVING, CoordinationTrigger.LEADER_FAILED): _OPEN,
+    (EpochPhase.SERVING, CoordinationTrigger.STALLED): CoordinationRule(
+        "switchover.expire", "a switchover whose leader does not go on with it is given up for it", _cancel_switchover
     ),
-    (Phase.RECRUITING, Signal.QUIET): _QUIET,
-    (Phase.RECRUITING, Signal.LEASED): CoordinationRule(
-        "lease.revoke", "the lost leader acknowledged alone: see that it can renew its lease no more", _revoke
+    (EpochPhase.ELECTING, CoordinationTrigger.IDLE): _IDLE,
+    (EpochPhase.ELECTING, CoordinationTrigger.LEASE_ACTIVE): CoordinationRule(
+        "lease.revoke", "the lost leader acknowledged alone: see that it can renew its lease no more", _revoke_lease
     ),
-    (Phase.RECRUITING, Signal.ENOUGH): CoordinationRule(
-        "epoch.choose", "after a short grace for more log, swap to promoting", _choose, Phase.PROMOTING
+    (EpochPhase.ELECTING, CoordinationTrigger.CANDIDATE_READY): CoordinationRule(
+        "epoch.choose", "after a short grace for more log, swap to promoting", _choose, EpochPhase.PROMOTING
     ),
-    (Phase.RECRUITING, Signal.STALLED): _REPLACE,
-    (Phase.PROMOTING, Signal.QUIET): _QUIET,
-    (Phase.PROMOTING, Signal.SUSPECTED): CoordinationRule(
-        "epoch.replace-lost",
+    (EpochPhase.ELECTING, CoordinationTrigger.STALLED): _REPLACE,
+    (EpochPhase.PROMOTING, CoordinationTrigger.IDLE): _IDLE,
+    (EpochPhase.PROMOTING, CoordinationTrigger.LEADER_FAILED): CoordinationRule(
+        "epoch.candidate-failed",
         "pre-vote, then open the next epoch in place of a lost candidate's",
-        _replace_lost,
-        Phase.RECRUITING,
+        _on_candidate_failed,
+        EpochPhase.ELECTING,
     ),
-    (Phase.PROMOTING, Signal.STALLED): _REPLACE,
+    (EpochPhase.PROMOTING, CoordinationTrigger.STALLED): _REPLACE,
 }
 
 
-def phase_timeout_ms(o: Observation, register: Register) -> int:
+def phase_timeout_ms(o: Observation, cluster_state: ClusterState) -> int:
     """How long the phase may stand still: doubled for each epoch replaced, apart by rank so that voters do not duel."""
-    recruiting = register.phase is Phase.RECRUITING
-    base_ms = o.timeouts.recruit_phase_ms if recruiting else o.timeouts.promote_phase_ms
-    replaced = min(register.epoch - register.committed.epoch - 1, 16)
-    rank = register.voters.index(o.node) if o.node in register.voters else len(register.voters)
-    return min(base_ms << max(replaced, 0), o.timeouts.phase_backoff_max_ms) + rank * base_ms // 8
+    recruiting = cluster_state.phase is EpochPhase.ELECTING
+    base_ms = o.timeouts.election_timeout_ms if recruiting else o.timeouts.promotion_timeout_ms
+    replaced = min(cluster_state.epoch - cluster_state.committed.epoch - 1, 16)
+    rank = cluster_state.voters.index(o.node) if o.node in cluster_state.voters else len(cluster_state.voters)
+    return min(base_ms << max(replaced, 0), o.timeouts.max_phase_backoff_ms) + rank * base_ms // 8
 
 
-def hand_over_limit_ms(o: Observation) -> int:
+def switchover_timeout_ms(o: Observation) -> int:
     """How long a switchover may be on its way before an epoch is opened for it."""
-    return o.timeouts.handover_drain_ms + o.timeouts.handover_stop_ms + o.timeouts.promote_phase_ms
+    return (
+        o.timeouts.switchover_drain_timeout_ms + o.timeouts.switchover_stop_timeout_ms + o.timeouts.promotion_timeout_ms
+    )
 
 
-def suspected(o: Observation, register: Register) -> bool:
+def is_leader_suspected(o: Observation, cluster_state: ClusterState) -> bool:
     """Whether enough voters hold that the one that leads is lost."""
-    about = o.led_by
-    verdict = o.verdict
-    if about is None or verdict is None or verdict.about != about:
+    subject = o.leader_or_candidate
+    health_status = o.health_status
+    if subject is None or health_status is None or health_status.member != subject:
         return False
-    if about == o.member and verdict.kind is VerdictKind.DEAD:
+    if subject == o.member and health_status.state is HealthState.DEAD:
         return True  # its own agent knows best
-    if o.last_failover_ms is not None and o.now_ms - o.last_failover_ms < o.timeouts.cool_down_ms:
+    if o.last_failover_ms is not None and o.now_ms - o.last_failover_ms < o.timeouts.failover_cooldown_ms:
         return False
     oldest_ms = o.now_ms - 2 * o.timeouts.heartbeat_interval_ms - o.timeouts.peer_timeout_ms
-    against = 0
-    for name in register.voters:
+    votes = 0
+    for name in cluster_state.voters:
         if name == o.node:
-            against += _is_against(verdict, about, register)
+            votes += _votes_for_failover(health_status, subject, cluster_state)
             continue
         peer = o.peers.get(name)
-        if peer is not None and peer.report is not None and (peer.answered_ms or 0) >= oldest_ms:
-            against += _is_against(peer.report.verdict, about, register)
-    return against > len(register.voters) // 2
+        if peer is not None and peer.report is not None and (peer.responded_ms or 0) >= oldest_ms:
+            votes += _votes_for_failover(peer.report.health_status, subject, cluster_state)
+    return votes > len(cluster_state.voters) // 2
 
 
-def _is_against(verdict: Verdict | None, about: Member, register: Register) -> bool:
-    if verdict is None or not verdict.calls_for_failover:
+def _votes_for_failover(health_status: HealthStatus | None, subject: Member, cluster_state: ClusterState) -> bool:
+    if health_status is None or not health_status.requires_failover:
         return False
-    return verdict.about == about and verdict.epoch == register.epoch
+    return health_status.member == subject and health_status.epoch == cluster_state.epoch
 
 
-def signal_of(o: Observation, register: Register) -> Signal:
+def detect_trigger(o: Observation, cluster_state: ClusterState) -> CoordinationTrigger:
     """What calls for coordination now."""
-    match register.phase:
-        case Phase.SERVING:
-            if suspected(o, register):
-                return Signal.SUSPECTED
-            expired = o.now_ms - o.progress_ms >= hand_over_limit_ms(o)
-            return Signal.STALLED if register.handover is not None and expired else Signal.QUIET
-        case Phase.RECRUITING:
-            if best_choice(o, register) is not None:
-                return Signal.ENOUGH
-            if is_local(register.committed.quorum) and not is_revoked(o, register):
-                return Signal.LEASED
-            return _stands(o, register)
-        case Phase.PROMOTING:
-            if register.epoch == 1:
-                return Signal.QUIET  # a new cluster: there is nobody else to promote
-            if o.led_by != o.member and suspected(o, register):
-                return Signal.SUSPECTED
-            return _stands(o, register)
+    match cluster_state.phase:
+        case EpochPhase.SERVING:
+            if is_leader_suspected(o, cluster_state):
+                return CoordinationTrigger.LEADER_FAILED
+            expired = o.now_ms - o.progress_ms >= switchover_timeout_ms(o)
+            return (
+                CoordinationTrigger.STALLED
+                if cluster_state.switchover_target is not None and expired
+                else CoordinationTrigger.IDLE
+            )
+        case EpochPhase.ELECTING:
+            if find_best_candidate(o, cluster_state) is not None:
+                return CoordinationTrigger.CANDIDATE_READY
+            if is_async(cluster_state.committed.quorum) and not is_lease_revoked(o, cluster_state):
+                return CoordinationTrigger.LEASE_ACTIVE
+            return _check_phase_timeout(o, cluster_state)
+        case EpochPhase.PROMOTING:
+            if cluster_state.epoch == 1:
+                return CoordinationTrigger.IDLE  # a new cluster: there is nobody else to promote
+            if o.leader_or_candidate != o.member and is_leader_suspected(o, cluster_state):
+                return CoordinationTrigger.LEADER_FAILED
+            return _check_phase_timeout(o, cluster_state)
 
 
-def _stands(o: Observation, register: Register) -> Signal:
-    return Signal.STALLED if o.now_ms - o.progress_ms >= phase_timeout_ms(o, register) else Signal.QUIET
+def _check_phase_timeout(o: Observation, cluster_state: ClusterState) -> CoordinationTrigger:
+    return (
+        CoordinationTrigger.STALLED
+        if o.now_ms - o.progress_ms >= phase_timeout_ms(o, cluster_state)
+        else CoordinationTrigger.IDLE
+    )
 
 
-def coordinate(o: Observation) -> Coordination | None:
+def coordinate(o: Observation) -> CoordinationDecision | None:
     """What this voter may do for the cluster now; None without a register to go by, or if it is no voter."""
-    register = o.register
-    if register is None or o.trouble is not None or o.node not in register.voters or o.policy.paused:
+    cluster_state = o.cluster_state
+    if cluster_state is None or o.state_problem is not None or o.node not in cluster_state.voters or o.policy.paused:
         return None
-    signal = signal_of(o, register)
-    rule = COORDINATION.get((register.phase, signal))
+    trigger = detect_trigger(o, cluster_state)
+    rule = COORDINATION_TABLE.get((cluster_state.phase, trigger))
     if rule is None:
-        raise ProtocolViolation(f"no rule for phase {register.phase.value} when {signal.value}")
-    return Coordination(register.phase, signal, rule, rule.act(o, register))
+        raise ProtocolViolationError(f"no rule for phase {cluster_state.phase.value} when {trigger.value}")
+    return CoordinationDecision(cluster_state.phase, trigger, rule, rule.build_actions(o, cluster_state))

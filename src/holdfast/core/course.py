@@ -15,11 +15,11 @@ from pydantic import JsonValue
 
 LEAD_MS: Final = 2000
 """How much of the time before the first trouble is shown: what was usual."""
-STEPS_MAX: Final = 120
+MAX_BUCKETS: Final = 120
 """Of one course; a longer time has longer steps."""
 
 
-class Look(NamedTuple):
+class TrafficSample(NamedTuple):
     """What a proxy had counted at a time (Unix time, milliseconds): ``done`` and ``failed`` since its start."""
 
     at_ms: float
@@ -30,7 +30,7 @@ class Look(NamedTuple):
 
 
 @dataclass(frozen=True, slots=True)
-class Course:
+class TrafficSeries:
     """Steps of ``step_ms`` from ``since_ms`` on: what ended and failed in each, and the most that waited."""
 
     since_ms: float
@@ -45,61 +45,72 @@ class Course:
         return {"since_ms": round(self.since_ms), "step_ms": self.step_ms, **numbers}
 
     @classmethod
-    def from_detail(cls, detail: JsonValue) -> Course | None:
+    def from_detail(cls, detail: JsonValue) -> TrafficSeries | None:
         """Read what `to_detail` gave; None for anything else."""
         if not isinstance(detail, dict):
             return None
         since_ms, step_ms = detail.get("since_ms"), detail.get("step_ms")
-        rows = [_counts(detail.get(name)) for name in ("done", "failed", "held")]
+        rows = [_parse_counts(detail.get(name)) for name in ("done", "failed", "held")]
         if not isinstance(since_ms, int | float) or not isinstance(step_ms, int) or not 0 < step_ms <= 3_600_000:
             return None
         done, failed, held = rows
-        if not len(done) == len(failed) == len(held) <= STEPS_MAX:
+        if not len(done) == len(failed) == len(held) <= MAX_BUCKETS:
             return None
         return cls(float(since_ms), step_ms, done, failed, held)
 
 
-def _counts(values: JsonValue) -> tuple[int, ...]:
-    found = values if isinstance(values, list) else []
-    return tuple(max(0, int(v)) for v in found if isinstance(v, int | float))
+def _parse_counts(values: JsonValue) -> tuple[int, ...]:
+    items = values if isinstance(values, list) else []
+    return tuple(max(0, int(v)) for v in items if isinstance(v, int | float))
 
 
-def course_of(looks: Sequence[Look]) -> Course | None:
+def build_traffic_series(samples: Sequence[TrafficSample]) -> TrafficSeries | None:
     """The course of what is in ``looks``, oldest first, from shortly before the first trouble; None without any."""
-    troubled = [now.at_ms for before, now in pairwise(looks) if now.held or before.held or now.failed > before.failed]
-    if not troubled:
+    affected_at_ms = [
+        current.at_ms
+        for previous, current in pairwise(samples)
+        if current.held or previous.held or current.failed > previous.failed
+    ]
+    if not affected_at_ms:
         return None
-    shown = [look for look in looks if look.at_ms >= troubled[0] - LEAD_MS]
+    shown = [sample for sample in samples if sample.at_ms >= affected_at_ms[0] - LEAD_MS]
     pairs = list(pairwise(shown))
     if not pairs:
         return None
-    usual_ms = max(1, round((shown[-1].at_ms - shown[0].at_ms) / len(pairs)))
-    step_ms = usual_ms * -(-len(pairs) // STEPS_MAX)
-    steps = _Steps(shown[0].at_ms, step_ms, min(STEPS_MAX, int((shown[-1].at_ms - shown[0].at_ms) // step_ms) + 1))
-    for before, now in pairs:
-        steps.add(before.at_ms, now.done - before.done, now.failed - before.failed, max(before.held, now.held))
-    return steps.course()
+    mean_interval_ms = max(1, round((shown[-1].at_ms - shown[0].at_ms) / len(pairs)))
+    step_ms = mean_interval_ms * -(-len(pairs) // MAX_BUCKETS)
+    buckets = _Buckets(
+        shown[0].at_ms, step_ms, min(MAX_BUCKETS, int((shown[-1].at_ms - shown[0].at_ms) // step_ms) + 1)
+    )
+    for previous, current in pairs:
+        buckets.add(
+            previous.at_ms,
+            current.done - previous.done,
+            current.failed - previous.failed,
+            max(previous.held, current.held),
+        )
+    return buckets.to_series()
 
 
-def together(courses: Iterable[Course]) -> Course | None:
+def merge_traffic_series(all_series: Iterable[TrafficSeries]) -> TrafficSeries | None:
     """The course of several proxies, or of one proxy's several entries; None if there are none."""
-    known = [course for course in courses if course.done]
-    if not known:
+    non_empty = [series for series in all_series if series.done]
+    if not non_empty:
         return None
-    since_ms = min(course.since_ms for course in known)
-    until_ms = max(course.since_ms + course.step_ms * len(course.done) for course in known)
-    widest_ms = max(course.step_ms for course in known)
-    step_ms = max(widest_ms, -int(-(until_ms - since_ms) // STEPS_MAX))
-    total = _Steps(since_ms, step_ms, min(STEPS_MAX, max(1, -int(-(until_ms - since_ms) // step_ms))))
-    for course in known:
-        own = _Steps(total.since_ms, total.step_ms, len(total.done))
-        for n, (done, failed, held) in enumerate(zip(course.done, course.failed, course.held, strict=True)):
-            own.add(course.since_ms + n * course.step_ms, done, failed, held)
-        total.add_all(own)
-    return total.course()
+    since_ms = min(series.since_ms for series in non_empty)
+    until_ms = max(series.since_ms + series.step_ms * len(series.done) for series in non_empty)
+    widest_ms = max(series.step_ms for series in non_empty)
+    step_ms = max(widest_ms, -int(-(until_ms - since_ms) // MAX_BUCKETS))
+    total = _Buckets(since_ms, step_ms, min(MAX_BUCKETS, max(1, -int(-(until_ms - since_ms) // step_ms))))
+    for series in non_empty:
+        resampled = _Buckets(total.since_ms, total.step_ms, len(total.done))
+        for n, (done, failed, held) in enumerate(zip(series.done, series.failed, series.held, strict=True)):
+            resampled.add(series.since_ms + n * series.step_ms, done, failed, held)
+        total.merge(resampled)
+    return total.to_series()
 
 
-class _Steps:
+class _Buckets:
     """Steps that are being filled."""
 
     def __init__(self, since_ms: float, step_ms: int, count: int) -> None:
@@ -116,13 +127,13 @@ class _Steps:
         self.failed[n] += max(0, failed)
         self.held[n] = max(self.held[n], held)
 
-    def add_all(self, other: _Steps) -> None:
+    def merge(self, other: _Buckets) -> None:
         """The same steps of another proxy."""
         for n in range(len(self.done)):
             self.done[n] += other.done[n]
             self.failed[n] += other.failed[n]
             self.held[n] += other.held[n]
 
-    def course(self) -> Course:
+    def to_series(self) -> TrafficSeries:
         """What was filled."""
-        return Course(self.since_ms, self.step_ms, tuple(self.done), tuple(self.failed), tuple(self.held))
+        return TrafficSeries(self.since_ms, self.step_ms, tuple(self.done), tuple(self.failed), tuple(self.held))

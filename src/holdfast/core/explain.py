@@ -6,72 +6,79 @@ from dataclasses import dataclass
 
 from holdfast.core.admission.overruns import RULES as LIMIT_RULES
 from holdfast.core.admission.ramp import RULES as RAMP_RULES
-from holdfast.core.coordination import COORDINATION
-from holdfast.core.detection import verdict_rules
-from holdfast.core.leadership import TABLE, Duty, Situation
+from holdfast.core.coordination import COORDINATION_TABLE
+from holdfast.core.detection import list_detection_rules
+from holdfast.core.leadership import STATE_TABLE, GoalState, ObservedState
 from holdfast.core.outcome import RULES as OUTCOME_RULES
-from holdfast.core.own_token import OWN_TOKEN_RULES
-from holdfast.core.rules import RULES
+from holdfast.core.own_token import APP_TOKEN_RULES
+from holdfast.core.rules import NODE_RULES
 from holdfast.core.token import TOKEN_RULES
-from holdfast.model.register import Phase
+from holdfast.model.register import EpochPhase
 
-_OF_OUTCOMES = {**OUTCOME_RULES, **OWN_TOKEN_RULES, **TOKEN_RULES}
+_ALL_OUTCOME_RULES = {**OUTCOME_RULES, **APP_TOKEN_RULES, **TOKEN_RULES}
 
 
 @dataclass(frozen=True, slots=True)
-class Row:
+class RuleRow:
     """One legal pair."""
 
     table: str
     state: str
     input: str
     rule: str
-    comment: str
+    description: str
 
 
-def rows() -> tuple[Row, ...]:
+def list_rules() -> tuple[RuleRow, ...]:
     """Every legal pair of both tables, and every rule of a verdict or an outcome, in a stable order."""
     node = [
-        Row("node", situation.value, duty.value, rule.id, rule.comment)
-        for duty in Duty
-        for situation in Situation
-        if (rule := TABLE.get((situation, duty))) is not None
+        RuleRow("node", observed_state.value, goal_state.value, rule.id, rule.description)
+        for goal_state in GoalState
+        for observed_state in ObservedState
+        if (rule := STATE_TABLE.get((observed_state, goal_state))) is not None
     ]
     cluster = [
-        Row("cluster", phase.value, signal.value, rule.id, rule.comment)
-        for (phase, signal), rule in COORDINATION.items()
+        RuleRow("cluster", phase.value, trigger.value, rule.id, rule.description)
+        for (phase, trigger), rule in COORDINATION_TABLE.items()
     ]
-    verdicts = [
-        Row("verdict", str(n), rule.kind.value, rule.id, rule.comment) for n, rule in enumerate(verdict_rules(), 1)
+    detection_rows = [
+        RuleRow("verdict", str(n), rule.state.value, rule.id, rule.description)
+        for n, rule in enumerate(list_detection_rules(), 1)
     ]
     outcomes = [
-        Row("outcome", str(n), outcome.value, rule, comment)
-        for n, (rule, (outcome, comment)) in enumerate(_OF_OUTCOMES.items(), 1)
+        RuleRow("outcome", str(n), outcome.value, rule, description)
+        for n, (rule, (outcome, description)) in enumerate(_ALL_OUTCOME_RULES.items(), 1)
     ]
-    return (*cluster, *node, *verdicts, *outcomes)
+    return (*cluster, *node, *detection_rows, *outcomes)
 
 
-def comment_of(rule_id: str) -> str | None:
+def describe_rule(rule_id: str) -> str | None:
     """What a rule is for."""
-    if rule_id in RULES:
-        return RULES[rule_id].comment
-    found = {rule.id: rule.comment for rule in COORDINATION.values()} | {r.id: r.comment for r in verdict_rules()}
-    outcomes = {rule: comment for rule, (_, comment) in _OF_OUTCOMES.items()}
-    return (found | outcomes | RAMP_RULES | LIMIT_RULES).get(rule_id)
+    if rule_id in NODE_RULES:
+        return NODE_RULES[rule_id].description
+    result = {rule.id: rule.description for rule in COORDINATION_TABLE.values()} | {
+        r.id: r.description for r in list_detection_rules()
+    }
+    outcomes = {rule: description for rule, (_, description) in _ALL_OUTCOME_RULES.items()}
+    return (result | outcomes | RAMP_RULES | LIMIT_RULES).get(rule_id)
 
 
-_BEGINS = {Duty.CREATE: "[*]", Duty.PROMOTE: Phase.PROMOTING.value, Duty.YIELD: Phase.SERVING.value}
+_START_PHASES = {
+    GoalState.BOOTSTRAP: "[*]",
+    GoalState.PROMOTE: EpochPhase.PROMOTING.value,
+    GoalState.SWITCHOVER: EpochPhase.SERVING.value,
+}
 """In which phase the duties are whose rules move an epoch."""
 
 
-def diagram() -> str:
+def render_state_diagram() -> str:
     """The life of an epoch as a Mermaid state diagram: every rule of the tables that moves it."""
-    moves: dict[tuple[str, str], list[str]] = {}
-    for (_, duty), node_rule in TABLE.items():
-        if node_rule.moves_to is not None:
-            moves.setdefault((_BEGINS[duty], node_rule.moves_to.value), []).append(node_rule.id)
-    for (phase, _), rule in COORDINATION.items():
-        if rule.moves_to is not None:
-            moves.setdefault((phase.value, rule.moves_to.value), []).append(rule.id)
-    lines = [f"    {a} --> {b}: {', '.join(dict.fromkeys(ids))}" for (a, b), ids in moves.items()]
+    transitions: dict[tuple[str, str], list[str]] = {}
+    for (_, goal_state), node_rule in STATE_TABLE.items():
+        if node_rule.next_phase is not None:
+            transitions.setdefault((_START_PHASES[goal_state], node_rule.next_phase.value), []).append(node_rule.id)
+    for (phase, _), rule in COORDINATION_TABLE.items():
+        if rule.next_phase is not None:
+            transitions.setdefault((phase.value, rule.next_phase.value), []).append(rule.id)
+    lines = [f"    {a} --> {b}: {', '.join(dict.fromkeys(ids))}" for (a, b), ids in transitions.items()]
     return "\n".join(["stateDiagram-v2", *lines]) + "\n"

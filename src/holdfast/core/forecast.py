@@ -5,27 +5,27 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 
-from holdfast.core.choice import Wishes, choose
+from holdfast.core.choice import SelectionCriteria, choose_candidate
 from holdfast.core.coordination import prevote_passes, would_join
-from holdfast.core.durability import Allowance, confirmations, is_local, lease_length_ms
-from holdfast.core.health import CANNOT_TAKE_PART, CANNOT_VOTE, find, is_receiving
-from holdfast.core.observation import Observation, Peer
+from holdfast.core.durability import WalLossLimit, compute_num_sync, is_async, lease_duration_ms
+from holdfast.core.health import CANNOT_PARTICIPATE, CANNOT_VOTE, find_finding, is_receiving
+from holdfast.core.observation import Observation, PeerState
 from holdfast.model.health import Severity
 from holdfast.model.lease import LeaseRecord
-from holdfast.model.policy import Policy, Promotion
-from holdfast.model.register import Member, Phase, Quorum, Recruit, Register
+from holdfast.model.policy import Policy, PromotionMode
+from holdfast.model.register import ClusterState, ElectionParticipant, EpochPhase, Member, Quorum
 from holdfast.model.report import NodeReport
 from holdfast.model.server import ABSENT_SERVER, ServerStatus
 from holdfast.model.thresholds import Thresholds
 from holdfast.model.timeouts import Timeouts
-from holdfast.model.vitals import Space
+from holdfast.model.vitals import DiskSpace
 
-Reports = Mapping[str, NodeReport | None]
+NodeReports = Mapping[str, NodeReport | None]
 """What each voter's agent says now; None for one that does not answer."""
 
 
 @dataclass(frozen=True, slots=True)
-class Estimate:
+class DurationEstimate:
     """A time, and where it comes from."""
 
     ms: int
@@ -33,7 +33,7 @@ class Estimate:
 
 
 @dataclass(frozen=True, slots=True)
-class Takeover:
+class FailoverForecast:
     """What would come of the loss of the primary.
 
     ``rpo_bytes`` is how much acknowledged log would be lost (0: nothing acknowledged); ``obstacles`` are what stands in
@@ -41,43 +41,43 @@ class Takeover:
     """
 
     candidate: str | None
-    because: str
+    reason: str
     rpo_bytes: int | None
-    rto: Estimate | None
-    obstacles: tuple[str, ...]
-    local_commits: bool = False
+    rto: DurationEstimate | None
+    blockers: tuple[str, ...]
+    is_async: bool = False
     """Whether ``rpo_bytes`` is the lag of this moment: what is acknowledged in the last one comes on top."""
 
 
 @dataclass(frozen=True, slots=True)
-class StandbyLoss:
+class StandbyLossForecast:
     """What would come of the loss of one standby: for writes, and for a primary that died after it."""
 
     node: str
-    writes_go_on: bool
-    then_primary: Takeover
+    writes_continue: bool
+    subsequent_failover: FailoverForecast
 
 
 @dataclass(frozen=True, slots=True)
-class Forecast:
+class ClusterForecast:
     """For every node, what its loss would mean now."""
 
     primary: str | None
-    if_primary_died: Takeover
-    if_standby_died: tuple[StandbyLoss, ...]
+    on_primary_loss: FailoverForecast
+    on_standby_loss: tuple[StandbyLossForecast, ...]
     """Empty while the primary is lost."""
-    primary_lost: str | None = None
+    primary_failure: str | None = None
     """As what enough voters for a failover hold the primary for lost; None while they do not."""
 
 
 @dataclass(frozen=True, slots=True)
-class Standing:
+class ClusterSnapshot:
     """The cluster as its agents report it at one moment; times are the usual ones if they are not told."""
 
-    register: Register
-    reports: Reports
+    register: ClusterState
+    reports: NodeReports
     policy: Policy
-    rto: Estimate | None = None
+    rto: DurationEstimate | None = None
     """How long a takeover took before."""
     thresholds: Thresholds = field(default_factory=Thresholds)
     timeouts: Timeouts = field(default_factory=Timeouts)
@@ -85,190 +85,222 @@ class Standing:
     """The lease in the store; without it, what the leader says of itself is where its log ended."""
 
 
-def forecast(now: Standing) -> Forecast:
+def build_forecast(snapshot: ClusterSnapshot) -> ClusterForecast:
     """What the loss of each node would mean now."""
-    register = now.register
-    if register.phase is not Phase.SERVING:
-        nobody = Takeover(None, "no primary serves now", None, None, (f"epoch {register.epoch} is {register.phase}",))
-        return Forecast(None, nobody, ())
-    leader = register.committed.leader
-    lost = _held_for_lost(now)
+    cluster_state = snapshot.register
+    if cluster_state.phase is not EpochPhase.SERVING:
+        no_failover = FailoverForecast(
+            None, "no primary serves now", None, None, (f"epoch {cluster_state.epoch} is {cluster_state.phase}",)
+        )
+        return ClusterForecast(None, no_failover, ())
+    leader = cluster_state.committed.leader
+    lost = _find_majority_failure(snapshot)
     if lost is not None:
-        return Forecast(leader.node, _without_primary(now, frozenset({leader.node})), (), lost)
-    lost_standbys = [_without_standby(now, name) for name in register.data_nodes if name != leader.node]
-    return Forecast(leader.node, _without_primary(now, frozenset({leader.node})), tuple(lost_standbys))
-
-
-def _held_for_lost(now: Standing) -> str | None:
-    """What a majority of the voters says of a leader that is to be replaced."""
-    leader, voters = now.register.committed.leader.node, now.register.voters
-    verdicts = [r.verdict for name, r in now.reports.items() if r is not None and name in voters]
-    against = [v.kind.value for v in verdicts if v is not None and v.about.node == leader and v.calls_for_failover]
-    return max(sorted(against), key=against.count) if len(against) > len(voters) // 2 else None
-
-
-def _without_standby(now: Standing, lost: str) -> StandbyLoss:
-    committed = now.register.committed
-    quorum = committed.quorum
-    streaming = {r.member for r in now.reports.values() if r is not None and is_receiving(r) and r.node != lost}
-    present = len(quorum.members & streaming)
-    writes_go_on = present >= quorum.k or now.policy.local_commits_allowed
-    remaining = frozenset(m for m in quorum.members if m.node != lost)
-    k = confirmations(now.policy, len(remaining))
-    if writes_go_on and remaining != quorum.members and k is not None and (remaining or k == 0):
-        # The leader drops who is silent for a while, and asks less of the rest.
-        committed = replace(committed, quorum=Quorum(remaining, min(quorum.k, k)))
-    after = replace(now, register=replace(now.register, committed=committed))
-    return StandbyLoss(lost, writes_go_on, _without_primary(after, frozenset({lost, committed.leader.node})))
-
-
-def _without_primary(now: Standing, gone: frozenset[str]) -> Takeover:
-    register, committed = now.register, now.register.committed
-    left = {name: report for name, report in now.reports.items() if name not in gone and name in register.voters}
-    obstacles = [words for name, report in left.items() for words in _objections(name, report, now)]
-    bars = _bars(now, left)
-    obstacles += _waits(now)
-    impaired = {name: f for name, r in left.items() if r is not None and (f := find(r, CANNOT_TAKE_PART)) is not None}
-    recruits = [r for r in _recruits_of(now, left) if r.member.node not in impaired]
-    willing = _willing(now, recruits)
-    lead = now.reports.get(committed.leader.node)
-    end = lead.position if lead is not None else None
-    allowance = (
-        Allowance(end.timeline, end.lsn, now.policy.maximum_lag_bytes) if end and not committed.quorum.k else None
+        return ClusterForecast(leader.node, _forecast_primary_loss(snapshot, frozenset({leader.node})), (), lost)
+    lost_standbys = [_forecast_standby_loss(snapshot, name) for name in cluster_state.data_nodes if name != leader.node]
+    return ClusterForecast(
+        leader.node, _forecast_primary_loss(snapshot, frozenset({leader.node})), tuple(lost_standbys)
     )
-    choice = choose(committed, recruits, Wishes(policy=now.policy, allowance=allowance))
-    if choice is None or not prevote_passes(_as_seen_by_nobody(now, left), register, willing):
+
+
+def _find_majority_failure(snapshot: ClusterSnapshot) -> str | None:
+    """What a majority of the voters says of a leader that is to be replaced."""
+    leader, voters = snapshot.register.committed.leader.node, snapshot.register.voters
+    statuses = [r.health_status for name, r in snapshot.reports.items() if r is not None and name in voters]
+    failure_votes = [
+        v.state.value for v in statuses if v is not None and v.member.node == leader and v.requires_failover
+    ]
+    return max(sorted(failure_votes), key=failure_votes.count) if len(failure_votes) > len(voters) // 2 else None
+
+
+def _forecast_standby_loss(snapshot: ClusterSnapshot, lost: str) -> StandbyLossForecast:
+    committed = snapshot.register.committed
+    quorum = committed.quorum
+    streaming = {r.member for r in snapshot.reports.values() if r is not None and is_receiving(r) and r.node != lost}
+    present = len(quorum.members & streaming)
+    writes_continue = present >= quorum.num_sync or snapshot.policy.allows_async_commit
+    remaining = frozenset(m for m in quorum.members if m.node != lost)
+    k = compute_num_sync(snapshot.policy, len(remaining))
+    if writes_continue and remaining != quorum.members and k is not None and (remaining or k == 0):
+        # The leader drops who is silent for a while, and asks less of the rest.
+        committed = replace(committed, quorum=Quorum(remaining, min(quorum.num_sync, k)))
+    after = replace(snapshot, register=replace(snapshot.register, committed=committed))
+    return StandbyLossForecast(
+        lost, writes_continue, _forecast_primary_loss(after, frozenset({lost, committed.leader.node}))
+    )
+
+
+def _forecast_primary_loss(snapshot: ClusterSnapshot, lost_nodes: frozenset[str]) -> FailoverForecast:
+    cluster_state, committed = snapshot.register, snapshot.register.committed
+    survivors = {
+        name: report
+        for name, report in snapshot.reports.items()
+        if name not in lost_nodes and name in cluster_state.voters
+    }
+    problems = [text for name, report in survivors.items() for text in _find_node_problems(name, report, snapshot)]
+    blockers = _find_failover_blockers(snapshot, survivors)
+    problems += _find_failover_delays(snapshot)
+    impaired = {
+        name: f
+        for name, r in survivors.items()
+        if r is not None and (f := find_finding(r, CANNOT_PARTICIPATE)) is not None
+    }
+    participants = [r for r in _list_participants(snapshot, survivors) if r.member.node not in impaired]
+    available = _find_available_members(snapshot, participants)
+    leader_report = snapshot.reports.get(committed.leader.node)
+    end = leader_report.position if leader_report is not None else None
+    loss_limit = (
+        WalLossLimit(end.timeline, end.lsn, snapshot.policy.max_failover_lag_bytes)
+        if end and not committed.quorum.num_sync
+        else None
+    )
+    choice = choose_candidate(committed, participants, SelectionCriteria(policy=snapshot.policy, loss_limit=loss_limit))
+    if choice is None or not prevote_passes(_build_external_observation(snapshot, survivors), cluster_state, available):
         causes = (f"{name}: {finding.message}" for name, finding in impaired.items())
-        return Takeover(None, "; ".join((*causes, _why_nobody(now, willing))), None, None, (*obstacles, *bars))
-    if bars:
-        return Takeover(None, bars[0], None, None, (*obstacles, *bars[1:]))
+        return FailoverForecast(
+            None, "; ".join((*causes, _explain_no_candidate(snapshot, available))), None, None, (*problems, *blockers)
+        )
+    if blockers:
+        return FailoverForecast(None, blockers[0], None, None, (*problems, *blockers[1:]))
     candidate = choice.candidate
-    rpo_bytes = 0 if committed.quorum.k > 0 else _lag_bytes(now.reports, committed.leader, candidate)
-    local = is_local(committed.quorum)
-    return Takeover(candidate.node, choice.reason.value, rpo_bytes, now.rto, tuple(obstacles), local)
+    rpo_bytes = 0 if committed.quorum.num_sync > 0 else _lag_bytes(snapshot.reports, committed.leader, candidate)
+    local = is_async(committed.quorum)
+    return FailoverForecast(candidate.node, choice.reason.value, rpo_bytes, snapshot.rto, tuple(problems), local)
 
 
-def willing_by_reports(now: Standing, more: frozenset[Member]) -> tuple[frozenset[Member], bool]:
+def simulate_prevote(snapshot: ClusterSnapshot, extra_members: frozenset[Member]) -> tuple[frozenset[Member], bool]:
     """The directories that would join an epoch opened now, ``more`` included, and whether the pre-vote would pass."""
-    left = {name: report for name, report in now.reports.items() if name in now.register.voters}
-    willing = _willing(now, _recruits_of(now, left)) | more
-    return willing, prevote_passes(_as_seen_by_nobody(now, left), now.register, willing)
+    survivors = {name: report for name, report in snapshot.reports.items() if name in snapshot.register.voters}
+    available = _find_available_members(snapshot, _list_participants(snapshot, survivors)) | extra_members
+    return available, prevote_passes(_build_external_observation(snapshot, survivors), snapshot.register, available)
 
 
-def _recruits_of(now: Standing, left: Reports) -> list[Recruit]:
-    return [r for report in left.values() if (r := _as_recruit(report, now.register)) is not None]
+def _list_participants(snapshot: ClusterSnapshot, survivors: NodeReports) -> list[ElectionParticipant]:
+    return [r for report in survivors.values() if (r := _to_participant(report, snapshot.register)) is not None]
 
 
-def _willing(now: Standing, recruits: list[Recruit]) -> frozenset[Member]:
-    committed = now.register.committed
-    counted_on = committed.quorum.members | {committed.leader}
-    led = (committed.epoch, now.register.epoch)
-    return frozenset(r.member for r in recruits if r.member in counted_on or r.position.timeline in led)
+def _find_available_members(snapshot: ClusterSnapshot, participants: list[ElectionParticipant]) -> frozenset[Member]:
+    committed = snapshot.register.committed
+    committed_members = committed.quorum.members | {committed.leader}
+    epochs = (committed.epoch, snapshot.register.epoch)
+    return frozenset(r.member for r in participants if r.member in committed_members or r.position.timeline in epochs)
 
 
-def _as_seen_by_nobody(now: Standing, left: Reports) -> Observation:
+def _build_external_observation(snapshot: ClusterSnapshot, survivors: NodeReports) -> Observation:
     """What an observer without a node of its own would see, for the rules of the voters."""
-    committed = now.register.committed
-    lead = now.reports.get(committed.leader.node)
-    lsn = lead.position.lsn if lead is not None and lead.position is not None else None
+    committed = snapshot.register.committed
+    leader_report = snapshot.reports.get(committed.leader.node)
+    lsn = leader_report.position.lsn if leader_report is not None and leader_report.position is not None else None
     return Observation(
         now_ms=0,
         node="",
-        timeouts=now.timeouts,
+        timeouts=snapshot.timeouts,
         member=None,
-        promised=now.register.epoch,
-        cluster_id=now.register.cluster_id,
+        promised_epoch=snapshot.register.epoch,
+        cluster_id=snapshot.register.cluster_id,
         server=ABSENT_SERVER,
-        register=now.register,
-        peers={name: Peer(report, answered_ms=0) for name, report in left.items() if report is not None},
-        policy=now.policy,
-        lease=now.lease or LeaseRecord(committed.leader, committed.epoch, lsn),
+        cluster_state=snapshot.register,
+        peers={name: PeerState(report, responded_ms=0) for name, report in survivors.items() if report is not None},
+        policy=snapshot.policy,
+        lease=snapshot.lease or LeaseRecord(committed.leader, committed.epoch, lsn),
     )
 
 
-def _bars(now: Standing, left: Reports) -> list[str]:
+def _find_failover_blockers(snapshot: ClusterSnapshot, survivors: NodeReports) -> list[str]:
     """What forbids a failover although somebody could take over."""
-    found = []
-    voters = now.register.voters
-    voting = [name for name, r in left.items() if r is not None and r.store_connected and find(r, CANNOT_VOTE) is None]
+    messages = []
+    voters = snapshot.register.voters
+    voting = [
+        name
+        for name, r in survivors.items()
+        if r is not None and r.dcs_connected and find_finding(r, CANNOT_VOTE) is None
+    ]
     majority = len(voters) // 2 + 1
-    if now.policy.paused:
-        found.append("the cluster is paused by policy: nobody would take over before `holdfast resume`")
+    if snapshot.policy.paused:
+        messages.append("the cluster is paused by policy: nobody would take over before `holdfast resume`")
     if len(voting) < majority:
-        found.append(
+        messages.append(
             f"only {len(voting)} of {len(voters)} voters would be left, and {majority} must agree that the primary is "
             "lost (its own agent, if it lives, needs nobody)"
         )
-    return found
+    return messages
 
 
-def _waits(now: Standing) -> list[str]:
+def _find_failover_delays(snapshot: ClusterSnapshot) -> list[str]:
     """What a failover would wait for."""
-    found = []
-    if now.policy.promotion is Promotion.APPROVED:
-        found.append("the policy asks for approval: a failover waits for `holdfast approve`")
-    if not now.register.committed.quorum.k:
-        length_ms = lease_length_ms(now.lease, now.timeouts)
-        found.append(f"commits are local: who takes over waits until the lease ends ({length_ms} ms)")
-    return found
+    messages = []
+    if snapshot.policy.promotion is PromotionMode.APPROVED:
+        messages.append("the policy asks for approval: a failover waits for `holdfast approve`")
+    if not snapshot.register.committed.quorum.num_sync:
+        length_ms = lease_duration_ms(snapshot.lease, snapshot.timeouts)
+        messages.append(f"commits are local: who takes over waits until the lease ends ({length_ms} ms)")
+    return messages
 
 
-def _as_recruit(report: NodeReport | None, register: Register) -> Recruit | None:
+def _to_participant(report: NodeReport | None, cluster_state: ClusterState) -> ElectionParticipant | None:
     """The record with which a node would join the next epoch."""
-    if report is None or report.member is None or report.position is None or not would_join(report, register):
+    if report is None or report.member is None or report.position is None or not would_join(report, cluster_state):
         return None
-    promoted = report.status is ServerStatus.PRIMARY and report.member == register.candidate  # it stops, and joins
+    promoted = report.status is ServerStatus.PRIMARY and report.member == cluster_state.candidate  # it stops, and joins
     if report.status not in (ServerStatus.STANDBY, ServerStatus.STOPPED) and not promoted:
         return None
     replayed = report.replay_lsn or report.position.lsn
-    return Recruit(report.member, register.epoch + 1, report.position, report.history, replayed)
+    return ElectionParticipant(report.member, cluster_state.epoch + 1, report.position, report.history, replayed)
 
 
-def _why_nobody(now: Standing, willing: frozenset[Member]) -> str:
-    quorum = now.register.committed.quorum
-    if not quorum.k:
-        return "commits are local, and no standby that may be promoted is within maximum_lag_bytes of the primary"
-    present = len(quorum.members & willing)
-    if present < quorum.recruits_needed:
+def _explain_no_candidate(snapshot: ClusterSnapshot, available: frozenset[Member]) -> str:
+    quorum = snapshot.register.committed.quorum
+    if not quorum.num_sync:
+        return "commits are local, and no standby that may be promoted is within max_failover_lag_bytes of the primary"
+    present = len(quorum.members & available)
+    if present < quorum.participants_needed:
         return (
-            f"{present} of the {len(quorum.members)} members of the quorum could join, and {quorum.recruits_needed} "
+            f"{present} of the {len(quorum.members)} members of the quorum could join, and {quorum.participants_needed} "
             "must, to be sure that nothing acknowledged is lost"
         )
     return "a new primary needs another node to confirm its first commit, and none would be left"
 
 
-def _objections(name: str, report: NodeReport | None, now: Standing) -> list[str]:
+def _find_node_problems(name: str, report: NodeReport | None, snapshot: ClusterSnapshot) -> list[str]:
     """What is not as it should be with a node that would have to take over or help."""
     if report is None:
         return [f"{name}: its agent does not answer"]
-    found = []
-    leader, members = now.register.committed.leader.node, {m.node for m in now.register.committed.quorum.members}
+    messages = []
+    leader, members = (
+        snapshot.register.committed.leader.node,
+        {m.node for m in snapshot.register.committed.quorum.members},
+    )
     if report.alarm is not None:
-        found.append(f"{name}: alarm: {report.alarm}")
-    if not report.store_connected:
-        found.append(f"{name}: cannot reach the store")
-    found += [f"{name}: {finding.message}" for finding in report.findings if finding.severity is Severity.ALARM]
-    if name in now.register.witnesses:
-        return found
+        messages.append(f"{name}: alarm: {report.alarm}")
+    if not report.dcs_connected:
+        messages.append(f"{name}: cannot reach the store")
+    messages += [f"{name}: {finding.message}" for finding in report.findings if finding.severity is Severity.ALARM]
+    if name in snapshot.register.witnesses:
+        return messages
     if report.progress is not None:
-        found.append(f"{name}: {report.progress}")
-    elif not report.streaming and name != leader and _held_for_lost(now) is None:
-        found.append(f"{name}: does not stream ({report.status.value})")
-    elif name not in members and name != leader and now.policy.promotable(name):
-        found.append(f"{name}: is not a member of the quorum yet")
-    vitals = report.vitals
-    for what, space in (("data", vitals.data_space), ("log", vitals.log_space)) if vitals is not None else ():
-        if _is_low(space, now.thresholds):
-            found.append(f"{name}: its {what} disk is nearly full")
-    return found
+        messages.append(f"{name}: {report.progress}")
+    elif not report.streaming and name != leader and _find_majority_failure(snapshot) is None:
+        messages.append(f"{name}: does not stream ({report.status.value})")
+    elif name not in members and name != leader and snapshot.policy.is_promotable(name):
+        messages.append(f"{name}: is not a member of the quorum yet")
+    health = report.health
+    for volume, space in (("data", health.data_space), ("log", health.wal_space)) if health is not None else ():
+        if _is_low(space, snapshot.thresholds):
+            messages.append(f"{name}: its {volume} disk is nearly full")
+    return messages
 
 
-def _is_low(space: Space | None, limits: Thresholds) -> bool:
+def _is_low(space: DiskSpace | None, limits: Thresholds) -> bool:
     return space is not None and space.free_bytes < limits.disk_low_bytes
 
 
-def _lag_bytes(reports: Reports, leader: Member, candidate: Member) -> int | None:
-    led, behind = reports.get(leader.node), reports.get(candidate.node)
-    if led is None or behind is None or led.position is None or behind.position is None:
+def _lag_bytes(reports: NodeReports, leader: Member, candidate: Member) -> int | None:
+    leader_report, candidate_report = reports.get(leader.node), reports.get(candidate.node)
+    if (
+        leader_report is None
+        or candidate_report is None
+        or leader_report.position is None
+        or candidate_report.position is None
+    ):
         return None
-    return max(0, led.position.lsn - behind.position.lsn)
+    return max(0, leader_report.position.lsn - candidate_report.position.lsn)

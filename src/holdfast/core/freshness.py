@@ -26,15 +26,15 @@ from typing import Final
 
 from holdfast.model.lsn import Lsn
 
-KEPT_MAX: Final = 1024
+SAMPLES_MAX: Final = 1024
 """Samples that are remembered. What came before the oldest is covered by that one: it is later, and covers more."""
-PAST_STEP_MS: Final = 100
+HISTORY_INTERVAL_MS: Final = 100
 """Of how far the log was when, one sample is remembered in so much time: lag is known as exactly as that."""
-PAST_MAX: Final = 6000
+HISTORY_MAX: Final = 6000
 """For ten minutes."""
 UNFLUSHED_MAX: Final = 1024
 """Positions that are remembered until they are flushed."""
-FIRST_MS: Final = 1000
+INITIAL_GRACE_MS: Final = 1000
 """For so long a standby is not judged that lacks what was there when a position was asked for first."""
 _PAGE_HEADER: Final = 24
 """Bytes (xlog_internal.h, SizeOfXLogShortPHD),"""
@@ -43,15 +43,15 @@ _SEGMENT_HEADER: Final = 40
 
 
 @dataclass(frozen=True, slots=True)
-class Mark:
+class WriteMark:
     """A moment: samples up to this number had been sent, and this was the newest epoch heard of."""
 
     epoch: int
-    number: int
+    sample_number: int
 
 
 @dataclass(frozen=True, slots=True, order=True)
-class Reached:
+class WalPosition:
     """The log of an epoch up to a position, as a token says it: ``7:0/3000148``."""
 
     epoch: int
@@ -61,7 +61,7 @@ class Reached:
         return f"{self.epoch}:{self.lsn}"
 
     @classmethod
-    def parse(cls, text: str) -> Reached:
+    def parse(cls, text: str) -> WalPosition:
         """Read a token; raises ValueError for anything else."""
         epoch, colon, lsn = text.strip().partition(":")
         if not (colon and epoch.isascii() and epoch.isdigit()):
@@ -70,63 +70,65 @@ class Reached:
 
 
 @dataclass(frozen=True, slots=True)
-class Pages:
+class WalGeometry:
     """How the log is cut, in bytes."""
 
-    page: int
-    segment: int
+    page_bytes: int
+    segment_bytes: int
 
-    def end_of(self, lsn: Lsn) -> Lsn:
+    def to_record_end(self, lsn: Lsn) -> Lsn:
         """Where a standby is that has replayed all before ``lsn``.
 
         A primary that has filled a page names the first byte that can be written, behind the header of the next one.
         """
-        header = _SEGMENT_HEADER if lsn % self.segment < self.page else _PAGE_HEADER
-        return Lsn(lsn - header) if lsn % self.page == header else lsn
+        header = _SEGMENT_HEADER if lsn % self.segment_bytes < self.page_bytes else _PAGE_HEADER
+        return Lsn(lsn - header) if lsn % self.page_bytes == header else lsn
 
 
-class Primary:
+class PrimaryWalTracker:
     """The samples of the primary's position, in the order in which they were sent; one is under way at a time."""
 
     def __init__(self) -> None:
-        self.sent = 0
+        self.last_sample_number = 0
         """The number of the last sample that was sent."""
-        self.pages: Pages | None = None
+        self.geometry: WalGeometry | None = None
         """None: not known yet."""
-        self._answered_ms = 0.0
-        self._kept: deque[tuple[int, Reached]] = deque(maxlen=KEPT_MAX)
-        self._past: deque[tuple[float, Lsn]] = deque(maxlen=PAST_MAX)  # of the newest epoch
+        self._last_result_ms = 0.0
+        self._samples: deque[tuple[int, WalPosition]] = deque(maxlen=SAMPLES_MAX)
+        self._history: deque[tuple[float, Lsn]] = deque(maxlen=HISTORY_MAX)  # of the newest epoch
         self._unflushed: deque[Lsn] = deque()
         self._flushed = Lsn(0)
         self._sendable: Lsn | None = None  # the last end of a record that is known, and flushed
-        self._first: Reached | None = None
+        self._epoch_start: WalPosition | None = None
 
-    def begin(self) -> int:
+    def begin_sample(self) -> int:
         """A sample is about to be sent; returns its number."""
-        self.sent += 1
-        return self.sent
+        self.last_sample_number += 1
+        return self.last_sample_number
 
-    def answer(self, number: int, sent_ms: float, reached: Reached, now_ms: float, flushed: Lsn | None = None) -> None:
+    def record_sample(
+        self, number: int, sent_ms: float, position: WalPosition, now_ms: float, flushed: Lsn | None = None
+    ) -> None:
         """A primary of that epoch had its log up to there after the sample was sent, and then ``flushed`` (None: all).
 
         One of an older epoch than others before says nothing: that server leads no more.
         """
-        reached = Reached(reached.epoch, self._end_of(reached.lsn))
-        if self._first is None or reached.epoch > self._first.epoch:
-            self._first = reached
-            self._past.clear()
+        position = WalPosition(position.epoch, self._to_record_end(position.lsn))
+        if self._epoch_start is None or position.epoch > self._epoch_start.epoch:
+            self._epoch_start = position
+            self._history.clear()
             self._unflushed.clear()
             self._sendable = None
-        if reached.epoch < self._first.epoch:
+        if position.epoch < self._epoch_start.epoch:
             return
-        self._kept.append((number, reached))
-        self._answered_ms = now_ms
-        self._flushed = reached.lsn if flushed is None else flushed
-        self._note_flushed(reached.lsn)
-        if self._sendable is not None and (not self._past or sent_ms - self._past[-1][0] >= PAST_STEP_MS):
-            self._past.append((sent_ms, self._sendable))
+        self._samples.append((number, position))
+        self._last_result_ms = now_ms
+        self._flushed = position.lsn if flushed is None else flushed
+        self._advance_sendable(position.lsn)
+        if self._sendable is not None and (not self._history or sent_ms - self._history[-1][0] >= HISTORY_INTERVAL_MS):
+            self._history.append((sent_ms, self._sendable))
 
-    def _note_flushed(self, inserted: Lsn) -> None:
+    def _advance_sendable(self, inserted: Lsn) -> None:
         unflushed = self._unflushed
         while unflushed and (unflushed[-1] >= inserted or len(unflushed) >= UNFLUSHED_MAX):  # less after a crash
             unflushed.pop()
@@ -134,60 +136,60 @@ class Primary:
         while unflushed and unflushed[0] <= self._flushed:
             self._sendable = unflushed.popleft()
 
-    def _end_of(self, lsn: Lsn) -> Lsn:
-        return lsn if self.pages is None else self.pages.end_of(lsn)
+    def _to_record_end(self, lsn: Lsn) -> Lsn:
+        return lsn if self.geometry is None else self.geometry.to_record_end(lsn)
 
     @property
-    def newest(self) -> Reached | None:
+    def latest(self) -> WalPosition | None:
         """The last sample's."""
-        return self._kept[-1][1] if self._kept else None
+        return self._samples[-1][1] if self._samples else None
 
-    def covers(self, mark: Mark) -> Reached | None:
+    def find_covering_position(self, mark: WriteMark) -> WalPosition | None:
         """What has surely all that was written before ``mark``; None: it is not known yet."""
-        if not self._kept or self._kept[-1][0] <= mark.number:
+        if not self._samples or self._samples[-1][0] <= mark.sample_number:
             return None
-        after = itertools.takewhile(lambda sample: sample[0] > mark.number, reversed(self._kept))
-        return min((reached for _, reached in after if reached.epoch >= mark.epoch), default=None)
+        after = itertools.takewhile(lambda sample: sample[0] > mark.sample_number, reversed(self._samples))
+        return min((position for _, position in after if position.epoch >= mark.epoch), default=None)
 
-    def is_seen(self, needed: Reached, replayed: Reached) -> bool:
+    def is_visible(self, required: WalPosition, replayed: WalPosition) -> bool:
         """Whether a standby of the epoch of ``replayed`` that has replayed up to there shows what is ``needed``."""
-        if needed.epoch == replayed.epoch:
-            return replayed.lsn >= self._end_of(needed.lsn)
-        if needed.epoch > replayed.epoch or self._first is None or self._first.epoch != replayed.epoch:
+        if required.epoch == replayed.epoch:
+            return replayed.lsn >= self._to_record_end(required.lsn)
+        if required.epoch > replayed.epoch or self._epoch_start is None or self._epoch_start.epoch != replayed.epoch:
             return False
-        return replayed.lsn >= self._first.lsn
+        return replayed.lsn >= self._epoch_start.lsn
 
-    def can_measure(self, replayed: Reached) -> bool:
+    def can_measure_lag(self, replayed: WalPosition) -> bool:
         """Whether anything is known of how far behind a standby is that has replayed up to there."""
-        newest = self.newest
+        newest = self.latest
         if newest is None or newest.epoch != replayed.epoch:
             return False
-        if not self._past:
+        if not self._history:
             return replayed.lsn >= self._flushed
-        first_ms, first = self._past[0]
-        return replayed.lsn >= first or self._answered_ms - first_ms >= FIRST_MS
+        first_ms, first = self._history[0]
+        return replayed.lsn >= first or self._last_result_ms - first_ms >= INITIAL_GRACE_MS
 
-    def lag_ms(self, replayed: Reached) -> float | None:
+    def compute_lag_ms(self, replayed: WalPosition) -> float | None:
         """How old what a standby shows may be: it has all that it could have been sent so long ago.
 
         None: it lacks something that was there when it was looked for first, or nothing is known (`can_measure`).
         While no primary answers it is what it was when one last did.
         """
-        if not self.can_measure(replayed):
+        if not self.can_measure_lag(replayed):
             return None
         if replayed.lsn >= (self._flushed if self._sendable is None else self._sendable):
             return 0.0
-        had = bisect_right(self._past, replayed.lsn, key=lambda moment: moment[1])
-        return max(0.0, self._answered_ms - self._past[had - 1][0]) if had else None
+        index = bisect_right(self._history, replayed.lsn, key=lambda entry: entry[1])
+        return max(0.0, self._last_result_ms - self._history[index - 1][0]) if index else None
 
 
 @dataclass(frozen=True, slots=True)
-class Bounds:
+class ReadRoutingLimits:
     """When a standby is read from."""
 
     lag_max_ms: int
     """One that is further behind leaves."""
-    back_ms: int = 1000
+    readmit_delay_ms: int = 1000
     """It comes back once it has been within half of that for so long."""
     start_percent: int = 100
     """Of its part of the reads, what a standby gets when it is there again, with cold caches,"""
@@ -195,52 +197,61 @@ class Bounds:
     """and by the end of so long it has all of it."""
 
     @property
-    def lag_back_ms(self) -> float:
+    def readmit_lag_ms(self) -> float:
         """As far behind it may be when it comes back."""
         return self.lag_max_ms / 2
 
-    def part(self, age_ms: float) -> float:
+    def compute_weight(self, age_ms: float) -> float:
         """Of its part of the reads, what a standby gets that has been there for so long; in steps of a tenth."""
         start = self.start_percent / 100
-        grown = 1.0 if age_ms >= self.window_ms else age_ms / self.window_ms
-        return max(0.1, round(start + (1 - start) * grown, 1))
+        progress = 1.0 if age_ms >= self.window_ms else age_ms / self.window_ms
+        return max(0.1, round(start + (1 - start) * progress, 1))
 
 
 @dataclass(frozen=True, slots=True)
-class Standing:
+class StandbyEligibility:
     """Whether a standby is among those that are read from."""
 
-    is_in: bool = False
+    is_eligible: bool = False
     lag_ms: float | None = None
-    well_since_ms: float | None = None
+    healthy_since_ms: float | None = None
     """While it is out: since when it has been well enough to come back."""
-    left: int = 0
+    exclusion_count: int = 0
     """How often it has left."""
-    is_known: bool = False
+    was_evaluated: bool = False
     """It was in, or was found too far behind, before."""
 
 
-def judge(standing: Standing, lag_ms: float | None, bounds: Bounds, now_ms: float) -> Standing:
+def update_eligibility(
+    eligibility: StandbyEligibility, lag_ms: float | None, limits: ReadRoutingLimits, now_ms: float
+) -> StandbyEligibility:
     """The standing after a look that found the standby ``lag_ms`` behind; None: it gave no answer, and is out.
 
     The first look decides by itself. Later one that has left comes back when it has been within half of the bound
-    without a break for `Bounds.back_ms`, so that one whose lag wavers about the bound does not come and go.
+    without a break for `ReadRoutingLimits.readmit_delay_ms`, so that one whose lag wavers about the bound does not come and go.
     """
-    if lag_ms is None or lag_ms > bounds.lag_max_ms:
-        left = standing.left + standing.is_in
-        return replace(standing, is_in=False, lag_ms=lag_ms, well_since_ms=None, left=left, is_known=True)
-    if standing.is_in or not standing.is_known:
-        return replace(standing, is_in=True, lag_ms=lag_ms, well_since_ms=None, is_known=True)
-    if lag_ms > bounds.lag_back_ms:
-        return replace(standing, lag_ms=lag_ms, well_since_ms=None)
-    since_ms = now_ms if standing.well_since_ms is None else standing.well_since_ms
-    if now_ms - since_ms >= bounds.back_ms:
-        return replace(standing, is_in=True, lag_ms=lag_ms, well_since_ms=None)
-    return replace(standing, lag_ms=lag_ms, well_since_ms=since_ms)
+    if lag_ms is None or lag_ms > limits.lag_max_ms:
+        exclusion_count = eligibility.exclusion_count + eligibility.is_eligible
+        return replace(
+            eligibility,
+            is_eligible=False,
+            lag_ms=lag_ms,
+            healthy_since_ms=None,
+            exclusion_count=exclusion_count,
+            was_evaluated=True,
+        )
+    if eligibility.is_eligible or not eligibility.was_evaluated:
+        return replace(eligibility, is_eligible=True, lag_ms=lag_ms, healthy_since_ms=None, was_evaluated=True)
+    if lag_ms > limits.readmit_lag_ms:
+        return replace(eligibility, lag_ms=lag_ms, healthy_since_ms=None)
+    since_ms = now_ms if eligibility.healthy_since_ms is None else eligibility.healthy_since_ms
+    if now_ms - since_ms >= limits.readmit_delay_ms:
+        return replace(eligibility, is_eligible=True, lag_ms=lag_ms, healthy_since_ms=None)
+    return replace(eligibility, lag_ms=lag_ms, healthy_since_ms=since_ms)
 
 
 @dataclass(frozen=True, slots=True)
-class Choice:
+class ReadCandidate:
     """A standby that could be used: how much is asked of it now, how far behind it is, and for how long it is there."""
 
     load: int
@@ -248,17 +259,19 @@ class Choice:
     age_ms: float = math.inf
 
 
-def in_order(choices: Sequence[Choice], bounds: Bounds, turn: int) -> list[int]:
+def rank_standbys(candidates: Sequence[ReadCandidate], limits: ReadRoutingLimits, rotation: int) -> list[int]:
     """The indices of ``choices``, the best first: the least load, where lag counts as load; equals take turns.
 
     One that is as far behind as it may be counts as one with twice the load (and one more); one that is there again
     since a moment ago begins with a small part of what the others have, as in the slow start of load balancers.
     """
-    count = len(choices)
+    count = len(candidates)
 
     def cost(index: int) -> tuple[float, int]:
-        choice = choices[index]
-        lag = choice.lag_ms / bounds.lag_max_ms if bounds.lag_max_ms else 0.0
-        return (choice.load + 1) * (1 + round(lag, 1)) / bounds.part(choice.age_ms), (index - turn) % count
+        candidate = candidates[index]
+        lag = candidate.lag_ms / limits.lag_max_ms if limits.lag_max_ms else 0.0
+        return (candidate.load + 1) * (1 + round(lag, 1)) / limits.compute_weight(candidate.age_ms), (
+            index - rotation
+        ) % count
 
     return sorted(range(count), key=cost)

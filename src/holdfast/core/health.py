@@ -11,17 +11,17 @@ from collections import deque
 from collections.abc import Collection, Iterator
 from enum import StrEnum
 
-from holdfast.core.durability import is_local
+from holdfast.core.durability import is_async
 from holdfast.core.observation import Observation
 from holdfast.model.health import ArchiverState, HealthFinding, RecoveryState, ServerSample, Severity
 from holdfast.model.report import NodeReport
 from holdfast.model.server import ServerStatus
 from holdfast.model.thresholds import Thresholds
 from holdfast.model.timeouts import Timeouts
-from holdfast.model.vitals import Vitals
+from holdfast.model.vitals import NodeHealth
 
 
-class Condition(StrEnum):
+class HealthCondition(StrEnum):
     """Codes of the findings that this module defines."""
 
     DCS_NOT_WRITABLE = "dcs_not_writable"
@@ -50,11 +50,11 @@ class Condition(StrEnum):
         return HealthFinding(self.value, Severity.ALARM, message, detail, hint)
 
 
-_C = Condition
+_C = HealthCondition
 _TEXTS = {
     _C.DCS_NOT_WRITABLE: (
         "the agent cannot write to etcd, which a failover requires",
-        "Check `etcdctl alarm list`, `etcdctl endpoint health`, the network and the permissions of store.user.",
+        "Check `etcdctl alarm list`, `etcdctl endpoint health`, the network and the permissions of dcs.user.",
     ),
     _C.HA_LOOP_STALLED: (
         "the agent's HA loop is stalled",
@@ -89,7 +89,7 @@ _TEXTS = {
     _C.ARCHIVER_STALLED: (
         "WAL archiving makes no progress",
         "Check whether archive_command is empty, is not found or hangs. If it is only slow, raise "
-        "timeouts.archive_stall_ms.",
+        "timeouts.archive_stall_timeout_ms.",
     ),
     _C.PROCESS_STOPPED: ("a PostgreSQL process is stopped", "Send it SIGCONT, or detach the debugger."),
     _C.CONFIGURATION_INVALID: (
@@ -103,7 +103,7 @@ _TEXTS = {
 
 CANNOT_VOTE = frozenset({_C.DCS_NOT_WRITABLE, _C.HA_LOOP_STALLED})
 """The voter can neither open an epoch nor join one."""
-CANNOT_TAKE_PART = CANNOT_VOTE | {
+CANNOT_PARTICIPATE = CANNOT_VOTE | {
     _C.WAL_RECEIVE_STALLED, _C.REPLAY_STALLED, _C.PROCESS_STOPPED, _C.CONFIGURATION_INVALID, _C.DISK_FULL,
     _C.STORAGE_STALLED,
 }  # fmt: skip
@@ -118,14 +118,14 @@ _CONFLICT_WAITS = ("IPC/RecoveryConflict", "Lock/", "BufferPin/")
 _WAL_WAITS = ("/RecoveryWalStream", "/RecoveryRetrieveRetryInterval")
 
 
-def find(report: NodeReport, conditions: Collection[str]) -> HealthFinding | None:
+def find_finding(report: NodeReport, conditions: Collection[str]) -> HealthFinding | None:
     """Return the first finding in the report whose code is one of ``conditions``."""
     return next((finding for finding in report.findings if finding.code in conditions), None)
 
 
 def is_receiving(report: NodeReport) -> bool:
     """Return whether WAL reaches a standby; pg_stat_wal_receiver shows a frozen connection as streaming."""
-    return report.streaming and find(report, {_C.WAL_RECEIVE_STALLED}) is None
+    return report.streaming and find_finding(report, {_C.WAL_RECEIVE_STALLED}) is None
 
 
 class _Progress:
@@ -166,37 +166,37 @@ class HealthChecks:
         self._timeouts = timeouts
         self._thresholds = thresholds
         self._since: dict[str, tuple[object, int]] = {}
-        self._receipt = _Progress(timeouts.health_stall_ms)
-        self._replay = _Progress(timeouts.health_stall_ms)
+        self._receipt = _Progress(timeouts.health_stall_timeout_ms)
+        self._replay = _Progress(timeouts.health_stall_timeout_ms)
 
     def _persists(self, key: str, state: object, now_ms: int, limit_ms: int | None = None) -> bool:
         """Record ``state`` and return whether it has been true and unchanged for ``limit_ms``."""
         if key not in self._since or self._since[key][0] != state:
             self._since[key] = state, now_ms
-        return bool(state) and now_ms - self._since[key][1] >= (limit_ms or self._timeouts.health_stall_ms)
+        return bool(state) and now_ms - self._since[key][1] >= (limit_ms or self._timeouts.health_stall_timeout_ms)
 
     def check_dcs(self, now_ms: int, error: str | None) -> Iterator[HealthFinding]:
         """Evaluate the result of a write probe. Failures during an etcd leader election are ignored."""
-        if self._persists("dcs", error is not None, now_ms, self._timeouts.health_stall_ms // 2):
+        if self._persists("dcs", error is not None, now_ms, self._timeouts.health_stall_timeout_ms // 2):
             yield _C.DCS_NOT_WRITABLE.describe(f"{error}.")
 
-    def check_agent(self, now_ms: int, o: Observation, vitals: Vitals) -> Iterator[HealthFinding]:
+    def check_agent(self, now_ms: int, o: Observation, health: NodeHealth) -> Iterator[HealthFinding]:
         """Evaluate the HA loop, given its latest observation, the connections to the other voters, and the disks."""
         if self._persists("loop", o.now_ms, now_ms):
             yield _C.HA_LOOP_STALLED.describe()
-        voters = o.register.voters if o.register is not None else ()
-        silent = [
+        voters = o.cluster_state.voters if o.cluster_state is not None else ()
+        unreachable = [
             name
             for name, peer in sorted(o.peers.items())
-            if name in voters and self._persists(f"peer {name}", peer.answered_ms or "never", now_ms)
+            if name in voters and self._persists(f"peer {name}", peer.responded_ms or "never", now_ms)
         ]
-        if silent:
-            yield _C.PEER_UNREACHABLE.describe(f"No answer from {', '.join(silent)}.")
-        for name, space in (("data", vitals.data_space), ("WAL", vitals.log_space)):
+        if unreachable:
+            yield _C.PEER_UNREACHABLE.describe(f"No answer from {', '.join(unreachable)}.")
+        for name, space in (("data", health.data_space), ("WAL", health.wal_space)):
             if space is not None and space.free_bytes < self._thresholds.disk_full_bytes:
                 yield _C.DISK_FULL.describe(f"The {name} file system has {space.free_bytes:,} bytes free.")
                 break
-        if (vitals.storage_pending_ms or 0) >= self._timeouts.health_stall_ms:
+        if (health.storage_probe_pending_ms or 0) >= self._timeouts.health_stall_timeout_ms:
             yield _C.STORAGE_STALLED.describe()
 
     def check_sampling(self, now_ms: int, error: str | None) -> Iterator[HealthFinding]:
@@ -218,16 +218,16 @@ class HealthChecks:
     def _check_receipt(self, now_ms: int, o: Observation, recovery: RecoveryState | None) -> Iterator[HealthFinding]:
         # The primary's heartbeat rows advance its LSN on an idle cluster too.
         primary_lsn = _get_primary_lsn(o)
-        if recovery is None or primary_lsn is None or o.register is None:
+        if recovery is None or primary_lsn is None or o.cluster_state is None:
             self._receipt.reset()
             return
         catch_up_ms = self._receipt.estimate_catch_up_ms(now_ms, recovery.received_lsn, primary_lsn)
         lag_bytes = primary_lsn - recovery.received_lsn
-        ineligible = is_local(o.register.committed.quorum) and lag_bytes > o.policy.maximum_lag_bytes
+        ineligible = is_async(o.cluster_state.committed.quorum) and lag_bytes > o.policy.max_failover_lag_bytes
         detail = f"It is {lag_bytes:,} bytes behind the primary."
         if catch_up_ms == math.inf:
             yield _C.WAL_RECEIVE_STALLED.describe(detail)
-        elif catch_up_ms > (0 if ineligible else self._timeouts.catch_up_max_ms):
+        elif catch_up_ms > (0 if ineligible else self._timeouts.max_catch_up_ms):
             yield _C.WAL_RECEIVE_LAG.describe(detail)
 
     def _check_replay(self, now_ms: int, recovery: RecoveryState | None) -> Iterator[HealthFinding]:
@@ -246,19 +246,23 @@ class HealthChecks:
             return  # the received WAL ends in the middle of a record
         elif catch_up_ms == math.inf:
             yield _C.REPLAY_STALLED.describe(detail)
-        elif catch_up_ms > self._timeouts.catch_up_max_ms:
+        elif catch_up_ms > self._timeouts.max_catch_up_ms:
             yield _C.REPLAY_BACKLOG.describe(f"{detail} Replay would take about {catch_up_ms / 1000:.0f} s.")
 
     def _check_archiver(self, now_ms: int, archiver: ArchiverState | None) -> Iterator[HealthFinding]:
         position = archiver and (archiver.oldest_file, archiver.archived_count)
-        limit_ms = self._timeouts.health_stall_ms if archiver and archiver.failed else self._timeouts.archive_stall_ms
+        limit_ms = (
+            self._timeouts.health_stall_timeout_ms
+            if archiver and archiver.failed
+            else self._timeouts.archive_stall_timeout_ms
+        )
         if self._persists("archiver", position, now_ms, limit_ms) and archiver is not None:
             condition = _C.ARCHIVER_FAILING if archiver.failed else _C.ARCHIVER_STALLED
             yield condition.describe(f"Files waiting: {archiver.ready_files:,}; the oldest is {archiver.oldest_file}.")
 
 
 def _get_primary_lsn(o: Observation) -> int | None:
-    leader = o.register.leader if o.register is not None else None
+    leader = o.cluster_state.leader if o.cluster_state is not None else None
     peer = o.peers.get(leader.node) if leader is not None else None
     report = peer.report if peer is not None else None
     if report is None or report.status is not ServerStatus.PRIMARY or report.position is None:

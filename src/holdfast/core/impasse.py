@@ -4,114 +4,152 @@ from __future__ import annotations
 
 from collections.abc import Collection, Mapping
 
-from holdfast.core.forecast import Standing, willing_by_reports
-from holdfast.core.obstacle import DEGRADE, Obstacle, bring_back, how_missing, obstacle
-from holdfast.model.policy import Promotion
-from holdfast.model.register import Member, Phase
+from holdfast.core.forecast import ClusterSnapshot, simulate_prevote
+from holdfast.core.obstacle import (
+    DEGRADE_HINT,
+    FailoverBlocker,
+    describe_missing_member,
+    explain_prevote_failure,
+    format_restore_hint,
+)
+from holdfast.model.policy import PromotionMode
+from holdfast.model.register import EpochPhase, Member
 from holdfast.model.report import NodeReport
 from holdfast.model.server import ServerStatus
 
 
-def impasse(now: Standing) -> Obstacle | None:
+def find_cluster_blocker(snapshot: ClusterSnapshot) -> FailoverBlocker | None:
     """What keeps the cluster from serving, and does not pass by itself; None if nothing does, as far as can be told."""
-    register = now.register
-    leader = register.leader
+    cluster_state = snapshot.register
+    leader = cluster_state.leader
     if leader is not None:
-        led = now.reports.get(leader.node)
-        if led is not None and led.member == leader and led.status is ServerStatus.PRIMARY:
-            return _unconfirmed(now, led)
-        if not _is_held_for_lost(leader, now):
+        leader_report = snapshot.reports.get(leader.node)
+        if (
+            leader_report is not None
+            and leader_report.member == leader
+            and leader_report.status is ServerStatus.PRIMARY
+        ):
+            return _find_sync_commit_blocker(snapshot, leader_report)
+        if not _is_reported_failed(leader, snapshot):
             return None
-    about = leader or register.candidate or register.committed.leader
-    if now.policy.paused:
-        return Obstacle(f"{about.node} is lost, and the cluster is paused by policy", (), "`holdfast resume`")
+    subject = leader or cluster_state.candidate or cluster_state.committed.leader
+    if snapshot.policy.paused:
+        return FailoverBlocker(f"{subject.node} is lost, and the cluster is paused by policy", (), "`holdfast resume`")
     if leader is not None:
-        if now.policy.promotion is Promotion.APPROVED:
-            return Obstacle(
-                f"{about.node} is lost, and a failover waits for approval, as the policy asks", (), "`holdfast approve`"
+        if snapshot.policy.promotion is PromotionMode.APPROVED:
+            return FailoverBlocker(
+                f"{subject.node} is lost, and a failover waits for approval, as the policy asks",
+                (),
+                "`holdfast approve`",
             )
-        few = _too_few_voters(now, leader)
-        if few is not None:
-            rest = _obstacle(now, few.away)
-            return few if rest is None else _both(now, few, rest)
-    if register.phase is Phase.PROMOTING and register.epoch == 1 and now.reports.get(about.node) is None:
-        what = f"{about.node}, which is to be the first primary, does not answer"
-        return Obstacle(what, (about.node,), bring_back([about.node]))
-    return _obstacle(now)
+        majority_blocker = _find_majority_blocker(snapshot, leader)
+        if majority_blocker is not None:
+            prevote_blocker = _find_prevote_blocker(snapshot, majority_blocker.missing_nodes)
+            return (
+                majority_blocker
+                if prevote_blocker is None
+                else _merge_blockers(snapshot, majority_blocker, prevote_blocker)
+            )
+    if (
+        cluster_state.phase is EpochPhase.PROMOTING
+        and cluster_state.epoch == 1
+        and snapshot.reports.get(subject.node) is None
+    ):
+        message = f"{subject.node}, which is to be the first primary, does not answer"
+        return FailoverBlocker(message, (subject.node,), format_restore_hint([subject.node]))
+    return _find_prevote_blocker(snapshot)
 
 
-def uncreated(reports: Mapping[str, NodeReport | None]) -> Obstacle | None:
+def find_bootstrap_blocker(reports: Mapping[str, NodeReport | None]) -> FailoverBlocker | None:
     """Why there is no cluster yet, if that does not pass by itself: who was to create it does not answer."""
-    silent = tuple(name for name, report in reports.items() if report is None)
-    if not silent or any(r is not None and r.promised for r in reports.values()):
+    unresponsive = tuple(name for name, report in reports.items() if report is None)
+    if not unresponsive or any(r is not None and r.promised_epoch for r in reports.values()):
         return None
-    what = f"the store knows no cluster, and nothing is heard of {', '.join(silent)}"
-    return Obstacle(what, silent, f"{bring_back(silent)}, or start another with `holdfast node --bootstrap`")
-
-
-def _unconfirmed(now: Standing, led: NodeReport) -> Obstacle | None:
-    """A primary whose commits nobody confirms."""
-    quorum = now.register.committed.quorum
-    streaming = {r.member for r in led.replicas if r.state == "streaming"}
-    if now.register.phase is not Phase.SERVING or len(quorum.members & streaming) >= quorum.k:
-        return None
-    answering = _answering(now)
-    missing = {
-        m.node: f"{m.node} does not stream" if answering.get(m.node) == m else how_missing(m, answering)
-        for m in sorted(quorum.members - streaming)
-    }
-    who = ", ".join(sorted(m.node for m in quorum.members))
-    some = f"{quorum.k} of {who}" if len(quorum.members) > 1 else who
-    what = f"writes wait: {some} must confirm each commit: {', '.join(missing.values())}"
-    remedy = bring_back(missing)
-    may_degrade = now.policy.local_commits_allowed
-    return Obstacle(what, tuple(missing), remedy if may_degrade else f"{remedy}, or: {DEGRADE}")
-
-
-def _is_held_for_lost(leader: Member, now: Standing) -> bool:
-    verdicts = [r.verdict for r in now.reports.values() if r is not None and r.verdict is not None]
-    return any(v.about == leader and v.calls_for_failover for v in verdicts)
-
-
-def _too_few_voters(now: Standing, leader: Member) -> Obstacle | None:
-    voters = now.register.voters
-    majority = len(voters) // 2 + 1
-    present = [name for name in voters if (report := now.reports.get(name)) is not None and report.store_connected]
-    led = now.reports.get(leader.node)
-    if len(present) >= majority or (led is not None and led.member == leader):
-        return None  # the leader's own agent needs nobody to agree
-    away = tuple(name for name in voters if name not in present)
-    what = f"{majority} of {len(voters)} voters must agree that {leader.node} is lost, and {len(present)} can be asked"
-    return Obstacle(
-        f"{what}: nothing is heard of {', '.join(away)}", away, _voters_back(now, away, majority - len(present))
+    message = f"the store knows no cluster, and nothing is heard of {', '.join(unresponsive)}"
+    return FailoverBlocker(
+        message, unresponsive, f"{format_restore_hint(unresponsive)}, or start another with `holdfast node --bootstrap`"
     )
 
 
-def _voters_back(now: Standing, away: Collection[str], needed: int) -> str:
-    nodes = [name for name in away if name not in now.register.witnesses]
-    witnesses = ", ".join(name for name in away if name in now.register.witnesses)
+def _find_sync_commit_blocker(snapshot: ClusterSnapshot, leader_report: NodeReport) -> FailoverBlocker | None:
+    """A primary whose commits nobody confirms."""
+    quorum = snapshot.register.committed.quorum
+    streaming = {r.member for r in leader_report.replicas if r.state == "streaming"}
+    if snapshot.register.phase is not EpochPhase.SERVING or len(quorum.members & streaming) >= quorum.num_sync:
+        return None
+    responding = _find_responding_nodes(snapshot)
+    missing = {
+        m.node: f"{m.node} does not stream" if responding.get(m.node) == m else describe_missing_member(m, responding)
+        for m in sorted(quorum.members - streaming)
+    }
+    member_names = ", ".join(sorted(m.node for m in quorum.members))
+    required = f"{quorum.num_sync} of {member_names}" if len(quorum.members) > 1 else member_names
+    message = f"writes wait: {required} must confirm each commit: {', '.join(missing.values())}"
+    hint = format_restore_hint(missing)
+    may_degrade = snapshot.policy.allows_async_commit
+    return FailoverBlocker(message, tuple(missing), hint if may_degrade else f"{hint}, or: {DEGRADE_HINT}")
+
+
+def _is_reported_failed(leader: Member, snapshot: ClusterSnapshot) -> bool:
+    statuses = [r.health_status for r in snapshot.reports.values() if r is not None and r.health_status is not None]
+    return any(v.member == leader and v.requires_failover for v in statuses)
+
+
+def _find_majority_blocker(snapshot: ClusterSnapshot, leader: Member) -> FailoverBlocker | None:
+    voters = snapshot.register.voters
+    majority = len(voters) // 2 + 1
+    present = [name for name in voters if (report := snapshot.reports.get(name)) is not None and report.dcs_connected]
+    leader_report = snapshot.reports.get(leader.node)
+    if len(present) >= majority or (leader_report is not None and leader_report.member == leader):
+        return None  # the leader's own agent needs nobody to agree
+    missing_nodes = tuple(name for name in voters if name not in present)
+    message = (
+        f"{majority} of {len(voters)} voters must agree that {leader.node} is lost, and {len(present)} can be asked"
+    )
+    return FailoverBlocker(
+        f"{message}: nothing is heard of {', '.join(missing_nodes)}",
+        missing_nodes,
+        _format_voter_hint(snapshot, missing_nodes, majority - len(present)),
+    )
+
+
+def _format_voter_hint(snapshot: ClusterSnapshot, missing_nodes: Collection[str], needed: int) -> str:
+    nodes = [name for name in missing_nodes if name not in snapshot.register.witnesses]
+    witnesses = ", ".join(name for name in missing_nodes if name in snapshot.register.witnesses)
     if nodes and witnesses:
-        return f"{bring_back(nodes)}, {'or' if needed == 1 else 'and'} start the witness {witnesses} again"
-    way = bring_back(nodes) if nodes else f"start the witness {witnesses} again"
-    return f"{way} ({needed} of them will do)" if needed < len(away) else way
+        return f"{format_restore_hint(nodes)}, {'or' if needed == 1 else 'and'} start the witness {witnesses} again"
+    hint = format_restore_hint(nodes) if nodes else f"start the witness {witnesses} again"
+    return f"{hint} ({needed} of them will do)" if needed < len(missing_nodes) else hint
 
 
-def _obstacle(now: Standing, back: Collection[str] = ()) -> Obstacle | None:
+def _find_prevote_blocker(snapshot: ClusterSnapshot, restored_nodes: Collection[str] = ()) -> FailoverBlocker | None:
     """Why the pre-vote would fail; ``back``: as if these nodes were there with all that is counted on."""
-    committed = now.register.committed
-    counted_on = {m.node: m for m in (*sorted(committed.quorum.members), committed.leader) if m.node in back}
-    willing, passes = willing_by_reports(now, frozenset(counted_on.values()))
-    return None if passes else obstacle(committed, willing, {**_answering(now), **counted_on}, now.policy)
+    committed = snapshot.register.committed
+    committed_members = {
+        m.node: m for m in (*sorted(committed.quorum.members), committed.leader) if m.node in restored_nodes
+    }
+    available, passes = simulate_prevote(snapshot, frozenset(committed_members.values()))
+    return (
+        None
+        if passes
+        else explain_prevote_failure(
+            committed, available, {**_find_responding_nodes(snapshot), **committed_members}, snapshot.policy
+        )
+    )
 
 
-def _both(now: Standing, first: Obstacle, second: Obstacle) -> Obstacle:
-    away = tuple(dict.fromkeys((*first.away, *second.away)))
-    return Obstacle(f"{first.what}; and {second.what}", away, _voters_back(now, away, len(away)))
+def _merge_blockers(snapshot: ClusterSnapshot, first: FailoverBlocker, second: FailoverBlocker) -> FailoverBlocker:
+    missing_nodes = tuple(dict.fromkeys((*first.missing_nodes, *second.missing_nodes)))
+    return FailoverBlocker(
+        f"{first.message}; and {second.message}",
+        missing_nodes,
+        _format_voter_hint(snapshot, missing_nodes, len(missing_nodes)),
+    )
 
 
-def _answering(now: Standing) -> dict[str, Member | None]:
+def _find_responding_nodes(snapshot: ClusterSnapshot) -> dict[str, Member | None]:
     return {
         name: report.member
-        for name, report in now.reports.items()
-        if report is not None and name in now.register.data_nodes
+        for name, report in snapshot.reports.items()
+        if report is not None and name in snapshot.register.data_nodes
     }

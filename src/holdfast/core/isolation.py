@@ -10,17 +10,17 @@ from collections.abc import Mapping
 from dataclasses import dataclass, replace
 from enum import IntEnum
 
-from holdfast.core.leadership import Situation, situation_of
+from holdfast.core.leadership import ObservedState, get_observed_state
 from holdfast.core.observation import Observation
-from holdfast.model.isolation import CutOff
-from holdfast.model.register import Phase, Register
+from holdfast.model.isolation import NetworkFenceRecord
+from holdfast.model.register import ClusterState, EpochPhase
 from holdfast.model.server import ServerStatus
 
 
-class Reach(IntEnum):
+class AccessLevel(IntEnum):
     """Who reaches PostgreSQL from outside; each keeps out whom the one before it does."""
 
-    ANYBODY = 0
+    UNRESTRICTED = 0
     PEERS = 1
     """Replication and the investigator: no client."""
     INVESTIGATOR = 2
@@ -28,88 +28,95 @@ class Reach(IntEnum):
 
 
 @dataclass(frozen=True, slots=True)
-class Loss:
+class LeadershipHistory:
     """What an agent remembers of its node's leadership. ``epoch``: in which another was found to lead instead."""
 
-    led: bool = False
-    epoch: int | None = None
+    was_leader: bool = False
+    lost_epoch: int | None = None
 
 
-def remember(loss: Loss, o: Observation) -> Loss:
+def update_leadership_history(history: LeadershipHistory, o: Observation) -> LeadershipHistory:
     """The same after one more look. A planned hand-over is no loss, and it ends when the node streams or leads."""
-    register = o.register
-    if register is None or o.trouble is not None:
-        return loss
-    if register.handover is not None:
-        return replace(loss, led=False)
-    led = loss.led or o.server.status is ServerStatus.PRIMARY
-    leader = register.leader
+    cluster_state = o.cluster_state
+    if cluster_state is None or o.state_problem is not None:
+        return history
+    if cluster_state.switchover_target is not None:
+        return replace(history, was_leader=False)
+    was_leader = history.was_leader or o.server.status is ServerStatus.PRIMARY
+    leader = cluster_state.leader
     if leader is None:
-        return replace(loss, led=led)
+        return replace(history, was_leader=was_leader)
     if leader.node == o.node:
-        return Loss(led=True)
+        return LeadershipHistory(was_leader=True)
     if has_rejoined(o):
-        return Loss()
-    if loss.epoch is None and (led or o.condemned or o.fits() is False):
-        return Loss(epoch=register.epoch)
-    return replace(loss, led=led)
+        return LeadershipHistory()
+    if history.lost_epoch is None and (was_leader or o.needs_reinit or o.is_on_leader_history() is False):
+        return LeadershipHistory(lost_epoch=cluster_state.epoch)
+    return replace(history, was_leader=was_leader)
 
 
 def has_rejoined(o: Observation) -> bool:
     """Whether the node streams from the one that leads, with a log that fits."""
-    return situation_of(o) is Situation.ATTACHED and o.server.streaming and o.fits() is True
+    return get_observed_state(o) is ObservedState.ATTACHED and o.server.streaming and o.is_on_leader_history() is True
 
 
-def reach_of(loss: Loss, o: Observation) -> Reach | None:
+def decide_access_level(history: LeadershipHistory, o: Observation) -> AccessLevel | None:
     """Who may reach the server now; None: leave it as it is (nothing is known, or people asked for hands off)."""
-    register = o.register
-    if register is None or o.trouble is not None:
+    cluster_state = o.cluster_state
+    if cluster_state is None or o.state_problem is not None:
         return None
-    if loss.epoch is None or register.leader is None or register.leader.node == o.node:
-        return Reach.ANYBODY
+    if history.lost_epoch is None or cluster_state.leader is None or cluster_state.leader.node == o.node:
+        return AccessLevel.UNRESTRICTED
     if o.policy.paused:
         return None
-    return Reach.PEERS if o.member in register.committed.quorum.members else Reach.INVESTIGATOR
+    return AccessLevel.PEERS if o.member in cluster_state.committed.quorum.members else AccessLevel.INVESTIGATOR
 
 
-def why_lifted(o: Observation) -> str:
+def explain_isolation_end(o: Observation) -> str:
     """Why a node that was cut off is not any more, in words."""
-    register = o.register
-    if register is None or register.leader is None:
+    cluster_state = o.cluster_state
+    if cluster_state is None or cluster_state.leader is None:
         return "an epoch is open, in which every node may be needed"
-    if register.leader.node == o.node:
+    if cluster_state.leader.node == o.node:
         return "it leads again"
-    return f"it streams from {register.leader.node}" if has_rejoined(o) else "isolation.enabled is false"
+    return f"it streams from {cluster_state.leader.node}" if has_rejoined(o) else "isolation.enabled is false"
 
 
 # ---- what the leader has done about others --------------------------------------------------------------------------
 
 
-def lost_between(before: Register, now: Register) -> str | None:
+def find_deposed_leader(before: ClusterState, current: ClusterState) -> str | None:
     """The node whose leadership another one's has replaced, unless it was planned or the quorum counts on the node."""
-    former, leader = before.committed.leader, now.leader
-    if leader is None or before.handover is not None or now.epoch <= before.committed.epoch:
+    former, leader = before.committed.leader, current.leader
+    if leader is None or before.switchover_target is not None or current.epoch <= before.committed.epoch:
         return None
-    counted_on = {member.node for member in now.committed.quorum.members}
-    return former.node if former.node not in {leader.node, *counted_on} else None
+    quorum_nodes = {member.node for member in current.committed.quorum.members}
+    return former.node if former.node not in {leader.node, *quorum_nodes} else None
 
 
 @dataclass(frozen=True, slots=True)
-class Order:
+class NetworkFenceRequest:
     """The command is to be run for ``node``."""
 
     node: str
     lift: bool
 
 
-def next_order(cut_off: Mapping[str, CutOff], o: Observation) -> Order | None:
+def next_fence_request(fenced: Mapping[str, NetworkFenceRecord], o: Observation) -> NetworkFenceRequest | None:
     """What the leader of a serving epoch has to see to now: who is back is let in first."""
-    register = o.register
-    if register is None or register.phase is not Phase.SERVING or o.member is None or register.leader != o.member:
+    cluster_state = o.cluster_state
+    if (
+        cluster_state is None
+        or cluster_state.phase is not EpochPhase.SERVING
+        or o.member is None
+        or cluster_state.leader != o.member
+    ):
         return None
-    back = {r.member.node for r in o.server.replicas if r.state == "streaming" and o.has_log_of_epoch(r.member)}
-    welcome = {o.node, *back}
-    for node in sorted(cut_off):
-        if node in welcome or node not in register.voters:
-            return Order(node, lift=True)
-    return next((Order(node, lift=False) for node in sorted(cut_off) if not cut_off[node].ran), None)
+    rejoined = {r.member.node for r in o.server.replicas if r.state == "streaming" and o.has_wal_of_epoch(r.member)}
+    allowed = {o.node, *rejoined}
+    for node in sorted(fenced):
+        if node in allowed or node not in cluster_state.voters:
+            return NetworkFenceRequest(node, lift=True)
+    return next(
+        (NetworkFenceRequest(node, lift=False) for node in sorted(fenced) if not fenced[node].command_ran), None
+    )

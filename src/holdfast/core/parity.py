@@ -15,11 +15,11 @@ from dataclasses import dataclass, field
 _NUMBERS = re.compile(r"((?<![\w.\-])-?[0-9]{1,40}(?![\w.\-]))")
 """Whole numbers that stand alone; what is in a UUID or a date is text."""
 _FIRST_NORMAL_XID = 3
-_HALF = 1 << 31
+_XID_HALF_RANGE = 1 << 31
 
 
 @dataclass(frozen=True, slots=True)
-class Version:
+class RowVersion:
     """One version of a row: where it lies, who wrote it, and a digest of its values.
 
     ``xmax`` is who deletes or locks it, 0 for nobody. ``key`` is its primary key as text, empty without one.
@@ -41,107 +41,107 @@ class Version:
         return self.key or f"ctid ({self.block},{self.offset})"
 
 
-Look = Mapping[tuple[int, int, int], Version]
+RowSnapshot = Mapping[tuple[int, int, int], RowVersion]
 """The versions that one node shows, by identity."""
 
 
-def look_of(versions: Collection[Version]) -> Look:
+def build_row_snapshot(versions: Collection[RowVersion]) -> RowSnapshot:
     """What one node shows."""
     return {version.identity: version for version in versions}
 
 
-def precedes(xid: int, other: int) -> bool:
+def xid_precedes(xid: int, other: int) -> bool:
     """Whether a transaction id is older; ids wrap around (PostgreSQL manual, section 25.1.5)."""
     if xid < _FIRST_NORMAL_XID or other < _FIRST_NORMAL_XID:
         return xid < other
-    return (xid - other) & 0xFFFFFFFF >= _HALF
+    return (xid - other) & 0xFFFFFFFF >= _XID_HALF_RANGE
 
 
 @dataclass(slots=True)
-class Difference:
+class RowDifference:
     """The versions of a chunk in which the standby differs, and those of which that cannot be said."""
 
-    missing: dict[tuple[int, int, int], Version] = field(default_factory=dict)
-    extra: dict[tuple[int, int, int], Version] = field(default_factory=dict)
-    different: dict[tuple[int, int, int], Version] = field(default_factory=dict)
+    missing: dict[tuple[int, int, int], RowVersion] = field(default_factory=dict)
+    extra: dict[tuple[int, int, int], RowVersion] = field(default_factory=dict)
+    different: dict[tuple[int, int, int], RowVersion] = field(default_factory=dict)
     undecided: int = 0
 
     def __bool__(self) -> bool:
         return bool(self.missing or self.extra or self.different)
 
-    def also_in(self, other: Difference) -> Difference:
+    def intersect(self, other: RowDifference) -> RowDifference:
         """What was found by both of two comparisons."""
-        return Difference(
+        return RowDifference(
             {k: v for k, v in self.missing.items() if k in other.missing},
             {k: v for k, v in self.extra.items() if k in other.extra},
             {k: v for k, v in self.different.items() if k in other.different},
         )
 
-    def add(self, other: Difference) -> None:
+    def merge(self, other: RowDifference) -> None:
         """Count what was found elsewhere in the same table."""
         self.missing.update(other.missing)
         self.extra.update(other.extra)
         self.different.update(other.different)
         self.undecided += other.undecided
 
-    def all(self) -> list[Version]:
+    def list_versions(self) -> list[RowVersion]:
         """Every version that differs, in the order of their places."""
-        found = {**self.missing, **self.extra, **self.different}
-        return [found[identity] for identity in sorted(found)]
+        versions = {**self.missing, **self.extra, **self.different}
+        return [versions[identity] for identity in sorted(versions)]
 
 
-def range_of(keys: Iterable[str]) -> tuple[str, str]:
+def find_key_range(keys: Iterable[str]) -> tuple[str, str]:
     """The first and the last of some primary keys, numbers in them by value; empty if any row has none."""
-    known = sorted(keys, key=_order_of)
-    return (known[0], known[-1]) if known and all(known) else ("", "")
+    ordered = sorted(keys, key=_make_sort_key)
+    return (ordered[0], ordered[-1]) if ordered and all(ordered) else ("", "")
 
 
-def _order_of(key: str) -> list[tuple[int, int, str]]:
+def _make_sort_key(key: str) -> list[tuple[int, int, str]]:
     """Numbers come before texts, as they do in no key that has both in one place."""
     parts = ((part, part.strip()) for part in _NUMBERS.split(key) if part)
     return [(0, int(plain), "") if _NUMBERS.fullmatch(plain) else (1, 0, part) for part, plain in parts]
 
 
 @dataclass(slots=True)
-class Looks:
+class RecheckTracker:
     """Comparisons of one chunk, one after the other: what differs must do so twice in a row."""
 
-    left: int
+    remaining: int
     """How many more there may be."""
-    _last: Difference | None = None
+    _last: RowDifference | None = None
 
-    def judge(self, now: Difference) -> Difference | None:
+    def evaluate(self, current: RowDifference) -> RowDifference | None:
         """What has been found by now; None: look again."""
-        self.left -= 1
-        if not now and not now.undecided:
-            return now
-        both = Difference() if self._last is None else self._last.also_in(now)
-        self._last = now
+        self.remaining -= 1
+        if not current and not current.undecided:
+            return current
+        both = RowDifference() if self._last is None else self._last.intersect(current)
+        self._last = current
         if both:
             return both
-        return None if self.left > 0 else Difference(undecided=now.undecided)
+        return None if self.remaining > 0 else RowDifference(undecided=current.undecided)
 
 
-def compare(before: Look, before_xmin: int, standby: Look, after: Look) -> Difference:
+def compare_snapshots(before: RowSnapshot, before_xmin: int, standby: RowSnapshot, after: RowSnapshot) -> RowDifference:
     """Judge one chunk. ``before_xmin`` is the oldest transaction that was still running at the first look.
 
     A row that is being deleted while its deleter waits for the standby's word is gone there and still shown here, so
     what has an ``xmax`` that may still run is left undecided.
     """
-    found = Difference()
+    difference = RowDifference()
     for identity, version in before.items():
-        still = after.get(identity)
-        if still is None:
+        after_version = after.get(identity)
+        if after_version is None:
             continue
-        there = standby.get(identity)
-        if there is not None:
-            if there.digest != version.digest == still.digest:
-                found.different[identity] = version
-        elif still.xmax == 0 or precedes(still.xmax, before_xmin):
-            found.missing[identity] = version
+        standby_version = standby.get(identity)
+        if standby_version is not None:
+            if standby_version.digest != version.digest == after_version.digest:
+                difference.different[identity] = version
+        elif after_version.xmax == 0 or xid_precedes(after_version.xmax, before_xmin):
+            difference.missing[identity] = version
         else:
-            found.undecided += 1
+            difference.undecided += 1
     for identity, version in standby.items():
-        if identity not in before and precedes(version.xmin, before_xmin):
-            found.extra[identity] = version
-    return found
+        if identity not in before and xid_precedes(version.xmin, before_xmin):
+            difference.extra[identity] = version
+    return difference

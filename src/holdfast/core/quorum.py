@@ -6,74 +6,78 @@ from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass
 
 from holdfast.model.lsn import Lsn
-from holdfast.model.register import NO_QUORUM, Configuration, Member, Quorum
+from holdfast.model.register import NO_QUORUM, LeaderConfiguration, Member, Quorum
 
 
-def default_k(size: int) -> int:
+def default_num_sync(size: int) -> int:
     """How many of ``size`` members confirm a commit unless policy says otherwise: half, rounded up."""
     return (size + 1) // 2
 
 
 def implies(stronger: Quorum, weaker: Quorum) -> bool:
     """Whether whatever satisfies ``stronger`` has at least ``weaker.k`` acknowledgements from ``weaker.members``."""
-    return stronger.k - len(stronger.members - weaker.members) >= weaker.k
+    return stronger.num_sync - len(stronger.members - weaker.members) >= weaker.num_sync
 
 
-def covered(quorum: Quorum, flushed: Mapping[Member, Lsn], lsn: Lsn) -> bool:
+def is_flushed_by_quorum(quorum: Quorum, flush_lsns: Mapping[Member, Lsn], lsn: Lsn) -> bool:
     """Whether ``k`` of the members have flushed their log up to ``lsn``."""
-    return sum(flushed.get(member, Lsn(0)) >= lsn for member in quorum.members) >= quorum.k
+    return sum(flush_lsns.get(member, Lsn(0)) >= lsn for member in quorum.members) >= quorum.num_sync
 
 
-def standbys_suffice(committed: Configuration, recruits: Collection[Member]) -> bool:
+def has_enough_standbys(committed: LeaderConfiguration, participants: Collection[Member]) -> bool:
     """Whether the recruits among the members intersect every set that could have acknowledged a commit."""
-    return len(committed.quorum.members & frozenset(recruits)) >= committed.quorum.recruits_needed
+    return len(committed.quorum.members & frozenset(participants)) >= committed.quorum.participants_needed
 
 
-def recruits_suffice(committed: Configuration, recruits: Collection[Member]) -> bool:
+def has_enough_participants(committed: LeaderConfiguration, participants: Collection[Member]) -> bool:
     """Whether an epoch may choose: the committed leader, or enough of its members, have joined."""
-    return committed.leader in recruits or standbys_suffice(committed, recruits)
+    return committed.leader in participants or has_enough_standbys(committed, participants)
 
 
 @dataclass(frozen=True, slots=True)
-class SetPostgres:
+class PostgresQuorumStep:
     """Tell PostgreSQL first."""
 
     quorum: Quorum
 
 
 @dataclass(frozen=True, slots=True)
-class SetRegister:
+class DcsQuorumStep:
     """Tell the register."""
 
     quorum: Quorum
 
 
-Step = SetPostgres | SetRegister | None
+QuorumStep = PostgresQuorumStep | DcsQuorumStep | None
 
 
-def next_step(
-    registered: Quorum, in_postgres: Quorum, wanted: Quorum, flushed: Mapping[Member, Lsn], settled_lsn: Lsn | None
-) -> Step:
+def next_quorum_step(
+    in_dcs: Quorum,
+    in_postgres: Quorum,
+    target: Quorum,
+    flush_lsns: Mapping[Member, Lsn],
+    quorum_applied_lsn: Lsn | None,
+) -> QuorumStep:
     """The next legal move towards ``wanted``, or None: nothing to do, or not yet.
 
     PostgreSQL's setting always implies the register's, and the register tightens only when the log so far
     (``settled_lsn``: taken after PostgreSQL's setting took effect) is flushed by ``k`` of the members it will name.
     """
-    in_force = wanted if wanted.k > 0 else NO_QUORUM  # PostgreSQL has no way to spell a quorum of none
-    if in_postgres != in_force and implies(in_force, registered):
-        return SetPostgres(wanted)
-    if registered != wanted and implies(in_postgres, wanted):
-        loosens = implies(registered, wanted)
-        if loosens or (settled_lsn is not None and covered(wanted, flushed, settled_lsn)):
-            return SetRegister(wanted)
+    effective = target if target.num_sync > 0 else NO_QUORUM  # PostgreSQL has no way to spell a quorum of none
+    if in_postgres != effective and implies(effective, in_dcs):
+        return PostgresQuorumStep(target)
+    if in_dcs != target and implies(in_postgres, target):
+        loosens = implies(in_dcs, target)
+        if loosens or (quorum_applied_lsn is not None and is_flushed_by_quorum(target, flush_lsns, quorum_applied_lsn)):
+            return DcsQuorumStep(target)
     return None
 
 
-def wanted_quorum(
-    registered: Quorum,
+def compute_target_quorum(
+    in_dcs: Quorum,
     streaming: frozenset[Member],
     leaving: frozenset[Member],
-    confirmations: Callable[[int], int | None],
+    num_sync_for: Callable[[int], int | None],
     may_degrade: bool,
 ) -> Quorum:
     """What the leader should work towards, one kind of change at a time: take in, then drop, then adjust ``k``.
@@ -82,39 +86,41 @@ def wanted_quorum(
     ``confirmations`` says what ``k`` policy asks of a size (None: too few). The last member that confirms is never
     dropped: then writes wait, or, if they ``may_degrade``, commits become local and the members are kept.
     """
-    members, k = registered.members, registered.k
-    if confirmations(len(members)) == 0 and k > 0:
+    members, num_sync = in_dcs.members, in_dcs.num_sync
+    if num_sync_for(len(members)) == 0 and num_sync > 0:
         return Quorum(members, 0)
     joining = streaming - members - leaving
     if joining:
-        return Quorum(members | joining, k)
+        return Quorum(members | joining, num_sync)
     remaining = members - leaving
-    if remaining and remaining != members and (remaining & streaming or k == 0):
-        enough = confirmations(len(remaining))
-        if k <= len(remaining) and (enough is not None or k == 0):
-            return Quorum(remaining, k)
-        if enough is not None:
-            return Quorum(members, enough)
+    if remaining and remaining != members and (remaining & streaming or num_sync == 0):
+        required = num_sync_for(len(remaining))
+        if num_sync <= len(remaining) and (required is not None or num_sync == 0):
+            return Quorum(remaining, num_sync)
+        if required is not None:
+            return Quorum(members, required)
     if may_degrade and members and members <= leaving:
         return Quorum(members, 0)
-    goal = confirmations(len(members))
-    if goal is not None and goal > k:
-        goal = max(k, min(goal, len(members & streaming)))  # what nobody confirms would only make writes wait
-    return Quorum(members, k if goal is None else goal)
+    goal = num_sync_for(len(members))
+    if goal is not None and goal > num_sync:
+        goal = max(num_sync, min(goal, len(members & streaming)))  # what nobody confirms would only make writes wait
+    return Quorum(members, num_sync if goal is None else goal)
 
 
 @dataclass(frozen=True, slots=True)
-class Tolerance:
+class FaultTolerance:
     """Which losses the cluster survives right now without losing a row or blocking."""
 
-    primary: bool
-    standbys: int
+    survives_primary_loss: bool
+    tolerated_standby_losses: int
     """How many members may be lost, the primary staying, before writes wait."""
 
 
-def tolerance(quorum: Quorum, streaming: Collection[Member], *, may_degrade: bool = False) -> Tolerance:
+def compute_fault_tolerance(
+    quorum: Quorum, streaming: Collection[Member], *, may_degrade: bool = False
+) -> FaultTolerance:
     """What may be lost now, given the members that stream; ``may_degrade``: without any, commits are local."""
     present = len(quorum.members & frozenset(streaming))
     # After the primary's loss one of the present is promoted and another must confirm its barrier.
-    survives_primary = quorum.k >= 1 and present >= max(quorum.recruits_needed, 2)
-    return Tolerance(survives_primary, present if may_degrade else max(0, present - quorum.k))
+    survives_primary = quorum.num_sync >= 1 and present >= max(quorum.participants_needed, 2)
+    return FaultTolerance(survives_primary, present if may_degrade else max(0, present - quorum.num_sync))

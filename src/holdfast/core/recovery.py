@@ -9,14 +9,14 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
 
-from holdfast.core.membership import in_effect
-from holdfast.model.register import Configuration, Phase, Quorum, Register
+from holdfast.core.membership import parse_effective_quorum
+from holdfast.model.register import ClusterState, EpochPhase, LeaderConfiguration, Quorum
 from holdfast.model.report import NodeReport
 from holdfast.model.server import ServerStatus
 
 
 @dataclass(frozen=True, slots=True)
-class Asked:
+class RebuildInput:
     """What is known. ``found`` is the register that the store has, if it can be read."""
 
     cluster: str
@@ -24,89 +24,93 @@ class Asked:
     witnesses: tuple[str, ...]
     reports: Mapping[str, NodeReport | None]
     ignored: frozenset[str] = frozenset()
-    found: Register | None = None
+    existing_state: ClusterState | None = None
 
 
 @dataclass(frozen=True, slots=True)
-class Recovery:
+class RebuildPlan:
     """What would be written, why, and what it could cost."""
 
-    register: Register
-    because: tuple[str, ...]
+    cluster_state: ClusterState
+    reasons: tuple[str, ...]
     risks: tuple[str, ...]
 
 
 @dataclass(frozen=True, slots=True)
-class Refusal:
+class RebuildRefusal:
     """Why nothing may be written, each reason with its fix."""
 
     reasons: tuple[str, ...]
 
 
-def recover(asked: Asked) -> Recovery | Refusal:
+def plan_rebuild(inputs: RebuildInput) -> RebuildPlan | RebuildRefusal:
     """The register to write, or why none may be written now."""
-    known = {name: r for name in asked.data_nodes if (r := asked.reports.get(name)) is not None}
-    reasons = _unusable(asked, known)
-    counted = {name: r for name, r in known.items() if name not in asked.ignored and r.member is not None}
+    known = {name: r for name in inputs.data_nodes if (r := inputs.reports.get(name)) is not None}
+    reasons = _find_blockers(inputs, known)
+    counted = {name: r for name, r in known.items() if name not in inputs.ignored and r.member is not None}
     if not reasons and not counted:
         reasons = ["no agent that answers has a data directory: there is nothing to recover a cluster from"]
     if reasons:
-        return Refusal(tuple(reasons))
-    if _is_sound(asked, list(known.values())):
-        return Refusal((f"the register of epoch {asked.found.epoch if asked.found else 0} is in force: nothing to do",))
-    newest = max(counted.values(), key=_order)
+        return RebuildRefusal(tuple(reasons))
+    if _is_existing_state_valid(inputs, list(known.values())):
+        return RebuildRefusal(
+            (
+                f"the register of epoch {inputs.existing_state.epoch if inputs.existing_state else 0} is in force: nothing to do",
+            )
+        )
+    newest = max(counted.values(), key=_wal_sort_key)
     epoch = 1 + max(
-        [r.promised for r in known.values()]
+        [r.promised_epoch for r in known.values()]
         + [r.position.timeline for r in counted.values() if r.position is not None]
-        + [asked.found.epoch if asked.found is not None else 0]
+        + [inputs.existing_state.epoch if inputs.existing_state is not None else 0]
     )
     leader = newest.member
     assert leader is not None
     members = frozenset(r.member for r in counted.values() if r.member is not None and r.member != leader)
-    register = Register(
-        cluster=asked.cluster,
+    cluster_state = ClusterState(
+        cluster=inputs.cluster,
         cluster_id=str(newest.cluster_id),
         system_identifier=str(newest.system_identifier),
         epoch=epoch,
-        phase=Phase.RECRUITING,
+        phase=EpochPhase.ELECTING,
         candidate=None,
-        voters=(*asked.data_nodes, *asked.witnesses),
-        committed=Configuration(leader, epoch - 1, Quorum(members, 0)),
-        witnesses=asked.witnesses,
+        voters=(*inputs.data_nodes, *inputs.witnesses),
+        committed=LeaderConfiguration(leader, epoch - 1, Quorum(members, 0)),
+        witnesses=inputs.witnesses,
     )
-    return Recovery(register, _because(newest, epoch, asked), _risks(asked, newest))
+    return RebuildPlan(cluster_state, _explain_plan(newest, epoch, inputs), _list_risks(inputs, newest))
 
 
-def _unusable(asked: Asked, known: Mapping[str, NodeReport]) -> list[str]:
-    silent = [n for n in asked.data_nodes if n not in known and n not in asked.ignored]
+def _find_blockers(inputs: RebuildInput, known: Mapping[str, NodeReport]) -> list[str]:
+    unresponsive = [n for n in inputs.data_nodes if n not in known and n not in inputs.ignored]
     reasons = [
         f"{name}: its agent does not answer; it may have log that nobody else has. Start it, or say --ignore {name}"
-        for name in silent
+        for name in unresponsive
     ]
-    reasons += [f"--ignore {name}: there is no such node" for name in sorted(asked.ignored - set(asked.data_nodes))]
-    counted = [r for name, r in known.items() if name not in asked.ignored]
+    reasons += [f"--ignore {name}: there is no such node" for name in sorted(inputs.ignored - set(inputs.data_nodes))]
+    counted = [r for name, r in known.items() if name not in inputs.ignored]
     for r in counted:
-        if r.progress is not None or r.situation == "rebuilding":
+        if r.progress is not None or r.observed_state == "rebuilding":
             reasons.append(f"{r.node}: {r.progress or 'its directory is being rebuilt'}; wait until that has ended")
         elif r.member is not None and r.position is None:
             reasons.append(f"{r.node}: where its log ends is not known yet ({r.status.value}); try again in a moment")
-    for what in ("cluster_id", "system_identifier"):
-        values = {getattr(r, what) for r in counted if r.member is not None}
+    for field_name in ("cluster_id", "system_identifier"):
+        values = {getattr(r, field_name) for r in counted if r.member is not None}
         if len(values) > 1:
             reasons.append(
-                f"the agents disagree on the {what}: they belong to different clusters; --ignore the strangers"
+                f"the agents disagree on the {field_name}: they belong to different clusters; --ignore the strangers"
             )
     return reasons
 
 
-def _is_sound(asked: Asked, known: Sequence[NodeReport]) -> bool:
+def _is_existing_state_valid(inputs: RebuildInput, known: Sequence[NodeReport]) -> bool:
     """Whether the register that is there is obeyed by everybody who answers."""
-    if asked.found is None or any(r.alarm is not None for r in known):
+    if inputs.existing_state is None or any(r.alarm is not None for r in known):
         return False
-    return asked.found.epoch >= max((r.promised for r in known), default=0)
+    return inputs.existing_state.epoch >= max((r.promised_epoch for r in known), default=0)
 
 
-def _order(report: NodeReport) -> tuple[int, int, bool]:
+def _wal_sort_key(report: NodeReport) -> tuple[int, int, bool]:
     """By log; among equals one that leads is taken, which may have written more since it said so."""
     if report.position is None:
         return 0, 0, False
@@ -115,28 +119,30 @@ def _order(report: NodeReport) -> tuple[int, int, bool]:
     return report.position.timeline, 2**64 if is_primary else int(report.position.lsn), is_primary
 
 
-def _because(newest: NodeReport, epoch: int, asked: Asked) -> tuple[str, ...]:
+def _explain_plan(newest: NodeReport, epoch: int, inputs: RebuildInput) -> tuple[str, ...]:
     position = newest.position
     end = f"{position.lsn} of timeline {position.timeline}" if position is not None else "?"
-    what = "is a primary" if newest.status is ServerStatus.PRIMARY else f"is {newest.status.value}"
-    found = (
-        "the store has no register" if asked.found is None else f"the store's register is of epoch {asked.found.epoch}"
+    role_text = "is a primary" if newest.status is ServerStatus.PRIMARY else f"is {newest.status.value}"
+    state_text = (
+        "the store has no register"
+        if inputs.existing_state is None
+        else f"the store's register is of epoch {inputs.existing_state.epoch}"
     )
     return (
-        found,
-        f"{newest.node} has the newest log: it {what}, and its log ends at {end}",
+        state_text,
+        f"{newest.node} has the newest log: it {role_text}, and its log ends at {end}",
         f"epoch {epoch} is above every promise and every timeline",
         f"all nodes join epoch {epoch}; {newest.node}, or one that has all of its log, is promoted in it",
     )
 
 
-def _risks(asked: Asked, newest: NodeReport) -> tuple[str, ...]:
+def _list_risks(inputs: RebuildInput, newest: NodeReport) -> tuple[str, ...]:
     """What could be lost because nodes are ignored."""
-    if not asked.ignored:
+    if not inputs.ignored:
         return ()
-    names = ", ".join(sorted(asked.ignored))
-    quorum = in_effect(newest.synchronous_names) if newest.status is ServerStatus.PRIMARY else None
-    if quorum is not None and quorum.k > 0 and _cannot_have_led(quorum, asked.ignored):
+    names = ", ".join(sorted(inputs.ignored))
+    quorum = parse_effective_quorum(newest.synchronous_standby_names) if newest.status is ServerStatus.PRIMARY else None
+    if quorum is not None and quorum.num_sync > 0 and _cannot_have_led(quorum, inputs.ignored):
         return (
             f"{names}: could not have taken over alone from {newest.node}, which leads and answers, so nothing "
             "acknowledged is lost; its directory is rewound or cloned when it comes back",
@@ -149,4 +155,4 @@ def _risks(asked: Asked, newest: NodeReport) -> tuple[str, ...]:
 
 def _cannot_have_led(quorum: Quorum, ignored: Collection[str]) -> bool:
     """Whether the ignored members of a primary's quorum are too few to have been recruited without it."""
-    return sum(m.node in ignored for m in quorum.members) < quorum.recruits_needed
+    return sum(m.node in ignored for m in quorum.members) < quorum.participants_needed

@@ -14,111 +14,111 @@ from itertools import islice
 
 from pydantic import JsonValue
 
-from holdfast.core.words import amount, duration, plural
+from holdfast.core.words import format_count, format_duration, pluralize
 from holdfast.wire.fingerprint import fingerprint
-from holdfast.wire.sql import Kind, split_statements
+from holdfast.wire.sql import TokenKind, split_statements
 
-LONG_S = 5.0
+LONG_QUERY_S = 5.0
 """A statement that runs for longer is named."""
-BLOCKED_MIN = 2
+MIN_BLOCKED_SESSIONS = 2
 """So many sessions behind one lock are a queue."""
-ALIKE_MIN, ALIKE_PART = 8, 0.5
+MIN_IDENTICAL_QUERIES, MIN_IDENTICAL_FRACTION = 8, 0.5
 """So many statements with one fingerprint are a crowd, if they are this part of all under way."""
 LARGE_TABLE_ROWS = 100_000
-WHOLE_SCAN_PART = 0.5
+FULL_SCAN_FRACTION = 0.5
 """A scan that reads this part of a table is a whole one, on the average over all of them."""
-IO_WAITS_MIN = 3
+MIN_IO_WAITERS = 3
 """So many statements that wait for the disk, while a checkpoint writes."""
-MEMORY_LEFT_PERCENT = 5.0
-NAMED_MAX = 3
+LOW_MEMORY_PERCENT = 5.0
+MAX_PER_KIND = 3
 """Of one kind no more are told."""
 
-Row = Mapping[str, JsonValue]
+JsonRow = Mapping[str, JsonValue]
 
 
-class Sign(StrEnum):
+class SymptomKind(StrEnum):
     """What kind of symptom it is."""
 
     LOCKS = "locks"
-    LONG = "long"
-    ALIKE = "alike"
-    WHOLE_SCAN = "whole-scan"
+    LONG_QUERY = "long_query"
+    IDENTICAL_QUERIES = "identical_queries"
+    FULL_SCAN = "full-scan"
     CHECKPOINT = "checkpoint"
     MEMORY = "memory"
-    RESTART = "restart"
+    PENDING_RESTART = "pending_restart"
 
 
 @dataclass(frozen=True, slots=True)
 class Symptom:
     """One thing that was seen, and in words what."""
 
-    sign: Sign
-    says: str
+    kind: SymptomKind
+    message: str
 
     def to_detail(self) -> dict[str, JsonValue]:
         """For an entry of the journal."""
         return dict(asdict(self))
 
 
-def signs_of(detail: JsonValue) -> list[tuple[str, str]]:
+def parse_symptoms(detail: JsonValue) -> list[tuple[str, str]]:
     """What `Symptom.to_detail` gave, of several: sign and words."""
-    found = [row for row in detail if isinstance(row, dict)] if isinstance(detail, list) else []
-    return [(str(row.get("sign")), str(row.get("says"))) for row in found]
+    rows = [row for row in detail if isinstance(row, dict)] if isinstance(detail, list) else []
+    return [(str(row.get("kind")), str(row.get("message"))) for row in rows]
 
 
-def symptoms_of(moment: Row) -> tuple[Symptom, ...]:
+def detect_symptoms(snapshot: JsonRow) -> tuple[Symptom, ...]:
     """What a moment shows; what it does not have, because nobody answered, shows nothing."""
-    server = moment.get("server")
+    server = snapshot.get("server")
     views = server if isinstance(server, dict) else {}
-    activity = _rows(views, "activity")
-    under_way = [row for row in activity if _is_clients(row) and row.get("state") == "active"]
-    found = (
-        *_locks(activity, _rows(views, "locks")),
-        *_long(under_way),
-        *_alike(under_way),
-        *_whole_scans(under_way, views.get("tables")),
-        *_checkpoint(activity, under_way),
-        *_memory(moment.get("kernel")),
-        *_restart(_rows(views, "settings")),
+    activity = _get_rows(views, "activity")
+    active = [row for row in activity if _is_client_backend(row) and row.get("state") == "active"]
+    detections = (
+        *_detect_lock_queues(activity, _get_rows(views, "locks")),
+        *_detect_long_queries(active),
+        *_detect_identical_queries(active),
+        *_detect_full_scans(active, views.get("tables")),
+        *_detect_checkpoint_io(activity, active),
+        *_detect_low_memory(snapshot.get("kernel")),
+        *_detect_pending_restart(_get_rows(views, "settings")),
     )
-    return tuple(Symptom(sign, says) for sign, says in found)
+    return tuple(Symptom(kind, message) for kind, message in detections)
 
 
-Told = Iterator[tuple[Sign, str]]
+Detections = Iterator[tuple[SymptomKind, str]]
 
 
-def _rows(views: Row, name: str) -> list[Row]:
+def _get_rows(views: JsonRow, name: str) -> list[JsonRow]:
     rows = views.get(name)
     return [row for row in rows if isinstance(row, dict)] if isinstance(rows, list) else []
 
 
-def _is_clients(row: Row) -> bool:
+def _is_client_backend(row: JsonRow) -> bool:
     return row.get("backend_type") == "client backend" and row.get("application_name") != "holdfast_agent"
 
 
-def _number(row: Row, name: str) -> float:
+def _get_number(row: JsonRow, name: str) -> float:
     value = row.get(name)
     return float(value) if isinstance(value, int | float) else 0.0
 
 
-def _statement(row: Row) -> str:
+def _normalize_query(row: JsonRow) -> str:
     query = row.get("query")
     return fingerprint(query.encode(errors="replace")).text if isinstance(query, str) and query else "?"
 
 
-def _whose(row: Row) -> str:
+def _format_client(row: JsonRow) -> str:
     application = f" ({row['application_name']})" if row.get("application_name") else ""
     return f"{row.get('usename') or '?'}{application} in {row.get('datname') or '?'}"
 
 
-def _for(row: Row, name: str) -> str:
-    return duration(_number(row, name) * 1000)
+def _format_seconds(row: JsonRow, name: str) -> str:
+    return format_duration(_get_number(row, name) * 1000)
 
 
 # ---- locks --------------------------------------------------------------------------------------------------------
 
 
-def _locks(activity: Sequence[Row], locks: Sequence[Row]) -> Told:
+def _detect_lock_queues(activity: Sequence[JsonRow], locks: Sequence[JsonRow]) -> Detections:
     """Who keeps others waiting and waits for nobody himself, with how many are behind him, one behind the other."""
     waits_for: dict[int, list[int]] = {}
     for row in locks:
@@ -126,16 +126,19 @@ def _locks(activity: Sequence[Row], locks: Sequence[Row]) -> Told:
         if isinstance(blockers, list) and isinstance(pid := row.get("pid"), int):
             waits_for.setdefault(pid, []).extend(b for b in blockers if isinstance(b, int))
     waits_for = {pid: blockers for pid, blockers in waits_for.items() if blockers}
-    behind: Counter[int] = Counter()
+    blocked_counts: Counter[int] = Counter()
     for pid in waits_for:
-        behind.update(heads_of(pid, waits_for))
+        blocked_counts.update(find_root_blockers(pid, waits_for))
     sessions = {row.get("pid"): row for row in activity}
-    for root, count in behind.most_common(NAMED_MAX):
-        if count >= BLOCKED_MIN:
-            yield Sign.LOCKS, f"{plural(count, 'session')} waited behind session {root}{_holder(sessions.get(root))}"
+    for root, count in blocked_counts.most_common(MAX_PER_KIND):
+        if count >= MIN_BLOCKED_SESSIONS:
+            yield (
+                SymptomKind.LOCKS,
+                f"{pluralize(count, 'session')} waited behind session {root}{_describe_blocker(sessions.get(root))}",
+            )
 
 
-def heads_of(pid: int, waits_for: Mapping[int, Sequence[int]]) -> set[int]:
+def find_root_blockers(pid: int, waits_for: Mapping[int, Sequence[int]]) -> set[int]:
     """Those at the head of the queue for locks that ``pid`` stands in; a circle has none."""
     seen, todo, roots = {pid}, [pid], set()
     while todo:
@@ -148,105 +151,131 @@ def heads_of(pid: int, waits_for: Mapping[int, Sequence[int]]) -> set[int]:
     return roots
 
 
-def _holder(row: Row | None) -> str:
+def _describe_blocker(row: JsonRow | None) -> str:
     if row is None:
         return ", of a prepared transaction or of a session that had ended"
     if row.get("state") == "active":
-        return f" of {_whose(row)}, which had run for {_for(row, 'query_s')}: {_statement(row)}"
+        return (
+            f" of {_format_client(row)}, which had run for {_format_seconds(row, 'query_s')}: {_normalize_query(row)}"
+        )
     return (
-        f" of {_whose(row)}, {row.get('state') or 'idle'}, in a transaction of {_for(row, 'xact_s')}; "
-        f"its last statement was: {_statement(row)}"
+        f" of {_format_client(row)}, {row.get('state') or 'idle'}, in a transaction of {_format_seconds(row, 'xact_s')}; "
+        f"its last statement was: {_normalize_query(row)}"
     )
 
 
 # ---- statements ---------------------------------------------------------------------------------------------------
 
 
-def _long(under_way: Sequence[Row]) -> Told:
-    longest = sorted((row for row in under_way if not _waits_for_lock(row)), key=lambda row: -_number(row, "query_s"))
-    for row in longest[:NAMED_MAX]:
-        if _number(row, "query_s") >= LONG_S:
+def _detect_long_queries(active: Sequence[JsonRow]) -> Detections:
+    longest = sorted((row for row in active if not _waits_for_lock(row)), key=lambda row: -_get_number(row, "query_s"))
+    for row in longest[:MAX_PER_KIND]:
+        if _get_number(row, "query_s") >= LONG_QUERY_S:
             waits = f", and waited for {row['wait_event']}" if row.get("wait_event") else ""
             yield (
-                Sign.LONG,
-                f"a statement of {_whose(row)} had run for {_for(row, 'query_s')}{waits}: {_statement(row)}",
+                SymptomKind.LONG_QUERY,
+                f"a statement of {_format_client(row)} had run for {_format_seconds(row, 'query_s')}{waits}: {_normalize_query(row)}",
             )
 
 
-def _waits_for_lock(row: Row) -> bool:
+def _waits_for_lock(row: JsonRow) -> bool:
     return row.get("wait_event_type") == "Lock"
 
 
-def _alike(under_way: Sequence[Row]) -> Told:
-    if not under_way:
+def _detect_identical_queries(active: Sequence[JsonRow]) -> Detections:
+    if not active:
         return
-    (statement, count), *_ = Counter(map(_statement, under_way)).most_common(1)
-    if count >= ALIKE_MIN and count >= ALIKE_PART * len(under_way):
-        yield Sign.ALIKE, f"{count} of the {plural(len(under_way), 'statement')} under way were alike: {statement}"
+    (statement, count), *_ = Counter(map(_normalize_query, active)).most_common(1)
+    if count >= MIN_IDENTICAL_QUERIES and count >= MIN_IDENTICAL_FRACTION * len(active):
+        yield (
+            SymptomKind.IDENTICAL_QUERIES,
+            f"{count} of the {pluralize(len(active), 'statement')} under way were alike: {statement}",
+        )
 
 
-def _whole_scans(under_way: Sequence[Row], tables: JsonValue) -> Told:
+def _detect_full_scans(active: Sequence[JsonRow], tables: JsonValue) -> Detections:
     """Large tables that are read from end to end, and that a statement under way names."""
     by_database = tables if isinstance(tables, dict) else {}
-    words: dict[str, set[str]] = {}
-    for row in under_way:
-        words.setdefault(str(row.get("datname")), set()).update(_names_in(row.get("query")))
+    identifiers: dict[str, set[str]] = {}
+    for row in active:
+        identifiers.setdefault(str(row.get("datname")), set()).update(_extract_identifiers(row.get("query")))
     scanned = (
         (table, database)
-        for database, named in words.items()
-        for table in _rows(by_database, database)
-        if table.get("relname") in named and _is_read_whole(table)
+        for database, named in identifiers.items()
+        for table in _get_rows(by_database, database)
+        if table.get("relname") in named and _is_fully_scanned(table)
     )
-    largest = sorted(scanned, key=lambda found: -_number(found[0], "seq_tup_read"))
-    for table, database in islice(largest, NAMED_MAX):
+    largest = sorted(scanned, key=lambda item: -_get_number(item[0], "seq_tup_read"))
+    for table, database in islice(largest, MAX_PER_KIND):
         name = f"{database}.{table.get('schemaname')}.{table.get('relname')}"
-        rows, scans = amount(round(_number(table, "n_live_tup"))), amount(round(_number(table, "seq_scan")))
-        indexed = amount(round(_number(table, "idx_scan")))
-        yield Sign.WHOLE_SCAN, f"{name} ({rows} rows) was read from end to end {scans} times, by index {indexed} times"
+        rows, scans = (
+            format_count(round(_get_number(table, "n_live_tup"))),
+            format_count(round(_get_number(table, "seq_scan"))),
+        )
+        indexed = format_count(round(_get_number(table, "idx_scan")))
+        yield (
+            SymptomKind.FULL_SCAN,
+            f"{name} ({rows} rows) was read from end to end {scans} times, by index {indexed} times",
+        )
 
 
-def _names_in(query: JsonValue) -> set[str]:
+def _extract_identifiers(query: JsonValue) -> set[str]:
     if not isinstance(query, str):
         return set()
     statements = split_statements(query.encode(errors="replace"))
-    return {t.text for s in statements for t in s.tokens if t.kind in (Kind.WORD, Kind.QUOTED)}
+    return {t.text for s in statements for t in s.tokens if t.kind in (TokenKind.WORD, TokenKind.QUOTED)}
 
 
-def _is_read_whole(table: Row) -> bool:
-    rows, scans = _number(table, "n_live_tup"), _number(table, "seq_scan")
-    return rows >= LARGE_TABLE_ROWS and scans > 0 and _number(table, "seq_tup_read") / scans >= WHOLE_SCAN_PART * rows
+def _is_fully_scanned(table: JsonRow) -> bool:
+    rows, scans = _get_number(table, "n_live_tup"), _get_number(table, "seq_scan")
+    return (
+        rows >= LARGE_TABLE_ROWS
+        and scans > 0
+        and _get_number(table, "seq_tup_read") / scans >= FULL_SCAN_FRACTION * rows
+    )
 
 
 # ---- the server and its machine -----------------------------------------------------------------------------------
 
 
-def _checkpoint(activity: Sequence[Row], under_way: Sequence[Row]) -> Told:
-    at_work = [r for r in activity if r.get("backend_type") == "checkpointer" and r.get("wait_event_type") == "IO"]
-    waiting = [row for row in under_way if row.get("wait_event_type") == "IO"]
-    if at_work and len(waiting) >= IO_WAITS_MIN:
-        said = f"a checkpoint waited for the disk ({at_work[0].get('wait_event')})"
-        yield Sign.CHECKPOINT, f"{said}, and {len(waiting)} of the {len(under_way)} statements under way did so, too"
+def _detect_checkpoint_io(activity: Sequence[JsonRow], active: Sequence[JsonRow]) -> Detections:
+    checkpointers = [
+        r for r in activity if r.get("backend_type") == "checkpointer" and r.get("wait_event_type") == "IO"
+    ]
+    waiting = [row for row in active if row.get("wait_event_type") == "IO"]
+    if checkpointers and len(waiting) >= MIN_IO_WAITERS:
+        text = f"a checkpoint waited for the disk ({checkpointers[0].get('wait_event')})"
+        yield (
+            SymptomKind.CHECKPOINT,
+            f"{text}, and {len(waiting)} of the {len(active)} statements under way did so, too",
+        )
 
 
-def _memory(kernel: JsonValue) -> Told:
-    known = kernel if isinstance(kernel, dict) else {}
-    figures = _figures(known.get("meminfo"))
-    total, left = figures.get("MemTotal:", 0), figures.get("MemAvailable:", 0)
-    if total and left * 100 < MEMORY_LEFT_PERCENT * total:
-        yield Sign.MEMORY, f"{left // 1024} MiB of the {total // 1024} MiB of memory were left"
-    group = known.get("cgroup")
-    killed = _figures(group.get("memory.events")).get("oom_kill", 0) if isinstance(group, dict) else 0
+def _detect_low_memory(kernel: JsonValue) -> Detections:
+    kernel_info = kernel if isinstance(kernel, dict) else {}
+    counters = _parse_kernel_counters(kernel_info.get("meminfo"))
+    total, available = counters.get("MemTotal:", 0), counters.get("MemAvailable:", 0)
+    if total and available * 100 < LOW_MEMORY_PERCENT * total:
+        yield SymptomKind.MEMORY, f"{available // 1024} MiB of the {total // 1024} MiB of memory were left"
+    group = kernel_info.get("cgroup")
+    killed = _parse_kernel_counters(group.get("memory.events")).get("oom_kill", 0) if isinstance(group, dict) else 0
     if killed:
-        yield Sign.MEMORY, f"for want of memory the kernel had ended {amount(killed)} of the processes in its group"
+        yield (
+            SymptomKind.MEMORY,
+            f"for want of memory the kernel had ended {format_count(killed)} of the processes in its group",
+        )
 
 
-def _figures(text: JsonValue) -> dict[str, int]:
+def _parse_kernel_counters(text: JsonValue) -> dict[str, int]:
     """Of a file of the kernel: names, each with its first number."""
     lines = [line.split() for line in text.splitlines()] if isinstance(text, str) else []
-    return {words[0]: int(words[1]) for words in lines if len(words) > 1 and words[1].isdigit()}
+    return {fields[0]: int(fields[1]) for fields in lines if len(fields) > 1 and fields[1].isdigit()}
 
 
-def _restart(settings: Sequence[Row]) -> Told:
+def _detect_pending_restart(settings: Sequence[JsonRow]) -> Detections:
     names = sorted(str(row.get("name")) for row in settings if row.get("pending_restart") is True)
     if names:
-        yield Sign.RESTART, f"these settings had been changed, and wait for a restart: {', '.join(names)}"
+        yield (
+            SymptomKind.PENDING_RESTART,
+            f"these settings had been changed, and wait for a restart: {', '.join(names)}",
+        )

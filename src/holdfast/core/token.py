@@ -10,23 +10,32 @@ from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass
 from typing import Final
 
-from holdfast.model.lsn import History, Lsn
-from holdfast.model.outcome import Outcome
-from holdfast.model.token import TokenAnswer, TokenQuestion
+from holdfast.model.lsn import Lsn, TimelineHistory
+from holdfast.model.outcome import TransactionOutcome
+from holdfast.model.token import TokenQuery, TokenResult
 
-LOOK_BYTES_MAX: Final = 256 * 1024 * 1024
+MAX_SCAN_BYTES: Final = 256 * 1024 * 1024
 """Of log that is read for one answer, up to where the epoch ended: about a second."""
 
-TOKEN_RULES: Final[Mapping[str, tuple[Outcome, str]]] = {
-    "token.committed": (Outcome.COMMITTED, "the log of the present primary has its token and its commit, confirmed"),
-    "token.rolled-back": (Outcome.ABORTED, "the log of the present primary has its token, and no commit after it"),
-    "token.absent": (Outcome.ABORTED, "the log of the present primary does not have its token"),
-    "token.off-line": (Outcome.ABORTED, "the present primary has nothing of the epoch in which it was sent"),
-    "token.running": (Outcome.IN_PROGRESS, "the session that was to commit it has not ended yet"),
-    "token.unconfirmed": (Outcome.IN_PROGRESS, "nobody has confirmed in time what the present primary has"),
-    "token.early": (Outcome.IN_PROGRESS, "the primary of the epoch in which it was sent does not serve yet"),
-    "token.unread": (
-        Outcome.UNKNOWN,
+TOKEN_RULES: Final[Mapping[str, tuple[TransactionOutcome, str]]] = {
+    "token.committed": (
+        TransactionOutcome.COMMITTED,
+        "the log of the present primary has its token and its commit, confirmed",
+    ),
+    "token.rolled-back": (
+        TransactionOutcome.ABORTED,
+        "the log of the present primary has its token, and no commit after it",
+    ),
+    "token.absent": (TransactionOutcome.ABORTED, "the log of the present primary does not have its token"),
+    "token.abandoned-timeline": (
+        TransactionOutcome.ABORTED,
+        "the present primary has nothing of the epoch in which it was sent",
+    ),
+    "token.running": (TransactionOutcome.IN_PROGRESS, "the session that was to commit it has not ended yet"),
+    "token.unconfirmed": (TransactionOutcome.IN_PROGRESS, "nobody has confirmed in time what the present primary has"),
+    "token.early": (TransactionOutcome.IN_PROGRESS, "the primary of the epoch in which it was sent does not serve yet"),
+    "token.wal-unavailable": (
+        TransactionOutcome.UNKNOWN,
         "the log from when it was sent is not kept any more, or more than is read for an answer",
     ),
 }
@@ -34,7 +43,7 @@ TOKEN_RULES: Final[Mapping[str, tuple[Outcome, str]]] = {
 
 
 @dataclass(frozen=True, slots=True)
-class Stretch:
+class WalRange:
     """A part of the log that has to be read: of ``timeline``, which ``next_timeline`` (None: nobody) goes on from."""
 
     timeline: int
@@ -44,7 +53,7 @@ class Stretch:
 
 
 @dataclass(frozen=True, slots=True)
-class Found:
+class TokenScan:
     """What a stretch holds: the xid of each token, and the xids (subtransactions too) that were committed.
 
     It was read from ``start`` on: what lies before is not kept.
@@ -61,57 +70,61 @@ class TokenEvidence:
     ``is_confirmed`` was found out, and before the log was read. ``found`` has what was read, by epoch.
     """
 
-    present: int
-    history: History
+    current_epoch: int
+    history: TimelineHistory
     is_confirmed: bool
-    running: frozenset[int]
-    found: Mapping[int, Found]
+    running_pids: frozenset[int]
+    scans: Mapping[int, TokenScan]
 
 
-def stretches(
-    questions: Iterable[TokenQuestion], present: int, history: History, end: Lsn, starts: Mapping[int, Lsn]
-) -> dict[int, Stretch]:
+def plan_token_scan(
+    queries: Iterable[TokenQuery],
+    current_epoch: int,
+    history: TimelineHistory,
+    end: Lsn,
+    epoch_starts: Mapping[int, Lsn],
+) -> dict[int, WalRange]:
     """What has to be read, by the epoch of the questions. ``end`` is how far the log goes now.
 
     ``starts``: where each epoch begins, as far as that is known.
     """
     switches = {switch.timeline: switch.switch_lsn for switch in history}
-    line = (*sorted(switches), present)
+    lineage = (*sorted(switches), current_epoch)
     first: dict[int, Lsn] = {}
-    for question in questions:
-        begins = max(question.after, starts.get(question.epoch, Lsn(0)))
-        first[question.epoch] = min(begins, first.get(question.epoch, begins))
-    found = {}
+    for query in queries:
+        start_lsn = max(query.after_lsn, epoch_starts.get(query.epoch, Lsn(0)))
+        first[query.epoch] = min(start_lsn, first.get(query.epoch, start_lsn))
+    ranges = {}
     for epoch, start in first.items():
-        until = end if epoch == present else switches.get(epoch)
-        if until is None or epoch > present:
+        end_lsn = end if epoch == current_epoch else switches.get(epoch)
+        if end_lsn is None or epoch > current_epoch:
             continue
-        following = next((other for other in line if other > epoch), None)
-        found[epoch] = Stretch(epoch, following, max(start, Lsn(max(0, until - LOOK_BYTES_MAX))), until)
-    return found
+        next_epoch = next((other for other in lineage if other > epoch), None)
+        ranges[epoch] = WalRange(epoch, next_epoch, max(start, Lsn(max(0, end_lsn - MAX_SCAN_BYTES))), end_lsn)
+    return ranges
 
 
-def decide_token(question: TokenQuestion, evidence: TokenEvidence, starts: Mapping[int, Lsn]) -> TokenAnswer:
+def decide_token(query: TokenQuery, evidence: TokenEvidence, epoch_starts: Mapping[int, Lsn]) -> TokenResult:
     """The answer to one question."""
-    if question.epoch > evidence.present:
-        return _answer(question, "token.early")
-    is_same = question.epoch == evidence.present
-    if is_same and question.pid in evidence.running:
-        return _answer(question, "token.running")
+    if query.epoch > evidence.current_epoch:
+        return _build_answer(query, "token.early")
+    is_current_epoch = query.epoch == evidence.current_epoch
+    if is_current_epoch and query.pid in evidence.running_pids:
+        return _build_answer(query, "token.running")
     if not evidence.is_confirmed:
-        return _answer(question, "token.unconfirmed")
-    if not is_same and question.epoch not in {switch.timeline for switch in evidence.history}:
-        return _answer(question, "token.off-line")
-    found = evidence.found.get(question.epoch)
-    xid = None if found is None else found.xids.get(question.token)
-    if found is not None and xid is not None:
-        return _answer(question, "token.committed" if xid in found.committed else "token.rolled-back", xid)
-    begins = max(question.after, starts.get(question.epoch, Lsn(0)))
-    if found is None or begins < found.start:
-        return _answer(question, "token.unread")
-    return _answer(question, "token.absent")
+        return _build_answer(query, "token.unconfirmed")
+    if not is_current_epoch and query.epoch not in {switch.timeline for switch in evidence.history}:
+        return _build_answer(query, "token.abandoned-timeline")
+    scan = evidence.scans.get(query.epoch)
+    xid = None if scan is None else scan.xids.get(query.token)
+    if scan is not None and xid is not None:
+        return _build_answer(query, "token.committed" if xid in scan.committed else "token.rolled-back", xid)
+    start_lsn = max(query.after_lsn, epoch_starts.get(query.epoch, Lsn(0)))
+    if scan is None or start_lsn < scan.start:
+        return _build_answer(query, "token.wal-unavailable")
+    return _build_answer(query, "token.absent")
 
 
-def _answer(question: TokenQuestion, rule: str, xid: int | None = None) -> TokenAnswer:
-    outcome, why = TOKEN_RULES[rule]
-    return TokenAnswer(question.token, outcome, rule, why, xid)
+def _build_answer(query: TokenQuery, rule: str, xid: int | None = None) -> TokenResult:
+    outcome, reason = TOKEN_RULES[rule]
+    return TokenResult(query.token, outcome, rule, reason, xid)

@@ -8,21 +8,21 @@ from dataclasses import dataclass
 from pydantic import JsonValue
 
 from holdfast.model.event import Event
-from holdfast.model.owner import Owner, Unanswered
+from holdfast.model.owner import ClientIdentity, InterruptedOutcome
 
-KIND = "outcomes.unknown"
+EVENT_KIND = "outcomes.unknown"
 """Of the entries."""
 
 
 @dataclass(frozen=True, slots=True)
-class Client:
+class InterruptedTransaction:
     """One transaction without an answer: whose it was, on which primary it ran, and what its client was told.
 
     ``at_ms`` is the proxy's wall clock (Unix time) when the server was lost.
     """
 
-    owner: Owner
-    told: Unanswered
+    client: ClientIdentity
+    outcome: InterruptedOutcome
     node: str
     epoch: int
     at_ms: int
@@ -30,43 +30,46 @@ class Client:
 
 
 @dataclass(frozen=True, slots=True)
-class Whose:
+class Attribution:
     """All of them, oldest first; ``unnamed`` is how many more there were than the proxies named."""
 
-    clients: tuple[Client, ...] = ()
-    unnamed: int = 0
+    transactions: tuple[InterruptedTransaction, ...] = ()
+    omitted_count: int = 0
 
-    def in_epoch(self, epoch: int) -> tuple[Client, ...]:
+    def filter_by_epoch(self, epoch: int) -> tuple[InterruptedTransaction, ...]:
         """Those that ran on the primary of one epoch."""
-        return tuple(client for client in self.clients if client.epoch == epoch)
+        return tuple(transaction for transaction in self.transactions if transaction.epoch == epoch)
 
 
-def whose(events: Iterable[Event]) -> Whose:
+def attribute_transactions(events: Iterable[Event]) -> Attribution:
     """What the entries tell; what cannot be read of them is left out."""
-    told = [event for event in events if event.kind == KIND]
-    clients = [client for event in told for client in _clients(event)]
-    unnamed = [event.detail.get("unnamed") for event in told]
-    return Whose(tuple(sorted(clients, key=lambda client: client.at_ms)), sum(n for n in unnamed if isinstance(n, int)))
+    matching = [event for event in events if event.kind == EVENT_KIND]
+    transactions = [transaction for event in matching for transaction in _parse_transactions(event)]
+    unnamed = [event.detail.get("omitted_count") for event in matching]
+    return Attribution(
+        tuple(sorted(transactions, key=lambda transaction: transaction.at_ms)),
+        sum(n for n in unnamed if isinstance(n, int)),
+    )
 
 
-def _clients(event: Event) -> list[Client]:
+def _parse_transactions(event: Event) -> list[InterruptedTransaction]:
     listed = event.detail.get("clients")
-    found = [_client(entry, event.source) for entry in listed] if isinstance(listed, list) else []
-    return [client for client in found if client is not None]
+    parsed = [_parse_transaction(entry, event.source) for entry in listed] if isinstance(listed, list) else []
+    return [transaction for transaction in parsed if transaction is not None]
 
 
-def _client(entry: JsonValue, source: str) -> Client | None:
+def _parse_transaction(entry: JsonValue, source: str) -> InterruptedTransaction | None:
     if not isinstance(entry, dict):
         return None
     try:
-        owner = Owner(*(str(entry[name]) for name in ("user", "database", "application", "address")))
-        told = Unanswered(str(entry["outcome"]))
+        identity = ClientIdentity(*(str(entry[name]) for name in ("user", "database", "application", "address")))
+        outcome = InterruptedOutcome(str(entry["outcome"]))
         epoch, at_ms = int(str(entry["epoch"])), int(str(entry["at_ms"]))
     except (KeyError, ValueError):
         return None
-    return Client(owner, told, str(entry.get("node", "?")), epoch, at_ms, source)
+    return InterruptedTransaction(identity, outcome, str(entry.get("node", "?")), epoch, at_ms, source)
 
 
-def of_unknown(clients: Sequence[Client]) -> tuple[Client, ...]:
+def filter_in_doubt(transactions: Sequence[InterruptedTransaction]) -> tuple[InterruptedTransaction, ...]:
     """Those that do not know whether their transaction was committed."""
-    return tuple(client for client in clients if client.told is Unanswered.UNKNOWN)
+    return tuple(transaction for transaction in transactions if transaction.outcome is InterruptedOutcome.UNKNOWN)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 
-def duration(ms: float) -> str:
+def format_duration(ms: float) -> str:
     """``<0.1 ms``, ``0.4 ms``, ``420 ms``, ``1.24 s``, ``2 min 5 s``."""
     if 0 < ms < 0.05:
         return "<0.1 ms"
@@ -17,11 +17,11 @@ def duration(ms: float) -> str:
     return f"{seconds // 60} min {seconds % 60} s"
 
 
-def amount(count: int) -> str:
+def format_count(count: int) -> str:
     """``12,345``."""
     return f"{count:,}"
 
 
-def plural(count: int, word: str) -> str:
+def pluralize(count: int, noun: str) -> str:
     """A number with its noun."""
-    return f"{count} {word}" if count == 1 else f"{count} {word}s"
+    return f"{count} {noun}" if count == 1 else f"{count} {noun}s"

@@ -10,50 +10,50 @@ from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import Any
 
-from holdfast.core.words import amount, duration
+from holdfast.core.words import format_count, format_duration
 from holdfast.drill.result import DrillResult
-from holdfast.model.errors import ConfigurationError, EnvironmentFault
+from holdfast.model.errors import ConfigurationError, HostEnvironmentError
 
 NOT_RUN = "not run"
 
 
 @dataclass(frozen=True, slots=True)
-class Entry:
+class ArchiveEntry:
     """One run: its result, or why the fault could not be injected."""
 
     drill: str
     seed: int
-    at: str
+    started_at: str
     result: DrillResult | None
     not_run: str | None = None
 
     def to_json(self) -> str:
         """One line."""
-        whole = {**asdict(self), "result": None if self.result is None else self.result.model_dump(mode="json")}
-        return json.dumps(whole)
+        data = {**asdict(self), "result": None if self.result is None else self.result.model_dump(mode="json")}
+        return json.dumps(data)
 
     @classmethod
-    def from_json(cls, line: str) -> Entry:
+    def from_json(cls, line: str) -> ArchiveEntry:
         """Read the stored form; raises ValueError, KeyError, TypeError."""
         raw = json.loads(line)
-        found = raw["result"]
-        result = None if found is None else DrillResult.model_validate(found)
-        return cls(raw["drill"], int(raw["seed"]), raw["at"], result, raw["not_run"])
+        raw_result = raw["result"]
+        result = None if raw_result is None else DrillResult.model_validate(raw_result)
+        return cls(raw["drill"], int(raw["seed"]), raw["started_at"], result, raw["not_run"])
 
-    def as_run(self) -> dict[str, Any]:
+    def to_run_dict(self) -> dict[str, Any]:
         """For the list of runs in a JSON file."""
         if self.result is not None:
             return self.result.model_dump(mode="json")
         return {"drill": self.drill, "seed": self.seed, "passed": False, "injected": False, "not_run": self.not_run}
 
 
-class Archive:
+class DrillArchive:
     """A file of entries."""
 
     def __init__(self, path: Path) -> None:
         self.path = path
 
-    def add(self, entry: Entry) -> None:
+    def add(self, entry: ArchiveEntry) -> None:
         """Append one; raises EnvironmentFault."""
         try:
             self.path.parent.mkdir(parents=True, exist_ok=True)
@@ -63,9 +63,11 @@ class Archive:
                 file.flush()
                 os.fsync(file.fileno())
         except OSError as error:
-            raise EnvironmentFault(f"the drill's history cannot be written to {self.path}: {error.strerror}") from error
+            raise HostEnvironmentError(
+                f"the drill's history cannot be written to {self.path}: {error.strerror}"
+            ) from error
 
-    def entries(self) -> list[Entry]:
+    def read_entries(self) -> list[ArchiveEntry]:
         """All of them, oldest first; raises ConfigurationError if the file is none of ours."""
         try:
             lines = self.path.read_text(encoding="utf-8").splitlines()
@@ -74,7 +76,7 @@ class Archive:
         except (OSError, UnicodeDecodeError) as error:
             raise ConfigurationError(f"--report: {self.path} cannot be read: {error}") from error
         try:
-            return [Entry.from_json(line) for line in lines if line.strip()]
+            return [ArchiveEntry.from_json(line) for line in lines if line.strip()]
         except (ValueError, KeyError, TypeError) as error:
             raise ConfigurationError(
                 f"{self.path} is no history of drills that this version can read ({error}): move it away"
@@ -82,7 +84,7 @@ class Archive:
 
 
 @dataclass(frozen=True, slots=True)
-class Row:
+class DrillSummary:
     """What all runs of one drill under the same settings found."""
 
     drill: str
@@ -101,22 +103,26 @@ class Row:
     """The median of each part."""
 
 
-def summarize(entries: Iterable[Entry]) -> list[Row]:
+def summarize(entries: Iterable[ArchiveEntry]) -> list[DrillSummary]:
     """One row for each drill and settings, in the order of their first run."""
-    groups: dict[tuple[str, str], list[Entry]] = {}
-    orphans: dict[str, int] = {}
+    groups: dict[tuple[str, str], list[ArchiveEntry]] = {}
+    not_run_counts: dict[str, int] = {}
     for entry in entries:
         if entry.result is None:
-            orphans[entry.drill] = orphans.get(entry.drill, 0) + 1
+            not_run_counts[entry.drill] = not_run_counts.get(entry.drill, 0) + 1
         else:
             groups.setdefault((entry.drill, entry.result.settings), []).append(entry)
-    rows = [_row(name, settings, group, orphans.pop(name, 0)) for (name, settings), group in groups.items()]
+    rows = [
+        _summarize_group(name, settings, group, not_run_counts.pop(name, 0))
+        for (name, settings), group in groups.items()
+    ]
     return rows + [
-        Row(name, "", 0, 0, count, None, None, None, None, None, 0, 0, {}) for name, count in orphans.items()
+        DrillSummary(name, "", 0, 0, count, None, None, None, None, None, 0, 0, {})
+        for name, count in not_run_counts.items()
     ]
 
 
-def _row(name: str, settings: str, group: list[Entry], not_run: int) -> Row:
+def _summarize_group(name: str, settings: str, group: list[ArchiveEntry], not_run: int) -> DrillSummary:
     results = [entry.result for entry in group if entry.result is not None]
     stalls = [result.rto_ms for result in results]
 
@@ -124,8 +130,10 @@ def _row(name: str, settings: str, group: list[Entry], not_run: int) -> Row:
         known = list(values)
         return None if None in known else sum(value for value in known if value is not None)
 
-    phases = {part: _median([dict(r.phases_ms.in_order())[part] for r in results]) for part, _ in _parts(results)}
-    return Row(
+    phases = {
+        phase: _median([dict(r.phases_ms.in_order())[phase] for r in results]) for phase, _ in _get_phases(results)
+    }
+    return DrillSummary(
         drill=name,
         settings=settings,
         runs=len(results),
@@ -142,7 +150,7 @@ def _row(name: str, settings: str, group: list[Entry], not_run: int) -> Row:
     )
 
 
-def _parts(results: list[DrillResult]) -> list[tuple[str, float]]:
+def _get_phases(results: list[DrillResult]) -> list[tuple[str, float]]:
     return results[0].phases_ms.in_order()
 
 
@@ -155,23 +163,29 @@ def _median(values: list[float]) -> float:
 HEADINGS = ("drill", "runs", "passed", "median", "worst", "lost", "dup.", "stale", "errors", "dropped")
 
 
-def cells(row: Row) -> tuple[str, ...]:
+def format_cells(row: DrillSummary) -> tuple[str, ...]:
     """A row of the table, as text."""
 
     def known(value: int | None) -> str:
-        return "?" if value is None else amount(value)
+        return "?" if value is None else format_count(value)
 
     if not row.runs:
         return (row.drill, NOT_RUN, *("–",) * (len(HEADINGS) - 2))
-    stalls = [duration(ms) for ms in (row.median_stall_ms, row.worst_stall_ms) if ms is not None]
+    stalls = [format_duration(ms) for ms in (row.median_stall_ms, row.worst_stall_ms) if ms is not None]
     runs = f"{row.runs} (+{row.not_run} {NOT_RUN})" if row.not_run else str(row.runs)
-    counts = (known(row.lost), known(row.duplicated), known(row.stale), amount(row.errors), amount(row.dropped))
+    counts = (
+        known(row.lost),
+        known(row.duplicated),
+        known(row.stale),
+        format_count(row.errors),
+        format_count(row.dropped),
+    )
     return (row.drill, runs, str(row.passed), *stalls, *counts)
 
 
-def table(rows: Iterable[Row]) -> list[str]:
+def format_table(rows: Iterable[DrillSummary]) -> list[str]:
     """The table's lines for a terminal of 80 columns or more."""
-    lines = [HEADINGS, *map(cells, rows)]
+    lines = [HEADINGS, *map(format_cells, rows)]
     widths = [max(len(line[i]) for line in lines) for i in range(len(HEADINGS))]
 
     def line_of(line: tuple[str, ...]) -> str:
@@ -181,14 +195,14 @@ def table(rows: Iterable[Row]) -> list[str]:
     return [line_of(line) for line in lines]
 
 
-def phase_table(rows: Iterable[Row]) -> list[str]:
+def format_phase_table(rows: Iterable[DrillSummary]) -> list[str]:
     """Where the time of each failover went: medians of the parts."""
     shown = [row for row in rows if any(row.phases_ms.values())]
     if not shown:
         return []
     names = list(shown[0].phases_ms)
     lines = [("where the time went", *names)]
-    lines += [(row.drill, *(duration(row.phases_ms[name]) for name in names)) for row in shown]
+    lines += [(row.drill, *(format_duration(row.phases_ms[name]) for name in names)) for row in shown]
     widths = [max(len(line[i]) for line in lines) for i in range(len(names) + 1)]
     return [
         "  ".join([line[0].ljust(widths[0]), *(t.rjust(w) for t, w in zip(line[1:], widths[1:], strict=True))])

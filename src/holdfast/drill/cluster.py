@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from typing import Protocol
 
 from holdfast.model.event import Event
-from holdfast.model.register import NodeRecord, Register
+from holdfast.model.register import ClusterState, NodeRecord
 
 
 class ClusterUnderTest(Protocol):
@@ -50,7 +50,7 @@ class ClusterUnderTest(Protocol):
         """Through the proxy, to a standby."""
         ...
 
-    async def register(self) -> Register | None:
+    async def read_cluster_state(self) -> ClusterState | None:
         """The register as the store has it; raises StoreUnavailable."""
         ...
 
@@ -62,7 +62,7 @@ class ClusterUnderTest(Protocol):
         """The whole journal, oldest first; raises StoreUnavailable."""
         ...
 
-    async def wait_until_whole(self, deadline_s: float) -> bool:
+    async def wait_until_healthy(self, deadline_s: float) -> bool:
         """Whether within ``deadline_s`` a primary serves, and every other node streams from it and is a member."""
         ...
 

@@ -25,7 +25,7 @@ CHECKPOINT_HEAD_START_S = 0.02
 """From the start of CHECKPOINT to the kill: it is writing by then."""
 
 
-class Hardship:
+class Stressor:
     """The table of ballast and the sessions that go past the proxy. Use ``close`` in any case."""
 
     def __init__(self, schema: str, timeouts: DrillTimeouts) -> None:
@@ -34,7 +34,7 @@ class Hardship:
         self._readers: list[tuple[Connection, asyncio.Task[None]]] = []
         self._checkpoint: asyncio.Task[bool] | None = None
 
-    async def load(self, write_dsn: str, *, large: bool, progress: Callable[[str], None]) -> None:
+    async def load_ballast(self, write_dsn: str, *, large: bool, progress: Callable[[str], None]) -> None:
         """Fill the ballast; with ``large``, beyond the server's shared_buffers. Raises HoldfastError."""
         try:
             async with await connect(write_dsn, "holdfast_drill_ballast", self._timeouts) as connection:
@@ -46,23 +46,23 @@ class Hardship:
                     )
                 )
                 if not large:
-                    await self._add(connection, BALLAST_ROWS_SMALL)
+                    await self._insert_rows(connection, BALLAST_ROWS_SMALL)
                     return
-                target_bytes = BALLAST_FACTOR * await self._number(
+                target_bytes = BALLAST_FACTOR * await self._query_int(
                     connection, sql.SQL("SELECT pg_size_bytes(current_setting('shared_buffers'))")
                 )
                 size = sql.SQL("SELECT pg_table_size({}::text::regclass)").format(
                     sql.Literal(self._table.as_string(connection))
                 )
-                while (bytes_now := await self._number(connection, size)) < target_bytes:
-                    progress(f"loading data: {bytes_now >> 20} of {int(target_bytes) >> 20} MiB")
-                    await self._add(connection, BALLAST_CHUNK_ROWS)
+                while (size_bytes := await self._query_int(connection, size)) < target_bytes:
+                    progress(f"loading data: {size_bytes >> 20} of {int(target_bytes) >> 20} MiB")
+                    await self._insert_rows(connection, BALLAST_CHUNK_ROWS)
         except psycopg.Error as error:
             raise HoldfastError(
                 f"the drill could not load its data: {str(error).strip()}. Check the free disk space of every node"
             ) from error
 
-    async def _add(self, connection: Connection, rows: int) -> None:
+    async def _insert_rows(self, connection: Connection, rows: int) -> None:
         # Incompressible, below the size at which a value is moved out of its table.
         await connection.execute(
             sql.SQL(
@@ -73,13 +73,13 @@ class Hardship:
         )
 
     @staticmethod
-    async def _number(connection: Connection, query: sql.SQL | sql.Composed) -> int:
+    async def _query_int(connection: Connection, query: sql.SQL | sql.Composed) -> int:
         row = await (await connection.execute(query)).fetchone()
         if row is None or not isinstance(row[0], int):
             raise HoldfastError(f"the server answered {row!r} where a number of bytes was expected")
         return row[0]
 
-    async def read_for_long(self, standby_dsns: dict[str, str]) -> None:
+    async def start_long_readers(self, standby_dsns: dict[str, str]) -> None:
         """On each standby, a transaction that keeps its snapshot and goes on reading. Raises HoldfastError."""
         for node, dsn in standby_dsns.items():
             try:
@@ -98,7 +98,7 @@ class Hardship:
         except psycopg.Error:
             return  # cancelled by a conflict or by the promotion: its part is done
 
-    async def obstruct_replay(self, write_dsn: str) -> None:
+    async def cause_recovery_conflict(self, write_dsn: str) -> None:
         """Remove row versions that the long readers still see, so that replay has to wait for them."""
         async with await connect(write_dsn, "holdfast_drill_ballast", self._timeouts) as connection:
             await connection.execute(sql.SQL("UPDATE {} SET n = n + 1 WHERE id % 7 = 0").format(self._table))
@@ -124,7 +124,7 @@ class Hardship:
         if self._checkpoint.done():
             self._checkpoint.result()  # an error (no right to CHECKPOINT) is said here
 
-    async def checkpoint_was_cut_off(self) -> bool:
+    async def was_checkpoint_interrupted(self) -> bool:
         """Whether the fault came before the CHECKPOINT was done; else it did not make the run harder."""
         return self._checkpoint is not None and await self._checkpoint
 
@@ -132,13 +132,13 @@ class Hardship:
         """End the readers and the checkpoint's session."""
         tasks = [task for _, task in self._readers]
         if self._checkpoint is not None:
-            tasks_left: list[asyncio.Task[None] | asyncio.Task[bool]] = [*tasks, self._checkpoint]
+            pending: list[asyncio.Task[None] | asyncio.Task[bool]] = [*tasks, self._checkpoint]
         else:
-            tasks_left = [*tasks]
-        for task in tasks_left:
+            pending = [*tasks]
+        for task in pending:
             task.cancel()
-        if tasks_left:
-            await asyncio.wait(tasks_left)
+        if pending:
+            await asyncio.wait(pending)
         for connection, _ in self._readers:
             await connection.close()
         self._readers = []

@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from enum import IntEnum
 
 
-class Outcome(IntEnum):
+class WriteOutcome(IntEnum):
     """What a client knows about one write."""
 
     ACKNOWLEDGED = 0
@@ -24,7 +24,7 @@ class Outcome(IntEnum):
 
 
 @dataclass(frozen=True, slots=True)
-class Server:
+class ServerIdentity:
     """Who acknowledged a write, by its own word: where it listens, and the timeline that it wrote on."""
 
     address: str
@@ -32,7 +32,7 @@ class Server:
 
 
 @dataclass(frozen=True, slots=True)
-class FreshRead:
+class PrimaryRead:
     """One answered read of a writer's newest sequence (0: no row) on the writable port."""
 
     start_ms: float
@@ -42,20 +42,20 @@ class FreshRead:
 
 
 @dataclass(frozen=True, slots=True)
-class Attempt:
+class WriteAttempt:
     """One write, tried once under its own id; times are Unix milliseconds on one steady clock."""
 
     writer: int
     sequence: int
-    outcome: Outcome
+    outcome: WriteOutcome
     start_ms: float
     end_ms: float
     sqlstate: str | None = None
-    server: Server | None = None
+    server: ServerIdentity | None = None
 
 
 @dataclass(frozen=True, slots=True)
-class Row:
+class WrittenRow:
     """One row found in the table at the end."""
 
     writer: int
@@ -63,15 +63,15 @@ class Row:
     payload: str
 
 
-class History:
+class ClientHistory:
     """Every attempt of every client, kept in columns (about 30 bytes a write).
 
-    ``observed`` holds the ids of rows that readers saw, ``fresh_reads`` the answers of the writable port,
+    ``observed`` holds the ids of rows that readers saw, ``primary_reads`` the answers of the writable port,
     ``read_end_ms`` and ``read_latency_ms`` the reads on the read-only port that were answered, ``read_error_ms`` those
     that were not.
     """
 
-    def __init__(self, attempts: Iterable[Attempt] = ()) -> None:
+    def __init__(self, attempts: Iterable[WriteAttempt] = ()) -> None:
         self._writer = array("H")
         self._sequence = array("Q")
         self._outcome = array("B")
@@ -79,8 +79,8 @@ class History:
         self._end_ms = array("d")
         self._sqlstate: dict[int, str] = {}
         self._server = array("h")
-        self._servers: list[Server] = []
-        self.fresh_reads: list[FreshRead] = []
+        self._servers: list[ServerIdentity] = []
+        self.primary_reads: list[PrimaryRead] = []
         self.counts = [0, 0, 0]
         self.observed: set[tuple[int, int]] = set()
         self.read_end_ms = array("d")
@@ -89,7 +89,7 @@ class History:
         for attempt in attempts:
             self.record(attempt)
 
-    def record(self, attempt: Attempt) -> None:
+    def record(self, attempt: WriteAttempt) -> None:
         """Keep one attempt."""
         if attempt.sqlstate is not None:
             self._sqlstate[len(self._writer)] = attempt.sqlstate
@@ -98,22 +98,22 @@ class History:
         self._outcome.append(attempt.outcome)
         self._start_ms.append(attempt.start_ms)
         self._end_ms.append(attempt.end_ms)
-        self._server.append(self._number_of(attempt.server))
+        self._server.append(self._server_index(attempt.server))
         self.counts[attempt.outcome] += 1
 
-    def _number_of(self, server: Server | None) -> int:
+    def _server_index(self, server: ServerIdentity | None) -> int:
         if server is None:
             return -1
         if server not in self._servers:
             self._servers.append(server)
         return self._servers.index(server)
 
-    def record_read(self, start_ms: float, end_ms: float, seen: tuple[int, int] | None) -> None:
+    def record_read(self, start_ms: float, end_ms: float, row_id: tuple[int, int] | None) -> None:
         """Keep one answered read; ``seen`` is the id of the row that it returned, if it returned one."""
         self.read_end_ms.append(end_ms)
         self.read_latency_ms.append(end_ms - start_ms)
-        if seen is not None:
-            self.observed.add(seen)
+        if row_id is not None:
+            self.observed.add(row_id)
 
     def record_read_error(self, end_ms: float) -> None:
         """Keep one read that was not answered."""
@@ -122,12 +122,12 @@ class History:
     def __len__(self) -> int:
         return len(self._writer)
 
-    def __iter__(self) -> Iterator[Attempt]:
+    def __iter__(self) -> Iterator[WriteAttempt]:
         for i in range(len(self._writer)):
-            yield Attempt(
+            yield WriteAttempt(
                 self._writer[i],
                 self._sequence[i],
-                Outcome(self._outcome[i]),
+                WriteOutcome(self._outcome[i]),
                 self._start_ms[i],
                 self._end_ms[i],
                 self._sqlstate.get(i),
@@ -137,35 +137,36 @@ class History:
     @property
     def acknowledged(self) -> int:
         """How many writes were acknowledged so far."""
-        return self.counts[Outcome.ACKNOWLEDGED]
+        return self.counts[WriteOutcome.ACKNOWLEDGED]
 
     @property
     def errors(self) -> int:
         """How many writes surely failed so far."""
-        return self.counts[Outcome.ERROR]
+        return self.counts[WriteOutcome.ERROR]
 
     @property
     def unknown(self) -> int:
         """How many writes have an unknown outcome so far."""
-        return self.counts[Outcome.UNKNOWN]
+        return self.counts[WriteOutcome.UNKNOWN]
 
     def acknowledged_at_ms(self, before_writer: int | None = None) -> array[float]:
         """When each acknowledgement arrived, in order of time; with ``before_writer`` of lower writers only."""
         limit = 1 << 16 if before_writer is None else before_writer
         columns = zip(self._end_ms, self._outcome, self._writer, strict=True)
-        return array("d", sorted(e for e, o, w in columns if o == Outcome.ACKNOWLEDGED and w < limit))
+        return array("d", sorted(e for e, o, w in columns if o == WriteOutcome.ACKNOWLEDGED and w < limit))
 
     def first_acknowledged_from(self, at_ms: float) -> float | None:
         """When the first acknowledgement at or after ``at_ms`` arrived; of a history that was recorded in order."""
         first = bisect.bisect_left(self._end_ms, at_ms)
         return next(
-            (self._end_ms[i] for i in range(first, len(self._end_ms)) if self._outcome[i] == Outcome.ACKNOWLEDGED), None
+            (self._end_ms[i] for i in range(first, len(self._end_ms)) if self._outcome[i] == WriteOutcome.ACKNOWLEDGED),
+            None,
         )
 
-    def sqlstates(self) -> dict[str, int]:
+    def count_sqlstates(self) -> dict[str, int]:
         """How often each SQLSTATE ended a write; a lost connection has none and counts as ``connection lost``."""
-        named = Counter(self._sqlstate.values())
-        nameless = len(self) - self.acknowledged - named.total()
-        if nameless:
-            named["connection lost"] = nameless
-        return dict(named.most_common())
+        counts = Counter(self._sqlstate.values())
+        without_sqlstate = len(self) - self.acknowledged - counts.total()
+        if without_sqlstate:
+            counts["connection lost"] = without_sqlstate
+        return dict(counts.most_common())

@@ -19,112 +19,114 @@ from dataclasses import dataclass
 from enum import StrEnum
 from pathlib import Path
 
-from holdfast.drill.wire import Cable, open_tap
-from holdfast.local.processes import Process
-from holdfast.model.errors import EnvironmentFault
+from holdfast.drill.wire import TapLink, open_tap
+from holdfast.local.processes import ProcessHandle
+from holdfast.model.errors import HostEnvironmentError
 
 BRIDGE = "holdfast0"
 CLIENTS_ADDRESS = "10.77.0.1"
 PREFIX_BITS = 16
 _CLONE_NEWNET = 0x40000000
 """setns(2), unshare(2)."""
-_INSIDE = "HOLDFAST_DRILL_WORLD"
+_NAMESPACE_ENV_VAR = "HOLDFAST_DRILL_WORLD"
 """Holds our process number once we are in the outer namespace: exec keeps it, a child's is another."""
 _MAC_PREFIX = "02:48:46:00"
 
-NEEDED_PROGRAMS = ("unshare", "nsenter", "ip", "bridge", "tc")
-WITHOUT_HOSTS = "primary-crash runs without them: holdfast drill run primary-crash --on loopback"
+REQUIRED_PROGRAMS = ("unshare", "nsenter", "ip", "bridge", "tc")
+LOOPBACK_HINT = "primary-crash runs without them: holdfast drill run primary-crash --on loopback"
 
 
-class Direction(StrEnum):
+class TrafficDirection(StrEnum):
     """Of frames, as the host sees it."""
 
     IN = "in"
     OUT = "out"
 
 
-def is_inside() -> bool:
+def is_in_namespace() -> bool:
     """Whether this process is in the outer namespace."""
-    return os.environ.get(_INSIDE) == str(os.getpid())
+    return os.environ.get(_NAMESPACE_ENV_VAR) == str(os.getpid())
 
 
-def enter(command: Sequence[str]) -> None:
+def enter_namespace(command: Sequence[str]) -> None:
     """Execute ``command``, which is our own, in a network and a mount namespace of our own; returns if we are there.
 
     The process stays the same. Without root a user namespace comes first (user_namespaces(7)). Raises EnvironmentFault
     if neither is possible.
     """
-    if is_inside():
+    if is_in_namespace():
         return
-    missing = [program for program in NEEDED_PROGRAMS if shutil.which(program, path=_path()) is None]
+    missing = [program for program in REQUIRED_PROGRAMS if shutil.which(program, path=_search_path()) is None]
     if missing:
-        raise EnvironmentFault(
-            f"hosts of their own need {', '.join(missing)} (packages iproute2 and util-linux). {WITHOUT_HOSTS}"
+        raise HostEnvironmentError(
+            f"hosts of their own need {', '.join(missing)} (packages iproute2 and util-linux). {LOOPBACK_HINT}"
         )
-    unshare = [_program("unshare"), "--net", "--mount"]
+    unshare = [_find_program("unshare"), "--net", "--mount"]
     if os.geteuid() != 0:
         unshare += ["--user", "--map-current-user", "--keep-caps"]
     # What a drill does there is tried: whether a kernel allows it cannot be told from its settings.
-    trial = f"ip link add {BRIDGE} type bridge && ip link add port0 type veth peer name port1 && tc qdisc >/dev/null"
-    tried = subprocess.run(
-        [*unshare, "sh", "-c", trial], env=_environment(), capture_output=True, text=True, check=False
+    probe_script = (
+        f"ip link add {BRIDGE} type bridge && ip link add port0 type veth peer name port1 && tc qdisc >/dev/null"
     )
-    if tried.returncode != 0:
-        raise EnvironmentFault(
-            f"hosts of their own are not possible here ({tried.stderr.strip() or 'unshare failed'}): run as root, or "
+    result = subprocess.run(
+        [*unshare, "sh", "-c", probe_script], env=_environment(), capture_output=True, text=True, check=False
+    )
+    if result.returncode != 0:
+        raise HostEnvironmentError(
+            f"hosts of their own are not possible here ({result.stderr.strip() or 'unshare failed'}): run as root, or "
             f"allow user namespaces (sysctl kernel.unprivileged_userns_clone=1, user.max_user_namespaces). "
-            f"{WITHOUT_HOSTS}"
+            f"{LOOPBACK_HINT}"
         )
     sys.stdout.flush()
     sys.stderr.flush()
-    os.execve(unshare[0], [*unshare, *command], {**_environment(), _INSIDE: str(os.getpid())})
+    os.execve(unshare[0], [*unshare, *command], {**_environment(), _NAMESPACE_ENV_VAR: str(os.getpid())})
 
 
-def _path() -> str:
+def _search_path() -> str:
     return os.pathsep.join((os.environ.get("PATH", os.defpath), "/usr/sbin", "/sbin"))
 
 
-def _program(name: str) -> str:
-    return shutil.which(name, path=_path()) or name
+def _find_program(name: str) -> str:
+    return shutil.which(name, path=_search_path()) or name
 
 
 def _environment() -> dict[str, str]:
-    return {**os.environ, "PATH": _path()}
+    return {**os.environ, "PATH": _search_path()}
 
 
 @dataclass(frozen=True, slots=True)
-class Frozen:
+class FrozenProcesses:
     """Processes that were stopped, to be let go again."""
 
-    processes: tuple[Process, ...]
+    processes: tuple[ProcessHandle, ...]
 
     def thaw(self) -> None:
         """Let them go on."""
         for process in self.processes:
-            process.send(signal.SIGCONT)
+            process.send_signal(signal.SIGCONT)
 
 
-class Host:
+class NamespaceHost:
     """One machine of the drill: an address, a cable to the switch, and whatever processes are in its namespace."""
 
-    def __init__(self, name: str, number: int, address: str, *, wired: bool = False) -> None:
-        """``wired``: with a `Cable` that somebody must carry (`holdfast.drill.wire`), not one of the kernel's."""
+    def __init__(self, name: str, number: int, address: str, *, uses_tap: bool = False) -> None:
+        """``wired``: with a `TapLink` that somebody must carry (`holdfast.drill.wire`), not one of the kernel's."""
         self.name = name
         self.address = address
-        self.cable: Cable | None = None
-        self._wired = wired
+        self.tap_link: TapLink | None = None
+        self._uses_tap = uses_tap
         self._number = number
         self._namespace: int | None = None
-        self._plug()
+        self._attach_network()
 
     # -- power ----------------------------------------------------------------------------------------------------
 
-    def _plug(self) -> None:
+    def _attach_network(self) -> None:
         self._namespace = _new_network_namespace()
         mac = f"{_MAC_PREFIX}:{self._number >> 8:02x}:{self._number & 255:02x}"
-        if self._wired:
+        if self._uses_tap:
             inner = f"inner-{self.name}"
-            self.cable = Cable(host=open_tap(inner), switch=open_tap(self._port))
+            self.tap_link = TapLink(host=open_tap(inner), switch=open_tap(self._port))
             _run("ip", "link", "set", inner, "netns", self._netns, "name", "eth0")
         else:
             _run("ip", "link", "add", self._port, "type", "veth", "peer", "name", "eth0", "netns", self._netns)
@@ -151,20 +153,20 @@ class Host:
     def power_on(self) -> None:
         """Give it power again: a fresh network stack that knows of no connection."""
         if not self.is_on:
-            self._plug()
+            self._attach_network()
 
     def close(self) -> None:
         """End everything on it. Its port is gone at once: the kernel removes it some time after the last process."""
         if self._namespace is not None:
             self.kill()
-            if not self._wired:
+            if not self._uses_tap:
                 subprocess.run(["ip", "link", "del", self._port], env=_environment(), capture_output=True, check=False)
             os.close(self._namespace)
             self._namespace = None
-        if self.cable is not None:
-            os.close(self.cable.host)
-            os.close(self.cable.switch)
-            self.cable = None
+        if self.tap_link is not None:
+            os.close(self.tap_link.host)
+            os.close(self.tap_link.switch)
+            self.tap_link = None
 
     # -- processes ------------------------------------------------------------------------------------------------
 
@@ -172,20 +174,20 @@ class Host:
     def _netns(self) -> str:
         return f"/proc/{os.getpid()}/fd/{self._namespace}"
 
-    def enter(self, *command: str) -> list[str]:
+    def wrap_command(self, *command: str) -> list[str]:
         """The command line that executes ``command`` on this host."""
-        return [_program("nsenter"), f"--net={self._netns}", *command]
+        return [_find_program("nsenter"), f"--net={self._netns}", *command]
 
     def run(self, *command: str) -> None:
         """Execute a command on this host and wait for it; raises EnvironmentFault."""
-        _run(*self.enter(*command))
+        _run(*self.wrap_command(*command))
 
-    def processes(self) -> tuple[Process, ...]:
+    def list_processes(self) -> tuple[ProcessHandle, ...]:
         """Every process on this host, told by its network namespace."""
         if self._namespace is None:
             return ()
-        own = os.fstat(self._namespace)
-        found = []
+        namespace_stat = os.fstat(self._namespace)
+        processes = []
         for entry in os.listdir("/proc"):
             if not entry.isdigit():
                 continue
@@ -193,29 +195,31 @@ class Host:
                 status = os.stat(f"/proc/{entry}/ns/net")
             except OSError:
                 continue
-            if (status.st_ino, status.st_dev) == (own.st_ino, own.st_dev) and (process := Process.of(int(entry))):
-                found.append(process)
-        return tuple(found)
+            if (status.st_ino, status.st_dev) == (namespace_stat.st_ino, namespace_stat.st_dev) and (
+                process := ProcessHandle.from_pid(int(entry))
+            ):
+                processes.append(process)
+        return tuple(processes)
 
     def kill(self) -> int:
         """SIGKILL every process at once; returns how many there were."""
         killed = 0
-        while alive := self.processes():
+        while alive := self.list_processes():
             # Stopped first, so that none of them sees another die and acts on it.
-            _signal(alive, signal.SIGSTOP)
-            _signal(alive, signal.SIGKILL)
+            _send_signal(alive, signal.SIGSTOP)
+            _send_signal(alive, signal.SIGKILL)
             killed += len(alive)
             for process in alive:
                 process.wait(1.0)
         return killed
 
-    def freeze(self) -> Frozen:
+    def freeze(self) -> FrozenProcesses:
         """SIGSTOP every process; whoever is forked meanwhile is stopped in the next round."""
-        frozen: dict[int, Process] = {}
-        while new := [p for p in self.processes() if p.pid not in frozen]:
-            _signal(new, signal.SIGSTOP)
+        frozen: dict[int, ProcessHandle] = {}
+        while new := [p for p in self.list_processes() if p.pid not in frozen]:
+            _send_signal(new, signal.SIGSTOP)
             frozen |= {process.pid: process for process in new}
-        return Frozen(tuple(frozen.values()))
+        return FrozenProcesses(tuple(frozen.values()))
 
     # -- cables ---------------------------------------------------------------------------------------------------
 
@@ -223,14 +227,14 @@ class Host:
     def _port(self) -> str:
         return f"port-{self.name}"
 
-    def cut(self) -> None:
+    def disconnect(self) -> None:
         """Let the switch drop every frame from and to this host; nobody is told."""
         _run("bridge", "link", "set", "dev", self._port, "state", "0")
 
-    def deafen(self, direction: Direction) -> None:
+    def drop_traffic(self, direction: TrafficDirection) -> None:
         """Drop every frame of one direction only."""
         shaper = ("root", "tbf", "rate", "100bit", "burst", "20b", "limit", "20b")  # smaller than any frame
-        if direction is Direction.IN:
+        if direction is TrafficDirection.IN:
             _run("tc", "qdisc", "replace", "dev", self._port, *shaper)
         else:
             self.run("tc", "qdisc", "replace", "dev", "eth0", *shaper)
@@ -241,21 +245,21 @@ class Host:
         _run("tc", "qdisc", "replace", "dev", self._port, *shaper)
         self.run("tc", "qdisc", "replace", "dev", "eth0", *shaper)
 
-    def mend(self) -> None:
+    def restore_network(self) -> None:
         """Undo every cut, deafness and throttle."""
         if not self.is_on:
             return
         _run("bridge", "link", "set", "dev", self._port, "state", "3")
         for command in (("tc", "qdisc", "del", "dev", self._port, "root"),):
             subprocess.run(command, env=_environment(), capture_output=True, check=False)
-        inside = self.enter("tc", "qdisc", "del", "dev", "eth0", "root")
+        inside = self.wrap_command("tc", "qdisc", "del", "dev", "eth0", "root")
         subprocess.run(inside, env=_environment(), capture_output=True, check=False)
 
 
-def make_network() -> None:
+def create_network() -> None:
     """Lay the switch that joins the hosts, and give the clients' host (us) its address."""
-    if not is_inside():
-        raise EnvironmentFault("a drill's network can only be laid in a namespace of its own (holdfast drill run)")
+    if not is_in_namespace():
+        raise HostEnvironmentError("a drill's network can only be laid in a namespace of its own (holdfast drill run)")
     _run("ip", "link", "set", "lo", "up")
     _run("ip", "link", "add", BRIDGE, "type", "bridge")
     _run("ip", "link", "set", BRIDGE, "up")
@@ -274,37 +278,37 @@ def _new_network_namespace() -> int:
     def make() -> int:
         if libc.unshare(_CLONE_NEWNET) != 0:
             number = ctypes.get_errno()
-            raise EnvironmentFault(f"a network namespace cannot be made: {os.strerror(number)}")
+            raise HostEnvironmentError(f"a network namespace cannot be made: {os.strerror(number)}")
         return os.open("/proc/thread-self/ns/net", os.O_RDONLY)
 
     with ThreadPoolExecutor(1) as thread:
         return thread.submit(make).result()
 
 
-def _signal(processes: Iterable[Process], number: signal.Signals) -> None:
+def _send_signal(processes: Iterable[ProcessHandle], number: signal.Signals) -> None:
     for process in processes:
-        process.send(number)
+        process.send_signal(number)
 
 
 def _run(*command: str) -> None:
-    done = subprocess.run(command, env=_environment(), capture_output=True, text=True, check=False)
-    if done.returncode != 0:
-        raise EnvironmentFault(f"`{' '.join(command)}` failed: {done.stderr.strip() or done.returncode}")
+    result = subprocess.run(command, env=_environment(), capture_output=True, text=True, check=False)
+    if result.returncode != 0:
+        raise HostEnvironmentError(f"`{' '.join(command)}` failed: {result.stderr.strip() or result.returncode}")
 
 
-def processes_below(root: Path) -> tuple[Process, ...]:
+def find_processes_under(root: Path) -> tuple[ProcessHandle, ...]:
     """Processes of a drill that is gone: those whose command line or working directory is in its directory."""
-    found = []
+    processes = []
     prefix = str(root) + "/"
     for entry in os.listdir("/proc"):
         if not entry.isdigit() or int(entry) == os.getpid():
             continue
         try:
-            words = Path(f"/proc/{entry}/cmdline").read_bytes().split(b"\0")
-            place = os.readlink(f"/proc/{entry}/cwd")
+            argv = Path(f"/proc/{entry}/cmdline").read_bytes().split(b"\0")
+            cwd = os.readlink(f"/proc/{entry}/cwd")
         except OSError:
             continue
-        named = any(os.fsdecode(word).split("=", 1)[-1].startswith(prefix) for word in words)
-        if (named or f"{place}/".startswith(prefix)) and (process := Process.of(int(entry))) is not None:
-            found.append(process)
-    return tuple(found)
+        in_argv = any(os.fsdecode(argument).split("=", 1)[-1].startswith(prefix) for argument in argv)
+        if (in_argv or f"{cwd}/".startswith(prefix)) and (process := ProcessHandle.from_pid(int(entry))) is not None:
+            processes.append(process)
+    return tuple(processes)

@@ -7,11 +7,11 @@ from enum import StrEnum
 from typing import Protocol
 
 from holdfast.drill.result import DrillResult
-from holdfast.drill.workload import Counters
+from holdfast.drill.workload import WorkloadCounters
 from holdfast.model.event import Event
 
 
-class Step(StrEnum):
+class DrillStage(StrEnum):
     """Where a drill stands. The value is what a person reads."""
 
     WAITING = "waiting until the cluster is whole"
@@ -26,7 +26,7 @@ class Step(StrEnum):
 
 
 @dataclass(frozen=True, slots=True)
-class Plan:
+class DrillPlan:
     """What is about to be done, for the first lines of the display."""
 
     drill: str
@@ -43,56 +43,56 @@ class Plan:
     variants: tuple[str, ...] = ()
 
 
-class Observer(Protocol):
+class DrillObserver(Protocol):
     """Called by the drill from its event loop; must return at once and never raise."""
 
-    def begin(self, plan: Plan) -> None:
+    def on_start(self, plan: DrillPlan) -> None:
         """The cluster is whole and the drill is about to start."""
 
-    def step(self, step: Step, detail: str = "") -> None:
+    def on_stage(self, stage: DrillStage, detail: str = "") -> None:
         """The drill moved on."""
 
-    def fault(self, at_ms: float, detail: str, epoch_before: int) -> None:
+    def on_fault(self, at_ms: float, detail: str, epoch_before: int) -> None:
         """The fault was injected at this Unix time in milliseconds; the cluster was in that epoch."""
 
-    def event(self, event: Event) -> None:
+    def on_event(self, event: Event) -> None:
         """The cluster wrote this into its journal after the fault."""
 
-    def first_write(self, at_ms: float) -> None:
+    def on_first_write(self, at_ms: float) -> None:
         """The first write under the new primary was acknowledged at this Unix time in milliseconds."""
 
-    def sample(self, counters: Counters) -> None:
+    def on_sample(self, counters: WorkloadCounters) -> None:
         """The workload stands here; about ten times a second."""
 
-    def end(self, result: DrillResult) -> None:
+    def on_end(self, result: DrillResult) -> None:
         """The drill is over."""
 
     def close(self) -> None:
         """Give the terminal back; called in any case, also after ``end``."""
 
 
-class Silent:
+class NullObserver:
     """An observer that shows nothing."""
 
-    def begin(self, plan: Plan) -> None:
+    def on_start(self, plan: DrillPlan) -> None:
         """Nothing."""
 
-    def step(self, step: Step, detail: str = "") -> None:
+    def on_stage(self, stage: DrillStage, detail: str = "") -> None:
         """Nothing."""
 
-    def fault(self, at_ms: float, detail: str, epoch_before: int) -> None:
+    def on_fault(self, at_ms: float, detail: str, epoch_before: int) -> None:
         """Nothing."""
 
-    def event(self, event: Event) -> None:
+    def on_event(self, event: Event) -> None:
         """Nothing."""
 
-    def first_write(self, at_ms: float) -> None:
+    def on_first_write(self, at_ms: float) -> None:
         """Nothing."""
 
-    def sample(self, counters: Counters) -> None:
+    def on_sample(self, counters: WorkloadCounters) -> None:
         """Nothing."""
 
-    def end(self, result: DrillResult) -> None:
+    def on_end(self, result: DrillResult) -> None:
         """Nothing."""
 
     def close(self) -> None:

@@ -17,19 +17,19 @@ from typing import Any, Final
 import psycopg
 from psycopg import sql
 
-from holdfast.drill.overload.crowd import CUT_OFF, GAVE_UP, STALE, Answer
+from holdfast.drill.overload.crowd import CLIENT_TIMEOUT, CONNECTION_LOST, STALE, StatementResult
 
 Connection = psycopg.AsyncConnection[tuple[Any, ...]]
 
-ROUTED: Final = "-c holdfast.route=auto"
-STATISTICS_S: Final = 15.0
+AUTO_ROUTE_OPTIONS: Final = "-c holdfast.route=auto"
+STATISTICS_TIMEOUT_S: Final = 15.0
 """For servers to have put the last reads of sessions that have ended into their statistics."""
-PATIENCE_S: Final = 45.0
+STATEMENT_TIMEOUT_S: Final = 45.0
 """For one statement: longer than a proxy holds it."""
 
 
 @dataclass(slots=True)
-class Count:
+class PairCounters:
     """Of pairs of one kind."""
 
     pairs: int = 0
@@ -38,7 +38,7 @@ class Count:
     examples: list[str] = field(default_factory=list)
 
 
-class Pairs:
+class ReadYourWritesChecker:
     """So many clients; each makes pairs until `stop`, or until ``limit`` of them are made together.
 
     ``read_dsn``, if given, is where the reads of ``session`` go, in place of the session that wrote: for comparison.
@@ -55,9 +55,9 @@ class Pairs:
         seed: int = 1,
         read_dsn: str | None = None,
     ) -> None:
-        self.session = Count()
-        self.token = Count()
-        self.answers: list[Answer] = []
+        self.session = PairCounters()
+        self.token = PairCounters()
+        self.results: list[StatementResult] = []
         """What became of each pair; its time is without what the client thought between the two."""
         self._dsns = write_dsns
         self._read_dsn = read_dsn
@@ -71,7 +71,7 @@ class Pairs:
         self._tasks: list[asyncio.Task[None]] = []
 
     @property
-    def made(self) -> int:
+    def completed(self) -> int:
         """Pairs so far, of both kinds."""
         return self.session.pairs + self.token.pairs
 
@@ -80,13 +80,13 @@ class Pairs:
         async with await _connect(self._dsns[0]) as connection:
             await connection.execute(sql.SQL("CREATE SCHEMA IF NOT EXISTS {}").format(sql.Identifier(self._schema)))
             await connection.execute(sql.SQL("DROP TABLE IF EXISTS {}").format(self._table))
-            make = sql.SQL("CREATE TABLE {} AS SELECT id, 0::bigint AS n FROM generate_series(0, {}) AS made(id)")
-            await connection.execute(make.format(self._table, sql.Literal(self._clients - 1)))
+            create = sql.SQL("CREATE TABLE {} AS SELECT id, 0::bigint AS n FROM generate_series(0, {}) AS made(id)")
+            await connection.execute(create.format(self._table, sql.Literal(self._clients - 1)))
             await connection.execute(sql.SQL("ALTER TABLE {} ADD PRIMARY KEY (id)").format(self._table))
 
     def start(self) -> None:
         """Begin."""
-        self._tasks = [asyncio.create_task(self._client(number)) for number in range(self._clients)]
+        self._tasks = [asyncio.create_task(self._run_client(number)) for number in range(self._clients)]
 
     async def wait(self) -> None:
         """Until the limit is reached."""
@@ -104,50 +104,52 @@ class Pairs:
         await asyncio.gather(*self._tasks, return_exceptions=True)
 
     @property
-    def _is_over(self) -> bool:
-        return self._stopping.is_set() or (self._limit is not None and self.made >= self._limit)
+    def _is_finished(self) -> bool:
+        return self._stopping.is_set() or (self._limit is not None and self.completed >= self._limit)
 
-    async def _client(self, number: int) -> None:
+    async def _run_client(self, number: int) -> None:
         dsn = self._dsns[number % len(self._dsns)]
-        there = self._read_dsn or self._dsns[(number + 1) % len(self._dsns)]
+        other_dsn = self._read_dsn or self._dsns[(number + 1) % len(self._dsns)]
         written = 0
-        while not self._is_over:
+        while not self._is_finished:
             with suppress(psycopg.Error, TimeoutError):  # counted where it happened; the session is made anew
-                async with await _connect(dsn) as own, await _connect(there) as other:
-                    while not self._is_over:
+                async with await _connect(dsn) as writer, await _connect(other_dsn) as other:
+                    while not self._is_finished:
                         by_token = self._read_dsn is None and self._rng.random() < 0.5
                         count = self.token if by_token else self.session
                         written += 1
-                        began_s, think_s = time.time(), self._rng.random() * self._think_s
+                        started_s, think_s = time.time(), self._rng.random() * self._think_s
                         try:
-                            async with asyncio.timeout(PATIENCE_S):
-                                shown = await self._pair(number, written, own, other, think_s, by_token=by_token)
+                            async with asyncio.timeout(STATEMENT_TIMEOUT_S):
+                                read_value = await self._write_then_read(
+                                    number, written, writer, other, think_s, by_token=by_token
+                                )
                         except (psycopg.Error, TimeoutError) as error:
                             count.errors += 1
-                            sqlstate = error.sqlstate if isinstance(error, psycopg.Error) else GAVE_UP
-                            self._note(began_s, think_s, sqlstate or CUT_OFF)
-                            _keep(count, f"client {number}, pair {written}: {type(error).__name__}: {error}")
+                            sqlstate = error.sqlstate if isinstance(error, psycopg.Error) else CLIENT_TIMEOUT
+                            self._record(started_s, think_s, sqlstate or CONNECTION_LOST)
+                            _add_example(count, f"client {number}, pair {written}: {type(error).__name__}: {error}")
                             raise
                         count.pairs += 1
-                        self._note(began_s, think_s, STALE if shown < written else "")
-                        if shown < written:
+                        self._record(started_s, think_s, STALE if read_value < written else "")
+                        if read_value < written:
                             count.stale += 1
-                            _keep(count, f"client {number} wrote {written} and was shown {shown}")
+                            _add_example(count, f"client {number} wrote {written} and was shown {read_value}")
             await asyncio.sleep(0.02)
 
-    def _note(self, began_s: float, think_s: float, error: str) -> None:
+    def _record(self, started_s: float, think_s: float, error: str) -> None:
         now_s = time.time()
-        self.answers.append(Answer(now_s * 1000, max(0.0, now_s - began_s - think_s) * 1000, error))
+        self.results.append(StatementResult(now_s * 1000, max(0.0, now_s - started_s - think_s) * 1000, error))
 
-    async def _pair(
-        self, number: int, value: int, own: Connection, other: Connection, think_s: float, *, by_token: bool
+    async def _write_then_read(
+        self, number: int, value: int, writer: Connection, other: Connection, think_s: float, *, by_token: bool
     ) -> int:
         write = sql.SQL("UPDATE {} SET n = %s WHERE id = %s").format(self._table)
         read = sql.SQL("SELECT n FROM {} WHERE id = %s").format(self._table)
-        await own.execute(write, (value, number))
-        reader = own if self._read_dsn is None else other
+        await writer.execute(write, (value, number))
+        reader = writer if self._read_dsn is None else other
         if by_token:
-            cursor = await own.execute("SHOW holdfast.lsn")
+            cursor = await writer.execute("SHOW holdfast.lsn")
             row = await cursor.fetchone()
             assert row is not None
             await other.execute(sql.SQL("SET holdfast.wait_for = {}").format(sql.Literal(row[0])))
@@ -158,38 +160,38 @@ class Pairs:
         assert row is not None
         return int(row[0])
 
-    async def read_on(self, standby_dsns: Iterable[str]) -> int:
+    async def count_reads_on(self, standby_dsns: Iterable[str]) -> int:
         """How many of the reads these servers answered, by their own statistics, once sessions there have ended."""
-        return sum(await asyncio.gather(*(self._scans(dsn) for dsn in standby_dsns)))
+        return sum(await asyncio.gather(*(self._count_scans(dsn) for dsn in standby_dsns)))
 
-    async def _scans(self, dsn: str) -> int:
+    async def _count_scans(self, dsn: str) -> int:
         query = sql.SQL(
             "SELECT coalesce(sum(seq_scan + coalesce(idx_scan, 0)), 0)::bigint FROM pg_stat_user_tables "
             "WHERE schemaname = {} AND relname = 'pairs'"
         ).format(sql.Literal(self._schema))
-        found, same = 0, 0
+        scans, stable_polls = 0, 0
         with suppress(TimeoutError):
-            async with asyncio.timeout(STATISTICS_S):
-                while same < 4:
+            async with asyncio.timeout(STATISTICS_TIMEOUT_S):
+                while stable_polls < 4:
                     with suppress(psycopg.OperationalError):  # what is replayed may be in conflict with the question
-                        now = await _number(dsn, query)
-                        found, same = now, same + 1 if now == found else 0
+                        now = await _query_int(dsn, query)
+                        scans, stable_polls = now, stable_polls + 1 if now == scans else 0
                     await asyncio.sleep(0.5)
-        return found
+        return scans
 
 
-async def _number(dsn: str, query: sql.Composed) -> int:
+async def _query_int(dsn: str, query: sql.Composed) -> int:
     async with await _connect(dsn, options="") as connection:
         row = await (await connection.execute(query)).fetchone()
     return int(row[0]) if row is not None else 0
 
 
-def _keep(count: Count, words: str) -> None:
+def _add_example(count: PairCounters, message: str) -> None:
     if len(count.examples) < 5:
-        count.examples.append(words.strip())
+        count.examples.append(message.strip())
 
 
-async def _connect(dsn: str, options: str = ROUTED) -> Connection:
+async def _connect(dsn: str, options: str = AUTO_ROUTE_OPTIONS) -> Connection:
     return await psycopg.AsyncConnection.connect(
         dsn, autocommit=True, options=options, application_name="holdfast_pairs", connect_timeout=40
     )

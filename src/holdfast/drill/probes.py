@@ -10,17 +10,17 @@ from pathlib import Path
 import aiohttp
 import psycopg
 
-from holdfast.drill.scenario import NotInjected
-from holdfast.local.processes import Process
+from holdfast.drill.scenario import FaultInjectionError
+from holdfast.local.processes import ProcessHandle
 
-SILENCE_S = 0.7
+PROBE_TIMEOUT_S = 0.7
 """A host on the same switch that has not answered by now does not answer."""
 
 
-async def connects(address: str, port: int) -> str:
+async def probe_connection(address: str, port: int) -> str:
     """What a new TCP connection meets: ``connected``, ``refused``, or ``silence``."""
     try:
-        async with asyncio.timeout(SILENCE_S):
+        async with asyncio.timeout(PROBE_TIMEOUT_S):
             _, writer = await asyncio.open_connection(address, port)
     except ConnectionRefusedError:
         return "refused"
@@ -30,18 +30,20 @@ async def connects(address: str, port: int) -> str:
     return "connected"
 
 
-async def must_be(wanted: str, address: str, port: int) -> str:
+async def expect_connection_result(expected: str, address: str, port: int) -> str:
     """A proof that a new connection meets that, at once or in a moment; raises NotInjected otherwise."""
 
     async def met_it() -> bool:
-        return await connects(address, port) == wanted
+        return await probe_connection(address, port) == expected
 
-    if not await until(met_it, 2.0):
-        raise NotInjected(f"a new connection to {address}:{port} met {await connects(address, port)}, not {wanted}")
-    return f"a new connection to {address}:{port} meets {wanted}"
+    if not await wait_until(met_it, 2.0):
+        raise FaultInjectionError(
+            f"a new connection to {address}:{port} met {await probe_connection(address, port)}, not {expected}"
+        )
+    return f"a new connection to {address}:{port} meets {expected}"
 
 
-def state_of(process: Process) -> str:
+def read_process_state(process: ProcessHandle) -> str:
     """The letter of proc(5), "stat": R, S, D, T…; empty if it is gone."""
     try:
         stat = Path(f"/proc/{process.pid}/stat").read_text()
@@ -50,13 +52,13 @@ def state_of(process: Process) -> str:
     return stat[stat.rindex(")") + 2]
 
 
-async def must_be_stopped(processes: tuple[Process, ...]) -> str:
+async def expect_stopped(processes: tuple[ProcessHandle, ...]) -> str:
     """A proof that all of them stand still; raises NotInjected otherwise."""
     if not processes:
-        raise NotInjected("there was no process to stop")
-    if not await until(lambda: _value(all(state_of(p) in "TtDZ" for p in processes)), 2.0):
-        running = [p.pid for p in processes if state_of(p) not in "TtDZ"]
-        raise NotInjected(f"processes {running} were to stand still and run")
+        raise FaultInjectionError("there was no process to stop")
+    if not await wait_until(lambda: _value(all(read_process_state(p) in "TtDZ" for p in processes)), 2.0):
+        running = [p.pid for p in processes if read_process_state(p) not in "TtDZ"]
+        raise FaultInjectionError(f"processes {running} were to stand still and run")
     return f"{len(processes)} processes are in state T (stopped)"
 
 
@@ -64,27 +66,27 @@ async def _value(value: bool) -> bool:
     return value
 
 
-async def until(condition: Callable[[], Awaitable[bool]], timeout_s: float, every_s: float = 0.02) -> bool:
+async def wait_until(condition: Callable[[], Awaitable[bool]], timeout_s: float, interval_s: float = 0.02) -> bool:
     """Whether the condition came true in time."""
-    give_up_at = time.monotonic() + timeout_s
+    deadline = time.monotonic() + timeout_s
     while True:
         if await condition():
             return True
-        if time.monotonic() >= give_up_at:
+        if time.monotonic() >= deadline:
             return False
-        await asyncio.sleep(every_s)
+        await asyncio.sleep(interval_s)
 
 
-async def agent_answers(session: aiohttp.ClientSession, url: str) -> bool:
+async def is_agent_responding(session: aiohttp.ClientSession, url: str) -> bool:
     """Whether an agent tells how its node does within SILENCE_S."""
     try:
-        async with session.get(f"{url}/node", timeout=aiohttp.ClientTimeout(total=SILENCE_S)) as answer:
-            return answer.status == 200
+        async with session.get(f"{url}/node", timeout=aiohttp.ClientTimeout(total=PROBE_TIMEOUT_S)) as response:
+            return response.status == 200
     except (aiohttp.ClientError, TimeoutError, OSError):
         return False
 
 
-async def ask(dsn: str, query: str, timeout_s: float = 5.0) -> object:
+async def query_value(dsn: str, query: str, timeout_s: float = 5.0) -> object:
     """The first value that a server answers; raises psycopg.Error, TimeoutError."""
     async with asyncio.timeout(timeout_s):
         async with await psycopg.AsyncConnection.connect(dsn, autocommit=True, connect_timeout=5) as connection:

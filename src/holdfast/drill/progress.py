@@ -15,25 +15,25 @@ from rich.live import Live
 from rich.table import Table
 from rich.text import Text
 
-from holdfast.core.phases import PHASES, failover_marks
-from holdfast.core.words import amount, duration
-from holdfast.drill.observer import Observer, Plan, Step
+from holdfast.core.phases import PHASES, find_phase_end_times
+from holdfast.core.words import format_count, format_duration
+from holdfast.drill.observer import DrillObserver, DrillPlan, DrillStage
 from holdfast.drill.result import DrillResult
-from holdfast.drill.words import figures, headline
-from holdfast.drill.workload import Counters
+from holdfast.drill.words import format_figures, format_headline
+from holdfast.drill.workload import WorkloadCounters
 from holdfast.model.event import Event
 
-SPARK = "▁▂▃▄▅▆▇█"
-SPARK_SAMPLES = 40
+SPARKLINE_CHARS = "▁▂▃▄▅▆▇█"
+SPARKLINE_SAMPLES = 40
 """Samples in the sparkline: four seconds at ten a second, and a line of 80 columns holds it."""
 
 RATE_SAMPLES = 3
 """The rate shown is over so many samples, so that it can be read and still falls at once."""
 
-PLAIN_EVERY_MS = 1000.0
+PLAIN_INTERVAL_MS = 1000.0
 """Between two lines of counters in plain output."""
 
-MOMENTS = {
+PHASE_MESSAGES = {
     "detect": "the loss is noticed, a new epoch is open",
     "recruit": "enough standbys have stopped listening to the old primary",
     "choose": "the one with the most log is chosen",
@@ -43,12 +43,12 @@ MOMENTS = {
 }
 
 
-def make_observer(*, plain: bool, err: bool = False) -> Observer:
+def make_observer(*, plain: bool, err: bool = False) -> DrillObserver:
     """The display for this process's standard output, or with ``err`` its standard error."""
-    return observer_for(Console(stderr=err), plain=plain)
+    return make_console_observer(Console(stderr=err), plain=plain)
 
 
-def observer_for(console: Console, *, plain: bool) -> Observer:
+def make_console_observer(console: Console, *, plain: bool) -> DrillObserver:
     """The display that fits: live on a terminal, else lines."""
     if plain or not console.is_terminal or console.is_dumb_terminal:
         return PlainProgress(console.file)
@@ -56,34 +56,34 @@ def observer_for(console: Console, *, plain: bool) -> Observer:
 
 
 @dataclass
-class _Seen:
+class _ProgressState:
     """What both displays remember of the run."""
 
-    plan: Plan | None = None
+    plan: DrillPlan | None = None
     fault_at_ms: float | None = None
     marks: dict[str, float] = field(default_factory=dict)
     events: list[Event] = field(default_factory=list)
     epoch_before: int = 0
     fault: str = ""
 
-    def note(self, event: Event) -> list[tuple[str, float]]:
+    def record(self, event: Event) -> list[tuple[str, float]]:
         """The moments that are new with this event: name and milliseconds after the fault."""
         self.events.append(event)
         fault_at_ms = self.fault_at_ms
         if fault_at_ms is None:
             return []
-        found = failover_marks(self.events, epoch_before=self.epoch_before)
-        new = [name for name in PHASES if name in found and name not in self.marks and self._is_final(name, found)]
+        marks = find_phase_end_times(self.events, epoch_before=self.epoch_before)
+        new = [name for name in PHASES if name in marks and name not in self.marks and self._is_final(name, marks)]
         for name in new:
-            self.marks[name] = max(0.0, found[name] - fault_at_ms)
+            self.marks[name] = max(0.0, marks[name] - fault_at_ms)
         return [(name, self.marks[name]) for name in new]
 
     @staticmethod
-    def _is_final(name: str, found: dict[str, float]) -> bool:
+    def _is_final(name: str, marks: dict[str, float]) -> bool:
         """Recruiting is over when one is chosen; until then every recruit moves its end."""
-        return name != "recruit" or "choose" in found
+        return name != "recruit" or "choose" in marks
 
-    def first_write(self, at_ms: float) -> float:
+    def record_first_write(self, at_ms: float) -> float:
         """Milliseconds from the fault to the first write under the new primary."""
         self.marks["reroute"] = max(0.0, at_ms - (self.fault_at_ms or at_ms))
         return self.marks["reroute"]
@@ -94,63 +94,63 @@ class PlainProgress:
 
     def __init__(self, stream: IO[str]) -> None:
         self._stream = stream
-        self._seen = _Seen()
+        self._state = _ProgressState()
         self._printed_ms = 0.0
-        self._earlier: Counters | None = None
+        self._previous: WorkloadCounters | None = None
 
-    def _say(self, text: str) -> None:
+    def _print(self, text: str) -> None:
         print(text, file=self._stream, flush=True)
 
-    def begin(self, plan: Plan) -> None:
+    def on_start(self, plan: DrillPlan) -> None:
         """Say what is about to happen."""
-        self._seen.plan = plan
-        for line in _plan_lines(plan):
-            self._say(line)
+        self._state.plan = plan
+        for line in _format_plan(plan):
+            self._print(line)
 
-    def step(self, step: Step, detail: str = "") -> None:
+    def on_stage(self, stage: DrillStage, detail: str = "") -> None:
         """Say where the drill is."""
-        self._say(f"{step.value}{f': {detail}' if detail else ''}")
+        self._print(f"{stage.value}{f': {detail}' if detail else ''}")
 
-    def fault(self, at_ms: float, detail: str, epoch_before: int) -> None:
+    def on_fault(self, at_ms: float, detail: str, epoch_before: int) -> None:
         """Say what was broken."""
-        self._seen.fault_at_ms = at_ms
-        self._seen.epoch_before = epoch_before
-        self._seen.fault = detail
-        self._say(f"   +0 ms  {detail}")
+        self._state.fault_at_ms = at_ms
+        self._state.epoch_before = epoch_before
+        self._state.fault = detail
+        self._print(f"   +0 ms  {detail}")
 
-    def event(self, event: Event) -> None:
+    def on_event(self, event: Event) -> None:
         """Say which part of the failover is over."""
-        for name, after_ms in self._seen.note(event):
-            self._moment(name, after_ms)
+        for name, after_ms in self._state.record(event):
+            self._print_phase(name, after_ms)
 
-    def first_write(self, at_ms: float) -> None:
+    def on_first_write(self, at_ms: float) -> None:
         """Say that the failover is over for the clients."""
-        self._moment("reroute", self._seen.first_write(at_ms))
+        self._print_phase("reroute", self._state.record_first_write(at_ms))
 
-    def _moment(self, name: str, after_ms: float) -> None:
-        self._say(f"{'+' + duration(after_ms):>8}  {name}: {MOMENTS[name]}")
+    def _print_phase(self, name: str, after_ms: float) -> None:
+        self._print(f"{'+' + format_duration(after_ms):>8}  {name}: {PHASE_MESSAGES[name]}")
 
-    def sample(self, counters: Counters) -> None:
+    def on_sample(self, counters: WorkloadCounters) -> None:
         """Say once a second how many writes there are."""
-        if counters.at_ms - self._printed_ms < PLAIN_EVERY_MS:
+        if counters.at_ms - self._printed_ms < PLAIN_INTERVAL_MS:
             return
-        rate = _rate(self._earlier, counters)
-        self._printed_ms, self._earlier = counters.at_ms, counters
-        self._say(
-            f"          {amount(counters.acknowledged)} writes acknowledged ({rate:.0f}/s), {counters.errors} errors, "
+        rate = _rate(self._previous, counters)
+        self._printed_ms, self._previous = counters.at_ms, counters
+        self._print(
+            f"          {format_count(counters.acknowledged)} writes acknowledged ({rate:.0f}/s), {counters.errors} errors, "
             f"{counters.unknown} unknown, {counters.dropped} connections dropped"
         )
 
-    def end(self, result: DrillResult) -> None:
+    def on_end(self, result: DrillResult) -> None:
         """Say how it ended."""
-        self._say("")
-        self._say(f"{'PASSED' if result.passed else 'FAILED'}: {headline(result)}")
+        self._print("")
+        self._print(f"{'PASSED' if result.passed else 'FAILED'}: {format_headline(result)}")
         for problem in result.problems:
-            self._say(f"  problem: {problem}")
-        rows = figures(result)
+            self._print(f"  problem: {problem}")
+        rows = format_figures(result)
         width = max(len(name) for name, _ in rows)
         for name, value in rows:
-            self._say(f"  {name:<{width}}  {value}")
+            self._print(f"  {name:<{width}}  {value}")
 
     def close(self) -> None:
         """Nothing to put back."""
@@ -161,58 +161,58 @@ class LiveProgress:
 
     def __init__(self, console: Console) -> None:
         self._console = console
-        self._seen = _Seen()
-        self._step = Step.WAITING
+        self._state = _ProgressState()
+        self._stage = DrillStage.WAITING
         self._detail = ""
-        self._samples: deque[Counters] = deque(maxlen=SPARK_SAMPLES + RATE_SAMPLES)
+        self._samples: deque[WorkloadCounters] = deque(maxlen=SPARKLINE_SAMPLES + RATE_SAMPLES)
         self._live: Live | None = None
 
-    def begin(self, plan: Plan) -> None:
+    def on_start(self, plan: DrillPlan) -> None:
         """Show what is about to happen, and start the display."""
-        self._seen.plan = plan
-        title, *rest = _plan_lines(plan)
+        self._state.plan = plan
+        title, *rest = _format_plan(plan)
         self._console.print(Text(title, style="bold"))
         for line in rest:
             self._console.print(Text(line, style="dim"))
         # Drawn from the drill's own event loop when something changed: no thread competes with the clients.
-        self._live = Live(self._frame(), console=self._console, auto_refresh=False)
+        self._live = Live(self._render(), console=self._console, auto_refresh=False)
         self._live.start()
 
-    def step(self, step: Step, detail: str = "") -> None:
+    def on_stage(self, stage: DrillStage, detail: str = "") -> None:
         """Show where the drill is."""
-        self._step, self._detail = step, detail
+        self._stage, self._detail = stage, detail
         if self._live is None:
-            self._console.print(Text(f"{step.value}…", style="dim"))
+            self._console.print(Text(f"{stage.value}…", style="dim"))
         self._draw()
 
-    def fault(self, at_ms: float, detail: str, epoch_before: int) -> None:
+    def on_fault(self, at_ms: float, detail: str, epoch_before: int) -> None:
         """Show what was broken."""
-        self._seen.fault_at_ms = at_ms
-        self._seen.epoch_before = epoch_before
-        self._seen.fault = detail
+        self._state.fault_at_ms = at_ms
+        self._state.epoch_before = epoch_before
+        self._state.fault = detail
         self._detail = detail
         self._draw()
 
-    def event(self, event: Event) -> None:
+    def on_event(self, event: Event) -> None:
         """Show which part of the failover is over."""
-        if self._seen.note(event):
+        if self._state.record(event):
             self._draw()
 
-    def sample(self, counters: Counters) -> None:
+    def on_sample(self, counters: WorkloadCounters) -> None:
         """Show how the writes go."""
         self._samples.append(counters)
         self._draw()
 
-    def first_write(self, at_ms: float) -> None:
+    def on_first_write(self, at_ms: float) -> None:
         """Show that the failover is over for the clients."""
-        self._seen.first_write(at_ms)
+        self._state.record_first_write(at_ms)
         self._draw()
 
-    def end(self, result: DrillResult) -> None:
+    def on_end(self, result: DrillResult) -> None:
         """Leave the display as it was last and print how it ended below it."""
-        self.step(Step.DONE)
+        self.on_stage(DrillStage.DONE)
         self.close()
-        self._console.print(_ending(result))
+        self._console.print(_render_result(result))
 
     def close(self) -> None:
         """Give the terminal back; also when the drill was interrupted."""
@@ -222,50 +222,52 @@ class LiveProgress:
 
     def _draw(self) -> None:
         if self._live is not None:
-            self._live.update(self._frame(), refresh=True)
+            self._live.update(self._render(), refresh=True)
 
-    def _frame(self) -> RenderableType:
-        lines: list[RenderableType] = [Text.assemble("\n▸ ", (self._step.value, "bold"), self._said_detail())]
+    def _render(self) -> RenderableType:
+        lines: list[RenderableType] = [Text.assemble("\n▸ ", (self._stage.value, "bold"), self._render_detail())]
         if self._samples:
-            lines.append(self._writes_line())
-        if self._seen.fault_at_ms is not None:
-            lines.append(self._parts())
+            lines.append(self._render_writes())
+        if self._state.fault_at_ms is not None:
+            lines.append(self._render_phases())
         return Group(*lines)
 
-    def _said_detail(self) -> tuple[str, str]:
+    def _render_detail(self) -> tuple[str, str]:
         return (f"  {self._detail}" if self._detail else "", "dim")
 
-    def _writes_line(self) -> Text:
+    def _render_writes(self) -> Text:
         samples = list(self._samples)
         newest = samples[-1]
         rate = _rate(samples[max(0, len(samples) - 1 - RATE_SAMPLES)], newest)
         line = Text("  ")
         line.append(_sparkline(samples), style="cyan")
         line.append(f"  {rate:4.0f}/s", style="bold")
-        line.append(f"\n  {amount(newest.acknowledged)} writes acknowledged")
-        troubles = {"errors": newest.errors, "unknown": newest.unknown, "dropped": newest.dropped}
-        for name, count in troubles.items():
+        line.append(f"\n  {format_count(newest.acknowledged)} writes acknowledged")
+        error_counts = {"errors": newest.errors, "unknown": newest.unknown, "dropped": newest.dropped}
+        for name, count in error_counts.items():
             line.append(f"   {count} {name}", style="yellow" if count else "dim")
         return line
 
-    def _parts(self) -> Table:
+    def _render_phases(self) -> Table:
         table = Table.grid(padding=(0, 2))
         table.add_column(width=2, justify="right")
         table.add_column(width=10, justify="right")
         table.add_column()
         table.add_column()
-        table.add_row("✗", "+0 ms", "fault", Text(self._seen.fault, "dim"))
+        table.add_row("✗", "+0 ms", "fault", Text(self._state.fault, "dim"))
         for name in PHASES:
-            after_ms = self._seen.marks.get(name)
+            after_ms = self._state.marks.get(name)
             if after_ms is None:
                 table.add_row(Text("·", "dim"), "", Text(name, "dim"), "")
             else:
                 mark = Text("✓", "green")
-                table.add_row(mark, Text(f"+{duration(after_ms)}", "bold"), name, Text(MOMENTS[name], "dim"))
+                table.add_row(
+                    mark, Text(f"+{format_duration(after_ms)}", "bold"), name, Text(PHASE_MESSAGES[name], "dim")
+                )
         return table
 
 
-def _plan_lines(plan: Plan) -> list[str]:
+def _format_plan(plan: DrillPlan) -> list[str]:
     lines = [
         f"Drill {plan.drill}: {plan.title[0].lower()}{plan.title[1:]}",
         f"  cluster {plan.cluster}: {', '.join(plan.nodes)}; primary {plan.primary}; durability {plan.durability}",
@@ -277,28 +279,30 @@ def _plan_lines(plan: Plan) -> list[str]:
     return lines
 
 
-def _rate(earlier: Counters | None, later: Counters) -> float:
+def _rate(earlier: WorkloadCounters | None, later: WorkloadCounters) -> float:
     if earlier is None or later.at_ms <= earlier.at_ms:
         return 0.0
     return 1000 * (later.acknowledged - earlier.acknowledged) / (later.at_ms - earlier.at_ms)
 
 
-def _sparkline(samples: list[Counters]) -> str:
-    rates = [_rate(a, b) for a, b in itertools.pairwise(samples)][-SPARK_SAMPLES:]
+def _sparkline(samples: list[WorkloadCounters]) -> str:
+    rates = [_rate(a, b) for a, b in itertools.pairwise(samples)][-SPARKLINE_SAMPLES:]
     top = max(rates, default=0.0)
     if top <= 0:
-        return " " * SPARK_SAMPLES
-    last = len(SPARK) - 1
-    return "".join(SPARK[round(last * rate / top)] if rate else " " for rate in rates).rjust(SPARK_SAMPLES)
+        return " " * SPARKLINE_SAMPLES
+    last = len(SPARKLINE_CHARS) - 1
+    return "".join(SPARKLINE_CHARS[round(last * rate / top)] if rate else " " for rate in rates).rjust(
+        SPARKLINE_SAMPLES
+    )
 
 
-def _ending(result: DrillResult) -> RenderableType:
-    word, style = ("✓ Passed", "bold green") if result.passed else ("✗ Failed", "bold red")
-    parts: list[RenderableType] = [Text.assemble("\n", (word, style), "  ", (headline(result), "bold"))]
+def _render_result(result: DrillResult) -> RenderableType:
+    status, style = ("✓ Passed", "bold green") if result.passed else ("✗ Failed", "bold red")
+    parts: list[RenderableType] = [Text.assemble("\n", (status, style), "  ", (format_headline(result), "bold"))]
     parts += [Text(f"  ✗ {problem}", style="red") for problem in result.problems]
     table = Table.grid(padding=(0, 3))
     table.add_column(style="dim")
     table.add_column()
-    for name, value in figures(result):
+    for name, value in format_figures(result):
         table.add_row(f"  {name}", value)
     return Group(*parts, Text(""), table)

@@ -10,130 +10,138 @@ from typing import NamedTuple
 from markupsafe import Markup
 
 from holdfast import __version__
-from holdfast.core.phases import PHASE_MEANING
-from holdfast.core.story import told
-from holdfast.core.words import amount, duration
-from holdfast.drill.overload.compare import Comparison
-from holdfast.drill.overload.picture import picture_of
-from holdfast.drill.result import Critical, DrillResult, Writes
-from holdfast.drill.series import Samples, Series
-from holdfast.drill.words import headline, story
+from holdfast.core.phases import PHASE_DESCRIPTIONS
+from holdfast.core.story import format_event_with_kind
+from holdfast.core.words import format_count, format_duration
+from holdfast.drill.overload.compare import OverloadComparison
+from holdfast.drill.overload.picture import build_overload_chart
+from holdfast.drill.result import CriticalClientStats, DrillResult, WriteStats
+from holdfast.drill.series import DrillChartData, DrillSeries
+from holdfast.drill.words import format_headline, format_summary
 from holdfast.model.event import Event
-from holdfast.pages.page import asset, source, style, template, write_whole
+from holdfast.pages.page import compile_template, read_asset, read_resource, read_stylesheet, write_report_file
 
 EVENTS_BEFORE_MS = 2000.0
 """How much of the journal before the fault the timeline shows."""
 
 
-class _Tile(NamedTuple):
+class _SummaryTile(NamedTuple):
     name: str
-    figure: str
+    value: str
     note: str
 
 
-class _Phase(NamedTuple):
+class _PhaseRow(NamedTuple):
     number: int
     name: str
     ms: float
-    meaning: str
+    description: str
 
 
-class _Entry(NamedTuple):
+class _TimelineRow(NamedTuple):
     at_ms: float
-    after: str
-    who: str
-    what: str
+    offset: str
+    source: str
+    message: str
     rule: str | None
     epoch: int | str
-    mark: bool
+    highlighted: bool
 
 
 def write_report(
-    path: Path, result: DrillResult, samples: Samples, events: Sequence[Event], compared: Comparison | None = None
+    path: Path,
+    result: DrillResult,
+    samples: DrillChartData,
+    events: Sequence[Event],
+    comparison: OverloadComparison | None = None,
 ) -> None:
     """Write the page for one run, whole or not at all; raises EnvironmentFault.
 
     ``events`` is the journal of the run, in any order; ``compared`` what a drill of overload measured.
     """
-    write_whole(path, render_report(result, samples, events, compared))
+    write_report_file(path, render_report(result, samples, events, comparison))
 
 
 def render_report(
-    result: DrillResult, samples: Samples, events: Sequence[Event], compared: Comparison | None = None
+    result: DrillResult, samples: DrillChartData, events: Sequence[Event], comparison: OverloadComparison | None = None
 ) -> str:
     """The page as text."""
-    phases = [_Phase(i, n, ms, PHASE_MEANING[n]) for i, (n, ms) in enumerate(result.phases_ms.in_order(), 1)]
+    phases = [_PhaseRow(i, n, ms, PHASE_DESCRIPTIONS[n]) for i, (n, ms) in enumerate(result.phases_ms.in_order(), 1)]
     total_ms = sum(phase.ms for phase in phases)
-    lines = story(result)
-    return template(source("holdfast.drill", "assets", "report.html.j2")).render(
+    lines = format_summary(result)
+    return compile_template(read_resource("holdfast.drill", "assets", "report.html.j2")).render(
         r=result,
         version=__version__,
-        headline=headline(result),
+        headline=format_headline(result),
         story=lines,
-        tiles=_tiles(result),
+        tiles=_build_tiles(result),
         phases=phases,
         total_ms=total_ms,
         samples=samples,
-        picture=None if compared is None else picture_of(compared),
-        close_rows=_rows(samples.close),
-        chart_text=_chart_text(result, samples),
-        whole_text=_whole_text(samples, _moment(result)),
-        timeline=_timeline(result, samples, events, total_ms),
-        figures=_figures(result),
-        data=_data(result, samples, phases, total_ms),
-        css=style(),
+        picture=None if comparison is None else build_overload_chart(comparison),
+        close_rows=_build_series_rows(samples.detail),
+        chart_text=_describe_detail_chart(result, samples),
+        whole_text=_describe_overview_chart(samples, _fault_label(result)),
+        timeline=_build_timeline(result, samples, events, total_ms),
+        figures=_build_figures(result),
+        data=_build_chart_data(result, samples, phases, total_ms),
+        css=read_stylesheet(),
         js=_asset("report.js"),
-        moment=_moment(result),
+        moment=_fault_label(result),
         uplot_css=_asset("uPlot.min.css"),
         uplot_js=_asset("uPlot.iife.min.js"),
         uplot_license=_asset("uPlot.LICENSE.txt"),
     )
 
 
-def _moment(result: DrillResult) -> str:
+def _fault_label(result: DrillResult) -> str:
     """What the times are counted from."""
     return "fault" if result.fault else "kill"
 
 
 def _asset(name: str) -> Markup:
-    return asset("holdfast.drill", "assets", name)
+    return read_asset("holdfast.drill", "assets", name)
 
 
-def _tiles(result: DrillResult) -> list[_Tile]:
+def _build_tiles(result: DrillResult) -> list[_SummaryTile]:
     if result.protected is not None and result.unprotected is not None:
-        return _compared_tiles(result.protected.critical, result.unprotected.critical, result.writes)
+        return _build_comparison_tiles(result.protected.critical, result.unprotected.critical, result.writes)
     writes, connections = result.writes, result.connections
-    lost = "not known" if writes.lost is None else amount(writes.lost)
-    back = "no" if result.rejoin_ms is None else duration(result.rejoin_ms)
+    lost = "not known" if writes.lost is None else format_count(writes.lost)
+    rejoin = "no" if result.rejoin_ms is None else format_duration(result.rejoin_ms)
     return [
-        _Tile("Longest stall", duration(result.rto_ms), "without an acknowledged write"),
-        _Tile("Acknowledged writes lost", lost, f"of {amount(writes.acknowledged)}"),
-        _Tile(
+        _SummaryTile("Longest stall", format_duration(result.rto_ms), "without an acknowledged write"),
+        _SummaryTile("Acknowledged writes lost", lost, f"of {format_count(writes.acknowledged)}"),
+        _SummaryTile(
             "Idle sessions dropped",
-            amount(connections.dropped_idle),
-            f"of {amount(connections.idle)}",
+            format_count(connections.dropped_idle),
+            f"of {format_count(connections.idle)}",
         ),
-        _Tile(
+        _SummaryTile(
             "Cluster whole again" if result.failovers == 0 else f"{result.old_primary} back as a standby",
-            back,
+            rejoin,
             "by itself" if result.rejoined else "see the problems",
         ),
     ]
 
 
-def _compared_tiles(on: Critical, off: Critical, writes: Writes) -> list[_Tile]:
-    lost = "not known" if writes.lost is None else amount(writes.lost)
+def _build_comparison_tiles(
+    on: CriticalClientStats, off: CriticalClientStats, writes: WriteStats
+) -> list[_SummaryTile]:
+    lost = "not known" if writes.lost is None else format_count(writes.lost)
     return [
-        _Tile("Throughput kept", f"{on.tps_ratio:.0%}", f"with protection off {off.tps_ratio:.0%}"),
-        _Tile("Slowest hundredth", f"{on.p99_ratio:.1f} × normal", f"with protection off {off.p99_ratio:.1f} ×"),
-        _Tile("Stale reads", amount(on.stale), f"with protection off {amount(off.stale)}")
+        _SummaryTile("Throughput kept", f"{on.tps_ratio:.0%}", f"with protection off {off.tps_ratio:.0%}"),
+        _SummaryTile("Slowest hundredth", f"{on.p99_ratio:.1f} × normal", f"with protection off {off.p99_ratio:.1f} ×"),
+        _SummaryTile("Stale reads", format_count(on.stale), f"with protection off {format_count(off.stale)}")
         if on.stale or off.stale
-        else _Tile("Critical statements refused", amount(on.refused), f"with protection off {amount(off.refused)}"),
-        _Tile("Acknowledged writes lost", lost, f"of {amount(writes.acknowledged)}"),
+        else _SummaryTile(
+            "Critical statements refused", format_count(on.refused), f"with protection off {format_count(off.refused)}"
+        ),
+        _SummaryTile("Acknowledged writes lost", lost, f"of {format_count(writes.acknowledged)}"),
     ]
 
 
-def _rows(series: Series) -> list[tuple[str, ...]]:
+def _build_series_rows(series: DrillSeries) -> list[tuple[str, ...]]:
     def cell(value: float | None) -> str:
         return "–" if value is None else f"{value:g}"
 
@@ -144,36 +152,42 @@ def _rows(series: Series) -> list[tuple[str, ...]]:
     ]
 
 
-def _chart_text(result: DrillResult, samples: Samples) -> str:
-    close = samples.close
-    before = [n for at_s, n in zip(close.at_s, close.writes_per_s, strict=True) if at_s < 0]
-    usual = sum(before) / len(before) if before else 0.0
+def _describe_detail_chart(result: DrillResult, samples: DrillChartData) -> str:
+    detail = samples.detail
+    before = [n for at_s, n in zip(detail.at_s, detail.writes_per_s, strict=True) if at_s < 0]
+    baseline = sum(before) / len(before) if before else 0.0
     return (
-        f"Two charts over time. Acknowledged writes run at about {usual:.0f} a second, fall to nothing "
-        f"at the {_moment(result)}, and resume after {duration(result.rto_ms)}. "
+        f"Two charts over time. Acknowledged writes run at about {baseline:.0f} a second, fall to nothing "
+        f"at the {_fault_label(result)}, and resume after {format_duration(result.rto_ms)}. "
         "The longest wait of a write peaks at the end of the stall. "
         "Numbered bands mark the parts of the failover listed above."
     )
 
 
-def _whole_text(samples: Samples, moment: str) -> str:
-    whole = samples.whole
+def _describe_overview_chart(samples: DrillChartData, fault_label: str) -> str:
+    overview = samples.overview
     return (
-        f"Acknowledged writes a second from {whole.at_s[0]:.1f} s to {whole.at_s[-1]:.1f} s relative to the {moment}, "
-        f"with the {moment}, the new primary and the return of the old one marked."
+        f"Acknowledged writes a second from {overview.at_s[0]:.1f} s to {overview.at_s[-1]:.1f} s relative to the {fault_label}, "
+        f"with the {fault_label}, the new primary and the return of the old one marked."
     )
 
 
-def _timeline(result: DrillResult, samples: Samples, events: Sequence[Event], total_ms: float) -> list[_Entry]:
+def _build_timeline(
+    result: DrillResult, samples: DrillChartData, events: Sequence[Event], total_ms: float
+) -> list[_TimelineRow]:
     fault_ms = samples.fault_at_ms
 
-    def entry(at_ms: float, who: str, what: str, rule: str | None, epoch: int | str, mark: bool = False) -> _Entry:
-        return _Entry(at_ms, _signed(at_ms - fault_ms), who, what, rule, epoch, mark)
+    def entry(
+        at_ms: float, source: str, message: str, rule: str | None, epoch: int | str, highlighted: bool = False
+    ) -> _TimelineRow:
+        return _TimelineRow(at_ms, _format_offset(at_ms - fault_ms), source, message, rule, epoch, highlighted)
 
-    found = [
-        entry(e.at_ms, e.source, told(e), e.rule, e.epoch) for e in events if e.at_ms >= fault_ms - EVENTS_BEFORE_MS
+    rows = [
+        entry(e.at_ms, e.source, format_event_with_kind(e), e.rule, e.epoch)
+        for e in events
+        if e.at_ms >= fault_ms - EVENTS_BEFORE_MS
     ]
-    found.append(
+    rows.append(
         entry(
             fault_ms,
             "the drill",
@@ -185,56 +199,58 @@ def _timeline(result: DrillResult, samples: Samples, events: Sequence[Event], to
     )
     if result.phases_ms.barrier or result.phases_ms.reroute:
         first = f"first write acknowledged by {result.new_primary}"
-        found.append(entry(fault_ms + total_ms, "clients", first, None, "", True))
-    return sorted(found, key=lambda e: (e.at_ms, not e.mark))
+        rows.append(entry(fault_ms + total_ms, "clients", first, None, "", True))
+    return sorted(rows, key=lambda e: (e.at_ms, not e.highlighted))
 
 
-def _signed(ms: float) -> str:
-    return f"{'−' if ms < 0 else '+'}{duration(abs(ms))}"
+def _format_offset(ms: float) -> str:
+    return f"{'−' if ms < 0 else '+'}{format_duration(abs(ms))}"
 
 
-def _figures(result: DrillResult) -> list[list[tuple[str, str]]]:
+def _build_figures(result: DrillResult) -> list[list[tuple[str, str]]]:
     writes, reads, connections, cluster = result.writes, result.reads, result.connections, result.cluster
 
     def known(value: int | None) -> str:
-        return "not known" if value is None else amount(value)
+        return "not known" if value is None else format_count(value)
 
-    ends = ", ".join(f"{name}: {count}" for name, count in writes.sqlstates.items()) or "none"
-    agree = ", ".join(f"{node} {'yes' if same else 'NO'}" for node, same in result.standbys_agree.items())
+    sqlstates = ", ".join(f"{name}: {count}" for name, count in writes.sqlstates.items()) or "none"
+    agree = ", ".join(f"{node} {'yes' if same else 'NO'}" for node, same in result.standbys_consistent.items())
     return [
         [
-            ("Longest stall", duration(result.rto_ms)),
+            ("Longest stall", format_duration(result.rto_ms)),
             ("Available", f"{100 * result.availability:.2f} %"),
-            ("Writes acknowledged", amount(writes.acknowledged)),
+            ("Writes acknowledged", format_count(writes.acknowledged)),
             ("… of these lost", known(writes.lost)),
             ("Rows there twice", known(writes.duplicated)),
             ("Rows with other content", known(writes.altered)),
-            ("Rows there despite an error", known(writes.wrong_errors)),
-            ("Writes that failed", amount(writes.errors)),
-            ("Writes with unknown outcome", amount(writes.unknown)),
+            ("Rows there despite an error", known(writes.false_errors)),
+            ("Writes that failed", format_count(writes.errors)),
+            ("Writes with unknown outcome", format_count(writes.unknown)),
             ("… found committed", known(writes.unknown_committed)),
             ("Not acknowledged: in flight / later", f"{writes.failed_in_flight} / {writes.failed_later}"),
-            ("How writes ended otherwise", ends),
+            ("How writes ended otherwise", sqlstates),
         ],
         [
-            ("Reads answered / failed", f"{amount(reads.answered)} / {amount(reads.errors)}"),
+            ("Reads answered / failed", f"{format_count(reads.answered)} / {format_count(reads.errors)}"),
             ("Connections dropped: writers", f"{connections.dropped_writers} of {connections.clients}"),
-            ("… readers", amount(connections.dropped_readers)),
+            ("… readers", format_count(connections.dropped_readers)),
             ("… idle sessions", f"{connections.dropped_idle} of {connections.idle}"),
             ("Same rows on the standbys", agree or "not compared"),
             ("Old and new primary", f"{result.old_primary} → {result.new_primary or 'none'}"),
-            ("Old primary back after", "not" if result.rejoin_ms is None else duration(result.rejoin_ms)),
+            ("Old primary back after", "not" if result.rejoin_ms is None else format_duration(result.rejoin_ms)),
             ("Cluster", f"{cluster.nodes} nodes, {cluster.durability}"),
             ("PostgreSQL, etcd", f"{cluster.postgresql}, {cluster.etcd}"),
             ("Load", f"{connections.clients} writers, {result.rate_per_s:g} writes/s"),
             ("Seed", str(result.seed)),
-            (f"The {_moment(result)} itself took", duration(result.injection_ms)),
-            ("The drill took", duration(result.duration_ms)),
+            (f"The {_fault_label(result)} itself took", format_duration(result.injection_ms)),
+            ("The drill took", format_duration(result.duration_ms)),
         ],
     ]
 
 
-def _data(result: DrillResult, samples: Samples, phases: list[_Phase], total_ms: float) -> dict[str, object]:
+def _build_chart_data(
+    result: DrillResult, samples: DrillChartData, phases: list[_PhaseRow], total_ms: float
+) -> dict[str, object]:
     """What the charts are drawn from."""
     bands: list[dict[str, object]] = []
     at_s = 0.0
@@ -250,10 +266,10 @@ def _data(result: DrillResult, samples: Samples, phases: list[_Phase], total_ms:
     if result.rejoin_ms is not None and result.new_primary != result.old_primary:
         marks.append({"at_s": result.rejoin_ms / 1000, "label": f"{result.old_primary} is back"})
     return {
-        "close": asdict(samples.close),
-        "whole": asdict(samples.whole),
+        "close": asdict(samples.detail),
+        "whole": asdict(samples.overview),
         "phases": bands,
         "marks": marks,
         "stall": samples.stall_s,
-        "stall_text": f"no write acknowledged for {duration(result.rto_ms)}",
+        "stall_text": f"no write acknowledged for {format_duration(result.rto_ms)}",
     }

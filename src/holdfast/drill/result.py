@@ -11,11 +11,11 @@ from holdfast.core.phases import PHASES
 from holdfast.model.event import Event
 
 
-class _Part(BaseModel):
+class _ResultModel(BaseModel):
     model_config = ConfigDict(frozen=True, extra="forbid")
 
 
-class Cluster(_Part):
+class DrillClusterInfo(_ResultModel):
     """The cluster that was tried."""
 
     nodes: int
@@ -24,7 +24,7 @@ class Cluster(_Part):
     etcd: str
 
 
-class Phases(_Part):
+class PhaseDurations(_ResultModel):
     """How long each part of the failover took; a part whose end nobody recorded is 0."""
 
     detect: NonNegativeFloat = 0.0
@@ -39,7 +39,7 @@ class Phases(_Part):
         return [(name, getattr(self, name)) for name in PHASES]
 
 
-class Writes(_Part):
+class WriteStats(_ResultModel):
     """What became of the writes. ``lost`` and those after it are None if no primary was there to be asked."""
 
     acknowledged: int
@@ -48,18 +48,18 @@ class Writes(_Part):
     unknown: int
     errors: int
     altered: int | None = None
-    wrong_errors: int | None = None
-    strangers: int | None = None
-    seen_then_gone: int | None = None
+    false_errors: int | None = None
+    unexpected_rows: int | None = None
+    read_then_lost: int | None = None
     unknown_committed: int | None = None
-    lost_by_choice: int | None = None
+    lost_async: int | None = None
     """Missing, of sessions that had lowered synchronous_commit."""
     failed_in_flight: int = 0
     failed_later: int = 0
     sqlstates: dict[str, int] = {}
 
 
-class LostTransactions(_Part):
+class LostTransactionStats(_ResultModel):
     """The list of what was lost, and the rows of it, held against what the clients know."""
 
     known: int
@@ -72,22 +72,22 @@ class LostTransactions(_Part):
     """Rows of the listed ones that were read, or rather what was done to them."""
     wrong_rows: int
     """Rows that differ from what a client wrote, are missing, or were written by nobody: must be 0."""
-    strangers: int = 0
+    unexpected: int = 0
     """Listed ones that no client knows of: must be 0."""
-    not_brought_back: int = 0
+    unrestored_rows: int = 0
     """Rows that the script, read and run by the drill, did not bring back: must be 0."""
     kinds: dict[str, int] = {}
     """The lost ones of the clients that keep books, by what they did."""
 
 
-class Reads(_Part):
+class DrillReadStats(_ResultModel):
     """What became of the reads on the read-only port."""
 
     answered: int
     errors: int
 
 
-class Connections(_Part):
+class DrillConnectionStats(_ResultModel):
     """What became of the client connections; ``dropped`` counts all that were closed on their client."""
 
     clients: int
@@ -99,7 +99,7 @@ class Connections(_Part):
     failed_connects: int = 0
 
 
-class Critical(_Part):
+class CriticalClientStats(_ResultModel):
     """What the critical clients felt in one half of a drill of overload, when the trouble had lasted for a while."""
 
     tps_ratio: NonNegativeFloat
@@ -116,88 +116,88 @@ class Critical(_Part):
     p99_ms: NonNegativeFloat
 
 
-class ServerCount(_Part):
+class PeakServerLoad(_ResultModel):
     """The most that any server had at once, by its own count."""
 
     active: int
     """Statements of the drill's load."""
     connections: int
-    connections_max: int
+    max_connections: int
     """So many there may be, but for superusers."""
 
     @property
     def is_full(self) -> bool:
         """Whether one more client would have been refused."""
-        return self.connections >= self.connections_max
+        return self.connections >= self.max_connections
 
     def __str__(self) -> str:
         return (
             f"a server itself counted at most {self.active} statements of clients at once, and {self.connections} of "
-            f"{self.connections_max} connections"
+            f"{self.max_connections} connections"
         )
 
 
-class RampStep(_Part):
+class RampStepResult(_ResultModel):
     """What a proxy said that it lets in, from so long after the loss of the primary."""
 
     after_ms: float
     limit: int
-    counted: int | None
+    peak_active: int | None
     """The most that the new primary ran at once meanwhile, without long ones; None: it was not asked in that time."""
 
 
-class Climb(_Part):
+class RampResult(_ResultModel):
     """The loss of a primary that does all it can, with no bound in the policy: the ramp alone protects the next one."""
 
-    steps: tuple[RampStep, ...]
+    steps: tuple[RampStepResult, ...]
     peak_tps: NonNegativeFloat
     """Of all clients, before the loss."""
-    back_ms: NonNegativeFloat | None
+    recovery_ms: NonNegativeFloat | None
     """After the loss, when they had had 90 % of that for five seconds; None: not within a minute."""
     critical_refused: int
     failovers: int
-    servers: ServerCount
+    servers: PeakServerLoad
 
 
-class Half(_Part):
+class OverloadTrialResult(_ResultModel):
     """A drill of overload tries the same load twice, without protection and with it."""
 
-    critical: Critical
+    critical: CriticalClientStats
     policy: dict[str, JsonValue]
     """What `holdfast policy set` was told."""
-    servers: ServerCount | None = None
+    servers: PeakServerLoad | None = None
     others_tps: NonNegativeFloat | None = None
     """What those who are not critical got done meanwhile: it is they who pay for the protection."""
 
 
-class DrillResult(_Part):
+class DrillResult(_ResultModel):
     """One run. The keys of the first block are fixed; tools of others read them."""
 
     drill: str
     seed: int
     passed: bool
     settings: str
-    cluster: Cluster
+    cluster: DrillClusterInfo
     rto_ms: NonNegativeFloat
-    phases_ms: Phases
-    writes: Writes
-    connections: Connections
+    phases_ms: PhaseDurations
+    writes: WriteStats
+    connections: DrillConnectionStats
     old_primary: str
     new_primary: str | None
     rejoined: bool
     rejoin_ms: NonNegativeFloat | None
     report: str | None
     """The page of the run, if one was written."""
-    retrospectives: tuple[str, ...] = ()
+    incident_reports: tuple[str, ...] = ()
     """The page of each failover that it caused, as `holdfast incident report` writes it."""
 
     problems: tuple[str, ...] = ()
     """Why it did not pass, a sentence each; empty if it passed."""
     variants: tuple[str, ...] = ()
     """What made this run harder than the plain one."""
-    reads: Reads = Reads(answered=0, errors=0)
+    reads: DrillReadStats = DrillReadStats(answered=0, errors=0)
     availability: float = Field(1.0, ge=0, le=1)
-    standbys_agree: dict[str, bool] = {}
+    standbys_consistent: dict[str, bool] = {}
     """Whether each standby ended with the very rows of the primary."""
     started_at: datetime
     fault_at: datetime
@@ -213,21 +213,21 @@ class DrillResult(_Part):
     """How many new epochs served."""
     stale_reads: int | None = None
     """Reads on the writable port that went back in time: must be 0."""
-    two_leaders: int | None = None
+    split_brain_writes: int | None = None
     """Acknowledgements that prove two leaders at once: must be 0."""
-    fresh_reads: int = 0
+    primary_reads: int = 0
     """Reads on the writable port that were answered."""
-    fresh_read_errors: int = 0
-    lost_transactions: LostTransactions | None = None
+    primary_read_errors: int = 0
+    lost_transactions: LostTransactionStats | None = None
     """None for a drill that may lose nothing."""
-    nothing_lost_proved: bool | None = None
+    no_loss_proven: bool | None = None
     """Whether the cluster itself says so (`holdfast lost show`): must not be true if something is lost. None: it was
     not asked, or did not answer."""
     capacity_tps: NonNegativeFloat | None = None
     """Of a drill of overload: what the server did at most. Critical clients ask for 30 % of it."""
-    unprotected: Half | None = None
-    protected: Half | None = None
-    ramp: Climb | None = None
+    unprotected: OverloadTrialResult | None = None
+    protected: OverloadTrialResult | None = None
+    ramp: RampResult | None = None
     injection_ms: NonNegativeFloat = 0.0
     """How long the injection itself took; it is part of every time that is counted from the fault."""
 
@@ -236,10 +236,10 @@ class DrillResult(_Part):
         return self.model_dump_json(indent=2) + "\n"
 
 
-def rejoined_at_ms(events: Sequence[Event], node: str, *, epoch_before: int) -> float | None:
+def find_rejoin_time_ms(events: Sequence[Event], node: str, *, epoch_before: int) -> float | None:
     """When the journal says that ``node`` was back as a standby, or None."""
     for event in events:
-        back = event.kind == "node.rejoined" and event.epoch > epoch_before
-        if back and event.detail.get("node", event.source) == node:
+        is_rejoin = event.kind == "node.rejoined" and event.epoch > epoch_before
+        if is_rejoin and event.detail.get("node", event.source) == node:
             return event.at_ms
     return None

@@ -9,15 +9,15 @@ import structlog
 
 from holdfast.drill.cluster import ClusterUnderTest
 from holdfast.local.cluster import LocalCluster
-from holdfast.local.incidents import Record, read_record
-from holdfast.model.errors import EnvironmentFault, HoldfastError
-from holdfast.pages.incident import incident_page
-from holdfast.pages.page import write_whole
+from holdfast.local.incidents import IncidentLog, read_incident_log
+from holdfast.model.errors import HoldfastError, HostEnvironmentError
+from holdfast.pages.incident import render_incident_html
+from holdfast.pages.page import write_report_file
 
 log = structlog.get_logger(__name__)
 
 
-async def write_retrospectives(cluster: ClusterUnderTest, epoch_before: int, page: Path) -> tuple[str, ...]:
+async def write_incident_reports(cluster: ClusterUnderTest, epoch_before: int, report_path: Path) -> tuple[str, ...]:
     """Write what ``holdfast incident report`` would for everything that came after ``epoch_before``.
 
     Returns the paths: ``PAGE-incident-NUMBER.html`` in the directory of ``page``. What cannot be read or written is
@@ -26,19 +26,19 @@ async def write_retrospectives(cluster: ClusterUnderTest, epoch_before: int, pag
     if not isinstance(cluster, LocalCluster):
         return ()
     try:
-        record = await read_record(cluster)
-        return await asyncio.to_thread(_write, record, epoch_before, page)
-    except (HoldfastError, EnvironmentFault) as error:
+        record = await read_incident_log(cluster)
+        return await asyncio.to_thread(_write, record, epoch_before, report_path)
+    except (HoldfastError, HostEnvironmentError) as error:
         log.warning("the run stands, but its failovers have no retrospective", error=str(error))
         return ()
 
 
-def _write(record: Record, epoch_before: int, page: Path) -> tuple[str, ...]:
+def _write(record: IncidentLog, epoch_before: int, report_path: Path) -> tuple[str, ...]:
     written: list[str] = []
     for incident in record.incidents:
         if incident.number <= epoch_before:
             continue
-        path = page.with_name(f"{page.stem}-incident-{incident.number}.html")
-        write_whole(path, incident_page(incident, record.cluster, record.accounts_of(incident)))
+        path = report_path.with_name(f"{report_path.stem}-incident-{incident.number}.html")
+        write_report_file(path, render_incident_html(incident, record.cluster, record.get_lost_reports(incident)))
         written.append(str(path))
     return tuple(written)

@@ -17,19 +17,19 @@ from pathlib import Path
 import psycopg
 import structlog
 
-from holdfast.core.phases import failover_marks
+from holdfast.core.phases import find_phase_end_times
 from holdfast.drill.cluster import ClusterUnderTest
-from holdfast.drill.hardship import Hardship
-from holdfast.drill.judge import Judge
-from holdfast.drill.observer import Observer, Plan, Step
-from holdfast.drill.overload.compare import COMPARISON
+from holdfast.drill.hardship import Stressor
+from holdfast.drill.judge import Evaluator
+from holdfast.drill.observer import DrillObserver, DrillPlan, DrillStage
+from holdfast.drill.overload.compare import COMPARISON_KEY
 from holdfast.drill.result import DrillResult
-from holdfast.drill.scenario import Drill, NotInjected, Scene
-from holdfast.drill.scenario import Step as DrillStep
-from holdfast.drill.workload import Workload, steady_clock
-from holdfast.model.errors import HoldfastError, RegisterError, StoreUnavailable
+from holdfast.drill.scenario import Drill, DrillContext, FaultInjectionError
+from holdfast.drill.scenario import DrillStep as DrillStep
+from holdfast.drill.workload import Workload, make_monotonic_clock
+from holdfast.model.errors import DcsUnavailableError, HoldfastError, StoredStateError
 from holdfast.model.event import Event
-from holdfast.model.register import Phase, Register
+from holdfast.model.register import ClusterState, EpochPhase
 from holdfast.model.timeouts import DrillTimeouts
 
 log = structlog.get_logger(__name__)
@@ -54,109 +54,111 @@ class DrillOptions:
     @property
     def variants(self) -> tuple[str, ...]:
         """What makes this run harder, in words."""
-        named = {
+        options = {
             "data larger than shared_buffers": self.large_data,
             "a long reader on each standby": self.long_readers,
             "a checkpoint under way": self.checkpoint,
         }
-        return tuple(name for name, chosen in named.items() if chosen)
+        return tuple(name for name, enabled in options.items() if enabled)
 
 
-async def run_drill(drill: Drill, cluster: ClusterUnderTest, options: DrillOptions, observer: Observer) -> DrillResult:
+async def run_drill(
+    drill: Drill, cluster: ClusterUnderTest, options: DrillOptions, observer: DrillObserver
+) -> DrillResult:
     """Run a drill once; raises HoldfastError if it could not be tried, NotInjected if its fault was not there."""
-    return await Run(drill, cluster, options, observer).run()
+    return await DrillRunner(drill, cluster, options, observer).run()
 
 
-class Run:
+class DrillRunner:
     """One run, from a whole cluster to the verdict."""
 
-    def __init__(self, drill: Drill, cluster: ClusterUnderTest, options: DrillOptions, observer: Observer) -> None:
+    def __init__(self, drill: Drill, cluster: ClusterUnderTest, options: DrillOptions, observer: DrillObserver) -> None:
         self._drill = drill
         self._cluster = cluster
         self._options = options
-        self._times = options.timeouts
+        self._timeouts = options.timeouts
         self._observer = observer
-        self._now_ms = steady_clock()
+        self._now_ms = make_monotonic_clock()
         self._rng = random.Random(f"{options.seed}/fault")
         self._workload = self._make_workload()
-        self._hardship = Hardship(self._workload.schema, self._times)
-        self._judge = Judge(drill, cluster, options, self._workload, self._now_ms)
+        self._stressor = Stressor(self._workload.schema, self._timeouts)
+        self._evaluator = Evaluator(drill, cluster, options, self._workload, self._now_ms)
         self._events: tuple[Event, ...] = ()
-        self._known: set[tuple[float, str, str]] = set()
-        self._told_first_write = False
+        self._reported_events: set[tuple[float, str, str]] = set()
+        self._first_write_reported = False
 
     def _make_workload(self) -> Workload:
         load, cluster = self._drill.load, self._cluster
-        turned = getattr(cluster, "write_dsn_turned", None)
+        alternate_dsn = getattr(cluster, "alternate_write_dsn", None)
         return Workload(
-            cluster.write_dsn if turned is None else (cluster.write_dsn, turned),
+            cluster.write_dsn if alternate_dsn is None else (cluster.write_dsn, alternate_dsn),
             cluster.read_dsn,
             run_id=f"{datetime.now(UTC):%Y%m%d_%H%M%S}_{self._options.seed}",
             writers=load.writers,
             readers=load.readers,
             idle=load.idle,
-            fresh_readers=load.fresh_readers,
+            primary_readers=load.primary_readers,
             long_writers=load.long_writers,
-            long_ms=load.long_ms,
-            ledgers=load.ledgers,
+            long_transaction_ms=load.long_transaction_ms,
+            ledger_clients=load.ledger_clients,
             seed=self._options.seed,
             rate_per_s=load.rate_per_s,
             now_ms=self._now_ms,
-            timeouts=self._times,
+            timeouts=self._timeouts,
         )
 
     async def run(self) -> DrillResult:
         """All steps in order; every session that was opened is closed, also when it is interrupted."""
-        scene: Scene | None = None
+        context: DrillContext | None = None
         try:
-            register = await self._wait_until_whole()
-            scene = await self._prepare(register)
+            cluster_state = await self._wait_until_healthy()
+            context = await self._prepare(cluster_state)
             async with self._sampling():
-                await self._warm_up(scene)
-                await self._break(scene)
-                await self._go_on_until_whole(scene)
-            self._observer.step(Step.CHECKING)
-            await asyncio.sleep(self._times.journal_ms / 1000)
-            await self._read_journal()
-            if self._options.checkpoint and not await self._hardship.checkpoint_was_cut_off():
-                self._judge.problem("the CHECKPOINT was done before the kill: this variant was not tried")
-            result = await self._judge.judge(self._events)
+                await self._warm_up(context)
+                await self._inject_fault(context)
+                await self._run_until_recovered(context)
+            self._observer.on_stage(DrillStage.CHECKING)
+            await asyncio.sleep(self._timeouts.event_flush_wait_ms / 1000)
+            await self._read_event_log()
+            if self._options.checkpoint and not await self._stressor.was_checkpoint_interrupted():
+                self._evaluator.record_problem("the CHECKPOINT was done before the kill: this variant was not tried")
+            result = await self._evaluator.evaluate(self._events)
             await self._clean_up(result)
-            self._observer.end(result)
+            self._observer.on_end(result)
             return result
         finally:
             self._observer.close()
-            if scene is not None:
-                await _undo(scene)
-            await self._hardship.close()
+            if context is not None:
+                await _run_cleanups(context)
+            await self._stressor.close()
             await self._workload.close()
 
     # -- before ---------------------------------------------------------------------------------------------------
 
-    async def _wait_until_whole(self) -> Register:
-        self._observer.step(Step.WAITING)
-        if not await self._cluster.wait_until_whole(self._times.whole_before_s):
+    async def _wait_until_healthy(self) -> ClusterState:
+        self._observer.on_stage(DrillStage.WAITING)
+        if not await self._cluster.wait_until_healthy(self._timeouts.healthy_timeout_s):
             raise HoldfastError(
-                f"the cluster was not whole within {self._times.whole_before_s:g} s, so nothing was killed: "
+                f"the cluster was not whole within {self._timeouts.healthy_timeout_s:g} s, so nothing was killed: "
                 "a drill needs a serving primary and every standby streaming (holdfast status shows what is missing)"
             )
-        register = await self._cluster.register()
-        if register is None or register.phase is not Phase.SERVING:
+        cluster_state = await self._cluster.read_cluster_state()
+        if cluster_state is None or cluster_state.phase is not EpochPhase.SERVING:
             raise HoldfastError("no primary serves, so nothing was killed: see holdfast status")
-        return register
+        return cluster_state
 
-    async def _prepare(self, register: Register) -> Scene:
+    async def _prepare(self, cluster_state: ClusterState) -> DrillContext:
         drill, load = self._drill, self._drill.load
-        primary = register.committed.leader.node
-        self._judge.begin(register)
-        self._observer.begin(
-            Plan(
+        primary = cluster_state.committed.leader.node
+        self._evaluator.record_initial_state(cluster_state)
+        self._observer.on_start(
+            DrillPlan(
                 drill=drill.name,
                 title=drill.title,
                 cluster=self._cluster.name,
                 nodes=tuple(self._cluster.nodes),
                 primary=primary,
-                durability=f"ANY {register.committed.quorum.k}",
+                durability=f"ANY {cluster_state.committed.quorum.num_sync}",
                 writers=load.writers,
                 readers=load.readers,
                 idle=load.idle,
@@ -165,144 +167,158 @@ class Run:
                 variants=self._options.variants,
             )
         )
-        self._observer.step(Step.PREPARING)
+        self._observer.on_stage(DrillStage.PREPARING)
         await self._workload.setup()
         if self._options.variants:
-            await self._hardship.load(
+            await self._stressor.load_ballast(
                 self._cluster.write_dsn,
                 large=self._options.large_data,
-                progress=lambda text: self._observer.step(Step.PREPARING, text),
+                progress=lambda text: self._observer.on_stage(DrillStage.PREPARING, text),
             )
         standbys = [node for node in self._cluster.nodes if node != primary]
         self._rng.shuffle(standbys)
-        return Scene(
+        return DrillContext(
             self._cluster,
             self._workload,
             primary,
             tuple(standbys),
-            register.epoch,
+            cluster_state.epoch,
             self._now_ms,
-            self._judge.saw,
-            self._judge.problem,
-            tell=lambda words: self._observer.step(Step.FAULT, words),
+            self._evaluator.record_evidence,
+            self._evaluator.record_problem,
+            report_progress=lambda message: self._observer.on_stage(DrillStage.FAULT, message),
         )
 
-    async def _warm_up(self, scene: Scene) -> None:
-        self._observer.step(Step.WARM_UP)
+    async def _warm_up(self, context: DrillContext) -> None:
+        self._observer.on_stage(DrillStage.WARM_UP)
         await self._workload.start()
         if self._options.long_readers:
-            await self._hardship.read_for_long({n: await self._cluster.reader_dsn(n) for n in scene.standbys})
-        if not self._drill.is_quiet_before:
+            await self._stressor.start_long_readers({n: await self._cluster.reader_dsn(n) for n in context.standbys})
+        if not self._drill.prepare_after_warm_up:
             for step in self._drill.prepare:
-                await self._perform(scene, step)
-        await asyncio.sleep((self._times.warm_up_ms + self._rng.uniform(0, self._times.fault_jitter_ms)) / 1000)
-        if self._drill.is_quiet_before:
+                await self._perform(context, step)
+        await asyncio.sleep((self._timeouts.warm_up_ms + self._rng.uniform(0, self._timeouts.fault_jitter_ms)) / 1000)
+        if self._drill.prepare_after_warm_up:
             for step in self._drill.prepare:
-                await self._perform(scene, step)
-        await self._refuse_if_not_as_before(scene)
+                await self._perform(context, step)
+        await self._check_preconditions(context)
         try:
             if self._options.long_readers:
-                await self._hardship.obstruct_replay(self._cluster.write_dsn)
+                await self._stressor.cause_recovery_conflict(self._cluster.write_dsn)
             if self._options.checkpoint:
-                direct = await self._cluster.direct_dsn(scene.primary)
-                await self._hardship.start_checkpoint(direct, self._cluster.write_dsn)
+                direct = await self._cluster.direct_dsn(context.primary)
+                await self._stressor.start_checkpoint(direct, self._cluster.write_dsn)
         except psycopg.Error as error:
             raise HoldfastError(f"the hard variant could not be set up: {str(error).strip()}") from error
 
-    async def _refuse_if_not_as_before(self, scene: Scene) -> None:
-        register = await self._cluster.register()
-        if register is None or register.epoch != scene.epoch_before or register.phase is not Phase.SERVING:
-            later = [e for e in await self._cluster.events() if e.epoch > scene.epoch_before]
-            why = next((f" ({e.detail.get('reason')})" for e in later if e.kind == "epoch.opened"), "")
-            raise NotInjected(f"the cluster changed its leader during the warm-up{why}, so nothing was killed")
+    async def _check_preconditions(self, context: DrillContext) -> None:
+        cluster_state = await self._cluster.read_cluster_state()
+        if (
+            cluster_state is None
+            or cluster_state.epoch != context.epoch_before
+            or cluster_state.phase is not EpochPhase.SERVING
+        ):
+            later = [e for e in await self._cluster.events() if e.epoch > context.epoch_before]
+            reason = next((f" ({e.detail.get('reason')})" for e in later if e.kind == "epoch.opened"), "")
+            raise FaultInjectionError(
+                f"the cluster changed its leader during the warm-up{reason}, so nothing was killed"
+            )
         if self._workload.history.acknowledged == 0:
-            raise NotInjected(
+            raise FaultInjectionError(
                 "no write was acknowledged during the warm-up, so nothing was killed: check the proxy's writable port"
             )
 
     # -- the fault ------------------------------------------------------------------------------------------------
 
-    async def _break(self, scene: Scene) -> None:
-        told = self._drill.fault_at(scene.primary)
-        self._observer.step(Step.FAULT, told)
+    async def _inject_fault(self, context: DrillContext) -> None:
+        description = self._drill.describe_fault(context.primary)
+        self._observer.on_stage(DrillStage.FAULT, description)
         first, *rest = self._drill.steps
         at_ms = self._now_ms()
-        await first.action.perform(scene)
-        at_ms = _as_number(scene.kept.get("fault_at_ms"), at_ms)
-        self._judge.fault(at_ms, max(0.0, self._now_ms() - at_ms))
-        self._observer.fault(at_ms, told, scene.epoch_before)
-        self._judge.saw(await first.action.proof(scene))
-        self._judge.compared(scene.kept.get(COMPARISON))
+        await first.action.perform(context)
+        at_ms = _as_number(context.saved.get("fault_at_ms"), at_ms)
+        self._evaluator.record_fault(at_ms, max(0.0, self._now_ms() - at_ms))
+        self._observer.on_fault(at_ms, description, context.epoch_before)
+        self._evaluator.record_evidence(await first.action.verify(context))
+        self._evaluator.record_comparison(context.saved.get(COMPARISON_KEY))
         for step in rest:
-            await self._perform(scene, step)
-        self._judge.broken(_as_number(scene.kept.get("powered_off_at_ms"), self._now_ms()))
+            await self._perform(context, step)
+        self._evaluator.record_fault_complete(_as_number(context.saved.get("powered_off_at_ms"), self._now_ms()))
 
-    async def _perform(self, scene: Scene, step: DrillStep) -> None:
-        await asyncio.sleep(step.after_s)
-        self._observer.step(Step.FAULT, step.action.words)
-        self._judge.saw(f"did: {step.action.words}")
-        await step.action.perform(scene)
-        self._judge.saw(await step.action.proof(scene))
+    async def _perform(self, context: DrillContext, step: DrillStep) -> None:
+        await asyncio.sleep(step.delay_s)
+        self._observer.on_stage(DrillStage.FAULT, step.action.description)
+        self._evaluator.record_evidence(f"did: {step.action.description}")
+        await step.action.perform(context)
+        self._evaluator.record_evidence(await step.action.verify(context))
 
     # -- afterwards -----------------------------------------------------------------------------------------------
 
-    async def _go_on_until_whole(self, scene: Scene) -> None:
+    async def _run_until_recovered(self, context: DrillContext) -> None:
         expected = self._drill.expect.failover
         if expected:
-            self._observer.step(Step.FAILING_OVER)
-            register = await self._wait_until_serving(scene.epoch_before)
-            if register is None:
-                self._judge.problem(f"no new primary served within {self._times.serving_s:g} s")
+            self._observer.on_stage(DrillStage.FAILING_OVER)
+            cluster_state = await self._wait_until_serving(context.epoch_before)
+            if cluster_state is None:
+                self._evaluator.record_problem(f"no new primary served within {self._timeouts.failover_timeout_s:g} s")
                 await self._workload.stop()
                 return
-            self._observer.step(Step.SETTLING, f"{register.committed.leader.node} is the primary now")
-        whole = None if self._drill.heal else asyncio.create_task(self._wait_until_whole_again())
+            self._observer.on_stage(DrillStage.SETTLING, f"{cluster_state.committed.leader.node} is the primary now")
+        healthy_task = None if self._drill.repair else asyncio.create_task(self._wait_until_healthy_again())
         try:
-            await asyncio.sleep(max(self._drill.watch_s, self._times.settle_ms / 1000))
-            if whole is None:
-                await self._heal(scene)
-                await _undo(scene)
-                whole = asyncio.create_task(self._wait_until_whole_again())
-            if not whole.done():
-                self._observer.step(Step.REJOINING, scene.primary)
-            await whole
-            if self._drill.heal:
-                await asyncio.sleep(self._times.settle_ms / 1000)
+            await asyncio.sleep(max(self._drill.observe_s, self._timeouts.settle_ms / 1000))
+            if healthy_task is None:
+                await self._run_repair_steps(context)
+                await _run_cleanups(context)
+                healthy_task = asyncio.create_task(self._wait_until_healthy_again())
+            if not healthy_task.done():
+                self._observer.on_stage(DrillStage.REJOINING, context.primary)
+            await healthy_task
+            if self._drill.repair:
+                await asyncio.sleep(self._timeouts.settle_ms / 1000)
         finally:
-            if whole is not None:
-                whole.cancel()
+            if healthy_task is not None:
+                healthy_task.cancel()
         await self._workload.stop()
 
-    async def _heal(self, scene: Scene) -> None:
-        for step in self._drill.heal:
-            await self._perform(scene, step)
+    async def _run_repair_steps(self, context: DrillContext) -> None:
+        for step in self._drill.repair:
+            await self._perform(context, step)
 
-    async def _wait_until_whole_again(self) -> None:
-        patience_s = self._times.rejoin_s if self._drill.expect.whole else self._times.settle_ms / 1000
-        if await self._cluster.wait_until_whole(patience_s):
-            self._judge.whole(self._now_ms())
-        elif self._drill.expect.whole:
-            self._judge.problem(f"the cluster was not whole again within {self._times.rejoin_s:g} s")
+    async def _wait_until_healthy_again(self) -> None:
+        timeout_s = (
+            self._timeouts.rejoin_timeout_s if self._drill.expect.require_healthy else self._timeouts.settle_ms / 1000
+        )
+        if await self._cluster.wait_until_healthy(timeout_s):
+            self._evaluator.record_healthy(self._now_ms())
+        elif self._drill.expect.require_healthy:
+            self._evaluator.record_problem(
+                f"the cluster was not whole again within {self._timeouts.rejoin_timeout_s:g} s"
+            )
 
-    async def _wait_until_serving(self, epoch_before: int) -> Register | None:
+    async def _wait_until_serving(self, epoch_before: int) -> ClusterState | None:
         """The register once a later epoch serves; None if that does not happen in time."""
-        give_up_ms = self._now_ms() + self._times.serving_s * 1000
-        while self._now_ms() < give_up_ms:
+        deadline_ms = self._now_ms() + self._timeouts.failover_timeout_s * 1000
+        while self._now_ms() < deadline_ms:
             try:
-                register = await self._cluster.register()
-            except StoreUnavailable as error:
+                cluster_state = await self._cluster.read_cluster_state()
+            except DcsUnavailableError as error:
                 log.warning("the store did not answer", error=str(error))
-                register = None
-            if register is not None and register.epoch > epoch_before and register.phase is Phase.SERVING:
-                return register
-            await asyncio.sleep(self._times.sample_interval_ms / 2000)
+                cluster_state = None
+            if (
+                cluster_state is not None
+                and cluster_state.epoch > epoch_before
+                and cluster_state.phase is EpochPhase.SERVING
+            ):
+                return cluster_state
+            await asyncio.sleep(self._timeouts.sample_interval_ms / 2000)
         return None
 
     async def _clean_up(self, result: DrillResult) -> None:
         """Leave nothing behind, unless the rows are evidence of something wrong."""
         if self._options.keep_rows or not result.passed:
             return
-        await self._hardship.close()
+        await self._stressor.close()
         try:
             await self._workload.drop()
         except psycopg.Error as error:
@@ -324,46 +340,46 @@ class Run:
 
     async def _sample(self) -> None:
         while True:
-            self._observer.sample(self._workload.counters())
-            if self._judge.fault_at_ms:
-                await self._read_journal()
-                self._tell_first_write()
-            await asyncio.sleep(self._times.sample_interval_ms / 1000)
+            self._observer.on_sample(self._workload.counters())
+            if self._evaluator.fault_at_ms:
+                await self._read_event_log()
+                self._report_first_write()
+            await asyncio.sleep(self._timeouts.sample_interval_ms / 1000)
 
-    def _tell_first_write(self) -> None:
-        serving_ms = failover_marks(self._events, epoch_before=self._judge.epoch_before).get("barrier")
-        if self._told_first_write or serving_ms is None:
+    def _report_first_write(self) -> None:
+        serving_ms = find_phase_end_times(self._events, epoch_before=self._evaluator.epoch_before).get("barrier")
+        if self._first_write_reported or serving_ms is None:
             return
         at_ms = self._workload.history.first_acknowledged_from(serving_ms)
         if at_ms is not None:
-            self._told_first_write = True
-            self._observer.first_write(at_ms)
+            self._first_write_reported = True
+            self._observer.on_first_write(at_ms)
 
-    async def _read_journal(self) -> None:
+    async def _read_event_log(self) -> None:
         try:
             self._events = await self._cluster.events()
-        except (StoreUnavailable, RegisterError) as error:
+        except (DcsUnavailableError, StoredStateError) as error:
             log.warning("the journal could not be read", error=str(error))
             return
         for event in self._events:
             key = (event.at_ms, event.source, event.kind)
-            after = event.epoch > self._judge.epoch_before or event.at_ms >= self._judge.fault_at_ms
-            if after and key not in self._known:
-                self._known.add(key)
-                self._observer.event(event)
+            after = event.epoch > self._evaluator.epoch_before or event.at_ms >= self._evaluator.fault_at_ms
+            if after and key not in self._reported_events:
+                self._reported_events.add(key)
+                self._observer.on_event(event)
 
 
-async def _undo(scene: Scene) -> None:
+async def _run_cleanups(context: DrillContext) -> None:
     """Put back what the steps changed, the last one first; what cannot be put back is said, and the rest still is."""
-    while scene.undo:
+    while context.cleanups:
         try:
-            await scene.undo.pop()()
+            await context.cleanups.pop()()
         except (HoldfastError, OSError, psycopg.Error) as error:
             log.warning("something that a drill changed could not be put back", error=str(error))
 
 
-def _as_number(value: object, otherwise: float) -> float:
-    return float(value) if isinstance(value, int | float) else otherwise
+def _as_number(value: object, default: float) -> float:
+    return float(value) if isinstance(value, int | float) else default
 
 
-__all__ = ["DrillOptions", "NotInjected", "Run", "run_drill"]
+__all__ = ["DrillOptions", "DrillRunner", "FaultInjectionError", "run_drill"]

@@ -11,19 +11,19 @@ from typing import TYPE_CHECKING
 from holdfast.drill.cluster import ClusterUnderTest
 from holdfast.drill.workload import RATE_PER_S, Workload
 from holdfast.model.errors import HoldfastError
-from holdfast.model.register import Phase, Register
-from holdfast.model.settings import Pooling
+from holdfast.model.register import ClusterState, EpochPhase
+from holdfast.model.settings import PoolMode
 
 if TYPE_CHECKING:
-    from holdfast.drill.hosted import HostedCluster
+    from holdfast.drill.hosted import NamespaceCluster
     from holdfast.drill.volumes import Volume
 
 
-class NotInjected(HoldfastError):
+class FaultInjectionError(HoldfastError):
     """The fault was not there: the drill was not run, and proves nothing."""
 
 
-class Role(StrEnum):
+class FaultTarget(StrEnum):
     """Which of the nodes a step is about."""
 
     PRIMARY = "the primary"
@@ -34,28 +34,28 @@ class Role(StrEnum):
     """Of the epoch that is promoting now."""
     LEADER = "the new primary"
     """Who leads now."""
-    STORE_LEADER = "the node beside the store's leader"
+    DCS_LEADER = "the node beside the store's leader"
 
 
 @dataclass(frozen=True, slots=True)
-class Load:
+class WorkloadSpec:
     """What the clients do meanwhile. Long writers keep each transaction open for ``long_ms``."""
 
     writers: int = 8
     readers: int = 2
-    fresh_readers: int = 2
+    primary_readers: int = 2
     long_writers: int = 2
-    long_ms: float = 700.0
+    long_transaction_ms: float = 700.0
     idle: int = 200
     rate_per_s: float = RATE_PER_S
-    ledgers: int = 0
+    ledger_clients: int = 0
     """Clients that keep books: transactions of every kind, whose rows are looked for among the lost ones."""
-    lowered: bool = False
+    has_async_writers: bool = False
     """Whether steps add sessions with a lower synchronous_commit, whose losses are their own choice."""
 
 
-LOWERED_WRITER = 800
-DIRECT_WRITER = 900
+FIRST_ASYNC_WRITER = 800
+FIRST_DIRECT_WRITER = 900
 """Numbers of writers that steps add: with a lower synchronous_commit, and past the proxy."""
 
 
@@ -64,20 +64,20 @@ class Expectation:
     """What must be seen. ``failover`` None: either is right. Stalls: the median to aim at, and the worst allowed."""
 
     failover: bool | None
-    stall_ms: float
-    worst_stall_ms: float
-    errors: bool = True
+    target_stall_ms: float
+    max_stall_ms: float
+    allow_errors: bool = True
     """Whether clients may be told of errors, unknown outcomes or lost connections."""
-    whole: bool = True
+    require_healthy: bool = True
     """Whether the cluster must be whole again by itself."""
-    resumes: bool = True
+    require_writes_resume: bool = True
     """Whether writing must go on before the load is stopped."""
-    may_lose: bool = False
+    allow_data_loss: bool = False
     """Whether acknowledged rows may be missing, if they are counted."""
 
 
 @dataclass(slots=True)
-class Scene:
+class DrillContext:
     """What the steps of one run work on. ``undo`` holds what must be put back, whatever happens; last in, first out."""
 
     cluster: ClusterUnderTest
@@ -86,79 +86,81 @@ class Scene:
     standbys: tuple[str, ...]
     epoch_before: int
     now_ms: Callable[[], float]
-    note: Callable[[str], None]
-    problem: Callable[[str], None]
+    record_evidence: Callable[[str], None]
+    record_problem: Callable[[str], None]
     """Tells of something that the product must not do, and did."""
-    undo: list[Callable[[], Awaitable[None]]] = field(default_factory=list)
-    kept: dict[str, object] = field(default_factory=dict)
+    cleanups: list[Callable[[], Awaitable[None]]] = field(default_factory=list)
+    saved: dict[str, object] = field(default_factory=dict)
     """What one step leaves for a later one."""
-    tell: Callable[[str], None] = lambda words: None
+    report_progress: Callable[[str], None] = lambda message: None
     """Tells whoever watches what is being done."""
 
     @property
-    def hosted(self) -> HostedCluster:
+    def namespace_cluster(self) -> NamespaceCluster:
         """The cluster, if it has hosts of its own; raises NotInjected."""
-        from holdfast.drill.hosted import HostedCluster
+        from holdfast.drill.hosted import NamespaceCluster
 
-        if not isinstance(self.cluster, HostedCluster):
-            raise NotInjected("this drill needs hosts of its own: run it without --on loopback and without --dir")
+        if not isinstance(self.cluster, NamespaceCluster):
+            raise FaultInjectionError(
+                "this drill needs hosts of its own: run it without --on loopback and without --dir"
+            )
         return self.cluster
 
-    async def register(self) -> Register:
+    async def read_cluster_state(self) -> ClusterState:
         """The register; raises StoreUnavailable, HoldfastError."""
-        register = await self.cluster.register()
-        if register is None:
+        cluster_state = await self.cluster.read_cluster_state()
+        if cluster_state is None:
             raise HoldfastError("the store holds no register")
-        return register
+        return cluster_state
 
-    async def node(self, role: Role) -> str:
+    async def resolve_node(self, role: FaultTarget) -> str:
         """The node that has a role now; raises NotInjected if nobody has it."""
-        if role is Role.PRIMARY:
+        if role is FaultTarget.PRIMARY:
             return self.primary
-        if role is Role.STANDBY:
+        if role is FaultTarget.STANDBY:
             return self.standbys[0]
-        if role is Role.OTHER_STANDBY:
+        if role is FaultTarget.OTHER_STANDBY:
             return self.standbys[1]
-        if role is Role.STORE_LEADER:
-            leader = await self.hosted.store_leader()
+        if role is FaultTarget.DCS_LEADER:
+            leader = await self.namespace_cluster.find_dcs_leader()
             if leader is None:
-                raise NotInjected("the store has no leader")
+                raise FaultInjectionError("the store has no leader")
             return leader
-        register = await self.register()
-        if role is Role.CANDIDATE:
-            if register.phase is not Phase.PROMOTING or register.candidate is None:
-                raise NotInjected("no candidate is promoting")
-            return register.candidate.node
-        return register.committed.leader.node
+        cluster_state = await self.read_cluster_state()
+        if role is FaultTarget.CANDIDATE:
+            if cluster_state.phase is not EpochPhase.PROMOTING or cluster_state.candidate is None:
+                raise FaultInjectionError("no candidate is promoting")
+            return cluster_state.candidate.node
+        return cluster_state.committed.leader.node
 
-    def keep(self, name: str, value: object) -> None:
+    def save(self, name: str, value: object) -> None:
         """Leave something for a later step."""
-        self.kept[name] = value
+        self.saved[name] = value
 
 
-class Action(ABC):
+class DrillAction(ABC):
     """One thing done to the cluster, with the proof from outside that it took effect."""
 
     @property
     @abstractmethod
-    def words(self) -> str:
+    def description(self) -> str:
         """What it does, as the rest of a sentence: ``SIGKILL every process of the primary's host``."""
 
     @abstractmethod
-    async def perform(self, scene: Scene) -> None:
+    async def perform(self, context: DrillContext) -> None:
         """Do it; raises NotInjected if it cannot be done. Time spent here counts as the injection."""
 
-    async def proof(self, scene: Scene) -> str:
+    async def verify(self, context: DrillContext) -> str:
         """What was seen from outside; raises NotInjected if it was not. For steps that are no fault: nothing."""
         return ""
 
 
 @dataclass(frozen=True, slots=True)
-class Step:
+class DrillStep:
     """An action, some time after the one before it."""
 
-    action: Action
-    after_s: float = 0.0
+    action: DrillAction
+    delay_s: float = 0.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -172,35 +174,35 @@ class Drill:
     name: str
     title: str
     proves: str
-    steps: tuple[Step, ...]
+    steps: tuple[DrillStep, ...]
     expect: Expectation
-    prepare: tuple[Step, ...] = ()
-    heal: tuple[Step, ...] = ()
-    load: Load = Load()
+    prepare: tuple[DrillStep, ...] = ()
+    repair: tuple[DrillStep, ...] = ()
+    load: WorkloadSpec = WorkloadSpec()
     parameters: tuple[tuple[str, str], ...] = ()
     """PostgreSQL settings that differ from the default."""
-    is_quiet_before: bool = False
+    prepare_after_warm_up: bool = False
     """Whether ``prepare`` ends with writes that wait: the fault follows at once."""
     volumes: tuple[tuple[str, Volume], ...] = ()
     """Nodes whose directory is a file system of its own; the primary is the first node, and the only one that leads."""
-    watch_s: float = 3.0
+    observe_s: float = 3.0
     """Load between the last step (or the new primary) and the first of ``heal``."""
     scenarios: tuple[str, ...] = ()
     """Ids of what the product promises to survive."""
-    pooling: Pooling = "session"
+    pooling: PoolMode = "session"
     """How the proxies share server connections."""
 
     @property
     def fault(self) -> str:
         """What is broken, as the rest of a sentence."""
-        return self.steps[0].action.words
+        return self.steps[0].action.description
 
-    def fault_at(self, primary: str) -> str:
+    def describe_fault(self, primary: str) -> str:
         """The same with the name of the primary."""
-        return self.fault.replace(Role.PRIMARY, primary)
+        return self.fault.replace(FaultTarget.PRIMARY, primary)
 
     @property
-    def lasts_s(self) -> float:
+    def min_duration_s(self) -> float:
         """How long a run takes at least; for estimates."""
-        pauses = sum(step.after_s for step in (*self.prepare, *self.steps, *self.heal))
-        return pauses + self.watch_s
+        pauses = sum(step.delay_s for step in (*self.prepare, *self.steps, *self.repair))
+        return pauses + self.observe_s

@@ -6,7 +6,7 @@ import itertools
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-from holdfast.drill.history import History, Outcome
+from holdfast.drill.history import ClientHistory, WriteOutcome
 
 BUCKET_MS = 50.0
 """Fine enough to show a stall of a few hundred milliseconds; about 20 writes each at the default rate."""
@@ -18,7 +18,7 @@ BEFORE_MS = 1200.0
 
 
 @dataclass(frozen=True, slots=True)
-class Series:
+class DrillSeries:
     """One point per bucket, at the bucket's middle. Latencies are None where nothing was answered.
 
     A write stands where it was answered, with the time that its client waited for it.
@@ -34,38 +34,40 @@ class Series:
 
 
 @dataclass(frozen=True, slots=True)
-class Samples:
+class DrillChartData:
     """A close-up of the failover and the whole run."""
 
     fault_at_ms: float
-    close: Series
-    whole: Series
+    detail: DrillSeries
+    overview: DrillSeries
     stall_s: tuple[float, float]
     """Where the longest interval without an acknowledged write lies."""
 
     @classmethod
-    def of(cls, history: History, *, fault_at_ms: float, stopped_at_ms: float) -> Samples:
+    def from_history(cls, history: ClientHistory, *, fault_at_ms: float, stopped_at_ms: float) -> DrillChartData:
         """Sort a history into buckets."""
         ends_ms = history.acknowledged_at_ms()
         first_ms = ends_ms[0] if ends_ms else fault_at_ms
-        stalled_ms, resumed_ms = _stall_ms(ends_ms, fault_at_ms, stopped_at_ms)
+        stalled_ms, resumed_ms = _find_longest_stall_ms(ends_ms, fault_at_ms, stopped_at_ms)
         until_ms = resumed_ms + max(1500.0, 1.2 * (resumed_ms - fault_at_ms))
         until_ms = min(until_ms, stopped_at_ms)
         return cls(
             fault_at_ms,
-            _series(history, fault_at_ms, max(first_ms, fault_at_ms - BEFORE_MS), until_ms, BUCKET_MS),
-            _series(history, fault_at_ms, first_ms, stopped_at_ms, OVERVIEW_BUCKET_MS),
+            _build_series(history, fault_at_ms, max(first_ms, fault_at_ms - BEFORE_MS), until_ms, BUCKET_MS),
+            _build_series(history, fault_at_ms, first_ms, stopped_at_ms, OVERVIEW_BUCKET_MS),
             ((stalled_ms - fault_at_ms) / 1000, (resumed_ms - fault_at_ms) / 1000),
         )
 
 
-def _stall_ms(ends_ms: Sequence[float], fault_at_ms: float, stopped_at_ms: float) -> tuple[float, float]:
+def _find_longest_stall_ms(ends_ms: Sequence[float], fault_at_ms: float, stopped_at_ms: float) -> tuple[float, float]:
     """Where the longest interval without an acknowledgement after the fault begins and ends."""
     points = [fault_at_ms, *(at_ms for at_ms in ends_ms if at_ms > fault_at_ms), stopped_at_ms]
     return max(itertools.pairwise(points), key=lambda gap: gap[1] - gap[0])
 
 
-def _series(history: History, fault_at_ms: float, from_ms: float, to_ms: float, bucket_ms: float) -> Series:
+def _build_series(
+    history: ClientHistory, fault_at_ms: float, from_ms: float, to_ms: float, bucket_ms: float
+) -> DrillSeries:
     first = int((from_ms - fault_at_ms) // bucket_ms)
     count = max(1, int((to_ms - fault_at_ms) // bucket_ms) - first)
     latencies_ms: list[list[float]] = [[] for _ in range(count)]
@@ -80,7 +82,7 @@ def _series(history: History, fault_at_ms: float, from_ms: float, to_ms: float, 
         index = bucket(attempt.end_ms)
         if index is None:
             continue
-        if attempt.outcome is Outcome.ACKNOWLEDGED:
+        if attempt.outcome is WriteOutcome.ACKNOWLEDGED:
             latencies_ms[index].append(attempt.end_ms - attempt.start_ms)
         else:
             failed[index] += 1
@@ -90,7 +92,7 @@ def _series(history: History, fault_at_ms: float, from_ms: float, to_ms: float, 
     per_s = 1000 / bucket_ms
     for values in latencies_ms:
         values.sort()
-    return Series(
+    return DrillSeries(
         bucket_ms=bucket_ms,
         at_s=[round((first + i + 0.5) * bucket_ms / 1000, 4) for i in range(count)],
         writes_per_s=[len(values) * per_s for values in latencies_ms],

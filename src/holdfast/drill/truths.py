@@ -15,62 +15,62 @@ import psycopg
 from holdfast.drill.client import Connection, connect
 from holdfast.model.timeouts import DrillTimeouts
 
-COMMITTED_UNANSWERED = "VC001"
+COMMITTED_NO_RESULT_SQLSTATE = "VC001"
 TABLE = "holdfast_truths"
 
 
-class Way(StrEnum):
+class WriteMode(StrEnum):
     """How a client writes a row."""
 
-    BLOCK = "block"
+    SIMPLE_BLOCK = "simple_block"
     """BEGIN, INSERT, COMMIT by the simple protocol."""
-    DRIVER = "driver"
+    EXTENDED_BLOCK = "extended_block"
     """The same by the extended one."""
-    ROW = "row"
+    AUTOCOMMIT_RETURNING = "autocommit_returning"
     """An INSERT with parameters that returns a row, outside of a block."""
-    PLAIN = "plain"
+    AUTOCOMMIT = "autocommit"
     """An INSERT without parameters, outside of a block."""
 
 
-class Told(StrEnum):
+class ReportedOutcome(StrEnum):
     """What a client was told of its row."""
 
     COMMITTED = "committed"
-    COMMITTED_UNANSWERED = "committed, without the answer"
+    COMMITTED_NO_RESULT = "committed, without the answer"
     ROLLED_BACK = "rolled back, safe to retry"
     NOT_EXECUTED = "not executed, or undone before it was to be committed"
     UNKNOWN = "unknown"
-    BROKEN = "nothing: the connection broke"
+    CONNECTION_LOST = "nothing: the connection broke"
 
     @property
-    def is_there(self) -> bool | None:
+    def row_expected(self) -> bool | None:
         """Whether the row has to be there; None: nobody said."""
-        if self in (Told.UNKNOWN, Told.BROKEN):
+        if self in (ReportedOutcome.UNKNOWN, ReportedOutcome.CONNECTION_LOST):
             return None
-        return self in (Told.COMMITTED, Told.COMMITTED_UNANSWERED)
+        return self in (ReportedOutcome.COMMITTED, ReportedOutcome.COMMITTED_NO_RESULT)
 
 
 @dataclass(frozen=True, slots=True)
-class Verdict:
+class CommitCheckResult:
     """``lies``: rows of which the opposite was told; ``told`` counts all."""
 
-    lies: tuple[str, ...]
-    told: Counter[Told]
-    by_way: dict[Way, Counter[Told]]
+    mismatches: tuple[str, ...]
+    outcomes: Counter[ReportedOutcome]
+    by_mode: dict[WriteMode, Counter[ReportedOutcome]]
 
     @property
     def unknown(self) -> int:
         """Clients that nobody could tell."""
-        return self.told[Told.UNKNOWN] + self.told[Told.BROKEN]
+        return self.outcomes[ReportedOutcome.UNKNOWN] + self.outcomes[ReportedOutcome.CONNECTION_LOST]
 
 
 @dataclass(slots=True)
-class Truths:
+class CommitOutcomeChecker:
     """Writers through the proxy, each with one connection, as fast as they are answered."""
 
     dsn: str
     writers: int
-    told: dict[int, tuple[Way, Told]] = field(default_factory=dict)
+    outcomes: dict[int, tuple[WriteMode, ReportedOutcome]] = field(default_factory=dict)
     _numbers: Iterator[int] = field(default_factory=lambda: itertools.count(1))
     _tasks: list[asyncio.Task[None]] = field(default_factory=list)
     _stopping: asyncio.Event = field(default_factory=asyncio.Event)
@@ -80,81 +80,81 @@ class Truths:
         async with await connect(self.dsn, "holdfast_truths", DrillTimeouts()) as connection:
             await connection.execute(f"DROP TABLE IF EXISTS {TABLE}".encode())
             await connection.execute(f"CREATE TABLE {TABLE} (id bigint PRIMARY KEY)".encode())
-        ways = itertools.cycle(Way)
-        self._tasks = [asyncio.create_task(self._write(next(ways), n)) for n in range(self.writers)]
+        modes = itertools.cycle(WriteMode)
+        self._tasks = [asyncio.create_task(self._write(next(modes), n)) for n in range(self.writers)]
 
     async def stop(self) -> None:
         """Wait for what is under way."""
         self._stopping.set()
         await asyncio.gather(*self._tasks)
 
-    async def verdict(self) -> Verdict:
+    async def check(self) -> CommitCheckResult:
         """Compare what was told with what is there. Raises psycopg.Error."""
         async with await connect(self.dsn, "holdfast_truths", DrillTimeouts()) as connection:
             cursor = await connection.execute(f"SELECT id FROM {TABLE}".encode())
-            there = {int(str(row[0])) for row in await cursor.fetchall()}
-        lies = [
-            f"row {number} ({way}): told {told.value!r}, and it is {'' if number in there else 'not '}there"
-            for number, (way, told) in self.told.items()
-            if told.is_there not in (None, number in there)
+            stored_ids = {int(str(row[0])) for row in await cursor.fetchall()}
+        mismatches = [
+            f"row {number} ({mode}): told {outcome.value!r}, and it is {'' if number in stored_ids else 'not '}there"
+            for number, (mode, outcome) in self.outcomes.items()
+            if outcome.row_expected not in (None, number in stored_ids)
         ]
-        lies += [f"row {number} is there, and nobody wrote it" for number in there - self.told.keys()]
-        by_way: dict[Way, Counter[Told]] = {way: Counter() for way in Way}
-        for way, told in self.told.values():
-            by_way[way][told] += 1
-        return Verdict(tuple(lies), sum(by_way.values(), Counter()), by_way)
+        mismatches += [f"row {number} is there, and nobody wrote it" for number in stored_ids - self.outcomes.keys()]
+        by_mode: dict[WriteMode, Counter[ReportedOutcome]] = {mode: Counter() for mode in WriteMode}
+        for mode, outcome in self.outcomes.values():
+            by_mode[mode][outcome] += 1
+        return CommitCheckResult(tuple(mismatches), sum(by_mode.values(), Counter()), by_mode)
 
-    async def _write(self, way: Way, number: int) -> None:
+    async def _write(self, mode: WriteMode, number: int) -> None:
         connection: Connection | None = None
         while not self._stopping.is_set():
             if connection is None or connection.closed:
                 try:
-                    connection = await connect(self.dsn, f"holdfast_truths_{way}{number}", DrillTimeouts())
+                    connection = await connect(self.dsn, f"holdfast_truths_{mode}{number}", DrillTimeouts())
                 except psycopg.Error:
                     await asyncio.sleep(0.1)
                     continue
             row = next(self._numbers)
-            self.told[row] = way, Told.BROKEN
-            self.told[row] = way, await _write_row(connection, way, row)
+            self.outcomes[row] = mode, ReportedOutcome.CONNECTION_LOST
+            self.outcomes[row] = mode, await _write_row(connection, mode, row)
         if connection is not None:
             await connection.close()
 
 
-async def _write_row(connection: Connection, way: Way, row: int) -> Told:
-    committing = way in (Way.ROW, Way.PLAIN)
+async def _write_row(connection: Connection, mode: WriteMode, row: int) -> ReportedOutcome:
+    committing = mode in (WriteMode.AUTOCOMMIT_RETURNING, WriteMode.AUTOCOMMIT)
     try:
         if committing:
-            await _insert(connection, way, row)
-            return Told.COMMITTED
+            await _insert(connection, mode, row)
+            return ReportedOutcome.COMMITTED
         await connection.execute("BEGIN")
-        await _insert(connection, way, row)
+        await _insert(connection, mode, row)
         committing = True
-        status = (await connection.execute("COMMIT", prepare=way is Way.DRIVER)).statusmessage
-        return Told.COMMITTED if status == "COMMIT" else Told.ROLLED_BACK
+        status = (await connection.execute("COMMIT", prepare=mode is WriteMode.EXTENDED_BLOCK)).statusmessage
+        return ReportedOutcome.COMMITTED if status == "COMMIT" else ReportedOutcome.ROLLED_BACK
     except psycopg.Error as error:
         if not connection.closed and not committing:
             with suppress(psycopg.Error):
                 await connection.execute("ROLLBACK")
-        return _told(error, closed=connection.closed, committing=committing)
+        return _classify_error(error, closed=connection.closed, committing=committing)
 
 
-async def _insert(connection: Connection, way: Way, row: int) -> None:
-    if way is Way.BLOCK or way is Way.PLAIN:
+async def _insert(connection: Connection, mode: WriteMode, row: int) -> None:
+    if mode is WriteMode.SIMPLE_BLOCK or mode is WriteMode.AUTOCOMMIT:
         await connection.execute(f"INSERT INTO {TABLE} VALUES ({row})".encode())
         return
     cursor = await connection.execute(f"INSERT INTO {TABLE} VALUES (%s) RETURNING id".encode(), (row,))
     assert await cursor.fetchone() == (row,)
 
 
-def _told(error: psycopg.Error, *, closed: bool, committing: bool) -> Told:
+def _classify_error(error: psycopg.Error, *, closed: bool, committing: bool) -> ReportedOutcome:
     match error.sqlstate:
         case "40001":
-            return Told.ROLLED_BACK
+            return ReportedOutcome.ROLLED_BACK
         case "08007":
-            return Told.UNKNOWN
+            return ReportedOutcome.UNKNOWN
         case "VC001":
-            return Told.COMMITTED_UNANSWERED
+            return ReportedOutcome.COMMITTED_NO_RESULT
         case "57P01" | "57P03" | "53300" | "53400" | "25P02" if not closed:
-            return Told.NOT_EXECUTED
+            return ReportedOutcome.NOT_EXECUTED
         case _:
-            return Told.NOT_EXECUTED if not committing else Told.BROKEN
+            return ReportedOutcome.NOT_EXECUTED if not committing else ReportedOutcome.CONNECTION_LOST

@@ -20,12 +20,12 @@ from dataclasses import dataclass
 
 _TUNSETIFF = 0x400454CA
 _IFF_TAP, _IFF_NO_PI = 0x0002, 0x1000
-_FRAME_BYTES_MAX = 65_600
-_TARGET_S = (0.05, 0.8)
+_MAX_FRAME_BYTES = 65_600
+_TARGET_DURATION_S = (0.05, 0.8)
 """How long a target delay lasts, at least and at most."""
 _SLEW = 0.5
 """How much of the way to its target a delay goes with each frame, at most."""
-_QUEUE_FRAMES_MAX = 20_000
+_MAX_QUEUED_FRAMES = 20_000
 
 
 def open_tap(name: str) -> int:
@@ -44,14 +44,14 @@ def open_tap(name: str) -> int:
 
 
 @dataclass(frozen=True, slots=True)
-class Cable:
+class TapLink:
     """The descriptors of its two ends."""
 
     host: int
     switch: int
 
 
-class Direction:
+class DelayQueue:
     """Frames that go one way, up to ``jitter_s`` late."""
 
     def __init__(self, source: int, target: int, jitter_ms: float, rng: random.Random) -> None:
@@ -60,8 +60,8 @@ class Direction:
         self._jitter_s = jitter_ms / 1000
         self._rng = rng
         self._delay_s = 0.0
-        self._goal_s = 0.0
-        self._goal_until = 0.0
+        self._target_delay_s = 0.0
+        self._target_until = 0.0
         self._last_due = 0.0
         self._queue: deque[tuple[float, bytes]] = deque()
         self._timer: asyncio.TimerHandle | None = None
@@ -70,27 +70,27 @@ class Direction:
 
     def set_jitter(self, jitter_ms: float) -> None:
         """Delay frames by up to so much, at once."""
-        self._jitter_s, self._goal_until = jitter_ms / 1000, 0.0
+        self._jitter_s, self._target_until = jitter_ms / 1000, 0.0
 
     def _read(self) -> None:
         now = self._loop.time()
-        if now >= self._goal_until:
-            self._goal_s = self._rng.uniform(0, self._jitter_s)
-            self._goal_until = now + self._rng.uniform(*_TARGET_S)
+        if now >= self._target_until:
+            self._target_delay_s = self._rng.uniform(0, self._jitter_s)
+            self._target_until = now + self._rng.uniform(*_TARGET_DURATION_S)
         for _ in range(64):
             try:
-                frame = os.read(self._source, _FRAME_BYTES_MAX)
+                frame = os.read(self._source, _MAX_FRAME_BYTES)
             except BlockingIOError:
                 break
             except OSError:  # the device went down or away
                 break
-            self._delay_s += (self._goal_s - self._delay_s) * _SLEW
+            self._delay_s += (self._target_delay_s - self._delay_s) * _SLEW
             self._last_due = max(self._last_due, now + self._delay_s)
-            if len(self._queue) < _QUEUE_FRAMES_MAX:
+            if len(self._queue) < _MAX_QUEUED_FRAMES:
                 self._queue.append((self._last_due, frame))
-        self._arm()
+        self._schedule_write()
 
-    def _arm(self) -> None:
+    def _schedule_write(self) -> None:
         if self._queue and self._timer is None:
             self._timer = self._loop.call_at(self._queue[0][0], self._write)
 
@@ -103,14 +103,14 @@ class Direction:
                 os.write(self._target, frame)
             except OSError:  # its queue is full, or the device is down: a frame is lost, as frames are
                 continue
-        self._arm()
+        self._schedule_write()
 
 
-class Wires:
+class LinkDelayProcess:
     """The process that carries the frames of these cables; it ends with us."""
 
-    def __init__(self, cables: Sequence[Cable], jitter_ms: float, seed: int) -> None:
-        descriptors = [end for cable in cables for end in (cable.host, cable.switch)]
+    def __init__(self, links: Sequence[TapLink], jitter_ms: float, seed: int) -> None:
+        descriptors = [end for link in links for end in (link.host, link.switch)]
         arguments = [str(jitter_ms), str(seed), *map(str, descriptors)]
         self._process = subprocess.Popen(
             [sys.executable, "-m", "holdfast.drill.wire", *arguments], stdin=subprocess.PIPE, pass_fds=descriptors
@@ -130,13 +130,13 @@ class Wires:
             self._process.stdin.close()
 
 
-async def carry(cables: Sequence[Cable], jitter_ms: float, seed: int) -> None:
+async def forward_frames(links: Sequence[TapLink], jitter_ms: float, seed: int) -> None:
     """Pass frames on until standard input ends; a line there is another jitter."""
     loop = asyncio.get_running_loop()
     ended = asyncio.Event()
     rng = random.Random(seed)
-    directions = [Direction(c.host, c.switch, jitter_ms, rng) for c in cables]
-    directions += [Direction(c.switch, c.host, jitter_ms, rng) for c in cables]
+    queues = [DelayQueue(c.host, c.switch, jitter_ms, rng) for c in links]
+    queues += [DelayQueue(c.switch, c.host, jitter_ms, rng) for c in links]
 
     def told() -> None:
         line = os.read(sys.stdin.fileno(), 4096)
@@ -144,8 +144,8 @@ async def carry(cables: Sequence[Cable], jitter_ms: float, seed: int) -> None:
             loop.remove_reader(sys.stdin.fileno())
             ended.set()
             return
-        for direction in directions:
-            direction.set_jitter(float(line.split()[-1]))
+        for queue in queues:
+            queue.set_jitter(float(line.split()[-1]))
 
     loop.add_reader(sys.stdin.fileno(), told)
     await ended.wait()
@@ -155,8 +155,8 @@ def main(arguments: Sequence[str]) -> None:
     """``jitter_ms seed host switch host switch…``: the ends are inherited descriptors."""
     jitter_ms, seed, *ends = arguments
     numbers = [int(end) for end in ends]
-    cables = [Cable(*pair) for pair in zip(numbers[::2], numbers[1::2], strict=True)]
-    asyncio.run(carry(cables, float(jitter_ms), int(seed)))
+    links = [TapLink(*pair) for pair in zip(numbers[::2], numbers[1::2], strict=True)]
+    asyncio.run(forward_frames(links, float(jitter_ms), int(seed)))
 
 
 if __name__ == "__main__":

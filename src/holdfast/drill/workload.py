@@ -16,19 +16,19 @@ from psycopg import sql
 
 from holdfast.drill import ledger
 from holdfast.drill.client import (
-    Client,
     Connection,
-    FreshReader,
+    ConnectionCounters,
     IdleSession,
-    LongWriter,
-    Reader,
-    Setting,
-    Tally,
+    LongTransactionWriter,
+    PrimaryReader,
+    StandbyReader,
+    WorkloadClient,
+    WorkloadContext,
     Writer,
     connect,
-    payload_of,
+    make_payload,
 )
-from holdfast.drill.history import History, Row
+from holdfast.drill.history import ClientHistory, WrittenRow
 from holdfast.drill.ledger import LedgerClient
 from holdfast.model.errors import HoldfastError
 from holdfast.model.timeouts import DrillTimeouts
@@ -40,18 +40,18 @@ leaves no time for anything else; 400 show a gap to 2.5 ms and cost the clients 
 READS_PER_S = 25.0
 """Reads a second of each reader."""
 
-IDLE_OPENED_AT_ONCE = 8
+MAX_CONCURRENT_IDLE_CONNECTS = 8
 """Idle sessions that connect at the same time: each costs both sides a password derivation."""
 
 
-def steady_clock() -> Callable[[], float]:
+def make_monotonic_clock() -> Callable[[], float]:
     """A clock in Unix milliseconds that never jumps: read once, then advanced by the monotonic clock."""
     offset_s = time.time() - time.monotonic()
     return lambda: (time.monotonic() + offset_s) * 1000
 
 
 @dataclass(frozen=True, slots=True)
-class Counters:
+class WorkloadCounters:
     """Where the workload stands; for the display."""
 
     at_ms: float
@@ -80,44 +80,46 @@ class Workload:
         writers: int = 8,
         readers: int = 2,
         idle: int = 100,
-        fresh_readers: int = 0,
+        primary_readers: int = 0,
         long_writers: int = 0,
-        long_ms: float = 700.0,
-        ledgers: int = 0,
+        long_transaction_ms: float = 700.0,
+        ledger_clients: int = 0,
         seed: int = 1,
         rate_per_s: float = RATE_PER_S,
         now_ms: Callable[[], float] | None = None,
         timeouts: DrillTimeouts | None = None,
     ) -> None:
-        ways = (write_dsn,) if isinstance(write_dsn, str) else write_dsn
-        self._write_dsn = ways[0]
+        dsns = (write_dsn,) if isinstance(write_dsn, str) else write_dsn
+        self._write_dsn = dsns[0]
         self._read_dsn = read_dsn
         self._timeouts = timeouts or DrillTimeouts()
-        self.history = History()
-        self.tally = Tally()
-        self.now_ms = now_ms or steady_clock()
+        self.history = ClientHistory()
+        self.connection_counters = ConnectionCounters()
+        self.now_ms = now_ms or make_monotonic_clock()
         self.schema = f"drill_{run_id}"
         self.seed = seed
         self.stopped_at_ms: float | None = None
         self._stopping = asyncio.Event()
-        self._setting = Setting(
-            self.schema, seed, self.history, self.tally, self.now_ms, self._timeouts, self._stopping
+        self._context = WorkloadContext(
+            self.schema, seed, self.history, self.connection_counters, self.now_ms, self._timeouts, self._stopping
         )
         interval_ms = 1000 * writers / rate_per_s if rate_per_s > 0 else 0.0
-        self._joined: set[int] = set()
-        self._writers: list[Client] = [
-            Writer(ways[n % len(ways)], n, interval_ms, self._setting) for n in range(writers)
+        self._added_writers: set[int] = set()
+        self._writers: list[WorkloadClient] = [
+            Writer(dsns[n % len(dsns)], n, interval_ms, self._context) for n in range(writers)
         ]
         self._writers += [
-            LongWriter(ways[n % len(ways)], n, long_ms, self._setting) for n in range(writers, writers + long_writers)
+            LongTransactionWriter(dsns[n % len(dsns)], n, long_transaction_ms, self._context)
+            for n in range(writers, writers + long_writers)
         ]
-        self.ledgers = [LedgerClient(ways[n % len(ways)], n, self._setting) for n in range(ledgers)]
-        each_ms = 1000 / READS_PER_S
-        self._readers = [Reader(read_dsn, n, writers, each_ms, self._setting) for n in range(readers)]
-        self._fresh = [
-            FreshReader(ways[n % len(ways)], n, writers, each_ms, self._setting) for n in range(fresh_readers)
+        self.ledger_clients = [LedgerClient(dsns[n % len(dsns)], n, self._context) for n in range(ledger_clients)]
+        read_interval_ms = 1000 / READS_PER_S
+        self._readers = [StandbyReader(read_dsn, n, writers, read_interval_ms, self._context) for n in range(readers)]
+        self._primary_readers = [
+            PrimaryReader(dsns[n % len(dsns)], n, writers, read_interval_ms, self._context)
+            for n in range(primary_readers)
         ]
-        self._idle = [IdleSession(ways[n % len(ways)], n, self._setting) for n in range(idle)]
+        self._idle = [IdleSession(dsns[n % len(dsns)], n, self._context) for n in range(idle)]
         self._tasks: list[asyncio.Task[None]] = []
 
     async def setup(self) -> None:
@@ -130,9 +132,9 @@ class Workload:
             sql.SQL(
                 "CREATE TABLE {} (writer int NOT NULL, sequence bigint NOT NULL, "
                 "sent_at timestamptz NOT NULL, payload text NOT NULL)"
-            ).format(self._setting.table("writes")),
-            sql.SQL("CREATE INDEX ON {} (writer, sequence)").format(self._setting.table("writes")),
-            *(ledger.statements(self._setting, len(self.ledgers)) if self.ledgers else ()),
+            ).format(self._context.table("writes")),
+            sql.SQL("CREATE INDEX ON {} (writer, sequence)").format(self._context.table("writes")),
+            *(ledger.build_schema_statements(self._context, len(self.ledger_clients)) if self.ledger_clients else ()),
         )
         try:
             async with await connect(self._write_dsn, "holdfast_drill_setup", self._timeouts) as connection:
@@ -150,17 +152,17 @@ class Workload:
             return
         problem = "the table is not there"
         try:
-            async with asyncio.timeout(self._timeouts.read_port_s):
+            async with asyncio.timeout(self._timeouts.read_port_timeout_s):
                 while True:
                     try:
                         if await self._is_readable():
                             return
                     except psycopg.Error as error:
                         problem = str(error).strip()
-                    await asyncio.sleep(self._timeouts.reconnect_first_ms / 1000)
+                    await asyncio.sleep(self._timeouts.min_reconnect_delay_ms / 1000)
         except TimeoutError:
             raise HoldfastError(
-                f"the drill's table did not appear on the read-only port within {self._timeouts.read_port_s:g} s "
+                f"the drill's table did not appear on the read-only port within {self._timeouts.read_port_timeout_s:g} s "
                 f"({problem}): check that a standby streams (holdfast status)"
             ) from None
 
@@ -172,8 +174,10 @@ class Workload:
     async def start(self) -> None:
         """Start writers and readers, then open the idle sessions; returns when all are there. Raises HoldfastError."""
         self._tasks = [asyncio.create_task(writer.run()) for writer in self._writers]
-        self._tasks += [asyncio.create_task(c.run()) for c in (*self._readers, *self._fresh, *self.ledgers)]
-        slots = asyncio.Semaphore(IDLE_OPENED_AT_ONCE)
+        self._tasks += [
+            asyncio.create_task(c.run()) for c in (*self._readers, *self._primary_readers, *self.ledger_clients)
+        ]
+        slots = asyncio.Semaphore(MAX_CONCURRENT_IDLE_CONNECTS)
 
         async def open_one(session: IdleSession) -> None:
             async with slots:
@@ -184,14 +188,14 @@ class Workload:
         except psycopg.Error as error:
             raise HoldfastError(
                 f"one of {len(self._idle)} idle sessions could not be opened: {str(error).strip()}. "
-                "Lower the number of idle sessions, or raise max_connections and the proxy's max_clients"
+                "Lower the number of idle sessions, or raise max_connections and the proxy's max_client_conn"
             ) from error
 
-    def join(self, dsn: str, first: int, interval_ms: float = 50.0) -> None:
+    def add_writer(self, dsn: str, first: int, interval_ms: float = 50.0) -> None:
         """One more writer, by a way of its own; it has the next number from ``first`` on that is free."""
-        number = next(number for number in count(first) if number not in self._joined)
-        self._joined.add(number)
-        writer = Writer(dsn, number, interval_ms, self._setting)
+        number = next(number for number in count(first) if number not in self._added_writers)
+        self._added_writers.add(number)
+        writer = Writer(dsn, number, interval_ms, self._context)
         self._writers.append(writer)
         self._tasks.append(asyncio.create_task(writer.run()))
 
@@ -203,7 +207,7 @@ class Workload:
         """End the load: let statements in flight finish, then ask every idle session whether it is still there."""
         self.stopped_at_ms = self.now_ms()
         self._stopping.set()
-        await self._finish_tasks(self._timeouts.stop_s)
+        await self._finish_tasks(self._timeouts.stop_timeout_s)
         await asyncio.gather(*(session.check() for session in self._idle))
 
     async def _finish_tasks(self, grace_s: float) -> None:
@@ -224,28 +228,28 @@ class Workload:
         try:
             await self._finish_tasks(0.0)
         finally:
-            clients: list[Client | IdleSession] = [*self._writers, *self._readers, *self._fresh]
-            clients += [*self.ledgers, *self._idle]
+            clients: list[WorkloadClient | IdleSession] = [*self._writers, *self._readers, *self._primary_readers]
+            clients += [*self.ledger_clients, *self._idle]
             await asyncio.gather(*(client.close() for client in clients))
 
-    def counters(self) -> Counters:
+    def counters(self) -> WorkloadCounters:
         """Where the workload stands now."""
         history = self.history
-        return Counters(
+        return WorkloadCounters(
             at_ms=self.now_ms(),
             acknowledged=history.acknowledged,
             errors=history.errors,
             unknown=history.unknown,
             reads=len(history.read_end_ms),
             read_errors=len(history.read_error_ms),
-            dropped=self.tally.dropped,
+            dropped=self.connection_counters.dropped,
         )
 
-    def payload_of(self, writer: int, sequence: int) -> str:
+    def expected_payload(self, writer: int, sequence: int) -> str:
         """What a row of this workload must contain."""
-        return payload_of(self.seed, writer, sequence)
+        return make_payload(self.seed, writer, sequence)
 
-    async def rows(self, dsn: str) -> list[Row]:
+    async def fetch_rows(self, dsn: str) -> list[WrittenRow]:
         """Every row there is on one server, read from the heap (an index could hide or invent one)."""
         async with await connect(dsn, "holdfast_drill_checker", self._timeouts) as connection:
             return await read_rows(connection, self.schema)
@@ -256,10 +260,10 @@ class Workload:
             await connection.execute(sql.SQL("DROP SCHEMA {} CASCADE").format(sql.Identifier(self.schema)))
 
 
-async def read_rows(connection: Connection, schema: str) -> list[Row]:
+async def read_rows(connection: Connection, schema: str) -> list[WrittenRow]:
     """Every row of a workload's table; raises psycopg.Error."""
     for path in ("indexscan", "indexonlyscan", "bitmapscan"):
         await connection.execute(sql.SQL("SET {} = off").format(sql.Identifier(f"enable_{path}")))
     query = sql.SQL("SELECT writer, sequence, payload FROM {}").format(sql.Identifier(schema, "writes"))
     cursor = await connection.execute(query)
-    return [Row(*row) for row in await cursor.fetchall()]  # type: ignore[arg-type]
+    return [WrittenRow(*row) for row in await cursor.fetchall()]  # type: ignore[arg-type]

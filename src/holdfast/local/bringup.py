@@ -10,57 +10,57 @@ from dataclasses import replace
 from pathlib import Path
 
 from holdfast.local import machine
-from holdfast.local.cluster import LocalCluster, Progress
-from holdfast.local.layout import Layout, remove
-from holdfast.local.ports import is_free
+from holdfast.local.cluster import LocalCluster, StartupProgressCallback
+from holdfast.local.layout import ClusterLayout, remove_cluster
+from holdfast.local.ports import is_port_free
 from holdfast.local.servers import find_etcd, find_postgresql
-from holdfast.local.troubles import InTrouble
-from holdfast.model.errors import ConfigurationError, EnvironmentFault
+from holdfast.local.troubles import ClusterStartupError
+from holdfast.model.errors import ConfigurationError, HostEnvironmentError
 
 DEFAULT_NODES = 3
 DEFAULT_NODES_WITH_WITNESS = 2
 
 
 async def bring_up(
-    directory: Path, *, nodes: int | None, port: int | None, progress: Progress, witness: bool = False
+    directory: Path, *, nodes: int | None, port: int | None, progress: StartupProgressCallback, witness: bool = False
 ) -> tuple[LocalCluster, bool]:
     """Start the cluster of a directory, or make one; returns it serving, and whether it had to be started.
 
     Raises ConfigurationError or EnvironmentFault with the fix; a new directory is gone then. One that serves, but
     without all of its nodes, raises InTrouble and goes on serving.
     """
-    layout = Layout.at(directory)
+    layout = ClusterLayout.from_directory(directory)
     is_new = not layout.exists()
     if is_new:
         default = DEFAULT_NODES_WITH_WITNESS if witness else DEFAULT_NODES
         count = default if nodes is None else nodes
         cluster = LocalCluster.create(directory, nodes=count, port=port, witness=witness)
-        announce(cluster, progress)
+        report_components(cluster, progress)
     else:
         cluster = _reopen(layout, nodes, port, witness)
-        if cluster.state().is_alive:
+        if cluster.read_supervisor_state().is_alive:
             await cluster.wait_until_serving(progress)
-            await _join(cluster, progress)
+            await _wait_for_nodes(cluster, progress)
             return cluster, False
     try:
-        cluster.start(remove_unless_kept=is_new)
+        cluster.start(remove_unless_detached=is_new)
         await cluster.wait_until_serving(progress)
-        await cluster.wait_until_proxy_answers()
-        cluster.keep()
+        await cluster.wait_until_proxy_ready()
+        cluster.detach()
     except BaseException as error:
         await cluster.stop()
         await cluster.close()
         if is_new:
-            kept = _keep_log(error)
-            remove(layout)
-            if kept is not None:
-                raise kept from error
+            preserved_error = _preserve_log(error)
+            remove_cluster(layout)
+            if preserved_error is not None:
+                raise preserved_error from error
         raise
-    await _join(cluster, progress)
+    await _wait_for_nodes(cluster, progress)
     return cluster, True
 
 
-async def _join(cluster: LocalCluster, progress: Progress) -> None:
+async def _wait_for_nodes(cluster: LocalCluster, progress: StartupProgressCallback) -> None:
     try:
         await cluster.wait_until_joined(progress)
     except BaseException:
@@ -68,28 +68,28 @@ async def _join(cluster: LocalCluster, progress: Progress) -> None:
         raise
 
 
-def _keep_log(error: BaseException) -> InTrouble | None:
+def _preserve_log(error: BaseException) -> ClusterStartupError | None:
     """The same error, but the log that it names outlives the directory; None if it names none."""
-    if not isinstance(error, InTrouble):
+    if not isinstance(error, ClusterStartupError):
         return None
     try:
         with tempfile.NamedTemporaryFile(prefix="holdfast-error-", suffix=".log", delete=False) as copy:
-            copy.write(error.trouble.log.read_bytes())
+            copy.write(error.problem.log_file.read_bytes())
     except OSError:
         return None
-    return InTrouble(replace(error.trouble, log=Path(copy.name)))
+    return ClusterStartupError(replace(error.problem, log_file=Path(copy.name)))
 
 
-def announce(cluster: LocalCluster, progress: Progress) -> None:
+def report_components(cluster: LocalCluster, progress: StartupProgressCallback) -> None:
     """Say what the cluster uses."""
     file = cluster.file
     progress(f"PostgreSQL {file.postgresql.version} ({file.postgresql.source}: {file.postgresql.path})")
     progress(f"etcd {file.etcd.version} ({file.etcd.source}: {file.etcd.path})")
-    user = file.os_user or machine.current_user()
+    user = file.os_user or machine.get_current_user()
     progress(f"{len(cluster.nodes)} nodes as user {user} in {cluster.layout.root}")
 
 
-def _reopen(layout: Layout, nodes: int | None, port: int | None, witness: bool) -> LocalCluster:
+def _reopen(layout: ClusterLayout, nodes: int | None, port: int | None, witness: bool) -> LocalCluster:
     """The cluster of an existing directory, its servers found again if they have moved."""
     file = layout.load()
     if witness and file.witness is None:
@@ -102,28 +102,28 @@ def _reopen(layout: Layout, nodes: int | None, port: int | None, witness: bool) 
             "leave --nodes out, or use another --dir"
         )
     cluster = LocalCluster(layout, file)
-    if cluster.state().is_alive:
+    if cluster.read_supervisor_state().is_alive:
         if port not in (None, file.ports.write):
             raise ConfigurationError(f"--port {port}: the cluster runs on port {file.ports.write}; stop it first")
         return cluster
     if (os.geteuid() == 0) != (file.os_user is not None):
-        maker = "root" if file.os_user else "an ordinary user"
-        raise ConfigurationError(f"--dir {layout.root}: {maker} made this cluster, and only they can start it")
+        creator = "root" if file.os_user else "an ordinary user"
+        raise ConfigurationError(f"--dir {layout.root}: {creator} made this cluster, and only they can start it")
     if port is not None and port != file.ports.write:
-        if not is_free(port):
-            raise EnvironmentFault(f"--port {port}: the port is in use or not allowed; choose another")
-        read = file.ports.read if port == file.ports.read - 1 or not is_free(port + 1) else port + 1
+        if not is_port_free(port):
+            raise HostEnvironmentError(f"--port {port}: the port is in use or not allowed; choose another")
+        read = file.ports.read if port == file.ports.read - 1 or not is_port_free(port + 1) else port + 1
         file = replace(file, ports=replace(file.ports, write=port, read=read))
     if not Path(file.postgresql.path, "postgres").exists():
-        found = find_postgresql(machine.private_copy_dir(layout), file.os_user)
-        if found.version.split(".")[0] != file.postgresql.version.split(".")[0]:
-            raise EnvironmentFault(
+        program = find_postgresql(machine.get_private_copy_dir(layout), file.os_user)
+        if program.version.split(".")[0] != file.postgresql.version.split(".")[0]:
+            raise HostEnvironmentError(
                 f"the data in {layout.root} are of PostgreSQL {file.postgresql.version}, which is no longer in "
-                f"{file.postgresql.path}; found {found.version} in {found.path}: set HOLDFAST_PG_BINDIR to the former"
+                f"{file.postgresql.path}; found {program.version} in {program.path}: set HOLDFAST_PG_BINDIR to the former"
             )
-        file = replace(file, postgresql=found)
+        file = replace(file, postgresql=program)
     if not Path(file.etcd.path).exists():
-        file = replace(file, etcd=find_etcd(machine.private_copy_dir(layout), file.os_user))
+        file = replace(file, etcd=find_etcd(machine.get_private_copy_dir(layout), file.os_user))
     return LocalCluster(layout, file)
 
 
@@ -131,32 +131,32 @@ def _reopen(layout: Layout, nodes: int | None, port: int | None, witness: bool) 
 async def temporary_cluster(
     *,
     nodes: int,
-    progress: Progress,
+    progress: StartupProgressCallback,
     directory: Path | None = None,
     parameters: dict[str, str] | None = None,
-    meanwhile: Callable[[], None] | None = None,
+    on_primary_ready: Callable[[], None] | None = None,
 ) -> AsyncIterator[LocalCluster]:
-    """A cluster that serves; afterwards its processes and files are gone, unless `LocalCluster.keep` was called.
+    """A cluster that serves; afterwards its processes and files are gone, unless `LocalCluster.detach` was called.
 
     Also when we are killed: its supervisor is tied to us. ``meanwhile``: see `LocalCluster.wait_until_serving`.
     """
-    os_user = machine.server_user()
-    root = directory or machine.temporary_root(nodes, os_user)
-    layout = Layout.at(root)
+    os_user = machine.find_server_user()
+    root = directory or machine.make_temporary_root(nodes, os_user)
+    layout = ClusterLayout.from_directory(root)
     try:
         cluster = LocalCluster.create(root, nodes=nodes, temporary=True, parameters=parameters)
     except BaseException:
         if directory is None:
-            remove(layout)
+            remove_cluster(layout)
         raise
     try:
-        announce(cluster, progress)
-        cluster.start(remove_unless_kept=True)
-        await cluster.wait_until_serving(progress, meanwhile)
-        await cluster.wait_until_proxy_answers()
+        report_components(cluster, progress)
+        cluster.start(remove_unless_detached=True)
+        await cluster.wait_until_serving(progress, on_primary_ready)
+        await cluster.wait_until_proxy_ready()
         yield cluster
     finally:
-        if not cluster.kept:
+        if not cluster.detached:
             await cluster.stop()
-            remove(layout)
+            remove_cluster(layout)
         await cluster.close()

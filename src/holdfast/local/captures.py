@@ -5,33 +5,37 @@ from __future__ import annotations
 from pydantic import TypeAdapter, ValidationError
 
 from holdfast.local.cluster import LocalCluster
-from holdfast.local.orders import read_headers
-from holdfast.model.capture import Capture
+from holdfast.local.orders import build_auth_headers
+from holdfast.model.capture import CaptureManifest
 from holdfast.model.errors import ConfigurationError
 
-_CAPTURES = TypeAdapter(tuple[Capture, ...])
+_CAPTURES = TypeAdapter(tuple[CaptureManifest, ...])
 
 
-async def read_all(cluster: LocalCluster) -> tuple[list[Capture], list[str]]:
+async def read_captures(cluster: LocalCluster) -> tuple[list[CaptureManifest], list[str]]:
     """Every capture, oldest first, and the nodes whose agents do not answer."""
     from aiohttp import ClientError
 
-    captures: list[Capture] = []
-    silent: list[str] = []
+    captures: list[CaptureManifest] = []
+    unreachable: list[str] = []
     for name in cluster.nodes:
         try:
-            async with cluster.http().get(f"{cluster.api_url(name)}/captures", headers=read_headers(cluster)) as answer:
-                captures += _CAPTURES.validate_json(await answer.read())
+            async with cluster.http().get(
+                f"{cluster.api_url(name)}/captures", headers=build_auth_headers(cluster)
+            ) as response:
+                captures += _CAPTURES.validate_json(await response.read())
         except (ClientError, TimeoutError, OSError, ValidationError):
-            silent.append(name)
-    return sorted(captures, key=lambda c: (c.begun_at_ms, c.node)), silent
+            unreachable.append(name)
+    return sorted(captures, key=lambda c: (c.started_at_ms, c.node)), unreachable
 
 
-def the_one(captures: list[Capture], silent: list[str], node: str | None, epoch: int | None) -> Capture:
+def select_capture(
+    captures: list[CaptureManifest], unreachable: list[str], node: str | None, epoch: int | None
+) -> CaptureManifest:
     """The newest capture that is meant; raises ConfigurationError, with what there is, if there is none."""
-    found = [c for c in captures if node in (None, c.node) and epoch in (None, c.epoch)]
-    if found:
-        return found[-1]
+    matching = [c for c in captures if node in (None, c.node) and epoch in (None, c.epoch)]
+    if matching:
+        return matching[-1]
     choices = ", ".join(f"--node {c.node} --epoch {c.epoch}" for c in captures) or "none at all"
-    unknown = f" ({', '.join(silent)} did not answer)" if silent else ""
+    unknown = f" ({', '.join(unreachable)} did not answer)" if unreachable else ""
     raise ConfigurationError(f"there is no such capture; there are {choices}{unknown}")

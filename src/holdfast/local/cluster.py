@@ -16,19 +16,19 @@ from urllib.parse import quote
 
 from holdfast.local import layout as rooms
 from holdfast.local import machine
-from holdfast.local.configs import settings_hash, store_settings, write_configs
-from holdfast.local.layout import APP_DATABASE, APP_USER, LOOPBACK, ClusterFile, Layout
+from holdfast.local.configs import build_dcs_settings, compute_settings_hash, write_configs
+from holdfast.local.layout import APP_DATABASE, APP_USER, LOOPBACK, ClusterFile, ClusterLayout
 from holdfast.local.plan import RunFiles, SupervisorState
-from holdfast.local.processes import hold_postgres, postmaster_of
+from holdfast.local.processes import find_postmaster, open_postgres_processes
 from holdfast.local.servers import find_servers, make_plan
-from holdfast.local.starting import IS_PRIMARY, in_words
-from holdfast.local.troubles import InTrouble, Patience, last_words, processes_in_trouble
-from holdfast.model.errors import EnvironmentFault, HoldfastError, RegisterError, StoreUnavailable
+from holdfast.local.starting import PRIMARY_STATUS_TEXT, describe_node
+from holdfast.local.troubles import ClusterStartupError, StartupMonitor, find_crash_loops, read_last_error
+from holdfast.model.errors import DcsUnavailableError, HoldfastError, HostEnvironmentError, StoredStateError
 from holdfast.model.event import Event
-from holdfast.model.keys import Keys
+from holdfast.model.keys import DcsKeys
 from holdfast.model.lease import LeaseRecord
 from holdfast.model.policy import DEFAULT_POLICY, Durability, Policy
-from holdfast.model.register import NodeRecord, NodeState, Phase, Register
+from holdfast.model.register import ClusterState, EpochPhase, NodeRecord, NodeState
 from holdfast.model.report import NodeReport
 from holdfast.model.server import ServerStatus
 from holdfast.model.timeouts import LocalTimeouts, Timeouts
@@ -37,10 +37,10 @@ if TYPE_CHECKING:
     import psycopg
     from aiohttp import ClientSession
 
-    from holdfast.store.contract import Store
+    from holdfast.store.contract import Dcs
 
-Progress = Callable[[str], None]
-_BEHIND = """
+StartupProgressCallback = Callable[[str], None]
+_LAGGING_STANDBYS_SQL = """
 SELECT FROM pg_stat_replication WHERE state = 'streaming' AND (replay_lsn IS NULL OR replay_lsn < %s::pg_lsn)
 """
 
@@ -48,15 +48,15 @@ SELECT FROM pg_stat_replication WHERE state = 'streaming' AND (replay_lsn IS NUL
 class LocalCluster:
     """One directory's cluster. Satisfies ``holdfast.drill.cluster.ClusterUnderTest``."""
 
-    def __init__(self, layout: Layout, file: ClusterFile) -> None:
+    def __init__(self, layout: ClusterLayout, file: ClusterFile) -> None:
         self.layout = layout
         self.file = file
         self.timeouts = LocalTimeouts()
-        self._files = RunFiles(layout.run)
-        self._keys = Keys(file.cluster)
+        self._files = RunFiles(layout.run_dir)
+        self._keys = DcsKeys(file.cluster)
         self._supervisor: subprocess.Popen[bytes] | None = None
-        self.kept = False
-        self._store: Store | None = None
+        self.detached = False
+        self._dcs: Dcs | None = None
         self._http: ClientSession | None = None
 
     # -- making, opening ----------------------------------------------------------------------------------------
@@ -77,25 +77,25 @@ class LocalCluster:
         ``temporary`` takes any free ports. With a ``witness`` two nodes are enough. Raises ConfigurationError,
         EnvironmentFault, and leaves nothing then.
         """
-        layout = Layout.at(directory)
-        names = rooms.node_names(nodes, witness=witness)
-        rooms.check_new(layout)
+        layout = ClusterLayout.from_directory(directory)
+        names = rooms.make_node_names(nodes, witness=witness)
+        rooms.check_directory_unused(layout)
         machine.check_system()
-        os_user = machine.server_user()
-        machine.check_place(layout.root, nodes, os_user)
-        with rooms.claimed(layout):
-            ports = rooms.draw_ports(names, port, anywhere=temporary, witness=witness)
-            postgresql, etcd = find_servers(machine.private_copy_dir(layout), os_user)
+        os_user = machine.find_server_user()
+        machine.check_directory(layout.root, nodes, os_user)
+        with rooms.claim_directory(layout):
+            ports = rooms.allocate_ports(names, port, any_port=temporary, witness=witness)
+            postgresql, etcd = find_servers(machine.get_private_copy_dir(layout), os_user)
             file = ClusterFile("main", names, ports, postgresql, etcd, os_user, parameters=dict(parameters or {}))
-            file = replace(file, witness=rooms.WITNESS if witness else None)
-            file = rooms.make_directories(layout, file, machine.owner_ids(os_user))
+            file = replace(file, witness=rooms.WITNESS_NAME if witness else None)
+            file = rooms.make_directories(layout, file, machine.get_owner_ids(os_user))
             write_configs(layout, file)
         return cls(layout, file)
 
     @classmethod
     def open(cls, directory: Path) -> LocalCluster:
         """The cluster of a directory; raises ConfigurationError if there is none."""
-        layout = Layout.at(directory)
+        layout = ClusterLayout.from_directory(directory)
         return cls(layout, layout.load())
 
     # -- what a drill asks --------------------------------------------------------------------------------------
@@ -113,7 +113,7 @@ class LocalCluster:
     @property
     def settings_hash(self) -> str:
         """``sha256:…`` over every effective setting."""
-        return settings_hash(self.layout, self.file)
+        return compute_settings_hash(self.layout, self.file)
 
     @property
     def postgresql_version(self) -> str:
@@ -164,64 +164,67 @@ class LocalCluster:
         """Where the first proxy answers."""
         return f"http://{self.file.address(self.file.proxies[0])}:{self.file.ports.proxy_api}"
 
-    async def register(self) -> Register | None:
+    async def read_cluster_state(self) -> ClusterState | None:
         """The register as the store has it; raises StoreUnavailable."""
-        entry = await self.store().get(self._keys.register)
-        return Register.from_json(entry.value) if entry else None
+        entry = await self.dcs().get(self._keys.cluster_state)
+        return ClusterState.from_json(entry.value) if entry else None
 
-    async def policy(self) -> Policy:
+    async def read_policy(self) -> Policy:
         """The policy in the store; raises StoreUnavailable, and RegisterError if it cannot be read."""
-        entry = await self.store().get(Keys(self.name).policy)
+        entry = await self.dcs().get(DcsKeys(self.name).policy)
         return DEFAULT_POLICY if entry is None else Policy.from_json(entry.value)
 
-    async def lease(self) -> LeaseRecord | None:
+    async def read_lease(self) -> LeaseRecord | None:
         """The lease in the store; raises StoreUnavailable, and RegisterError if it cannot be read."""
-        entry = await self.store().get(self._keys.lease)
+        entry = await self.dcs().get(self._keys.lease)
         return None if entry is None else LeaseRecord.from_json(entry.value)
 
     async def node_records(self) -> dict[str, NodeRecord]:
         """What each node says of itself in the store; raises StoreUnavailable."""
-        snapshot = await self.store().list(self._keys.nodes)
+        snapshot = await self.dcs().list(self._keys.nodes)
         records = [NodeRecord.from_json(entry.value) for entry in snapshot.entries]
         return {record.member.node: record for record in records}
 
     async def events(self) -> tuple[Event, ...]:
         """The journal, oldest first; raises StoreUnavailable."""
-        return await self.store().read_events(100_000)
+        return await self.dcs().read_events(100_000)
 
     async def kill_postgres(self, node: str) -> float:
         """SIGKILL every process of a node's PostgreSQL; returns when (Unix milliseconds).
 
         Raises EnvironmentFault if it does not run.
         """
-        held = await asyncio.to_thread(hold_postgres, self.layout.data_dir(node))
-        if held is None:
-            raise EnvironmentFault(f"{node}: its PostgreSQL does not run, so it cannot be killed")
+        processes = await asyncio.to_thread(open_postgres_processes, self.layout.data_dir(node))
+        if processes is None:
+            raise HostEnvironmentError(f"{node}: its PostgreSQL does not run, so it cannot be killed")
         at_ms = time.time() * 1000
-        held.kill()
+        processes.kill()
         return at_ms
 
-    async def wait_until_whole(self, deadline_s: float) -> bool:
+    async def wait_until_healthy(self, deadline_s: float) -> bool:
         """Whether within the deadline a primary serves and all others are members, stream from it and let people in."""
-        give_up_at = time.monotonic() + deadline_s
+        deadline = time.monotonic() + deadline_s
         while True:
-            with contextlib.suppress(StoreUnavailable):
-                if await self._is_whole():
+            with contextlib.suppress(DcsUnavailableError):
+                if await self._is_healthy():
                     return True
-            if time.monotonic() >= give_up_at:
+            if time.monotonic() >= deadline:
                 return False
-            await asyncio.sleep(self.timeouts.local_poll_ms / 1000)
+            await asyncio.sleep(self.timeouts.local_poll_interval_ms / 1000)
 
-    async def _is_whole(self) -> bool:
-        register = await self.register()
-        if register is None or register.phase is not Phase.SERVING:
+    async def _is_healthy(self) -> bool:
+        cluster_state = await self.read_cluster_state()
+        if cluster_state is None or cluster_state.phase is not EpochPhase.SERVING:
             return False
-        leader = register.committed.leader
-        if {m.node for m in register.committed.quorum.members} != set(self.nodes) - {leader.node}:
+        leader = cluster_state.committed.leader
+        if {m.node for m in cluster_state.committed.quorum.members} != set(self.nodes) - {leader.node}:
             return False
-        if register.committed.quorum.k == 0 and (await self.policy()).durability is not Durability.ASYNCHRONOUS:
+        if (
+            cluster_state.committed.quorum.num_sync == 0
+            and (await self.read_policy()).durability is not Durability.ASYNCHRONOUS
+        ):
             return False
-        reports = await self.reports()
+        reports = await self.fetch_reports()
         records = await self.node_records()
         return (
             reports[leader.node] is not None  # its record in the store outlives an agent
@@ -229,7 +232,7 @@ class LocalCluster:
                 report is not None
                 and report.status is ServerStatus.STANDBY
                 and report.streaming
-                and report.isolated is None
+                and report.isolation_reason is None
                 for name, report in reports.items()
                 if name != leader.node
             )
@@ -239,43 +242,43 @@ class LocalCluster:
 
     # -- asking the agents --------------------------------------------------------------------------------------
 
-    def store(self) -> Store:
+    def dcs(self) -> Dcs:
         """A client of the cluster's store."""
-        if self._store is None:
-            from holdfast.store.etcd import EtcdStore
+        if self._dcs is None:
+            from holdfast.store.etcd import EtcdDcs
 
-            self._store = EtcdStore(store_settings(self.file), self.file.cluster, Timeouts(), owner="commands")
-        return self._store
+            self._dcs = EtcdDcs(build_dcs_settings(self.file), self.file.cluster, Timeouts(), owner="commands")
+        return self._dcs
 
     def http(self) -> ClientSession:
         """A client for the agents' API."""
         if self._http is None:
             from aiohttp import ClientSession, ClientTimeout
 
-            self._http = ClientSession(timeout=ClientTimeout(total=Timeouts().store_request_ms / 1000))
+            self._http = ClientSession(timeout=ClientTimeout(total=Timeouts().dcs_request_timeout_ms / 1000))
         return self._http
 
-    async def reports(self) -> dict[str, NodeReport | None]:
+    async def fetch_reports(self) -> dict[str, NodeReport | None]:
         """What each agent says now; None for one that does not answer."""
-        return await self._ask_reports(self.nodes, Timeouts().peer_timeout_ms)
+        return await self._fetch_reports(self.nodes, Timeouts().peer_timeout_ms)
 
-    async def voter_reports(self) -> dict[str, NodeReport | None]:
+    async def fetch_voter_reports(self) -> dict[str, NodeReport | None]:
         """Return the reports of the agents and the witness, waiting long enough not to take a busy one for silent."""
         voters = (*self.nodes, *((self.file.witness,) if self.file.witness else ()))
-        return await self._ask_reports(voters, Timeouts().probe_timeout_ms)
+        return await self._fetch_reports(voters, Timeouts().probe_timeout_ms)
 
-    async def _ask_reports(self, names: tuple[str, ...], timeout_ms: int) -> dict[str, NodeReport | None]:
-        answers = await asyncio.gather(*(self._report(name, timeout_ms) for name in names))
-        return dict(zip(names, answers, strict=True))
+    async def _fetch_reports(self, names: tuple[str, ...], timeout_ms: int) -> dict[str, NodeReport | None]:
+        responses = await asyncio.gather(*(self._fetch_report(name, timeout_ms) for name in names))
+        return dict(zip(names, responses, strict=True))
 
-    async def _report(self, name: str, timeout_ms: int) -> NodeReport | None:
+    async def _fetch_report(self, name: str, timeout_ms: int) -> NodeReport | None:
         from aiohttp import ClientError, ClientTimeout
 
         limit = ClientTimeout(total=timeout_ms / 1000)
         try:
-            async with self.http().get(f"{self.api_url(name)}/node", timeout=limit) as answer:
-                return NodeReport.from_json(await answer.read()) if answer.status == 200 else None
-        except (ClientError, TimeoutError, RegisterError, OSError):
+            async with self.http().get(f"{self.api_url(name)}/node", timeout=limit) as response:
+                return NodeReport.from_json(await response.read()) if response.status == 200 else None
+        except (ClientError, TimeoutError, StoredStateError, OSError):
             return None
 
     async def switch_over(self, target: str | None) -> str:
@@ -286,18 +289,18 @@ class LocalCluster:
 
     # -- life ---------------------------------------------------------------------------------------------------
 
-    def state(self) -> SupervisorState:
+    def read_supervisor_state(self) -> SupervisorState:
         """What the supervisor says of itself and of its processes."""
         return SupervisorState.load(self._files.state)
 
-    def start(self, *, remove_unless_kept: bool = False) -> None:
+    def start(self, *, remove_unless_detached: bool = False) -> None:
         """Start the supervisor, tied to us until `keep`; raises EnvironmentFault if a port is taken.
 
         With ``remove_unless_kept`` it removes the directory when we end without having called `keep`.
         """
         self.layout.load()  # a directory that was removed meanwhile is not made again in part
-        self.file = rooms.ensure_socket_directories(self.layout, self.file, machine.owner_ids(self.file.os_user))
-        if not self.has_leftovers():
+        self.file = rooms.ensure_socket_directories(self.layout, self.file, machine.get_owner_ids(self.file.os_user))
+        if not self.has_running_processes():
             machine.check_ports(self.layout, self.file)
         write_configs(self.layout, self.file)
         self.layout.save(self.file)
@@ -305,7 +308,7 @@ class LocalCluster:
         command = [sys.executable, "-m", "holdfast.cli", "supervise", str(self.layout.root), "--tied"]
         with self._files.log.open("ab") as log:
             self._supervisor = subprocess.Popen(
-                command + (["--remove"] if remove_unless_kept else []),
+                command + (["--remove"] if remove_unless_detached else []),
                 stdin=subprocess.PIPE,
                 stdout=log,
                 stderr=log,
@@ -317,92 +320,94 @@ class LocalCluster:
         plan = make_plan(self.layout, self.file, self.timeouts)
         rooms.write_atomically(self._files.plan, plan.to_json(), 0o600)
 
-    def has_leftovers(self) -> bool:
+    def has_running_processes(self) -> bool:
         """Whether processes of it run, whoever started them."""
         from holdfast.local.supervisor import find_by_command
 
         plan = make_plan(self.layout, self.file, self.timeouts)
         return bool(find_by_command(s.command for s in plan.processes)) or any(
-            postmaster_of(self.layout.data_dir(name)) for name in self.nodes
+            find_postmaster(self.layout.data_dir(name)) for name in self.nodes
         )
 
-    async def wait_until_serving(self, progress: Progress, meanwhile: Callable[[], None] | None = None) -> None:
+    async def wait_until_serving(
+        self, progress: StartupProgressCallback, on_primary_ready: Callable[[], None] | None = None
+    ) -> None:
         """Wait until clients can write, telling each step; then make the application's role and database once.
 
         ``meanwhile`` is called when there is a primary and its standbys are still being copied: the one moment of a
         start at which the processors have little to do, good for loading what comes next.
         Raises InTrouble if a process does not stay up or a node does not come up, HoldfastError if it takes too long.
         """
-        told: dict[str, str] = {}
-        patience = Patience(self, progress)
-        give_up_at = time.monotonic() + self.timeouts.local_start_ms / 1000
+        last_status: dict[str, str] = {}
+        monitor = StartupMonitor(self, progress)
+        deadline = time.monotonic() + self.timeouts.local_start_timeout_ms / 1000
         while True:
             self._check_processes()
-            reports = await self.reports()
+            reports = await self.fetch_reports()
             for name, report in reports.items():
-                words = in_words(report)
-                if words and told.get(name) != words:
-                    told[name] = words
-                    progress(f"{name}: {words}")
-            await patience.look(reports)
-            if meanwhile is not None and IS_PRIMARY in told.values():
-                meanwhile()
-                meanwhile = None
-            primary = await self._serving_primary()
+                text = describe_node(report)
+                if text and last_status.get(name) != text:
+                    last_status[name] = text
+                    progress(f"{name}: {text}")
+            await monitor.poll(reports)
+            if on_primary_ready is not None and PRIMARY_STATUS_TEXT in last_status.values():
+                on_primary_ready()
+                on_primary_ready = None
+            primary = await self._find_serving_primary()
             if primary is not None:
                 break
-            if time.monotonic() > give_up_at:
-                last = "; ".join(f"{name} {words}" for name, words in sorted(told.items()))
-                raise HoldfastError(f"no primary serves yet ({last or 'no agent answers'}); {self.where_to_look()}")
-            await asyncio.sleep(self.timeouts.local_poll_ms / 1000)
+            if time.monotonic() > deadline:
+                last = "; ".join(f"{name} {text}" for name, text in sorted(last_status.items()))
+                raise HoldfastError(f"no primary serves yet ({last or 'no agent answers'}); {self.format_log_hint()}")
+            await asyncio.sleep(self.timeouts.local_poll_interval_ms / 1000)
         if not self.file.complete:
-            await self._make_application(primary)
+            await self._create_app_database(primary)
             progress(f"role {APP_USER} and database {APP_DATABASE} are made")
             self.file = replace(self.file, complete=True)
             self.layout.save(self.file)
             self._write_plan()
 
-    async def wait_until_joined(self, progress: Progress) -> None:
+    async def wait_until_joined(self, progress: StartupProgressCallback) -> None:
         """Wait until every node takes part, or is on its way; raises InTrouble if one will not come by itself."""
-        patience, before = Patience(self, progress, final_s=0), "the cluster serves without "
-        give_up_at = time.monotonic() + self.timeouts.local_join_ms / 1000
-        while not await self.wait_until_whole(0):
+        monitor, prefix = StartupMonitor(self, progress, fatal_grace_s=0), "the cluster serves without "
+        deadline = time.monotonic() + self.timeouts.local_join_timeout_ms / 1000
+        while not await self.wait_until_healthy(0):
             self._check_processes()
-            await patience.look(await self.reports(), before)
-            if time.monotonic() > give_up_at:
-                patience.end(before)
+            await monitor.poll(await self.fetch_reports(), prefix)
+            if time.monotonic() > deadline:
+                monitor.raise_if_unresolved(prefix)
                 progress("not every node takes part yet: `holdfast status` shows how it goes on")
                 return
-            await asyncio.sleep(self.timeouts.local_poll_ms / 1000)
+            await asyncio.sleep(self.timeouts.local_poll_interval_ms / 1000)
 
-    async def _serving_primary(self) -> str | None:
+    async def _find_serving_primary(self) -> str | None:
         """The node that the register names as leader and that says itself that it serves."""
         from aiohttp import ClientError
 
         try:
-            register = await self.register()
-            if register is None or register.leader is None:
+            cluster_state = await self.read_cluster_state()
+            if cluster_state is None or cluster_state.leader is None:
                 return None
-            async with self.http().get(f"{self.api_url(register.leader.node)}/primary") as answer:
-                return register.leader.node if answer.status == 200 else None
-        except (StoreUnavailable, ClientError, TimeoutError, OSError):
+            async with self.http().get(f"{self.api_url(cluster_state.leader.node)}/primary") as response:
+                return cluster_state.leader.node if response.status == 200 else None
+        except (DcsUnavailableError, ClientError, TimeoutError, OSError):
             return None
 
-    async def wait_until_proxy_answers(self) -> None:
+    async def wait_until_proxy_ready(self) -> None:
         """Wait until the proxy's port takes connections; raises EnvironmentFault, HoldfastError."""
-        give_up_at = time.monotonic() + self.timeouts.local_start_ms / 1000
-        place = self.file.address(self.file.proxies[0]), self.file.ports.write
+        deadline = time.monotonic() + self.timeouts.local_start_timeout_ms / 1000
+        address = self.file.address(self.file.proxies[0]), self.file.ports.write
         while True:
             with contextlib.suppress(OSError):
-                _, writer = await asyncio.open_connection(*place)
+                _, writer = await asyncio.open_connection(*address)
                 writer.close()
                 return
             self._check_processes()
-            if time.monotonic() > give_up_at:
-                raise HoldfastError(f"the proxy does not answer; {self.where_to_look()}")
-            await asyncio.sleep(self.timeouts.local_poll_ms / 1000)
+            if time.monotonic() > deadline:
+                raise HoldfastError(f"the proxy does not answer; {self.format_log_hint()}")
+            await asyncio.sleep(self.timeouts.local_poll_interval_ms / 1000)
 
-    def where_to_look(self) -> str:
+    def format_log_hint(self) -> str:
         """Where a person finds more."""
         return f"the logs are {self.layout.proxy_log} and {self.layout.agent_log(self.nodes[0])}"
 
@@ -412,12 +417,12 @@ class LocalCluster:
         A cluster that has served before may do without a node.
         """
         if self._supervisor is not None and self._supervisor.poll() is not None:
-            raise EnvironmentFault(f"the supervisor ended: {last_words(self._files.log) or 'without a word'}")
-        for trouble in processes_in_trouble(self):
-            if not (self.file.complete and trouble.who in self.nodes):
-                raise InTrouble(trouble)
+            raise HostEnvironmentError(f"the supervisor ended: {read_last_error(self._files.log) or 'without a word'}")
+        for problem in find_crash_loops(self):
+            if not (self.file.complete and problem.process_name in self.nodes):
+                raise ClusterStartupError(problem)
 
-    async def _make_application(self, primary: str) -> None:
+    async def _create_app_database(self, primary: str) -> None:
         """The role and the database that applications use; again is no error. Raises HoldfastError."""
         import psycopg
         from psycopg import sql
@@ -439,24 +444,24 @@ class LocalCluster:
                 cursor = await connection.execute("SELECT 1 FROM pg_database WHERE datname = %s", (APP_DATABASE,))
                 if not await cursor.fetchone():
                     await connection.execute(sql.SQL("CREATE DATABASE {} OWNER {}").format(database, role))
-                await self._wait_until_shown(connection)
+                await self._wait_for_replay(connection)
         except psycopg.Error as error:
             raise HoldfastError(f"the application's database could not be made on {primary}: {error}") from error
 
-    async def _wait_until_shown(self, connection: psycopg.AsyncConnection) -> None:
+    async def _wait_for_replay(self, connection: psycopg.AsyncConnection) -> None:
         """Wait until the standbys show what the primary has, so that readers find it; not for one far behind."""
         cursor = await connection.execute("SELECT pg_current_wal_lsn()")
         row = await cursor.fetchone()
-        give_up_at = time.monotonic() + self.timeouts.local_replay_ms / 1000
-        while time.monotonic() < give_up_at:
-            cursor = await connection.execute(_BEHIND, row)
+        deadline = time.monotonic() + self.timeouts.local_replay_timeout_ms / 1000
+        while time.monotonic() < deadline:
+            cursor = await connection.execute(_LAGGING_STANDBYS_SQL, row)
             if not await cursor.fetchall():
                 return
-            await asyncio.sleep(self.timeouts.local_poll_ms / 1000)
+            await asyncio.sleep(self.timeouts.local_poll_interval_ms / 1000)
 
-    def keep(self) -> None:
+    def detach(self) -> None:
         """Let the cluster run on without us."""
-        self.kept = True
+        self.detached = True
         if self._supervisor is not None and self._supervisor.stdin is not None:
             with contextlib.suppress(BrokenPipeError):
                 self._supervisor.stdin.write(b"keep\n")
@@ -465,26 +470,28 @@ class LocalCluster:
 
     async def stop(self) -> bool:
         """Stop everything of the cluster, also what a killed supervisor left; False if nothing ran."""
-        from holdfast.local.plan import Plan
-        from holdfast.local.supervisor import stop_in_order, wait_until_ended
+        from holdfast.local.plan import SupervisorPlan
+        from holdfast.local.supervisor import stop_in_order, wait_for_exit
 
-        state = self.state()
-        ran = state.is_alive or self._supervisor is not None or self.has_leftovers()
+        state = self.read_supervisor_state()
+        was_running = state.is_alive or self._supervisor is not None or self.has_running_processes()
         if self._supervisor is not None:
-            self.keep_nothing()
+            self.terminate_supervisor()
             await asyncio.to_thread(self._supervisor.wait)
             self._supervisor = None
-            state = self.state()
+            state = self.read_supervisor_state()
         # Ours may have ended long ago, and somebody else's may have come after it.
         if state.is_alive and state.supervisor is not None:
-            state.supervisor.send(signal.SIGTERM)
-            await wait_until_ended(state.supervisor)
-        if self._files.plan.exists() and self.has_leftovers():
-            await stop_in_order(Plan.load(self._files.plan), self.state(), lambda event, **detail: None)
+            state.supervisor.send_signal(signal.SIGTERM)
+            await wait_for_exit(state.supervisor)
+        if self._files.plan.exists() and self.has_running_processes():
+            await stop_in_order(
+                SupervisorPlan.load(self._files.plan), self.read_supervisor_state(), lambda event, **detail: None
+            )
             self._files.state.unlink(missing_ok=True)
-        return ran
+        return was_running
 
-    def keep_nothing(self) -> None:
+    def terminate_supervisor(self) -> None:
         """Tell our tied supervisor to stop; returns at once."""
         if self._supervisor is not None:
             if self._supervisor.stdin is not None:
@@ -499,6 +506,6 @@ class LocalCluster:
         if self._http is not None:
             await self._http.close()
             self._http = None
-        if self._store is not None:
-            await self._store.close()
-            self._store = None
+        if self._dcs is not None:
+            await self._dcs.close()
+            self._dcs = None

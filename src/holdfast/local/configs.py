@@ -9,40 +9,50 @@ from typing import Any
 
 from pydantic import BaseModel
 
-from holdfast.local.layout import APP_USER, LOOPBACK, PROXY, ClusterFile, Layout, write_atomically
+from holdfast.local.layout import APP_USER, LOOPBACK, PROXY_NAME, ClusterFile, ClusterLayout, write_atomically
 from holdfast.model.settings import (
     ApiSettings,
     ClusterSettings,
+    DcsSettings,
     ListenerSettings,
     NodeIdentity,
     NodeSettings,
     PostgresSettings,
     ProxySettings,
-    StoreSettings,
     WitnessIdentity,
     WitnessSettings,
 )
 
-_LOCAL = {"data_dir", "state_dir", "bin_dir", "socket_dir", "os_user", "port", "write_port", "read_port", "api_port"}
-_LOCAL |= {"endpoints", "host", "name", "nodes", "witnesses"}
+_HOST_SPECIFIC_KEYS = {
+    "data_dir",
+    "state_dir",
+    "bin_dir",
+    "socket_dir",
+    "os_user",
+    "port",
+    "write_port",
+    "read_port",
+    "api_port",
+}
+_HOST_SPECIFIC_KEYS |= {"endpoints", "host", "name", "nodes", "witnesses"}
 HOSTS_NETWORK = "10.77.0.0/16"
 """Addresses of clusters with hosts of their own: a network that no other machine sees."""
 
 
-def store_settings(file: ClusterFile, nearest: str | None = None) -> StoreSettings:
+def build_dcs_settings(file: ClusterFile, nearest: str | None = None) -> DcsSettings:
     """Where the cluster's etcd is: beside each node if they have hosts of their own; the ``nearest`` comes first."""
     names = sorted(file.nodes, key=lambda name: name != nearest)
     addresses = [file.address(name) for name in names] if file.addresses else [LOOPBACK]
-    return StoreSettings(endpoints=tuple(f"http://{address}:{file.ports.etcd_client}" for address in addresses))
+    return DcsSettings(endpoints=tuple(f"http://{address}:{file.ports.etcd_client}" for address in addresses))
 
 
-def node_settings(layout: Layout, file: ClusterFile, name: str) -> NodeSettings:
+def build_node_settings(layout: ClusterLayout, file: ClusterFile, name: str) -> NodeSettings:
     """The configuration of one node's agent."""
     ports = file.ports.nodes[name]
     host: dict[str, Any] = {"host": file.address(name)} if file.addresses else {}
     hba = {"hba": (f"host all all {HOSTS_NETWORK} scram-sha-256",)} if file.addresses else {}
     return NodeSettings(
-        cluster=_cluster_settings(file),
+        cluster=_build_cluster_settings(file),
         node=NodeIdentity(name=name, state_dir=layout.node(name) / "state"),
         postgres=PostgresSettings(
             data_dir=layout.data_dir(name),
@@ -56,38 +66,38 @@ def node_settings(layout: Layout, file: ClusterFile, name: str) -> NodeSettings:
             **host,
             **hba,
         ),
-        api=_api_settings(layout, ports.api, **host),
-        store=store_settings(file, nearest=name),
+        api=_build_api_settings(layout, ports.api, **host),
+        dcs=build_dcs_settings(file, nearest=name),
     )
 
 
-def witness_settings(layout: Layout, file: ClusterFile, name: str, api_port: int) -> WitnessSettings:
+def build_witness_settings(layout: ClusterLayout, file: ClusterFile, name: str, api_port: int) -> WitnessSettings:
     """The configuration of the witness."""
     return WitnessSettings(
-        cluster=_cluster_settings(file),
+        cluster=_build_cluster_settings(file),
         witness=WitnessIdentity(name=name, replication_password_file=layout.secret_file("replication")),
-        api=_api_settings(layout, api_port),
-        store=store_settings(file),
+        api=_build_api_settings(layout, api_port),
+        dcs=build_dcs_settings(file),
     )
 
 
-def _api_settings(layout: Layout, port: int, **host: Any) -> ApiSettings:
+def _build_api_settings(layout: ClusterLayout, port: int, **host: Any) -> ApiSettings:
     """A cluster that was made by an earlier version has no token for readers."""
     read_token = layout.secret_file("read-token")
     tokens = {"read_token_file": read_token} if read_token.exists() else {}
     return ApiSettings(port=port, token_file=layout.secret_file("api-token"), **tokens, **host)
 
 
-def _cluster_settings(file: ClusterFile) -> ClusterSettings:
+def _build_cluster_settings(file: ClusterFile) -> ClusterSettings:
     witnesses = {"witnesses": (file.witness,)} if file.witness is not None else {}
     return ClusterSettings(name=file.cluster, nodes=file.nodes, **witnesses)
 
 
-def proxy_settings(layout: Layout, file: ClusterFile, name: str = PROXY) -> ProxySettings:
+def build_proxy_settings(layout: ClusterLayout, file: ClusterFile, name: str = PROXY_NAME) -> ProxySettings:
     """The configuration of a proxy."""
-    chosen: dict[str, Any] = {"host": file.address(name)} if file.addresses else {}
-    if file.pooling != "session":
-        chosen["pooling"] = file.pooling
+    overrides: dict[str, Any] = {"host": file.address(name)} if file.addresses else {}
+    if file.pool_mode != "session":
+        overrides["pool_mode"] = file.pool_mode
     token = "read-token" if layout.secret_file("read-token").exists() else "api-token"  # older clusters have only one
     return ProxySettings(
         cluster=ClusterSettings(name=file.cluster, nodes=file.nodes),
@@ -98,41 +108,43 @@ def proxy_settings(layout: Layout, file: ClusterFile, name: str = PROXY) -> Prox
             users_file=layout.users_file,
             agent_token_file=layout.secret_file(token),
             admin_users=(APP_USER,),
-            **chosen,
+            **overrides,
         ),
-        store=store_settings(file),
+        dcs=build_dcs_settings(file),
     )
 
 
-def write_configs(layout: Layout, file: ClusterFile) -> None:
+def write_configs(layout: ClusterLayout, file: ClusterFile) -> None:
     """(Re)write every configuration file from cluster.json."""
     for name in file.nodes:
-        text = to_toml(node_settings(layout, file, name), f"Agent of node {name}: holdfast node --config {name}.toml")
+        text = to_toml(
+            build_node_settings(layout, file, name), f"Agent of node {name}: holdfast node --config {name}.toml"
+        )
         write_atomically(layout.node_config(name), text, 0o600)
     if file.witness is not None and file.ports.witness_api is not None:
-        settings = witness_settings(layout, file, file.witness, file.ports.witness_api)
+        settings = build_witness_settings(layout, file, file.witness, file.ports.witness_api)
         text = to_toml(settings, f"The witness: holdfast witness --config {file.witness}.toml")
         write_atomically(layout.node_config(file.witness), text, 0o600)
     for name in file.proxies:
-        text = to_toml(proxy_settings(layout, file, name), f"The proxy: holdfast proxy --config {name}.toml")
+        text = to_toml(build_proxy_settings(layout, file, name), f"The proxy: holdfast proxy --config {name}.toml")
         write_atomically(layout.proxy_config(name), text, 0o600)
 
 
-def settings_hash(layout: Layout, file: ClusterFile) -> str:
+def compute_settings_hash(layout: ClusterLayout, file: ClusterFile) -> str:
     """``sha256:…`` over every effective setting, without what differs from machine to machine (paths, ports, names)."""
     effective = {
-        "node": _comparable(node_settings(layout, file, file.nodes[0])),
-        "proxy": _comparable(proxy_settings(layout, file)),
+        "node": _strip_host_specific(build_node_settings(layout, file, file.nodes[0])),
+        "proxy": _strip_host_specific(build_proxy_settings(layout, file)),
         "nodes": len(file.nodes),
     }
     return "sha256:" + hashlib.sha256(json.dumps(effective, sort_keys=True).encode()).hexdigest()
 
 
-def _comparable(settings: BaseModel) -> dict[str, Any]:
+def _strip_host_specific(settings: BaseModel) -> dict[str, Any]:
     def strip(value: Any) -> Any:
         if not isinstance(value, dict):
             return value
-        return {k: strip(v) for k, v in value.items() if k not in _LOCAL and not k.endswith("_file")}
+        return {k: strip(v) for k, v in value.items() if k not in _HOST_SPECIFIC_KEYS and not k.endswith("_file")}
 
     stripped: dict[str, Any] = strip(settings.model_dump(mode="json"))
     return stripped
@@ -145,11 +157,11 @@ def to_toml(settings: BaseModel, title: str) -> str:
         if section not in settings.model_fields_set:
             continue
         value = getattr(settings, section)
-        lines += ["", f"[{section}]", *_section(value)]
+        lines += ["", f"[{section}]", *_format_section(value)]
     return "\n".join(lines) + "\n"
 
 
-def _section(section: BaseModel) -> list[str]:
+def _format_section(section: BaseModel) -> list[str]:
     lines = []
     for name, field in type(section).model_fields.items():
         value = getattr(section, name)
@@ -157,22 +169,26 @@ def _section(section: BaseModel) -> list[str]:
             continue
         if field.description:
             lines.append(f"# {field.description}")
-        lines.append(f"{name} = {_value(value)}")
+        lines.append(f"{name} = {_format_value(value)}")
     return lines
 
 
-def _value(value: Any) -> str:
+def _format_value(value: Any) -> str:
     if isinstance(value, bool):
         return "true" if value else "false"
     if isinstance(value, int | float):
         return repr(value)
     if isinstance(value, list | tuple):
-        return "[" + ", ".join(_value(item) for item in value) + "]"
+        return "[" + ", ".join(_format_value(item) for item in value) + "]"
     if isinstance(value, dict):
-        return "{ " + ", ".join(f"{_string(str(k))} = {_value(v)}" for k, v in value.items()) + " }" if value else "{}"
-    return _string(str(value))
+        return (
+            "{ " + ", ".join(f"{_format_string(str(k))} = {_format_value(v)}" for k, v in value.items()) + " }"
+            if value
+            else "{}"
+        )
+    return _format_string(str(value))
 
 
-def _string(text: str) -> str:
+def _format_string(text: str) -> str:
     """A basic string (TOML 1.0, "String"): JSON's escapes, except that JSON leaves DEL as it is."""
     return json.dumps(text, ensure_ascii=False).replace("\x7f", "\\u007f")

@@ -10,44 +10,44 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import cast
 
-from holdfast.core.causality import in_order
-from holdfast.core.chain import Chain, Ends, Entry, check
+from holdfast.core.causality import sort_causally
+from holdfast.core.chain import ChainBounds, ChainEntry, ChainReport, verify_chains
 from holdfast.local.cluster import LocalCluster
-from holdfast.local.outlook import events_of_agents
-from holdfast.model.errors import ConfigurationError, RegisterError
-from holdfast.model.event import Event, Head
-from holdfast.model.keys import Keys
+from holdfast.local.outlook import read_agent_events
+from holdfast.model.errors import ConfigurationError, StoredStateError
+from holdfast.model.event import ChainHead, Event
+from holdfast.model.keys import DcsKeys
 from holdfast.store import contract
-from holdfast.store.contract import Change, Put, Resync
+from holdfast.store.contract import KeyPut, WatchEvent, WatchResync
 
 
 @dataclass(frozen=True, slots=True)
-class Verified:
+class EventLogVerification:
     """Every writer's chain, and what could not be read at all (names of keys, or lines of a file)."""
 
-    chains: tuple[Chain, ...]
+    chains: tuple[ChainReport, ...]
     unreadable: tuple[str, ...] = ()
 
     @property
     def intact(self) -> bool:
         """Whether nothing speaks against any of it."""
-        return not self.unreadable and all(chain.intact for chain in self.chains)
+        return not self.unreadable and all(chain.is_intact for chain in self.chains)
 
 
-async def verify_cluster(cluster: LocalCluster) -> Verified:
+async def verify_cluster(cluster: LocalCluster) -> EventLogVerification:
     """Check what the store has, against its own ends and what the agents remember; raises StoreUnavailable."""
-    remembered = await events_of_agents(cluster)  # first: what they remember must be in the store then
-    keys = Keys(cluster.name)
-    found = (await cluster.store().list(keys.all_of_journal)).entries
-    heads, bad_heads = _heads(found, keys.journal_heads)
-    bases, bad_bases = _heads(found, keys.journal_bases)
-    raw = ((entry.key, entry.value) for entry in found if entry.key.startswith(keys.journal))
-    entries, unreadable = _entries(raw)
-    chains = check(entries, Ends(heads, bases), remembered)
-    return Verified(chains, (*bad_heads, *bad_bases, *unreadable))
+    agent_events = await read_agent_events(cluster)  # first: what they remember must be in the store then
+    keys = DcsKeys(cluster.name)
+    records = (await cluster.dcs().list(keys.event_log_prefix)).entries
+    heads, bad_heads = _parse_heads(records, keys.event_heads)
+    bases, bad_bases = _parse_heads(records, keys.event_bases)
+    raw = ((entry.key, entry.value) for entry in records if entry.key.startswith(keys.events))
+    entries, unreadable = _parse_entries(raw)
+    chains = verify_chains(entries, ChainBounds(heads, bases), agent_events)
+    return EventLogVerification(chains, (*bad_heads, *bad_bases, *unreadable))
 
 
-def verify_file(path: Path) -> Verified:
+def verify_file(path: Path) -> EventLogVerification:
     """Check an exported file, lines of JSON or one list; raises ConfigurationError if it cannot be read."""
     try:
         text = path.read_text()
@@ -61,67 +61,67 @@ def verify_file(path: Path) -> Verified:
             raise ConfigurationError(f"--file {path}: begins like a JSON list, and is none ({error})") from error
     else:
         lines = ((f"line {n}", line) for n, line in enumerate(text.splitlines(), 1) if line.strip())
-    entries, unreadable = _entries(lines)
+    entries, unreadable = _parse_entries(lines)
     if not entries and not unreadable:
         raise ConfigurationError(f"--file {path}: has no entries: `holdfast incident export` writes such files")
-    return Verified(check(entries), unreadable)
+    return EventLogVerification(verify_chains(entries), unreadable)
 
 
-async def follow(cluster: LocalCluster) -> AsyncIterator[list[Event]]:
+async def follow_events(cluster: LocalCluster) -> AsyncIterator[list[Event]]:
     """First all of the journal, then what is new, for ever; what nobody can read is passed over."""
-    keys, seen = Keys(cluster.name), set[str]()
-    changes = cast("AsyncGenerator[Change, None]", cluster.store().watch(keys.journal))
+    keys, seen = DcsKeys(cluster.name), set[str]()
+    changes = cast("AsyncGenerator[WatchEvent, None]", cluster.dcs().watch(keys.events))
     async with contextlib.aclosing(changes):
         async for change in changes:
-            found: tuple[contract.Entry, ...] = ()
-            if isinstance(change, Put):
-                found = (change.entry,)
-            elif isinstance(change, Resync):
-                found = change.snapshot.entries
-            entries, _ = _entries((entry.key, entry.value) for entry in found if entry.key not in seen)
-            if isinstance(change, Resync):
+            records: tuple[contract.DcsEntry, ...] = ()
+            if isinstance(change, KeyPut):
+                records = (change.entry,)
+            elif isinstance(change, WatchResync):
+                records = change.snapshot.entries
+            entries, _ = _parse_entries((entry.key, entry.value) for entry in records if entry.key not in seen)
+            if isinstance(change, WatchResync):
                 seen.clear()
-            seen.update(entry.key for entry in found)
-            yield in_order(entry.event for entry in entries)
+            seen.update(entry.key for entry in records)
+            yield sort_causally(entry.event for entry in entries)
 
 
-async def wait_for_entries(cluster: LocalCluster, *, at_least_every_s: float) -> AsyncIterator[None]:
+async def wait_for_events(cluster: LocalCluster, *, max_interval_s: float) -> AsyncIterator[None]:
     """Once now, then whenever the journal has grown or so much time is over."""
-    grown = asyncio.Event()
+    changed = asyncio.Event()
 
     async def watch() -> None:
-        async for _ in follow(cluster):
-            grown.set()
+        async for _ in follow_events(cluster):
+            changed.set()
 
-    watching = asyncio.create_task(watch())
+    watcher = asyncio.create_task(watch())
     try:
         while True:
-            grown.clear()
+            changed.clear()
             yield
             with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(at_least_every_s):
-                    await grown.wait()
+                async with asyncio.timeout(max_interval_s):
+                    await changed.wait()
     finally:
-        watching.cancel()
-        await asyncio.gather(watching, return_exceptions=True)
+        watcher.cancel()
+        await asyncio.gather(watcher, return_exceptions=True)
 
 
-def _heads(found: Iterable[contract.Entry], prefix: str) -> tuple[dict[str, Head], tuple[str, ...]]:
+def _parse_heads(records: Iterable[contract.DcsEntry], prefix: str) -> tuple[dict[str, ChainHead], tuple[str, ...]]:
     heads, unreadable = {}, []
-    for entry in found:
+    for entry in records:
         if entry.key.startswith(prefix):
             try:
-                heads[entry.key.removeprefix(prefix)] = Head.from_json(entry.value)
-            except RegisterError:
+                heads[entry.key.removeprefix(prefix)] = ChainHead.from_json(entry.value)
+            except StoredStateError:
                 unreadable.append(entry.key)
     return heads, tuple(unreadable)
 
 
-def _entries(named: Iterable[tuple[str, bytes | str]]) -> tuple[list[Entry], tuple[str, ...]]:
+def _parse_entries(named: Iterable[tuple[str, bytes | str]]) -> tuple[list[ChainEntry], tuple[str, ...]]:
     entries, unreadable = [], []
     for name, raw in named:
         try:
-            entries.append(Entry.read(raw))
-        except RegisterError:
+            entries.append(ChainEntry.parse(raw))
+        except StoredStateError:
             unreadable.append(name)
     return entries, tuple(unreadable)

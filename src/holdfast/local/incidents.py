@@ -6,32 +6,32 @@ import time
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 
-from holdfast.core.chain import without_gaps
-from holdfast.core.cost import Objectives
-from holdfast.core.incident import Incident, incidents
-from holdfast.core.story import chapters
+from holdfast.core.chain import fill_gaps
+from holdfast.core.cost import ServiceObjectives
+from holdfast.core.incident import Incident, build_incidents
+from holdfast.core.story import split_by_failover
 from holdfast.local.cluster import LocalCluster
-from holdfast.local.lost import read_lost
+from holdfast.local.lost import read_lost_reports
 from holdfast.local.outlook import read_events
-from holdfast.model.errors import ConfigurationError, StoreUnavailable
+from holdfast.model.errors import ConfigurationError, DcsUnavailableError
 from holdfast.model.event import Event
-from holdfast.model.lost import LostLog
+from holdfast.model.lost import LostTransactionReport
 from holdfast.model.policy import Policy
 
 
 @dataclass(frozen=True, slots=True)
-class Record:
+class IncidentLog:
     """Everything that is known of what happened; ``from_store``: else the agents that answer remember it."""
 
     cluster: str
     incidents: tuple[Incident, ...]
     events: tuple[Event, ...]
-    accounts: tuple[LostLog, ...]
-    from_store: bool
-    promised: Objectives = field(default_factory=Objectives)
+    lost_reports: tuple[LostTransactionReport, ...]
+    from_dcs: bool
+    objectives: ServiceObjectives = field(default_factory=ServiceObjectives)
     """By the policy; nothing while the store does not answer."""
 
-    def one(self, number: int | None) -> Incident:
+    def get_incident(self, number: int | None) -> Incident:
         """An incident by its number, or the last one; raises ConfigurationError with what there is."""
         if not self.incidents:
             raise ConfigurationError("nobody has taken over from anybody yet: there is no incident to tell of")
@@ -43,32 +43,36 @@ class Record:
         known = ", ".join(str(i.number) for i in self.incidents)
         raise ConfigurationError(f"there is no incident {number}; there are {known} (`holdfast incident list`)")
 
-    def accounts_of(self, incident: Incident) -> list[LostLog]:
+    def get_lost_reports(self, incident: Incident) -> list[LostTransactionReport]:
         """The lists of what an incident left behind."""
-        opened = {e.epoch for e in self.events_of(incident) if e.kind == "epoch.opened"}
-        return [a for a in self.accounts if not opened.isdisjoint(a.replaced_by)]
+        opened = {e.epoch for e in self.get_events(incident) if e.kind == "epoch.opened"}
+        return [a for a in self.lost_reports if not opened.isdisjoint(a.superseding_epochs)]
 
-    def events_of(self, incident: Incident) -> Sequence[Event]:
+    def get_events(self, incident: Incident) -> Sequence[Event]:
         """Its part of the journal, everything that was noted in that time."""
-        return next(own for story, own in chapters(self.events) if story == incident.story)
+        return next(
+            incident_events
+            for history, incident_events in split_by_failover(self.events)
+            if history == incident.history
+        )
 
-    def whole_events_of(self, incident: Incident) -> Sequence[Event]:
+    def get_contiguous_events(self, incident: Incident) -> Sequence[Event]:
         """The same without gaps in any writer's chain, so that it can be checked by itself."""
-        return without_gaps(self.events_of(incident), self.events)
+        return fill_gaps(self.get_events(incident), self.events)
 
 
-async def read_record(cluster: LocalCluster) -> Record:
+async def read_incident_log(cluster: LocalCluster) -> IncidentLog:
     """Ask the store and every agent; raises StoreUnavailable if neither tells anything."""
-    events, from_store = await read_events(cluster)
+    events, from_dcs = await read_events(cluster)
     try:
-        accounts, silent = await read_lost(cluster)
-    except StoreUnavailable:
-        accounts, silent = [], list(cluster.nodes)
-    found = incidents(events, accounts, silent, time.time() * 1000)
-    promised = objectives_of(await cluster.policy()) if from_store else Objectives()
-    return Record(cluster.name, found, events, tuple(accounts), from_store, promised)
+        lost_reports, unreachable = await read_lost_reports(cluster)
+    except DcsUnavailableError:
+        lost_reports, unreachable = [], list(cluster.nodes)
+    all_incidents = build_incidents(events, lost_reports, unreachable, time.time() * 1000)
+    objectives = get_objectives(await cluster.read_policy()) if from_dcs else ServiceObjectives()
+    return IncidentLog(cluster.name, all_incidents, events, tuple(lost_reports), from_dcs, objectives)
 
 
-def objectives_of(policy: Policy) -> Objectives:
+def get_objectives(policy: Policy) -> ServiceObjectives:
     """What the policy promises."""
-    return Objectives(policy.objective_rto_ms, policy.objective_availability_percent, policy.objective_rpo_ms)
+    return ServiceObjectives(policy.objective_rto_ms, policy.objective_availability_percent, policy.objective_rpo_ms)

@@ -8,30 +8,30 @@ from __future__ import annotations
 import json
 
 from holdfast.model.errors import HoldfastError
-from holdfast.postgres.installation import installed
+from holdfast.postgres.installation import find_default_installation
 from holdfast.store.etcd_installation import find_etcd
 
 
-def inventory() -> dict[str, dict[str, str]]:
+def take_inventory() -> dict[str, dict[str, str]]:
     """For each server its ``path``, "" if there is none, and ``lacks``: why another would be better, or ""."""
-    return {"postgresql": _postgresql(), "etcd": _etcd()}
+    return {"postgresql": _probe_postgresql(), "etcd": _probe_etcd()}
 
 
-def _postgresql() -> dict[str, str]:
+def _probe_postgresql() -> dict[str, str]:
     try:
-        return {"path": installed().program("postgres"), "lacks": ""}
-    except HoldfastError as fault:
-        return {"path": "", "lacks": str(fault)}
+        return {"path": find_default_installation().get_program_path("postgres"), "lacks": ""}
+    except HoldfastError as error:
+        return {"path": "", "lacks": str(error)}
 
 
-def _etcd() -> dict[str, str]:
+def _probe_etcd() -> dict[str, str]:
     try:
-        found = find_etcd()
-    except HoldfastError as fault:
-        return {"path": "", "lacks": str(fault)}
-    weak = f"{found} can lose consistency when it is killed; 3.4.22, 3.5.6 and newer do not"
-    return {"path": str(found.path), "lacks": "" if found.survives_kill else weak}
+        installation = find_etcd()
+    except HoldfastError as error:
+        return {"path": "", "lacks": str(error)}
+    warning = f"{installation} can lose consistency when it is killed; 3.4.22, 3.5.6 and newer do not"
+    return {"path": str(installation.path), "lacks": "" if installation.survives_kill else warning}
 
 
 if __name__ == "__main__":
-    print(json.dumps(inventory()))
+    print(json.dumps(take_inventory()))

@@ -25,18 +25,18 @@ from typing import Annotated, Any, ClassVar
 from pydantic import ConfigDict, Field, TypeAdapter, ValidationError
 from pydantic_core import ErrorDetails
 
-from holdfast.local.ports import free_ports, is_free, proxy_ports
-from holdfast.model.errors import ConfigurationError, EnvironmentFault
+from holdfast.local.ports import choose_proxy_ports, is_port_free, iter_free_ports
+from holdfast.model.errors import ConfigurationError, HostEnvironmentError
 from holdfast.model.register import NodeName
-from holdfast.model.settings import ClusterName, Pooling
-from holdfast.model.wish import wish_in_words
-from holdfast.postgres.shared_memory import remove_shared_memory, shared_memory_left_in
+from holdfast.model.settings import ClusterName, PoolMode
+from holdfast.model.wish import format_validation_error
+from holdfast.postgres.shared_memory import find_orphaned_shared_memory, remove_shared_memory
 
-FORMAT = 1
-MINIMUM_NODES = 3
-MINIMUM_NODES_WITH_WITNESS = 2
-WITNESS = "w1"
-MAXIMUM_NODES = 9
+FORMAT_VERSION = 1
+MIN_NODES = 3
+MIN_NODES_WITH_WITNESS = 2
+WITNESS_NAME = "w1"
+MAX_NODES = 9
 
 _SOCKET_PATH_MAX_BYTES = 107
 """Of a Unix socket's address (unix(7): sun_path holds 108 bytes with its end)."""
@@ -48,7 +48,7 @@ _Port = Annotated[int, Field(ge=1, le=65_535)]
 SECRETS = ("superuser", "replication", "api-token", "read-token", "app")
 APP_USER = "app"
 APP_DATABASE = "app"
-PROXY = "proxy"
+PROXY_NAME = "proxy"
 LOOPBACK = "127.0.0.1"
 
 
@@ -62,7 +62,7 @@ class NodePorts:
 
 
 @dataclass(frozen=True, slots=True)
-class Ports:
+class ClusterPorts:
     """All ports of a cluster; ``seed`` is what they were drawn with."""
 
     seed: int
@@ -75,7 +75,7 @@ class Ports:
     witness_api: _Port | None = None
     __pydantic_config__: ClassVar[ConfigDict] = _STRICT
 
-    def labelled(self) -> Iterator[tuple[str, int]]:
+    def iter_labelled(self) -> Iterator[tuple[str, int]]:
         """Every port with the words that name it in cluster.json."""
         for name in ("write", "read", "proxy_api", "etcd_client", "etcd_peer"):
             yield f"ports.{name}", getattr(self, name)
@@ -87,7 +87,7 @@ class Ports:
 
 
 @dataclass(frozen=True, slots=True)
-class Program:
+class ServerProgram:
     """A server that the cluster was made with."""
 
     version: str
@@ -102,19 +102,19 @@ class ClusterFile:
 
     cluster: ClusterName
     nodes: tuple[NodeName, ...]
-    ports: Ports
-    postgresql: Program
-    etcd: Program
+    ports: ClusterPorts
+    postgresql: ServerProgram
+    etcd: ServerProgram
     os_user: str | None
     socket_root: str | None = None
     parameters: dict[str, str] = field(default_factory=dict)
     complete: bool = False
-    format: int = FORMAT
+    format: int = FORMAT_VERSION
     addresses: dict[str, str] = field(default_factory=dict)
     """Of nodes and proxies with hosts of their own, by name; empty if all are on this one."""
     witness: NodeName | None = None
     """A voter without PostgreSQL."""
-    pooling: Pooling = "session"
+    pool_mode: PoolMode = "session"
     """How the proxies share server connections."""
     __pydantic_config__: ClassVar[ConfigDict] = _STRICT
 
@@ -125,66 +125,68 @@ class ClusterFile:
     @property
     def proxies(self) -> tuple[str, ...]:
         """The names of the proxies."""
-        return tuple(name for name in self.addresses if name not in self.nodes) or (PROXY,)
+        return tuple(name for name in self.addresses if name not in self.nodes) or (PROXY_NAME,)
 
     @classmethod
     def from_json(cls, text: str, origin: Path) -> ClusterFile:
         """Read the file; raises ConfigurationError if it is not one, or one of another format."""
         try:
-            found = json.loads(text)
-            if isinstance(found, dict) and found.get("format") not in (FORMAT, None):
+            raw = json.loads(text)
+            if isinstance(raw, dict) and raw.get("format") not in (FORMAT_VERSION, None):
                 raise ConfigurationError(
-                    f"{origin}: the directory has format {found['format']}, this version of Holdfast reads {FORMAT}: "
+                    f"{origin}: the directory has format {raw['format']}, this version of Holdfast reads {FORMAT_VERSION}: "
                     "use the version that made it, or another --dir"
                 )
             file = _CLUSTER_FILE.validate_json(text)
         except json.JSONDecodeError as error:
-            raise ConfigurationError(f"{origin} is not JSON ({error}): {_MEND}") from error
+            raise ConfigurationError(f"{origin} is not JSON ({error}): {_REPAIR_HINT}") from error
         except ValidationError as error:
-            raise ConfigurationError(f"{origin}: {'; '.join(map(_describe, error.errors()))}: {_MEND}") from error
-        if problem := file.contradiction():
-            raise ConfigurationError(f"{origin}: {problem}: {_MEND}")
+            raise ConfigurationError(
+                f"{origin}: {'; '.join(map(_format_validation_error, error.errors()))}: {_REPAIR_HINT}"
+            ) from error
+        if problem := file.find_inconsistency():
+            raise ConfigurationError(f"{origin}: {problem}: {_REPAIR_HINT}")
         return file
 
-    def contradiction(self) -> str | None:
+    def find_inconsistency(self) -> str | None:
         """What does not fit together, by the names of the file; None if everything does."""
         if len(set(self.nodes)) < len(self.nodes):
             return f"nodes lists one twice: {', '.join(self.nodes)}"
-        fewest = MINIMUM_NODES_WITH_WITNESS if self.witness is not None else MINIMUM_NODES
-        if not fewest <= len(self.nodes) <= MAXIMUM_NODES:
-            return f"nodes lists {len(self.nodes)}, not {fewest} to {MAXIMUM_NODES}"
+        min_nodes = MIN_NODES_WITH_WITNESS if self.witness is not None else MIN_NODES
+        if not min_nodes <= len(self.nodes) <= MAX_NODES:
+            return f"nodes lists {len(self.nodes)}, not {min_nodes} to {MAX_NODES}"
         if (self.witness is None) != (self.ports.witness_api is None) or self.witness in self.nodes:
             return "witness and ports.witness_api belong together, and a witness is none of the nodes"
         if set(self.ports.nodes) != set(self.nodes):
             return f"ports.nodes has {', '.join(self.ports.nodes) or 'none'}, and nodes has {', '.join(self.nodes)}"
-        owners: dict[int, str] = {}
-        for label, port in () if self.addresses else self.ports.labelled():
-            if port in owners:
-                return f"{owners[port]} and {label} are both {port}"
-            owners[port] = label
+        labels_by_port: dict[int, str] = {}
+        for label, port in () if self.addresses else self.ports.iter_labelled():
+            if port in labels_by_port:
+                return f"{labels_by_port[port]} and {label} are both {port}"
+            labels_by_port[port] = label
         return None
 
 
 _CLUSTER_FILE = TypeAdapter(ClusterFile)
-_MEND = "correct it, restore the file, or choose another --dir"
+_REPAIR_HINT = "correct it, restore the file, or choose another --dir"
 
 
-def _describe(error: ErrorDetails) -> str:
+def _format_validation_error(error: ErrorDetails) -> str:
     name = ".".join(str(part) for part in error["loc"])
     if error["type"] in ("missing", "unexpected_keyword_argument"):
         return f"{name or 'the whole'} is {'missing' if error['type'] == 'missing' else 'not known'}"
     shown = "" if isinstance(error["input"], dict) else f", not {error['input']!r}"
-    return f"{name or 'the whole'}: {wish_in_words(error['type'], error['msg'], error.get('ctx'))}{shown}"
+    return f"{name or 'the whole'}: {format_validation_error(error['type'], error['msg'], error.get('ctx'))}{shown}"
 
 
 @dataclass(frozen=True, slots=True)
-class Layout:
+class ClusterLayout:
     """Where things are in the directory ``root`` (absolute)."""
 
     root: Path
 
     @classmethod
-    def at(cls, directory: Path | str) -> Layout:
+    def from_directory(cls, directory: Path | str) -> ClusterLayout:
         """The layout of a directory, which need not exist yet."""
         return cls(Path(directory).expanduser().absolute())
 
@@ -209,7 +211,7 @@ class Layout:
         return self.secrets / "users"
 
     @property
-    def run(self) -> Path:
+    def run_dir(self) -> Path:
         """The supervisor's own files."""
         return self.root / "run"
 
@@ -244,7 +246,7 @@ class Layout:
         """The configuration of a node's agent."""
         return self.config / f"{name}.toml"
 
-    def proxy_config(self, name: str = PROXY) -> Path:
+    def proxy_config(self, name: str = PROXY_NAME) -> Path:
         """The configuration of a proxy."""
         return self.config / f"{name}.toml"
 
@@ -302,29 +304,35 @@ def write_atomically(path: Path, text: str, mode: int) -> None:
     temporary.replace(path)
 
 
-def node_names(count: int, *, witness: bool = False) -> tuple[str, ...]:
+def make_node_names(count: int, *, witness: bool = False) -> tuple[str, ...]:
     """The names of the nodes; raises ConfigurationError for a number that makes no cluster."""
-    if count < (MINIMUM_NODES_WITH_WITNESS if witness else MINIMUM_NODES):
+    if count < (MIN_NODES_WITH_WITNESS if witness else MIN_NODES):
         raise ConfigurationError(
-            f"--nodes {count}: at least {MINIMUM_NODES}, because of two nodes the one that is left after a loss has "
+            f"--nodes {count}: at least {MIN_NODES}, because of two nodes the one that is left after a loss has "
             "nobody to confirm a write; two with --witness"
         )
-    if count > MAXIMUM_NODES:
-        raise ConfigurationError(f"--nodes {count}: at most {MAXIMUM_NODES} on one machine")
+    if count > MAX_NODES:
+        raise ConfigurationError(f"--nodes {count}: at most {MAX_NODES} on one machine")
     return tuple(f"n{number}" for number in range(1, count + 1))
 
 
-def draw_ports(nodes: tuple[str, ...], wish: int | None, *, anywhere: bool = False, witness: bool = False) -> Ports:
+def allocate_ports(
+    nodes: tuple[str, ...], requested_port: int | None, *, any_port: bool = False, witness: bool = False
+) -> ClusterPorts:
     """Choose the ports of a new cluster; raises EnvironmentFault if ``wish`` (``--port``) is taken.
 
     ``anywhere`` leaves the usual port to others: for a cluster that lives for a minute only.
     """
-    if wish is not None and not is_free(wish):
-        raise EnvironmentFault(f"--port {wish}: the port is in use or not allowed; choose another, or leave it out")
+    if requested_port is not None and not is_port_free(requested_port):
+        raise HostEnvironmentError(
+            f"--port {requested_port}: the port is in use or not allowed; choose another, or leave it out"
+        )
     seed = secrets.randbelow(2**31)
-    spare = free_ports(seed, taken=() if wish is None else (wish, wish + 1))
-    write, read = (next(spare), next(spare)) if anywhere and wish is None else proxy_ports(wish, spare)
-    return Ports(
+    spare = iter_free_ports(seed, taken=() if requested_port is None else (requested_port, requested_port + 1))
+    write, read = (
+        (next(spare), next(spare)) if any_port and requested_port is None else choose_proxy_ports(requested_port, spare)
+    )
+    return ClusterPorts(
         seed,
         write=write,
         read=read,
@@ -336,11 +344,11 @@ def draw_ports(nodes: tuple[str, ...], wish: int | None, *, anywhere: bool = Fal
     )
 
 
-_CLAIM = ".claimed"
+_CLAIM_FILE = ".claimed"
 """Made first in a new directory, by one only."""
 
 
-def check_new(layout: Layout) -> None:
+def check_directory_unused(layout: ClusterLayout) -> None:
     """Raise ConfigurationError unless a cluster may be made here: an absent or an empty directory."""
     if layout.root.exists() and not layout.root.is_dir():
         raise ConfigurationError(f"--dir {layout.root} is not a directory: choose another")
@@ -350,24 +358,24 @@ def check_new(layout: Layout) -> None:
         )
 
 
-def needs_short_sockets(layout: Layout) -> bool:
+def needs_short_sockets(layout: ClusterLayout) -> bool:
     """Whether a socket below the directory would have a longer name than the system allows."""
     longest = len(os.fsencode(layout.root / "n99" / "socket")) + _SOCKET_NAME_BYTES
     return longest > _SOCKET_PATH_MAX_BYTES
 
 
-def make_directories(layout: Layout, file: ClusterFile, owner: tuple[int, int] | None) -> ClusterFile:
+def make_directories(layout: ClusterLayout, file: ClusterFile, owner: tuple[int, int] | None) -> ClusterFile:
     """Make the directories and the secrets; servers' directories belong to ``owner`` (uid, gid) if given."""
     # Enterable by the servers' user, listable by nobody else; the parts are closed one by one.
-    _make(layout.root, 0o711 if owner else 0o700)
-    for path in (layout.config, layout.secrets, layout.run, layout.proxy_log.parent):
-        _make(path, 0o700)
-    _make(layout.etcd_data.parent, 0o700, owner)
+    _make_directory(layout.root, 0o711 if owner else 0o700)
+    for path in (layout.config, layout.secrets, layout.run_dir, layout.proxy_log.parent):
+        _make_directory(path, 0o700)
+    _make_directory(layout.etcd_data.parent, 0o700, owner)
     file = ensure_socket_directories(layout, file, owner)
     for name in file.nodes:
         make_node_directories(layout, file, name, owner)
     if file.witness is not None:
-        _make(layout.agent_log(file.witness).parent, 0o700)
+        _make_directory(layout.agent_log(file.witness).parent, 0o700)
     for name in SECRETS:
         write_atomically(layout.secret_file(name), secrets.token_urlsafe(24) + "\n", 0o600)
     write_atomically(layout.users_file, f"{APP_USER} {layout.read_secret('app')}\n", 0o600)
@@ -375,34 +383,34 @@ def make_directories(layout: Layout, file: ClusterFile, owner: tuple[int, int] |
     return file
 
 
-def make_node_directories(layout: Layout, file: ClusterFile, name: str, owner: tuple[int, int] | None) -> None:
+def make_node_directories(layout: ClusterLayout, file: ClusterFile, name: str, owner: tuple[int, int] | None) -> None:
     """Make the directories of one node, as on an empty disk."""
-    _make(layout.node(name), 0o711 if owner else 0o700)
-    _make(layout.node(name) / "state", 0o700)
-    _make(layout.node(name) / "log", 0o700, owner)
-    _make(layout.socket_dir(file, name), 0o700, owner)
+    _make_directory(layout.node(name), 0o711 if owner else 0o700)
+    _make_directory(layout.node(name) / "state", 0o700)
+    _make_directory(layout.node(name) / "log", 0o700, owner)
+    _make_directory(layout.socket_dir(file, name), 0o700, owner)
 
 
-def ensure_socket_directories(layout: Layout, file: ClusterFile, owner: tuple[int, int] | None) -> ClusterFile:
+def ensure_socket_directories(layout: ClusterLayout, file: ClusterFile, owner: tuple[int, int] | None) -> ClusterFile:
     """Make the sockets' directories, in a short place if need be (again after a reboot emptied that place)."""
     if needs_short_sockets(layout) and not (file.socket_root and Path(file.socket_root).is_dir()):
         file = replace(file, socket_root=tempfile.mkdtemp(prefix="holdfast-"))
         os.chmod(str(file.socket_root), 0o711 if owner else 0o700)
     for name in file.nodes:
         if not file.socket_root:
-            _make(layout.node(name), 0o711 if owner else 0o700)
-        _make(layout.socket_dir(file, name), 0o700, owner)
+            _make_directory(layout.node(name), 0o711 if owner else 0o700)
+        _make_directory(layout.socket_dir(file, name), 0o700, owner)
     return file
 
 
-def _make(path: Path, mode: int, owner: tuple[int, int] | None = None) -> None:
+def _make_directory(path: Path, mode: int, owner: tuple[int, int] | None = None) -> None:
     path.mkdir(mode=mode, parents=True, exist_ok=True)
     path.chmod(mode)
     if owner is not None:
         os.chown(path, *owner)
 
 
-def remove(layout: Layout) -> None:
+def remove_cluster(layout: ClusterLayout) -> None:
     """Remove the whole cluster from the disk; nothing of it may run any more."""
     socket_root: str | None = None
     if layout.exists():
@@ -413,12 +421,12 @@ def remove(layout: Layout) -> None:
     if socket_root:
         shutil.rmtree(socket_root, ignore_errors=True)
     for data_dir in layout.root.glob("*/data"):
-        remove_shared_memory(shared_memory_left_in(data_dir))
+        remove_shared_memory(find_orphaned_shared_memory(data_dir))
     shutil.rmtree(layout.root, ignore_errors=True)
 
 
 @contextmanager
-def claimed(layout: Layout) -> Iterator[None]:
+def claim_directory(layout: ClusterLayout) -> Iterator[None]:
     """Make the cluster's directory ours alone, and leave nothing half-made behind when what happens inside fails.
 
     Raises ConfigurationError, touching nothing, if somebody else is making a cluster there.
@@ -426,7 +434,7 @@ def claimed(layout: Layout) -> Iterator[None]:
     existed = layout.root.is_dir()
     layout.root.mkdir(mode=0o700, parents=True, exist_ok=True)
     try:
-        os.close(os.open(layout.root / _CLAIM, os.O_CREAT | os.O_EXCL | os.O_WRONLY, 0o600))
+        os.close(os.open(layout.root / _CLAIM_FILE, os.O_CREAT | os.O_EXCL | os.O_WRONLY, 0o600))
     except FileExistsError:
         raise ConfigurationError(
             f"--dir {layout.root}: another `holdfast up` is making a cluster there: wait for it, or choose another"
@@ -434,12 +442,12 @@ def claimed(layout: Layout) -> Iterator[None]:
     try:
         yield
     except BaseException:
-        remove(layout)
+        remove_cluster(layout)
         if existed:
             layout.root.mkdir(exist_ok=True)
         raise
 
 
-def dump(value: Any) -> str:
+def dump_json(value: Any) -> str:
     """Pretty JSON, as in the files of the directory."""
     return json.dumps(value, indent=2, default=str)

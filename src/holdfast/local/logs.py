@@ -6,23 +6,23 @@ import os
 import shutil
 from pathlib import Path
 
-LOG_BYTES_MAX = 64 * 2**20
+MAX_LOG_BYTES = 64 * 2**20
 
 
-def bound(log: Path, bytes_max: int = LOG_BYTES_MAX) -> bool:
+def rotate_log(log: Path, max_bytes: int = MAX_LOG_BYTES) -> bool:
     """Move the content of a log that is too long to ``<log>.1``; returns whether it did.
 
     Its process goes on appending to the same file. What it writes in the instant between copy and cut is lost.
     """
     try:
         size = log.stat().st_size
-        if size <= bytes_max:
+        if size <= max_bytes:
             return False
-        before = log.with_name(f"{log.name}.1")
-        before.unlink(missing_ok=True)
+        rotated = log.with_name(f"{log.name}.1")
+        rotated.unlink(missing_ok=True)
         if shutil.disk_usage(log.parent).free > 2 * size:  # else it is lost: PostgreSQL may need the room
-            shutil.copy(log, before)
-            with log.open("rb") as source, before.open("ab") as target:
+            shutil.copy(log, rotated)
+            with log.open("rb") as source, rotated.open("ab") as target:
                 source.seek(target.tell())
                 shutil.copyfileobj(source, target)  # what came during the long copy
         os.truncate(log, 0)

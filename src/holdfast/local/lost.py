@@ -11,18 +11,24 @@ from typing import Any
 
 from pydantic import TypeAdapter, ValidationError
 
-from holdfast.core.losses import Proof, covered, opened_under, proof, required_quorum
-from holdfast.core.whose import Whose, whose
+from holdfast.core.losses import (
+    LossAssessment,
+    assess_losses,
+    find_duplicate_reports,
+    get_quorums_by_epoch,
+    was_synchronous,
+)
+from holdfast.core.whose import Attribution, attribute_transactions
 from holdfast.local.cluster import LocalCluster
-from holdfast.local.orders import read_headers
-from holdfast.model.errors import ConfigurationError, EnvironmentFault, StoreUnavailable
-from holdfast.model.lost import SCRIPT, LostLog
+from holdfast.local.orders import build_auth_headers
+from holdfast.model.errors import ConfigurationError, DcsUnavailableError, HostEnvironmentError
+from holdfast.model.lost import RECOVERY_SCRIPT, LostTransactionReport
 from holdfast.model.quoting import format_name
 
-_ACCOUNTS = TypeAdapter(tuple[LostLog, ...])
-_FILE_NUMBERS = re.compile(r"\d+/\d+/\d+")
-_DATABASES = "SELECT oid, datname FROM pg_database WHERE datallowconn"
-_NAMES = """
+_REPORTS_ADAPTER = TypeAdapter(tuple[LostTransactionReport, ...])
+_RELFILENODE_KEY = re.compile(r"\d+/\d+/\d+")
+_DATABASES_SQL = "SELECT oid, datname FROM pg_database WHERE datallowconn"
+_RELATION_NAMES_SQL = """
 SELECT k.key, current_database(), n.nspname, c.relname
   FROM unnest(%s::text[]) AS k (key)
   JOIN pg_class c ON c.oid = pg_filenode_relation(split_part(k.key, '/', 1)::oid, split_part(k.key, '/', 3)::oid)
@@ -30,44 +36,50 @@ SELECT k.key, current_database(), n.nspname, c.relname
 """
 
 
-async def read_lost(cluster: LocalCluster) -> tuple[list[LostLog], list[str]]:
+async def read_lost_reports(cluster: LocalCluster) -> tuple[list[LostTransactionReport], list[str]]:
     """Every account, oldest epoch first, and the nodes whose agents do not answer."""
     from aiohttp import ClientError
 
-    accounts: list[LostLog] = []
-    silent: list[str] = []
+    reports: list[LostTransactionReport] = []
+    unreachable: list[str] = []
     for name in cluster.nodes:
         try:
-            async with cluster.http().get(f"{cluster.api_url(name)}/lost", headers=read_headers(cluster)) as answer:
-                accounts += _ACCOUNTS.validate_json(await answer.read())
+            async with cluster.http().get(
+                f"{cluster.api_url(name)}/lost", headers=build_auth_headers(cluster)
+            ) as response:
+                reports += _REPORTS_ADAPTER.validate_json(await response.read())
         except (ClientError, TimeoutError, OSError, ValidationError):
-            silent.append(name)
-    return sorted(await _named(cluster, accounts), key=lambda a: (a.epoch, a.member.node)), silent
+            unreachable.append(name)
+    return sorted(await _resolve_relation_names(cluster, reports), key=lambda a: (a.epoch, a.member.node)), unreachable
 
 
-def without_doubles(accounts: list[LostLog]) -> list[LostLog]:
+def drop_duplicate_reports(reports: list[LostTransactionReport]) -> list[LostTransactionReport]:
     """The accounts that are needed to bring everything back once."""
-    doubles = covered(accounts)
-    return [account for i, account in enumerate(accounts) if i not in doubles]
+    duplicates = find_duplicate_reports(reports)
+    return [report for i, report in enumerate(reports) if i not in duplicates]
 
 
-async def read_proof(cluster: LocalCluster, accounts: list[LostLog], silent: list[str]) -> tuple[Proof, list[LostLog]]:
+async def read_loss_assessment(
+    cluster: LocalCluster, reports: list[LostTransactionReport], unreachable: list[str]
+) -> tuple[LossAssessment, list[LostTransactionReport]]:
     """Return the result of the accounting, and the accounts whose commits required a quorum."""
     try:
-        register, events = await cluster.register(), await cluster.events()
-    except StoreUnavailable:
-        return proof((), accounts, silent, None), []
-    opened = opened_under(events)
-    synchronous = [a for a in accounts if required_quorum(a, opened)]
-    return proof(events, accounts, silent, None if register is None else register.epoch), synchronous
+        cluster_state, events = await cluster.read_cluster_state(), await cluster.events()
+    except DcsUnavailableError:
+        return assess_losses((), reports, unreachable, None), []
+    quorums = get_quorums_by_epoch(events)
+    synchronous = [a for a in reports if was_synchronous(a, quorums)]
+    return assess_losses(
+        events, reports, unreachable, None if cluster_state is None else cluster_state.epoch
+    ), synchronous
 
 
-async def read_whose(cluster: LocalCluster) -> Whose:
+async def read_attribution(cluster: LocalCluster) -> Attribution:
     """The clients of transactions that lost servers took with them, as far as the journal reaches back."""
     try:
-        return whose(await cluster.events())
-    except StoreUnavailable:
-        return Whose()
+        return attribute_transactions(await cluster.events())
+    except DcsUnavailableError:
+        return Attribution()
 
 
 @dataclass(frozen=True, slots=True)
@@ -77,86 +89,88 @@ class SalvagedRow:
     table: str
     xid: int
     committed_at: str
-    prepared_as: str | None
+    prepared_gid: str | None
     change: str
     partition: str | None
     before: dict[str, str | None] | None
     after: dict[str, str | None] | None
 
 
-def rows_of(account: LostLog, table: str | None = None) -> Iterator[SalvagedRow]:
+def read_salvaged_rows(report: LostTransactionReport, table: str | None = None) -> Iterator[SalvagedRow]:
     """The rows of an account, table by table, each in the order of the commits, from its node's directory.
 
     Raises EnvironmentFault where they cannot be read, ConfigurationError for a table that is not among them.
     """
-    files = {} if account.salvage is None else account.salvage.files
+    files = {} if report.salvage is None else report.salvage.files
     if table is not None and table not in files:
         raise ConfigurationError(f"no row of {table} was read; there are {', '.join(files) or 'none at all'}")
     for name, file in files.items():
         if table in (None, name):
-            for line in _lines_of(account, file):
+            for line in _read_lines(report, file):
                 yield SalvagedRow(table=name, **json.loads(line))
 
 
-def script_of(account: LostLog) -> str:
+def read_script(report: LostTransactionReport) -> str:
     """The script that brings the rows of an account back; raises EnvironmentFault."""
-    return "".join(script_lines(account))
+    return "".join(read_script_lines(report))
 
 
-def script_lines(account: LostLog) -> Iterator[str]:
+def read_script_lines(report: LostTransactionReport) -> Iterator[str]:
     """The same line by line, with their ends; raises EnvironmentFault."""
-    return _lines_of(account, SCRIPT)
+    return _read_lines(report, RECOVERY_SCRIPT)
 
 
-def _lines_of(account: LostLog, file: str) -> Iterator[str]:
-    path = Path(account.evidence_dir) / file
+def _read_lines(report: LostTransactionReport, file: str) -> Iterator[str]:
+    path = Path(report.evidence_dir) / file
     try:
         # A carriage return may be part of a value.
         with path.open(encoding="utf-8", errors="surrogateescape", newline="\n") as lines:
             yield from lines
     except OSError as error:
-        raise EnvironmentFault(
-            f"{path} cannot be read here ({error.strerror}): run the command on the host of {account.member.node}, as "
+        raise HostEnvironmentError(
+            f"{path} cannot be read here ({error.strerror}): run the command on the host of {report.member.node}, as "
             "the user of its agent"
         ) from error
 
 
-async def _named(cluster: LocalCluster, accounts: list[LostLog]) -> list[LostLog]:
-    numbers = {key for a in accounts for t in a.transactions for key in t.relations if _FILE_NUMBERS.fullmatch(key)}
-    names = await _names(cluster, numbers) if numbers else {}
+async def _resolve_relation_names(
+    cluster: LocalCluster, reports: list[LostTransactionReport]
+) -> list[LostTransactionReport]:
+    numbers = {key for a in reports for t in a.transactions for key in t.relations if _RELFILENODE_KEY.fullmatch(key)}
+    names = await _query_relation_names(cluster, numbers) if numbers else {}
 
-    def named(account: LostLog) -> LostLog:
+    def named(report: LostTransactionReport) -> LostTransactionReport:
         transactions = tuple(
             replace(t, relations={names.get(key, key): tuples for key, tuples in t.relations.items()})
-            for t in account.transactions
+            for t in report.transactions
         )
-        return replace(account, transactions=transactions)
+        return replace(report, transactions=transactions)
 
-    return [named(a) for a in accounts]
+    return [named(a) for a in reports]
 
 
-async def _names(cluster: LocalCluster, keys: Iterable[str]) -> dict[str, str]:
+async def _query_relation_names(cluster: LocalCluster, keys: Iterable[str]) -> dict[str, str]:
     """Of relations that the primary still has; without a primary they keep their numbers."""
     import psycopg
 
-    register = await cluster.register()
-    if register is None or register.leader is None:
+    cluster_state = await cluster.read_cluster_state()
+    if cluster_state is None or cluster_state.leader is None:
         return {}
-    found: dict[str, str] = {}
-    leader = register.leader.node
+    names: dict[str, str] = {}
+    leader = cluster_state.leader.node
     try:
-        databases = await _ask(cluster.superuser_dsn(leader, "postgres"), _DATABASES)
+        databases = await _run_query(cluster.superuser_dsn(leader, "postgres"), _DATABASES_SQL)
         for oid, name in databases:
-            inside = [key for key in keys if key.split("/")[1] == str(oid)]
-            if inside:
-                rows = await _ask(cluster.superuser_dsn(leader, name), _NAMES, inside)
-                found |= {key: format_name(*parts) for key, *parts in rows}
+            database_keys = [key for key in keys if key.split("/")[1] == str(oid)]
+            if database_keys:
+                rows = await _run_query(cluster.superuser_dsn(leader, name), _RELATION_NAMES_SQL, database_keys)
+                names |= {key: format_name(*parts) for key, *parts in rows}
     except psycopg.Error:
-        return found
-    return found
+        return names
+    return names
 
 
-async def _ask(dsn: str, query: str, *values: object) -> list[tuple[Any, ...]]:
+async def _run_query(dsn: str, query: str, *values: object) -> list[tuple[Any, ...]]:
     from holdfast.postgres.session import connect
 
     async with await connect(dsn) as connection:

@@ -10,9 +10,9 @@ import subprocess
 import tempfile
 from pathlib import Path
 
-from holdfast.local.layout import ClusterFile, Layout
-from holdfast.local.ports import is_free
-from holdfast.model.errors import EnvironmentFault
+from holdfast.local.layout import ClusterFile, ClusterLayout
+from holdfast.local.ports import is_port_free
+from holdfast.model.errors import HostEnvironmentError
 
 SPACE_PER_NODE_BYTES = 150 * 2**20
 """A new PostgreSQL takes about 40 MB and its first segments of log 16 MB each."""
@@ -24,12 +24,12 @@ def check_system() -> None:
         os.close(os.pidfd_open(os.getpid()))
         Path("/proc/self/stat").read_text()
     except (AttributeError, OSError) as error:
-        raise EnvironmentFault(
+        raise HostEnvironmentError(
             f"Holdfast needs Linux 5.3 or newer with /proc ({error}): in a chroot, `mount -t proc proc /proc` there"
         ) from error
 
 
-def server_user() -> str | None:
+def find_server_user() -> str | None:
     """The user for the servers: None (ourselves), or an unprivileged one when we are root, whom PostgreSQL refuses.
 
     Raises EnvironmentFault when we are root and there is no such user.
@@ -42,24 +42,24 @@ def server_user() -> str | None:
                 return name
         except KeyError:
             continue
-    raise EnvironmentFault(
+    raise HostEnvironmentError(
         "PostgreSQL does not run as root, and there is neither a user `postgres` nor `nobody` to run it as: "
         "run Holdfast as an ordinary user, or create one with `useradd --system postgres`"
     )
 
 
-def who_asks() -> str:
+def describe_requester() -> str:
     """The person at the keyboard, as far as the system knows: ``alice as root on db1``."""
     try:
         user = pwd.getpwuid(os.geteuid()).pw_name
     except KeyError:
         user = f"uid {os.geteuid()}"
-    before = os.environ.get("SUDO_USER") or _logged_in() or user
-    said = user if before == user else f"{before} as {user}"
-    return f"{said} on {socket.gethostname()}".encode("ascii", "replace").decode()
+    login_user = os.environ.get("SUDO_USER") or _get_login_user() or user
+    description = user if login_user == user else f"{login_user} as {user}"
+    return f"{description} on {socket.gethostname()}".encode("ascii", "replace").decode()
 
 
-def _logged_in() -> str | None:
+def _get_login_user() -> str | None:
     """Who logged in before any `su` or `sudo`, where the kernel keeps that; None: nobody, or a service."""
     try:
         return pwd.getpwuid(int(Path("/proc/self/loginuid").read_text())).pw_name
@@ -67,24 +67,24 @@ def _logged_in() -> str | None:
         return None
 
 
-def asks_from() -> str | None:
+def get_ssh_origin() -> str | None:
     """Where the person at the keyboard sits: the address that the SSH connection comes from; None: not by SSH."""
     connection = os.environ.get("SSH_CONNECTION", "").split()
     return connection[0].encode("ascii", "replace").decode() if connection else None
 
 
-def owner_ids(os_user: str | None) -> tuple[int, int] | None:
+def get_owner_ids(os_user: str | None) -> tuple[int, int] | None:
     """(uid, gid) of the servers' user; None if that is ourselves. Raises EnvironmentFault if it does not exist."""
     if os_user is None or os.geteuid() != 0:
         return None
     try:
         entry = pwd.getpwnam(os_user)
     except KeyError:
-        raise EnvironmentFault(f"the user {os_user!r}, whom the cluster's servers run as, does not exist") from None
+        raise HostEnvironmentError(f"the user {os_user!r}, whom the cluster's servers run as, does not exist") from None
     return entry.pw_uid, entry.pw_gid
 
 
-def current_user() -> str:
+def get_current_user() -> str:
     """Our own user's name, or its number if it has none."""
     try:
         return pwd.getpwuid(os.geteuid()).pw_name
@@ -92,7 +92,7 @@ def current_user() -> str:
         return str(os.geteuid())
 
 
-def _nearest_existing(path: Path) -> Path:
+def _find_existing_ancestor(path: Path) -> Path:
     while not path.exists():
         path = path.parent
     return path
@@ -100,7 +100,7 @@ def _nearest_existing(path: Path) -> Path:
 
 def can_enter(directory: Path, os_user: str | None) -> bool:
     """Whether the servers' user can enter a directory; asked of the kernel in that user's place."""
-    owner = owner_ids(os_user)
+    owner = get_owner_ids(os_user)
     if owner is None:
         return os.access(directory, os.X_OK)
     attempt = subprocess.run(
@@ -116,13 +116,15 @@ def can_enter(directory: Path, os_user: str | None) -> bool:
     return attempt.returncode == 0
 
 
-def check_place(directory: Path, nodes: int, os_user: str | None) -> None:
+def check_directory(directory: Path, nodes: int, os_user: str | None) -> None:
     """Raise EnvironmentFault unless ``nodes`` servers can live in ``directory``."""
-    base = _nearest_existing(directory)
+    base = _find_existing_ancestor(directory)
     if not os.access(base, os.W_OK | os.X_OK):
-        raise EnvironmentFault(f"--dir {directory}: {base} is not writable for {current_user()}: choose another --dir")
+        raise HostEnvironmentError(
+            f"--dir {directory}: {base} is not writable for {get_current_user()}: choose another --dir"
+        )
     if not can_enter(base, os_user):
-        raise EnvironmentFault(
+        raise HostEnvironmentError(
             f"--dir {directory}: the user {os_user}, whom the servers run as, cannot enter {base}: "
             f"choose a directory that everybody can enter, such as --dir /var/lib/holdfast-data, "
             "or run Holdfast as an ordinary user"
@@ -130,41 +132,41 @@ def check_place(directory: Path, nodes: int, os_user: str | None) -> None:
     needed = nodes * SPACE_PER_NODE_BYTES
     free = shutil.disk_usage(base).free
     if free < needed:
-        raise EnvironmentFault(
+        raise HostEnvironmentError(
             f"--dir {directory}: {free // 2**20} MB are free there, {nodes} nodes need {needed // 2**20} MB: "
             "free some space, or choose another --dir"
         )
 
 
-def temporary_root(nodes: int, os_user: str | None) -> Path:
+def make_temporary_root(nodes: int, os_user: str | None) -> Path:
     """A fresh directory for a cluster that lives for a minute, where its servers can live."""
-    problem: EnvironmentFault | None = None
+    problem: HostEnvironmentError | None = None
     for base in dict.fromkeys((tempfile.gettempdir(), "/var/tmp", "/tmp")):
         try:
-            check_place(Path(base), nodes, os_user)
-        except EnvironmentFault as fault:
-            problem = problem or fault
+            check_directory(Path(base), nodes, os_user)
+        except HostEnvironmentError as error:
+            problem = problem or error
             continue
         root = Path(tempfile.mkdtemp(prefix="holdfast-demo-", dir=base))
         if os_user is not None:
             root.chmod(0o711)
         return root
     reason = str(problem).removeprefix("--dir ")
-    raise EnvironmentFault(f"no place for a temporary cluster: {reason}; TMPDIR or --dir names another place")
+    raise HostEnvironmentError(f"no place for a temporary cluster: {reason}; TMPDIR or --dir names another place")
 
 
-def check_ports(layout: Layout, file: ClusterFile) -> None:
+def check_ports(layout: ClusterLayout, file: ClusterFile) -> None:
     """Raise EnvironmentFault if another program listens on a port of the (stopped) cluster."""
-    for label, port in file.ports.labelled():
-        if is_free(port):
+    for label, port in file.ports.iter_labelled():
+        if is_port_free(port):
             continue
         fix = "stop that program, or choose another with --port" if label == "ports.write" else "stop that program"
-        raise EnvironmentFault(
+        raise HostEnvironmentError(
             f"port {port} ({label} in {layout.cluster_file}) is in use by another program: {fix}, or edit that file"
         )
 
 
-def private_copy_dir(layout: Layout) -> Path:
+def get_private_copy_dir(layout: ClusterLayout) -> Path:
     """Where copies of servers are kept that the servers' user cannot read in their own place (root's virtualenv)."""
     if os.geteuid() == 0:
         cache = Path("/var/cache/holdfast")

@@ -13,68 +13,68 @@ import structlog
 from pydantic import JsonValue
 
 from holdfast.local.cluster import LocalCluster
-from holdfast.local.machine import asks_from, who_asks
-from holdfast.model.asker import ORIGIN_HEADER, USER_HEADER, Asker
-from holdfast.model.errors import HoldfastError, RegisterError, StoreUnavailable
+from holdfast.local.machine import describe_requester, get_ssh_origin
+from holdfast.model.asker import ORIGIN_HEADER, USER_HEADER, Requester
+from holdfast.model.errors import DcsUnavailableError, HoldfastError, StoredStateError
 from holdfast.model.event import Event
 
 log = structlog.get_logger(__name__)
 
 
-def read_headers(cluster: LocalCluster) -> dict[str, str]:
+def build_auth_headers(cluster: LocalCluster) -> dict[str, str]:
     """What a question carries whose answer tells of clients."""
     return {"Authorization": f"Bearer {cluster.layout.read_secret('api-token')}"}
 
 
-def order_headers(cluster: LocalCluster) -> dict[str, str]:
+def build_request_headers(cluster: LocalCluster) -> dict[str, str]:
     """What an order carries: the right to give it, and who gives it."""
-    origin = asks_from()
-    where = {} if origin is None else {ORIGIN_HEADER: origin}
-    return {**read_headers(cluster), USER_HEADER: who_asks(), **where}
+    origin = get_ssh_origin()
+    origin_header = {} if origin is None else {ORIGIN_HEADER: origin}
+    return {**build_auth_headers(cluster), USER_HEADER: describe_requester(), **origin_header}
 
 
-def who_acts() -> Asker:
+def get_requester() -> Requester:
     """Who does something to the cluster with this command, past the agents."""
-    return Asker(who_asks(), socket.gethostname(), asks_from())
+    return Requester(describe_requester(), socket.gethostname(), get_ssh_origin())
 
 
-async def note_deed(cluster: LocalCluster, kind: str, **detail: JsonValue) -> None:
+async def record_audit_event(cluster: LocalCluster, kind: str, **detail: JsonValue) -> None:
     """Put into the journal what a person does with a command, past the agents; without the store it is only done."""
     try:
-        register = await cluster.register()
-        event = Event(time.time() * 1000, "commands", kind, register.epoch if register is not None else 0)
-        detail |= who_acts().detail
-        await cluster.store().append_event(replace(event, detail=detail, stamp=cluster.store().clock.stamp()))
-    except (StoreUnavailable, RegisterError) as error:
-        log.info("deed.not_noted", kind=kind, reason=str(error))
+        cluster_state = await cluster.read_cluster_state()
+        event = Event(time.time() * 1000, "commands", kind, cluster_state.epoch if cluster_state is not None else 0)
+        detail |= get_requester().detail
+        await cluster.dcs().append_event(replace(event, detail=detail, timestamp=cluster.dcs().clock.tick()))
+    except (DcsUnavailableError, StoredStateError) as error:
+        log.info("audit.record_failed", kind=kind, reason=str(error))
 
 
-async def order(cluster: LocalCluster, path: str, body: dict[str, Any]) -> str:
+async def send_request(cluster: LocalCluster, path: str, body: dict[str, Any]) -> str:
     """Give one order to the first agent that can take it; returns what it says, raises HoldfastError if refused."""
     from aiohttp import ClientError
 
-    headers = order_headers(cluster)
-    in_vain: list[str] = []
+    headers = build_request_headers(cluster)
+    timed_out: list[str] = []
     starting: list[str] = []
     for name in cluster.nodes:
         url = f"{cluster.api_url(name)}{path}"
         try:
-            async with cluster.http().post(url, json=body, headers=headers) as answer:
-                said = await answer.json(content_type=None)
+            async with cluster.http().post(url, json=body, headers=headers) as response:
+                payload = await response.json(content_type=None)
         except TimeoutError:
-            in_vain.append(name)
+            timed_out.append(name)
             continue
         except (ClientError, OSError, json.JSONDecodeError):
             continue
-        if answer.status == HTTPStatus.SERVICE_UNAVAILABLE:
+        if response.status == HTTPStatus.SERVICE_UNAVAILABLE:
             starting.append(name)
             continue
-        if isinstance(said, dict) and said.get("ok"):
-            return str(said.get("message"))
-        raise HoldfastError(str(said.get("message")) if isinstance(said, dict) else str(said))
-    if in_vain:
+        if isinstance(payload, dict) and payload.get("ok"):
+            return str(payload.get("message"))
+        raise HoldfastError(str(payload.get("message")) if isinstance(payload, dict) else str(payload))
+    if timed_out:
         raise HoldfastError(
-            f"{' and '.join(in_vain)} did not answer in time, maybe because the store does not: whether the order took "
+            f"{' and '.join(timed_out)} did not answer in time, maybe because the store does not: whether the order took "
             "effect is not known. Look at `holdfast status` and `holdfast policy show` before you give it again"
         )
     if starting:

@@ -4,23 +4,23 @@ from __future__ import annotations
 
 import asyncio
 
-from holdfast.core.causality import in_order
-from holdfast.core.forecast import Estimate, Forecast, Standing, forecast
-from holdfast.core.story import Story, tell
+from holdfast.core.causality import sort_causally
+from holdfast.core.forecast import ClusterForecast, ClusterSnapshot, DurationEstimate, build_forecast
+from holdfast.core.story import FailoverHistory, find_last_failover
 from holdfast.local.cluster import LocalCluster
-from holdfast.local.orders import read_headers
-from holdfast.model.errors import HoldfastError, RegisterError, StoreUnavailable
+from holdfast.local.orders import build_auth_headers
+from holdfast.model.errors import DcsUnavailableError, HoldfastError, StoredStateError
 from holdfast.model.event import Event
 from holdfast.model.timeouts import Timeouts
 
 
-async def read_story(cluster: LocalCluster) -> tuple[Story | None, bool]:
+async def read_last_failover(cluster: LocalCluster) -> tuple[FailoverHistory | None, bool]:
     """The last change of leadership, and whether the store told it (else the agents that answer did).
 
     Raises StoreUnavailable if neither tells anything.
     """
-    events, from_store = await read_events(cluster)
-    return tell(events), from_store
+    events, from_dcs = await read_events(cluster)
+    return find_last_failover(events), from_dcs
 
 
 async def read_events(cluster: LocalCluster) -> tuple[tuple[Event, ...], bool]:
@@ -29,47 +29,56 @@ async def read_events(cluster: LocalCluster) -> tuple[tuple[Event, ...], bool]:
     Raises StoreUnavailable if neither tells anything.
     """
     try:
-        return tuple(in_order(await cluster.events())), True
-    except StoreUnavailable as error:
-        events = await events_of_agents(cluster)
+        return tuple(sort_causally(await cluster.events())), True
+    except DcsUnavailableError as error:
+        events = await read_agent_events(cluster)
         if not events:
-            raise StoreUnavailable(f"neither the store nor any agent answers: {error}") from error
+            raise DcsUnavailableError(f"neither the store nor any agent answers: {error}") from error
         return events, False
 
 
-async def events_of_agents(cluster: LocalCluster) -> tuple[Event, ...]:
+async def read_agent_events(cluster: LocalCluster) -> tuple[Event, ...]:
     """What each agent that answers noted lately, oldest first."""
-    told = await asyncio.gather(*(_events_of(cluster, name) for name in cluster.nodes))
-    return tuple(in_order(event for events in told for event in events))
+    per_agent = await asyncio.gather(*(_fetch_events(cluster, name) for name in cluster.nodes))
+    return tuple(sort_causally(event for events in per_agent for event in events))
 
 
-async def _events_of(cluster: LocalCluster, name: str) -> list[Event]:
+async def _fetch_events(cluster: LocalCluster, name: str) -> list[Event]:
     from aiohttp import ClientError
 
     try:
-        async with cluster.http().get(f"{cluster.api_url(name)}/events", headers=read_headers(cluster)) as answer:
-            return [Event.from_json(line) for line in (await answer.read()).splitlines()]
-    except (ClientError, TimeoutError, RegisterError, OSError):
+        async with cluster.http().get(
+            f"{cluster.api_url(name)}/events", headers=build_auth_headers(cluster)
+        ) as response:
+            return [Event.from_json(line) for line in (await response.read()).splitlines()]
+    except (ClientError, TimeoutError, StoredStateError, OSError):
         return []
 
 
-async def read_forecast(cluster: LocalCluster, by_drills: Estimate | None = None) -> Forecast:
+async def read_forecast(cluster: LocalCluster, drill_estimate: DurationEstimate | None = None) -> ClusterForecast:
     """The forecast as of now; raises StoreUnavailable, HoldfastError if there is no cluster yet.
 
     How long a takeover takes: as drills under the same settings say, else as the last failover does.
     """
-    register = await cluster.register()
-    if register is None:
+    cluster_state = await cluster.read_cluster_state()
+    if cluster_state is None:
         raise HoldfastError("the store knows no cluster: see `holdfast status`")
-    story, _ = await read_story(cluster)
-    reports = await cluster.voter_reports()
-    return forecast(Standing(register, reports, await cluster.policy(), by_drills or estimate(story)))
+    history, _ = await read_last_failover(cluster)
+    reports = await cluster.fetch_voter_reports()
+    return build_forecast(
+        ClusterSnapshot(cluster_state, reports, await cluster.read_policy(), drill_estimate or estimate_rto(history))
+    )
 
 
-def estimate(story: Story | None) -> Estimate | None:
+def estimate_rto(history: FailoverHistory | None) -> DurationEstimate | None:
     """How long a takeover takes, by the last one that was none on purpose; it may have waited for approval before."""
-    if story is None or story.switchover or story.serving_ms is None or story.opened_ms is None:
+    if history is None or history.switchover or history.serving_ms is None or history.opened_ms is None:
         return None
-    silence_ms, last = Timeouts().silence_ms, f"by the last failover ({story.old} to {story.new})"
-    noticed = f"once it is noticed: at once if its process ends, after {silence_ms} ms if its host falls silent"
-    return Estimate(story.serving_ms - story.opened_ms, f"{last}, {noticed}")
+    unreachable_timeout_ms, last = (
+        Timeouts().unreachable_timeout_ms,
+        f"by the last failover ({history.old_primary} to {history.new_primary})",
+    )
+    noticed = (
+        f"once it is noticed: at once if its process ends, after {unreachable_timeout_ms} ms if its host falls silent"
+    )
+    return DurationEstimate(history.serving_ms - history.opened_ms, f"{last}, {noticed}")

@@ -10,13 +10,13 @@ from dataclasses import asdict, dataclass, field
 from pathlib import Path
 from typing import Any
 
-from holdfast.local.processes import Process
+from holdfast.local.processes import ProcessHandle
 
-STEADY_S = 10.0
+STABLE_UPTIME_S = 10.0
 """A process that ran this long is not in a crash loop: its next restart is quick again."""
-LOOPING_ENDS = 3
+CRASH_LOOP_EXITS = 3
 """A process that ended this often without being steady in between will not come up by itself."""
-WRONG_INPUT = 2
+EXIT_BAD_INPUT = 2
 """Exit status of a process of ours whose settings or environment are wrong: the next one will end so, too."""
 
 
@@ -37,13 +37,13 @@ class ProcessSpec:
     user: str | None = None
     data_dir: str | None = None
     may_kill: bool = True
-    hidden_environment: str | None = None
+    excluded_env_prefix: str | None = None
     delay_ms: int = 0
     extra: tuple[str, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)
-class Plan:
+class SupervisorPlan:
     """Everything that a supervisor needs to know. It is read again before each start of a process."""
 
     processes: tuple[ProcessSpec, ...]
@@ -56,7 +56,7 @@ class Plan:
         return json.dumps(asdict(self), indent=2) + "\n"
 
     @classmethod
-    def load(cls, path: Path) -> Plan:
+    def load(cls, path: Path) -> SupervisorPlan:
         """Read the stored form."""
         raw = json.loads(path.read_text())
         specs = tuple(
@@ -65,7 +65,7 @@ class Plan:
         )
         return cls(processes=specs, **raw)
 
-    def spec(self, name: str) -> ProcessSpec | None:
+    def get_spec(self, name: str) -> ProcessSpec | None:
         """One process's part."""
         return next((s for s in self.processes if s.name == name), None)
 
@@ -74,18 +74,18 @@ class Plan:
 class ProcessState:
     """How a process does: its number now (None: not running), how often it was started again, how it ended last."""
 
-    process: Process | None = None
+    process: ProcessHandle | None = None
     restarts: int = 0
     last_status: int | None = None
     adopted: bool = False
-    quick_ends: int = 0
-    """How often it ended since it last ran for `STEADY_S` and then ended for another reason than wrong input."""
+    quick_exits: int = 0
+    """How often it ended since it last ran for `STABLE_UPTIME_S` and then ended for another reason than wrong input."""
 
-    def keeps_ending(self) -> bool:
+    def is_crash_looping(self) -> bool:
         """Whether it has ended again and again, and has not yet run for long since."""
-        steady = self.process is not None and self.process.is_alive() and self.process.age_s() >= STEADY_S
-        enough = LOOPING_ENDS - 1 if self.last_status == WRONG_INPUT else LOOPING_ENDS
-        return self.quick_ends >= enough and not steady
+        stable = self.process is not None and self.process.is_alive() and self.process.age_s() >= STABLE_UPTIME_S
+        threshold = CRASH_LOOP_EXITS - 1 if self.last_status == EXIT_BAD_INPUT else CRASH_LOOP_EXITS
+        return self.quick_exits >= threshold and not stable
 
     def to_dict(self) -> dict[str, Any]:
         """A form for JSON."""
@@ -94,7 +94,7 @@ class ProcessState:
             "restarts": self.restarts,
             "last_status": self.last_status,
             "adopted": self.adopted,
-            "quick_ends": self.quick_ends,
+            "quick_exits": self.quick_exits,
         }
 
     @property
@@ -107,7 +107,7 @@ class ProcessState:
 class SupervisorState:
     """What state.json says; ``supervisor`` is None if the file is not there or cannot be read."""
 
-    supervisor: Process | None = None
+    supervisor: ProcessHandle | None = None
     stopping: bool = False
     processes: dict[str, ProcessState] = field(default_factory=dict)
 
@@ -129,15 +129,15 @@ class SupervisorState:
             raw = json.loads(path.read_text())
             processes = {
                 name: ProcessState(
-                    Process.from_dict(p["process"]),
+                    ProcessHandle.from_dict(p["process"]),
                     int(p["restarts"]),
                     p["last_status"],
                     bool(p["adopted"]),
-                    int(p.get("quick_ends", 0)),
+                    int(p.get("quick_exits", 0)),
                 )
                 for name, p in raw["processes"].items()
             }
-            return cls(Process.from_dict(raw["supervisor"]), bool(raw["stopping"]), processes)
+            return cls(ProcessHandle.from_dict(raw["supervisor"]), bool(raw["stopping"]), processes)
         except (OSError, ValueError, KeyError, TypeError, AttributeError):
             return cls()
 

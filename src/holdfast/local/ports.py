@@ -7,30 +7,30 @@ import random
 import socket
 from collections.abc import Iterable, Iterator
 
-from holdfast.model.errors import ConfigurationError, EnvironmentFault
+from holdfast.model.errors import ConfigurationError, HostEnvironmentError
 
-PORTS_VARIABLE = "HOLDFAST_PORTS"
+PORTS_ENV_VAR = "HOLDFAST_PORTS"
 """``first-last``: where the ports of new clusters are sought instead, all of them."""
 
-WISHED_PORT = 6432
+DEFAULT_PROXY_PORT = 6432
 """Where the proxy takes writes if nobody asked for another port; the next one takes reads."""
 
-_RANGE = range(20_000, 26_000)
+_DEFAULT_RANGE = range(20_000, 26_000)
 """Below the ephemeral ports of Linux (32768 and up), so that no outgoing connection takes a kept port meanwhile."""
 
 
-def port_range() -> range:
+def get_port_range() -> range:
     """Where free ports are sought; raises ConfigurationError if HOLDFAST_PORTS names no range."""
-    asked = os.environ.get(PORTS_VARIABLE)
-    if not asked:
-        return _RANGE
-    first, _, last = asked.partition("-")
+    configured = os.environ.get(PORTS_ENV_VAR)
+    if not configured:
+        return _DEFAULT_RANGE
+    first, _, last = configured.partition("-")
     if not (first.isdecimal() and last.isdecimal() and 1 <= int(first) <= int(last) <= 65_535):
-        raise ConfigurationError(f"{PORTS_VARIABLE}={asked}: write it as FIRST-LAST, for example 20000-20099")
+        raise ConfigurationError(f"{PORTS_ENV_VAR}={configured}: write it as FIRST-LAST, for example 20000-20099")
     return range(int(first), int(last) + 1)
 
 
-def is_free(port: int, host: str = "127.0.0.1") -> bool:
+def is_port_free(port: int, host: str = "127.0.0.1") -> bool:
     """Whether a server could listen on the port now."""
     with socket.socket(socket.AF_INET, socket.SOCK_STREAM) as probe:
         probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
@@ -42,29 +42,29 @@ def is_free(port: int, host: str = "127.0.0.1") -> bool:
     return True
 
 
-def free_ports(seed: int, taken: Iterable[int] = ()) -> Iterator[int]:
+def iter_free_ports(seed: int, taken: Iterable[int] = ()) -> Iterator[int]:
     """Free ports in an order that ``seed`` fixes, each only once and none of ``taken``.
 
     Raises EnvironmentFault when there are no more.
     """
     used = set(taken)
-    ports = port_range()
+    ports = get_port_range()
     for port in random.Random(seed).sample(ports, len(ports)):
-        if port not in used and is_free(port):
+        if port not in used and is_port_free(port):
             yield port
-    raise EnvironmentFault(
+    raise HostEnvironmentError(
         f"not enough free ports between {ports[0]} and {ports[-1]}: end what listens there, or name another range in "
-        f"{PORTS_VARIABLE}"
+        f"{PORTS_ENV_VAR}"
     )
 
 
-def proxy_ports(wish: int | None, spare: Iterator[int]) -> tuple[int, int]:
+def choose_proxy_ports(requested_port: int | None, spare: Iterator[int]) -> tuple[int, int]:
     """The ports for writes and for reads: ``wish`` and the next one if they are free, else spare ones."""
-    if wish is None and PORTS_VARIABLE in os.environ:
+    if requested_port is None and PORTS_ENV_VAR in os.environ:
         return next(spare), next(spare)
-    first = WISHED_PORT if wish is None else wish
-    if is_free(first) and is_free(first + 1):
+    first = DEFAULT_PROXY_PORT if requested_port is None else requested_port
+    if is_port_free(first) and is_port_free(first + 1):
         return first, first + 1
-    if wish is not None and is_free(first):
+    if requested_port is not None and is_port_free(first):
         return first, next(spare)
     return next(spare), next(spare)

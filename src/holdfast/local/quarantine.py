@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 from holdfast.local.cluster import LocalCluster
-from holdfast.model.keys import Keys
-from holdfast.model.suspect import Suspect
+from holdfast.model.keys import DcsKeys
+from holdfast.model.suspect import QuarantinedQuery
 
 
-async def read_suspects(cluster: LocalCluster) -> tuple[Suspect, ...]:
+async def read_quarantined_queries(cluster: LocalCluster) -> tuple[QuarantinedQuery, ...]:
     """All that are remembered, the newest first; raises StoreUnavailable, and RegisterError for a bad record."""
-    snapshot = await cluster.store().list(Keys(cluster.name).suspects)
-    suspects = [Suspect.from_json(entry.value) for entry in snapshot.entries]
-    return tuple(sorted(suspects, key=lambda suspect: -suspect.at_ms))
+    snapshot = await cluster.dcs().list(DcsKeys(cluster.name).quarantined_queries)
+    queries = [QuarantinedQuery.from_json(entry.value) for entry in snapshot.entries]
+    return tuple(sorted(queries, key=lambda query: -query.at_ms))

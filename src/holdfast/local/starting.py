@@ -5,17 +5,17 @@ from __future__ import annotations
 from holdfast.model.report import NodeReport
 from holdfast.model.server import ServerStatus
 
-IS_PRIMARY = "is primary"
+PRIMARY_STATUS_TEXT = "is primary"
 
 
-def in_words(report: NodeReport | None) -> str:
+def describe_node(report: NodeReport | None) -> str:
     """A node as it is now; empty while its agent does not answer."""
     if report is None:
         return ""
     if report.alarm:
         return f"ALARM: {report.alarm}"
     if report.status is ServerStatus.PRIMARY:
-        return IS_PRIMARY
+        return PRIMARY_STATUS_TEXT
     if report.status is ServerStatus.STANDBY:
         return "streams" if report.streaming else "is a standby"
     return {

@@ -7,23 +7,23 @@ from collections.abc import Collection, Iterable
 from dataclasses import asdict, dataclass, field, replace
 from typing import Any
 
-from holdfast.core.durability import is_local
-from holdfast.core.forecast import Forecast, Reports, Standing, forecast
-from holdfast.core.health import Condition, is_receiving
-from holdfast.core.impasse import impasse, uncreated
-from holdfast.core.membership import in_effect
-from holdfast.core.quorum import Tolerance, tolerance
+from holdfast.core.durability import is_async
+from holdfast.core.forecast import ClusterForecast, ClusterSnapshot, NodeReports, build_forecast
+from holdfast.core.health import HealthCondition, is_receiving
+from holdfast.core.impasse import find_bootstrap_blocker, find_cluster_blocker
+from holdfast.core.membership import parse_effective_quorum
+from holdfast.core.quorum import FaultTolerance, compute_fault_tolerance
 from holdfast.local.cluster import LocalCluster
-from holdfast.local.held_back import held_back
-from holdfast.local.ramp import read_proxy
-from holdfast.local.switchover import planned
-from holdfast.local.troubles import troubles_of
-from holdfast.model.errors import HoldfastError, StoreUnavailable
+from holdfast.local.held_back import describe_restrictions
+from holdfast.local.ramp import read_proxy_status
+from holdfast.local.switchover import read_scheduled_switchover
+from holdfast.local.troubles import find_problems
+from holdfast.model.errors import DcsUnavailableError, HoldfastError
 from holdfast.model.health import HealthFinding, Severity
 from holdfast.model.plan import PlannedSwitchover
 from holdfast.model.policy import DEFAULT_POLICY, Durability, Policy
-from holdfast.model.register import NO_QUORUM, NodeRecord, Phase, Quorum, Register
-from holdfast.model.report import CacheReport, NodeReport, Reading, VerdictKind
+from holdfast.model.register import NO_QUORUM, ClusterState, EpochPhase, NodeRecord, Quorum
+from holdfast.model.report import CacheReport, EvidenceItem, HealthState, NodeReport
 from holdfast.model.server import ServerStatus
 
 
@@ -37,7 +37,7 @@ class NodeStatus:
     position: str | None
     lag_bytes: int | None
     streaming: bool
-    member: bool
+    in_quorum: bool
     agent_alive: bool
     postgres_port: int
     alarm: str | None
@@ -55,18 +55,18 @@ class VoterStatus:
     """What one voter thinks of the primary. ``verdict`` is None if it does not answer or has nothing to judge."""
 
     name: str
-    verdict: str | None
+    health_status: str | None
     evidence: str
     rule: str | None
     would_fail_over: bool
-    readings: tuple[Reading, ...]
-    about: str | None = None
+    readings: tuple[EvidenceItem, ...]
+    subject: str | None = None
     """The node that it judges."""
 
     @property
-    def about_in_words(self) -> str:
+    def subject_text(self) -> str:
         """Whom it judges."""
-        return "itself" if self.about == self.name else self.about or "nobody"
+        return "itself" if self.subject == self.name else self.subject or "nobody"
 
 
 @dataclass(frozen=True, slots=True)
@@ -79,7 +79,7 @@ class ClusterStatus:
     """Whether any process of it runs."""
     supervised: bool
     """Whether what dies is started again."""
-    store_reachable: bool
+    dcs_reachable: bool
     epoch: int | None
     phase: str | None
     primary: str | None
@@ -89,9 +89,9 @@ class ClusterStatus:
     """What an acknowledged commit has survived now, in words."""
     quorum: str | None
     paused: bool
-    unread: tuple[str, ...]
+    unreadable_nodes: tuple[str, ...]
     """Nodes that policy lets nobody read from."""
-    waiting: str | None
+    wait_reason: str | None
     """Why writes wait, or what a failover waits for, and what people can do about it."""
     tolerates_primary: bool
     tolerates_standbys: int
@@ -103,11 +103,11 @@ class ClusterStatus:
     voters: tuple[VoterStatus, ...]
     votes_needed: int
     planned_switchover: PlannedSwitchover | None
-    obstacles: tuple[str, ...]
+    blockers: tuple[str, ...]
     """What would stand in the way if the primary died now, or keeps the cluster from tolerating more."""
-    held_back: tuple[str, ...]
+    proxy_restrictions: tuple[str, ...]
     """What the proxy keeps from servers now, for their protection and that of its clients, and what it is short of."""
-    troubles: tuple[str, ...]
+    problems: tuple[str, ...]
     """Last words of processes that keep ending, and of nodes that do not come to take part."""
     policy: dict[str, Any] = field(default_factory=dict)
     """Every setting in force, by name; empty while the store cannot be asked."""
@@ -125,100 +125,125 @@ class ClusterStatus:
 
 async def read_status(cluster: LocalCluster) -> ClusterStatus:
     """Ask the store and every agent; never raises because one of them does not answer."""
-    register: Register | None = None
+    cluster_state: ClusterState | None = None
     records: dict[str, NodeRecord] = {}
     policy, plan, lease = DEFAULT_POLICY, None, None
     reachable = True
-    supervised = cluster.state().is_alive
-    running = supervised or cluster.has_leftovers()
-    reports = await cluster.voter_reports()  # before the store is asked: waiting for a silent one takes a while
+    supervised = cluster.read_supervisor_state().is_alive
+    running = supervised or cluster.has_running_processes()
+    reports = await cluster.fetch_voter_reports()  # before the store is asked: waiting for a silent one takes a while
     try:
         if running:
-            register = await cluster.register()
+            cluster_state = await cluster.read_cluster_state()
             records = await cluster.node_records()
-            policy, plan, lease = await cluster.policy(), await planned(cluster), await cluster.lease()
-    except StoreUnavailable:
+            policy, plan, lease = (
+                await cluster.read_policy(),
+                await read_scheduled_switchover(cluster),
+                await cluster.read_lease(),
+            )
+    except DcsUnavailableError:
         reachable = False
     ports = cluster.file.ports
-    nodes = tuple(_node(n, records.get(n), register, reports, ports.nodes[n].postgres) for n in cluster.nodes)
-    leader = register.leader if register else None
-    voters = register.voters if register else cluster.nodes
-    standing = Standing(register, reports, policy, lease=lease) if register else None
-    outlook = forecast(standing) if standing else None
-    tolerated = _tolerance(register, reports, outlook, policy)
-    quorum = register.committed.quorum if register else None
-    may_lose = policy.maximum_lag_bytes if quorum and is_local(quorum) else None
-    restrictions, of_proxy = await _check_proxy(cluster, serving=leader is not None) if running else ((), ())
-    proxy_alarm = any(finding.severity is Severity.ALARM for finding in of_proxy)
-    findings = _collect_findings(reports, cluster.nodes) | ({"proxy": of_proxy} if of_proxy else {})
+    nodes = tuple(
+        _build_node_status(n, records.get(n), cluster_state, reports, ports.nodes[n].postgres) for n in cluster.nodes
+    )
+    leader = cluster_state.leader if cluster_state else None
+    voters = cluster_state.voters if cluster_state else cluster.nodes
+    forecast_input = ClusterSnapshot(cluster_state, reports, policy, lease=lease) if cluster_state else None
+    prediction = build_forecast(forecast_input) if forecast_input else None
+    tolerated = _compute_tolerance(cluster_state, reports, prediction, policy)
+    quorum = cluster_state.committed.quorum if cluster_state else None
+    max_loss_bytes = policy.max_failover_lag_bytes if quorum and is_async(quorum) else None
+    restrictions, proxy_findings = await _check_proxy(cluster, serving=leader is not None) if running else ((), ())
+    proxy_alarm = any(finding.severity is Severity.ALARM for finding in proxy_findings)
+    findings = _collect_findings(reports, cluster.nodes) | ({"proxy": proxy_findings} if proxy_findings else {})
     return ClusterStatus(
         directory=str(cluster.layout.root),
         running=running,
         supervised=supervised,
-        store_reachable=running and reachable,
-        epoch=register.epoch if register else None,
-        phase=register.phase.value if register else None,
+        dcs_reachable=running and reachable,
+        epoch=cluster_state.epoch if cluster_state else None,
+        phase=cluster_state.phase.value if cluster_state else None,
         primary=leader.node if leader else None,
-        primary_lost=outlook.primary_lost if outlook is not None else None,
-        durability=durability_in_words(policy, quorum) if quorum else None,
+        primary_lost=prediction.primary_failure if prediction is not None else None,
+        durability=describe_durability(policy, quorum) if quorum else None,
         quorum=str(quorum) if quorum else None,
         paused=policy.paused,
-        unread=tuple(name for name in cluster.nodes if not policy.readable(name)),
-        waiting=_waiting(standing, reports, store=reachable) if running else None,
-        tolerates_primary=tolerated.primary,
-        tolerates_standbys=tolerated.standbys,
-        tolerates=_tolerates(register, outlook, tolerated, may_lose, policy, reports, running, reachable),
+        unreadable_nodes=tuple(name for name in cluster.nodes if not policy.is_readable(name)),
+        wait_reason=_describe_wait(forecast_input, reports, dcs_reachable=reachable) if running else None,
+        tolerates_primary=tolerated.survives_primary_loss,
+        tolerates_standbys=tolerated.tolerated_standby_losses,
+        tolerates=_summarize_tolerance(
+            cluster_state, prediction, tolerated, max_loss_bytes, policy, reports, running, reachable
+        ),
         write_address=f"127.0.0.1:{ports.write}",
         read_address=f"127.0.0.1:{ports.read}",
-        healthy=supervised and reachable and not proxy_alarm and standing is not None and is_healthy(standing),
+        healthy=supervised
+        and reachable
+        and not proxy_alarm
+        and forecast_input is not None
+        and is_healthy(forecast_input),
         nodes=nodes,
-        voters=tuple(_voter(name, reports.get(name)) for name in voters) if running else (),
+        voters=tuple(_build_voter_status(name, reports.get(name)) for name in voters) if running else (),
         votes_needed=len(voters) // 2 + 1,
         planned_switchover=plan,
-        obstacles=outlook.if_primary_died.obstacles if outlook is not None and outlook.primary is not None else (),
-        held_back=restrictions,
+        blockers=prediction.on_primary_loss.blockers
+        if prediction is not None and prediction.primary is not None
+        else (),
+        proxy_restrictions=restrictions,
         findings=findings if running else {},
-        troubles=(*map(str, await troubles_of(cluster, reports)), *_sickness(reports)) if running else (),
-        policy=policy.by_name() if running and reachable else {},
-        policy_changes=policy.unlike_defaults(),
-        metrics=_metrics(cluster, reports) if running else {},
+        problems=(*map(str, await find_problems(cluster, reports)), *_describe_primary_alarms(reports))
+        if running
+        else (),
+        policy=policy.flatten() if running and reachable else {},
+        policy_changes=policy.get_non_default_values(),
+        metrics=_build_metrics_urls(cluster, reports) if running else {},
     )
 
 
-def is_healthy(standing: Standing) -> bool:
+def is_healthy(forecast_input: ClusterSnapshot) -> bool:
     """Return whether the primary serves, all voters take part without an alarm, and any one node may be lost."""
-    register, reports, policy = standing.register, standing.reports, standing.policy
-    if register.leader is None or policy.paused or _sickness(reports) or impasse(standing) is not None:
+    cluster_state, reports, policy = forecast_input.register, forecast_input.reports, forecast_input.policy
+    if (
+        cluster_state.leader is None
+        or policy.paused
+        or _describe_primary_alarms(reports)
+        or find_cluster_blocker(forecast_input) is not None
+    ):
         return False
-    if not all(report is not None and _takes_part(report, register) for report in reports.values()):
+    if not all(report is not None and _is_participating(report, cluster_state) for report in reports.values()):
         return False
     # Under load, positions sampled at different moments differ by more than the limit. Lasting lag is a finding.
-    outlook = forecast(replace(standing, policy=policy.model_copy(update={"maximum_lag_bytes": sys.maxsize})))
-    if outlook.primary_lost is not None or outlook.if_primary_died.candidate is None:
+    prediction = build_forecast(
+        replace(forecast_input, policy=policy.model_copy(update={"max_failover_lag_bytes": sys.maxsize}))
+    )
+    if prediction.primary_failure is not None or prediction.on_primary_loss.candidate is None:
         return False
-    tolerated = _tolerance(register, reports, outlook, policy)
-    return tolerated.standbys >= 1 and (tolerated.primary or policy.durability is Durability.ASYNCHRONOUS)
+    tolerated = _compute_tolerance(cluster_state, reports, prediction, policy)
+    return tolerated.tolerated_standby_losses >= 1 and (
+        tolerated.survives_primary_loss or policy.durability is Durability.ASYNCHRONOUS
+    )
 
 
-def _takes_part(report: NodeReport, register: Register) -> bool:
+def _is_participating(report: NodeReport, cluster_state: ClusterState) -> bool:
     alarmed = report.alarm is not None or any(finding.severity is Severity.ALARM for finding in report.findings)
-    if alarmed or not report.store_connected:
+    if alarmed or not report.dcs_connected:
         return False
-    if report.node == register.committed.leader.node:
+    if report.node == cluster_state.committed.leader.node:
         return report.status is ServerStatus.PRIMARY
-    return report.node in register.witnesses or (report.streaming and report.isolated is None)
+    return report.node in cluster_state.witnesses or (report.streaming and report.isolation_reason is None)
 
 
-def _collect_findings(reports: Reports, nodes: Collection[str]) -> dict[str, tuple[HealthFinding, ...]]:
+def _collect_findings(reports: NodeReports, nodes: Collection[str]) -> dict[str, tuple[HealthFinding, ...]]:
     """Return the findings that `NodeStatus` does not carry: those of witnesses, and one for each silent agent."""
     return {
-        name: (Condition.AGENT_UNREACHABLE.describe(),) if report is None else report.findings
+        name: (HealthCondition.AGENT_UNREACHABLE.describe(),) if report is None else report.findings
         for name, report in reports.items()
         if report is None or (name not in nodes and report.findings)
     }
 
 
-def _metrics(cluster: LocalCluster, voters: Iterable[str]) -> dict[str, str]:
+def _build_metrics_urls(cluster: LocalCluster, voters: Iterable[str]) -> dict[str, str]:
     urls = {"proxy": cluster.proxy_url, **{name: cluster.api_url(name) for name in voters}}
     return {name: f"{url}/metrics" for name, url in urls.items()}
 
@@ -226,137 +251,157 @@ def _metrics(cluster: LocalCluster, voters: Iterable[str]) -> dict[str, str]:
 async def _check_proxy(cluster: LocalCluster, *, serving: bool) -> tuple[tuple[str, ...], tuple[HealthFinding, ...]]:
     """Return the restrictions that the proxy applies, and the findings about it and its sessions."""
     try:
-        proxy = await read_proxy(cluster)
+        proxy = await read_proxy_status(cluster)
     except HoldfastError:
-        return (), (Condition.PROXY_UNAVAILABLE.describe("It does not answer."),)
+        return (), (HealthCondition.PROXY_UNAVAILABLE.describe("It does not answer."),)
     alarm = None
-    if not proxy["store_connected"]:
-        alarm = Condition.PROXY_UNAVAILABLE.describe("It cannot reach etcd, so it would not learn of a failover.")
-    elif serving and not proxy["serving"] and proxy["handover"] is None:
-        alarm = Condition.PROXY_UNAVAILABLE.describe("It has no route to the primary.")
+    if not proxy["dcs_connected"]:
+        alarm = HealthCondition.PROXY_UNAVAILABLE.describe("It cannot reach etcd, so it would not learn of a failover.")
+    elif serving and not proxy["serving"] and proxy["switchover_target"] is None:
+        alarm = HealthCondition.PROXY_UNAVAILABLE.describe("It has no route to the primary.")
     warnings = tuple(
         HealthFinding("durability_opt_out", Severity.WARNING, message, "Their commits can be lost in a failover.")
         for message in proxy.get("durability_opt_outs", ())
     )
-    return held_back(proxy), (alarm, *warnings) if alarm else warnings
+    return describe_restrictions(proxy), (alarm, *warnings) if alarm else warnings
 
 
-def _waiting(standing: Standing | None, reports: dict[str, NodeReport | None], *, store: bool) -> str | None:
+def _describe_wait(
+    forecast_input: ClusterSnapshot | None, reports: dict[str, NodeReport | None], *, dcs_reachable: bool
+) -> str | None:
     """Why writes wait, or what a failover waits for."""
-    waited = [r for r in reports.values() if r is not None and r.waiting is not None]
-    found = impasse(standing) if standing is not None else uncreated(reports) if store else None
-    words = str(found) if found is not None else waited[0].waiting if waited else None
-    longest_ms = max((r.waiting_ms or 0 for r in waited), default=0)
-    return f"{words} (for {longest_ms // 1000} s so far)" if words is not None and longest_ms >= 1000 else words
+    waiting_reports = [r for r in reports.values() if r is not None and r.wait_reason is not None]
+    blocker = (
+        find_cluster_blocker(forecast_input)
+        if forecast_input is not None
+        else find_bootstrap_blocker(reports)
+        if dcs_reachable
+        else None
+    )
+    text = str(blocker) if blocker is not None else waiting_reports[0].wait_reason if waiting_reports else None
+    longest_ms = max((r.waiting_ms or 0 for r in waiting_reports), default=0)
+    return f"{text} (for {longest_ms // 1000} s so far)" if text is not None and longest_ms >= 1000 else text
 
 
-def _sickness(reports: Reports) -> list[str]:
+def _describe_primary_alarms(reports: NodeReports) -> list[str]:
     """What is wrong with the primary that no failover would mend: people have to."""
-    held = [r.verdict for r in reports.values() if r is not None and r.verdict is not None]
-    found = {v.kind: v for v in held if not v.calls_for_failover and v.kind in _FOR_PEOPLE}
-    return [f"ALARM {v.about.node}: {v.kind.value}: {v.evidence}; {_FOR_PEOPLE[v.kind]}" for v in found.values()]
+    statuses = [r.health_status for r in reports.values() if r is not None and r.health_status is not None]
+    by_kind = {v.state: v for v in statuses if not v.requires_failover and v.state in _OPERATOR_HINTS}
+    return [f"ALARM {v.member.node}: {v.state.value}: {v.reason}; {_OPERATOR_HINTS[v.state]}" for v in by_kind.values()]
 
 
-_FOR_PEOPLE = {
-    VerdictKind.DISK_FULL: "free some space: no standby is known to have room on another disk",
-    VerdictKind.STANDBYS_AT_FAULT: "writes wait for them: look at the standbys",
+_OPERATOR_HINTS = {
+    HealthState.DISK_FULL: "free some space: no standby is known to have room on another disk",
+    HealthState.REPLICATION_STALLED: "writes wait for them: look at the standbys",
 }
 
 
-def _voter(name: str, report: NodeReport | None) -> VoterStatus:
+def _build_voter_status(name: str, report: NodeReport | None) -> VoterStatus:
     if report is None:
         return VoterStatus(name, None, "its agent does not answer, so it has no vote now", None, False, ())
-    verdict = report.verdict
-    if verdict is None:
+    health_status = report.health_status
+    if health_status is None:
         return VoterStatus(name, None, "nobody leads whom it could judge", None, False, ())
     return VoterStatus(
         name,
-        verdict.kind.value,
-        verdict.evidence,
-        verdict.rule,
-        verdict.calls_for_failover,
-        verdict.readings,
-        verdict.about.node,
+        health_status.state.value,
+        health_status.reason,
+        health_status.rule,
+        health_status.requires_failover,
+        health_status.evidence_items,
+        health_status.member.node,
     )
 
 
-def _tolerance(register: Register | None, reports: Reports, outlook: Forecast | None, policy: Policy) -> Tolerance:
+def _compute_tolerance(
+    cluster_state: ClusterState | None, reports: NodeReports, prediction: ClusterForecast | None, policy: Policy
+) -> FaultTolerance:
     streaming = [r.member for r in reports.values() if r is not None and is_receiving(r) and r.member is not None]
-    if register is None:
-        names = [r.synchronous_names for r in reports.values() if r is not None and r.status is ServerStatus.PRIMARY]
-        quorum = in_effect(names[0]) if names else None
-        return replace(tolerance(quorum or NO_QUORUM, streaming), primary=False)
-    if register.phase is not Phase.SERVING:
-        return Tolerance(primary=False, standbys=0)
-    found = tolerance(register.committed.quorum, streaming, may_degrade=policy.local_commits_allowed)
-    nobody = outlook is not None and outlook.if_primary_died.candidate is None
-    return replace(found, primary=False) if nobody else found
+    if cluster_state is None:
+        names = [
+            r.synchronous_standby_names for r in reports.values() if r is not None and r.status is ServerStatus.PRIMARY
+        ]
+        quorum = parse_effective_quorum(names[0]) if names else None
+        return replace(compute_fault_tolerance(quorum or NO_QUORUM, streaming), survives_primary_loss=False)
+    if cluster_state.phase is not EpochPhase.SERVING:
+        return FaultTolerance(survives_primary_loss=False, tolerated_standby_losses=0)
+    result = compute_fault_tolerance(cluster_state.committed.quorum, streaming, may_degrade=policy.allows_async_commit)
+    no_candidate = prediction is not None and prediction.on_primary_loss.candidate is None
+    return replace(result, survives_primary_loss=False) if no_candidate else result
 
 
-def durability_in_words(policy: Policy, quorum: Quorum) -> str:
+def describe_durability(policy: Policy, quorum: Quorum) -> str:
     """What an acknowledged commit has survived now."""
     members = ", ".join(sorted(m.node for m in quorum.members)) or "nobody"
-    if not is_local(quorum):
-        return f"{policy.durability.value}: each commit is confirmed by {quorum.k} of {members}"
+    if not is_async(quorum):
+        return f"{policy.durability.value}: each commit is confirmed by {quorum.num_sync} of {members}"
     if policy.durability is Durability.ASYNCHRONOUS:
         return f"asynchronous: commits are on the primary only; {members} follow"
     return f"{policy.durability.value}, but commits are on the primary only until a standby is back"
 
 
-def _tolerates(
-    register: Register | None,
-    outlook: Forecast | None,
-    tolerated: Tolerance,
-    may_lose_bytes: int | None,
+def _summarize_tolerance(
+    cluster_state: ClusterState | None,
+    prediction: ClusterForecast | None,
+    tolerated: FaultTolerance,
+    max_loss_bytes: int | None,
     policy: Policy,
     reports: dict[str, NodeReport | None],
     running: bool,
-    store: bool,
+    dcs_reachable: bool,
 ) -> str:
-    if register is None and running:
-        return _in_words_without_register(tolerated, reports, store=store)
-    return while_lost(outlook) or in_words(
+    if cluster_state is None and running:
+        return _summarize_without_cluster_state(tolerated, reports, dcs_reachable=dcs_reachable)
+    return describe_lost_primary(prediction) or describe_tolerance(
         tolerated,
-        may_lose_bytes,
-        serving=register is not None and register.leader is not None,
+        max_loss_bytes,
+        serving=cluster_state is not None and cluster_state.leader is not None,
         running=running,
-        store=store,
-        successor=outlook is not None and outlook.if_primary_died.candidate is not None,
-        may_degrade=policy.local_commits_allowed,
+        dcs_reachable=dcs_reachable,
+        has_successor=prediction is not None and prediction.on_primary_loss.candidate is not None,
+        may_degrade=policy.allows_async_commit,
     )
 
 
-def _in_words_without_register(tolerated: Tolerance, reports: dict[str, NodeReport | None], *, store: bool) -> str:
-    goes_on = next((r.node for r in reports.values() if r is not None and r.status is ServerStatus.PRIMARY), None)
-    if goes_on is None:
-        return in_words(tolerated, None, serving=False)
-    return without_register(tolerated, goes_on, store=store)
+def _summarize_without_cluster_state(
+    tolerated: FaultTolerance, reports: dict[str, NodeReport | None], *, dcs_reachable: bool
+) -> str:
+    primary = next((r.node for r in reports.values() if r is not None and r.status is ServerStatus.PRIMARY), None)
+    if primary is None:
+        return describe_tolerance(tolerated, None, serving=False)
+    return describe_tolerance_without_cluster_state(tolerated, primary, dcs_reachable=dcs_reachable)
 
 
-def while_lost(outlook: Forecast | None) -> str | None:
+def describe_lost_primary(prediction: ClusterForecast | None) -> str | None:
     """What can come of a primary that is lost now."""
-    if outlook is None or outlook.primary_lost is None:
+    if prediction is None or prediction.primary_failure is None:
         return None
-    candidate = outlook.if_primary_died.candidate
-    comes = f"{candidate} can take over" if candidate else f"nobody can take over: {outlook.if_primary_died.because}"
-    return f"the primary {outlook.primary} is lost ({outlook.primary_lost}); {comes}"
+    candidate = prediction.on_primary_loss.candidate
+    outcome = (
+        f"{candidate} can take over" if candidate else f"nobody can take over: {prediction.on_primary_loss.reason}"
+    )
+    return f"the primary {prediction.primary} is lost ({prediction.primary_failure}); {outcome}"
 
 
-def without_register(tolerated: Tolerance, primary: str, *, store: bool) -> str:
+def describe_tolerance_without_cluster_state(tolerated: FaultTolerance, primary: str, *, dcs_reachable: bool) -> str:
     """Which losses are survived while nobody can be promoted."""
-    why = "has no register" if store else "does not answer"
-    standbys = f"of its standbys {tolerated.standbys} may be lost" if tolerated.standbys else "no standby may be lost"
-    return f"the store {why}, so nobody can be promoted; {primary} goes on as primary; {standbys}"
+    reason = "has no register" if dcs_reachable else "does not answer"
+    standbys = (
+        f"of its standbys {tolerated.tolerated_standby_losses} may be lost"
+        if tolerated.tolerated_standby_losses
+        else "no standby may be lost"
+    )
+    return f"the store {reason}, so nobody can be promoted; {primary} goes on as primary; {standbys}"
 
 
-def in_words(
-    tolerated: Tolerance,
-    may_lose_bytes: int | None,
+def describe_tolerance(
+    tolerated: FaultTolerance,
+    max_loss_bytes: int | None,
     *,
     serving: bool,
     running: bool = True,
-    store: bool = True,
-    successor: bool = True,
+    dcs_reachable: bool = True,
+    has_successor: bool = True,
     may_degrade: bool = False,
 ) -> str:
     """Which losses the cluster survives now, as a sentence; ``may_lose_bytes`` while commits are local."""
@@ -367,51 +412,51 @@ def in_words(
     standbys = {
         0: "no standby streams" if may_degrade else "no standby may be lost: writes would wait",
         1: "one standby may be lost",
-    }.get(tolerated.standbys, f"{tolerated.standbys} standbys may be lost")
-    if not store:
+    }.get(tolerated.tolerated_standby_losses, f"{tolerated.tolerated_standby_losses} standbys may be lost")
+    if not dcs_reachable:
         return f"the store does not answer, so nobody can be promoted; {standbys}"
-    if may_lose_bytes is not None:
-        if not successor:
+    if max_loss_bytes is not None:
+        if not has_successor:
             return "the primary may not be lost: nobody could take over; writes go on without standbys"
-        return f"if the primary is lost, up to {may_lose_bytes:,} bytes of its log are; writes go on without standbys"
+        return f"if the primary is lost, up to {max_loss_bytes:,} bytes of its log are; writes go on without standbys"
     rest = "; without any standby, writes go on, on the primary only" if may_degrade else ""
-    if tolerated.primary and tolerated.standbys >= 1:
+    if tolerated.survives_primary_loss and tolerated.tolerated_standby_losses >= 1:
         return f"the primary or {standbys.removesuffix(' may be lost')} may be lost{rest}"
-    if tolerated.primary:
+    if tolerated.survives_primary_loss:
         return f"the primary may be lost; {standbys}{rest}"
     return f"the primary may not be lost: nobody could take over without risk; {standbys}{rest}"
 
 
-def _node(
+def _build_node_status(
     name: str,
     record: NodeRecord | None,
-    register: Register | None,
+    cluster_state: ClusterState | None,
     reports: dict[str, NodeReport | None],
     postgres_port: int,
 ) -> NodeStatus:
     report = reports[name]
-    members = {m.node for m in register.committed.quorum.members} if register else set()
+    members = {m.node for m in cluster_state.committed.quorum.members} if cluster_state else set()
     if report is None:
         role = record.state.value if record else "unknown"
         epoch = record.epoch if record else None
         return NodeStatus(name, role, epoch, None, None, False, name in members, False, postgres_port, None)
-    primary = reports.get(register.leader.node) if register and register.leader else None
+    primary = reports.get(cluster_state.leader.node) if cluster_state and cluster_state.leader else None
     lag: int | None = None
     if report.status is ServerStatus.STANDBY and primary is not None and primary.position and report.position:
         lag = max(0, int(primary.position.lsn) - int(report.position.lsn))
     return NodeStatus(
         name,
         role=report.status.value,
-        epoch=record.epoch if record else report.register_epoch,
+        epoch=record.epoch if record else report.cluster_epoch,
         position=f"{report.position.timeline}:{report.position.lsn}" if report.position else None,
         lag_bytes=lag,
         streaming=is_receiving(report),
-        member=name in members,
+        in_quorum=name in members,
         agent_alive=True,
         postgres_port=postgres_port,
         alarm=report.alarm,
         progress=report.progress,
-        isolated=report.isolated,
+        isolated=report.isolation_reason,
         cache=report.cache,
         findings=report.findings,
     )

@@ -22,44 +22,52 @@ from collections.abc import Callable, Iterable
 from pathlib import Path
 from typing import IO, Any
 
-from holdfast.local.logs import bound
-from holdfast.local.plan import STEADY_S, WRONG_INPUT, Plan, ProcessSpec, ProcessState, RunFiles, SupervisorState
-from holdfast.local.processes import (
-    Process,
-    descendants_of,
-    kill_postgres,
-    postmaster_of,
+from holdfast.local.logs import rotate_log
+from holdfast.local.plan import (
+    EXIT_BAD_INPUT,
+    STABLE_UPTIME_S,
+    ProcessSpec,
+    ProcessState,
+    RunFiles,
+    SupervisorPlan,
+    SupervisorState,
 )
-from holdfast.postgres.shared_memory import remove_shared_memory, shared_memory_left_in, shared_memory_of
+from holdfast.local.processes import (
+    ProcessHandle,
+    find_descendants,
+    find_postmaster,
+    kill_postgres,
+)
+from holdfast.postgres.shared_memory import find_mapped_shared_memory, find_orphaned_shared_memory, remove_shared_memory
 
-_LOOK_AT_LOGS_S = 60.0
+_LOG_ROTATION_INTERVAL_S = 60.0
 
 
-class AlreadySupervised(Exception):
+class AlreadySupervisedError(Exception):
     """Another supervisor holds the directory."""
 
 
-def find_by_command(commands: Iterable[tuple[str, ...]]) -> dict[tuple[str, ...], Process]:
+def find_by_command(commands: Iterable[tuple[str, ...]]) -> dict[tuple[str, ...], ProcessHandle]:
     """Running processes whose command lines begin so; each of ours names a file of its own cluster."""
     wanted = tuple(commands)
-    found: dict[tuple[str, ...], Process] = {}
+    processes: dict[tuple[str, ...], ProcessHandle] = {}
     for entry in os.listdir("/proc"):
         if not entry.isdigit():
             continue
         try:
-            words = Path(f"/proc/{entry}/cmdline").read_bytes().split(b"\0")[:-1]
+            argv = Path(f"/proc/{entry}/cmdline").read_bytes().split(b"\0")[:-1]
         except OSError:
             continue
-        running = tuple(os.fsdecode(word) for word in words)
+        running = tuple(os.fsdecode(argument) for argument in argv)
         command = next((c for c in wanted if running[: len(c)] == c), None)
-        if command is not None and (process := Process.of(int(entry))) is not None:
-            found[command] = process
-    return found
+        if command is not None and (process := ProcessHandle.from_pid(int(entry))) is not None:
+            processes[command] = process
+    return processes
 
 
-async def wait_until_ended(process: Process, timeout_s: float | None = None) -> bool:
+async def wait_for_exit(process: ProcessHandle, timeout_s: float | None = None) -> bool:
     """Wait for the end of any process, child or not; False if it still runs after ``timeout_s``."""
-    descriptor = process.open()
+    descriptor = process.open_pidfd()
     if descriptor is None:
         return True
     ended = asyncio.Event()
@@ -81,70 +89,72 @@ class Supervisor:
 
     def __init__(self, run: Path, *, tied: bool = False, remove: Path | None = None) -> None:
         self._files = RunFiles(run)
-        self._remove = remove
+        self._remove_dir = remove
         self._tied = tied
-        self._plan = Plan.load(self._files.plan)
-        self._state = SupervisorState(Process.of(os.getpid()))
+        self._plan = SupervisorPlan.load(self._files.plan)
+        self._state = SupervisorState(ProcessHandle.from_pid(os.getpid()))
         self._children: dict[str, subprocess.Popen[bytes]] = {}
         self._stop = asyncio.Event()
         self._lock: IO[str] | None = None
         self._all_started = asyncio.Event()
-        self._log = _LateLog()
+        self._log = _LazyLogger()
 
     async def run(self) -> None:
         """Start everything and stay until SIGTERM, SIGINT or the end of a tied standard input.
 
         Raises AlreadySupervised.
         """
-        self._take_lock()
+        self._acquire_lock()
         loop = asyncio.get_running_loop()
-        for number in (signal.SIGTERM, signal.SIGINT, signal.SIGHUP):
-            loop.add_signal_handler(number, self._stop.set)
+        for signum in (signal.SIGTERM, signal.SIGINT, signal.SIGHUP):
+            loop.add_signal_handler(signum, self._stop.set)
         if self._tied:
             os.set_blocking(sys.stdin.fileno(), False)
             loop.add_reader(sys.stdin.fileno(), self._on_stdin)
-        leftovers = find_by_command(spec.command for spec in self._plan.processes)
+        orphans = find_by_command(spec.command for spec in self._plan.processes)
         for spec in self._plan.processes:  # first all of them: whoever reads the state meanwhile misses nobody
-            if spec.command in leftovers:
-                self._state.processes[spec.name] = ProcessState(leftovers[spec.command], adopted=True)
-        keepers = [asyncio.create_task(self._keep(s.name, leftovers.get(s.command))) for s in self._plan.processes]
-        for keeper in keepers:
-            keeper.add_done_callback(self._on_keeper_end)
-        beside = [asyncio.create_task(work()) for work in (self._announce, self._bound_logs)]
+            if spec.command in orphans:
+                self._state.processes[spec.name] = ProcessState(orphans[spec.command], adopted=True)
+        monitors = [
+            asyncio.create_task(self._monitor_process(s.name, orphans.get(s.command))) for s in self._plan.processes
+        ]
+        for monitor in monitors:
+            monitor.add_done_callback(self._on_monitor_done)
+        background_tasks = [asyncio.create_task(work()) for work in (self._log_started, self._rotate_logs)]
         try:
             await self._stop.wait()
         finally:
             self._state.stopping = True
-            for task in (*keepers, *beside):
+            for task in (*monitors, *background_tasks):
                 task.cancel()
-            await asyncio.gather(*keepers, *beside, return_exceptions=True)
+            await asyncio.gather(*monitors, *background_tasks, return_exceptions=True)
             with contextlib.suppress(OSError):
-                self._publish()
-            await self._end()
+                self._write_state()
+            await self._shut_down()
 
-    def _on_keeper_end(self, keeper: asyncio.Task[None]) -> None:
+    def _on_monitor_done(self, monitor: asyncio.Task[None]) -> None:
         """A process that nobody keeps any more (its directory was removed, say) ends everything."""
-        if not keeper.cancelled() and (error := keeper.exception()) is not None:
+        if not monitor.cancelled() and (error := monitor.exception()) is not None:
             self._log("supervisor.failed", error=str(error))
             self._stop.set()
 
-    async def _announce(self) -> None:
+    async def _log_started(self) -> None:
         await self._all_started.wait()
-        self._log("supervisor.started", tied=self._tied, picked_up=[s.name for s in self._adopted()])
+        self._log("supervisor.started", tied=self._tied, picked_up=[s.name for s in self._list_adopted()])
 
-    async def _bound_logs(self) -> None:
+    async def _rotate_logs(self) -> None:
         while True:
-            await asyncio.sleep(_LOOK_AT_LOGS_S)
+            await asyncio.sleep(_LOG_ROTATION_INTERVAL_S)
             for spec in self._plan.processes:
                 with contextlib.suppress(OSError):  # no room, say: there may be some the next time
-                    await asyncio.to_thread(bound, Path(spec.log_file))
+                    await asyncio.to_thread(rotate_log, Path(spec.log_file))
 
-    def _take_lock(self) -> None:
+    def _acquire_lock(self) -> None:
         self._lock = self._files.lock.open("a")
         try:
             fcntl.flock(self._lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except BlockingIOError:
-            raise AlreadySupervised(str(self._files.lock.parent)) from None
+            raise AlreadySupervisedError(str(self._files.lock.parent)) from None
 
     def _on_stdin(self) -> None:
         try:
@@ -152,60 +162,60 @@ class Supervisor:
         except BlockingIOError:
             return
         if b"keep" in data:
-            self._remove = None
-            self._log("supervisor.untied")
+            self._remove_dir = None
+            self._log("supervisor.detached")
         elif not data:
-            self._log("supervisor.owner_gone")
+            self._log("supervisor.parent_exited")
             self._stop.set()
         else:
             return
         asyncio.get_running_loop().remove_reader(sys.stdin.fileno())
 
-    def _adopted(self) -> list[ProcessSpec]:
+    def _list_adopted(self) -> list[ProcessSpec]:
         return [s for s in self._plan.processes if (state := self._state.processes.get(s.name)) and state.adopted]
 
-    def _publish(self) -> None:
+    def _write_state(self) -> None:
         temporary = self._files.state.with_suffix(".new")
         temporary.write_text(self._state.to_json())
         temporary.replace(self._files.state)
 
-    async def _keep(self, name: str, leftover: Process | None) -> None:
+    async def _monitor_process(self, name: str, orphan: ProcessHandle | None) -> None:
         """Keep one process alive for ever."""
         delay_ms = 0
-        first = self._plan.spec(name)
-        if leftover is None and first is not None and first.delay_ms:
+        first = self._plan.get_spec(name)
+        if orphan is None and first is not None and first.delay_ms:
             await asyncio.sleep(first.delay_ms / 1000)
         loop = asyncio.get_running_loop()
         state = self._state.processes.setdefault(name, ProcessState())
         while True:
-            if leftover is not None:
-                state.process, state.adopted, leftover = leftover, True, None
+            if orphan is not None:
+                state.process, state.adopted, orphan = orphan, True, None
             else:
                 with contextlib.suppress(OSError, ValueError):  # half a plan is no plan: go on with the last one
-                    self._plan = Plan.load(self._files.plan)
-                spec = self._plan.spec(name)
+                    self._plan = SupervisorPlan.load(self._files.plan)
+                spec = self._plan.get_spec(name)
                 if spec is None:
                     return
                 state.process = self._start(spec)
                 state.adopted = False
-            self._publish()
+            self._write_state()
             if len(self._state.processes) == len(self._plan.processes):
                 self._all_started.set()
             started_at = loop.time()
             if state.process is not None:
-                await wait_until_ended(state.process)
+                await wait_for_exit(state.process)
             state.last_status = self._reap(name)
             state.process, state.restarts = None, state.restarts + 1
-            if loop.time() - started_at >= STEADY_S:
+            if loop.time() - started_at >= STABLE_UPTIME_S:
                 delay_ms = 0
-                state.quick_ends *= state.last_status == WRONG_INPUT
-            state.quick_ends += 1
+                state.quick_exits *= state.last_status == EXIT_BAD_INPUT
+            state.quick_exits += 1
             self._log("process.ended", name=name, status=state.last_status, restart_in_ms=delay_ms)
-            self._publish()
+            self._write_state()
             await asyncio.sleep(delay_ms / 1000)
             delay_ms = min(max(2 * delay_ms, self._plan.restart_min_ms), self._plan.restart_max_ms)
 
-    def _start(self, spec: ProcessSpec) -> Process | None:
+    def _start(self, spec: ProcessSpec) -> ProcessHandle | None:
         """Start a process in a session of its own, its output appended to its log."""
         try:
             with Path(spec.log_file).open("ab") as log:
@@ -215,10 +225,10 @@ class Supervisor:
                     stdout=log,
                     stderr=subprocess.STDOUT,
                     cwd="/",
-                    env=_environment(spec),
+                    env=_build_environment(spec),
                     start_new_session=True,
                     user=spec.user,
-                    group=_group_of(spec.user),
+                    group=_get_group_id(spec.user),
                     extra_groups=[] if spec.user else None,
                     umask=0o077,
                 )
@@ -227,109 +237,111 @@ class Supervisor:
                 log.write(f"cannot be started: {error}\n")
             return None
         self._children[spec.name] = child
-        return Process.of(child.pid)
+        return ProcessHandle.from_pid(child.pid)
 
     def _reap(self, name: str) -> int | None:
         child = self._children.pop(name, None)
         return child.wait() if child is not None else None
 
-    async def _end(self) -> None:
+    async def _shut_down(self) -> None:
         """Stop everything; afterwards nothing of the plan runs any more."""
-        self._log("supervisor.stopping", remove=str(self._remove) if self._remove else None)
+        self._log("supervisor.stopping", remove=str(self._remove_dir) if self._remove_dir else None)
         # What is about to be removed need not be stopped gently.
-        await (stop_at_once if self._remove else stop_in_order)(self._plan, self._state, self._log)
+        await (kill_all if self._remove_dir else stop_in_order)(self._plan, self._state, self._log)
         for name in list(self._children):
             self._reap(name)
         self._files.state.unlink(missing_ok=True)
         self._log("supervisor.ended")
-        if self._remove is not None:
-            _remove_cluster(self._remove)
+        if self._remove_dir is not None:
+            _remove_cluster(self._remove_dir)
 
 
-async def stop_in_order(plan: Plan, state: SupervisorState, log: Callable[..., Any]) -> None:
+async def stop_in_order(plan: SupervisorPlan, state: SupervisorState, log: Callable[..., Any]) -> None:
     """Stop the processes stage by stage, within a stage the agents of standbys before that of the primary.
 
     A primary that stopped first would set off a failover among the others.
     """
-    running = _running(plan, state)
+    running = _find_running(plan, state)
     for stage in sorted({spec.stage for spec in plan.processes}):
         specs = [s for s in plan.processes if s.stage == stage]
         standbys = [s for s in specs if s.data_dir and (Path(s.data_dir) / "standby.signal").exists()]
-        for wave in (standbys, [s for s in specs if s not in standbys]):
-            await asyncio.gather(*(_stop_one(s, running[s.name], log) for s in wave if s.name in running))
-            dirs = [Path(s.data_dir) for s in wave if s.data_dir]
+        for batch in (standbys, [s for s in specs if s not in standbys]):
+            await asyncio.gather(*(_stop_process(s, running[s.name], log) for s in batch if s.name in running))
+            dirs = [Path(s.data_dir) for s in batch if s.data_dir]
             await asyncio.gather(*(_stop_postgres(d, plan.postgres_stop_ms, log) for d in dirs))
 
 
-async def stop_at_once(plan: Plan, state: SupervisorState, log: Callable[..., Any]) -> None:
+async def kill_all(plan: SupervisorPlan, state: SupervisorState, log: Callable[..., Any]) -> None:
     """Kill everything: for a directory that is about to be removed."""
-    running = set(_running(plan, state).values())
+    running = set(_find_running(plan, state).values())
     # Also initdb, pg_basebackup and the like, which an agent that is killed leaves behind.
-    helpers = map(Process.of, descendants_of(*(process.pid for process in running)))
-    victims = running | {helper for helper in helpers if helper is not None}
-    servers = {p.pid for spec in plan.processes if spec.data_dir and (p := postmaster_of(Path(spec.data_dir)))}
-    shared = shared_memory_of(*servers, *descendants_of(*servers))
+    helpers = map(ProcessHandle.from_pid, find_descendants(*(process.pid for process in running)))
+    targets = running | {helper for helper in helpers if helper is not None}
+    servers = {p.pid for spec in plan.processes if spec.data_dir and (p := find_postmaster(Path(spec.data_dir)))}
+    shared = find_mapped_shared_memory(*servers, *find_descendants(*servers))
     for spec in plan.processes:
         if spec.data_dir:
-            shared |= shared_memory_left_in(Path(spec.data_dir))  # of a server that was killed before
-    for process in victims:
-        process.send(signal.SIGKILL)
-    await asyncio.gather(*(wait_until_ended(process) for process in victims))
+            shared |= find_orphaned_shared_memory(Path(spec.data_dir))  # of a server that was killed before
+    for process in targets:
+        process.send_signal(signal.SIGKILL)
+    await asyncio.gather(*(wait_for_exit(process) for process in targets))
     for spec in plan.processes:
         if spec.data_dir:
             await _kill_postgres(Path(spec.data_dir), log)
     remove_shared_memory(shared)
 
 
-def _running(plan: Plan, state: SupervisorState) -> dict[str, Process]:
+def _find_running(plan: SupervisorPlan, state: SupervisorState) -> dict[str, ProcessHandle]:
     """Every process of the plan that runs, whoever started it."""
     by_command = find_by_command(spec.command for spec in plan.processes)
     running = {spec.name: by_command[spec.command] for spec in plan.processes if spec.command in by_command}
-    for name, known in state.processes.items():
-        if known.process is not None and known.process.is_alive():
-            running[name] = known.process
+    for name, process_state in state.processes.items():
+        if process_state.process is not None and process_state.process.is_alive():
+            running[name] = process_state.process
     return running
 
 
-async def _stop_one(spec: ProcessSpec, process: Process, log: Callable[..., Any]) -> None:
-    process.send(signal.SIGTERM)
-    process.send(signal.SIGCONT)  # a frozen process takes no other signal
-    if await wait_until_ended(process, spec.stop_ms / 1000):
+async def _stop_process(spec: ProcessSpec, process: ProcessHandle, log: Callable[..., Any]) -> None:
+    process.send_signal(signal.SIGTERM)
+    process.send_signal(signal.SIGCONT)  # a frozen process takes no other signal
+    if await wait_for_exit(process, spec.stop_ms / 1000):
         return
     if not spec.may_kill:
         log("process.slow_to_stop", name=spec.name, pid=process.pid)
-        await wait_until_ended(process)
+        await wait_for_exit(process)
         return
     log("process.killed", name=spec.name, pid=process.pid, reason=f"did not stop within {spec.stop_ms} ms")
-    process.send(signal.SIGKILL)
-    await wait_until_ended(process)
+    process.send_signal(signal.SIGKILL)
+    await wait_for_exit(process)
 
 
 async def _stop_postgres(data_dir: Path, stop_ms: int, log: Callable[..., Any]) -> None:
     """Stop a PostgreSQL whose agent is gone: fast, and past the deadline by force."""
-    postmaster = postmaster_of(data_dir)
+    postmaster = find_postmaster(data_dir)
     if postmaster is None:
         return
-    log("postgres.left_over", data_dir=str(data_dir), pid=postmaster.pid)
-    postmaster.send(signal.SIGCONT)
-    postmaster.send(signal.SIGINT)
-    if not await wait_until_ended(postmaster, stop_ms / 1000):
+    log("postgres.orphaned", data_dir=str(data_dir), pid=postmaster.pid)
+    postmaster.send_signal(signal.SIGCONT)
+    postmaster.send_signal(signal.SIGINT)
+    if not await wait_for_exit(postmaster, stop_ms / 1000):
         await _kill_postgres(data_dir, log)
 
 
 async def _kill_postgres(data_dir: Path, log: Callable[..., Any]) -> None:
-    postmaster = postmaster_of(data_dir)
+    postmaster = find_postmaster(data_dir)
     if postmaster is not None:
         log("postgres.killed", data_dir=str(data_dir), processes=kill_postgres(data_dir))
-        await wait_until_ended(postmaster)
+        await wait_for_exit(postmaster)
 
 
-def _environment(spec: ProcessSpec) -> dict[str, str]:
-    hidden = spec.hidden_environment
-    return {name: value for name, value in os.environ.items() if not (hidden and name.startswith(hidden))}
+def _build_environment(spec: ProcessSpec) -> dict[str, str]:
+    excluded_prefix = spec.excluded_env_prefix
+    return {
+        name: value for name, value in os.environ.items() if not (excluded_prefix and name.startswith(excluded_prefix))
+    }
 
 
-def _group_of(user: str | None) -> int | None:
+def _get_group_id(user: str | None) -> int | None:
     if user is None:
         return None
     import pwd
@@ -338,13 +350,13 @@ def _group_of(user: str | None) -> int | None:
 
 
 def _remove_cluster(root: Path) -> None:
-    from holdfast.local.layout import Layout, remove
+    from holdfast.local.layout import ClusterLayout, remove_cluster
 
-    remove(Layout(root))
+    remove_cluster(ClusterLayout(root))
     shutil.rmtree(root, ignore_errors=True)
 
 
-class _LateLog:
+class _LazyLogger:
     """JSON lines on standard error. structlog is loaded for the first one: it takes longer than to start a process."""
 
     def __init__(self) -> None:

@@ -12,131 +12,135 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from holdfast.core.health import find
+from holdfast.core.health import find_finding
 from holdfast.core.repairs import REPAIR_FAILING
 from holdfast.local.servers import make_plan
-from holdfast.model.errors import EnvironmentFault, StoreUnavailable
+from holdfast.model.errors import DcsUnavailableError, HostEnvironmentError
 from holdfast.model.event import Event
 from holdfast.model.report import NodeReport
 from holdfast.model.server import ServerStatus
-from holdfast.postgres.faults import last_complaint
-from holdfast.postgres.layout import Layout as ServerLayout
+from holdfast.postgres.faults import find_recent_fatal_error
+from holdfast.postgres.layout import InstanceLayout as ServerLayout
 
 if TYPE_CHECKING:
     from holdfast.local.cluster import LocalCluster
 
-FINAL_S = 5.0
+FATAL_GRACE_S = 5.0
 """For the other nodes of a cluster to serve without one that will not come up."""
-LASTING_S = 25.0
+PROBLEM_TIMEOUT_S = 25.0
 """Trouble that has not passed by then is for a person to mend; a clone may heal it after 20 s."""
-LOOK_INTERVAL_S = 0.5
+POLL_INTERVAL_S = 0.5
 _RECENT_S = 15.0
 """Agents try again after 10 s at most, a walreceiver after 0.1 s: older words are of the past, and so are those from
 before the cluster was last started."""
-_EVENTS = 100
+_MAX_EVENTS = 100
 _TAIL_BYTES = 16_384
 _RECENT_LINES = 50
-_REASON = "Error: "
-_HOPELESS = re.compile(
+_ERROR_PREFIX = "Error: "
+_FATAL_ERRORS = re.compile(
     r"password authentication failed(?! for user \"holdfast_replication\")|"  # the primary's agent puts that right
     r"no pg_hba\.conf entry|permission denied|No space left|identifier differs|role \".*\" does not exist",
     re.IGNORECASE,
 )
-_PASSING = re.compile(r"is starting up|is shutting down|not yet accepting|[Cc]onnection refused|due to administrator")
+_TRANSIENT_ERRORS = re.compile(
+    r"is starting up|is shutting down|not yet accepting|[Cc]onnection refused|due to administrator"
+)
 
-_SAID_ELSEWHERE = re.compile(r"terminating walreceiver")
+_IGNORED_ERRORS = re.compile(r"terminating walreceiver")
 """That a standby does not stream, whoever ended its walreceiver, is no reason of its own."""
 
 
 @dataclass(frozen=True, slots=True)
-class Trouble:
+class ProcessProblem:
     """``words`` is what ``who`` said last; ``final`` if it will not pass by itself."""
 
-    who: str
-    words: str
-    log: Path
-    final: bool = False
+    process_name: str
+    message: str
+    log_file: Path
+    fatal: bool = False
 
     def __str__(self) -> str:
-        return f"{self.who}: {self.words}; its log is {self.log}"
+        return f"{self.process_name}: {self.message}; its log is {self.log_file}"
 
 
-class InTrouble(EnvironmentFault):
+class ClusterStartupError(HostEnvironmentError):
     """A cluster does not come up, or one of its nodes does not."""
 
-    def __init__(self, trouble: Trouble, before: str = "") -> None:
-        super().__init__(f"{before}{trouble}")
-        self.trouble = trouble
+    def __init__(self, problem: ProcessProblem, prefix: str = "") -> None:
+        super().__init__(f"{prefix}{problem}")
+        self.problem = problem
 
 
-async def troubles_of(cluster: LocalCluster, reports: Mapping[str, NodeReport | None]) -> tuple[Trouble, ...]:
+async def find_problems(cluster: LocalCluster, reports: Mapping[str, NodeReport | None]) -> tuple[ProcessProblem, ...]:
     """What troubles the cluster now, first the processes that keep ending; never raises because something is away."""
-    found = list(processes_in_trouble(cluster))
+    problems = list(find_crash_loops(cluster))
     events: tuple[Event, ...] = ()
-    found += [alarm for name, report in reports.items() if (alarm := _alarm(cluster, name, report)) is not None]
-    known = {trouble.who for trouble in found}
-    waiting = [n for n, r in reports.items() if n not in known and r is not None and _waits(r)]
-    if waiting:
-        with contextlib.suppress(StoreUnavailable):
-            events = await cluster.store().read_events(_EVENTS)
-    for name in waiting:
-        trouble = _of_agent(cluster, name, events) or _of_postgres(cluster, name)
-        if trouble is not None:
-            found.append(trouble)
-    return tuple(found)
+    problems += [alarm for name, report in reports.items() if (alarm := _find_alarm(cluster, name, report)) is not None]
+    known = {problem.process_name for problem in problems}
+    stalled = [n for n, r in reports.items() if n not in known and r is not None and _is_stalled(r)]
+    if stalled:
+        with contextlib.suppress(DcsUnavailableError):
+            events = await cluster.dcs().read_events(_MAX_EVENTS)
+    for name in stalled:
+        problem = _find_agent_problem(cluster, name, events) or _find_postgres_problem(cluster, name)
+        if problem is not None:
+            problems.append(problem)
+    return tuple(problems)
 
 
-def _alarm(cluster: LocalCluster, name: str, report: NodeReport | None) -> Trouble | None:
-    alarm = None if report is None else report.alarm or find(report, {REPAIR_FAILING})
+def _find_alarm(cluster: LocalCluster, name: str, report: NodeReport | None) -> ProcessProblem | None:
+    alarm = None if report is None else report.alarm or find_finding(report, {REPAIR_FAILING})
     if alarm is None:
         return None
-    return Trouble(name, f"ALARM: {alarm}", cluster.layout.agent_log(name))
+    return ProcessProblem(name, f"ALARM: {alarm}", cluster.layout.agent_log(name))
 
 
-def processes_in_trouble(cluster: LocalCluster) -> tuple[Trouble, ...]:
+def find_crash_loops(cluster: LocalCluster) -> tuple[ProcessProblem, ...]:
     """Processes that keep ending, however often they are started again."""
-    looping = {name: state for name, state in cluster.state().processes.items() if state.keeps_ending()}
+    looping = {
+        name: state for name, state in cluster.read_supervisor_state().processes.items() if state.is_crash_looping()
+    }
     if not looping:
         return ()
     plan = make_plan(cluster.layout, cluster.file, cluster.timeouts)
-    found = []
+    problems = []
     for name, state in looping.items():
-        spec = plan.spec(name)
+        spec = plan.get_spec(name)
         if spec is not None:
             log = Path(spec.log_file)
-            words = f"does not stay up (exit status {state.last_status}): {last_words(log) or 'it says nothing'}"
-            found.append(Trouble(name, words, log, final=True))
-    return tuple(found)
+            message = f"does not stay up (exit status {state.last_status}): {read_last_error(log) or 'it says nothing'}"
+            problems.append(ProcessProblem(name, message, log, fatal=True))
+    return tuple(problems)
 
 
-def _waits(report: NodeReport) -> bool:
+def _is_stalled(report: NodeReport) -> bool:
     """Whether a node takes no part, and nothing is under way that would change it."""
     return not report.streaming and report.status is not ServerStatus.PRIMARY and report.progress is None
 
 
-def _of_agent(cluster: LocalCluster, name: str, events: Iterable[Event]) -> Trouble | None:
-    since_ms = (time.time() - _recent_s(cluster)) * 1000
+def _find_agent_problem(cluster: LocalCluster, name: str, events: Iterable[Event]) -> ProcessProblem | None:
+    since_ms = (time.time() - _get_lookback_s(cluster)) * 1000
     failed = [e for e in events if (e.source, e.kind) == (name, "action.failed") and e.at_ms > since_ms]
     if not failed:
         return None
     detail = failed[-1].detail
-    return Trouble(name, f"{detail.get('action')} fails: {detail.get('error')}", cluster.layout.agent_log(name))
+    return ProcessProblem(name, f"{detail.get('action')} fails: {detail.get('error')}", cluster.layout.agent_log(name))
 
 
-def _of_postgres(cluster: LocalCluster, name: str) -> Trouble | None:
+def _find_postgres_problem(cluster: LocalCluster, name: str) -> ProcessProblem | None:
     server = ServerLayout(cluster.layout.data_dir(name), cluster.layout.socket_dir(cluster.file, name), None)
-    complaint = last_complaint(server, _recent_s(cluster))
-    if complaint is not None and _SAID_ELSEWHERE.search(complaint[0]):
+    last_error = find_recent_fatal_error(server, _get_lookback_s(cluster))
+    if last_error is not None and _IGNORED_ERRORS.search(last_error[0]):
         return None
-    return None if complaint is None else Trouble(name, f"PostgreSQL: {complaint[0]}", complaint[1])
+    return None if last_error is None else ProcessProblem(name, f"PostgreSQL: {last_error[0]}", last_error[1])
 
 
-def _recent_s(cluster: LocalCluster) -> float:
-    supervisor = cluster.state().supervisor
+def _get_lookback_s(cluster: LocalCluster) -> float:
+    supervisor = cluster.read_supervisor_state().supervisor
     return _RECENT_S if supervisor is None else min(_RECENT_S, supervisor.age_s())
 
 
-def last_words(log: Path) -> str:
+def read_last_error(log: Path) -> str:
     """What the last process that ended gave as its reason, else the last line, as people read it.
 
     The next process may have written to the log since.
@@ -150,8 +154,8 @@ def last_words(log: Path) -> str:
     if not lines:
         return ""
     for line in reversed(lines[-_RECENT_LINES:]):
-        if line.startswith(_REASON):
-            return line.removeprefix(_REASON)
+        if line.startswith(_ERROR_PREFIX):
+            return line.removeprefix(_ERROR_PREFIX)
     try:
         entry: Any = json.loads(lines[-1])
         return str(entry.get("error") or entry.get("event") or lines[-1])
@@ -159,38 +163,40 @@ def last_words(log: Path) -> str:
         return lines[-1]
 
 
-class Patience:
+class StartupMonitor:
     """Tells the troubles of a cluster that starts, each once, and gives up on one that does not pass."""
 
-    def __init__(self, cluster: LocalCluster, progress: Callable[[str], None], final_s: float = FINAL_S) -> None:
+    def __init__(
+        self, cluster: LocalCluster, progress: Callable[[str], None], fatal_grace_s: float = FATAL_GRACE_S
+    ) -> None:
         self._cluster = cluster
-        self._final_s = final_s
+        self._fatal_grace_s = fatal_grace_s
         self._progress = progress
-        self._since: dict[str, float] = {}
-        self._told: set[str] = set()
-        self._next_look = 0.0
-        self._lasting: tuple[Trouble, ...] = ()
+        self._first_seen: dict[str, float] = {}
+        self._reported: set[str] = set()
+        self._next_poll_at = 0.0
+        self._persistent: tuple[ProcessProblem, ...] = ()
 
-    async def look(self, reports: Mapping[str, NodeReport | None], before: str = "") -> None:
+    async def poll(self, reports: Mapping[str, NodeReport | None], prefix: str = "") -> None:
         """Look, not too often; raises InTrouble, its message beginning with ``before``."""
         now = time.monotonic()
-        if now < self._next_look:
+        if now < self._next_poll_at:
             return
-        self._next_look = now + LOOK_INTERVAL_S
-        troubles = await troubles_of(self._cluster, reports)
-        self._lasting = tuple(trouble for trouble in troubles if not _PASSING.search(trouble.words))
-        lasting = {trouble.who for trouble in self._lasting}
-        self._since = {who: self._since.get(who, now) for who in lasting}
-        for trouble in troubles:
-            hopeless = trouble.final or _HOPELESS.search(trouble.words)
-            limit_s = self._final_s if hopeless else LASTING_S
-            if trouble.who in lasting and now - self._since[trouble.who] >= limit_s:
-                raise InTrouble(trouble, before)
-            if trouble.words not in self._told:
-                self._told.add(trouble.words)
-                self._progress(str(trouble))
+        self._next_poll_at = now + POLL_INTERVAL_S
+        problems = await find_problems(self._cluster, reports)
+        self._persistent = tuple(problem for problem in problems if not _TRANSIENT_ERRORS.search(problem.message))
+        persistent = {problem.process_name for problem in self._persistent}
+        self._first_seen = {name: self._first_seen.get(name, now) for name in persistent}
+        for problem in problems:
+            fatal = problem.fatal or _FATAL_ERRORS.search(problem.message)
+            limit_s = self._fatal_grace_s if fatal else PROBLEM_TIMEOUT_S
+            if problem.process_name in persistent and now - self._first_seen[problem.process_name] >= limit_s:
+                raise ClusterStartupError(problem, prefix)
+            if problem.message not in self._reported:
+                self._reported.add(problem.message)
+                self._progress(str(problem))
 
-    def end(self, before: str = "") -> None:
+    def raise_if_unresolved(self, prefix: str = "") -> None:
         """The time is over; raises InTrouble if there was trouble at the last look."""
-        for trouble in self._lasting:
-            raise InTrouble(trouble, before)
+        for problem in self._persistent:
+            raise ClusterStartupError(problem, prefix)

@@ -23,7 +23,7 @@ class Metric(Generic[Subject]):
     """One metric, named by https://prometheus.io/docs/practices/naming/: what ends in ``_total`` is a counter."""
 
     name: str
-    meaning: str
+    description: str
     labels: tuple[str, ...]
     read: Callable[[Subject], Samples]
 
@@ -33,12 +33,12 @@ class Metric(Generic[Subject]):
         return self.name.endswith("_total")
 
 
-def exposition(table: Iterable[Metric[Subject]], subject: Subject) -> bytes:
+def render_metrics(table: Iterable[Metric[Subject]], subject: Subject) -> bytes:
     """The text for a scrape. Figures with the same labels are added up; what is None is left out."""
     return generate_latest(_Scrape(table, subject))
 
 
-def seconds(milliseconds: float | None) -> float | None:
+def ms_to_seconds(milliseconds: float | None) -> float | None:
     """A time in Prometheus' unit."""
     return None if milliseconds is None else milliseconds / 1000
 
@@ -51,12 +51,12 @@ class _Scrape(Collector, Generic[Subject]):
     def collect(self) -> Iterator[CounterMetricFamily | GaugeMetricFamily]:
         for metric in self.table:
             sums: dict[tuple[str, ...], float] = {}
-            for *labels, figure in metric.read(self.subject):
-                if figure is not None:
+            for *labels, value in metric.read(self.subject):
+                if value is not None:
                     key = tuple(map(str, labels))
-                    sums[key] = sums.get(key, 0) + figure
+                    sums[key] = sums.get(key, 0) + value
             kind = CounterMetricFamily if metric.is_counter else GaugeMetricFamily
-            family = kind(metric.name, metric.meaning, labels=metric.labels)
-            for key, figure in sums.items():
-                family.add_metric(key, figure)
+            family = kind(metric.name, metric.description, labels=metric.labels)
+            for key, value in sums.items():
+                family.add_metric(key, value)
             yield family

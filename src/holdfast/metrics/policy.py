@@ -9,22 +9,24 @@ from holdfast.metrics.exposition import Metric, Samples
 from holdfast.model.policy import Policy
 
 
-def _figures(policy: Policy) -> Samples:
-    for name, value in policy.by_name().items():
+def _sample_numeric_settings(policy: Policy) -> Samples:
+    for name, value in policy.flatten().items():
         if not isinstance(value, str):
             yield name, len(value) if isinstance(value, Sized) else value
 
 
-def _choices(policy: Policy) -> Samples:
-    return [(name, value, 1) for name, value in policy.by_name().items() if isinstance(value, str)]
+def _sample_enum_settings(policy: Policy) -> Samples:
+    return [(name, value, 1) for name, value in policy.flatten().items() if isinstance(value, str)]
 
 
-POLICY: Final[tuple[Metric[Policy], ...]] = (
+POLICY_METRICS: Final[tuple[Metric[Policy], ...]] = (
     Metric(
         "holdfast_policy_setting",
         "A setting in force at this process, in the unit of its name; true is 1; of a list, its length.",
         ("name",),
-        _figures,
+        _sample_numeric_settings,
     ),
-    Metric("holdfast_policy_choice", "1 for a setting in force that is a word.", ("name", "value"), _choices),
+    Metric(
+        "holdfast_policy_choice", "1 for a setting in force that is a word.", ("name", "value"), _sample_enum_settings
+    ),
 )

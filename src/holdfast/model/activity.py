@@ -9,7 +9,7 @@ StatementId = tuple[int, str, str]
 
 
 @dataclass(frozen=True, slots=True)
-class ClientSession:
+class ActiveSession:
     """A session that runs a statement, or stands still in an open transaction."""
 
     id: StatementId
@@ -19,11 +19,11 @@ class ClientSession:
     address: str
     """Of the client as the server sees it: behind a proxy, the proxy's."""
     is_active: bool
-    spent_ms: int
+    elapsed_ms: int
     """Since the statement began, or since the session last did something in its transaction."""
     has_written: bool
     """Whether its transaction has an id: its end may be a commit that standbys have to confirm."""
-    waits_for_standbys: bool
+    is_waiting_for_standbys: bool
     query: str
     blocked_by: tuple[int, ...] = ()
     blocked_ms: int = 0
@@ -35,7 +35,7 @@ class ClientSession:
 
 
 @dataclass(frozen=True, slots=True)
-class DeadlockSide:
+class DeadlockParticipant:
     """One of those who waited for each other. Who it was is empty if its session has ended meanwhile."""
 
     user: str
@@ -48,5 +48,5 @@ class DeadlockSide:
 class Deadlock:
     """A ring of sessions that waited for each other, until the server cancelled one statement."""
 
-    loser: DeadlockSide
-    others: tuple[DeadlockSide, ...]
+    victim: DeadlockParticipant
+    others: tuple[DeadlockParticipant, ...]

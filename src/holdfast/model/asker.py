@@ -16,7 +16,7 @@ CLOCK_HEADER: Final = "X-Holdfast-Clock"
 
 
 @dataclass(frozen=True, slots=True)
-class Asker:
+class Requester:
     """By his own word (the token says only that he may), and from which address.
 
     ``origin`` is where he is logged in from (the far end of his SSH connection), if he says so.
@@ -29,5 +29,5 @@ class Asker:
     @property
     def detail(self) -> dict[str, str]:
         """What an entry of the journal says of him."""
-        from_where = {} if self.origin is None else {"origin": self.origin}
-        return {"by": self.user, "address": self.address, **from_where}
+        origin_detail = {} if self.origin is None else {"origin": self.origin}
+        return {"author": self.user, "address": self.address, **origin_detail}

@@ -8,16 +8,16 @@ from enum import StrEnum
 
 from pydantic import JsonValue, TypeAdapter, ValidationError
 
-from holdfast.model.errors import RegisterError
-from holdfast.model.lsn import History, Lsn, Position
+from holdfast.model.errors import StoredStateError
+from holdfast.model.lsn import Lsn, TimelineHistory, WalPosition
 
 CAPTURE_FORMAT = 1
 
 
-class Kind(StrEnum):
+class CaptureFileKind(StrEnum):
     """What a file tells; in the order of value in which they are taken."""
 
-    MOMENT = "moment"
+    DIAGNOSTICS = "diagnostics"
     """Sessions, locks, processes and pressure, taken when the trouble was noticed and once more now."""
     CONTROL = "control"
     """The control file and what else says which directory this is and how it was run."""
@@ -26,52 +26,52 @@ class Kind(StrEnum):
     """The histories of timelines."""
     SERVER_LOG = "server-log"
     """What the server said, the newest first."""
-    DIVERGENT_LOG = "divergent-log"
+    DIVERGENT_WAL = "divergent-wal"
     """The write-ahead log beyond the fork, from the fork on."""
     STATE = "state"
     """Prepared transactions, slots, commit status, statistics."""
-    EARLIER_LOG = "earlier-log"
+    EARLIER_WAL = "earlier-wal"
     """The write-ahead log before the fork, the newest first."""
     DATA = "data"
     """Tables and indexes."""
 
 
-class Reason(StrEnum):
+class OmissionReason(StrEnum):
     """Why something is not in a capture."""
 
-    NOT_ASKED = "not-asked"
+    NOT_REQUESTED = "not-requested"
     SECRET = "secret"  # noqa: S105
-    BYTES = "bytes"
-    ROOM = "room"
-    TIME = "time"
+    SIZE_LIMIT = "size_limit"
+    NO_SPACE = "no_space"
+    TIMEOUT = "timeout"
     VANISHED = "vanished"
     UNREADABLE = "unreadable"
     CHANGED = "changed"
 
     @property
-    def explained(self) -> str:
+    def description(self) -> str:
         """In words, with what to change."""
-        return _EXPLAINED[self]
+        return _REASON_DESCRIPTIONS[self]
 
     @property
-    def is_lack(self) -> bool:
+    def is_unintended(self) -> bool:
         """Whether it was wanted: a capture that lacks it is not whole."""
-        return self not in (Reason.NOT_ASKED, Reason.SECRET)
+        return self not in (OmissionReason.NOT_REQUESTED, OmissionReason.SECRET)
 
 
-_EXPLAINED = {
-    Reason.NOT_ASKED: "not asked for (capture.data_files, capture.log_before_bytes, capture.server_log_bytes)",
-    Reason.SECRET: "never taken, it may hold a key or a password",
-    Reason.BYTES: "more than one capture may have (capture.bytes_max)",
-    Reason.ROOM: "too little room in the directory (capture.directory)",
-    Reason.TIME: "no time was left (policy capture_wait_s)",
-    Reason.VANISHED: "it was gone when its turn came",
-    Reason.UNREADABLE: "it could not be read",
-    Reason.CHANGED: "it changed while it was read",
+_REASON_DESCRIPTIONS = {
+    OmissionReason.NOT_REQUESTED: "not asked for (capture.include_data_files, capture.wal_before_divergence_bytes, capture.server_log_bytes)",
+    OmissionReason.SECRET: "never taken, it may hold a key or a password",
+    OmissionReason.SIZE_LIMIT: "more than one capture may have (capture.max_bytes)",
+    OmissionReason.NO_SPACE: "too little room in the directory (capture.directory)",
+    OmissionReason.TIMEOUT: "no time was left (policy capture_timeout_s)",
+    OmissionReason.VANISHED: "it was gone when its turn came",
+    OmissionReason.UNREADABLE: "it could not be read",
+    OmissionReason.CHANGED: "it changed while it was read",
 }
 
 
-class Occasion(StrEnum):
+class CaptureTrigger(StrEnum):
     """What was about to touch the directory."""
 
     REWIND = "rewind"
@@ -79,10 +79,10 @@ class Occasion(StrEnum):
     START = "start"
 
 
-class State(StrEnum):
+class CaptureState(StrEnum):
     """How far a capture has come."""
 
-    UNDERWAY = "underway"
+    RUNNING = "running"
     INTERRUPTED = "interrupted"
     """Nobody is at work on it any more, and it was not ended: what it has is listed all the same."""
     PARTIAL = "partial"
@@ -99,12 +99,12 @@ class CapturedFile:
     """
 
     path: str
-    kind: Kind
-    stored: str
+    kind: CaptureFileKind
+    stored_name: str
     size_bytes: int
     stored_bytes: int
     sha256: str
-    how: str
+    method: str
     """``shared`` blocks, ``copied``, ``redacted`` or ``written`` by the agent."""
     modified_at_ms: int = 0
     offset: int = 0
@@ -112,28 +112,28 @@ class CapturedFile:
 
 
 @dataclass(frozen=True, slots=True)
-class LeftOut:
+class OmittedItem:
     """What is not in a capture: a file, or so many of a kind."""
 
-    what: str
-    kind: Kind
-    reason: Reason
-    files: int = 1
+    name: str
+    kind: CaptureFileKind
+    reason: OmissionReason
+    file_count: int = 1
     size_bytes: int = 0
     detail: str = ""
 
 
 @dataclass(frozen=True, slots=True)
-class Snapshot:
+class VolumeSnapshotResult:
     """What became of the command that makes a snapshot of the volume; ``words`` are for people."""
 
     ok: bool
-    words: str
-    took_ms: int
+    message: str
+    duration_ms: int
 
 
 @dataclass(frozen=True, slots=True)
-class Capture:
+class CaptureManifest:
     """The manifest. ``identity`` is a digest of the control file: it says that nobody touched the directory since.
 
     ``begun_at_ms`` and ``ended_at_ms`` are Unix time. ``attempts`` counts from one; more mean that it was resumed.
@@ -143,20 +143,20 @@ class Capture:
     node: str
     incarnation: str
     epoch: int
-    identity: str
-    occasion: Occasion
-    state: State
-    begun_at_ms: int
+    control_file_digest: str
+    trigger: CaptureTrigger
+    state: CaptureState
+    started_at_ms: int
     directory: str
     ended_at_ms: int | None = None
     attempts: int = 1
-    end: Position | None = None
-    fork_lsn: Lsn | None = None
+    end_of_wal: WalPosition | None = None
+    divergence_lsn: Lsn | None = None
     files: tuple[CapturedFile, ...] = ()
-    left_out: tuple[LeftOut, ...] = ()
-    tools: Mapping[str, str] = field(default_factory=dict)
+    omitted: tuple[OmittedItem, ...] = ()
+    tool_versions: Mapping[str, str] = field(default_factory=dict)
     encrypted_to: tuple[str, ...] = ()
-    snapshot: Snapshot | None = None
+    snapshot: VolumeSnapshotResult | None = None
     notes: tuple[str, ...] = ()
     sent_to: str | None = None
     """Where all of it has arrived; kept beside the manifest, not in it."""
@@ -168,30 +168,30 @@ class Capture:
         return sum(f.size_bytes for f in self.files)
 
     @property
-    def lacking(self) -> tuple[LeftOut, ...]:
+    def missing_items(self) -> tuple[OmittedItem, ...]:
         """What was wanted and is missing."""
-        return tuple(item for item in self.left_out if item.reason.is_lack)
+        return tuple(item for item in self.omitted if item.reason.is_unintended)
 
     @property
-    def is_ended(self) -> bool:
+    def is_finished(self) -> bool:
         """Whether nothing more will be added."""
-        return self.state in (State.COMPLETE, State.PARTIAL)
+        return self.state in (CaptureState.COMPLETE, CaptureState.PARTIAL)
 
     def to_json(self) -> bytes:
         """The stored form."""
         return _CAPTURE.dump_json(self, indent=1)
 
     @classmethod
-    def from_json(cls, raw: bytes) -> Capture:
+    def from_json(cls, raw: bytes) -> CaptureManifest:
         """Read the stored form; raises RegisterError."""
         try:
             return _CAPTURE.validate_json(raw)
         except ValidationError as error:
-            raise RegisterError(f"the manifest of a capture cannot be read: {error.errors()[0]['msg']}") from error
+            raise StoredStateError(f"the manifest of a capture cannot be read: {error.errors()[0]['msg']}") from error
 
 
 @dataclass(frozen=True, slots=True)
-class CaptureOrder:
+class CaptureRequest:
     """What an agent asks its server to take. ``leading``: timeline and history of the log that replaced the own one.
 
     ``seconds`` is what is left of the time that the node's return may wait. ``essentials``: a promotion waits for
@@ -199,12 +199,12 @@ class CaptureOrder:
     """
 
     epoch: int
-    occasion: Occasion
-    end: Position | None
-    leading: tuple[int, History] | None
-    seconds: float
-    essentials: bool = False
-    snapshot: Snapshot | None = None
+    trigger: CaptureTrigger
+    end_of_wal: WalPosition | None
+    leader_history: tuple[int, TimelineHistory] | None
+    timeout_s: float
+    essentials_only: bool = False
+    snapshot: VolumeSnapshotResult | None = None
 
 
 def file_to_json(file: CapturedFile) -> bytes:
@@ -220,7 +220,7 @@ def file_from_json(raw: bytes) -> CapturedFile | None:
         return None
 
 
-Moment = Mapping[str, JsonValue]
+DiagnosticSnapshot = Mapping[str, JsonValue]
 """Volatile evidence, as it is written down."""
-_CAPTURE = TypeAdapter(Capture)
+_CAPTURE = TypeAdapter(CaptureManifest)
 _FILE = TypeAdapter(CapturedFile)

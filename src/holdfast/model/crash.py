@@ -6,7 +6,7 @@ from dataclasses import dataclass
 
 from pydantic import TypeAdapter, ValidationError
 
-from holdfast.model.errors import RegisterError
+from holdfast.model.errors import StoredStateError
 
 
 @dataclass(frozen=True, slots=True)
@@ -40,7 +40,7 @@ class CrashReport:
         try:
             return _ADAPTER.validate_json(raw)
         except ValidationError as error:
-            raise RegisterError(f"could not read crash report: {error.errors()[0]['msg']}") from error
+            raise StoredStateError(f"could not read crash report: {error.errors()[0]['msg']}") from error
 
 
 _ADAPTER = TypeAdapter(CrashReport)

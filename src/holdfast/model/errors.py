@@ -20,15 +20,15 @@ class ConfigurationError(HoldfastError):
     """A setting or an argument is wrong. The message names it and the fix."""
 
 
-class EnvironmentFault(HoldfastError):
+class HostEnvironmentError(HoldfastError):
     """The machine lacks something: a server, a port, disk space, a right. The message names the fix."""
 
 
-class StoreUnavailable(HoldfastError):
+class DcsUnavailableError(HoldfastError):
     """The store did not answer within its deadline."""
 
 
-class RegisterError(HoldfastError):
+class StoredStateError(HoldfastError):
     """The register is missing, foreign, unreadable or older than a promise: raise an alarm, never bootstrap."""
 
 
@@ -36,5 +36,5 @@ class PostgresError(HoldfastError):
     """A PostgreSQL server did not do what it was told."""
 
 
-class ProtocolViolation(HoldfastError):
+class ProtocolViolationError(HoldfastError):
     """A pair of state and input that no rule covers, or a message out of order."""

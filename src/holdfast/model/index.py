@@ -6,21 +6,21 @@ from dataclasses import dataclass
 
 from pydantic import JsonValue, TypeAdapter, ValidationError
 
-from holdfast.model.errors import RegisterError
+from holdfast.model.errors import StoredStateError
 from holdfast.model.quoting import format_name
 
 
 @dataclass(frozen=True, slots=True)
-class Column:
+class ColumnStats:
     """A column, as the server's statistics have it (PostgreSQL manual, "pg_stats")."""
 
     name: str
     type: str
     is_sortable: bool
     """Whether a B-tree can have it."""
-    distinct: float | None = None
+    distinct_values: float | None = None
     """Different values; None: the table was never analysed."""
-    null_share: float = 0.0
+    null_fraction: float = 0.0
     width_bytes: int = 0
 
 
@@ -32,21 +32,21 @@ class TableIndex:
     columns: tuple[str, ...]
     """Its key in order; an expression is an empty name."""
     is_valid: bool = True
-    is_plain: bool = True
+    is_full_btree: bool = True
     """A B-tree of all rows."""
 
 
 @dataclass(frozen=True, slots=True)
-class Table:
+class TableStats:
     """A table that a statement reads as a whole."""
 
     schema: str
     name: str
     rows: float
     size_bytes: int
-    takes_index: bool
+    supports_concurrent_index: bool
     """Whether an index can be built in it without keeping anybody out: no partition, no temporary table."""
-    columns: tuple[Column, ...] = ()
+    columns: tuple[ColumnStats, ...] = ()
     indexes: tuple[TableIndex, ...] = ()
 
 
@@ -66,12 +66,12 @@ class IndexProposal:
     """The planner would use it, and ``cost_after`` is what it says itself (extension hypopg); else an estimate."""
 
     @property
-    def gain(self) -> float:
+    def cost_ratio(self) -> float:
         """How many times cheaper the statement becomes."""
         return self.cost_before / max(self.cost_after, 0.01)
 
     @property
-    def place(self) -> str:
+    def display_name(self) -> str:
         """For people: ``public.orders (customer, state)``."""
         return f"{format_name(self.schema, self.table)} ({', '.join(map(format_name, self.columns))})"
 
@@ -86,7 +86,7 @@ class IndexProposal:
         try:
             return _ADAPTER.validate_python(detail)
         except ValidationError as error:
-            raise RegisterError(f"the proposal of an index cannot be read: {error.errors()[0]['msg']}") from error
+            raise StoredStateError(f"the proposal of an index cannot be read: {error.errors()[0]['msg']}") from error
 
 
 _ADAPTER = TypeAdapter(IndexProposal)

@@ -6,32 +6,32 @@ from dataclasses import dataclass
 
 from pydantic import TypeAdapter, ValidationError
 
-from holdfast.model.errors import RegisterError
+from holdfast.model.errors import StoredStateError
 
 
 @dataclass(frozen=True, slots=True)
-class CutOff:
+class NetworkFenceRecord:
     """A node for which a leader runs its command. ``epoch``: the one in which it was lost; ``ran``: the command has."""
 
     node: str
     epoch: int
-    ran: bool = False
+    command_ran: bool = False
 
     def to_json(self) -> bytes:
         """The stored form."""
-        return _CUT_OFF.dump_json(self)
+        return _NETWORK_FENCE_RECORD.dump_json(self)
 
     @classmethod
-    def from_json(cls, raw: bytes) -> CutOff:
+    def from_json(cls, raw: bytes) -> NetworkFenceRecord:
         """Read the stored form; raises RegisterError."""
         try:
-            return _CUT_OFF.validate_json(raw)
+            return _NETWORK_FENCE_RECORD.validate_json(raw)
         except ValidationError as error:
-            raise RegisterError(f"the record of a node that is cut off cannot be read: {error}") from error
+            raise StoredStateError(f"the record of a node that is cut off cannot be read: {error}") from error
 
 
 @dataclass(frozen=True, slots=True)
-class Note:
+class IsolationRecord:
     """What an agent writes down before it cuts its own node off, for whoever is the agent later.
 
     ``measures``: what it may have done, by name, so that it is undone also if the settings say otherwise by then.
@@ -42,16 +42,16 @@ class Note:
 
     def to_json(self) -> bytes:
         """The stored form."""
-        return _NOTE.dump_json(self)
+        return _ISOLATION_RECORD.dump_json(self)
 
     @classmethod
-    def from_json(cls, raw: bytes) -> Note:
+    def from_json(cls, raw: bytes) -> IsolationRecord:
         """Read the stored form; raises RegisterError."""
         try:
-            return _NOTE.validate_json(raw)
+            return _ISOLATION_RECORD.validate_json(raw)
         except ValidationError as error:
-            raise RegisterError(f"the note of an isolation cannot be read: {error}") from error
+            raise StoredStateError(f"the note of an isolation cannot be read: {error}") from error
 
 
-_CUT_OFF = TypeAdapter(CutOff)
-_NOTE = TypeAdapter(Note)
+_NETWORK_FENCE_RECORD = TypeAdapter(NetworkFenceRecord)
+_ISOLATION_RECORD = TypeAdapter(IsolationRecord)

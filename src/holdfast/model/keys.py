@@ -3,34 +3,34 @@
 from __future__ import annotations
 
 
-class Keys:
+class DcsKeys:
     """The keys of one cluster."""
 
     def __init__(self, cluster: str) -> None:
         self.prefix = f"/holdfast/{cluster}/"
-        self.register = f"{self.prefix}register"
+        self.cluster_state = f"{self.prefix}register"
         self.nodes = f"{self.prefix}nodes/"
         self.addresses = f"{self.prefix}addresses/"
-        self.all_recruits = f"{self.prefix}recruits/"
+        self.all_participants = f"{self.prefix}recruits/"
         self.proxies = f"{self.prefix}proxies/"
-        self.obeying = f"{self.prefix}obeying/"
-        self.journal = f"{self.prefix}journal/"
-        self.journal_heads = f"{self.prefix}journal-heads/"
-        self.journal_bases = f"{self.prefix}journal-bases/"
-        self.all_of_journal = f"{self.prefix}journal"
+        self.proxy_epochs = f"{self.prefix}obeying/"
+        self.events = f"{self.prefix}journal/"
+        self.event_heads = f"{self.prefix}journal-heads/"
+        self.event_bases = f"{self.prefix}journal-bases/"
+        self.event_log_prefix = f"{self.prefix}journal"
         """The prefix of these three."""
         self.clocks = f"{self.prefix}clocks/"
         self.policy = f"{self.prefix}policy"
         self.lease = f"{self.prefix}lease"
-        self.planned = f"{self.prefix}planned-switchover"
+        self.planned_switchover = f"{self.prefix}planned-switchover"
         self.approval = f"{self.prefix}approval"
-        self.announced = f"{self.prefix}announced-switchover"
-        self.suspects = f"{self.prefix}suspects/"
+        self.announced_switchover = f"{self.prefix}announced-switchover"
+        self.quarantined_queries = f"{self.prefix}suspects/"
         self.crashes = f"{self.prefix}crashes/"
-        self.cut_off = f"{self.prefix}cut-off/"
+        self.network_fences = f"{self.prefix}cut-off/"
         self.write_probe = f"{self.prefix}write-probe"
         """Never exists; the target of the health check's failing compare-and-swap."""
-        self.ramp_order = f"{self.prefix}ramp-order"
+        self.ramp_request = f"{self.prefix}ramp-order"
 
     def node(self, name: str) -> str:
         """Where a node's record is."""
@@ -44,34 +44,34 @@ class Keys:
         """Where a proxy says what it sees of the primary."""
         return f"{self.proxies}{name}"
 
-    def suspect(self, fingerprint: str) -> str:
+    def quarantined_query(self, fingerprint: str) -> str:
         """Where the record of a statement that may have killed a primary is."""
-        return f"{self.suspects}{fingerprint}"
+        return f"{self.quarantined_queries}{fingerprint}"
 
-    def cut_off_node(self, name: str) -> str:
+    def network_fence(self, name: str) -> str:
         """Where it is kept that a leader runs its command against a node."""
-        return f"{self.cut_off}{name}"
+        return f"{self.network_fences}{name}"
 
     def clock(self, owner: str) -> str:
         """What a process's clock showed when it last wrote anything."""
         return f"{self.clocks}{owner}"
 
-    def head(self, source: str) -> str:
+    def event_head(self, source: str) -> str:
         """The last entry of a writer's chain in the journal."""
-        return f"{self.journal_heads}{source}"
+        return f"{self.event_heads}{source}"
 
-    def base(self, source: str) -> str:
+    def event_base(self, source: str) -> str:
         """The last entry of a writer's chain that has left the journal."""
-        return f"{self.journal_bases}{source}"
+        return f"{self.event_bases}{source}"
 
-    def obeys(self, proxy: str) -> str:
+    def proxy_epoch(self, proxy: str) -> str:
         """Where a proxy says which epoch it has obeyed."""
-        return f"{self.obeying}{proxy}"
+        return f"{self.proxy_epochs}{proxy}"
 
-    def recruits(self, epoch: int) -> str:
+    def participants(self, epoch: int) -> str:
         """The prefix below which the recruits of an epoch are."""
-        return f"{self.all_recruits}{epoch:010d}/"
+        return f"{self.all_participants}{epoch:010d}/"
 
-    def recruit(self, epoch: int, name: str) -> str:
+    def participant(self, epoch: int, name: str) -> str:
         """Where a node says that it joined an epoch."""
-        return f"{self.recruits(epoch)}{name}"
+        return f"{self.participants(epoch)}{name}"

@@ -6,7 +6,7 @@ from dataclasses import dataclass, replace
 
 from pydantic import ConfigDict, TypeAdapter, ValidationError
 
-from holdfast.model.errors import RegisterError
+from holdfast.model.errors import StoredStateError
 from holdfast.model.lsn import Lsn
 from holdfast.model.register import Member
 
@@ -25,12 +25,12 @@ class LeaseRecord:
     revoked: bool = False
     renewed_revision: int = 0
     """Of a revoked lease: the revision of its last renewal, so that others can tell whether they have seen that."""
-    length_ms: int = 0
-    """For how long the holder may rely on this renewal: its ``lease_ms`` need not be that of who waits for it."""
+    duration_ms: int = 0
+    """For how long the holder may rely on this renewal: its ``leader_lease_ms`` need not be that of who waits for it."""
 
     __pydantic_config__ = ConfigDict(extra="forbid")
 
-    def withdrawn(self, epoch: int, revision: int) -> LeaseRecord:
+    def revoke(self, epoch: int, revision: int) -> LeaseRecord:
         """The lease at ``revision``, which its holder can renew no more: a later ``epoch`` replaces it."""
         return replace(self, epoch=epoch, revoked=True, renewed_revision=revision)
 
@@ -44,7 +44,7 @@ class LeaseRecord:
         try:
             return _LEASE.validate_json(raw)
         except ValidationError as error:
-            raise RegisterError(f"the lease cannot be read: {error.errors()[0]['msg']}") from error
+            raise StoredStateError(f"the lease cannot be read: {error.errors()[0]['msg']}") from error
 
 
 _LEASE = TypeAdapter(LeaseRecord)

@@ -44,7 +44,7 @@ class Lsn(int):
 
 
 @dataclass(frozen=True, slots=True, order=True)
-class Position:
+class WalPosition:
     """The end of a node's log. Ordered as protocol.md orders logs: the newer timeline first, then the longer log."""
 
     timeline: int
@@ -59,10 +59,10 @@ class TimelineSwitch:
     switch_lsn: Lsn
 
 
-History = tuple[TimelineSwitch, ...]
+TimelineHistory = tuple[TimelineSwitch, ...]
 
 
-def is_on_history(position: Position, timeline: int, history: History) -> bool:
+def is_on_history(position: WalPosition, timeline: int, history: TimelineHistory) -> bool:
     """Whether a log that ends at ``position`` is a prefix of a log on ``timeline`` with ``history``.
 
     Only such a node can follow as it is; any other has log beyond the fork and must be rewound or cloned.

@@ -7,7 +7,7 @@ from enum import StrEnum
 
 from pydantic import TypeAdapter, ValidationError
 
-from holdfast.model.errors import ConfigurationError, RegisterError
+from holdfast.model.errors import ConfigurationError, StoredStateError
 from holdfast.model.lsn import Lsn
 
 XID_BITS = 32
@@ -15,11 +15,11 @@ XID_BITS = 32
 "Transactions and Identifiers")."""
 FIRST_NORMAL_XID = 3
 """0 is no transaction; 1 and 2 are PostgreSQL's own. Of 64 bits, none whose lower 32 are below this is given away."""
-_XID_MAX = (1 << 64) - 1
-_EPOCH_MAX = (1 << 31) - 1
+_MAX_XID = (1 << 64) - 1
+_MAX_EPOCH = (1 << 31) - 1
 
 
-class Outcome(StrEnum):
+class TransactionOutcome(StrEnum):
     """What became of a transaction."""
 
     COMMITTED = "committed"
@@ -39,7 +39,7 @@ class XactStatus(StrEnum):
     COMMITTED = "committed"
     ABORTED = "aborted"
     IN_PROGRESS = "in progress"
-    FORGOTTEN = "forgotten"
+    TOO_OLD = "too_old"
     """NULL: so old that the server does not keep it any more."""
     UNREADABLE = "unreadable"
     """An error: the server should know, and cannot read it."""
@@ -52,12 +52,12 @@ class EpochStart:
     """The record that a primary writes when it is promoted: where its timeline begins, and the next xid there."""
 
     epoch: int
-    fork_lsn: Lsn
+    divergence_lsn: Lsn
     next_xid: int
 
 
 @dataclass(frozen=True, slots=True)
-class OwnQuestion:
+class AppTokenQuery:
     """What became of the transaction to which its application has given ``token``.
 
     ``epoch``: in which that was written. ``lsn``: what the server said of where. Both None if not known.
@@ -69,7 +69,7 @@ class OwnQuestion:
 
 
 @dataclass(frozen=True, slots=True)
-class OutcomeAnswer:
+class OutcomeResult:
     """What became of transaction ``xid``, which a client wrote in ``epoch`` (None: that could not be told).
 
     If it was asked for by the application's own ``token``, ``xid`` is None where no transaction is known to have it.
@@ -80,25 +80,25 @@ class OutcomeAnswer:
 
     xid: int | None
     epoch: int | None
-    outcome: Outcome
+    outcome: TransactionOutcome
     rule: str
-    why: str
-    is_there: bool | None = None
+    reason: str
+    is_present: bool | None = None
     evidence: tuple[str, ...] = ()
-    epochs: tuple[int, ...] = ()
+    candidate_epochs: tuple[int, ...] = ()
     token: str | None = None
 
     def to_json(self) -> bytes:
         """The form in which an agent tells it."""
-        return _ANSWER.dump_json(self)
+        return _OUTCOME_RESULT.dump_json(self)
 
     @classmethod
-    def from_json(cls, raw: bytes) -> OutcomeAnswer:
+    def from_json(cls, raw: bytes) -> OutcomeResult:
         """Read that form; raises RegisterError."""
         try:
-            return _ANSWER.validate_json(raw)
+            return _OUTCOME_RESULT.validate_json(raw)
         except ValidationError as error:
-            raise RegisterError(f"an outcome cannot be read: {error.errors()[0]['msg']}") from error
+            raise StoredStateError(f"an outcome cannot be read: {error.errors()[0]['msg']}") from error
 
 
 def parse_xid(text: str) -> int:
@@ -107,7 +107,7 @@ def parse_xid(text: str) -> int:
         raise ConfigurationError(
             f"XID {text!r} is no transaction id: give the whole number that pg_current_xact_id() printed"
         )
-    if len(text) > 20 or int(text) > _XID_MAX:
+    if len(text) > 20 or int(text) > _MAX_XID:
         raise ConfigurationError(f"XID {text} has more than 64 bits: give the number that pg_current_xact_id() printed")
     xid = int(text)
     if xid % (1 << XID_BITS) < FIRST_NORMAL_XID:
@@ -119,14 +119,14 @@ def parse_xid(text: str) -> int:
 
 def parse_epoch(text: str) -> int:
     """An epoch, which is also the timeline of its primary; raises ConfigurationError, which names the fix."""
-    if not (text.isascii() and text.isdigit()) or len(text) > 10 or not 1 <= int(text) <= _EPOCH_MAX:
+    if not (text.isascii() and text.isdigit()) or len(text) > 10 or not 1 <= int(text) <= _MAX_EPOCH:
         raise ConfigurationError(
             f"epoch {text!r} is none: give the number of an epoch from `holdfast incident list`, 1 or more"
         )
     return int(text)
 
 
-def parse_position(text: str | None) -> Lsn | None:
+def parse_lsn(text: str | None) -> Lsn | None:
     """A position in the log, if one is given; raises ConfigurationError, which names the fix."""
     try:
         return None if text is None else Lsn.parse(text)
@@ -136,11 +136,11 @@ def parse_position(text: str | None) -> Lsn | None:
         ) from None
 
 
-def widened(xid: int, near: int) -> int:
+def widen_xid(xid: int, near: int) -> int:
     """The 64 bits of an xid of 32 bits that was given away within 2^31 transactions of ``near`` (64 bits)."""
     size = 1 << XID_BITS
-    found = near - near % size + xid
-    return min((c for c in (found - size, found, found + size) if c >= 0), key=lambda c: abs(c - near))
+    full_xid = near - near % size + xid
+    return min((c for c in (full_xid - size, full_xid, full_xid + size) if c >= 0), key=lambda c: abs(c - near))
 
 
-_ANSWER = TypeAdapter(OutcomeAnswer)
+_OUTCOME_RESULT = TypeAdapter(OutcomeResult)

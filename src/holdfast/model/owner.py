@@ -7,7 +7,7 @@ from enum import StrEnum
 
 
 @dataclass(frozen=True, slots=True)
-class Owner:
+class ClientIdentity:
     """A client by what it logged in with and where it came from (``address`` is ``host:port``)."""
 
     user: str
@@ -16,16 +16,16 @@ class Owner:
     address: str = ""
 
     @property
-    def in_words(self) -> str:
+    def description(self) -> str:
         """``alice@app (billing) from 10.0.0.7:51234``."""
-        named = f" ({self.application})" if self.application else ""
-        return f"{self.user}@{self.database}{named} from {self.address or 'an unknown address'}"
+        application_suffix = f" ({self.application})" if self.application else ""
+        return f"{self.user}@{self.database}{application_suffix} from {self.address or 'an unknown address'}"
 
 
-class Unanswered(StrEnum):
+class InterruptedOutcome(StrEnum):
     """What a client was told of a transaction that its server took with it."""
 
     UNKNOWN = "unknown"
     """It may or may not have been committed."""
-    UNDONE = "undone"
+    ROLLED_BACK = "rolled_back"
     """Nothing of it was committed."""

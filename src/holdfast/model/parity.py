@@ -6,7 +6,7 @@ from dataclasses import dataclass
 
 
 @dataclass(frozen=True, slots=True)
-class Mismatch:
+class TableMismatch:
     """Rows of one table that a standby does not have as its primary has them.
 
     ``table`` is ``database.schema.table``. ``missing``: the standby does not show them; ``extra``: only the standby
@@ -27,15 +27,15 @@ class Mismatch:
 
 
 @dataclass(frozen=True, slots=True)
-class Damage:
+class Corruption:
     """What PostgreSQL itself says against a table or an index of one node: an invalid page, say."""
 
     node: str
-    what: str
+    message: str
 
 
 @dataclass(frozen=True, slots=True)
-class Parity:
+class ConsistencyReport:
     """The comparison of one standby.
 
     The positions are those at the beginning. ``undecided``: rows that were being changed whenever they were looked at.
@@ -51,19 +51,19 @@ class Parity:
     tables: int
     rows: int
     size_bytes: int
-    seconds: float
-    mismatches: tuple[Mismatch, ...] = ()
-    undecided: int = 0
+    duration_s: float
+    mismatches: tuple[TableMismatch, ...] = ()
+    inconclusive_rows: int = 0
     skipped: tuple[str, ...] = ()
     indexes: int = 0
-    damage: tuple[Damage, ...] = ()
+    corruptions: tuple[Corruption, ...] = ()
 
     @property
-    def holds(self) -> bool:
+    def is_consistent(self) -> bool:
         """Whether nothing was found that differs, and nothing that cannot be read."""
-        return not self.mismatches and not self.damage
+        return not self.mismatches and not self.corruptions
 
     @property
-    def is_standby_sound(self) -> bool:
+    def is_standby_intact(self) -> bool:
         """Whether nothing speaks against reading from the standby; a damaged primary does not."""
-        return not self.mismatches and all(damage.node != self.node for damage in self.damage)
+        return not self.mismatches and all(corruption.node != self.node for corruption in self.corruptions)

@@ -6,7 +6,7 @@ from dataclasses import dataclass
 
 from pydantic import ConfigDict, TypeAdapter, ValidationError
 
-from holdfast.model.errors import RegisterError
+from holdfast.model.errors import StoredStateError
 from holdfast.model.register import NodeName
 
 
@@ -14,7 +14,7 @@ from holdfast.model.register import NodeName
 class PlannedSwitchover:
     """To whom (None: the most suitable standby of then), and when (Unix time, milliseconds)."""
 
-    to: NodeName | None
+    target: NodeName | None
     at_ms: int
 
     __pydantic_config__ = ConfigDict(extra="forbid")
@@ -29,7 +29,7 @@ class PlannedSwitchover:
         try:
             return _PLAN.validate_json(raw)
         except ValidationError as error:
-            raise RegisterError(f"the planned switchover cannot be read: {error.errors()[0]['msg']}") from error
+            raise StoredStateError(f"the planned switchover cannot be read: {error.errors()[0]['msg']}") from error
 
 
 _PLAN = TypeAdapter(PlannedSwitchover)

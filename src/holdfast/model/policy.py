@@ -7,14 +7,14 @@ from typing import Annotated, Any
 
 from pydantic import Field, ValidationError, field_validator
 
-from holdfast.model.errors import ConfigurationError, RegisterError
+from holdfast.model.errors import ConfigurationError, StoredStateError
 from holdfast.model.register import NodeName
 from holdfast.model.suspect import FINGERPRINT_DIGITS
-from holdfast.model.traffic import BUILT_IN, ClassName, TrafficClass, default_of, with_changes
-from holdfast.model.wish import ZONE, Wishes, wish_in_words
+from holdfast.model.traffic import BUILT_IN_CLASSES, ClassName, TrafficClass, get_class_defaults, merge_class_changes
+from holdfast.model.wish import ZONE_PATTERN, DynamicSettings, format_validation_error
 
 POLICY_FORMAT = 1
-DEFAULT_MAXIMUM_LAG_BYTES = 1024 * 1024
+DEFAULT_MAX_FAILOVER_LAG_BYTES = 1024 * 1024
 
 
 class Durability(StrEnum):
@@ -25,10 +25,10 @@ class Durability(StrEnum):
     DEGRADING = "degrading"
     """It is on a quorum of standbys while there is one; without one, writes go on locally."""
     ASYNCHRONOUS = "asynchronous"
-    """It is on the primary only; a promotion may lose up to ``maximum_lag_bytes``."""
+    """It is on the primary only; a promotion may lose up to ``max_failover_lag_bytes``."""
 
 
-class Promotion(StrEnum):
+class PromotionMode(StrEnum):
     """Who starts a failover."""
 
     AUTOMATIC = "automatic"
@@ -36,17 +36,17 @@ class Promotion(StrEnum):
     """The voters wait for a person's ``holdfast approve``; a switchover asks nobody again."""
 
 
-class Quarantining(StrEnum):
+class QuarantineMode(StrEnum):
     """What becomes of statements that may have killed a primary."""
 
-    ALONE = "alone"
+    PROBATION = "probation"
     """Each proxy lets in one at a time, and more step by step as they do no harm."""
     REFUSED = "refused"
     """Nobody may run them until a person releases them."""
     OFF = "off"
 
 
-class Route(StrEnum):
+class ReadRoute(StrEnum):
     """Where a session's reads on the writable port go."""
 
     PRIMARY = "primary"
@@ -54,43 +54,43 @@ class Route(StrEnum):
     """What surely only reads goes to a standby that shows all that the session has written; the rest to the primary."""
 
 
-class NodeTags(Wishes):
+class NodeTags(DynamicSettings):
     """What is special about one node."""
 
     promotable: bool = Field(True, description="whether it may become the primary; if not, no commit waits for it")
     priority: int = Field(0, ge=0, le=100, description="among equally good candidates the highest is promoted")
     readable: bool = Field(True, description="whether clients may read from it; if not, they read elsewhere")
-    zone: str = Field("", pattern=ZONE, description="among equals, one in the lost primary's zone is preferred")
+    zone: str = Field("", pattern=ZONE_PATTERN, description="among equals, one in the lost primary's zone is preferred")
 
 
-class Policy(Wishes):
+class Policy(DynamicSettings):
     """The policy of a cluster, changed at run time with ``holdfast policy set``."""
 
     durability: Durability = Field(
         Durability.STRICT,
         description="where an acknowledged commit is: on a quorum, on a quorum while there is one, or on the primary",
     )
-    confirmations: int | None = Field(
+    synchronous_node_count: int | None = Field(
         None, ge=1, le=15, description="standbys that confirm each commit; half of them, rounded up, if unset"
     )
-    maximum_lag_bytes: int = Field(
-        DEFAULT_MAXIMUM_LAG_BYTES, ge=0, le=1 << 50,
+    max_failover_lag_bytes: int = Field(
+        DEFAULT_MAX_FAILOVER_LAG_BYTES, ge=0, le=1 << 50,
         description="log that a promotion may lose at most while commits are local; above it people decide",
     )  # fmt: skip
-    promotion: Promotion = Field(
-        Promotion.AUTOMATIC, description="whether a failover starts by itself or waits for `holdfast approve`"
+    promotion: PromotionMode = Field(
+        PromotionMode.AUTOMATIC, description="whether a failover starts by itself or waits for `holdfast approve`"
     )
     paused: bool = Field(False, description="agents look on and touch nothing: no start, stop, failover or rejoin")
     nodes: dict[NodeName, NodeTags] = Field({}, description="tags of single nodes: promotable, priority, zone")
     admission: bool = Field(True, description="whether proxies bound and ramp what they let into a server at once")
-    statements_max: int | None = Field(
+    max_concurrent_statements: int | None = Field(
         None, ge=1, le=100_000,
         description="statements that a proxy lets into a server at once, on each port; unset: any number",
     )  # fmt: skip
-    statements_adaptive: bool = Field(
+    adaptive_concurrency: bool = Field(
         False,
         description="whether each proxy finds by trial how many statements at once the server bears, "
-        "and lets in no more; at most `statements_max`",
+        "and lets in no more; at most `max_concurrent_statements`",
     )
     ramp_start_percent: int = Field(
         10, ge=1, le=100, description="after a promotion, the part of the usual number that is let in first; 100: all"
@@ -98,16 +98,16 @@ class Policy(Wishes):
     ramp_window_s: int = Field(
         60, ge=1, le=3600, description="in which it climbs to all, if the new primary is not as fast as usual before"
     )
-    warm_up_mib_per_s: int = Field(
+    prewarm_mib_per_s: int = Field(
         0, ge=0, le=10_000,
         description="standbys read at most so much to have in their caches what is hot on the primary, and a new "
         "primary to have the rest; 0: nobody does",
     )  # fmt: skip
-    warm_up_list_kib: int = Field(
+    prewarm_max_list_kib: int = Field(
         4096, ge=16, le=65_536,
         description="what the list of hot blocks may take; a line of some 40 bytes tells of up to 64 blocks",
     )  # fmt: skip
-    breaker_failures: int = Field(
+    breaker_failure_threshold: int = Field(
         5, ge=0, le=1000,
         description="connections to a server that fail in a row until a proxy only probes it; 0: all go on trying",
     )  # fmt: skip
@@ -117,25 +117,27 @@ class Policy(Wishes):
         le=60_000,
         description="from then to the first probe; doubled up to eight times with each that fails",
     )
-    quarantine: Quarantining = Field(
-        Quarantining.ALONE,
+    quarantine: QuarantineMode = Field(
+        QuarantineMode.PROBATION,
         description="treatment of a statement that crashed a server: alone (probation), refused, off",
     )
-    quarantine_s: int = Field(3600, ge=1, le=2_592_000, description="time after which automatic quarantine expires")
-    stale_answers_mib: int = Field(
+    quarantine_duration_s: int = Field(
+        3600, ge=1, le=2_592_000, description="time after which automatic quarantine expires"
+    )
+    stale_cache_mib: int = Field(
         0, ge=0, le=65_536,
         description="memory of each port of a proxy for the last good answers to reads that say how old theirs may be; "
         "0: none is kept",
     )  # fmt: skip
-    stale_by: dict[str, Annotated[int, Field(ge=1, le=31_536_000)]] = Field(
+    max_staleness_s_by_query: dict[str, Annotated[int, Field(ge=1, le=31_536_000)]] = Field(
         {}, max_length=1000,
         description="how old an answer may be, in seconds, by the fingerprint of a statement, if its text does not say",
     )  # fmt: skip
-    capture_wait_s: int = Field(
+    capture_timeout_s: int = Field(
         120, ge=0, le=86_400,
         description="how long a failed node's return may wait for its capture; 0: nothing is captured",
     )  # fmt: skip
-    commit_guard: bool = Field(
+    commit_tracking: bool = Field(
         False,
         description="whether proxies put a token into each writing transaction, so that a client whose commit lost its "
         "server is told what became of it",
@@ -151,26 +153,26 @@ class Policy(Wishes):
     objective_availability_percent: float | None = Field(
         None, ge=0, lt=100, description="the availability that was promised, in percent of 30 days: the error budget"
     )
-    route: Route = Field(
-        Route.PRIMARY,
+    route: ReadRoute = Field(
+        ReadRoute.PRIMARY,
         description="where reads on the writable port go: primary, or auto (to standbys, what surely only reads)",
     )
-    route_by: dict[str, Route] = Field(
+    route_overrides: dict[str, ReadRoute] = Field(
         {}, max_length=1000,
         description="other than `route`, by `user`, `@database` or `user@database` (the narrowest counts); "
         "for sessions that begin then",
     )  # fmt: skip
-    read_lag_max_ms: int = Field(
+    max_read_lag_ms: int = Field(
         10_000, ge=10, le=600_000,
         description="a standby that is further behind is not read from, until it has been within half of it for "
-        "`read_back_ms`",
+        "`standby_readmit_delay_ms`",
     )  # fmt: skip
-    read_back_ms: int = Field(2000, ge=0, le=600_000, description="see `read_lag_max_ms`")
-    read_wait_ms: int = Field(
+    standby_readmit_delay_ms: int = Field(2000, ge=0, le=600_000, description="see `max_read_lag_ms`")
+    read_wait_timeout_ms: int = Field(
         500, ge=0, le=60_000,
         description="how long a read waits for a standby that shows what `holdfast.wait_for` names; then the primary",
     )  # fmt: skip
-    class_comments: bool = Field(
+    allow_client_class: bool = Field(
         True,
         description="whether clients may name their class: in a comment, `/* holdfast: class=background */`, or as "
         "they connect, `options='-c holdfast.class=background'`",
@@ -180,55 +182,58 @@ class Policy(Wishes):
     )
     format: int = Field(POLICY_FORMAT, description="version of this record's layout")
 
-    def tags(self, node: str) -> NodeTags:
+    def get_tags(self, node: str) -> NodeTags:
         """The tags of a node; the plain ones if it has none."""
         return self.nodes.get(node, NodeTags())
 
-    def promotable(self, node: str) -> bool:
+    def is_promotable(self, node: str) -> bool:
         """Whether the node may become the primary."""
-        return self.tags(node).promotable
+        return self.get_tags(node).promotable
 
-    def readable(self, node: str) -> bool:
+    def is_readable(self, node: str) -> bool:
         """Whether the read-only port leads there."""
-        return self.tags(node).readable
+        return self.get_tags(node).readable
 
-    def route_of(self, user: str, database: str) -> Route:
+    def get_route(self, user: str, database: str) -> ReadRoute:
         """Where the reads of a user's sessions in a database go, if they say nothing themselves."""
         for name in (f"{user}@{database}", user, f"@{database}"):
-            if name in self.route_by:
-                return self.route_by[name]
+            if name in self.route_overrides:
+                return self.route_overrides[name]
         return self.route
 
-    def traffic_classes(self) -> dict[str, TrafficClass]:
+    def get_traffic_classes(self) -> dict[str, TrafficClass]:
         """All classes by name: the built-in ones, as far as they are not changed, and own ones."""
-        return {**BUILT_IN, **self.classes}
+        return {**BUILT_IN_CLASSES, **self.classes}
 
-    def by_name(self) -> dict[str, Any]:
+    def flatten(self) -> dict[str, Any]:
         """Every setting as a value of JSON, by the name that ``holdfast policy set`` has for it."""
         values = self.model_dump(mode="json", exclude={"nodes", "classes", "format"})
-        parts: dict[str, Wishes] = {**self.nodes, **{f"classes.{n}": c for n, c in self.traffic_classes().items()}}
-        for prefix, part in parts.items():
-            values |= {f"{prefix}.{name}": value for name, value in part.model_dump(mode="json").items()}
+        sections: dict[str, DynamicSettings] = {
+            **self.nodes,
+            **{f"classes.{n}": c for n, c in self.get_traffic_classes().items()},
+        }
+        for prefix, section in sections.items():
+            values |= {f"{prefix}.{name}": value for name, value in section.model_dump(mode="json").items()}
         return values
 
-    def unlike_defaults(self) -> dict[str, Any]:
+    def get_non_default_values(self) -> dict[str, Any]:
         """Those of `by_name` that somebody has changed."""
-        classes = {name: default_of(name) for name in self.classes}
-        defaults = Policy(nodes=dict.fromkeys(self.nodes, NodeTags()), classes=classes).by_name()
-        return {name: value for name, value in self.by_name().items() if value != defaults[name]}
+        classes = {name: get_class_defaults(name) for name in self.classes}
+        defaults = Policy(nodes=dict.fromkeys(self.nodes, NodeTags()), classes=classes).flatten()
+        return {name: value for name, value in self.flatten().items() if value != defaults[name]}
 
     @property
-    def bounds_sessions(self) -> bool:
+    def has_session_limits(self) -> bool:
         """Whether the sessions of any class can come to be stopped."""
-        return any(traffic_class.bounds_sessions for traffic_class in self.classes.values())
+        return any(traffic_class.has_session_limits for traffic_class in self.classes.values())
 
     @property
-    def bounds_use(self) -> bool:
+    def has_resource_limits(self) -> bool:
         """Whether any class has a limit of processor time or temporary files."""
-        return any(traffic_class.bounds_use for traffic_class in self.classes.values())
+        return any(traffic_class.has_resource_limits for traffic_class in self.classes.values())
 
     @property
-    def local_commits_allowed(self) -> bool:
+    def allows_async_commit(self) -> bool:
         """Whether a commit may be acknowledged with no standby's word (k = 0)."""
         return self.durability is not Durability.STRICT
 
@@ -242,25 +247,25 @@ class Policy(Wishes):
         try:
             policy = cls.model_validate_json(raw)
         except ValidationError as error:
-            raise RegisterError(f"the policy cannot be read: {error.errors()[0]['msg']}") from error
+            raise StoredStateError(f"the policy cannot be read: {error.errors()[0]['msg']}") from error
         if policy.format != POLICY_FORMAT:
-            raise RegisterError(
+            raise StoredStateError(
                 f"the policy has format {policy.format}, this version reads {POLICY_FORMAT}: "
                 "upgrade every process of the cluster to the same version"
             )
         return policy
 
-    @field_validator("stale_by")
+    @field_validator("max_staleness_s_by_query")
     @classmethod
-    def _are_fingerprints(cls, stale_by: dict[str, int]) -> dict[str, int]:
-        for name in stale_by:
+    def _validate_fingerprints(cls, max_staleness_s_by_query: dict[str, int]) -> dict[str, int]:
+        for name in max_staleness_s_by_query:
             if not (len(name) == FINGERPRINT_DIGITS and set(name) <= set("0123456789abcdef")):
                 raise ValueError(
                     f"{name!r} is no fingerprint: `holdfast quarantine fingerprint 'SELECT …'` says that of a statement"
                 )
-        return stale_by
+        return max_staleness_s_by_query
 
-    def changed(self, changes: dict[str, Any]) -> Policy:
+    def with_changes(self, changes: dict[str, Any]) -> Policy:
         """This policy with other values; raises ConfigurationError that names every wrong one.
 
         A setting of None has its default again. ``nodes`` merges: tags of nodes that are not mentioned, and tags not
@@ -273,14 +278,14 @@ class Policy(Wishes):
         for name, value in changes.items():
             if name == "nodes" and isinstance(value, dict):
                 for node, tags in value.items():
-                    now = {**merged["nodes"].get(node, {}), **(tags if isinstance(tags, dict) else {})}
+                    current = {**merged["nodes"].get(node, {}), **(tags if isinstance(tags, dict) else {})}
                     known = NodeTags.model_fields
-                    merged["nodes"][node] = {tag: v for tag, v in now.items() if v is not None or tag not in known}
+                    merged["nodes"][node] = {tag: v for tag, v in current.items() if v is not None or tag not in known}
             elif name == "classes" and isinstance(value, dict):
                 for traffic_class, fields in value.items():
-                    now = merged["classes"].pop(traffic_class, {})
+                    current = merged["classes"].pop(traffic_class, {})
                     if isinstance(fields, dict):
-                        merged["classes"][traffic_class] = with_changes(traffic_class, now, fields)
+                        merged["classes"][traffic_class] = merge_class_changes(traffic_class, current, fields)
             elif value is None and name in merged:
                 del merged[name]
             else:
@@ -288,15 +293,15 @@ class Policy(Wishes):
         try:
             return Policy.model_validate(merged)
         except ValidationError as error:
-            raise ConfigurationError("; ".join(_in_words(e) for e in error.errors())) from error
+            raise ConfigurationError("; ".join(_format_error(e) for e in error.errors())) from error
 
 
-def _in_words(error: Any) -> str:
-    name = ".".join(str(part) for part in error["loc"] if part != "[key]")
+def _format_error(error: Any) -> str:
+    name = ".".join(str(section) for section in error["loc"] if section != "[key]")
     if error["type"] == "extra_forbidden":
         return f"policy {name} is not known: see `holdfast policy show`"
-    wish = wish_in_words(error["type"], error["msg"], error.get("ctx"))
-    return f"policy {name}: {wish}, not {error.get('input')!r}"
+    expectation = format_validation_error(error["type"], error["msg"], error.get("ctx"))
+    return f"policy {name}: {expectation}, not {error.get('input')!r}"
 
 
 DEFAULT_POLICY = Policy()

@@ -63,8 +63,8 @@ def _quote_part(name: str) -> str:
     text = name.replace('"', '""')
     if _CONTROL.search(text) is None:
         return f'"{text}"'
-    return 'U&"' + _CONTROL.sub(lambda found: f"\\{ord(found[0]):04x}", text.replace("\\", "\\\\")) + '"'
+    return 'U&"' + _CONTROL.sub(lambda match: f"\\{ord(match[0]):04x}", text.replace("\\", "\\\\")) + '"'
 
 
-def _escape(found: re.Match[str]) -> str:
-    return _SHORT_ESCAPES.get(found[0]) or f"\\u{ord(found[0]):04x}"
+def _escape(match: re.Match[str]) -> str:
+    return _SHORT_ESCAPES.get(match[0]) or f"\\u{ord(match[0]):04x}"

@@ -7,10 +7,10 @@ from enum import StrEnum
 
 from pydantic import TypeAdapter, ValidationError
 
-from holdfast.model.errors import RegisterError
+from holdfast.model.errors import StoredStateError
 
 
-class Order(StrEnum):
+class RampAction(StrEnum):
     """How the ramp is to go on."""
 
     HOLD = "hold"
@@ -24,23 +24,23 @@ class Order(StrEnum):
 
 
 @dataclass(frozen=True, slots=True)
-class RampOrder:
+class RampRequest:
     """An order, for the ramps of one epoch."""
 
     epoch: int
-    order: Order
+    action: RampAction
 
     def to_json(self) -> bytes:
         """The stored form."""
         return _ADAPTER.dump_json(self)
 
     @classmethod
-    def from_json(cls, raw: bytes) -> RampOrder:
+    def from_json(cls, raw: bytes) -> RampRequest:
         """Read the stored form; raises RegisterError."""
         try:
             return _ADAPTER.validate_json(raw)
         except ValidationError as error:
-            raise RegisterError(f"the order for a ramp cannot be read: {error.errors()[0]['msg']}") from error
+            raise StoredStateError(f"the order for a ramp cannot be read: {error.errors()[0]['msg']}") from error
 
 
-_ADAPTER = TypeAdapter(RampOrder)
+_ADAPTER = TypeAdapter(RampRequest)

@@ -9,10 +9,10 @@ from typing import Annotated, Any
 
 from pydantic import AfterValidator, ConfigDict, TypeAdapter, ValidationError
 
-from holdfast.model.errors import RegisterError
-from holdfast.model.lsn import History, Lsn, Position
+from holdfast.model.errors import StoredStateError
+from holdfast.model.lsn import Lsn, TimelineHistory, WalPosition
 
-REGISTER_FORMAT = 1
+CLUSTER_STATE_FORMAT = 1
 BARRIER_NAME = "holdfast_barrier"
 """A synchronous standby that nobody may be named: while PostgreSQL waits for it, nothing is acknowledged."""
 
@@ -21,13 +21,13 @@ _ANY = re.compile(r"\AANY (\d+) \(([^()]+)\)\Z")
 INCARNATION = re.compile(r"\A[0-9a-f]{8}\Z")
 
 
-def _checked_node(name: str) -> str:
+def _validate_node_name(name: str) -> str:
     if not NODE_NAME.match(name):
         raise ValueError("a node's name is 1 to 16 lower-case letters and digits and starts with a letter")
     return name
 
 
-NodeName = Annotated[str, AfterValidator(_checked_node)]
+NodeName = Annotated[str, AfterValidator(_validate_node_name)]
 
 
 @dataclass(frozen=True, slots=True, order=True)
@@ -62,19 +62,19 @@ class Quorum:
     """
 
     members: frozenset[Member]
-    k: int
+    num_sync: int
 
     def __post_init__(self) -> None:
-        if not 0 <= self.k <= len(self.members):
-            raise ValueError(f"k = {self.k} of {len(self.members)} members can never be satisfied")
+        if not 0 <= self.num_sync <= len(self.members):
+            raise ValueError(f"k = {self.num_sync} of {len(self.members)} members can never be satisfied")
 
     @property
-    def recruits_needed(self) -> int:
+    def participants_needed(self) -> int:
         """How many members intersect every set that could have acknowledged a commit."""
-        return len(self.members) - self.k + 1
+        return len(self.members) - self.num_sync + 1
 
     def __str__(self) -> str:
-        return f"ANY {self.k} ({', '.join(sorted(m.application_name for m in self.members))})"
+        return f"ANY {self.num_sync} ({', '.join(sorted(m.application_name for m in self.members))})"
 
     @classmethod
     def parse(cls, text: str) -> Quorum | None:
@@ -91,7 +91,7 @@ NO_QUORUM = Quorum(frozenset(), 0)
 
 
 @dataclass(frozen=True, slots=True)
-class Configuration:
+class LeaderConfiguration:
     """A committed configuration: who led last, in which epoch, and which quorum acknowledged."""
 
     leader: Member
@@ -99,20 +99,20 @@ class Configuration:
     quorum: Quorum
 
 
-class Phase(StrEnum):
+class EpochPhase(StrEnum):
     """Where the current epoch stands."""
 
     SERVING = "serving"
-    RECRUITING = "recruiting"
+    ELECTING = "electing"
     PROMOTING = "promoting"
 
 
-RegisterAge = tuple[int, int]
+ClusterStateVersion = tuple[int, int]
 """Epoch and generation."""
 
 
 @dataclass(frozen=True, slots=True)
-class Register:
+class ClusterState:
     """The whole state of the leadership protocol; immutable, swapped by compare-and-swap.
 
     ``handover`` is set while a switchover is on its way: proxies hold new work, ``committed`` still leads.
@@ -122,105 +122,107 @@ class Register:
     cluster_id: str
     system_identifier: str
     epoch: int
-    phase: Phase
+    phase: EpochPhase
     candidate: Member | None
     voters: tuple[NodeName, ...]
-    committed: Configuration
-    handover: NodeName | None = None
+    committed: LeaderConfiguration
+    switchover_target: NodeName | None = None
     witnesses: tuple[NodeName, ...] = ()
     """Voters that have no PostgreSQL."""
     generation: int = 0
     """How many swaps came before; within an epoch it tells a register put back from a backup from the newest one."""
-    format: int = REGISTER_FORMAT
+    format: int = CLUSTER_STATE_FORMAT
     failed_candidates: tuple[Member, ...] = ()
     """Candidates since the committed epoch that did not come to serve, the most recent last."""
 
     __pydantic_config__ = ConfigDict(extra="forbid")
 
     def __post_init__(self) -> None:
-        if (self.phase is Phase.PROMOTING) != (self.candidate is not None):
+        if (self.phase is EpochPhase.PROMOTING) != (self.candidate is not None):
             raise ValueError(f"phase {self.phase.value} and candidate {self.candidate} contradict each other")
-        if self.phase is Phase.SERVING and self.committed.epoch != self.epoch:
+        if self.phase is EpochPhase.SERVING and self.committed.epoch != self.epoch:
             raise ValueError(f"epoch {self.epoch} serves with the configuration of epoch {self.committed.epoch}")
 
     @property
-    def age(self) -> RegisterAge:
+    def version(self) -> ClusterStateVersion:
         """Where it stands among all registers of the cluster: a later one is greater."""
         return self.epoch, self.generation
 
     @property
     def leader(self) -> Member | None:
         """The member that serves, or None while no primary does."""
-        return self.committed.leader if self.phase is Phase.SERVING else None
+        return self.committed.leader if self.phase is EpochPhase.SERVING else None
 
     @property
     def data_nodes(self) -> tuple[NodeName, ...]:
         """The voters that have a PostgreSQL."""
         return tuple(name for name in self.voters if name not in self.witnesses)
 
-    def opened(self) -> Register:
+    def open_epoch(self) -> ClusterState:
         """The next epoch, recruiting; the committed configuration stays in force, also the wish for a successor."""
         failed = self.failed_candidates
         if self.candidate is not None:
             failed = (*(member for member in failed if member.node != self.candidate.node), self.candidate)
-        return self._next(epoch=self.epoch + 1, phase=Phase.RECRUITING, candidate=None, failed_candidates=failed)
+        return self._next_generation(
+            epoch=self.epoch + 1, phase=EpochPhase.ELECTING, candidate=None, failed_candidates=failed
+        )
 
-    def chosen(self, candidate: Member) -> Register:
+    def with_candidate(self, candidate: Member) -> ClusterState:
         """The same epoch, promoting ``candidate``; the wish for a successor has been heard."""
-        return self._next(phase=Phase.PROMOTING, candidate=candidate, handover=None)
+        return self._next_generation(phase=EpochPhase.PROMOTING, candidate=candidate, switchover_target=None)
 
-    def handed_over(self, candidate: Member) -> Register:
+    def open_switchover_epoch(self, candidate: Member) -> ClusterState:
         """The next epoch, promoting whom the leader has named: it has stopped, and left that one all of its log."""
-        return self._next(epoch=self.epoch + 1, phase=Phase.PROMOTING, candidate=candidate)
+        return self._next_generation(epoch=self.epoch + 1, phase=EpochPhase.PROMOTING, candidate=candidate)
 
     @property
-    def is_handed_over(self) -> bool:
+    def is_switchover_promotion(self) -> bool:
         """Whether the candidate was named by the leader before it, and not chosen among recruits."""
-        return self.phase is Phase.PROMOTING and self.handover is not None
+        return self.phase is EpochPhase.PROMOTING and self.switchover_target is not None
 
-    def served_by(self, leader: Member, quorum: Quorum) -> Register:
+    def with_leader(self, leader: Member, quorum: Quorum) -> ClusterState:
         """The same epoch, serving under a new committed configuration."""
-        return self._next(
-            phase=Phase.SERVING,
+        return self._next_generation(
+            phase=EpochPhase.SERVING,
             candidate=None,
-            committed=Configuration(leader, self.epoch, quorum),
-            handover=None,
+            committed=LeaderConfiguration(leader, self.epoch, quorum),
+            switchover_target=None,
             failed_candidates=(),
         )
 
-    def handing_over(self, target: str | None) -> Register:
+    def with_switchover_target(self, target: str | None) -> ClusterState:
         """The same leadership, about to be handed to ``target`` (None: no longer)."""
-        return self._next(handover=target)
+        return self._next_generation(switchover_target=target)
 
-    def requorumed(self, quorum: Quorum) -> Register:
+    def with_quorum(self, quorum: Quorum) -> ClusterState:
         """The same leadership under another quorum."""
-        return self._next(committed=replace(self.committed, quorum=quorum))
+        return self._next_generation(committed=replace(self.committed, quorum=quorum))
 
-    def _next(self, **changes: Any) -> Register:
+    def _next_generation(self, **changes: Any) -> ClusterState:
         return replace(self, generation=self.generation + 1, **changes)
 
     def to_json(self) -> bytes:
         """The stored form."""
         # Omitted when empty: earlier versions reject unknown fields, and must keep working during a rolling upgrade.
-        return _REGISTER.dump_json(self, exclude=None if self.failed_candidates else {"failed_candidates"})
+        return _CLUSTER_STATE.dump_json(self, exclude=None if self.failed_candidates else {"failed_candidates"})
 
     @classmethod
-    def from_json(cls, raw: bytes) -> Register:
+    def from_json(cls, raw: bytes) -> ClusterState:
         """Read the stored form; raises RegisterError if it is not a register of this format."""
         try:
-            register = _REGISTER.validate_json(raw)
+            cluster_state = _CLUSTER_STATE.validate_json(raw)
         except ValidationError as error:
-            raise RegisterError(f"the register cannot be read: {error.errors()[0]['msg']}") from error
-        if register.format != REGISTER_FORMAT:
-            raise RegisterError(
-                f"the register has format {register.format}, this version reads {REGISTER_FORMAT}: "
+            raise StoredStateError(f"the register cannot be read: {error.errors()[0]['msg']}") from error
+        if cluster_state.format != CLUSTER_STATE_FORMAT:
+            raise StoredStateError(
+                f"the register has format {cluster_state.format}, this version reads {CLUSTER_STATE_FORMAT}: "
                 "upgrade every process of the cluster to the same version"
             )
-        return register
+        return cluster_state
 
 
 @dataclass(frozen=True, slots=True)
-class Recruit:
+class ElectionParticipant:
     """What a member wrote when it joined a new epoch: it streams from nobody any more, and its log ends here.
 
     ``history`` lists the timelines before ``position.timeline``: others learn from it whether they can follow.
@@ -230,22 +232,22 @@ class Recruit:
 
     member: Member
     epoch: int
-    position: Position
-    history: History
+    position: WalPosition
+    history: TimelineHistory
     replayed_lsn: Lsn = Lsn(0)  # noqa: RUF009 - an immutable number
-    silent_ms: int = 0
+    receive_idle_ms: int = 0
 
     def to_json(self) -> bytes:
         """The stored form."""
-        return _RECRUIT.dump_json(self)
+        return _PARTICIPANT.dump_json(self)
 
     @classmethod
-    def from_json(cls, raw: bytes) -> Recruit:
+    def from_json(cls, raw: bytes) -> ElectionParticipant:
         """Read the stored form; raises RegisterError."""
         try:
-            return _RECRUIT.validate_json(raw)
+            return _PARTICIPANT.validate_json(raw)
         except ValidationError as error:
-            raise RegisterError(f"a recruit's record cannot be read: {error.errors()[0]['msg']}") from error
+            raise StoredStateError(f"a recruit's record cannot be read: {error.errors()[0]['msg']}") from error
 
 
 class NodeState(StrEnum):
@@ -258,7 +260,7 @@ class NodeState(StrEnum):
     REBUILDING = "rebuilding"
     WITNESS = "witness"
     """No PostgreSQL, on purpose."""
-    SILENT = "silent"
+    UNRESPONSIVE = "unresponsive"
     """Its agent is away: nothing is known but its address."""
 
 
@@ -277,11 +279,11 @@ class NodeRecord:
     postgres_port: int
     api_url: str
 
-    def address(self) -> NodeRecord:
+    def to_address_record(self) -> NodeRecord:
         """What stays true of it when its agent falls silent."""
-        return replace(self, state=NodeState.SILENT, epoch=0)
+        return replace(self, state=NodeState.UNRESPONSIVE, epoch=0)
 
-    def moved_to(self, address: NodeRecord) -> NodeRecord:
+    def with_address(self, address: NodeRecord) -> NodeRecord:
         """The same node elsewhere."""
         return replace(address, state=self.state, epoch=self.epoch)
 
@@ -295,9 +297,9 @@ class NodeRecord:
         try:
             return _NODE.validate_json(raw)
         except ValidationError as error:
-            raise RegisterError(f"a node's record cannot be read: {error.errors()[0]['msg']}") from error
+            raise StoredStateError(f"a node's record cannot be read: {error.errors()[0]['msg']}") from error
 
 
-_REGISTER = TypeAdapter(Register)
-_RECRUIT = TypeAdapter(Recruit)
+_CLUSTER_STATE = TypeAdapter(ClusterState)
+_PARTICIPANT = TypeAdapter(ElectionParticipant)
 _NODE = TypeAdapter(NodeRecord)

@@ -7,15 +7,15 @@ from enum import StrEnum
 
 from pydantic import TypeAdapter, ValidationError
 
-from holdfast.model.errors import RegisterError
+from holdfast.model.errors import StoredStateError
 from holdfast.model.health import HealthFinding
-from holdfast.model.lsn import History, Lsn, Position
+from holdfast.model.lsn import Lsn, TimelineHistory, WalPosition
 from holdfast.model.register import Member
 from holdfast.model.server import ServerStatus
-from holdfast.model.vitals import Vitals
+from holdfast.model.vitals import NodeHealth
 
 
-class VerdictKind(StrEnum):
+class HealthState(StrEnum):
     """What an observer holds of the primary."""
 
     HEALTHY = "healthy"
@@ -33,21 +33,21 @@ class VerdictKind(StrEnum):
     """It has no room left for its data or its log."""
     OVERLOADED = "overloaded"
     """Slow, but it makes progress: a failover would help nobody."""
-    STANDBYS_AT_FAULT = "standbys at fault"
+    REPLICATION_STALLED = "replication stalled"
     """It commits by itself, but its standbys confirm nothing: a failover would make it worse."""
 
 
-_LOST = (VerdictKind.DEAD, VerdictKind.UNREACHABLE, VerdictKind.HUNG, VerdictKind.STORAGE_STALLED)
+_FAILED_STATES = (HealthState.DEAD, HealthState.UNREACHABLE, HealthState.HUNG, HealthState.STORAGE_STALLED)
 
 
-class Source(StrEnum):
+class EvidenceSource(StrEnum):
     """Where a piece of evidence comes from."""
 
     AGENT = "agent"
     """The agent beside the primary, over HTTP."""
-    FRESH_SESSION = "fresh session"
+    NEW_CONNECTION = "new connection"
     """A session opened just now, over TCP."""
-    HELD_SESSION = "held session"
+    PERSISTENT_CONNECTION = "persistent connection"
     """A session opened earlier."""
     LOCAL_COMMIT = "local commit"
     """A heartbeat row that needs the primary alone."""
@@ -61,73 +61,73 @@ class Source(StrEnum):
 
 
 @dataclass(frozen=True, slots=True)
-class Reading:
+class EvidenceItem:
     """One piece of evidence: how old it was when the verdict was formed (None: never obtained), and what it said."""
 
-    source: Source
+    source: EvidenceSource
     age_ms: int | None
-    says: str
-    figures: dict[str, float] = field(default_factory=dict)
+    message: str
+    measurements: dict[str, float] = field(default_factory=dict)
     """The same for programs, where there are figures: ``cpu_waits_percent``, ``free_bytes``, ``sessions``..."""
 
 
 @dataclass(frozen=True, slots=True)
-class Verdict:
+class HealthStatus:
     """A verdict, the evidence that decided it, the rule that turned the one into the other, and all other evidence.
 
     ``room_elsewhere``: of a full disk, whether a standby that could take over is known to have another disk with room.
     """
 
-    about: Member
+    member: Member
     epoch: int
-    kind: VerdictKind
-    evidence: str
+    state: HealthState
+    reason: str
     rule: str = ""
-    readings: tuple[Reading, ...] = ()
-    room_elsewhere: bool = False
+    evidence_items: tuple[EvidenceItem, ...] = ()
+    standby_has_free_space: bool = False
 
     @property
-    def is_trouble(self) -> bool:
+    def is_unhealthy(self) -> bool:
         """Whether something is wrong, be it a reason for a failover or not."""
-        return self.kind not in (VerdictKind.HEALTHY, VerdictKind.UNKNOWN)
+        return self.state not in (HealthState.HEALTHY, HealthState.UNKNOWN)
 
     @property
-    def calls_for_failover(self) -> bool:
+    def requires_failover(self) -> bool:
         """Whether a majority that holds this verdict opens an epoch."""
-        return self.kind in _LOST or (self.kind is VerdictKind.DISK_FULL and self.room_elsewhere)
+        return self.state in _FAILED_STATES or (self.state is HealthState.DISK_FULL and self.standby_has_free_space)
 
 
-class ProxyOutcome(StrEnum):
+class ProxyContactResult(StrEnum):
     """What a proxy met when it last used the primary."""
 
-    ANSWERS = "answers"
+    RESPONSIVE = "responsive"
     REFUSED = "refused a connection"
     RESET = "ended sessions"
-    SILENT = "does not answer"
+    UNRESPONSIVE = "does not answer"
 
 
 @dataclass(frozen=True, slots=True)
-class ProxySight:
+class ProxyHealthReport:
     """What a proxy says of the primary: evidence, never a vote. ``heard_ms`` is the observer's, monotonic."""
 
     proxy: str
     node: str
     epoch: int
-    outcome: ProxyOutcome
+    outcome: ProxyContactResult
     clients_waiting: int
-    heard_ms: int = 0
+    received_ms: int = 0
 
     def to_json(self) -> bytes:
         """The stored form."""
-        return _PROXY_SIGHT.dump_json(self)
+        return _PROXY_HEALTH_REPORT.dump_json(self)
 
     @classmethod
-    def from_json(cls, raw: bytes) -> ProxySight:
+    def from_json(cls, raw: bytes) -> ProxyHealthReport:
         """Read the stored form; raises RegisterError."""
         try:
-            return _PROXY_SIGHT.validate_json(raw)
+            return _PROXY_HEALTH_REPORT.validate_json(raw)
         except ValidationError as error:
-            raise RegisterError(f"a proxy's record cannot be read: {error.errors()[0]['msg']}") from error
+            raise StoredStateError(f"a proxy's record cannot be read: {error.errors()[0]['msg']}") from error
 
 
 @dataclass(frozen=True, slots=True)
@@ -149,7 +149,7 @@ class CacheReport:
     hot_blocks: int = 0
     """What is hot there, as far as there is room for it here."""
     missing_blocks: int = 0
-    missing: tuple[str, ...] = ()
+    missing_extensions: tuple[str, ...] = ()
     """Extensions that would be needed, each with the fix."""
 
 
@@ -160,33 +160,33 @@ class NodeReport:
     node: str
     member: Member | None
     cluster_id: str | None
-    promised: int
+    promised_epoch: int
     status: ServerStatus
-    situation: str
-    duty: str
+    observed_state: str
+    goal_state: str
     rule: str
-    position: Position | None
+    position: WalPosition | None
     replay_lsn: Lsn | None
-    history: History
+    history: TimelineHistory
     upstream: str | None
     streaming: bool
-    synchronous_names: str | None
+    synchronous_standby_names: str | None
     replicas: tuple[ReplicaReport, ...]
-    register_epoch: int
-    store_connected: bool
-    verdict: Verdict | None
+    cluster_epoch: int
+    dcs_connected: bool
+    health_status: HealthStatus | None
     alarm: str | None
     version: str
     progress: str | None = None
     """What a clone or a rewind under way is doing, and how far it is."""
-    vitals: Vitals | None = None
+    health: NodeHealth | None = None
     system_identifier: str | None = None
     """Of the data directory, as PostgreSQL prints it."""
-    waiting: str | None = None
+    wait_reason: str | None = None
     """What a failover waits for: a person's word, or nodes that do not answer."""
     waiting_ms: int | None = None
     """For how long it has waited."""
-    isolated: str | None = None
+    isolation_reason: str | None = None
     """Who is kept out of its PostgreSQL, and why, while it is cut off."""
     cache: CacheReport | None = None
     """None: the policy does not have caches kept warm."""
@@ -202,8 +202,8 @@ class NodeReport:
         try:
             return _REPORT.validate_json(raw)
         except ValidationError as error:
-            raise RegisterError(f"a peer's report cannot be read: {error.errors()[0]['msg']}") from error
+            raise StoredStateError(f"a peer's report cannot be read: {error.errors()[0]['msg']}") from error
 
 
 _REPORT = TypeAdapter(NodeReport)
-_PROXY_SIGHT = TypeAdapter(ProxySight)
+_PROXY_HEALTH_REPORT = TypeAdapter(ProxyHealthReport)

@@ -3,26 +3,26 @@
 cimport cython
 
 
-cdef class Row
+cdef class LinkedList
 
 
-cdef class Placed:
-    cdef public Row row
-    cdef public Placed before
-    cdef public Placed behind
+cdef class ListNode:
+    cdef public LinkedList linked_list
+    cdef public ListNode prev_node
+    cdef public ListNode next_node
 
 
 @cython.final
-cdef class Row:
-    cdef public Placed first
-    cdef public Placed last
+cdef class LinkedList:
+    cdef public ListNode first
+    cdef public ListNode last
     cdef public Py_ssize_t length
 
-    @cython.locals(last=Placed)
-    cpdef append(self, Placed placed)
+    @cython.locals(last=ListNode)
+    cpdef append(self, ListNode node)
 
-    @cython.locals(first=Placed)
-    cpdef prepend(self, Placed placed)
+    @cython.locals(first=ListNode)
+    cpdef prepend(self, ListNode node)
 
-    @cython.locals(before=Placed, behind=Placed)
-    cpdef remove(self, Placed placed)
+    @cython.locals(prev_node=ListNode, next_node=ListNode)
+    cpdef remove(self, ListNode node)

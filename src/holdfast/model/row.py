@@ -6,19 +6,19 @@ from collections.abc import Iterator
 from typing import Any
 
 
-class Placed:
-    """Can have a place in one `Row` at a time."""
+class ListNode:
+    """Can have a place in one `LinkedList` at a time."""
 
-    __slots__ = ("before", "behind", "row")
+    __slots__ = ("linked_list", "next_node", "prev_node")
 
     def __init__(self) -> None:
-        self.row: Row | None = None
+        self.linked_list: LinkedList | None = None
         """Where it is."""
-        self.before: Any = None
-        self.behind: Any = None
+        self.prev_node: Any = None
+        self.next_node: Any = None
 
 
-class Row:
+class LinkedList:
     """In the order of coming, unless somebody came `prepend`ed. The last one may leave while the row is walked."""
 
     __slots__ = ("first", "last", "length")
@@ -32,46 +32,46 @@ class Row:
         return self.length
 
     def __iter__(self) -> Iterator[Any]:
-        placed = self.first
-        while placed is not None:
-            behind = placed.behind
-            yield placed
-            placed = behind
+        node = self.first
+        while node is not None:
+            next_node = node.next_node
+            yield node
+            node = next_node
 
-    def append(self, placed: Placed) -> None:
+    def append(self, node: ListNode) -> None:
         """Behind all others; it must be in no row."""
         last = self.last
-        placed.row, placed.before = self, last
+        node.linked_list, node.prev_node = self, last
         if last is None:
-            self.first = placed
+            self.first = node
         else:
-            last.behind = placed
-        self.last = placed
+            last.next_node = node
+        self.last = node
         self.length += 1
 
-    def prepend(self, placed: Placed) -> None:
+    def prepend(self, node: ListNode) -> None:
         """Before all others; it must be in no row."""
         first = self.first
-        placed.row, placed.behind = self, first
+        node.linked_list, node.next_node = self, first
         if first is None:
-            self.last = placed
+            self.last = node
         else:
-            first.before = placed
-        self.first = placed
+            first.before = node
+        self.first = node
         self.length += 1
 
-    def remove(self, placed: Placed) -> None:
+    def remove(self, node: ListNode) -> None:
         """Wherever it is, if it is there."""
-        if placed.row is not self:
+        if node.linked_list is not self:
             return
-        before, behind = placed.before, placed.behind
-        if before is None:
-            self.first = behind
+        prev_node, next_node = node.prev_node, node.next_node
+        if prev_node is None:
+            self.first = next_node
         else:
-            before.behind = behind
-        if behind is None:
-            self.last = before
+            prev_node.next_node = next_node
+        if next_node is None:
+            self.last = prev_node
         else:
-            behind.before = before
-        placed.row = placed.before = placed.behind = None
+            next_node.before = prev_node
+        node.linked_list = node.prev_node = node.next_node = None
         self.length -= 1

@@ -7,12 +7,12 @@ from dataclasses import dataclass
 
 from holdfast.model.quoting import format_name
 
-Row = Mapping[str, str | None]
+RowValues = Mapping[str, str | None]
 """Values by column, as the type's output function prints them; None is NULL."""
 
 
 @dataclass(frozen=True, slots=True)
-class Column:
+class TableColumn:
     """``is_generated``: computed by the server, never written. ``is_comparable``: its type has an equality operator."""
 
     name: str
@@ -23,7 +23,7 @@ class Column:
 
 
 @dataclass(frozen=True, slots=True)
-class Table:
+class TableDefinition:
     """A table. Of a partition it is the partitioned table that people know; ``partition`` names where the row lay.
 
     ``key`` holds the columns of the primary key or the replica identity, and is empty if there is neither.
@@ -32,7 +32,7 @@ class Table:
     database: str
     schema: str
     name: str
-    columns: tuple[Column, ...]
+    columns: tuple[TableColumn, ...]
     key: tuple[str, ...] = ()
     partition: str | None = None
 
@@ -49,14 +49,14 @@ class RowChange:
     ``missing`` names the image that should be there and could not be read: before or after.
     """
 
-    table: Table
-    before: Row | None
-    after: Row | None
-    missing: str | None = None
+    table: TableDefinition
+    before: RowValues | None
+    after: RowValues | None
+    missing_image: str | None = None
 
     @property
     def kind(self) -> str:
         """What was done."""
-        if self.before is None and self.missing != "before":
+        if self.before is None and self.missing_image != "before":
             return "insert"
-        return "delete" if self.after is None and self.missing != "after" else "update"
+        return "delete" if self.after is None and self.missing_image != "after" else "update"

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from enum import StrEnum
 
-from holdfast.model.lsn import History, Lsn, Position
+from holdfast.model.lsn import Lsn, TimelineHistory, WalPosition
 from holdfast.model.register import Member
 
 
@@ -44,7 +44,7 @@ class Replica:
     member: Member
     state: str
     flush_lsn: Lsn | None
-    counted: bool
+    is_sync_candidate: bool
     """Whether the walsender itself counts this member for synchronous commit (its sync_priority is not 0)."""
 
 
@@ -53,7 +53,7 @@ class WalSender:
     """The process that holds a node's slot on the server that the node streams from, or did."""
 
     pid: int
-    replied: str | None
+    reply_time: str | None
     """When the standby spoke last, by its own clock: good for nothing but to see that it has spoken again."""
 
 
@@ -66,19 +66,19 @@ class ServerView:
     """
 
     status: ServerStatus
-    position: Position | None = None
+    position: WalPosition | None = None
     replay_lsn: Lsn | None = None
-    history: History = ()
+    history: TimelineHistory = ()
     upstream_host: str | None = None
     """``host:port`` of the primary_conninfo in effect; None if it is empty."""
-    through_slot: bool = True
+    uses_own_slot: bool = True
     """False unless the standby uses its own replication slot and the connection settings that the agent wrote."""
-    walreceiver: bool = False
+    has_walreceiver: bool = False
     """Whether a walreceiver *process* exists, streaming or not."""
     streaming: bool = False
     """Whether that walreceiver is in state streaming."""
-    synchronous_names: str | None = None
-    names_taken: bool = False
+    synchronous_standby_names: str | None = None
+    standby_names_applied: bool = False
     """Whether no commit can end by former names any more. What ``position`` covers was before that."""
     replicas: tuple[Replica, ...] = ()
     restart_reason: str | None = None

@@ -13,7 +13,13 @@ from holdfast.model.errors import ConfigurationError
 from holdfast.model.register import NodeName
 from holdfast.model.thresholds import Thresholds
 from holdfast.model.timeouts import Timeouts
-from holdfast.model.wish import CLUSTER_NAME, HTTP_URL, ROLE, SENT_TO, wish_in_words
+from holdfast.model.wish import (
+    CLUSTER_NAME_PATTERN,
+    HTTP_URL_PATTERN,
+    ROLE_PATTERN,
+    UPLOAD_URL_PATTERN,
+    format_validation_error,
+)
 
 if TYPE_CHECKING:
     from pydantic_core import ErrorDetails
@@ -24,13 +30,13 @@ class _Section(BaseModel):
 
 
 Port = int
-Pooling = Literal["session", "transaction"]
-ClientTls = Literal["disable", "allow", "require", "verify-ca"]
-ServerTls = Literal["disable", "prefer", "require", "verify-ca", "verify-full"]
-ClusterName = Annotated[str, Field(pattern=CLUSTER_NAME)]
+PoolMode = Literal["session", "transaction"]
+ClientTlsMode = Literal["disable", "allow", "require", "verify-ca"]
+ServerTlsMode = Literal["disable", "prefer", "require", "verify-ca", "verify-full"]
+ClusterName = Annotated[str, Field(pattern=CLUSTER_NAME_PATTERN)]
 
 
-class StoreSettings(_Section):
+class DcsSettings(_Section):
     """``[store]``: where etcd is."""
 
     endpoints: tuple[str, ...] = Field(min_length=1, description="URLs of the etcd members, tried in turn")
@@ -42,7 +48,7 @@ class StoreSettings(_Section):
 
     @field_validator("endpoints")
     @classmethod
-    def _urls(cls, value: tuple[str, ...]) -> tuple[str, ...]:
+    def _validate_urls(cls, value: tuple[str, ...]) -> tuple[str, ...]:
         for url in value:
             if not url.startswith(("http://", "https://")):
                 raise ValueError(f"{url!r} is not a URL: write it as http://host:2379 or https://host:2379")
@@ -84,7 +90,7 @@ class PostgresSettings(_Section):
 
     @field_validator("wal_segment_mib")
     @classmethod
-    def _power_of_two(cls, value: int) -> int:
+    def _validate_power_of_two(cls, value: int) -> int:
         if value & (value - 1):
             raise ValueError(f"{value} is no power of two: write 1, 2, 4, 8, 16 and so on up to 1024")
         return value
@@ -123,10 +129,10 @@ class ClusterSettings(_Section):
 
     @field_validator("nodes")
     @classmethod
-    def _each_once(cls, value: tuple[str, ...]) -> tuple[str, ...]:
-        twice = sorted({name for name in value if value.count(name) > 1})
-        if twice:
-            raise ValueError(f"{', '.join(twice)} is listed twice: name every node once, a voter has one vote")
+    def _validate_unique(cls, value: tuple[str, ...]) -> tuple[str, ...]:
+        duplicates = sorted({name for name in value if value.count(name) > 1})
+        if duplicates:
+            raise ValueError(f"{', '.join(duplicates)} is listed twice: name every node once, a voter has one vote")
         return value
 
 
@@ -154,7 +160,7 @@ class IsolationSettings(_Section):
         "instead of those of `postgres.hba`"
     )  # fmt: skip
     investigator_role: str = Field(
-        "postgres", pattern=ROLE, description="the role that may come in all the same, "
+        "postgres", pattern=ROLE_PATTERN, description="the role that may come in all the same, "
         "over the Unix socket and from `investigator_addresses`"
     )  # fmt: skip
     investigator_addresses: tuple[str, ...] = Field(
@@ -173,7 +179,7 @@ class IsolationSettings(_Section):
 
     @field_validator("investigator_addresses")
     @classmethod
-    def _networks(cls, value: tuple[str, ...]) -> tuple[str, ...]:
+    def _validate_networks(cls, value: tuple[str, ...]) -> tuple[str, ...]:
         try:
             return tuple(str(ip_network(address, strict=False)) for address in value)
         except ValueError as error:
@@ -187,21 +193,23 @@ class CaptureSettings(_Section):
         None, description="where captures go; best on another disk than the data directory's, which may be the fault; "
         "`captures` below `node.state_dir` if unset"
     )  # fmt: skip
-    bytes_max: int = Field(4 * 1024**3, ge=1024**2, description="what one capture may have")
+    max_bytes: int = Field(4 * 1024**3, ge=1024**2, description="what one capture may have")
     server_log_bytes: int = Field(64 * 1024**2, ge=0, description="of the server's log, the newest part")
-    log_before_bytes: int = Field(64 * 1024**2, ge=0, description="of the write-ahead log before the fork")
-    data_files: bool = Field(False, description="whether tables and indexes are taken as well")
-    secrets: bool = Field(
+    wal_before_divergence_bytes: int = Field(64 * 1024**2, ge=0, description="of the write-ahead log before the fork")
+    include_data_files: bool = Field(False, description="whether tables and indexes are taken as well")
+    include_secrets: bool = Field(
         False, description="whether passwords in configuration files and statements stay; keys of TLS are never taken"
     )
     kernel_log: bool = Field(True, description="whether the end of the kernel's log is taken, where the agent may")
-    keep: int = Field(10, ge=1, le=10_000, description="captures of this node that are kept, the newest")
-    keep_bytes: int = Field(16 * 1024**3, ge=0, description="what they may have together; the newest stays in any case")
+    retention_count: int = Field(10, ge=1, le=10_000, description="captures of this node that are kept, the newest")
+    retention_bytes: int = Field(
+        16 * 1024**3, ge=0, description="what they may have together; the newest stays in any case"
+    )
     recipients: tuple[str, ...] = Field(
         (), description="public keys of age (`age1…`) to which everything is encrypted; the private key stays elsewhere"
     )
-    send_to: str | None = Field(
-        None, pattern=SENT_TO, description="where captures are sent when they are taken: "
+    upload_url: str | None = Field(
+        None, pattern=UPLOAD_URL_PATTERN, description="where captures are sent when they are taken: "
         "`ssh://USER@HOST[:PORT]/DIRECTORY` or `s3://BUCKET[/PREFIX]`; the node's return waits for it as for the "
         "capture itself"
     )  # fmt: skip
@@ -210,7 +218,7 @@ class CaptureSettings(_Section):
         (), description="further options of ssh, as in ssh_config: `UserKnownHostsFile=/etc/holdfast/known_hosts`"
     )
     s3_endpoint: str | None = Field(
-        None, pattern=HTTP_URL, description="URL of the storage: https://s3.eu-central-1.amazonaws.com"
+        None, pattern=HTTP_URL_PATTERN, description="URL of the storage: https://s3.eu-central-1.amazonaws.com"
     )
     s3_region: str = Field("us-east-1", min_length=1, description="region that requests are signed for")
     s3_key_file: Path | None = Field(None, description="file that holds the access key's id and its secret, two words")
@@ -223,18 +231,18 @@ class CaptureSettings(_Section):
 
     @field_validator("recipients")
     @classmethod
-    def _public_keys(cls, value: tuple[str, ...]) -> tuple[str, ...]:
+    def _validate_public_keys(cls, value: tuple[str, ...]) -> tuple[str, ...]:
         for key in value:
             if not key.startswith("age1"):
-                shown = "a private key" if key.startswith("AGE-SECRET-KEY") else "what is given"
-                raise ValueError(f"{shown} is no public key of age: one begins with age1, see `age-keygen -y`")
+                value_text = "a private key" if key.startswith("AGE-SECRET-KEY") else "what is given"
+                raise ValueError(f"{value_text} is no public key of age: one begins with age1, see `age-keygen -y`")
         return value
 
 
 class WebhookSettings(_Section):
     """One receiver."""
 
-    url: str = Field(pattern=HTTP_URL, description="where a POST with a JSON body goes")
+    url: str = Field(pattern=HTTP_URL_PATTERN, description="where a POST with a JSON body goes")
     secret_file: Path | None = Field(
         None, description="file with the secret that signs the body: X-Holdfast-Signature: sha256=HMAC"
     )
@@ -249,8 +257,10 @@ class HookSettings(_Section):
     )  # fmt: skip
     webhooks: tuple[WebhookSettings, ...] = Field((), description="receivers of a POST: url, secret_file")
     timeout_s: float = Field(10.0, gt=0, le=600, description="for the program, and for each POST")
-    attempts: int = Field(5, ge=1, le=100, description="how often a POST is tried until it is answered with 2xx")
-    retry_s: float = Field(1.0, gt=0, le=600, description="pause after the first POST that failed; doubled each time")
+    max_attempts: int = Field(5, ge=1, le=100, description="how often a POST is tried until it is answered with 2xx")
+    retry_delay_s: float = Field(
+        1.0, gt=0, le=600, description="pause after the first POST that failed; doubled each time"
+    )
 
 
 class NodeSettings(_Section):
@@ -260,7 +270,7 @@ class NodeSettings(_Section):
     node: NodeIdentity
     postgres: PostgresSettings
     api: ApiSettings
-    store: StoreSettings
+    dcs: DcsSettings
     fencing: FencingSettings = FencingSettings()
     isolation: IsolationSettings = IsolationSettings()
     hooks: HookSettings = HookSettings()
@@ -284,7 +294,7 @@ class WitnessSettings(_Section):
     cluster: ClusterSettings = ClusterSettings()
     witness: WitnessIdentity
     api: ApiSettings
-    store: StoreSettings
+    dcs: DcsSettings
     fencing: FencingSettings = FencingSettings()
     thresholds: Thresholds = Thresholds()
     timeouts: Timeouts = Timeouts()
@@ -309,11 +319,11 @@ class ListenerSettings(_Section):
     agent_token_file: Path | None = Field(
         None,
         description="file that holds the agents' read token (`api.read_token_file`); "
-        "needed to verify interrupted commits, and by the policy `commit_guard`",
+        "needed to verify interrupted commits, and by the policy `commit_tracking`",
     )
-    hold_max_clients: int = Field(10_000, ge=0, description="clients that may wait for a primary at the same time")
-    max_clients: int = Field(10_000, ge=1, description="maximum number of authenticated client connections")
-    auth: Literal["scram-sha-256", "trust"] = Field("scram-sha-256", description="how clients prove who they are")
+    max_held_clients: int = Field(10_000, ge=0, description="clients that may wait for a primary at the same time")
+    max_client_conn: int = Field(10_000, ge=1, description="maximum number of authenticated client connections")
+    auth_type: Literal["scram-sha-256", "trust"] = Field("scram-sha-256", description="how clients prove who they are")
     users_file: Path = Field(description="lines of `user password-or-SCRAM-secret`; also used towards the servers")
     auth_user: str | None = Field(
         None,
@@ -327,21 +337,23 @@ class ListenerSettings(_Section):
         "(seconds since 1970); no row for who may not log in",
     )
     auth_dbname: str = Field("postgres", description="and in which database")
-    auth_cache_s: float = Field(
+    auth_cache_ttl_s: float = Field(
         3600, ge=0, description="while no server answers, the last answer counts if it is no older than this"
     )
-    pooling: Pooling = Field(
+    pool_mode: PoolMode = Field(
         "session", description="how long a client keeps a server connection: as long as it is there, or a transaction"
     )
-    pooling_by: dict[str, Pooling] = Field(
+    pool_mode_overrides: dict[str, PoolMode] = Field(
         {}, description="other than `pooling`, by `user`, `@database` or `user@database` (the narrowest counts)"
     )
-    pool_size: int = Field(
+    default_pool_size: int = Field(
         20, ge=1, description="server connections that are shared, for each user, database, class of traffic and port"
     )
-    pool_idle_s: float = Field(600, gt=0, description="a shared server connection is closed when unused for so long")
-    pool_lifetime_s: float = Field(3600, gt=0, description="a shared server connection is closed when so old")
-    succession_max_s: float = Field(
+    server_idle_timeout_s: float = Field(
+        600, gt=0, description="a shared server connection is closed when unused for so long"
+    )
+    server_lifetime_s: float = Field(3600, gt=0, description="a shared server connection is closed when so old")
+    online_restart_timeout_s: float = Field(
         3600,
         gt=0,
         description="after another proxy has taken this one's place (`--take-over`), those of its clients that cannot "
@@ -359,38 +371,38 @@ class ListenerSettings(_Section):
     stats_users: tuple[str, ...] = Field((), description="users who may only look there")
     tls_cert_file: Path | None = Field(None, description="certificate shown to clients that ask for TLS")
     tls_key_file: Path | None = Field(None, description="key of that certificate")
-    tls_by_name: dict[str, CertificateSettings] = Field(
+    tls_sni_certificates: dict[str, CertificateSettings] = Field(
         {},
         description="certificates for clients that call the proxy by another name: `cert_file` and `key_file`, by "
         "`host.example` or `*.example`",
     )
-    tls_mode: ClientTls = Field(
+    tls_mode: ClientTlsMode = Field(
         "allow",
         description="`disable`: no client encrypts; `allow`: who asks does, once there is a certificate; `require`: "
         "who does not is refused; `verify-ca`: and so is who has no certificate of `tls_ca_file`",
     )
     tls_ca_file: Path | None = Field(None, description="authority of the clients' certificates")
-    server_tls_mode: ServerTls = Field(
+    server_tls_mode: ServerTlsMode = Field(
         "disable",
         description="towards servers that are reached at their address, as libpq's `sslmode`: `prefer`, `require`, "
         "`verify-ca`, `verify-full`",
     )
     server_tls_ca_file: Path | None = Field(None, description="authority of the servers' certificates")
 
-    @field_validator("pooling_by")
+    @field_validator("pool_mode_overrides")
     @classmethod
-    def _names(cls, value: dict[str, Pooling]) -> dict[str, Pooling]:
+    def _validate_override_keys(cls, value: dict[str, PoolMode]) -> dict[str, PoolMode]:
         for name in value:
             if not name.strip("@"):
                 raise ValueError(f"{name!r} names nobody: write `user`, `@database` or `user@database`")
         return value
 
-    def pooling_of(self, user: str, database: str) -> Pooling:
+    def get_pool_mode(self, user: str, database: str) -> PoolMode:
         """How long a user's clients keep a server connection to a database."""
         for name in (f"{user}@{database}", user, f"@{database}"):
-            if name in self.pooling_by:
-                return self.pooling_by[name]
-        return self.pooling
+            if name in self.pool_mode_overrides:
+                return self.pool_mode_overrides[name]
+        return self.pool_mode
 
 
 class ProxySettings(_Section):
@@ -398,39 +410,39 @@ class ProxySettings(_Section):
 
     cluster: ClusterSettings = ClusterSettings()
     proxy: ListenerSettings
-    store: StoreSettings
+    dcs: DcsSettings
     timeouts: Timeouts = Timeouts()
 
 
 SettingsT = TypeVar("SettingsT", bound=BaseModel)
 
 
-def parse_settings(text: str, kind: type[SettingsT], origin: str) -> SettingsT:
+def parse_settings(text: str, model: type[SettingsT], origin: str) -> SettingsT:
     """Read a TOML configuration; raises ConfigurationError that names every wrong setting and ``origin``."""
     try:
-        return kind.model_validate(tomllib.loads(text))
+        return model.model_validate(tomllib.loads(text))
     except tomllib.TOMLDecodeError as error:
         raise ConfigurationError(f"{origin}: not valid TOML: {error}") from error
     except ValidationError as error:
-        problems = "; ".join(_describe(kind, e) for e in error.errors())
+        problems = "; ".join(_format_error(model, e) for e in error.errors())
         raise ConfigurationError(f"{origin}: {problems}") from error
 
 
-def _describe(kind: type[BaseModel], error: ErrorDetails) -> str:
+def _format_error(model: type[BaseModel], error: ErrorDetails) -> str:
     name, value = ".".join(map(str, error["loc"])), error.get("input")
     if error["type"] == "extra_forbidden":
-        return f"unknown setting {name} (known here: {', '.join(_siblings(kind, error['loc']))})"
+        return f"unknown setting {name} (known here: {', '.join(_list_known_settings(model, error['loc']))})"
     if error["type"] == "missing":
         return f"setting {name} is missing"
     hidden = "password" in name or "SECRET-KEY" in str(value) or isinstance(value, dict)
-    shown = "" if hidden else f", not {value!r}"
-    return f"setting {name}: {wish_in_words(error['type'], error['msg'], error.get('ctx'))}{shown}"
+    value_text = "" if hidden else f", not {value!r}"
+    return f"setting {name}: {format_validation_error(error['type'], error['msg'], error.get('ctx'))}{value_text}"
 
 
-def _siblings(kind: type[BaseModel], loc: tuple[int | str, ...]) -> list[str]:
+def _list_known_settings(model: type[BaseModel], loc: tuple[int | str, ...]) -> list[str]:
     for part in loc[:-1]:
-        field = kind.model_fields.get(str(part))
+        field = model.model_fields.get(str(part))
         if field is None or not (isinstance(field.annotation, type) and issubclass(field.annotation, BaseModel)):
             return []
-        kind = field.annotation
-    return sorted(kind.model_fields)
+        model = field.annotation
+    return sorted(model.model_fields)

@@ -8,23 +8,23 @@ from typing import Final
 
 from pydantic import TypeAdapter, ValidationError
 
-from holdfast.model.errors import RegisterError
+from holdfast.model.errors import StoredStateError
 
 FINGERPRINT_DIGITS: Final = 12
 """Hexadecimal ones, of a statement's id."""
 
 
-class Standing(StrEnum):
+class QuarantineState(StrEnum):
     """What becomes of a suspect."""
 
-    ALONE = "alone"
+    PROBATION = "probation"
     """Each proxy lets one in at a time, and more step by step as they do no harm."""
     REFUSED = "refused"
     """Rejected until the record expires or the operator releases the statement."""
     RELEASED = "released"
 
 
-class Verdict(StrEnum):
+class QuarantineDecision(StrEnum):
     """What a person says of a suspect."""
 
     RELEASE = "release"
@@ -33,7 +33,7 @@ class Verdict(StrEnum):
 
 
 @dataclass(frozen=True, slots=True)
-class Suspect:
+class QuarantinedQuery:
     """A fingerprint, and what speaks against it."""
 
     id: str
@@ -41,12 +41,12 @@ class Suspect:
     """The statement without its literals."""
     epochs: tuple[int, ...]
     """The epochs of the crashes attributed to it, oldest first."""
-    standing: Standing
+    state: QuarantineState
     rule: str
     """By which it has this standing: one of `suspicion.RULES`."""
     sessions: int
     """Sessions of the reporting proxy that were executing it during the last crash."""
-    ran_ms: int
+    runtime_ms: int
     """Time for which the responsible backend had been executing it."""
     at_ms: float
     """When it got this standing: wall clock, Unix time."""
@@ -58,24 +58,24 @@ class Suspect:
     @property
     def is_permanent(self) -> bool:
         """True if the operator has banned the statement with ``holdfast quarantine keep``."""
-        return self.standing is Standing.REFUSED and self.rule == "suspect.person"
+        return self.state is QuarantineState.REFUSED and self.rule == "quarantine.operator"
 
     @property
-    def is_held(self) -> bool:
+    def is_restricted(self) -> bool:
         """Whether it may not simply run."""
-        return self.standing is not Standing.RELEASED
+        return self.state is not QuarantineState.RELEASED
 
     def to_json(self) -> bytes:
         """The stored form."""
         return _ADAPTER.dump_json(self)
 
     @classmethod
-    def from_json(cls, raw: bytes) -> Suspect:
+    def from_json(cls, raw: bytes) -> QuarantinedQuery:
         """Read the stored form; raises RegisterError."""
         try:
             return _ADAPTER.validate_json(raw)
         except ValidationError as error:
-            raise RegisterError(f"the record of a suspect cannot be read: {error.errors()[0]['msg']}") from error
+            raise StoredStateError(f"the record of a suspect cannot be read: {error.errors()[0]['msg']}") from error
 
 
-_ADAPTER = TypeAdapter(Suspect)
+_ADAPTER = TypeAdapter(QuarantinedQuery)

@@ -19,6 +19,6 @@ class Thresholds(BaseModel):
     disk_low_bytes: int = Field(
         1024 * 1024 * 1024, ge=0, description="with less than this free, `status` and `forecast` warn"
     )
-    sessions_percent: int = Field(
+    overload_sessions_percent: int = Field(
         95, ge=1, le=100, description="a primary with this share of the sessions that clients may have is overloaded"
     )

@@ -10,7 +10,7 @@ from typing import Final
 
 
 @dataclass(frozen=True, slots=True)
-class Commits:
+class HeartbeatStats:
     """How one kind of heartbeat commit goes on a primary."""
 
     age_ms: int | None = None
@@ -24,7 +24,7 @@ class Commits:
 
 
 @dataclass(frozen=True, slots=True)
-class Space:
+class DiskSpace:
     """One file system. ``file_system`` is the same text for two nodes only if both see the same one on one machine."""
 
     free_bytes: int
@@ -33,7 +33,7 @@ class Space:
 
 
 @dataclass(frozen=True, slots=True)
-class Pressure:
+class ResourcePressure:
     """Share of the last ten seconds in which something waited for a resource, in percent (/proc/pressure, "some")."""
 
     cpu: float
@@ -45,7 +45,7 @@ class Pressure:
 class ServerLoad:
     """What a primary has to do for its clients, over the last second or two; None: not known."""
 
-    standbys_ms: float | None = None
+    sync_wait_ms: float | None = None
     """How much longer a commit takes that the standbys confirm."""
     io_wait_percent: float | None = None
     """Of the statements under way, those that wait for a read or a write."""
@@ -57,66 +57,66 @@ UNKNOWN_LOAD: Final = ServerLoad()
 
 
 @dataclass(frozen=True, slots=True)
-class Vitals:
+class NodeHealth:
     """What an agent measures beside its looks at the server; None: not measured (yet), or not on such a server."""
 
-    local: Commits = Commits()
+    local_heartbeat: HeartbeatStats = HeartbeatStats()
     """Heartbeat rows committed with ``synchronous_commit = local``: the server and its disk alone."""
-    quorum: Commits = Commits()
+    quorum_heartbeat: HeartbeatStats = HeartbeatStats()
     """Heartbeat rows committed with ``synchronous_commit = on``: the standbys too."""
-    log_age_ms: int | None = None
+    wal_advance_age_ms: int | None = None
     """Since the end of the log last moved."""
-    log_waits: int | None = None
+    wal_waiters: int | None = None
     """How many sessions wait for the log to be written or brought to the disk."""
     sessions: int | None = None
     """Client sessions, and how many of them run a statement."""
     active_sessions: int | None = None
-    sessions_max: int | None = None
+    max_sessions: int | None = None
     """So many clients may have; the rest is for superusers."""
-    data_space: Space | None = None
-    log_space: Space | None = None
-    storage_ms: int | None = None
+    data_space: DiskSpace | None = None
+    wal_space: DiskSpace | None = None
+    storage_probe_ms: int | None = None
     """What the agent's own small write to the data file system took, or has taken so far."""
-    storage_pending_ms: int | None = None
+    storage_probe_pending_ms: int | None = None
     """For how long that write has been under way; None if none is."""
-    disk_still_ms: int | None = None
+    disk_stalled_ms: int | None = None
     """For how long the device below the data file system was watched to complete no write; None: it tells nothing."""
-    processes_still_ms: int | None = None
+    processes_stalled_ms: int | None = None
     """For how long no process of the server was watched to run; None: no commit waits, or the kernel does not tell."""
     postmaster_busy_age_ms: int | None = None
     """Since its postmaster last had work for most of the time between two looks: clients to let in, one by one."""
-    pressure: Pressure | None = None
-    upstream_age_ms: int | None = None
+    pressure: ResourcePressure | None = None
+    last_receive_age_ms: int | None = None
     """On a standby: since its walreceiver last heard of the primary."""
-    local_seen_age_ms: int | None = None
+    local_heartbeat_age_ms: int | None = None
     """On a standby: since it saw a new heartbeat row of the first kind in its own copy."""
-    quorum_seen_age_ms: int | None = None
+    quorum_heartbeat_age_ms: int | None = None
     """The same of the second kind."""
     load: ServerLoad | None = None
     """On a primary."""
 
 
 @dataclass(frozen=True, slots=True)
-class Survey:
+class ActivityStats:
     """What a server says when it is asked how busy it is; times are the server's own."""
 
     sessions: int
     active_sessions: int
-    sessions_max: int
-    log_waits: int
-    upstream_age_ms: int | None = None
-    io_waits: int = 0
+    max_sessions: int
+    wal_waiters: int
+    last_receive_age_ms: int | None = None
+    io_waiters: int = 0
     """Of the active sessions, those that wait for a read or a write."""
-    blocks: tuple[int, int] | None = None
+    blocks_hit_and_read: tuple[int, int] | None = None
     """Found in the cache, and not found there, since the server counts; None: too dear to ask."""
     heartbeats: tuple[str | None, str | None] = (None, None)
     """The time in the heartbeat row of each kind, local and quorum, as text: only whether it changes matters."""
 
 
 @dataclass(frozen=True, slots=True)
-class Room:
+class HostResources:
     """What a look at the machine and the file systems of a server says."""
 
-    data: Space | None = None
-    log: Space | None = None
-    pressure: Pressure | None = None
+    data_space: DiskSpace | None = None
+    wal_space: DiskSpace | None = None
+    pressure: ResourcePressure | None = None

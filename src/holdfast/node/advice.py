@@ -9,113 +9,116 @@ from typing import Final, NamedTuple, Protocol
 
 import structlog
 
-from holdfast.core.admission.overruns import Overrun
-from holdfast.core.indexing.offenders import STATEMENTS_MAX, Offenders
+from holdfast.core.admission.overruns import LimitViolation
+from holdfast.core.indexing.offenders import STATEMENTS_MAX, StoppedStatementTracker
 from holdfast.model.errors import PostgresError
 from holdfast.model.index import IndexProposal
 from holdfast.model.timeouts import Timeouts
 from holdfast.node.clock import monotonic_ms
-from holdfast.store.journal import Journal
+from holdfast.store.journal import EventLog
 from holdfast.wire.fingerprint import Fingerprint, fingerprint
 
 log = structlog.get_logger(__name__)
 
-WAITING_MAX: Final = 20
+MAX_PENDING_PLANS: Final = 20
 """Plans to be looked at; of more the oldest are left out."""
 
-_RULES: Final = ("limit.statement", "limit.cpu", "limit.blocking")
+_TRIGGER_RULES: Final = ("limit.statement", "limit.cpu", "limit.blocking")
 
 
-class Planner(Protocol):
+class IndexPlanner(Protocol):
     """`holdfast.postgres.server.Server` says what the call does and raises."""
 
     async def suggest_index(self, database: str, user: str, text: str) -> IndexProposal | None: ...  # noqa: D102
 
 
-class _Wanted(NamedTuple):
+class _PlanRequest(NamedTuple):
     """A plan to be looked at. The text, with its values, is kept here only until then."""
 
-    print: Fingerprint
+    fingerprint: Fingerprint
     user: str
     database: str
     text: str
-    stops: int
+    cancel_count: int
 
 
-class IndexAdvice:
+class IndexAdvisor:
     """Looks at one plan at a time, beside everything else."""
 
     def __init__(
         self,
-        server: Planner,
-        journal: Journal,
+        server: IndexPlanner,
+        event_log: EventLog,
         timeouts: Timeouts,
-        serves: Callable[[], bool],
+        serves_writes: Callable[[], bool],
         epoch: Callable[[], int],
     ) -> None:
         """``serves``: as the primary. A standby makes no plan: it takes a function, and that is a write."""
         self._server = server
-        self._journal = journal
+        self._event_log = event_log
         self._timeouts = timeouts
-        self._serves = serves
+        self._serves_writes = serves_writes
         self._epoch = epoch
-        self._offenders = Offenders()
-        self._wanted: deque[_Wanted] = deque(maxlen=WAITING_MAX)
-        self._something = asyncio.Event()
-        self._told: dict[str, IndexProposal] = {}
+        self._offenders = StoppedStatementTracker()
+        self._pending: deque[_PlanRequest] = deque(maxlen=MAX_PENDING_PLANS)
+        self._has_pending = asyncio.Event()
+        self._last_proposals: dict[str, IndexProposal] = {}
         """What was last said of each fingerprint."""
 
-    def stopped(self, overrun: Overrun) -> None:
+    def on_statement_stopped(self, violation: LimitViolation) -> None:
         """Something was stopped; returns at once."""
-        session = overrun.session
-        if overrun.rule not in _RULES or not session.is_active or not self._serves():
+        session = violation.session
+        if violation.rule not in _TRIGGER_RULES or not session.is_active or not self._serves_writes():
             return
-        found = fingerprint(session.query.encode(errors="replace"))
-        stops = self._offenders.stopped(found.id, monotonic_ms())
-        if stops is not None:
-            self._wanted.append(_Wanted(found, session.user, session.database, session.query, stops))
-            self._something.set()
+        statement = fingerprint(session.query.encode(errors="replace"))
+        cancel_count = self._offenders.record_stop(statement.id, monotonic_ms())
+        if cancel_count is not None:
+            self._pending.append(_PlanRequest(statement, session.user, session.database, session.query, cancel_count))
+            self._has_pending.set()
 
     async def run(self) -> None:
         """Look, for ever."""
         while True:
-            await self._something.wait()
-            self._something.clear()
-            while self._wanted:
-                await self._look(self._wanted.popleft())
+            await self._has_pending.wait()
+            self._has_pending.clear()
+            while self._pending:
+                await self._analyze(self._pending.popleft())
 
-    async def _look(self, wanted: _Wanted) -> None:
+    async def _analyze(self, request: _PlanRequest) -> None:
         try:
-            async with asyncio.timeout(self._timeouts.planning_ms / 1000):
-                found = await self._server.suggest_index(wanted.database, wanted.user, wanted.text)
+            async with asyncio.timeout(self._timeouts.index_advice_timeout_ms / 1000):
+                proposal = await self._server.suggest_index(request.database, request.user, request.text)
         except (PostgresError, TimeoutError) as error:
-            log.info("index.unknown", statement_id=wanted.print.id, reason=str(error) or "it took too long")
+            log.info("index.unknown", statement_id=request.fingerprint.id, reason=str(error) or "it took too long")
             return
         except (ValueError, LookupError, TypeError, RecursionError) as error:
             # Whatever a client may send must not end the agent. What the error says may quote it.
-            log.error("index.unreadable", statement_id=wanted.print.id, error=type(error).__name__)
+            log.error("index.unreadable", statement_id=request.fingerprint.id, error=type(error).__name__)
             return
-        if found is None:
-            log.info("index.none", statement_id=wanted.print.id)
+        if proposal is None:
+            log.info("index.none", statement_id=request.fingerprint.id)
             return
-        before = self._told.get(wanted.print.id)
-        if before is None or (before.place, before.is_verified) != (found.place, found.is_verified):
-            self._told[wanted.print.id] = found
-            if len(self._told) > STATEMENTS_MAX:
-                del self._told[next(iter(self._told))]
-            self._note(wanted, found)
+        previous = self._last_proposals.get(request.fingerprint.id)
+        if previous is None or (previous.display_name, previous.is_verified) != (
+            proposal.display_name,
+            proposal.is_verified,
+        ):
+            self._last_proposals[request.fingerprint.id] = proposal
+            if len(self._last_proposals) > STATEMENTS_MAX:
+                del self._last_proposals[next(iter(self._last_proposals))]
+            self._record_proposal(request, proposal)
 
-    def _note(self, wanted: _Wanted, found: IndexProposal) -> None:
-        self._journal.record(
+    def _record_proposal(self, request: _PlanRequest, proposal: IndexProposal) -> None:
+        self._event_log.record(
             "index.suggested",
             self._epoch(),
-            statement_id=wanted.print.id,
-            statement=wanted.print.text,
-            user=wanted.user,
-            database=wanted.database,
-            stopped=wanted.stops,
-            index=found.place,
-            gain=round(found.gain),
-            how="as the planner says" if found.is_verified else "estimated, not verified",
-            proposal=found.to_detail(),
+            statement_id=request.fingerprint.id,
+            statement=request.fingerprint.text,
+            user=request.user,
+            database=request.database,
+            stopped=request.cancel_count,
+            index=proposal.display_name,
+            gain=round(proposal.cost_ratio),
+            how="as the planner says" if proposal.is_verified else "estimated, not verified",
+            proposal=proposal.to_detail(),
         )

@@ -8,418 +8,454 @@ from collections.abc import Callable
 import structlog
 
 from holdfast.core import actions as a
-from holdfast.core.coordination import Coordination, coordinate
-from holdfast.core.durability import acknowledges_alone, may_pledge
-from holdfast.core.leadership import Decision, Duty, Situation, decide
-from holdfast.core.membership import LeaseCare, change_of, lease_care
+from holdfast.core.coordination import CoordinationDecision, coordinate
+from holdfast.core.durability import commits_asynchronously, may_grant_lease
+from holdfast.core.leadership import GoalState, NodeDecision, ObservedState, decide
+from holdfast.core.membership import LeaseAction, decide_lease_action, plan_membership_change
 from holdfast.core.observation import Observation
-from holdfast.core.reads import vouches_for_ms
-from holdfast.core.repairs import Backoff, find_external_changes
+from holdfast.core.reads import compute_read_lease_ms
+from holdfast.core.repairs import ActionBackoff, find_external_changes
 from holdfast.model.errors import (
     ConfigurationError,
-    EnvironmentFault,
+    DcsUnavailableError,
     HoldfastError,
+    HostEnvironmentError,
     PostgresError,
-    ProtocolViolation,
-    RegisterError,
-    StoreUnavailable,
+    ProtocolViolationError,
+    StoredStateError,
 )
 from holdfast.model.event import Event
-from holdfast.model.keys import Keys
-from holdfast.model.register import Member, NodeRecord, Phase
+from holdfast.model.keys import DcsKeys
+from holdfast.model.register import EpochPhase, Member, NodeRecord
 from holdfast.model.report import CacheReport, NodeReport
 from holdfast.model.server import ABSENT_SERVER, ServerStatus, ServerView
 from holdfast.model.settings import NodeSettings
-from holdfast.node.appointment import Appointment
+from holdfast.node.appointment import SwitchoverScheduler
 from holdfast.node.clock import monotonic_ms
-from holdfast.node.control import Control
-from holdfast.node.fencing import Fencing
+from holdfast.node.control import ClusterControl
+from holdfast.node.fencing import FencingCommand
 from holdfast.node.findings import HealthFindings
-from holdfast.node.hooks import Hooks
-from holdfast.node.isolation import Isolation
-from holdfast.node.lease import Leadership, LeaseKeeper, Pledge
-from holdfast.node.observer import Look, Observer
-from holdfast.node.pace import is_urgent
-from holdfast.node.parts import Parts
-from holdfast.node.peers import Peers, PrimaryProbe
-from holdfast.node.performer import Performer
-from holdfast.node.publisher import Publisher
-from holdfast.node.pulse import Pulse
-from holdfast.node.registry import Registry
-from holdfast.node.slots import SlotKeeper
-from holdfast.node.telling import record_of, report_of
-from holdfast.node.verdicts import VerdictNotes
+from holdfast.node.hooks import RoleChangeHooks
+from holdfast.node.isolation import NodeIsolation
+from holdfast.node.lease import LeaseGrant, LeaseHolder, LeaseKeeper
+from holdfast.node.observer import Observer, PollResult
+from holdfast.node.pace import needs_fast_polling
+from holdfast.node.parts import AgentDependencies
+from holdfast.node.peers import PeerMonitor, PrimaryProbe
+from holdfast.node.performer import ActionExecutor
+from holdfast.node.publisher import NodePublisher
+from holdfast.node.pulse import HealthMonitor
+from holdfast.node.registry import DcsCache
+from holdfast.node.slots import SlotManager
+from holdfast.node.telling import build_node_record, build_node_report
+from holdfast.node.verdicts import HealthStatusRecorder
 from holdfast.node.watchdog import Watchdog
 from holdfast.runtime.services import OptionalServices
 
 log = structlog.get_logger(__name__)
 
 
-_JOBS = (a.Initialize, a.ReadEndOfLog, a.Rewind, a.Clone, a.HandOver)
-"""Actions that run beside the HA loop; `Performer.finished` has their results."""
+_BACKGROUND_ACTIONS = (a.Initialize, a.ReadEndOfWal, a.Rewind, a.Clone, a.StopForSwitchover)
+"""Actions that run beside the HA loop; `ActionExecutor.finished_jobs` has their results."""
 
 
 class Agent:
     """The agent of one node; `run` returns when it was asked to stop, with PostgreSQL stopped."""
 
-    def __init__(self, settings: NodeSettings, parts: Parts, *, bootstrap: bool) -> None:
+    def __init__(self, settings: NodeSettings, dependencies: AgentDependencies, *, bootstrap: bool) -> None:
         name, timeouts = settings.node.name, settings.timeouts
         self._settings = settings
         self._timeouts = timeouts
-        self._server = parts.server
-        self._store = parts.store
+        self._server = dependencies.server
+        self._dcs = dependencies.dcs
         self._wake = asyncio.Event()
         self._stopping = False
-        keys = Keys(settings.cluster.name)
+        keys = DcsKeys(settings.cluster.name)
         self._keys = keys
-        self._promise = parts.promise
-        self._names = parts.names
+        self._state_store = dependencies.state_store
+        self._id_generator = dependencies.id_generator
         self._observer = Observer(name, timeouts, settings.thresholds)
-        self._registry = Registry(parts.store, keys, self._wake.set, lambda: self._probe.hurry())
-        self._peers = Peers(name, timeouts, parts.peers, lambda: self._registry.nodes, self._wake.set)
-        self._probe = PrimaryProbe(parts.sessions, timeouts)
-        self._pulse = Pulse(parts.server, timeouts, self.serves_writes, self._epoch)
-        self._journal = parts.journal
-        self.findings = HealthFindings(parts.journal, self._epoch)
+        self._dcs_cache = DcsCache(dependencies.dcs, keys, self._wake.set, lambda: self._probe.probe_now())
+        self._peers = PeerMonitor(
+            name, timeouts, dependencies.peer_client, lambda: self._dcs_cache.nodes, self._wake.set
+        )
+        self._probe = PrimaryProbe(dependencies.sql_probe, timeouts)
+        self._health_monitor = HealthMonitor(dependencies.server, timeouts, self.serves_writes, self._current_epoch)
+        self._event_log = dependencies.event_log
+        self.findings = HealthFindings(dependencies.event_log, self._current_epoch)
         self.services = OptionalServices(timeouts, lambda failed: self.findings.replace("services", failed))
-        self._publisher = Publisher(parts.store, keys, timeouts)
-        self._performer = Performer(
-            settings, parts.server, parts.store, self._registry, self._peers, self._promise, self._names,
-            self._observer, self._journal, self._wake.set, self.services,
+        self._publisher = NodePublisher(dependencies.dcs, keys, timeouts)
+        self._executor = ActionExecutor(
+            settings, dependencies.server, dependencies.dcs, self._dcs_cache, self._peers, self._state_store, self._id_generator,
+            self._observer, self._event_log, self._wake.set, self.services,
         )  # fmt: skip
-        self._performer.creating = bootstrap
-        self._keeper = LeaseKeeper(
-            parts.server, parts.store, self._registry, keys, timeouts, self._peers, self._wake.set
+        self._executor.bootstrapping = bootstrap
+        self._lease_keeper = LeaseKeeper(
+            dependencies.server, dependencies.dcs, self._dcs_cache, keys, timeouts, self._peers, self._wake.set
         )
-        self.control = Control(
-            parts.server, parts.store, self._registry, keys, parts.journal, timeouts, lambda: self._last
+        self.control = ClusterControl(
+            dependencies.server,
+            dependencies.dcs,
+            self._dcs_cache,
+            keys,
+            dependencies.event_log,
+            timeouts,
+            lambda: self._last_observation,
         )
-        self._appointment = Appointment(
-            parts.store, self._registry, keys, timeouts, self.control, parts.journal, self.serves_writes
+        self._switchover_scheduler = SwitchoverScheduler(
+            dependencies.dcs, self._dcs_cache, keys, timeouts, self.control, dependencies.event_log, self.serves_writes
         )
-        self._hooks = Hooks(settings.hooks, settings.cluster.name, name, parts.journal, timeouts.kill_ms)
-        self._fencing = Fencing(settings.fencing, settings.cluster.name, name, parts.journal, timeouts.kill_ms)
-        self._isolation = Isolation(settings, parts.gate, parts.store, parts.journal, self._wake.set)
-        self._watchdog = Watchdog(settings.fencing, settings.node.state_dir, lambda: self._guards_primary)
-        self._guards_primary = False
-        self._pledge = Pledge(name, self._registry, timeouts)
-        self._last: Observation | None = None
-        self._decision: Decision | None = None
-        self._rule_noted: str | None = None
-        self._verdicts = VerdictNotes(parts.journal)
-        self._backoff = Backoff(timeouts)
-        self._alarm_described: object = None
+        self._hooks = RoleChangeHooks(
+            settings.hooks, settings.cluster.name, name, dependencies.event_log, timeouts.kill_timeout_ms
+        )
+        self._fencing = FencingCommand(
+            settings.fencing, settings.cluster.name, name, dependencies.event_log, timeouts.kill_timeout_ms
+        )
+        self._isolation = NodeIsolation(
+            settings, dependencies.access_control, dependencies.dcs, dependencies.event_log, self._wake.set
+        )
+        self._watchdog = Watchdog(settings.fencing, settings.node.state_dir, lambda: self._runs_primary)
+        self._runs_primary = False
+        self._lease_grant = LeaseGrant(name, self._dcs_cache, timeouts)
+        self._last_observation: Observation | None = None
+        self._decision: NodeDecision | None = None
+        self._last_logged_rule: str | None = None
+        self._health_recorder = HealthStatusRecorder(dependencies.event_log)
+        self._backoff = ActionBackoff(timeouts)
+        self._reported_alarm: object = None
         self._directory_unverified = False
         """True while the operator may have replaced the data directory since its incarnation was compared."""
         self._ever_started = False
-        self._streamed: Member | None = None
+        self._streaming_from: Member | None = None
         self._exit_watch: asyncio.Task[None] | None = None
-        self.cache: Callable[[], CacheReport | None] = lambda: None  # whoever keeps it warm puts his word here
-        self._slots = SlotKeeper(parts.server, timeouts, self._peers, parts.journal, lambda: self._last)
+        self.cache_report: Callable[[], CacheReport | None] = lambda: None  # whoever keeps it warm puts his word here
+        self._slot_manager = SlotManager(
+            dependencies.server, timeouts, self._peers, dependencies.event_log, lambda: self._last_observation
+        )
 
     # ---- life -------------------------------------------------------------------------------------------------
 
     async def prepare(self) -> None:
         """Read the promise, pick up a server left running; raises ConfigurationError, EnvironmentFault."""
         self._watchdog.check()
-        self._promise.load(self._settings.cluster.name)
+        self._state_store.load(self._settings.cluster.name)
         self._ever_started = await self._server.adopt()
-        await self._keeper.adopt()
+        await self._lease_keeper.adopt()
         await self._isolation.prepare()
-        promise = self._promise.current
-        if promise is not None:
-            self._performer.creating = self._performer.creating and promise.epoch == 0
-        if self._server.system_identifier() is not None and not self._is_spoken_for():
-            await self._name_directory()
-        self._guards_primary = self._watchdog.adopt() and self._ever_started
+        persistent_state = self._state_store.current
+        if persistent_state is not None:
+            self._executor.bootstrapping = self._executor.bootstrapping and persistent_state.epoch == 0
+        if self._server.get_system_identifier() is not None and not self._incarnation_matches():
+            await self._assign_incarnation()
+        self._runs_primary = self._watchdog.adopt() and self._ever_started
 
     async def run(self) -> None:
         """Observe, decide and apply until `stop`; raises ConfigurationError or EnvironmentFault before the start."""
         async with asyncio.TaskGroup() as group:
-            beside = (
-                self._registry.run, self._peers.run, self._journal.run, self._publisher.run, self._pulse.run,
-                self._keeper.run, self._appointment.run, self._hooks.run, self._watchdog.run, self._slots.run,
+            tasks = (
+                self._dcs_cache.run, self._peers.run, self._event_log.run, self._publisher.run, self._health_monitor.run,
+                self._lease_keeper.run, self._switchover_scheduler.run, self._hooks.run, self._watchdog.run, self._slot_manager.run,
             )  # fmt: skip
-            optional = self._journal.run, self._appointment.run, self._hooks.run
-            helpers = [group.create_task(self.services.run(run) if run in optional else run()) for run in beside]
-            helpers.append(group.create_task(self._probe.run(self._leading_record, self._wake.set)))
+            optional = self._event_log.run, self._switchover_scheduler.run, self._hooks.run
+            helper_tasks = [group.create_task(self.services.run(run) if run in optional else run()) for run in tasks]
+            helper_tasks.append(group.create_task(self._probe.run(self._find_leader_record, self._wake.set)))
             try:
                 # For ever only if there is a server to look after.
-                limit_ms = None if self._ever_started else self._timeouts.store_first_ms
-                endpoints = self._settings.store.endpoints
-                await self._registry.wait_for_store(endpoints, limit_ms, self._wake, lambda: self._stopping)
-                self._watchdog.heard_store()
+                limit_ms = None if self._ever_started else self._timeouts.dcs_startup_timeout_ms
+                endpoints = self._settings.dcs.endpoints
+                await self._dcs_cache.wait_for_dcs(endpoints, limit_ms, self._wake, lambda: self._stopping)
+                self._watchdog.on_dcs_connected()
                 while not self._stopping:
-                    await self._turn()
-                    self._watchdog.turned()
-                    await self._rest()
+                    await self._run_iteration()
+                    self._watchdog.on_iteration_done()
+                    await self._wait_for_next_iteration()
             finally:
-                for helper in helpers:
+                for helper in helper_tasks:
                     helper.cancel()
                 if self._exit_watch is not None:
                     self._exit_watch.cancel()
                 await self._peers.close()
                 await self._probe.close()
-        await self._leave()
+        await self._shut_down()
 
     def stop(self) -> None:
         """Ask `run` to stop PostgreSQL and return."""
         self._stopping = True
         self._wake.set()
 
-    async def _leave(self) -> None:
-        await self._performer.cancel_job()
-        self._journal.record("agent.stopped", self._epoch())
-        keeping = asyncio.create_task(self._keeper.run())  # a clean stop may take longer than a lease
+    async def _shut_down(self) -> None:
+        await self._executor.cancel_job()
+        self._event_log.record("agent.stopped", self._current_epoch())
+        lease_task = asyncio.create_task(self._lease_keeper.run())  # a clean stop may take longer than a lease
         try:
-            if self._registry.synced.is_set() and not self._registry.policy.paused:  # else it may be paused
-                await self._server.stop("fast", self._timeouts.stop_ms)
+            if self._dcs_cache.synced.is_set() and not self._dcs_cache.policy.paused:  # else it may be paused
+                await self._server.stop("fast", self._timeouts.stop_timeout_ms)
             self._watchdog.close()
         finally:
-            keeping.cancel()
+            lease_task.cancel()
             await self._fencing.close()
             await self._isolation.close()
-            await self._performer.capturing.close()
-            await self._journal.flush()
+            await self._executor.capture_manager.close()
+            await self._event_log.flush()
             await self._publisher.withdraw()
             await self._server.close()
 
     # ---- one turn ---------------------------------------------------------------------------------------------
 
-    async def _turn(self) -> None:
-        self._take_job_results()
-        if self._has_nameless_directory():
-            await self._name_directory()
-        server = await self._look_at_server()
-        if await self._name_replaced_directory():
-            server = await self._look_at_server()
-        o = self._observer.observe(self._look(server))
-        self._last = o
-        self._peers.hurried = o.verdict is not None and o.verdict.is_trouble
+    async def _run_iteration(self) -> None:
+        self._collect_job_results()
+        if self._needs_incarnation():
+            await self._assign_incarnation()
+        server = await self._poll_server()
+        if await self._reassign_incarnation_if_replaced():
+            server = await self._poll_server()
+        o = self._observer.observe(self._build_poll_result(server))
+        self._last_observation = o
+        self._peers.fast_polling = o.health_status is not None and o.health_status.is_unhealthy
         try:
             decision = decide(o)
             coordination = coordinate(o)
-        except ProtocolViolation as violation:
+        except ProtocolViolationError as violation:
             await self._fence(o, violation)
             return
         self._decision = decision
         self._backoff.observe(o, decision)
-        self._note(decision, o)
-        self._verdicts.note(o.verdict)
-        self._performer.capturing.look(o)
-        self._isolation.look(o)
-        self._note_role(o)
-        if o.trouble is None:
-            self._performer.alarm = None
-        self._performer.begin_turn()
-        performed = await self._perform(decision.actions, decision.rule.id, o)
+        self._record_decision(decision, o)
+        self._health_recorder.record(o.health_status)
+        self._executor.capture_manager.observe(o)
+        self._isolation.observe(o)
+        self._update_role(o)
+        if o.state_problem is None:
+            self._executor.alarm = None
+        self._executor.begin_iteration()
+        acted = await self._execute_actions(decision.actions, decision.rule.id, o)
         if coordination is not None:
-            opened = await self._perform(coordination.actions, coordination.rule.id, o)
-            performed |= opened
-            self._note_coordination(coordination, o)
+            opened = await self._execute_actions(coordination.actions, coordination.rule.id, o)
+            acted |= opened
+            self._log_coordination(coordination, o)
             if opened and any(isinstance(action, a.OpenEpoch) for action in coordination.actions):
-                self._fencing.epoch_opened(o)
-        leads = decision.duty is Duty.LEAD and decision.situation in (Situation.OPEN, Situation.MARKED)
-        if leads and o.register is not None:
-            change = change_of(o, o.register)
+                self._fencing.on_epoch_opened(o)
+        is_leader = decision.goal_state is GoalState.LEAD and decision.observed_state in (
+            ObservedState.WRITABLE,
+            ObservedState.BARRIER_WRITTEN,
+        )
+        if is_leader and o.cluster_state is not None:
+            change = plan_membership_change(o, o.cluster_state)
             if change is not None:
-                performed |= await self._perform(change.actions, change.rule.value, o)
-        self._see_to_lease(decision, o)
-        if performed:
+                acted |= await self._execute_actions(change.actions, change.rule.value, o)
+        self._manage_lease(decision, o)
+        if acted:
             self._wake.set()
-        epoch = self._epoch() if self.serves_writes() or self.serves_reads() else 0
-        self._publisher.publish(record_of(self._settings, o, epoch))
-        await self._slots.ensure(o)
+        epoch = self._current_epoch() if self.serves_writes() or self.serves_reads() else 0
+        self._publisher.publish(build_node_record(self._settings, o, epoch))
+        await self._slot_manager.ensure(o)
         await self._report_repairs(o)
 
-    async def _perform(self, actions: tuple[a.Action, ...], rule: str, o: Observation) -> bool:
-        performed = False
+    async def _execute_actions(self, actions: tuple[a.Action, ...], rule: str, o: Observation) -> bool:
+        acted = False
         for action in actions:
             kind = type(action)
             if not self._backoff.admit(kind, o.now_ms):
                 break
             try:
-                did = await self._performer.perform(action, rule, o)
-            except (ConfigurationError, EnvironmentFault) as error:
+                changed = await self._executor.execute(action, rule, o)
+            except (ConfigurationError, HostEnvironmentError) as error:
                 if not self._ever_started:
                     raise
-                self._failed(kind, rule, error)
+                self._record_failure(kind, rule, error)
                 break
-            except (StoreUnavailable, PostgresError, RegisterError, OSError) as error:
-                self._failed(kind, rule, error)
+            except (DcsUnavailableError, PostgresError, StoredStateError, OSError) as error:
+                self._record_failure(kind, rule, error)
                 break
-            if did and kind not in _JOBS:
+            if changed and kind not in _BACKGROUND_ACTIONS:
                 self._backoff.record_success(kind)
-            self._ever_started |= isinstance(action, a.Start)
-            if isinstance(action, a.Start):
-                self._slots.server_started()
-                self._keeper.server_started()
-            performed |= did and not isinstance(action, (a.AskPeers, a.Await, a.Alarm))
-        return performed
+            self._ever_started |= isinstance(action, a.StartPostgres)
+            if isinstance(action, a.StartPostgres):
+                self._slot_manager.on_server_started()
+                self._lease_keeper.on_server_started()
+            acted |= changed and not isinstance(action, (a.PollPeers, a.ReportWait, a.RaiseAlarm))
+        return acted
 
-    def _failed(self, kind: type[a.Action], rule: str, error: HoldfastError | OSError) -> None:
+    def _record_failure(self, kind: type[a.Action], rule: str, error: HoldfastError | OSError) -> None:
         is_reported = self._backoff.is_reported(kind, str(error))
-        cause = None if isinstance(error, StoreUnavailable) else str(error)  # etcd has an alarm of its own
-        pause_ms = self._backoff.record_failure(kind, monotonic_ms(), cause)
+        cause = None if isinstance(error, DcsUnavailableError) else str(error)  # etcd has an alarm of its own
+        delay_ms = self._backoff.record_failure(kind, monotonic_ms(), cause)
         if not is_reported:
-            self._journal.record(
-                "action.failed", self._epoch(), rule, action=kind.__name__, error=str(error), again_in_ms=pause_ms
+            self._event_log.record(
+                "action.failed",
+                self._current_epoch(),
+                rule,
+                action=kind.__name__,
+                error=str(error),
+                retry_in_ms=delay_ms,
             )
 
-    def _take_job_results(self) -> None:
-        finished, self._performer.finished = self._performer.finished, []
+    def _collect_job_results(self) -> None:
+        finished, self._executor.finished_jobs = self._executor.finished_jobs, []
         for kind, failure in finished:
             if failure is None:
                 self._backoff.record_success(kind)
                 continue
-            is_fatal = isinstance(failure, (ConfigurationError, EnvironmentFault)) and not self._ever_started
+            is_fatal = isinstance(failure, (ConfigurationError, HostEnvironmentError)) and not self._ever_started
             if is_fatal or not isinstance(failure, (HoldfastError, OSError)):
                 raise failure
-            self._failed(kind, self._rule_noted or "", failure)
+            self._record_failure(kind, self._last_logged_rule or "", failure)
 
     async def _report_repairs(self, o: Observation) -> None:
         self.findings.replace("external changes", find_external_changes(o))
         alarm = self._backoff.alarm
-        if alarm != self._alarm_described:
-            self._alarm_described = alarm
-            found = [] if alarm is None else [self._backoff.describe(await self._server.find_server_error())]
-            self.findings.replace("repairs", found)
+        if alarm != self._reported_alarm:
+            self._reported_alarm = alarm
+            findings = [] if alarm is None else [self._backoff.describe(await self._server.find_server_error())]
+            self.findings.replace("repairs", findings)
 
-    async def _fence(self, o: Observation, violation: ProtocolViolation) -> None:
-        if self._performer.alarm != str(violation):
-            self._performer.alarm = str(violation)
-            self._journal.record("violation", o.promised, None, reason=str(violation))
+    async def _fence(self, o: Observation, violation: ProtocolViolationError) -> None:
+        if self._executor.alarm != str(violation):
+            self._executor.alarm = str(violation)
+            self._event_log.record("violation", o.promised_epoch, None, reason=str(violation))
         if o.server.status in (ServerStatus.PRIMARY, ServerStatus.UNRESPONSIVE):
-            await self._server.stop("immediate", self._timeouts.fence_ms)
+            await self._server.stop("immediate", self._timeouts.fence_timeout_ms)
 
     # ---- looking ----------------------------------------------------------------------------------------------
 
-    def _is_spoken_for(self) -> bool:
+    def _incarnation_matches(self) -> bool:
         """Whether the promise speaks for the directory that is there."""
-        promise = self._promise.current
-        if promise is None or promise.incarnation is None:
+        persistent_state = self._state_store.current
+        if persistent_state is None or persistent_state.incarnation is None:
             return False
-        return promise.incarnation == self._server.incarnation()
+        return persistent_state.incarnation == self._server.read_incarnation()
 
-    def _has_nameless_directory(self) -> bool:
-        promise = self._promise.current
-        if promise is None or promise.incarnation is not None or self._performer.busy:
+    def _needs_incarnation(self) -> bool:
+        persistent_state = self._state_store.current
+        if persistent_state is None or persistent_state.incarnation is not None or self._executor.busy:
             return False
-        return self._server.system_identifier() is not None
+        return self._server.get_system_identifier() is not None
 
-    async def _name_directory(self) -> None:
+    async def _assign_incarnation(self) -> None:
         """A directory that no promise speaks for is a new member, and streams under its new name only."""
-        await self._server.stop("fast", self._timeouts.stop_ms)
-        if self._promise.current is not None:
-            incarnation = self._names.incarnation()
-            await self._promise.speak_for(incarnation)
+        await self._server.stop("fast", self._timeouts.stop_timeout_ms)
+        if self._state_store.current is not None:
+            incarnation = self._id_generator.new_incarnation()
+            await self._state_store.set_incarnation(incarnation)
             await self._server.set_incarnation(incarnation)
 
-    async def _look_at_server(self) -> ServerView:
-        if self._performer.rebuilding:
+    async def _poll_server(self) -> ServerView:
+        if self._executor.rebuilding:
             return ABSENT_SERVER
-        view = await self._server.view()
+        view = await self._server.poll()
         if view.status is ServerStatus.STOPPED and await self._server.adopt():
             await self._take_over_server()
-            view = await self._server.view()
-        self._pulse.saw(view)
+            view = await self._server.poll()
+        self._health_monitor.observe(view)
         return view
 
     async def _take_over_server(self) -> None:
         """Manage a postmaster that the operator or a service manager has started; the rules then keep or stop it."""
-        await self._performer.cancel_job()
-        self._performer.server_started()
-        self._slots.server_started()
-        self._keeper.server_started()
+        await self._executor.cancel_job()
+        self._executor.on_server_started()
+        self._slot_manager.on_server_started()
+        self._lease_keeper.on_server_started()
         self._ever_started = self._directory_unverified = True
-        self._journal.record("postgres.adopted", self._epoch())
-        o = self._last
-        if o is None or o.member is None or o.register is None or o.register.leader != o.member:
+        self._event_log.record("postgres.adopted", self._current_epoch())
+        o = self._last_observation
+        if o is None or o.member is None or o.cluster_state is None or o.cluster_state.leader != o.member:
             return
-        if o.policy.paused and o.trouble is None and acknowledges_alone(o):  # without a lease it would be killed
-            await self._keeper.acquire(Leadership(o.member, o.register.epoch, None, o.register.voters))
+        if (
+            o.policy.paused and o.state_problem is None and commits_asynchronously(o)
+        ):  # without a lease it would be killed
+            await self._lease_keeper.acquire(LeaseHolder(o.member, o.cluster_state.epoch, None, o.cluster_state.voters))
 
-    async def _name_replaced_directory(self) -> bool:
+    async def _reassign_incarnation_if_replaced(self) -> bool:
         """Make a data directory that the operator has replaced a new member; return whether there was one."""
-        if self._registry.policy.paused:
+        if self._dcs_cache.policy.paused:
             self._directory_unverified = True
-        elif self._directory_unverified and not self._performer.busy:
+        elif self._directory_unverified and not self._executor.busy:
             self._directory_unverified = False
-            if self._server.system_identifier() is not None and not self._is_spoken_for():
-                await self._name_directory()
+            if self._server.get_system_identifier() is not None and not self._incarnation_matches():
+                await self._assign_incarnation()
                 return True
         return False
 
-    def _look(self, server: ServerView) -> Look:
-        return Look(
+    def _build_poll_result(self, server: ServerView) -> PollResult:
+        return PollResult(
             now_ms=monotonic_ms(),
             server=server,
-            system_identifier=self._server.system_identifier() if not self._performer.rebuilding else None,
-            promise=self._promise.current,
-            creating=self._performer.creating,
-            rebuilding=self._performer.rebuilding,
-            register=self._registry.register,
-            register_revision=self._registry.register_revision,
-            unreadable=self._registry.unreadable is not None,
-            recruits=self._registry.recruits(),
-            nodes=self._registry.nodes,
-            peers=self._peers.known,
+            system_identifier=self._server.get_system_identifier() if not self._executor.rebuilding else None,
+            persistent_state=self._state_store.current,
+            bootstrapping=self._executor.bootstrapping,
+            rebuilding=self._executor.rebuilding,
+            cluster_state=self._dcs_cache.cluster_state,
+            cluster_state_revision=self._dcs_cache.cluster_state_revision,
+            unreadable=self._dcs_cache.parse_error is not None,
+            participants=self._dcs_cache.list_participants(),
+            nodes=self._dcs_cache.nodes,
+            peers=self._peers.states,
             probe=self._probe.result,
-            vitals=self._pulse.vitals(),
-            proxies=tuple(self._registry.proxies.values()),
-            obeying=dict(self._registry.obeying),
-            policy=self._registry.policy,
-            approved_epoch=self._registry.approved_epoch,
-            lease=self._registry.lease,
-            lease_renewed_ms=self._registry.lease_renewed_ms,
+            health=self._health_monitor.get_health(),
+            proxies=tuple(self._dcs_cache.proxies.values()),
+            proxy_epochs=dict(self._dcs_cache.proxy_epochs),
+            policy=self._dcs_cache.policy,
+            approved_epoch=self._dcs_cache.approved_epoch,
+            lease=self._dcs_cache.lease,
+            lease_renewed_ms=self._dcs_cache.lease_renewed_ms,
             leased_until_ms=self._leased_until_ms(),
-            pledged_until_ms=self._pledge.until_ms(),
+            lease_granted_until_ms=self._lease_grant.expires_at_ms(),
         )
 
     # ---- the lease --------------------------------------------------------------------------------------------
 
-    def _see_to_lease(self, decision: Decision, o: Observation) -> None:
-        leads = decision.duty in (Duty.LEAD, Duty.LAPSED, Duty.YIELD, Duty.PAUSED) and o.led_by == o.member
-        care = lease_care(o, leads=leads, in_doubt=self._performer.in_doubt)
-        if care is LeaseCare.RENEW and o.member is not None and o.register is not None:
+    def _manage_lease(self, decision: NodeDecision, o: Observation) -> None:
+        is_leader = (
+            decision.goal_state in (GoalState.LEAD, GoalState.LEASE_EXPIRED, GoalState.SWITCHOVER, GoalState.PAUSED)
+            and o.leader_or_candidate == o.member
+        )
+        lease_action = decide_lease_action(o, is_leader=is_leader, in_doubt=self._executor.in_doubt)
+        if lease_action is LeaseAction.RENEW and o.member is not None and o.cluster_state is not None:
             lsn = o.server.position.lsn if o.server.position else None
-            self._keeper.want(Leadership(o.member, o.register.epoch, lsn, o.register.voters))
-        elif care is LeaseCare.BY_PLEDGES:
-            self._keeper.distrust_store()
-        elif care is LeaseCare.LAPSE:
-            self._keeper.want(None)
-        elif care is LeaseCare.DISMISS:
-            self._keeper.dismiss()
+            self._lease_keeper.set_desired_holder(
+                LeaseHolder(o.member, o.cluster_state.epoch, lsn, o.cluster_state.voters)
+            )
+        elif lease_action is LeaseAction.RENEW_BY_GRANTS:
+            self._lease_keeper.distrust_dcs()
+        elif lease_action is LeaseAction.LET_EXPIRE:
+            self._lease_keeper.set_desired_holder(None)
+        elif lease_action is LeaseAction.RELEASE:
+            self._lease_keeper.release()
 
     def _leased_until_ms(self) -> int | None:
         """Known before the first look, too: an agent that saw no lease then would kill the server that it adopted."""
-        register, promise = self._registry.register, self._promise.current
-        if register is None or promise is None or promise.incarnation is None:
+        cluster_state, persistent_state = self._dcs_cache.cluster_state, self._state_store.current
+        if cluster_state is None or persistent_state is None or persistent_state.incarnation is None:
             return None
-        return self._keeper.until_ms(Member(self._settings.node.name, promise.incarnation), register.epoch)
+        return self._lease_keeper.expires_at_ms(
+            Member(self._settings.node.name, persistent_state.incarnation), cluster_state.epoch
+        )
 
-    def pledge(self, leader: Member, epoch: int, for_ms: int) -> bool:
+    def grant_lease(self, leader: Member, epoch: int, duration_ms: int) -> bool:
         """Promise a leader that cannot use the store to join no epoch for the length of its lease; if possible."""
-        o = self._last
-        if o is None or not may_pledge(o, leader, epoch) or self._registry.register != o.register:
+        o = self._last_observation
+        if o is None or not may_grant_lease(o, leader, epoch) or self._dcs_cache.cluster_state != o.cluster_state:
             return False
-        self._pledge.give(for_ms)
+        self._lease_grant.grant(duration_ms)
         return True
 
-    def _leading_record(self) -> NodeRecord | None:
-        register = self._registry.register
-        if register is None:
+    def _find_leader_record(self) -> NodeRecord | None:
+        cluster_state = self._dcs_cache.cluster_state
+        if cluster_state is None:
             return None
-        about = register.candidate if register.phase is Phase.PROMOTING else register.leader
-        if about is None or about.node == self._settings.node.name:
+        leader = cluster_state.candidate if cluster_state.phase is EpochPhase.PROMOTING else cluster_state.leader
+        if leader is None or leader.node == self._settings.node.name:
             return None
-        return self._registry.nodes.get(about.node)
+        return self._dcs_cache.nodes.get(leader.node)
 
-    async def _rest(self) -> None:
+    async def _wait_for_next_iteration(self) -> None:
         """Until something happens, the server's end included; at most a tick."""
-        busy = not self._performer.busy and is_urgent(self._last, self._decision)
-        tick_ms = self._timeouts.busy_tick_interval_ms if busy else self._timeouts.tick_interval_ms
-        running = self._last is not None and self._last.server.status not in (ServerStatus.STOPPED, ServerStatus.ABSENT)
+        busy = not self._executor.busy and needs_fast_polling(self._last_observation, self._decision)
+        tick_ms = self._timeouts.busy_loop_interval_ms if busy else self._timeouts.loop_interval_ms
+        running = self._last_observation is not None and self._last_observation.server.status not in (
+            ServerStatus.STOPPED,
+            ServerStatus.ABSENT,
+        )
         if running and (self._exit_watch is None or self._exit_watch.done()):
             self._exit_watch = asyncio.create_task(self._wake_at_exit())
         timer = asyncio.get_running_loop().call_later(tick_ms / 1000, self._wake.set)
@@ -435,98 +471,118 @@ class Agent:
         await self._server.exited.wait()
         self._wake.set()
 
-    def _note(self, decision: Decision, o: Observation) -> None:
-        if decision.rule.id != self._rule_noted:
-            self._rule_noted = decision.rule.id
-            log.info("rule", rule=decision.rule.id, situation=decision.situation, duty=decision.duty, epoch=o.promised)
-        attached = decision.situation is Situation.ATTACHED and o.server.streaming
-        if attached and decision.duty is Duty.FOLLOW and self._streamed != o.led_by:
-            self._streamed = o.led_by
-            upstream = o.led_by.node if o.led_by else None
-            self._journal.record("node.rejoined", self._epoch(), decision.rule.id, upstream=upstream)
-        elif not attached and decision.situation is not Situation.SILENT:
-            self._streamed = None
+    def _record_decision(self, decision: NodeDecision, o: Observation) -> None:
+        if decision.rule.id != self._last_logged_rule:
+            self._last_logged_rule = decision.rule.id
+            log.info(
+                "rule",
+                rule=decision.rule.id,
+                situation=decision.observed_state,
+                duty=decision.goal_state,
+                epoch=o.promised_epoch,
+            )
+        attached = decision.observed_state is ObservedState.ATTACHED and o.server.streaming
+        if attached and decision.goal_state is GoalState.FOLLOW and self._streaming_from != o.leader_or_candidate:
+            self._streaming_from = o.leader_or_candidate
+            upstream = o.leader_or_candidate.node if o.leader_or_candidate else None
+            self._event_log.record("node.rejoined", self._current_epoch(), decision.rule.id, upstream=upstream)
+        elif not attached and decision.observed_state is not ObservedState.UNRESPONSIVE:
+            self._streaming_from = None
 
-    def _note_role(self, o: Observation) -> None:
+    def _update_role(self, o: Observation) -> None:
         """A server that does not answer, or that starts, keeps the role that it had."""
         status = o.server.status
         if status is not ServerStatus.UNRESPONSIVE:
-            self._guards_primary = status is ServerStatus.PRIMARY
+            self._runs_primary = status is ServerStatus.PRIMARY
         if self.serves_writes():
-            self._hooks.role_is("primary", self._epoch())
+            self._hooks.set_role("primary", self._current_epoch())
         elif status is ServerStatus.STANDBY:
-            self._hooks.role_is("standby", self._epoch())
+            self._hooks.set_role("standby", self._current_epoch())
         elif status in (ServerStatus.STOPPED, ServerStatus.ABSENT):
-            self._hooks.role_is("stopped", self._epoch())
+            self._hooks.set_role("stopped", self._current_epoch())
 
-    def _note_coordination(self, coordination: Coordination, o: Observation) -> None:
+    def _log_coordination(self, coordination: CoordinationDecision, o: Observation) -> None:
         if coordination.actions:
-            log.info("rule", rule=coordination.rule.id, phase=coordination.phase, signal=coordination.signal)
+            log.info("rule", rule=coordination.rule.id, phase=coordination.phase, signal=coordination.trigger)
 
     # ---- what others are told ---------------------------------------------------------------------------------
 
-    def _epoch(self) -> int:
-        return self._registry.register.epoch if self._registry.register is not None else 0
+    def _current_epoch(self) -> int:
+        return self._dcs_cache.cluster_state.epoch if self._dcs_cache.cluster_state is not None else 0
 
     def recent_events(self) -> tuple[Event, ...]:
         """What this agent noted lately, oldest first."""
-        return tuple(self._journal.recent)
+        return tuple(self._event_log.recent)
 
     @property
     def observation(self) -> Observation | None:
         """The input of the latest HA loop iteration; None before the first."""
-        return self._last
+        return self._last_observation
 
-    def has_looked(self) -> bool:
+    def has_polled(self) -> bool:
         """Whether there is anything to tell yet: before the first look, "absent" would depose a healthy primary."""
-        return self._last is not None
+        return self._last_observation is not None
 
     def serves_writes(self) -> bool:
         """Whether this node is the primary and acknowledges."""
-        return self._is(Situation.OPEN, Duty.LEAD) or self._is_paused_as(Situation.OPEN, leads=True)
+        return self._is_in_state(ObservedState.WRITABLE, GoalState.LEAD) or self._is_paused_as(
+            ObservedState.WRITABLE, is_leader=True
+        )
 
     def serves_reads(self) -> bool:
         """Whether this node is a standby that streams from the primary."""
-        streaming = self._last is not None and self._last.server.streaming
+        streaming = self._last_observation is not None and self._last_observation.server.streaming
         return (
             streaming
-            and not self._isolation.shut
-            and (self._is(Situation.ATTACHED, Duty.FOLLOW) or self._is_paused_as(Situation.ATTACHED, leads=False))
+            and not self._isolation.blocks_clients
+            and (
+                self._is_in_state(ObservedState.ATTACHED, GoalState.FOLLOW)
+                or self._is_paused_as(ObservedState.ATTACHED, is_leader=False)
+            )
         )
 
-    def keeps_limits(self) -> bool:
+    def enforces_limits(self) -> bool:
         """Whether clients' sessions here are to keep to the limits of their classes: not while an epoch is opened."""
-        o = self._last
-        if o is None or o.register is None or o.register.phase is not Phase.SERVING:
+        o = self._last_observation
+        if o is None or o.cluster_state is None or o.cluster_state.phase is not EpochPhase.SERVING:
             return False
         return self.serves_writes() or o.server.status is ServerStatus.STANDBY
 
     def fresh_for_ms(self) -> int:
         """For how long the primary here is surely the only one: by its quorum's last word, or by its lease."""
-        if self._last is None or not self.serves_writes():
+        if self._last_observation is None or not self.serves_writes():
             return 0
         lease_left_ms = (self._leased_until_ms() or 0) - monotonic_ms()
-        return vouches_for_ms(self._last, lease_left_ms, self._pulse.vitals().quorum)
+        return compute_read_lease_ms(
+            self._last_observation, lease_left_ms, self._health_monitor.get_health().quorum_heartbeat
+        )
 
     def is_healthy(self) -> bool:
         """Whether PostgreSQL answers its agent."""
-        status = self._last.server.status if self._last is not None else ServerStatus.ABSENT
-        return status in (ServerStatus.PRIMARY, ServerStatus.STANDBY) and self._performer.alarm is None
+        status = self._last_observation.server.status if self._last_observation is not None else ServerStatus.ABSENT
+        return status in (ServerStatus.PRIMARY, ServerStatus.STANDBY) and self._executor.alarm is None
 
-    def _is_paused_as(self, situation: Situation, *, leads: bool) -> bool:
+    def _is_paused_as(self, observed_state: ObservedState, *, is_leader: bool) -> bool:
         """Whether this node, in a paused cluster, is what the register calls it: clients notice no pause."""
-        o = self._last
-        if o is None or o.register is None or o.register.phase is not Phase.SERVING:
+        o = self._last_observation
+        if o is None or o.cluster_state is None or o.cluster_state.phase is not EpochPhase.SERVING:
             return False
-        return self._is(situation, Duty.PAUSED) and o.led_by is not None and (o.led_by == o.member) is leads
+        return (
+            self._is_in_state(observed_state, GoalState.PAUSED)
+            and o.leader_or_candidate is not None
+            and (o.leader_or_candidate == o.member) is is_leader
+        )
 
-    def _is(self, situation: Situation, duty: Duty) -> bool:
-        return self._decision is not None and (self._decision.situation, self._decision.duty) == (situation, duty)
+    def _is_in_state(self, observed_state: ObservedState, goal_state: GoalState) -> bool:
+        return self._decision is not None and (self._decision.observed_state, self._decision.goal_state) == (
+            observed_state,
+            goal_state,
+        )
 
-    def report(self) -> NodeReport:
+    def build_report(self) -> NodeReport:
         """The node now."""
-        vitals, identifier = self._pulse.vitals(), self._server.system_identifier()
-        return report_of(
-            self._settings.node.name, self._last, self._decision, self._registry, self._performer, vitals, identifier,
-            self._isolation.told, self.cache(), self.findings.current,
+        health, identifier = self._health_monitor.get_health(), self._server.get_system_identifier()
+        return build_node_report(
+            self._settings.node.name, self._last_observation, self._decision, self._dcs_cache, self._executor, health, identifier,
+            self._isolation.description, self.cache_report(), self.findings.current,
         )  # fmt: skip

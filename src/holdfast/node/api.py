@@ -10,33 +10,33 @@ from typing import Any, Protocol
 
 from aiohttp import web
 
-from holdfast.core.health import STALE_DATA, Condition, find
-from holdfast.metrics.exposition import HEADERS, exposition
-from holdfast.metrics.node import NODE, Node
-from holdfast.metrics.policy import POLICY
-from holdfast.model.asker import CLOCK_HEADER, ORIGIN_HEADER, USER_HEADER, Asker
-from holdfast.model.capture import Capture
-from holdfast.model.errors import ConfigurationError, EnvironmentFault, HoldfastError, RegisterError
-from holdfast.model.event import Event, Stamp
-from holdfast.model.lost import LostLog
-from holdfast.model.outcome import OutcomeAnswer, OwnQuestion, parse_epoch, parse_position, parse_xid
+from holdfast.core.health import STALE_DATA, HealthCondition, find_finding
+from holdfast.metrics.exposition import HEADERS, render_metrics
+from holdfast.metrics.node import NODE_METRICS, NodeMetricsSource
+from holdfast.metrics.policy import POLICY_METRICS
+from holdfast.model.asker import CLOCK_HEADER, ORIGIN_HEADER, USER_HEADER, Requester
+from holdfast.model.capture import CaptureManifest
+from holdfast.model.errors import ConfigurationError, HoldfastError, HostEnvironmentError, StoredStateError
+from holdfast.model.event import Event, HlcTimestamp
+from holdfast.model.lost import LostTransactionReport
+from holdfast.model.outcome import AppTokenQuery, OutcomeResult, parse_epoch, parse_lsn, parse_xid
 from holdfast.model.plan import PlannedSwitchover
 from holdfast.model.register import Member
 from holdfast.model.replication_progress import ReplicationProgress
 from holdfast.model.report import NodeReport
 from holdfast.model.settings import ApiSettings
-from holdfast.model.timeouts import LEASE_MAX_MS
-from holdfast.model.token import TokenAnswer, TokenQuestion, parse_token, read_questions, write_answers
-from holdfast.node.control import ASKED_BY, STARTED_JUST_NOW, Control
-from holdfast.node.outcome import NotPrimary
-from holdfast.runtime.http import Handler, HttpServer, Page, Route, cache_under_load
+from holdfast.model.timeouts import MAX_LEASE_MS
+from holdfast.model.token import TokenQuery, TokenResult, parse_token, parse_token_queries, serialize_token_results
+from holdfast.node.control import CURRENT_REQUESTER, NOT_READY_MESSAGE, ClusterControl
+from holdfast.node.outcome import NotPrimaryError
+from holdfast.runtime.http import Handler, HttpRoute, HttpServer, PublicHandler, cache_under_load
 from holdfast.runtime.sockets import LISTEN_BACKLOG, listen
 
 
-class Subject(Protocol):
+class ApiBackend(Protocol):
     """What the endpoint tells about and acts upon."""
 
-    def report(self) -> NodeReport:
+    def build_report(self) -> NodeReport:
         """The node now."""
         ...
 
@@ -44,7 +44,7 @@ class Subject(Protocol):
         """What this agent noted lately, oldest first."""
         ...
 
-    def has_looked(self) -> bool:
+    def has_polled(self) -> bool:
         """Whether there is anything to tell yet."""
         ...
 
@@ -64,53 +64,53 @@ class Subject(Protocol):
         """Whether PostgreSQL answers its agent."""
         ...
 
-    def pledge(self, leader: Member, epoch: int, for_ms: int) -> bool:
+    def grant_lease(self, leader: Member, epoch: int, duration_ms: int) -> bool:
         """Promise a leader that is cut off from the store to join no epoch for a moment; whether that was possible."""
         ...
 
     @property
-    def control(self) -> Control:
+    def control(self) -> ClusterControl:
         """What people may ask for."""
         ...
 
 
-USER_LENGTH_MAX = 100
+MAX_USER_LENGTH = 100
 """What is kept of the name of whoever gives an order."""
 
-Answer = tuple[bool, str]
-Order = Callable[[dict[str, Any]], Awaitable[Answer]]
+ControlResult = tuple[bool, str]
+ControlHandler = Callable[[dict[str, Any]], Awaitable[ControlResult]]
 
 
-class Finder(Protocol):
+class OutcomeResolver(Protocol):
     """Says what became of transactions; each call raises HoldfastError where it cannot."""
 
-    async def answer(self, xid: int, epoch: int | None) -> OutcomeAnswer:
+    async def resolve_xid(self, xid: int, epoch: int | None) -> OutcomeResult:
         """Of one transaction: by its id and, if it is known, the epoch in which a client wrote it."""
         ...
 
-    async def answer_own(self, question: OwnQuestion) -> OutcomeAnswer:
+    async def resolve_application_token(self, lookup: AppTokenQuery) -> OutcomeResult:
         """Of the one that an application gave a token."""
         ...
 
-    async def answer_tokens(self, questions: Sequence[TokenQuestion]) -> tuple[TokenAnswer, ...]:
+    async def resolve_tokens(self, lookups: Sequence[TokenQuery]) -> tuple[TokenResult, ...]:
         """Of many with tokens of the proxy."""
         ...
 
 
-class Api:
+class AgentApi:
     """``/primary``, ``/replica`` and ``/health`` answer 200 or 503; orders, and what tells of clients, need a token."""
 
     def __init__(
         self,
         settings: ApiSettings,
         token: str,
-        subject: Subject,
-        accounts: Callable[[], list[LostLog]] = list,
-        finder: Finder | None = None,
-        captures: Callable[[], list[Capture]] = list,
-        moment: Callable[[], Stamp] | None = None,
+        backend: ApiBackend,
+        lost_reports: Callable[[], list[LostTransactionReport]] = list,
+        resolver: OutcomeResolver | None = None,
+        captures: Callable[[], list[CaptureManifest]] = list,
+        clock: Callable[[], HlcTimestamp] | None = None,
         read_token: str | None = None,
-        hot: Callable[[], str] = str,
+        hot_blocks: Callable[[], str] = str,
         *,
         events: Mapping[str, int],
         progress: Callable[[], Awaitable[ReplicationProgress]] | None = None,
@@ -125,47 +125,49 @@ class Api:
         """
         self._settings = settings
         self._token = token
-        self._readers = (token,) if read_token is None else (token, read_token)
-        self._subject = subject
-        self._accounts = accounts
-        self._finder = finder
-        self._captures = captures
-        self._moment = moment
-        self._hot = hot
-        self._progress = progress
+        self._read_tokens = (token,) if read_token is None else (token, read_token)
+        self._backend = backend
+        self._read_lost_reports = lost_reports
+        self._resolver = resolver
+        self._read_captures = captures
+        self._clock = clock
+        self._get_hot_blocks = hot_blocks
+        self._sample_replication = progress
         self._event_counts = events
         self._exposition = cache_under_load(self._render_metrics)
         self.server = HttpServer(self._list_pages(), self._list_routes(), self._clock_headers)
 
-    def _list_pages(self) -> dict[str, Page]:
+    def _list_pages(self) -> dict[str, PublicHandler]:
         """Return the routes that need no token. They only report state that is in memory."""
-        subject = self._subject
+        backend = self._backend
         return {
-            "/primary": partial(self._status, subject.serves_writes),
-            "/replica": partial(self._status, subject.serves_reads, STALE_DATA),
-            "/health": partial(self._status, subject.is_healthy, {Condition.HA_LOOP_STALLED}),
-            "/fresh": self._fresh,
-            "/node": self._after_first_poll(lambda: web.json_response(body=subject.report().to_json())),
-            "/policy": self._after_first_poll(lambda: web.json_response(body=subject.control.policy().to_json())),
+            "/primary": partial(self._build_status_response, backend.serves_writes),
+            "/replica": partial(self._build_status_response, backend.serves_reads, STALE_DATA),
+            "/health": partial(self._build_status_response, backend.is_healthy, {HealthCondition.HA_LOOP_STALLED}),
+            "/fresh": self._handle_fresh,
+            "/node": self._after_first_poll(lambda: web.json_response(body=backend.build_report().to_json())),
+            "/policy": self._after_first_poll(lambda: web.json_response(body=backend.control.policy().to_json())),
             "/metrics": self._after_first_poll(lambda: web.Response(body=self._exposition(), headers=HEADERS)),
         }
 
-    def _list_routes(self) -> list[Route]:
-        control, readers, operators = self._subject.control, self._readers, (self._token,)
+    def _list_routes(self) -> list[HttpRoute]:
+        control, read_tokens, operator_tokens = self._backend.control, self._read_tokens, (self._token,)
         return [
-            Route("GET", "/events", self._events, readers),
-            Route("GET", "/replication", self._replication, readers),
-            Route("GET", "/lost", self._lost, readers),
-            Route("GET", "/captures", self._list_captures, readers),
-            Route("GET", "/hot", self._hot_blocks, readers),
-            Route("GET", "/outcome", self._outcome, readers),
-            Route("POST", "/outcomes", self._token_outcomes, readers),
-            Route("POST", "/switchover", self._control(self._switchover), operators),
-            Route("POST", "/policy", self._control(control.set_policy), operators),
-            Route("POST", "/approve", self._control(self._approve), operators),
-            Route("POST", "/ramp", self._control(control.order_ramp), operators),
-            Route("POST", "/suspect", self._control(control.judge_suspect), operators),
-            Route("POST", "/pledge", self._control(self._pledge), operators),
+            HttpRoute("GET", "/events", self._handle_events, read_tokens),
+            HttpRoute("GET", "/replication", self._handle_replication, read_tokens),
+            HttpRoute("GET", "/lost", self._handle_lost, read_tokens),
+            HttpRoute("GET", "/captures", self._handle_captures, read_tokens),
+            HttpRoute("GET", "/hot", self._handle_hot_blocks, read_tokens),
+            HttpRoute("GET", "/outcome", self._handle_outcome, read_tokens),
+            HttpRoute("POST", "/outcomes", self._handle_token_outcomes, read_tokens),
+            HttpRoute("POST", "/switchover", self._wrap_control_handler(self._handle_switchover), operator_tokens),
+            HttpRoute("POST", "/policy", self._wrap_control_handler(control.set_policy), operator_tokens),
+            HttpRoute("POST", "/approve", self._wrap_control_handler(self._handle_approve), operator_tokens),
+            HttpRoute("POST", "/ramp", self._wrap_control_handler(control.control_ramp), operator_tokens),
+            HttpRoute(
+                "POST", "/suspect", self._wrap_control_handler(control.review_quarantined_query), operator_tokens
+            ),
+            HttpRoute("POST", "/pledge", self._wrap_control_handler(self._handle_lease_grant), operator_tokens),
         ]
 
     async def start(self) -> None:
@@ -174,7 +176,7 @@ class Api:
             await self.server.start(await listen(self._settings.host, self._settings.port, LISTEN_BACKLOG))
         except OSError as error:
             await self.stop()
-            raise EnvironmentFault(
+            raise HostEnvironmentError(
                 f"api.host and api.port: cannot listen on {self._settings.host}:{self._settings.port} "
                 f"({error.strerror}): stop what uses it, or choose another api.port"
             ) from error
@@ -184,159 +186,163 @@ class Api:
         await self.server.stop()
 
     def _clock_headers(self) -> dict[str, str]:
-        return {} if self._moment is None else {CLOCK_HEADER: str(self._moment())}
+        return {} if self._clock is None else {CLOCK_HEADER: str(self._clock())}
 
-    def _status(self, holds: Callable[[], bool], unless: Collection[Condition] = ()) -> web.Response:
-        report = self._subject.report()
-        body = {"node": report.node, "status": report.status.value, "epoch": report.register_epoch}
-        return web.json_response(body, status=200 if holds() and find(report, unless) is None else 503)
+    def _build_status_response(
+        self, predicate: Callable[[], bool], unless: Collection[HealthCondition] = ()
+    ) -> web.Response:
+        report = self._backend.build_report()
+        body = {"node": report.node, "status": report.status.value, "epoch": report.cluster_epoch}
+        return web.json_response(body, status=200 if predicate() and find_finding(report, unless) is None else 503)
 
     def _render_metrics(self) -> bytes:
-        subject = self._subject
-        node = Node(subject.report(), subject.serves_writes(), subject.serves_reads(), self._event_counts)
-        return exposition(NODE, node) + exposition(POLICY, subject.control.policy())
+        backend = self._backend
+        node = NodeMetricsSource(
+            backend.build_report(), backend.serves_writes(), backend.serves_reads(), self._event_counts
+        )
+        return render_metrics(NODE_METRICS, node) + render_metrics(POLICY_METRICS, backend.control.policy())
 
-    def _after_first_poll(self, page: Page) -> Page:
+    def _after_first_poll(self, page: PublicHandler) -> PublicHandler:
         text = "the agent has not looked at its server yet\n"
-        return lambda: page() if self._subject.has_looked() else web.Response(status=503, text=text)
+        return lambda: page() if self._backend.has_polled() else web.Response(status=503, text=text)
 
-    async def _events(self, request: web.Request) -> web.StreamResponse:
-        lines = b"\n".join(event.to_json() for event in self._subject.recent_events())
+    async def _handle_events(self, request: web.Request) -> web.StreamResponse:
+        lines = b"\n".join(event.to_json() for event in self._backend.recent_events())
         return web.Response(body=lines, content_type="application/x-ndjson")
 
-    async def _lost(self, request: web.Request) -> web.StreamResponse:
+    async def _handle_lost(self, request: web.Request) -> web.StreamResponse:
         try:
-            accounts = await asyncio.to_thread(self._accounts)
-        except (RegisterError, OSError) as error:
+            lost_reports = await asyncio.to_thread(self._read_lost_reports)
+        except (StoredStateError, OSError) as error:
             raise web.HTTPInternalServerError(text=f"{error}\n") from error
-        body = b"[" + b",".join(a.to_json() for a in accounts) + b"]"
+        body = b"[" + b",".join(a.to_json() for a in lost_reports) + b"]"
         return web.Response(body=body, content_type="application/json")
 
-    async def _list_captures(self, request: web.Request) -> web.StreamResponse:
-        captures = await asyncio.to_thread(self._captures)
+    async def _handle_captures(self, request: web.Request) -> web.StreamResponse:
+        captures = await asyncio.to_thread(self._read_captures)
         body = b"[" + b",".join(c.to_json() for c in captures) + b"]"
         return web.Response(body=body, content_type="application/json")
 
-    async def _hot_blocks(self, request: web.Request) -> web.StreamResponse:
-        return web.Response(text=self._hot())
+    async def _handle_hot_blocks(self, request: web.Request) -> web.StreamResponse:
+        return web.Response(text=self._get_hot_blocks())
 
-    async def _outcome(self, request: web.Request) -> web.StreamResponse:
+    async def _handle_outcome(self, request: web.Request) -> web.StreamResponse:
         """400 for what cannot be asked, 421 on a node that does not lead, 503 where nobody can tell now."""
         try:
-            answer = await self._find(request.query)
+            result = await self._resolve_outcome(request.query)
         except HoldfastError as error:
-            return _not_told(error)
-        return web.Response(body=answer.to_json(), content_type="application/json")
+            return _build_error_response(error)
+        return web.Response(body=result.to_json(), content_type="application/json")
 
-    async def _find(self, query: Mapping[str, str]) -> OutcomeAnswer:
-        asked, lsn = query.get("epoch"), query.get("lsn")
-        epoch = None if asked is None else parse_epoch(asked)
+    async def _resolve_outcome(self, query: Mapping[str, str]) -> OutcomeResult:
+        epoch_text, lsn = query.get("epoch"), query.get("lsn")
+        epoch = None if epoch_text is None else parse_epoch(epoch_text)
         if ("xid" in query) == ("token" in query) or ("xid" in query and lsn is not None):
             raise ConfigurationError(
                 "ask for /outcome?xid=XID or /outcome?token=TOKEN, with &epoch=N if the epoch is known; with a token "
                 "&lsn=LSN may say where it was written"
             )
         xid = parse_xid(query["xid"]) if "xid" in query else None
-        question = None if xid is not None else OwnQuestion(parse_token(query["token"]), epoch, parse_position(lsn))
-        if self._finder is None:
-            raise NotPrimary("a witness has no transactions: ask the agent of the primary")
-        if question is not None:
-            return await self._finder.answer_own(question)
+        lookup = None if xid is not None else AppTokenQuery(parse_token(query["token"]), epoch, parse_lsn(lsn))
+        if self._resolver is None:
+            raise NotPrimaryError("a witness has no transactions: ask the agent of the primary")
+        if lookup is not None:
+            return await self._resolver.resolve_application_token(lookup)
         assert xid is not None
-        return await self._finder.answer(xid, epoch)
+        return await self._resolver.resolve_xid(xid, epoch)
 
-    async def _token_outcomes(self, request: web.Request) -> web.StreamResponse:
+    async def _handle_token_outcomes(self, request: web.Request) -> web.StreamResponse:
         """The same for a list of questions about tokens."""
         try:
-            questions = read_questions(await request.read())
-            if self._finder is None:
-                raise NotPrimary("a witness has no transactions: ask the agent of the primary")
-            answers = await self._finder.answer_tokens(questions)
+            lookups = parse_token_queries(await request.read())
+            if self._resolver is None:
+                raise NotPrimaryError("a witness has no transactions: ask the agent of the primary")
+            results = await self._resolver.resolve_tokens(lookups)
         except HoldfastError as error:
-            return _not_told(error)
-        return web.Response(body=write_answers(answers), content_type="application/json")
+            return _build_error_response(error)
+        return web.Response(body=serialize_token_results(results), content_type="application/json")
 
-    async def _replication(self, request: web.Request) -> web.StreamResponse:
+    async def _handle_replication(self, request: web.Request) -> web.StreamResponse:
         try:
-            if self._progress is None:
-                raise NotPrimary("a witness has no WAL: ask the agent of the primary")
-            progress = await self._progress()
+            if self._sample_replication is None:
+                raise NotPrimaryError("a witness has no WAL: ask the agent of the primary")
+            progress = await self._sample_replication()
         except HoldfastError as error:
-            return _not_told(error)
+            return _build_error_response(error)
         return web.json_response(text=progress.model_dump_json())
 
-    def _fresh(self) -> web.Response:
-        epoch = self._subject.report().register_epoch
-        return web.json_response({"epoch": epoch, "fresh_for_ms": self._subject.fresh_for_ms()})
+    def _handle_fresh(self) -> web.Response:
+        epoch = self._backend.build_report().cluster_epoch
+        return web.json_response({"epoch": epoch, "fresh_for_ms": self._backend.fresh_for_ms()})
 
-    def _control(self, order: Order) -> Handler:
+    def _wrap_control_handler(self, operation: ControlHandler) -> Handler:
         """Answer 409 if the order is refused, 400 if it cannot be understood, 503: ask another."""
 
         async def handler(request: web.Request) -> web.StreamResponse:
-            if not self._subject.has_looked():  # it would take what it does not know yet for what is not there
-                return web.json_response({"ok": False, "message": STARTED_JUST_NOW}, status=503)
+            if not self._backend.has_polled():  # it would take what it does not know yet for what is not there
+                return web.json_response({"ok": False, "message": NOT_READY_MESSAGE}, status=503)
             try:
-                wanted = json.loads(await request.text() or "{}")
+                body = json.loads(await request.text() or "{}")
             except json.JSONDecodeError:
-                wanted = None
-            if not isinstance(wanted, dict):
+                body = None
+            if not isinstance(body, dict):
                 message = 'the body must be a JSON object, such as {"to": "n2"} or {}'
                 return web.json_response({"ok": False, "message": message}, status=400)
-            asked = ASKED_BY.set(_asker(request))
+            context_token = CURRENT_REQUESTER.set(_identify_requester(request))
             try:
-                ok, message = await order(wanted)
+                ok, message = await operation(body)
             except ConfigurationError as error:
                 return web.json_response({"ok": False, "message": str(error)}, status=400)
             finally:
-                ASKED_BY.reset(asked)
+                CURRENT_REQUESTER.reset(context_token)
             return web.json_response({"ok": ok, "message": message}, status=200 if ok else 409)
 
         return handler
 
-    async def _switchover(self, wanted: dict[str, Any]) -> Answer:
-        to, at_ms, control = wanted.get("to"), wanted.get("at_ms"), self._subject.control
-        known = {"to": (str, type(None)), "dry_run": (bool,), "cancel": (bool,), "at_ms": (int, type(None))}
-        if any(name not in known or not isinstance(value, known[name]) for name, value in wanted.items()):
+    async def _handle_switchover(self, body: dict[str, Any]) -> ControlResult:
+        to, at_ms, control = body.get("target"), body.get("at_ms"), self._backend.control
+        field_types = {"target": (str, type(None)), "dry_run": (bool,), "cancel": (bool,), "at_ms": (int, type(None))}
+        if any(name not in field_types or not isinstance(value, field_types[name]) for name, value in body.items()):
             raise ConfigurationError(
                 'the body must be JSON such as {"to": "n2"}, with "dry_run": true, "at_ms": 1795260000000 or '
                 '"cancel": true if wanted'
             )
-        if wanted.get("cancel"):
-            return await control.cancel_planned()
-        if wanted.get("dry_run"):
-            return control.rehearse_switchover(to)
+        if body.get("cancel"):
+            return await control.cancel_scheduled_switchover()
+        if body.get("dry_run"):
+            return control.dry_run_switchover(to)
         if at_ms is not None:
-            return await control.plan_switchover(PlannedSwitchover(to, at_ms))
+            return await control.schedule_switchover(PlannedSwitchover(to, at_ms))
         return await control.switchover(to)
 
-    async def _approve(self, wanted: dict[str, Any]) -> Answer:
-        return await self._subject.control.approve()
+    async def _handle_approve(self, body: dict[str, Any]) -> ControlResult:
+        return await self._backend.control.approve()
 
-    async def _pledge(self, wanted: dict[str, Any]) -> Answer:
-        leader, epoch = Member.parse(str(wanted.get("leader"))), wanted.get("epoch")
-        for_ms = wanted.get("for_ms", 0)
-        if leader is None or not isinstance(epoch, int) or not isinstance(for_ms, int):
+    async def _handle_lease_grant(self, body: dict[str, Any]) -> ControlResult:
+        leader, epoch = Member.parse(str(body.get("leader"))), body.get("epoch")
+        duration_ms = body.get("duration_ms", 0)
+        if leader is None or not isinstance(epoch, int) or not isinstance(duration_ms, int):
             raise ConfigurationError(
                 'the body must be JSON such as {"leader": "n1_0123abcd", "epoch": 3, "for_ms": 3000}'
             )
-        if for_ms > LEASE_MAX_MS:
-            raise ConfigurationError(f"for_ms: no lease is longer than {LEASE_MAX_MS}")
-        given = self._subject.pledge(leader, epoch, for_ms)
-        return given, "promised" if given else "this node knows of another leader or epoch"
+        if duration_ms > MAX_LEASE_MS:
+            raise ConfigurationError(f"for_ms: no lease is longer than {MAX_LEASE_MS}")
+        granted = self._backend.grant_lease(leader, epoch, duration_ms)
+        return granted, "promised" if granted else "this node knows of another leader or epoch"
 
 
-def _not_told(error: HoldfastError) -> web.Response:
-    status = {ConfigurationError: 400, NotPrimary: 421}.get(type(error), 503)
+def _build_error_response(error: HoldfastError) -> web.Response:
+    status = {ConfigurationError: 400, NotPrimaryError: 421}.get(type(error), 503)
     return web.json_response({"ok": False, "message": str(error)}, status=status)
 
 
-def _asker(request: web.Request) -> Asker:
-    return Asker(
-        _printable(request, USER_HEADER) or "somebody",
+def _identify_requester(request: web.Request) -> Requester:
+    return Requester(
+        _sanitize_header(request, USER_HEADER) or "somebody",
         request.remote or "an unknown address",
-        _printable(request, ORIGIN_HEADER) or None,
+        _sanitize_header(request, ORIGIN_HEADER) or None,
     )
 
 
-def _printable(request: web.Request, header: str) -> str:
-    return "".join(c for c in request.headers.get(header, "") if c.isprintable())[:USER_LENGTH_MAX]
+def _sanitize_header(request: web.Request, header: str) -> str:
+    return "".join(c for c in request.headers.get(header, "") if c.isprintable())[:MAX_USER_LENGTH]

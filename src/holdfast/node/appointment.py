@@ -8,68 +8,70 @@ from collections.abc import Callable
 
 import structlog
 
-from holdfast.model.errors import StoreUnavailable
-from holdfast.model.keys import Keys
+from holdfast.model.errors import DcsUnavailableError
+from holdfast.model.keys import DcsKeys
 from holdfast.model.plan import PlannedSwitchover
 from holdfast.model.timeouts import Timeouts
-from holdfast.node.control import Control
-from holdfast.node.registry import Registry
-from holdfast.store.contract import Store
-from holdfast.store.journal import Journal
+from holdfast.node.control import ClusterControl
+from holdfast.node.registry import DcsCache
+from holdfast.store.contract import Dcs
+from holdfast.store.journal import EventLog
 
 log = structlog.get_logger(__name__)
 
 
-class Appointment:
+class SwitchoverScheduler:
     """The plan leaves the store before the switchover begins: it is tried once, whatever happens then."""
 
     def __init__(
         self,
-        store: Store,
-        registry: Registry,
-        keys: Keys,
+        dcs: Dcs,
+        dcs_cache: DcsCache,
+        keys: DcsKeys,
         timeouts: Timeouts,
-        control: Control,
-        journal: Journal,
-        leads: Callable[[], bool],
+        control: ClusterControl,
+        event_log: EventLog,
+        is_leader: Callable[[], bool],
         wall_ms: Callable[[], float] = lambda: time.time() * 1000,
     ) -> None:
-        self._store = store
-        self._registry = registry
+        self._dcs = dcs
+        self._dcs_cache = dcs_cache
         self._keys = keys
         self._timeouts = timeouts
         self._control = control
-        self._journal = journal
-        self._leads = leads
+        self._event_log = event_log
+        self._is_leader = is_leader
         self._wall_ms = wall_ms
 
     async def run(self) -> None:
         """Look at the clock, for ever."""
-        unanswered: PlannedSwitchover | None = None
+        unconfirmed: PlannedSwitchover | None = None
         while True:
-            await asyncio.sleep(self._timeouts.tick_interval_ms / 1000)
-            plan = self._registry.planned
-            if unanswered is not None and plan is None:
-                self._note("handover.missed", unanswered, "the store fell silent just when it was due")
-            unanswered = None
-            if plan is not None and self._leads() and self._wall_ms() >= plan.at_ms:
+            await asyncio.sleep(self._timeouts.loop_interval_ms / 1000)
+            plan = self._dcs_cache.scheduled_switchover
+            if unconfirmed is not None and plan is None:
+                self._record("switchover.missed", unconfirmed, "the store fell silent just when it was due")
+            unconfirmed = None
+            if plan is not None and self._is_leader() and self._wall_ms() >= plan.at_ms:
                 try:
-                    await self._keep(plan)
-                except StoreUnavailable as error:
+                    await self._start_switchover(plan)
+                except DcsUnavailableError as error:
                     log.warning("switchover.delayed", error=str(error))
-                    unanswered = plan
+                    unconfirmed = plan
 
-    async def _keep(self, plan: PlannedSwitchover) -> None:
+    async def _start_switchover(self, plan: PlannedSwitchover) -> None:
         late_ms = round(self._wall_ms() - plan.at_ms)
-        await self._store.delete(self._keys.planned)
-        self._registry.planned = None
-        if late_ms > self._timeouts.planned_late_ms:
-            self._note("handover.missed", plan, f"it was due {late_ms // 1000} s ago, and nobody led")
+        await self._dcs.delete(self._keys.planned_switchover)
+        self._dcs_cache.scheduled_switchover = None
+        if late_ms > self._timeouts.max_switchover_delay_ms:
+            self._record("switchover.missed", plan, f"it was due {late_ms // 1000} s ago, and nobody led")
             return
-        begun, words = await self._control.switchover(plan.to)
-        if not begun:
-            self._note("handover.refused", plan, words)
+        started, message = await self._control.switchover(plan.target)
+        if not started:
+            self._record("switchover.refused", plan, message)
 
-    def _note(self, kind: str, plan: PlannedSwitchover, reason: str) -> None:
-        register = self._registry.register
-        self._journal.record(kind, register.epoch if register else 0, None, target=plan.to or "any", reason=reason)
+    def _record(self, kind: str, plan: PlannedSwitchover, reason: str) -> None:
+        cluster_state = self._dcs_cache.cluster_state
+        self._event_log.record(
+            kind, cluster_state.epoch if cluster_state else 0, None, target=plan.target or "any", reason=reason
+        )

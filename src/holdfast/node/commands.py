@@ -9,50 +9,48 @@ import signal
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
-_SAID_BYTES_MAX = 4096
+_MAX_OUTPUT_BYTES = 4096
 
 
 @dataclass(frozen=True, slots=True)
-class CommandOutcome:
+class CommandResult:
     """How it ended. ``words`` are for people."""
 
     ok: bool
-    words: str
+    message: str
 
 
-async def run_command(
-    command: Sequence[str], variables: Mapping[str, str], timeout_s: float, kill_ms: int
-) -> CommandOutcome:
+async def run_command(command: Sequence[str], env: Mapping[str, str], timeout_s: float, kill_ms: int) -> CommandResult:
     """Run ``command`` with our environment and these variables; never raises for a command that fails.
 
     One that is killed is gone before this returns, or its outcome says that something of it was left after ``kill_ms``.
     """
     try:
-        process = await _start(command, variables, kill_ms)
+        process = await _start(command, env, kill_ms)
     except OSError as error:
-        return CommandOutcome(False, f"cannot be run: {error.strerror or error}")
-    said = bytearray()
+        return CommandResult(False, f"cannot be run: {error.strerror or error}")
+    output = bytearray()
     try:
         async with asyncio.timeout(timeout_s):
-            await _read(process, said)
+            await _read_output(process, output)
             status = await process.wait()
     except TimeoutError:
-        left = "" if await _kill(process, kill_ms) else f"; some of it was still there {kill_ms / 1000:g} s later"
-        return CommandOutcome(False, f"killed after {timeout_s:g} s without an end{left}{_last_line(said)}")
+        leftover = "" if await _kill(process, kill_ms) else f"; some of it was still there {kill_ms / 1000:g} s later"
+        return CommandResult(False, f"killed after {timeout_s:g} s without an end{leftover}{_format_last_line(output)}")
     except asyncio.CancelledError:
         await _kill(process, kill_ms)
         raise
-    return CommandOutcome(status == 0, f"exit status {status}{_last_line(said)}")
+    return CommandResult(status == 0, f"exit status {status}{_format_last_line(output)}")
 
 
-async def _start(command: Sequence[str], variables: Mapping[str, str], kill_ms: int) -> asyncio.subprocess.Process:
+async def _start(command: Sequence[str], env: Mapping[str, str], kill_ms: int) -> asyncio.subprocess.Process:
     starting = asyncio.ensure_future(
         asyncio.create_subprocess_exec(
             *command,
             stdin=asyncio.subprocess.DEVNULL,
             stdout=asyncio.subprocess.PIPE,
             stderr=asyncio.subprocess.STDOUT,
-            env={**os.environ, **variables},
+            env={**os.environ, **env},
             start_new_session=True,
         )
     )
@@ -71,20 +69,20 @@ async def _kill(process: asyncio.subprocess.Process, kill_ms: int) -> bool:
         os.killpg(process.pid, signal.SIGKILL)
     try:
         async with asyncio.timeout(kill_ms / 1000):
-            await _read(process, bytearray())
+            await _read_output(process, bytearray())
             await process.wait()
     except TimeoutError:
         return False  # in uninterruptible sleep, in a session of its own, or another user's
     return True
 
 
-async def _read(process: asyncio.subprocess.Process, said: bytearray) -> None:
+async def _read_output(process: asyncio.subprocess.Process, output: bytearray) -> None:
     assert process.stdout is not None
-    while chunk := await process.stdout.read(_SAID_BYTES_MAX):
-        said += chunk
-        del said[:-_SAID_BYTES_MAX]
+    while chunk := await process.stdout.read(_MAX_OUTPUT_BYTES):
+        output += chunk
+        del output[:-_MAX_OUTPUT_BYTES]
 
 
-def _last_line(said: bytearray) -> str:
-    lines = said.decode(errors="replace").strip().splitlines()
+def _format_last_line(output: bytearray) -> str:
+    lines = output.decode(errors="replace").strip().splitlines()
     return f"; it said: {lines[-1].strip()}" if lines else ""

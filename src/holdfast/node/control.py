@@ -10,37 +10,37 @@ from typing import Any, Protocol
 
 from pydantic import JsonValue
 
-from holdfast.core.admission.suspicion import judged
-from holdfast.core.durability import is_local
-from holdfast.core.handover import steps, successor
+from holdfast.core.admission.suspicion import apply_operator_decision
+from holdfast.core.durability import is_async
+from holdfast.core.handover import describe_switchover_steps, select_switchover_target
 from holdfast.core.observation import Observation
-from holdfast.core.policy import objections
-from holdfast.model.asker import Asker
-from holdfast.model.errors import ConfigurationError, PostgresError, RegisterError, StoreUnavailable
-from holdfast.model.event import Stamp
-from holdfast.model.keys import Keys
+from holdfast.core.policy import validate_policy
+from holdfast.model.asker import Requester
+from holdfast.model.errors import ConfigurationError, DcsUnavailableError, PostgresError, StoredStateError
+from holdfast.model.event import HlcTimestamp
+from holdfast.model.keys import DcsKeys
 from holdfast.model.plan import PlannedSwitchover
-from holdfast.model.policy import DEFAULT_POLICY, Durability, Policy, Promotion
-from holdfast.model.ramp import Order, RampOrder
-from holdfast.model.register import NodeRecord, Phase
+from holdfast.model.policy import DEFAULT_POLICY, Durability, Policy, PromotionMode
+from holdfast.model.ramp import RampAction, RampRequest
+from holdfast.model.register import EpochPhase, NodeRecord
 from holdfast.model.server import ServerStatus
-from holdfast.model.suspect import Suspect, Verdict
+from holdfast.model.suspect import QuarantineDecision, QuarantinedQuery
 from holdfast.model.timeouts import Timeouts
-from holdfast.node.registry import Registry
-from holdfast.store.contract import ABSENT, Entry, Store
-from holdfast.store.journal import Journal
+from holdfast.node.registry import DcsCache
+from holdfast.store.contract import ABSENT_REVISION, Dcs, DcsEntry
+from holdfast.store.journal import EventLog
 
-STARTED_JUST_NOW = "the agent has only just started: try again"
-CHANGED_MEANWHILE = "the cluster changed meanwhile: look at `holdfast status` and try again"
+NOT_READY_MESSAGE = "the agent has only just started: try again"
+CONCURRENT_CHANGE_MESSAGE = "the cluster changed meanwhile: look at `holdfast status` and try again"
 
-POLICY_ATTEMPTS = 10
+MAX_POLICY_ATTEMPTS = 10
 """How often a change of the policy is made anew because somebody else's came first."""
 
-ASKED_BY: ContextVar[Asker | None] = ContextVar("asked_by", default=None)
+CURRENT_REQUESTER: ContextVar[Requester | None] = ContextVar("asked_by", default=None)
 """Set while an order from outside is carried out."""
 
 
-class Checkpointed(Protocol):
+class SupportsCheckpoint(Protocol):
     """What can be told to make its next stop short."""
 
     async def checkpoint(self) -> None:
@@ -48,223 +48,231 @@ class Checkpointed(Protocol):
         ...
 
 
-class Control:
+class ClusterControl:
     """Each call answers whether it was done, and what to tell the person who asked."""
 
     def __init__(
         self,
-        server: Checkpointed,
-        store: Store,
-        registry: Registry,
-        keys: Keys,
-        journal: Journal,
+        server: SupportsCheckpoint,
+        dcs: Dcs,
+        dcs_cache: DcsCache,
+        keys: DcsKeys,
+        event_log: EventLog,
         timeouts: Timeouts,
-        last: Callable[[], Observation | None],
+        last_observation: Callable[[], Observation | None],
     ) -> None:
         self._server = server
-        self._store = store
-        self._registry = registry
+        self._dcs = dcs
+        self._dcs_cache = dcs_cache
         self._keys = keys
-        self._journal = journal
+        self._event_log = event_log
         self._timeouts = timeouts
-        self._last = last
+        self._last_observation = last_observation
 
-    def _note(self, kind: str, epoch: int, moment: Stamp, **detail: JsonValue) -> None:
+    def _record(self, kind: str, epoch: int, timestamp: HlcTimestamp, **detail: JsonValue) -> None:
         """Into the journal, with who gave the order, if a person did; ``moment`` is before anybody could see it."""
-        by = ASKED_BY.get()
-        self._journal.record(kind, epoch, None, stamp=moment, **detail, **(by.detail if by is not None else {}))
+        requester = CURRENT_REQUESTER.get()
+        self._event_log.record(
+            kind, epoch, None, timestamp=timestamp, **detail, **(requester.detail if requester is not None else {})
+        )
 
-    def leads(self) -> bool:
+    def is_leader(self) -> bool:
         """Whether this node's server is the primary of the epoch, closed or open."""
-        o = self._last()
-        if o is None or o.register is None or o.server.status is not ServerStatus.PRIMARY or self.policy().paused:
+        o = self._last_observation()
+        if o is None or o.cluster_state is None or o.server.status is not ServerStatus.PRIMARY or self.policy().paused:
             return False
-        register = o.register
-        return o.member == (register.candidate if register.phase is Phase.PROMOTING else register.leader)
+        cluster_state = o.cluster_state
+        return o.member == (
+            cluster_state.candidate if cluster_state.phase is EpochPhase.PROMOTING else cluster_state.leader
+        )
 
     @property
     def epoch(self) -> int:
         """Of the register as it is known here; 0 without one."""
-        return self._registry.register.epoch if self._registry.register is not None else 0
+        return self._dcs_cache.cluster_state.epoch if self._dcs_cache.cluster_state is not None else 0
 
-    def leading(self) -> NodeRecord | None:
+    def find_leader_record(self) -> NodeRecord | None:
         """How to reach the node that serves; None if there is none, or nobody has heard of it."""
-        register = self._registry.register
-        leader = register.leader if register is not None else None
-        return None if leader is None else self._registry.nodes.get(leader.node)
+        cluster_state = self._dcs_cache.cluster_state
+        leader = cluster_state.leader if cluster_state is not None else None
+        return None if leader is None else self._dcs_cache.nodes.get(leader.node)
 
     async def switchover(self, to: str | None) -> tuple[bool, str]:
         """Begin a switchover from this node."""
-        o = self._last()
-        target, words = successor(o, to) if o is not None else (None, STARTED_JUST_NOW)
-        if o is None or target is None or o.register is None:
-            return False, words
+        o = self._last_observation()
+        target, message = select_switchover_target(o, to) if o is not None else (None, NOT_READY_MESSAGE)
+        if o is None or target is None or o.cluster_state is None:
+            return False, message
         try:
-            await self._prepare_stop(o.register.epoch)
-            register, revision = self._registry.register, self._registry.register_revision
-            if register is None or register != o.register:
-                return False, CHANGED_MEANWHILE
-            still, words = successor(self._last() or o, target)
-            if still is None:
-                return False, words
-            new = register.handing_over(target)
-            moment = self._journal.moment()
-            swapped = await self._store.compare_and_swap(self._keys.register, new.to_json(), revision)
-        except (PostgresError, StoreUnavailable) as error:
-            return False, str(error) if self._registry.register == o.register else CHANGED_MEANWHILE
-        if swapped is None:
-            return False, CHANGED_MEANWHILE
-        self._note("handover.begun", register.epoch, moment, target=target)
-        self._registry.swapped(new, swapped)
-        return True, f"handing over to {target}: {words}"
+            await self._prepare_stop(o.cluster_state.epoch)
+            cluster_state, revision = self._dcs_cache.cluster_state, self._dcs_cache.cluster_state_revision
+            if cluster_state is None or cluster_state != o.cluster_state:
+                return False, CONCURRENT_CHANGE_MESSAGE
+            confirmed_target, message = select_switchover_target(self._last_observation() or o, target)
+            if confirmed_target is None:
+                return False, message
+            new_state = cluster_state.with_switchover_target(target)
+            timestamp = self._event_log.take_timestamp()
+            new_revision = await self._dcs.compare_and_swap(self._keys.cluster_state, new_state.to_json(), revision)
+        except (PostgresError, DcsUnavailableError) as error:
+            return False, str(error) if self._dcs_cache.cluster_state == o.cluster_state else CONCURRENT_CHANGE_MESSAGE
+        if new_revision is None:
+            return False, CONCURRENT_CHANGE_MESSAGE
+        self._record("switchover.started", cluster_state.epoch, timestamp, target=target)
+        self._dcs_cache.update_cluster_state(new_state, new_revision)
+        return True, f"handing over to {target}: {message}"
 
     async def _prepare_stop(self, epoch: int) -> None:
         """Have as little as possible left to do when clients wait: little to write, few sessions to end."""
         await self._server.checkpoint()
-        await self._store.put(self._keys.announced, str(epoch).encode())
-        await asyncio.sleep(self._timeouts.handover_announce_ms / 1000)
+        await self._dcs.put(self._keys.announced_switchover, str(epoch).encode())
+        await asyncio.sleep(self._timeouts.switchover_notice_ms / 1000)
         await self._server.checkpoint()
 
-    def rehearse_switchover(self, to: str | None) -> tuple[bool, str]:
+    def dry_run_switchover(self, to: str | None) -> tuple[bool, str]:
         """What a switchover would do, step by step; nothing is changed."""
-        o = self._last()
-        target, words = successor(o, to) if o is not None else (None, STARTED_JUST_NOW)
+        o = self._last_observation()
+        target, message = select_switchover_target(o, to) if o is not None else (None, NOT_READY_MESSAGE)
         if o is None or target is None:
-            return False, words
-        return True, "\n".join((words, *steps(o, target)))
+            return False, message
+        return True, "\n".join((message, *describe_switchover_steps(o, target)))
 
-    async def plan_switchover(self, plan: PlannedSwitchover) -> tuple[bool, str]:
+    async def schedule_switchover(self, plan: PlannedSwitchover) -> tuple[bool, str]:
         """Keep a switchover for later; the one that leads then begins it. It replaces an earlier plan."""
-        register = self._registry.register
-        if register is None:
+        cluster_state = self._dcs_cache.cluster_state
+        if cluster_state is None:
             return False, "there is no cluster yet"
-        if plan.to is not None and plan.to not in register.data_nodes:
-            return False, f"there is no node {plan.to}; the nodes are {', '.join(register.data_nodes)}"
-        moment = self._journal.moment()
+        if plan.target is not None and plan.target not in cluster_state.data_nodes:
+            return False, f"there is no node {plan.target}; the nodes are {', '.join(cluster_state.data_nodes)}"
+        timestamp = self._event_log.take_timestamp()
         try:
-            await self._store.put(self._keys.planned, plan.to_json())
-        except StoreUnavailable as error:
+            await self._dcs.put(self._keys.planned_switchover, plan.to_json())
+        except DcsUnavailableError as error:
             return False, str(error)
-        self._note("handover.planned", register.epoch, moment, target=plan.to or "any", planned_ms=plan.at_ms)
+        self._record(
+            "switchover.scheduled", cluster_state.epoch, timestamp, target=plan.target or "any", planned_ms=plan.at_ms
+        )
         return True, "the switchover is planned; whether the target is fit is seen when its time has come"
 
-    async def cancel_planned(self) -> tuple[bool, str]:
+    async def cancel_scheduled_switchover(self) -> tuple[bool, str]:
         """Drop the planned switchover."""
-        plan = self._registry.planned
+        plan = self._dcs_cache.scheduled_switchover
         if plan is None:
             return False, "no switchover is planned"
-        moment = self._journal.moment()
+        timestamp = self._event_log.take_timestamp()
         try:
-            await self._store.delete(self._keys.planned)
-        except StoreUnavailable as error:
+            await self._dcs.delete(self._keys.planned_switchover)
+        except DcsUnavailableError as error:
             return False, str(error)
-        if self._registry.planned is plan:  # the watch will say so later
-            self._registry.planned = None
-        register = self._registry.register
-        self._note("handover.unplanned", register.epoch if register else 0, moment)
+        if self._dcs_cache.scheduled_switchover is plan:  # the watch will say so later
+            self._dcs_cache.scheduled_switchover = None
+        cluster_state = self._dcs_cache.cluster_state
+        self._record("switchover.unscheduled", cluster_state.epoch if cluster_state else 0, timestamp)
         return True, "the planned switchover is dropped"
 
     def policy(self) -> Policy:
         """The policy in force, as far as this agent knows."""
-        return self._registry.policy
+        return self._dcs_cache.policy
 
     async def set_policy(self, changes: dict[str, Any]) -> tuple[bool, str]:
         """Change the policy, if it suits the cluster, whoever else changes it at the same time."""
-        register = self._registry.register
-        if register is None:
+        cluster_state = self._dcs_cache.cluster_state
+        if cluster_state is None:
             return False, "there is no cluster yet: its policy can be set once a primary serves"
         try:
-            for _ in range(POLICY_ATTEMPTS):
+            for _ in range(MAX_POLICY_ATTEMPTS):
                 # What this agent has seen may be older than what the person who asks has seen at another.
-                entry = await self._store.get(self._keys.policy)
+                entry = await self._dcs.get(self._keys.policy)
                 before = Policy.from_json(entry.value) if entry is not None else DEFAULT_POLICY
-                after = before.changed(changes)
-                wrong = objections(after, register.data_nodes)
-                if wrong:
-                    return False, "; ".join(wrong)
+                after = before.with_changes(changes)
+                problems = validate_policy(after, cluster_state.data_nodes)
+                if problems:
+                    return False, "; ".join(problems)
                 if after == before:
-                    return True, _said("already", changes) or "the policy is like that already"
-                moment = self._journal.moment()
-                expected = entry.revision if entry is not None else ABSENT
-                swapped = await self._store.compare_and_swap(self._keys.policy, after.to_json(), expected)
-                if swapped is not None:
+                    return True, _format_pause_message("already", changes) or "the policy is like that already"
+                timestamp = self._event_log.take_timestamp()
+                expected = entry.revision if entry is not None else ABSENT_REVISION
+                new_revision = await self._dcs.compare_and_swap(self._keys.policy, after.to_json(), expected)
+                if new_revision is not None:
                     break
             else:
                 return False, "others change the policy all the time: look at `holdfast policy show` and try again"
-        except (ConfigurationError, RegisterError, StoreUnavailable) as error:
+        except (ConfigurationError, StoredStateError, DcsUnavailableError) as error:
             return False, str(error)
-        self._registry.policy_is_now(Entry(self._keys.policy, after.to_json(), swapped))
-        self._note("policy.changed", register.epoch, moment, changes=changes)
-        words = _said("now", changes) or "the policy is changed"
-        if after.durability is Durability.STRICT is not before.durability and is_local(register.committed.quorum):
-            words += "; commits are on the primary only until a standby is back, and never again after that"
-        return True, words
+        self._dcs_cache.update_policy(DcsEntry(self._keys.policy, after.to_json(), new_revision))
+        self._record("policy.changed", cluster_state.epoch, timestamp, changes=changes)
+        message = _format_pause_message("now", changes) or "the policy is changed"
+        if after.durability is Durability.STRICT is not before.durability and is_async(cluster_state.committed.quorum):
+            message += "; commits are on the primary only until a standby is back, and never again after that"
+        return True, message
 
     async def approve(self) -> tuple[bool, str]:
         """Approve the failover that waits for a person."""
-        o = self._last()
-        register = self._registry.register
-        if o is None or register is None:
-            return False, STARTED_JUST_NOW
-        if self._registry.policy.promotion is not Promotion.APPROVED:
+        o = self._last_observation()
+        cluster_state = self._dcs_cache.cluster_state
+        if o is None or cluster_state is None:
+            return False, NOT_READY_MESSAGE
+        if self._dcs_cache.policy.promotion is not PromotionMode.APPROVED:
             return False, "failovers need no approval: the policy says promotion = automatic"
-        lost = register.committed.leader.node
-        if register.phase is not Phase.SERVING or o.suspected_since_ms is None:
-            return False, f"no failover waits for approval: {lost} leads, and the voters hold nothing against it"
-        moment = self._journal.moment()
+        leader = cluster_state.committed.leader.node
+        if cluster_state.phase is not EpochPhase.SERVING or o.suspected_since_ms is None:
+            return False, f"no failover waits for approval: {leader} leads, and the voters hold nothing against it"
+        timestamp = self._event_log.take_timestamp()
         try:
-            await self._store.put(self._keys.approval, str(register.epoch).encode())
-        except StoreUnavailable as error:
+            await self._dcs.put(self._keys.approval, str(cluster_state.epoch).encode())
+        except DcsUnavailableError as error:
             return False, str(error)
-        self._note("failover.approved", register.epoch, moment)
-        return True, f"the end of epoch {register.epoch} is approved: {lost} is being replaced"
+        self._record("failover.approved", cluster_state.epoch, timestamp)
+        return True, f"the end of epoch {cluster_state.epoch} is approved: {leader} is being replaced"
 
-    async def order_ramp(self, wanted: dict[str, Any]) -> tuple[bool, str]:
+    async def control_ramp(self, body: dict[str, Any]) -> tuple[bool, str]:
         """Tell the ramps of all proxies how to go on; raises ConfigurationError for an order that is none."""
-        register = self._registry.register
-        if register is None or register.phase is not Phase.SERVING:
+        cluster_state = self._dcs_cache.cluster_state
+        if cluster_state is None or cluster_state.phase is not EpochPhase.SERVING:
             return False, "no primary serves now: a ramp begins when one does"
         try:
-            order = RampOrder(register.epoch, Order(str(wanted.get("order"))))
+            command = RampRequest(cluster_state.epoch, RampAction(str(body.get("order"))))
         except ValueError:
-            orders = ", ".join(order.value for order in Order)
-            raise ConfigurationError(f"a ramp takes one of the orders {orders}, not {wanted.get('order')!r}") from None
-        moment = self._journal.moment()
+            commands = ", ".join(command.value for command in RampAction)
+            raise ConfigurationError(f"a ramp takes one of the orders {commands}, not {body.get('order')!r}") from None
+        timestamp = self._event_log.take_timestamp()
         try:
-            await self._store.put(self._keys.ramp_order, order.to_json())
-        except StoreUnavailable as error:
+            await self._dcs.put(self._keys.ramp_request, command.to_json())
+        except DcsUnavailableError as error:
             return False, str(error)
-        self._note("ramp.ordered", register.epoch, moment, order=order.order.value)
-        return True, f"every proxy that ramps in epoch {order.epoch} is told: {order.order.value}"
+        self._record("ramp.requested", cluster_state.epoch, timestamp, order=command.action.value)
+        return True, f"every proxy that ramps in epoch {command.epoch} is told: {command.action.value}"
 
-    async def judge_suspect(self, wanted: dict[str, Any]) -> tuple[bool, str]:
+    async def review_quarantined_query(self, body: dict[str, Any]) -> tuple[bool, str]:
         """A person's word on a statement that may have killed a primary; raises ConfigurationError for none."""
-        key = str(wanted.get("suspect"))
+        key = str(body.get("query"))
         try:
-            verdict = Verdict(str(wanted.get("verdict")))
+            decision = QuarantineDecision(str(body.get("verdict")))
         except ValueError:
-            raise ConfigurationError(f"a suspect is released or kept, not {wanted.get('verdict')!r}") from None
-        name, moment = self._keys.suspect(key), self._journal.moment()
+            raise ConfigurationError(f"a suspect is released or kept, not {body.get('verdict')!r}") from None
+        name, timestamp = self._keys.quarantined_query(key), self._event_log.take_timestamp()
         try:
-            entry = await self._store.get(name)
+            entry = await self._dcs.get(name)
             if entry is None:
                 return False, f"there is no suspect {key}: see `holdfast quarantine list`"
-            after = judged(Suspect.from_json(entry.value), verdict, time.time() * 1000)
-            swapped = await self._store.compare_and_swap(name, after.to_json(), entry.revision)
-        except (StoreUnavailable, RegisterError) as error:
+            after = apply_operator_decision(QuarantinedQuery.from_json(entry.value), decision, time.time() * 1000)
+            new_revision = await self._dcs.compare_and_swap(name, after.to_json(), entry.revision)
+        except (DcsUnavailableError, StoredStateError) as error:
             return False, str(error)
-        if swapped is None:
+        if new_revision is None:
             return False, "the record of the suspect has just changed: look at `holdfast quarantine list` and try again"
-        self._note("suspect.judged", after.epochs[-1], moment, suspect=key, statement=after.text, verdict=verdict.value)
-        if verdict is Verdict.RELEASE:
+        self._record(
+            "quarantine.reviewed", after.epochs[-1], timestamp, query=key, statement=after.text, verdict=decision.value
+        )
+        if decision is QuarantineDecision.RELEASE:
             return True, f"{key} is released: everybody may run it"
         return True, f"{key} is kept: nobody may run it until `holdfast quarantine release {key}`"
 
 
-def _said(since: str, changes: dict[str, Any]) -> str | None:
+def _format_pause_message(adverb: str, changes: dict[str, Any]) -> str | None:
     """How people call a change of ``paused`` alone."""
     if set(changes) != {"paused"}:
         return None
     if changes["paused"]:
-        return f"the cluster is {since} paused: agents look on and touch nothing until `holdfast resume`"
-    return f"the agents {'act already' if since == 'already' else 'act again'}: the cluster is not paused"
+        return f"the cluster is {adverb} paused: agents look on and touch nothing until `holdfast resume`"
+    return f"the agents {'act already' if adverb == 'already' else 'act again'}: the cluster is not paused"

@@ -9,11 +9,11 @@ from dataclasses import dataclass
 import structlog
 
 from holdfast.model.crash import CrashReport
-from holdfast.model.errors import StoreUnavailable
-from holdfast.model.keys import Keys
+from holdfast.model.errors import DcsUnavailableError
+from holdfast.model.keys import DcsKeys
 from holdfast.postgres.crashes import CrashMonitor
-from holdfast.store.contract import Store
-from holdfast.store.journal import Journal
+from holdfast.store.contract import Dcs
+from holdfast.store.journal import EventLog
 
 log = structlog.get_logger(__name__)
 
@@ -24,9 +24,9 @@ class CrashReporter:
 
     node: str
     monitor: CrashMonitor
-    store: Store
-    keys: Keys
-    journal: Journal
+    dcs: Dcs
+    keys: DcsKeys
+    event_log: EventLog
     epoch: Callable[[], int]
 
     async def run(self) -> None:
@@ -35,9 +35,9 @@ class CrashReporter:
             backend = await self.monitor.wait_for_evidence()
             if backend is None:
                 continue
-            self.journal.record("crash.attributed", self.epoch(), backend.rule, evidence=backend.detail)
+            self.event_log.record("crash.attributed", self.epoch(), backend.rule, evidence=backend.detail)
             report = CrashReport(secrets.token_hex(8), self.node, backend)
             try:
-                await self.store.put(f"{self.keys.crashes}{self.node}", report.to_json())
-            except StoreUnavailable as error:
+                await self.dcs.put(f"{self.keys.crashes}{self.node}", report.to_json())
+            except DcsUnavailableError as error:
                 log.warning("crash.not-published", error=str(error))

@@ -6,62 +6,62 @@ import asyncio
 
 import structlog
 
-from holdfast.core.isolation import Order, lost_between, next_order
+from holdfast.core.isolation import NetworkFenceRequest, find_deposed_leader, next_fence_request
 from holdfast.core.observation import Observation
-from holdfast.model.errors import RegisterError, StoreUnavailable
-from holdfast.model.isolation import CutOff
-from holdfast.model.keys import Keys
-from holdfast.model.register import Register
+from holdfast.model.errors import DcsUnavailableError, StoredStateError
+from holdfast.model.isolation import NetworkFenceRecord
+from holdfast.model.keys import DcsKeys
+from holdfast.model.register import ClusterState
 from holdfast.model.settings import NodeSettings
 from holdfast.node.clock import monotonic_ms
 from holdfast.node.commands import run_command
-from holdfast.store.contract import Store
-from holdfast.store.journal import Journal
+from holdfast.store.contract import Dcs
+from holdfast.store.journal import EventLog
 
 log = structlog.get_logger(__name__)
 
 
-class CuttingOff:
+class NetworkFencing:
     """Who is cut off is kept in the store: whoever leads by then lets the node in again."""
 
-    def __init__(self, settings: NodeSettings, store: Store, journal: Journal) -> None:
+    def __init__(self, settings: NodeSettings, dcs: Dcs, event_log: EventLog) -> None:
         self._settings = settings.isolation
         self._cluster = settings.cluster.name
         self._node = settings.node.name
         self._timeouts = settings.timeouts
-        self._store = store
-        self._keys = Keys(settings.cluster.name)
-        self._journal = journal
-        self._before: Register | None = None
-        self._cut_off: dict[str, CutOff] = {}
-        self._unwritten: set[str] = set()
+        self._dcs = dcs
+        self._keys = DcsKeys(settings.cluster.name)
+        self._event_log = event_log
+        self._previous_state: ClusterState | None = None
+        self._fenced_nodes: dict[str, NetworkFenceRecord] = {}
+        self._unpublished: set[str] = set()
         """Whom the command was not run for yet, and nobody else knows of."""
-        self._read_epoch: int | None = None
+        self._loaded_epoch: int | None = None
         """The epoch, led from here, in which the store was asked who is cut off."""
         self._task: asyncio.Task[None] | None = None
-        self._pause_ms = self._again_ms = 0
-        self._said: str | None = None
+        self._retry_delay_ms = self._retry_at_ms = 0
+        self._last_message: str | None = None
 
-    def look(self, o: Observation) -> None:
+    def observe(self, o: Observation) -> None:
         """See to what there is to be done; returns at once."""
-        register = o.register
-        if not self._settings.command or register is None or o.trouble is not None:
+        cluster_state = o.cluster_state
+        if not self._settings.command or cluster_state is None or o.state_problem is not None:
             return
-        before, self._before = self._before, register
-        if register.leader is None or register.leader != o.member:
-            self._cut_off.clear()
-            self._unwritten.clear()
-            self._read_epoch = None
+        previous, self._previous_state = self._previous_state, cluster_state
+        if cluster_state.leader is None or cluster_state.leader != o.member:
+            self._fenced_nodes.clear()
+            self._unpublished.clear()
+            self._loaded_epoch = None
             return
-        lost = lost_between(before, register) if before is not None else None
-        if lost is not None:
-            self._cut_off[lost] = CutOff(lost, register.epoch)
-            self._unwritten.add(lost)
-        if o.policy.paused or (self._task is not None and not self._task.done()) or o.now_ms < self._again_ms:
+        lost_node = find_deposed_leader(previous, cluster_state) if previous is not None else None
+        if lost_node is not None:
+            self._fenced_nodes[lost_node] = NetworkFenceRecord(lost_node, cluster_state.epoch)
+            self._unpublished.add(lost_node)
+        if o.policy.paused or (self._task is not None and not self._task.done()) or o.now_ms < self._retry_at_ms:
             return
-        order = next_order(self._cut_off, o)
-        if order is not None or self._read_epoch != register.epoch:
-            self._task = asyncio.create_task(self._see_to(order, register.epoch))
+        request = next_fence_request(self._fenced_nodes, o)
+        if request is not None or self._loaded_epoch != cluster_state.epoch:
+            self._task = asyncio.create_task(self._reconcile(request, cluster_state.epoch))
 
     async def close(self) -> None:
         """End what is under way; the next leader, or this agent's next life, goes on with it."""
@@ -69,68 +69,70 @@ class CuttingOff:
             self._task.cancel()
             await asyncio.gather(self._task, return_exceptions=True)
 
-    async def _see_to(self, order: Order | None, epoch: int) -> None:
+    async def _reconcile(self, request: NetworkFenceRequest | None, epoch: int) -> None:
         try:
-            if self._read_epoch != epoch:
-                await self._read()
-                self._read_epoch = epoch
-            done = order is None or await self._carry_out(order, epoch)
-        except StoreUnavailable as error:
-            log.warning("cut-off.later", error=str(error))
+            if self._loaded_epoch != epoch:
+                await self._load_fenced_nodes()
+                self._loaded_epoch = epoch
+            done = request is None or await self._execute(request, epoch)
+        except DcsUnavailableError as error:
+            log.warning("network_fencing.deferred", error=str(error))
             done = False
         if done:
-            self._pause_ms = self._again_ms = 0
+            self._retry_delay_ms = self._retry_at_ms = 0
             return
-        self._pause_ms = min(max(2 * self._pause_ms, self._timeouts.retry_min_ms), self._timeouts.retry_max_ms)
-        self._again_ms = monotonic_ms() + self._pause_ms
+        self._retry_delay_ms = min(
+            max(2 * self._retry_delay_ms, self._timeouts.min_retry_delay_ms), self._timeouts.max_retry_delay_ms
+        )
+        self._retry_at_ms = monotonic_ms() + self._retry_delay_ms
 
-    async def _read(self) -> None:
+    async def _load_fenced_nodes(self) -> None:
         """Whom former leaders, or a former life of this agent, have cut off."""
-        for entry in (await self._store.list(self._keys.cut_off)).entries:
+        for entry in (await self._dcs.list(self._keys.network_fences)).entries:
             try:
-                found = CutOff.from_json(entry.value)
-            except RegisterError as error:
-                log.error("store.unreadable", key=entry.key, error=str(error))
+                record = NetworkFenceRecord.from_json(entry.value)
+            except StoredStateError as error:
+                log.error("dcs.unreadable", key=entry.key, error=str(error))
                 continue
-            self._cut_off.setdefault(found.node, found)
+            self._fenced_nodes.setdefault(record.node, record)
 
-    async def _carry_out(self, order: Order, epoch: int) -> bool:
+    async def _execute(self, request: NetworkFenceRequest, epoch: int) -> bool:
         """Whether there is nothing left to do. To cut off is tried once, to let in until it works."""
-        node, key = order.node, self._keys.cut_off_node(order.node)
-        if order.lift:
-            if node not in self._unwritten:
-                if not await self._run(order, epoch):
+        node, key = request.node, self._keys.network_fence(request.node)
+        if request.lift:
+            if node not in self._unpublished:
+                if not await self._run_command(request, epoch):
                     return False
-                await self._store.delete(key)
-            self._unwritten.discard(node)
-            self._cut_off.pop(node, None)
+                await self._dcs.delete(key)
+            self._unpublished.discard(node)
+            self._fenced_nodes.pop(node, None)
             return True
-        record = self._cut_off[node]
-        self._unwritten.discard(node)  # also if the answer is lost
-        await self._store.put(key, record.to_json())
-        await self._run(order, epoch)
-        record = CutOff(node, record.epoch, ran=True)
-        self._cut_off[node] = record
-        await self._store.put(key, record.to_json())
+        record = self._fenced_nodes[node]
+        self._unpublished.discard(node)  # also if the answer is lost
+        await self._dcs.put(key, record.to_json())
+        await self._run_command(request, epoch)
+        record = NetworkFenceRecord(node, record.epoch, command_ran=True)
+        self._fenced_nodes[node] = record
+        await self._dcs.put(key, record.to_json())
         return True
 
-    async def _run(self, order: Order, epoch: int) -> bool:
-        began_ms, what = monotonic_ms(), "lift" if order.lift else "begin"
-        variables = {
+    async def _run_command(self, request: NetworkFenceRequest, epoch: int) -> bool:
+        started_ms, operation = monotonic_ms(), "lift" if request.lift else "begin"
+        env = {
             "HOLDFAST_CLUSTER": self._cluster,
             "HOLDFAST_NODE": self._node,
-            "HOLDFAST_LOST_NODE": order.node,
+            "HOLDFAST_LOST_NODE": request.node,
             "HOLDFAST_EPOCH": str(epoch),
-            "HOLDFAST_ISOLATION": what,
+            "HOLDFAST_ISOLATION": operation,
         }
         settings = self._settings
-        outcome = await run_command(settings.command, variables, settings.command_timeout_s, self._timeouts.kill_ms)
-        said = f"{order}: {outcome.words}"
-        if said != self._said or outcome.ok:
-            self._said = said
-            took_ms = monotonic_ms() - began_ms
-            self._journal.record(
-                "isolation.command", epoch, None, node=order.node, order=what, ok=outcome.ok, outcome=outcome.words,
-                took_ms=took_ms,
+        outcome = await run_command(settings.command, env, settings.command_timeout_s, self._timeouts.kill_timeout_ms)
+        message = f"{request}: {outcome.message}"
+        if message != self._last_message or outcome.ok:
+            self._last_message = message
+            duration_ms = monotonic_ms() - started_ms
+            self._event_log.record(
+                "isolation.command", epoch, None, node=request.node, order=operation, ok=outcome.ok, outcome=outcome.message,
+                duration_ms=duration_ms,
             )  # fmt: skip
         return outcome.ok

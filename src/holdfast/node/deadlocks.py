@@ -11,59 +11,60 @@ import structlog
 from holdfast.model.activity import Deadlock
 from holdfast.model.errors import PostgresError
 from holdfast.model.timeouts import Timeouts
-from holdfast.node.naming import named, shape_of
-from holdfast.store.journal import Journal
+from holdfast.node.naming import describe_session, normalize_statement
+from holdfast.store.journal import EventLog
 
 log = structlog.get_logger(__name__)
 
 
-class Deadlocks(Protocol):
+class DeadlockSource(Protocol):
     """`holdfast.postgres.server.Server` says what the call does and raises."""
 
-    async def new_deadlocks(self) -> tuple[Deadlock, ...]: ...  # noqa: D102
+    async def read_new_deadlocks(self) -> tuple[Deadlock, ...]: ...  # noqa: D102
 
 
-class DeadlockWatch:
+class DeadlockMonitor:
     """Looks again and again, while the node ``serves`` as primary."""
 
     def __init__(
         self,
-        server: Deadlocks,
-        journal: Journal,
+        server: DeadlockSource,
+        event_log: EventLog,
         timeouts: Timeouts,
-        serves: Callable[[], bool],
+        serves_writes: Callable[[], bool],
         epoch: Callable[[], int],
     ) -> None:
         self._server = server
-        self._journal = journal
+        self._event_log = event_log
         self._timeouts = timeouts
-        self._serves = serves
+        self._serves_writes = serves_writes
         self._epoch = epoch
 
     async def run(self) -> None:
         """Look, for ever."""
         while True:
-            await asyncio.sleep(self._timeouts.deadlocks_interval_ms / 1000)
-            if not self._serves():
+            await asyncio.sleep(self._timeouts.deadlock_check_interval_ms / 1000)
+            if not self._serves_writes():
                 continue
             try:
-                found = await self._server.new_deadlocks()
+                deadlocks = await self._server.read_new_deadlocks()
             except (PostgresError, OSError) as error:
-                log.debug("deadlocks.not-looked", error=str(error))
+                log.debug("deadlocks.poll_failed", error=str(error))
                 continue
-            for deadlock in found:
-                self._note(deadlock)
+            for deadlock in deadlocks:
+                self._record_deadlock(deadlock)
 
-    def _note(self, deadlock: Deadlock) -> None:
-        loser = deadlock.loser
-        self._journal.record(
+    def _record_deadlock(self, deadlock: Deadlock) -> None:
+        victim = deadlock.victim
+        self._event_log.record(
             "session.deadlock",
             self._epoch(),
-            user=loser.user,
-            database=loser.database,
-            application=loser.application_name,
-            statement=shape_of(loser.statement),
+            user=victim.user,
+            database=victim.database,
+            application=victim.application_name,
+            statement=normalize_statement(victim.statement),
             others="; ".join(
-                named(other.user, other.database, other.application_name, other.statement) for other in deadlock.others
+                describe_session(other.user, other.database, other.application_name, other.statement)
+                for other in deadlock.others
             ),
         )

@@ -12,7 +12,7 @@ from holdfast.model.errors import HoldfastError
 from holdfast.model.timeouts import Timeouts
 from holdfast.node.agent import Agent
 from holdfast.postgres.durability import WEAKENING_CODES, DurabilityCheck
-from holdfast.store.journal import Journal
+from holdfast.store.journal import EventLog
 
 log = structlog.get_logger(__name__)
 
@@ -25,10 +25,10 @@ _CHECKS_AFTER_PROMOTION = 30
 class DurabilityMonitor:
     """Runs a `DurabilityCheck` periodically. Each weakening is recorded once per epoch, for reports on lost commits."""
 
-    def __init__(self, check: DurabilityCheck, agent: Agent, journal: Journal, timeouts: Timeouts) -> None:
+    def __init__(self, check: DurabilityCheck, agent: Agent, event_log: EventLog, timeouts: Timeouts) -> None:
         self._check = check
         self._agent = agent
-        self._journal = journal
+        self._event_log = event_log
         self._timeouts = timeouts
 
     async def run(self) -> None:
@@ -36,7 +36,7 @@ class DurabilityMonitor:
         recorded: set[tuple[int, str, str]] = set()
         epoch = first_number = 0
         for number in itertools.count(1):
-            await asyncio.sleep(self._timeouts.durability_interval_ms / 1000)
+            await asyncio.sleep(self._timeouts.durability_check_interval_ms / 1000)
             try:
                 findings = await self._check.inspect(scan_functions=number % _CHECKS_PER_FUNCTION_SCAN == 0)
             except (HoldfastError, OSError) as error:
@@ -49,5 +49,5 @@ class DurabilityMonitor:
             if epoch > 1 and number - first_number < _CHECKS_AFTER_PROMOTION:
                 current |= {(epoch - 1, f.code, f.message) for f in findings if f.code == UNLOGGED_TABLES}
             for affected, code, message in sorted(current - recorded):
-                self._journal.record("durability.weakened", affected, code=code, reason=message)
+                self._event_log.record("durability.weakened", affected, code=code, reason=message)
             recorded = current

@@ -5,14 +5,14 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 
 from holdfast.model.health import HealthFinding
-from holdfast.store.journal import Journal
+from holdfast.store.journal import EventLog
 
 
 class HealthFindings:
     """Findings by the check that produced them. One event is recorded when a finding appears and one when it clears."""
 
-    def __init__(self, journal: Journal, epoch: Callable[[], int]) -> None:
-        self._journal = journal
+    def __init__(self, event_log: EventLog, epoch: Callable[[], int]) -> None:
+        self._event_log = event_log
         self._epoch = epoch
         self._by_check: dict[str, dict[tuple[str, str], HealthFinding]] = {}
 
@@ -27,10 +27,10 @@ class HealthFindings:
         self._by_check[check] = after = {(finding.code, finding.message): finding for finding in findings}
         for key, finding in before.items():
             if key not in after:
-                self._journal.record("health.cleared", self._epoch(), code=finding.code, message=finding.message)
+                self._event_log.record("health.cleared", self._epoch(), code=finding.code, message=finding.message)
         for key, finding in after.items():
             if key not in before:
-                self._journal.record(
+                self._event_log.record(
                     "health.raised",
                     self._epoch(),
                     code=finding.code,

@@ -10,17 +10,17 @@ from holdfast.core.health import HealthChecks
 from holdfast.core.observation import Observation
 from holdfast.model.errors import HoldfastError
 from holdfast.model.health import ServerSample
-from holdfast.model.keys import Keys
+from holdfast.model.keys import DcsKeys
 from holdfast.model.report import NodeReport
 from holdfast.model.server import ServerStatus
 from holdfast.model.settings import NodeSettings, WitnessSettings
-from holdfast.model.vitals import Vitals
+from holdfast.model.vitals import NodeHealth
 from holdfast.node.clock import monotonic_ms
 from holdfast.node.findings import HealthFindings
-from holdfast.store.contract import Store
+from holdfast.store.contract import Dcs
 
 
-class Voter(Protocol):
+class HealthCheckTarget(Protocol):
     """An agent or a witness."""
 
     findings: HealthFindings
@@ -30,19 +30,19 @@ class Voter(Protocol):
         """The input of the latest HA loop iteration; None before the first."""
         ...
 
-    def report(self) -> NodeReport:
+    def build_report(self) -> NodeReport:
         """Return the current state of the node."""
         ...
 
 
-async def probe_dcs(store: Store, keys: Keys) -> str | None:
+async def probe_dcs(dcs: Dcs, keys: DcsKeys) -> str | None:
     """Return the reason why the DCS rejects writes, or None if it accepts them.
 
     The probe is a compare-and-swap whose comparison always fails. etcd replicates it and checks alarms, quota and
     permissions as for any write, but creates no revision, so the probe cannot fill an etcd that is never compacted.
     """
     try:
-        await store.compare_and_swap(keys.write_probe, b"probe", expected_revision=1)
+        await dcs.compare_and_swap(keys.write_probe, b"probe", expected_revision=1)
     except HoldfastError as error:
         return str(error)
     return None
@@ -54,16 +54,16 @@ class HealthChecker:
     def __init__(
         self,
         settings: NodeSettings | WitnessSettings,
-        voter: Voter,
-        store: Store,
+        voter: HealthCheckTarget,
+        dcs: Dcs,
         sample: Callable[[], Awaitable[ServerSample]] | None = None,
     ) -> None:
         """``sample`` queries the local server; a witness has none."""
         self._timeouts = settings.timeouts
-        self._keys = Keys(settings.cluster.name)
+        self._keys = DcsKeys(settings.cluster.name)
         self._checks = HealthChecks(settings.timeouts, settings.thresholds)
         self._voter = voter
-        self._store = store
+        self._dcs = dcs
         self._sample = sample
         self._read_at_ms = monotonic_ms()
         self._running_ms = 0
@@ -87,12 +87,12 @@ class HealthChecker:
         return self._running_ms
 
     async def _check_agent(self, o: Observation) -> None:
-        vitals = self._voter.report().vitals or Vitals()
-        self._voter.findings.replace("agent health", self._checks.check_agent(self._read_clock_ms(), o, vitals))
+        health = self._voter.build_report().health or NodeHealth()
+        self._voter.findings.replace("agent health", self._checks.check_agent(self._read_clock_ms(), o, health))
 
     async def _check_dcs(self, o: Observation) -> None:
-        error = await probe_dcs(self._store, self._keys)
-        if error is None and not self._voter.report().store_connected:
+        error = await probe_dcs(self._dcs, self._keys)
+        if error is None and not self._voter.build_report().dcs_connected:
             error = "The watch on the cluster's keys is disconnected"
         self._voter.findings.replace("dcs health", self._checks.check_dcs(self._read_clock_ms(), error))
 

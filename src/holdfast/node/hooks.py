@@ -17,11 +17,11 @@ import structlog
 from holdfast.model.errors import ConfigurationError
 from holdfast.model.settings import HookSettings, WebhookSettings
 from holdfast.node.commands import run_command
-from holdfast.store.journal import Journal
+from holdfast.store.journal import EventLog
 
 log = structlog.get_logger(__name__)
 
-WAITING_MAX = 100
+MAX_PENDING_CHANGES = 100
 """Changes that wait to be told; beyond it the oldest are dropped."""
 SIGNATURE_HEADER = "X-Holdfast-Signature"
 
@@ -51,7 +51,7 @@ class RoleChange:
             }
         ).encode()
 
-    def variables(self) -> dict[str, str]:
+    def to_env(self) -> dict[str, str]:
         """The environment of the command."""
         return {
             "HOLDFAST_CLUSTER": self.cluster,
@@ -62,7 +62,7 @@ class RoleChange:
         }
 
 
-class Hooks:
+class RoleChangeHooks:
     """Each change is told once; what became of it stands in the journal."""
 
     def __init__(
@@ -70,56 +70,56 @@ class Hooks:
         settings: HookSettings,
         cluster: str,
         node: str,
-        journal: Journal,
+        event_log: EventLog,
         kill_ms: int,
         wall_ms: Callable[[], float] = lambda: time.time() * 1000,
     ) -> None:
         self._settings = settings
         self._cluster = cluster
         self._node = node
-        self._journal = journal
+        self._event_log = event_log
         self._kill_ms = kill_ms
         self._wall_ms = wall_ms
         self._role: str | None = None
-        self._waiting: asyncio.Queue[RoleChange] = asyncio.Queue(WAITING_MAX)
+        self._pending: asyncio.Queue[RoleChange] = asyncio.Queue(MAX_PENDING_CHANGES)
 
-    def role_is(self, role: str, epoch: int) -> None:
+    def set_role(self, role: str, epoch: int) -> None:
         """The role of this node now; returns at once. The first one after the agent's start is no change."""
-        former, self._role = self._role, role
-        if former in (None, role) or not (self._settings.on_role_change or self._settings.webhooks):
+        previous, self._role = self._role, role
+        if previous in (None, role) or not (self._settings.on_role_change or self._settings.webhooks):
             return
-        if self._waiting.full():
-            self._waiting.get_nowait()
-        self._waiting.put_nowait(RoleChange(self._cluster, self._node, role, str(former), epoch, self._wall_ms()))
+        if self._pending.full():
+            self._pending.get_nowait()
+        self._pending.put_nowait(RoleChange(self._cluster, self._node, role, str(previous), epoch, self._wall_ms()))
 
     async def run(self) -> None:
         """Tell what waits, for ever."""
         while True:
-            change = await self._waiting.get()
+            change = await self._pending.get()
             if self._settings.on_role_change:
                 command = self._settings.on_role_change
-                outcome = await run_command(command, change.variables(), self._settings.timeout_s, self._kill_ms)
-                self._note(change, command[0], outcome.ok, outcome.words)
+                outcome = await run_command(command, change.to_env(), self._settings.timeout_s, self._kill_ms)
+                self._record_result(change, command[0], outcome.ok, outcome.message)
             for webhook in self._settings.webhooks:
                 await self._post(webhook, change)
 
     async def _post(self, webhook: WebhookSettings, change: RoleChange) -> None:
-        words, pause_s = "", self._settings.retry_s
-        for attempt in range(1, self._settings.attempts + 1):
+        message, delay_s = "", self._settings.retry_delay_s
+        for attempt in range(1, self._settings.max_attempts + 1):
             try:
-                words = await self._post_once(webhook, change)
+                message = await self._post_once(webhook, change)
             except ConfigurationError as error:
-                words = str(error)
+                message = str(error)
                 break
             except (aiohttp.ClientError, OSError, TimeoutError) as error:
-                words = f"no answer: {str(error) or 'time-out'}"
-            if words.startswith("answered 2"):
-                self._note(change, webhook.url, True, f"{words} at attempt {attempt}")
+                message = f"no answer: {str(error) or 'time-out'}"
+            if message.startswith("answered 2"):
+                self._record_result(change, webhook.url, True, f"{message} at attempt {attempt}")
                 return
-            if attempt < self._settings.attempts:
-                await asyncio.sleep(pause_s)
-                pause_s *= 2
-        self._note(change, webhook.url, False, f"given up: {words}")
+            if attempt < self._settings.max_attempts:
+                await asyncio.sleep(delay_s)
+                delay_s *= 2
+        self._record_result(change, webhook.url, False, f"given up: {message}")
 
     async def _post_once(self, webhook: WebhookSettings, change: RoleChange) -> str:
         body = change.to_json()
@@ -129,12 +129,12 @@ class Hooks:
         timeout = aiohttp.ClientTimeout(total=self._settings.timeout_s)
         async with (
             aiohttp.ClientSession(timeout=timeout) as session,
-            session.post(webhook.url, data=body, headers=headers) as answer,
+            session.post(webhook.url, data=body, headers=headers) as response,
         ):
-            return f"answered {answer.status}"
+            return f"answered {response.status}"
 
-    def _note(self, change: RoleChange, where: str, ok: bool, words: str) -> None:
-        self._journal.record("hook.done", change.epoch, None, role=change.role, to=where, ok=ok, outcome=words)
+    def _record_result(self, change: RoleChange, target: str, ok: bool, message: str) -> None:
+        self._event_log.record("hook.done", change.epoch, None, role=change.role, target=target, ok=ok, outcome=message)
 
 
 def sign(body: bytes, secret_file: Path) -> str:

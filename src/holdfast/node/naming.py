@@ -5,12 +5,12 @@ from __future__ import annotations
 from holdfast.wire.fingerprint import fingerprint
 
 
-def shape_of(statement: str) -> str:
+def normalize_statement(statement: str) -> str:
     """A statement without its values."""
     return fingerprint(statement.encode(errors="replace")).text
 
 
-def named(user: str, database: str, application_name: str, statement: str) -> str:
+def describe_session(user: str, database: str, application_name: str, statement: str) -> str:
     """One of several; without a user nobody knows who it was."""
-    who = f"{user} in {database} ({application_name or 'no application_name'})" if user else "one"
-    return f"{who}: {shape_of(statement)}"
+    client = f"{user} in {database} ({application_name or 'no application_name'})" if user else "one"
+    return f"{client}: {normalize_statement(statement)}"

@@ -8,94 +8,101 @@ from typing import Any, Protocol
 
 import structlog
 
-from holdfast.core.admission.overruns import Overrun, overruns
-from holdfast.model.activity import ClientSession, StatementId
+from holdfast.core.admission.overruns import LimitViolation, find_violations
+from holdfast.model.activity import ActiveSession, StatementId
 from holdfast.model.errors import PostgresError
 from holdfast.model.policy import Policy
 from holdfast.model.timeouts import Timeouts
 from holdfast.node.clock import monotonic_ms
-from holdfast.node.naming import named, shape_of
-from holdfast.store.journal import Journal
+from holdfast.node.naming import describe_session, normalize_statement
+from holdfast.store.journal import EventLog
 
 log = structlog.get_logger(__name__)
 
 
-class Sessions(Protocol):
+class SessionSource(Protocol):
     """`holdfast.postgres.server.Server` says what each call does and raises."""
 
-    async def client_sessions(self, *, measured: bool = False) -> tuple[ClientSession, ...]: ...  # noqa: D102
+    async def list_client_sessions(self, *, with_usage: bool = False) -> tuple[ActiveSession, ...]: ...  # noqa: D102
 
-    async def stop_statement(self, statement: StatementId, *, ends_session: bool) -> bool: ...  # noqa: D102
+    async def stop_statement(self, statement: StatementId, *, terminate: bool) -> bool: ...  # noqa: D102
 
 
-class ClassLimits:
+class ClassLimitEnforcer:
     """Looks again and again, while the node ``serves`` and a class has a limit."""
 
     def __init__(
         self,
-        server: Sessions,
-        journal: Journal,
+        server: SessionSource,
+        event_log: EventLog,
         timeouts: Timeouts,
-        serves: Callable[[], bool],
+        is_enabled: Callable[[], bool],
         policy: Callable[[], Policy],
         epoch: Callable[[], int],
-        stopped: Callable[[Overrun], None] = lambda overrun: None,
+        on_stopped: Callable[[LimitViolation], None] = lambda violation: None,
     ) -> None:
         """``stopped`` is told of each that was."""
         self._server = server
-        self._journal = journal
+        self._event_log = event_log
         self._timeouts = timeouts
-        self._serves = serves
+        self._is_enabled = is_enabled
         self._policy = policy
         self._epoch = epoch
-        self._stopped = stopped
-        self._cancelled: dict[StatementId, int] = {}
+        self._on_stopped = on_stopped
+        self._cancelled_at_ms: dict[StatementId, int] = {}
         """When each was cancelled (monotonic)."""
 
     async def run(self) -> None:
         """Look, for ever."""
         while True:
-            await asyncio.sleep(self._timeouts.limits_interval_ms / 1000)
+            await asyncio.sleep(self._timeouts.limit_check_interval_ms / 1000)
             policy = self._policy()
-            if policy.paused or not policy.bounds_sessions or not self._serves():
-                self._cancelled.clear()
+            if policy.paused or not policy.has_session_limits or not self._is_enabled():
+                self._cancelled_at_ms.clear()
                 continue
             try:
-                await self._look(policy)
+                await self._enforce(policy)
             except (PostgresError, OSError) as error:
-                log.debug("limits.not-looked", error=str(error))
+                log.debug("limits.poll_failed", error=str(error))
 
-    async def _look(self, policy: Policy) -> None:
-        sessions, now_ms = await self._server.client_sessions(measured=policy.bounds_use), monotonic_ms()
-        there = {session.id for session in sessions}
-        self._cancelled = {statement: at_ms for statement, at_ms in self._cancelled.items() if statement in there}
-        cancelled_ms = {statement: now_ms - at_ms for statement, at_ms in self._cancelled.items()}
+    async def _enforce(self, policy: Policy) -> None:
+        sessions, now_ms = (
+            await self._server.list_client_sessions(with_usage=policy.has_resource_limits),
+            monotonic_ms(),
+        )
+        present = {session.id for session in sessions}
+        self._cancelled_at_ms = {
+            statement: at_ms for statement, at_ms in self._cancelled_at_ms.items() if statement in present
+        }
+        cancelled_ms = {statement: now_ms - at_ms for statement, at_ms in self._cancelled_at_ms.items()}
         grace_ms = self._timeouts.cancel_grace_ms
-        for overrun in overruns(sessions, policy.traffic_classes(), cancelled_ms, grace_ms):
-            statement = overrun.session.id
-            if not await self._server.stop_statement(statement, ends_session=overrun.ends):
+        for violation in find_violations(sessions, policy.get_traffic_classes(), cancelled_ms, grace_ms):
+            statement = violation.session.id
+            if not await self._server.stop_statement(statement, terminate=violation.should_terminate):
                 continue
-            if not overrun.ends:
-                self._cancelled[statement] = now_ms
-            self._note(overrun)
-            self._stopped(overrun)
+            if not violation.should_terminate:
+                self._cancelled_at_ms[statement] = now_ms
+            self._record_violation(violation)
+            self._on_stopped(violation)
 
-    def _note(self, overrun: Overrun) -> None:
-        session = overrun.session
-        more: dict[str, Any] = dict(overrun.figures)
-        if overrun.first_waiting:
-            waited = (named(s.user, s.database, s.application_name, s.query) for s in overrun.first_waiting)
-            more["first_waiting"] = "; ".join(waited)
-        self._journal.record(
-            "session.ended" if overrun.ends else "session.cancelled",
+    def _record_violation(self, violation: LimitViolation) -> None:
+        session = violation.session
+        detail: dict[str, Any] = dict(violation.measurements)
+        if violation.longest_blocked:
+            waiters = (
+                describe_session(s.user, s.database, s.application_name, s.query) for s in violation.longest_blocked
+            )
+            detail["longest_blocked"] = "; ".join(waiters)
+        self._event_log.record(
+            "session.ended" if violation.should_terminate else "session.cancelled",
             self._epoch(),
-            overrun.rule,
+            violation.rule,
             user=session.user,
             database=session.database,
             application=session.application_name,
             client=session.address,
-            traffic_class=overrun.traffic_class,
-            statement=shape_of(session.query),
-            waiting=overrun.waiting,
-            **more,
+            traffic_class=violation.traffic_class,
+            statement=normalize_statement(session.query),
+            waiting=violation.blocked_count,
+            **detail,
         )

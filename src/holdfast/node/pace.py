@@ -2,24 +2,35 @@
 
 from __future__ import annotations
 
-from holdfast.core.leadership import Decision, Duty, Situation
+from holdfast.core.leadership import GoalState, NodeDecision, ObservedState
 from holdfast.core.observation import Observation
-from holdfast.model.register import Phase
+from holdfast.model.register import EpochPhase
 
 
-def is_urgent(o: Observation | None, decision: Decision | None) -> bool:
+def needs_fast_polling(o: Observation | None, decision: NodeDecision | None) -> bool:
     """Whether every tick is part of somebody's stall."""
-    if o is None or decision is None or o.register is None:
+    if o is None or decision is None or o.cluster_state is None:
         return False
-    if o.now_ms - o.progress_ms >= o.timeouts.promote_phase_ms:
+    if o.now_ms - o.progress_ms >= o.timeouts.promotion_timeout_ms:
         return False
-    moving = (Situation.STARTING, Situation.CLOSED, Situation.MARKED, Situation.COVERED)
-    urgent = decision.duty in (Duty.JOIN, Duty.PROMOTE, Duty.YIELD)
-    position = o.server.position
-    arrived = (
-        decision.situation is Situation.ATTACHED and position is not None and position.timeline == o.register.epoch
+    transitional = (
+        ObservedState.STARTING,
+        ObservedState.BARRIER_SET,
+        ObservedState.BARRIER_WRITTEN,
+        ObservedState.BARRIER_REPLICATED,
     )
-    unattached = decision.duty is Duty.SUPPORT and decision.situation is not Situation.STOPPED and not arrived
-    choosing = o.register.phase is Phase.RECRUITING and o.enough_since_ms is not None
-    awaited = o.register.phase is Phase.SERVING and o.register.handover == o.node
-    return decision.situation in moving or urgent or unattached or choosing or awaited
+    urgent = decision.goal_state in (GoalState.JOIN_ELECTION, GoalState.PROMOTE, GoalState.SWITCHOVER)
+    position = o.server.position
+    on_new_timeline = (
+        decision.observed_state is ObservedState.ATTACHED
+        and position is not None
+        and position.timeline == o.cluster_state.epoch
+    )
+    unattached = (
+        decision.goal_state is GoalState.FOLLOW_CANDIDATE
+        and decision.observed_state is not ObservedState.STOPPED
+        and not on_new_timeline
+    )
+    electing = o.cluster_state.phase is EpochPhase.ELECTING and o.candidate_ready_since_ms is not None
+    is_switchover_target = o.cluster_state.phase is EpochPhase.SERVING and o.cluster_state.switchover_target == o.node
+    return decision.observed_state in transitional or urgent or unattached or electing or is_switchover_target

@@ -9,16 +9,16 @@ from typing import Literal, Protocol
 
 from pydantic import JsonValue
 
-from holdfast.model.capture import Capture, CaptureOrder
-from holdfast.model.lost import LostLog, Unaccounted
-from holdfast.model.lsn import History, Lsn, Position
+from holdfast.model.capture import CaptureManifest, CaptureRequest
+from holdfast.model.lost import LostTransactionReport, WalAnalysisFailure
+from holdfast.model.lsn import Lsn, TimelineHistory, WalPosition
 from holdfast.model.register import Member, Quorum
 from holdfast.model.server import ServerView, Upstream, WalSender
-from holdfast.model.vitals import Room, Survey
-from holdfast.node.promise import Names, PromiseKeeper
-from holdfast.node.reach import PeerReach, SessionReach
-from holdfast.store.contract import Store
-from holdfast.store.journal import Journal
+from holdfast.model.vitals import ActivityStats, HostResources
+from holdfast.node.promise import IdGenerator, PersistentStateStore
+from holdfast.node.reach import PeerClient, SessionProbe
+from holdfast.store.contract import Dcs
+from holdfast.store.journal import EventLog
 
 
 class LocalServer(Protocol):
@@ -27,11 +27,11 @@ class LocalServer(Protocol):
     @property
     def exited(self) -> asyncio.Event: ...  # noqa: D102
 
-    def incarnation(self) -> str | None: ...  # noqa: D102
+    def read_incarnation(self) -> str | None: ...  # noqa: D102
 
     async def set_incarnation(self, incarnation: str) -> None: ...  # noqa: D102
 
-    def system_identifier(self) -> str | None: ...  # noqa: D102
+    def get_system_identifier(self) -> str | None: ...  # noqa: D102
 
     async def initialize(self) -> None: ...  # noqa: D102
 
@@ -43,22 +43,22 @@ class LocalServer(Protocol):
 
     async def kill(self) -> None: ...  # noqa: D102
 
-    async def hold_until(self, deadline_ms: int, about: str) -> None: ...  # noqa: D102
+    async def arm_watchdog(self, deadline_ms: int, lease_id: str) -> None: ...  # noqa: D102
 
-    async def held_until(self) -> tuple[int, str] | None: ...  # noqa: D102
+    async def read_watchdog_deadline(self) -> tuple[int, str] | None: ...  # noqa: D102
 
-    async def release(self) -> None: ...  # noqa: D102
+    async def disarm_watchdog(self) -> None: ...  # noqa: D102
 
-    async def view(self) -> ServerView: ...  # noqa: D102
+    async def poll(self) -> ServerView: ...  # noqa: D102
 
     async def find_server_error(self) -> str | None: ...  # noqa: D102
 
-    async def end_of_log(self) -> Position: ...  # noqa: D102
+    async def find_end_of_wal(self) -> WalPosition: ...  # noqa: D102
 
-    async def detach(self) -> Position: ...  # noqa: D102
+    async def stop_streaming(self) -> WalPosition: ...  # noqa: D102
 
     @property
-    def heard_ms(self) -> int | None: ...  # noqa: D102
+    def last_receive_ms(self) -> int | None: ...  # noqa: D102
 
     async def follow(self, upstream: Upstream, member: Member) -> None: ...  # noqa: D102
 
@@ -68,51 +68,51 @@ class LocalServer(Protocol):
 
     async def write_epoch_record(self, epoch: int) -> Lsn: ...  # noqa: D102
 
-    async def heartbeat(self, epoch: int, deadline_ms: int | None = None) -> None: ...  # noqa: D102
+    async def write_heartbeat(self, epoch: int, deadline_ms: int | None = None) -> None: ...  # noqa: D102
 
-    async def confirm(self, epoch: int) -> None: ...  # noqa: D102
+    async def write_quorum_heartbeat(self, epoch: int) -> None: ...  # noqa: D102
 
-    async def survey(self) -> Survey: ...  # noqa: D102
+    async def sample_activity(self) -> ActivityStats: ...  # noqa: D102
 
-    async def touch_storage(self) -> None: ...  # noqa: D102
+    async def probe_storage(self) -> None: ...  # noqa: D102
 
-    def disk_writes(self) -> int | None: ...  # noqa: D102
+    def read_completed_writes(self) -> int | None: ...  # noqa: D102
 
-    def processor_turns(self) -> dict[int, int] | None: ...  # noqa: D102
+    def read_timeslice_counts(self) -> dict[int, int] | None: ...  # noqa: D102
 
-    def postmaster_runnable_ms(self) -> float | None: ...  # noqa: D102
+    def read_postmaster_runnable_ms(self) -> float | None: ...  # noqa: D102
 
-    async def room(self) -> Room: ...  # noqa: D102
+    async def sample_resources(self) -> HostResources: ...  # noqa: D102
 
-    async def flushed_lsn(self) -> Lsn: ...  # noqa: D102
+    async def read_flush_lsn(self) -> Lsn: ...  # noqa: D102
 
     async def checkpoint(self) -> None: ...  # noqa: D102
 
-    async def active_transactions(self) -> int: ...  # noqa: D102
+    async def count_active_transactions(self) -> int: ...  # noqa: D102
 
-    async def history_of(self, timeline: int) -> History: ...  # noqa: D102
+    async def read_timeline_history(self, timeline: int) -> TimelineHistory: ...  # noqa: D102
 
     async def ensure_slots(self, nodes: Collection[str]) -> None: ...  # noqa: D102
 
     async def advance_slots(self, flushed: Mapping[str, Lsn]) -> None: ...  # noqa: D102
 
-    async def walsenders(self) -> Mapping[str, WalSender]: ...  # noqa: D102
+    async def list_walsenders(self) -> Mapping[str, WalSender]: ...  # noqa: D102
 
-    async def end_walsender(self, node: str, sender: WalSender) -> None: ...  # noqa: D102
+    async def terminate_walsender(self, node: str, sender: WalSender) -> None: ...  # noqa: D102
 
     async def kill_walsender(self, sender: WalSender) -> None: ...  # noqa: D102
 
-    async def note_moment(self, why: str) -> Mapping[str, JsonValue]: ...  # noqa: D102
+    async def record_diagnostic_snapshot(self, reason: str) -> Mapping[str, JsonValue]: ...  # noqa: D102
 
-    async def has_failed(self) -> bool: ...  # noqa: D102
+    async def is_crashed_primary(self) -> bool: ...  # noqa: D102
 
     async def capture(  # noqa: D102
-        self, order: CaptureOrder, progress: Callable[[str, float | None], None]
-    ) -> Capture | None: ...
+        self, request: CaptureRequest, progress: Callable[[str, float | None], None]
+    ) -> CaptureManifest | None: ...
 
     async def rewind(  # noqa: D102
-        self, source: Upstream, own_end: Position, progress: Callable[[str, float | None], None]
-    ) -> LostLog | Unaccounted | None: ...
+        self, source: Upstream, local_end: WalPosition, progress: Callable[[str, float | None], None]
+    ) -> LostTransactionReport | WalAnalysisFailure | None: ...
 
     async def clone(  # noqa: D102
         self, source: Upstream, member: Member, progress: Callable[[str, float | None], None]
@@ -121,26 +121,26 @@ class LocalServer(Protocol):
     async def close(self) -> None: ...  # noqa: D102
 
 
-class Gate(Protocol):
+class AccessControl(Protocol):
     """Whom PostgreSQL lets in; `holdfast.postgres.server.Server` says what each call does and raises."""
 
-    def isolate(self, only: Collection[str] | None) -> None: ...  # noqa: D102
+    def set_isolation(self, hba_rules: Collection[str] | None) -> None: ...  # noqa: D102
 
-    async def settle_isolation(self) -> None: ...  # noqa: D102
+    async def apply_isolation(self) -> None: ...  # noqa: D102
 
-    async def has_failed(self) -> bool: ...  # noqa: D102
+    async def is_crashed_primary(self) -> bool: ...  # noqa: D102
 
 
 @dataclass(frozen=True, slots=True)
-class Parts:
+class AgentDependencies:
     """Everything outside of one agent's own head."""
 
     server: LocalServer
-    store: Store
-    peers: PeerReach
-    sessions: SessionReach
-    promise: PromiseKeeper
-    journal: Journal
-    names: Names
-    gate: Gate | None = None
+    dcs: Dcs
+    peer_client: PeerClient
+    sql_probe: SessionProbe
+    state_store: PersistentStateStore
+    event_log: EventLog
+    id_generator: IdGenerator
+    access_control: AccessControl | None = None
     """None: this node is never cut off."""

@@ -10,90 +10,92 @@ from functools import partial
 
 import structlog
 
-from holdfast.core.evidence import Probe
-from holdfast.core.observation import Peer
-from holdfast.model.errors import RegisterError
+from holdfast.core.evidence import SqlProbeState
+from holdfast.core.observation import PeerState
+from holdfast.model.errors import StoredStateError
 from holdfast.model.register import Member, NodeRecord
 from holdfast.model.server import ServerStatus
 from holdfast.model.timeouts import Timeouts
 from holdfast.node.clock import monotonic_ms
-from holdfast.node.reach import PeerReach, SessionReach
+from holdfast.node.reach import PeerClient, SessionProbe
 
 log = structlog.get_logger(__name__)
 
 
-class Peers:
+class PeerMonitor:
     """Asks every other node's agent, every heartbeat and on demand."""
 
     def __init__(
         self,
         node: str,
         timeouts: Timeouts,
-        reach: PeerReach,
+        client: PeerClient,
         records: Callable[[], dict[str, NodeRecord]],
-        on_news: Callable[[], None],
+        on_update: Callable[[], None],
     ) -> None:
         self._node = node
         self._timeouts = timeouts
-        self._reach = reach
+        self._client = client
         self._records = records
-        self._on_news = on_news
-        self._asking: dict[str, asyncio.Task[None]] = {}
-        self.known: dict[str, Peer] = {}
-        self.hurried = False
+        self._on_update = on_update
+        self._poll_tasks: dict[str, asyncio.Task[None]] = {}
+        self.states: dict[str, PeerState] = {}
+        self.fast_polling = False
         """Whether to ask every tick: the one that leads is in trouble, and whoever is late adds to the stall."""
 
-    def ask_all(self) -> None:
+    def poll_all(self) -> None:
         """Ask every peer that is not being asked already; answers arrive in ``known``."""
         for name, record in self._records().items():
-            if name != self._node and name not in self._asking:
-                task = asyncio.create_task(self._ask(name, record.api_url), name=f"ask-{name}")
-                self._asking[name] = task
-                task.add_done_callback(partial(self._asked, name))
+            if name != self._node and name not in self._poll_tasks:
+                task = asyncio.create_task(self._poll(name, record.api_url), name=f"ask-{name}")
+                self._poll_tasks[name] = task
+                task.add_done_callback(partial(self._on_poll_done, name))
 
-    def _asked(self, name: str, task: asyncio.Task[None]) -> None:
-        self._asking.pop(name, None)
+    def _on_poll_done(self, name: str, task: asyncio.Task[None]) -> None:
+        self._poll_tasks.pop(name, None)
 
     async def run(self) -> None:
         """Ask every heartbeat, for ever."""
         while True:
-            self.ask_all()
-            pause_ms = self._timeouts.tick_interval_ms if self.hurried else self._timeouts.heartbeat_interval_ms
-            await asyncio.sleep(pause_ms / 1000)
+            self.poll_all()
+            interval_ms = self._timeouts.loop_interval_ms if self.fast_polling else self._timeouts.heartbeat_interval_ms
+            await asyncio.sleep(interval_ms / 1000)
 
-    async def pledges(self, voters: Collection[str], leader: Member, epoch: int) -> bool:
+    async def request_lease_grants(self, voters: Collection[str], leader: Member, epoch: int) -> bool:
         """Whether every other voter promises this leader to join no epoch for the length of a lease."""
         records = [self._records().get(name) for name in voters if name != self._node]
         known = [r for r in records if r is not None]
-        given = await asyncio.gather(*(self._reach.pledge(r.api_url, leader, epoch) for r in known))
-        return len(known) == len(records) and all(given)
+        granted = await asyncio.gather(*(self._client.request_lease_grant(r.api_url, leader, epoch) for r in known))
+        return len(known) == len(records) and all(granted)
 
     async def close(self) -> None:
         """Release connections."""
-        for task in list(self._asking.values()):
+        for task in list(self._poll_tasks.values()):
             task.cancel()
-        await self._reach.close()
+        await self._client.close()
 
-    async def _ask(self, name: str, api_url: str) -> None:
-        peer = before = replace(self.known.get(name, Peer()), answered_last=False)
+    async def _poll(self, name: str, api_url: str) -> None:
+        peer = previous = replace(self.states.get(name, PeerState()), last_poll_succeeded=False)
         try:
-            peer = await self._answer(before, api_url)
+            peer = await self._fetch_state(previous, api_url)
         except ConnectionRefusedError:
-            peer = replace(before, refused_ms=monotonic_ms())
-        except (OSError, TimeoutError, RegisterError):
+            peer = replace(previous, refused_ms=monotonic_ms())
+        except (OSError, TimeoutError, StoredStateError):
             pass
         finally:  # whatever went wrong, it has not answered
-            self.known[name] = replace(peer, asked_ms=monotonic_ms())
-        self._on_news()
+            self.states[name] = replace(peer, polled_ms=monotonic_ms())
+        self._on_update()
 
-    async def _answer(self, before: Peer, api_url: str) -> Peer:
-        report = await self._reach.ask(api_url)
+    async def _fetch_state(self, previous: PeerState, api_url: str) -> PeerState:
+        report = await self._client.fetch_report(api_url)
         now_ms = monotonic_ms()
-        primary_ms = now_ms if report.status is ServerStatus.PRIMARY else before.primary_ms
-        return replace(before, report=report, answered_ms=now_ms, primary_ms=primary_ms, answered_last=True)
+        primary_ms = now_ms if report.status is ServerStatus.PRIMARY else previous.seen_primary_ms
+        return replace(
+            previous, report=report, responded_ms=now_ms, seen_primary_ms=primary_ms, last_poll_succeeded=True
+        )
 
 
-SESSIONS_MAX = 4
+MAX_CONCURRENT_PROBES = 4
 """Fresh sessions that may be on their way at the same time: one that hangs does not hide the next."""
 
 
@@ -103,76 +105,78 @@ class PrimaryProbe:
     With only its postmaster frozen, the held one reads and writes while nobody else gets in.
     """
 
-    def __init__(self, reach: SessionReach, timeouts: Timeouts) -> None:
-        self._reach = reach
+    def __init__(self, sql_probe: SessionProbe, timeouts: Timeouts) -> None:
+        self._sql_probe = sql_probe
         self._timeouts = timeouts
-        self._hurry = asyncio.Event()
-        self._trying: list[asyncio.Task[None]] = []
-        self.about: Member | None = None
-        self.result = Probe()
+        self._wake = asyncio.Event()
+        self._attempts: list[asyncio.Task[None]] = []
+        self.target: Member | None = None
+        self.result = SqlProbeState()
 
-    def hurry(self) -> None:
+    def probe_now(self) -> None:
         """Somebody has met trouble there: do not wait for the next time."""
-        self._hurry.set()
+        self._wake.set()
 
-    async def run(self, leading: Callable[[], NodeRecord | None], on_news: Callable[[], None]) -> None:
+    async def run(self, find_leader: Callable[[], NodeRecord | None], on_update: Callable[[], None]) -> None:
         """Probe whoever leads, for ever."""
         while True:
-            self._hurry.clear()
-            record = leading()
+            self._wake.clear()
+            record = find_leader()
             if record is None:
-                self._give_up()
-                self.about, self.result = None, Probe()
-                await self._reach.close()
+                self._cancel_attempts()
+                self.target, self.result = None, SqlProbeState()
+                await self._sql_probe.close()
             else:
-                if record.member != self.about:
-                    self._give_up()
-                    self.about, self.result = record.member, Probe()
+                if record.member != self.target:
+                    self._cancel_attempts()
+                    self.target, self.result = record.member, SqlProbeState()
                 self._reap()
-                if len(self._trying) < SESSIONS_MAX:
-                    self._trying.append(asyncio.create_task(self._fresh(record, on_news)))
-                await self._held(record)
+                if len(self._attempts) < MAX_CONCURRENT_PROBES:
+                    self._attempts.append(asyncio.create_task(self._probe_new_connection(record, on_update)))
+                await self._probe_existing_connection(record)
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(self._timeouts.probe_interval_ms / 1000):
-                    await self._hurry.wait()
+                    await self._wake.wait()
 
     def _reap(self) -> None:
         """Forget the attempts that are over; one that failed as none should fails here."""
-        over, self._trying = [t for t in self._trying if t.done()], [t for t in self._trying if not t.done()]
-        for task in over:
+        finished, self._attempts = [t for t in self._attempts if t.done()], [t for t in self._attempts if not t.done()]
+        for task in finished:
             task.result()
 
-    def _give_up(self) -> None:
-        trying, self._trying = self._trying, []
-        for task in trying:
+    def _cancel_attempts(self) -> None:
+        attempts, self._attempts = self._attempts, []
+        for task in attempts:
             task.cancel()
 
-    async def _fresh(self, record: NodeRecord, on_news: Callable[[], None]) -> None:
+    async def _probe_new_connection(self, record: NodeRecord, on_update: Callable[[], None]) -> None:
         """One attempt. A login takes several round trips: what comes late is slow, only what never comes is hung."""
-        began_ms = monotonic_ms()
-        self.result = replace(self.result, tried_ms=began_ms)
+        started_ms = monotonic_ms()
+        self.result = replace(self.result, attempted_ms=started_ms)
         try:
-            async with asyncio.timeout(self._timeouts.hung_ms / 1000):
-                if await self._reach.answers(record):
+            async with asyncio.timeout(self._timeouts.hang_timeout_ms / 1000):
+                if await self._sql_probe.check_new_connection(record):
                     now_ms = monotonic_ms()
-                    self.result = replace(self.result, answered_ms=now_ms, latency_ms=now_ms - began_ms)
+                    self.result = replace(self.result, responded_ms=now_ms, latency_ms=now_ms - started_ms)
         except ConnectionRefusedError:
             self.result = replace(self.result, refused_ms=monotonic_ms())
         except (TimeoutError, OSError):
             pass
-        on_news()
+        on_update()
 
-    async def _held(self, record: NodeRecord) -> None:
-        began_ms = monotonic_ms()
+    async def _probe_existing_connection(self, record: NodeRecord) -> None:
+        started_ms = monotonic_ms()
         try:
             async with asyncio.timeout(self._timeouts.probe_timeout_ms / 1000):
-                if await self._reach.still_answers(record):
+                if await self._sql_probe.check_existing_connection(record):
                     now_ms = monotonic_ms()
-                    self.result = replace(self.result, held_ms=now_ms, held_latency_ms=now_ms - began_ms)
+                    self.result = replace(
+                        self.result, persistent_responded_ms=now_ms, persistent_latency_ms=now_ms - started_ms
+                    )
         except (TimeoutError, OSError):
             return
 
     async def close(self) -> None:
         """Release connections."""
-        self._give_up()
-        await self._reach.close()
+        self._cancel_attempts()
+        await self._sql_probe.close()

@@ -2,39 +2,39 @@
 
 from __future__ import annotations
 
-from holdfast.model.keys import Keys
+from holdfast.model.keys import DcsKeys
 from holdfast.model.register import NodeRecord
 from holdfast.model.timeouts import Timeouts
-from holdfast.store.contract import Store
+from holdfast.store.contract import Dcs
 from holdfast.store.leased import LeasedRecord
 
 
-class Publisher:
+class NodePublisher:
     """Publishes the newest record and renews its lease; the agent never waits for it."""
 
-    def __init__(self, store: Store, keys: Keys, timeouts: Timeouts) -> None:
-        self._store = store
+    def __init__(self, dcs: Dcs, keys: DcsKeys, timeouts: Timeouts) -> None:
+        self._dcs = dcs
         self._keys = keys
-        self._leased = LeasedRecord(store, timeouts, self._keep_address)
-        self._wanted: NodeRecord | None = None
+        self._leased_record = LeasedRecord(dcs, timeouts, self._publish_address)
+        self._record: NodeRecord | None = None
         self._address: NodeRecord | None = None
 
     def publish(self, record: NodeRecord) -> None:
         """Say this from now on; returns at once."""
-        self._wanted = record
-        self._leased.publish(self._keys.node(record.member.node), record.to_json())
+        self._record = record
+        self._leased_record.publish(self._keys.node(record.member.node), record.to_json())
 
     async def run(self) -> None:
         """Write changes and renew the lease, for ever."""
-        await self._leased.run()
+        await self._leased_record.run()
 
     async def withdraw(self) -> None:
         """Take the record back: for a clean stop."""
-        await self._leased.withdraw()
+        await self._leased_record.withdraw()
 
-    async def _keep_address(self, again: bool) -> None:
+    async def _publish_address(self, force: bool) -> None:
         """``again``: with the lease the store may have lost everything else."""
-        address = self._wanted.address() if self._wanted is not None else None
-        if address is not None and (again or address != self._address):
-            await self._store.put(self._keys.address(address.member.node), address.to_json())
+        address = self._record.to_address_record() if self._record is not None else None
+        if address is not None and (force or address != self._address):
+            await self._dcs.put(self._keys.address(address.member.node), address.to_json())
             self._address = address

@@ -10,8 +10,8 @@ import structlog
 
 from holdfast.model.errors import ConfigurationError, PostgresError
 from holdfast.model.timeouts import Timeouts
-from holdfast.postgres.session import LockedOut
-from holdfast.store.journal import Journal
+from holdfast.postgres.session import AgentAuthenticationError
+from holdfast.store.journal import EventLog
 
 log = structlog.get_logger(__name__)
 
@@ -19,10 +19,10 @@ log = structlog.get_logger(__name__)
 class RoleServer(Protocol):
     """`holdfast.postgres.server.Server` says what the call does and raises."""
 
-    async def restore_roles(self, *, leads: bool) -> tuple[str, ...]: ...  # noqa: D102
+    async def restore_roles(self, *, is_primary: bool) -> tuple[str, ...]: ...  # noqa: D102
 
 
-class RoleKeeper:
+class RoleRepairService:
     """Looks again and again.
 
     It mends them while this node ``leads``, also before it serves, for others have to follow it first. At any time it
@@ -32,28 +32,28 @@ class RoleKeeper:
     def __init__(
         self,
         server: RoleServer,
-        journal: Journal,
+        event_log: EventLog,
         timeouts: Timeouts,
-        leads: Callable[[], bool],
+        is_leader: Callable[[], bool],
         epoch: Callable[[], int],
     ) -> None:
         self._server = server
-        self._journal = journal
+        self._event_log = event_log
         self._timeouts = timeouts
-        self._leads = leads
+        self._is_leader = is_leader
         self._epoch = epoch
 
     async def run(self) -> None:
         """Look, for ever."""
-        told = ""
+        last_error = ""
         while True:
-            leads = self._leads()
+            leads = self._is_leader()
             try:
-                for role in await self._server.restore_roles(leads=leads):
-                    self._journal.record("role.restored", self._epoch(), None, role=role)
-                told = ""
+                for role in await self._server.restore_roles(is_primary=leads):
+                    self._event_log.record("role.restored", self._epoch(), None, role=role)
+                last_error = ""
             except (PostgresError, ConfigurationError) as error:
-                if (leads or isinstance(error, LockedOut)) and str(error) != told:
-                    log.warning("roles.not-looked-at", error=str(error))
-                    told = str(error)
-            await asyncio.sleep(self._timeouts.roles_interval_ms / 1000)
+                if (leads or isinstance(error, AgentAuthenticationError)) and str(error) != last_error:
+                    log.warning("roles.check_failed", error=str(error))
+                    last_error = str(error)
+            await asyncio.sleep(self._timeouts.role_check_interval_ms / 1000)

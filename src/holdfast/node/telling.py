@@ -3,16 +3,16 @@
 from __future__ import annotations
 
 from holdfast import __version__
-from holdfast.core.leadership import Decision, Duty, Situation
+from holdfast.core.leadership import GoalState, NodeDecision, ObservedState
 from holdfast.core.observation import Observation
 from holdfast.model.health import HealthFinding
 from holdfast.model.register import Member, NodeRecord, NodeState
 from holdfast.model.report import CacheReport, NodeReport, ReplicaReport
 from holdfast.model.server import ABSENT_SERVER, ServerStatus
 from holdfast.model.settings import NodeSettings
-from holdfast.model.vitals import Vitals
+from holdfast.model.vitals import NodeHealth
 from holdfast.node.coordinator import Coordinator
-from holdfast.node.registry import Registry
+from holdfast.node.registry import DcsCache
 
 NO_INCARNATION = "00000000"
 _STATES = {
@@ -22,7 +22,7 @@ _STATES = {
 }
 
 
-def record_of(settings: NodeSettings, o: Observation | None, epoch: int) -> NodeRecord:
+def build_node_record(settings: NodeSettings, o: Observation | None, epoch: int) -> NodeRecord:
     """What others need to reach this node. ``epoch``: the one that it leads or follows in; 0 if neither."""
     state = NodeState.STOPPED
     if o is not None:
@@ -37,13 +37,13 @@ def record_of(settings: NodeSettings, o: Observation | None, epoch: int) -> Node
     )
 
 
-def report_of(
+def build_node_report(
     node: str,
     o: Observation | None,
-    decision: Decision | None,
-    registry: Registry,
-    hands: Coordinator,
-    vitals: Vitals | None,
+    decision: NodeDecision | None,
+    dcs_cache: DcsCache,
+    executor: Coordinator,
+    health: NodeHealth | None,
     system_identifier: str | None,
     isolated: str | None = None,
     cache: CacheReport | None = None,
@@ -51,40 +51,40 @@ def report_of(
 ) -> NodeReport:
     """The node, as its agent last saw it."""
     server = o.server if o is not None else ABSENT_SERVER
-    own_end = o.own_end if o is not None else None
+    local_wal_end = o.stopped_end_of_wal if o is not None else None
     return NodeReport(
         node=node,
         member=o.member if o is not None else None,
         cluster_id=o.cluster_id if o is not None else None,
-        promised=o.promised if o is not None else 0,
+        promised_epoch=o.promised_epoch if o is not None else 0,
         status=server.status,
-        situation=decision.situation.value if decision is not None else Situation.ABSENT.value,
-        duty=decision.duty.value if decision is not None else Duty.AWAIT.value,
+        observed_state=decision.observed_state.value if decision is not None else ObservedState.ABSENT.value,
+        goal_state=decision.goal_state.value if decision is not None else GoalState.AWAIT_CLUSTER.value,
         rule=decision.rule.id if decision is not None else "",
-        position=own_end or server.position,
+        position=local_wal_end or server.position,
         replay_lsn=server.replay_lsn,
         history=server.history,
         upstream=server.upstream_host,
         streaming=server.streaming,
-        synchronous_names=server.synchronous_names,
+        synchronous_standby_names=server.synchronous_standby_names,
         replicas=tuple(ReplicaReport(r.member, r.state, r.flush_lsn) for r in server.replicas),
-        register_epoch=registry.register.epoch if registry.register is not None else 0,
-        store_connected=registry.connected,
-        verdict=o.verdict if o is not None else None,
-        alarm=hands.alarm,
+        cluster_epoch=dcs_cache.cluster_state.epoch if dcs_cache.cluster_state is not None else 0,
+        dcs_connected=dcs_cache.connected,
+        health_status=o.health_status if o is not None else None,
+        alarm=executor.alarm,
         version=__version__,
-        progress=hands.progress,
-        vitals=vitals,
+        progress=executor.progress,
+        health=health,
         system_identifier=system_identifier,
-        waiting=hands.waiting,
-        waiting_ms=_waited_ms(hands, o),
-        isolated=isolated,
+        wait_reason=executor.wait_reason,
+        waiting_ms=_compute_wait_ms(executor, o),
+        isolation_reason=isolated,
         cache=cache,
         findings=findings,
     )
 
 
-def _waited_ms(hands: Coordinator, o: Observation | None) -> int | None:
-    if hands.waiting is None or hands.waiting_since_ms is None or o is None:
+def _compute_wait_ms(executor: Coordinator, o: Observation | None) -> int | None:
+    if executor.wait_reason is None or executor.waiting_since_ms is None or o is None:
         return None
-    return max(0, round(o.now_ms - hands.waiting_since_ms))
+    return max(0, round(o.now_ms - executor.waiting_since_ms))

@@ -11,10 +11,10 @@ from holdfast.model.errors import PostgresError
 from holdfast.model.health import HealthFinding, Severity
 from holdfast.model.timeouts import Timeouts
 from holdfast.node.findings import HealthFindings
-from holdfast.postgres.upkeep import Upkeep
-from holdfast.store.journal import Journal
+from holdfast.postgres.upkeep import ServerRepairs
+from holdfast.store.journal import EventLog
 
-FAILURES_REPORTED: Final = 5
+FAILURE_REPORT_THRESHOLD: Final = 5
 """Consecutive failures after which a repair is reported. A restart or a short lock causes fewer."""
 _HBA_EDITED: Final = HealthFinding(
     "hba_edited",
@@ -27,13 +27,13 @@ _HBA_EDITED: Final = HealthFinding(
 
 @dataclass(frozen=True, slots=True)
 class UpkeepService:
-    """Runs each repair once per ``roles_interval_ms``. ``serves`` tells whether the node is a writable primary."""
+    """Runs each repair once per ``role_check_interval_ms``. ``serves`` tells whether the node is a writable primary."""
 
-    upkeep: Upkeep
-    journal: Journal
+    upkeep: ServerRepairs
+    event_log: EventLog
     findings: HealthFindings
     timeouts: Timeouts
-    serves: Callable[[], bool]
+    serves_writes: Callable[[], bool]
     epoch: Callable[[], int]
 
     async def run(self) -> None:
@@ -47,24 +47,24 @@ class UpkeepService:
     async def _repeat(self, purpose: str, repair: Callable[[], Awaitable[None]]) -> None:
         failures = 0
         while True:
-            found = []
+            findings = []
             try:
                 await repair()
                 failures = 0
             except (PostgresError, OSError) as error:
                 failures += 1
-                if failures >= FAILURES_REPORTED:
-                    found = [HealthFinding("upkeep_failed", Severity.WARNING, f"could not {purpose}", str(error))]
-            self.findings.replace(purpose, found)
-            await asyncio.sleep(self.timeouts.roles_interval_ms / 1000)
+                if failures >= FAILURE_REPORT_THRESHOLD:
+                    findings = [HealthFinding("upkeep_failed", Severity.WARNING, f"could not {purpose}", str(error))]
+            self.findings.replace(purpose, findings)
+            await asyncio.sleep(self.timeouts.role_check_interval_ms / 1000)
 
     async def _restore_objects(self) -> None:
         await self.upkeep.restore_slots()
-        if self.serves() and (restored := await self.upkeep.restore_objects()):
-            self.journal.record("objects.restored", self.epoch(), None, objects="; ".join(restored))
+        if self.serves_writes() and (restored := await self.upkeep.restore_objects()):
+            self.event_log.record("objects.restored", self.epoch(), None, objects="; ".join(restored))
 
     async def _unblock_archiver(self) -> None:
-        if self.serves():
+        if self.serves_writes():
             await self.upkeep.unblock_archiver()
 
     async def _check_external_changes(self) -> None:
@@ -75,8 +75,8 @@ class UpkeepService:
     async def _check_files(self) -> None:
         detail = "Base backups of this node fail. The agent sets the file aside while another node rejoins."
         hint = "Move the file out of the server's directories, or change its owner."
-        found = [
+        findings = [
             HealthFinding("unreadable_file", Severity.WARNING, f'PostgreSQL cannot read "{path}"', detail, hint)
             for path in await self.upkeep.check_files()
         ]
-        self.findings.replace("unreadable files", found)
+        self.findings.replace("unreadable files", findings)

@@ -4,48 +4,54 @@ from __future__ import annotations
 
 from pydantic import JsonValue
 
-from holdfast.model.report import Reading, Verdict, VerdictKind
+from holdfast.model.report import EvidenceItem, HealthState, HealthStatus
 from holdfast.node.clock import monotonic_ms
-from holdfast.store.journal import Journal
+from holdfast.store.journal import EventLog
 
-QUIET_MS = 30_000
+MIN_RECORD_INTERVAL_MS = 30_000
 """A primary that is slow, and well, and slow again is noted at most this often: the journal has an end."""
-_HARMLESS = {VerdictKind.HEALTHY, VerdictKind.OVERLOADED}
+_BENIGN_KINDS = {HealthState.HEALTHY, HealthState.OVERLOADED}
 
 
-class VerdictNotes:
+class HealthStatusRecorder:
     """What this observer last noted. What it thinks while it has not seen enough is not worth an entry."""
 
-    def __init__(self, journal: Journal) -> None:
-        self._journal = journal
-        self._last: Verdict | None = None
-        self._noted_ms: int | None = None
+    def __init__(self, event_log: EventLog) -> None:
+        self._event_log = event_log
+        self._last: HealthStatus | None = None
+        self._recorded_ms: int | None = None
 
-    def note(self, verdict: Verdict | None) -> None:
+    def record(self, health_status: HealthStatus | None) -> None:
         """Note a verdict of another kind than the last, or the first one that is not good."""
-        before = self._last
-        if verdict is None or verdict.kind is VerdictKind.UNKNOWN:
+        previous = self._last
+        if health_status is None or health_status.state is HealthState.UNKNOWN:
             return
-        same = before is not None and (before.about, before.kind) == (verdict.about, verdict.kind)
+        same = previous is not None and (previous.member, previous.state) == (health_status.member, health_status.state)
         now_ms = monotonic_ms()
-        harmless = before is not None and before.about == verdict.about and {before.kind, verdict.kind} <= _HARMLESS
-        if harmless and self._noted_ms is not None and now_ms - self._noted_ms < QUIET_MS:
+        benign = (
+            previous is not None
+            and previous.member == health_status.member
+            and {previous.state, health_status.state} <= _BENIGN_KINDS
+        )
+        if benign and self._recorded_ms is not None and now_ms - self._recorded_ms < MIN_RECORD_INTERVAL_MS:
             return
-        self._last = verdict
-        if same or (verdict.kind is VerdictKind.HEALTHY and (before is None or before.about != verdict.about)):
+        self._last = health_status
+        if same or (
+            health_status.state is HealthState.HEALTHY and (previous is None or previous.member != health_status.member)
+        ):
             return
-        self._noted_ms = now_ms
-        self._journal.record(
-            "verdict.changed",
-            verdict.epoch,
-            verdict.rule,
-            about=verdict.about.node,
-            verdict=verdict.kind.value,
-            evidence=verdict.evidence,
-            readings=[_entry(reading) for reading in verdict.readings],
+        self._recorded_ms = now_ms
+        self._event_log.record(
+            "health_status.changed",
+            health_status.epoch,
+            health_status.rule,
+            about=health_status.member.node,
+            verdict=health_status.state.value,
+            evidence=health_status.reason,
+            readings=[_reading_to_detail(reading) for reading in health_status.evidence_items],
         )
 
 
-def _entry(reading: Reading) -> dict[str, JsonValue]:
-    entry: dict[str, JsonValue] = {"source": reading.source.value, "age_ms": reading.age_ms, "says": reading.says}
-    return {**entry, "figures": dict(reading.figures)} if reading.figures else entry
+def _reading_to_detail(reading: EvidenceItem) -> dict[str, JsonValue]:
+    entry: dict[str, JsonValue] = {"source": reading.source.value, "age_ms": reading.age_ms, "message": reading.message}
+    return {**entry, "measurements": dict(reading.measurements)} if reading.measurements else entry

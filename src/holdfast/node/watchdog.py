@@ -27,7 +27,7 @@ _SET_TIMEOUT = 0xC0045706
 """WDIOC_SETTIMEOUT: _IOWR('W', 6, int)."""
 _KEEP_ALIVE, _MAGIC_CLOSE = b"\0", b"V"
 _KEEP_ALIVES_PER_TIMEOUT = 5
-_UNPROVEN = b"inherited, and no turn since\n"
+_INHERITED_MARKER = b"inherited, and no turn since\n"
 
 
 class WatchdogDevice:
@@ -58,7 +58,7 @@ class WatchdogDevice:
             try:
                 fcntl.ioctl(self._descriptor, _SET_TIMEOUT, struct.pack("i", self._timeout_s))
             except OSError as error:
-                log.warning("watchdog.timeout_kept", device=str(self._path), reason=error.strerror)
+                log.warning("watchdog.set_timeout_failed", device=str(self._path), reason=error.strerror)
             log.info("watchdog.armed", device=str(self._path), timeout_s=self._timeout_s)
         os.write(self._descriptor, _KEEP_ALIVE)
 
@@ -81,16 +81,16 @@ class Watchdog:
     one. So a note in ``state_dir`` names the boot in which it was armed.
     """
 
-    def __init__(self, settings: FencingSettings, state_dir: Path, guards_primary: Callable[[], bool]) -> None:
+    def __init__(self, settings: FencingSettings, state_dir: Path, runs_primary: Callable[[], bool]) -> None:
         device = settings.watchdog_device
         self._device = WatchdogDevice(device, settings.watchdog_timeout_s) if device is not None else None
         self._timeout_ms = settings.watchdog_timeout_s * 1000
-        self._guards_primary = guards_primary
-        self._turned_ms: int | None = None
-        self._note = state_dir / "watchdog-armed"
-        self._noted = self._boot = b""
-        self._is_inherited = self._may_wait = False
-        self._noting: asyncio.Task[None] | None = None
+        self._runs_primary = runs_primary
+        self._last_iteration_ms: int | None = None
+        self._state_path = state_dir / "watchdog-armed"
+        self._saved_state = self._boot_id = b""
+        self._is_inherited = self._in_startup_grace = False
+        self._save_task: asyncio.Task[None] | None = None
 
     def check(self) -> None:
         """Raises ConfigurationError if there is a device and it cannot be used."""
@@ -105,41 +105,44 @@ class Watchdog:
         if self._device is None:
             return False
         with contextlib.suppress(OSError):
-            self._boot = BOOT_ID.read_bytes()
-            self._noted = self._note.read_bytes()
-            self._is_inherited, self._may_wait = self._noted.startswith(self._boot), self._noted == self._boot
+            self._boot_id = BOOT_ID.read_bytes()
+            self._saved_state = self._state_path.read_bytes()
+            self._is_inherited, self._in_startup_grace = (
+                self._saved_state.startswith(self._boot_id),
+                self._saved_state == self._boot_id,
+            )
         return self._is_inherited
 
-    def heard_store(self) -> None:
+    def on_dcs_connected(self) -> None:
         """From now on the agent has to turn."""
-        self._may_wait = False
+        self._in_startup_grace = False
 
-    def turned(self) -> None:
+    def on_iteration_done(self) -> None:
         """The agent has looked, decided and acted."""
-        self._turned_ms = monotonic_ms()
+        self._last_iteration_ms = monotonic_ms()
 
     async def run(self) -> None:
         """Keep the device as it should be, for ever. The countdown goes on after that, until `close`."""
         while self._device is not None:
-            self._once(self._device)
-            counts = self._device.armed or self._is_inherited
-            note = self._boot + (_UNPROVEN if self._turned_ms is None else b"") if counts else b""
-            if note != self._noted and (self._noting is None or self._noting.done()):
-                self._noting = asyncio.create_task(asyncio.to_thread(self._write, note))  # the disk may hang
+            self._update_device(self._device)
+            is_armed = self._device.armed or self._is_inherited
+            state = self._boot_id + (_INHERITED_MARKER if self._last_iteration_ms is None else b"") if is_armed else b""
+            if state != self._saved_state and (self._save_task is None or self._save_task.done()):
+                self._save_task = asyncio.create_task(asyncio.to_thread(self._save_state, state))  # the disk may hang
             await asyncio.sleep(self._timeout_ms / _KEEP_ALIVES_PER_TIMEOUT / 1000)
 
     def close(self) -> None:
         """The server has been stopped for certain: stop the countdown."""
         if self._device is not None:
             self._disarm(self._device)
-            self._write(b"")
+            self._save_state(b"")
 
-    def _write(self, note: bytes) -> None:
+    def _save_state(self, state: bytes) -> None:
         try:
-            self._note.write_bytes(note)
-            self._noted = note
+            self._state_path.write_bytes(state)
+            self._saved_state = state
         except OSError as error:
-            log.warning("watchdog.not_noted", reason=error.strerror)
+            log.warning("watchdog.save_failed", reason=error.strerror)
 
     def _disarm(self, device: WatchdogDevice) -> None:
         if self._is_inherited:
@@ -147,14 +150,16 @@ class Watchdog:
             self._is_inherited = False
         device.disarm()
 
-    def _once(self, device: WatchdogDevice) -> None:
-        turns = self._turned_ms is not None and monotonic_ms() - self._turned_ms < self._timeout_ms // 2
+    def _update_device(self, device: WatchdogDevice) -> None:
+        loop_alive = (
+            self._last_iteration_ms is not None and monotonic_ms() - self._last_iteration_ms < self._timeout_ms // 2
+        )
         try:
-            if not self._guards_primary():
+            if not self._runs_primary():
                 self._disarm(device)
-            elif turns or self._may_wait:
+            elif loop_alive or self._in_startup_grace:
                 device.keep_alive()
             else:
-                log.error("watchdog.starving", reason="the agent does not turn any more")
+                log.error("watchdog.keepalive_withheld", reason="the agent does not turn any more")
         except OSError as error:
             log.error("watchdog.failed", reason=error.strerror)

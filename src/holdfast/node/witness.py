@@ -9,30 +9,30 @@ import structlog
 
 from holdfast.core import actions as a
 from holdfast.core.coordination import coordinate
-from holdfast.core.durability import may_pledge
+from holdfast.core.durability import may_grant_lease
 from holdfast.core.observation import Observation
-from holdfast.model.errors import PostgresError, ProtocolViolation, RegisterError, StoreUnavailable
+from holdfast.model.errors import DcsUnavailableError, PostgresError, ProtocolViolationError, StoredStateError
 from holdfast.model.event import Event
-from holdfast.model.keys import Keys
-from holdfast.model.register import Member, NodeRecord, NodeState, Phase
+from holdfast.model.keys import DcsKeys
+from holdfast.model.register import EpochPhase, Member, NodeRecord, NodeState
 from holdfast.model.report import NodeReport
 from holdfast.model.server import ABSENT_SERVER
 from holdfast.model.settings import WitnessSettings
 from holdfast.node.clock import monotonic_ms
-from holdfast.node.control import Control
+from holdfast.node.control import ClusterControl
 from holdfast.node.coordinator import Coordinator
-from holdfast.node.fencing import Fencing
+from holdfast.node.fencing import FencingCommand
 from holdfast.node.findings import HealthFindings
-from holdfast.node.observer import Look, Observer
-from holdfast.node.peers import Peers, PrimaryProbe
-from holdfast.node.publisher import Publisher
-from holdfast.node.reach import PeerReach, SessionReach
-from holdfast.node.registry import Registry
-from holdfast.node.telling import NO_INCARNATION, report_of
-from holdfast.node.verdicts import VerdictNotes
+from holdfast.node.observer import Observer, PollResult
+from holdfast.node.peers import PeerMonitor, PrimaryProbe
+from holdfast.node.publisher import NodePublisher
+from holdfast.node.reach import PeerClient, SessionProbe
+from holdfast.node.registry import DcsCache
+from holdfast.node.telling import NO_INCARNATION, build_node_report
+from holdfast.node.verdicts import HealthStatusRecorder
 from holdfast.runtime.services import OptionalServices
-from holdfast.store.contract import Store
-from holdfast.store.journal import Journal
+from holdfast.store.contract import Dcs
+from holdfast.store.journal import EventLog
 
 log = structlog.get_logger(__name__)
 
@@ -41,28 +41,32 @@ class Witness:
     """The witness of one site; `run` returns when it was asked to stop."""
 
     def __init__(
-        self, settings: WitnessSettings, store: Store, peers: PeerReach, sessions: SessionReach, journal: Journal
+        self, settings: WitnessSettings, dcs: Dcs, peer_client: PeerClient, sql_probe: SessionProbe, event_log: EventLog
     ) -> None:
         name, timeouts = settings.witness.name, settings.timeouts
-        keys = Keys(settings.cluster.name)
+        keys = DcsKeys(settings.cluster.name)
         self._name = name
         self._settings = settings
         self._timeouts = timeouts
         self._wake = asyncio.Event()
         self._stopping = False
         self._observer = Observer(name, timeouts, settings.thresholds)
-        self._registry = Registry(store, keys, self._wake.set, lambda: self._probe.hurry())
-        self._peers = Peers(name, timeouts, peers, lambda: self._registry.nodes, self._wake.set)
-        self._probe = PrimaryProbe(sessions, timeouts)
-        self._journal = journal
+        self._dcs_cache = DcsCache(dcs, keys, self._wake.set, lambda: self._probe.probe_now())
+        self._peers = PeerMonitor(name, timeouts, peer_client, lambda: self._dcs_cache.nodes, self._wake.set)
+        self._probe = PrimaryProbe(sql_probe, timeouts)
+        self._event_log = event_log
         self.services = OptionalServices(timeouts)
-        self._publisher = Publisher(store, keys, timeouts)
-        self._hands = Coordinator(store, self._registry, self._peers, keys, journal)
-        self._fencing = Fencing(settings.fencing, settings.cluster.name, name, journal, timeouts.kill_ms)
-        self._verdicts = VerdictNotes(journal)
-        self.control = Control(self, store, self._registry, keys, journal, timeouts, lambda: self._last)
-        self.findings = HealthFindings(journal, lambda: self.control.epoch)
-        self._last: Observation | None = None
+        self._publisher = NodePublisher(dcs, keys, timeouts)
+        self._coordinator = Coordinator(dcs, self._dcs_cache, self._peers, keys, event_log)
+        self._fencing = FencingCommand(
+            settings.fencing, settings.cluster.name, name, event_log, timeouts.kill_timeout_ms
+        )
+        self._health_recorder = HealthStatusRecorder(event_log)
+        self.control = ClusterControl(
+            self, dcs, self._dcs_cache, keys, event_log, timeouts, lambda: self._last_observation
+        )
+        self.findings = HealthFindings(event_log, lambda: self.control.epoch)
+        self._last_observation: Observation | None = None
         self._retry_after_ms = 0
 
     async def run(self) -> None:
@@ -71,26 +75,26 @@ class Witness:
         member = Member(self._name, NO_INCARNATION)
         self._publisher.publish(NodeRecord(member, NodeState.WITNESS, 0, "", 0, f"http://{api.host}:{api.port}"))
         async with asyncio.TaskGroup() as group:
-            helpers = [
-                group.create_task(self._registry.run()),
+            helper_tasks = [
+                group.create_task(self._dcs_cache.run()),
                 group.create_task(self._peers.run()),
-                group.create_task(self._probe.run(self._leading_record, self._wake.set)),
-                group.create_task(self.services.run(self._journal.run)),
+                group.create_task(self._probe.run(self._find_leader_record, self._wake.set)),
+                group.create_task(self.services.run(self._event_log.run)),
                 group.create_task(self._publisher.run()),
             ]
             try:
-                endpoints, limit_ms = self._settings.store.endpoints, self._timeouts.store_first_ms
-                await self._registry.wait_for_store(endpoints, limit_ms, self._wake, lambda: self._stopping)
+                endpoints, timeout_ms = self._settings.dcs.endpoints, self._timeouts.dcs_startup_timeout_ms
+                await self._dcs_cache.wait_for_dcs(endpoints, timeout_ms, self._wake, lambda: self._stopping)
                 while not self._stopping:
-                    await self._turn()
-                    await self._rest()
+                    await self._run_iteration()
+                    await self._wait_for_next_iteration()
             finally:
-                for helper in helpers:
+                for helper in helper_tasks:
                     helper.cancel()
                 await self._peers.close()
                 await self._probe.close()
         await self._fencing.close()
-        await self._journal.flush()
+        await self._event_log.flush()
         await self._publisher.withdraw()
 
     def stop(self) -> None:
@@ -98,90 +102,97 @@ class Witness:
         self._stopping = True
         self._wake.set()
 
-    async def _turn(self) -> None:
-        o = self._observer.observe(self._look())
-        self._last = o
-        self._peers.hurried = o.verdict is not None and o.verdict.is_trouble
-        self._verdicts.note(o.verdict)
-        self._hands.begin_turn()
+    async def _run_iteration(self) -> None:
+        o = self._observer.observe(self._build_poll_result())
+        self._last_observation = o
+        self._peers.fast_polling = o.health_status is not None and o.health_status.is_unhealthy
+        self._health_recorder.record(o.health_status)
+        self._coordinator.begin_iteration()
         try:
             coordination = coordinate(o)
-        except ProtocolViolation as violation:
-            self._hands.alarm = str(violation)
+        except ProtocolViolationError as violation:
+            self._coordinator.alarm = str(violation)
             return
-        self._hands.alarm = None
+        self._coordinator.alarm = None
         if coordination is None or o.now_ms < self._retry_after_ms:
             return
         for action in coordination.actions:
             try:
-                did = await self._hands.perform(action, coordination.rule.id, o)
-            except (StoreUnavailable, RegisterError) as error:
+                changed = await self._coordinator.execute(action, coordination.rule.id, o)
+            except (DcsUnavailableError, StoredStateError) as error:
                 log.warning("action.failed", action=type(action).__name__, error=str(error))
-                self._retry_after_ms = monotonic_ms() + self._timeouts.retry_min_ms
+                self._retry_after_ms = monotonic_ms() + self._timeouts.min_retry_delay_ms
                 return
-            if did and isinstance(action, a.OpenEpoch):
-                self._fencing.epoch_opened(o)
+            if changed and isinstance(action, a.OpenEpoch):
+                self._fencing.on_epoch_opened(o)
 
-    def _look(self) -> Look:
-        registry = self._registry
-        return Look(
+    def _build_poll_result(self) -> PollResult:
+        dcs_cache = self._dcs_cache
+        return PollResult(
             now_ms=monotonic_ms(),
             server=ABSENT_SERVER,
             system_identifier=None,
-            promise=None,
-            creating=False,
+            persistent_state=None,
+            bootstrapping=False,
             rebuilding=False,
-            register=registry.register,
-            register_revision=registry.register_revision,
-            unreadable=registry.unreadable is not None,
-            recruits=registry.recruits(),
-            nodes=registry.nodes,
-            peers=self._peers.known,
+            cluster_state=dcs_cache.cluster_state,
+            cluster_state_revision=dcs_cache.cluster_state_revision,
+            unreadable=dcs_cache.parse_error is not None,
+            participants=dcs_cache.list_participants(),
+            nodes=dcs_cache.nodes,
+            peers=self._peers.states,
             probe=self._probe.result,
-            proxies=tuple(registry.proxies.values()),
-            obeying=dict(registry.obeying),
-            policy=registry.policy,
-            approved_epoch=registry.approved_epoch,
-            lease=registry.lease,
-            lease_renewed_ms=registry.lease_renewed_ms,
+            proxies=tuple(dcs_cache.proxies.values()),
+            proxy_epochs=dict(dcs_cache.proxy_epochs),
+            policy=dcs_cache.policy,
+            approved_epoch=dcs_cache.approved_epoch,
+            lease=dcs_cache.lease,
+            lease_renewed_ms=dcs_cache.lease_renewed_ms,
         )
 
-    async def _rest(self) -> None:
-        register = self._registry.register
-        busy = register is not None and register.phase is Phase.RECRUITING
-        tick_ms = self._timeouts.busy_tick_interval_ms if busy else self._timeouts.tick_interval_ms
+    async def _wait_for_next_iteration(self) -> None:
+        cluster_state = self._dcs_cache.cluster_state
+        busy = cluster_state is not None and cluster_state.phase is EpochPhase.ELECTING
+        tick_ms = self._timeouts.busy_loop_interval_ms if busy else self._timeouts.loop_interval_ms
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(tick_ms / 1000):
                 await self._wake.wait()
         self._wake.clear()
 
-    def _leading_record(self) -> NodeRecord | None:
-        register = self._registry.register
-        if register is None:
+    def _find_leader_record(self) -> NodeRecord | None:
+        cluster_state = self._dcs_cache.cluster_state
+        if cluster_state is None:
             return None
-        about = register.candidate if register.phase is Phase.PROMOTING else register.leader
-        return self._registry.nodes.get(about.node) if about is not None else None
+        leader = cluster_state.candidate if cluster_state.phase is EpochPhase.PROMOTING else cluster_state.leader
+        return self._dcs_cache.nodes.get(leader.node) if leader is not None else None
 
     # ---- what others are told, and may ask for ----------------------------------------------------------------
 
-    def report(self) -> NodeReport:
+    def build_report(self) -> NodeReport:
         """This voter now."""
-        return report_of(
-            self._name, self._last, None, self._registry, self._hands, None, None, findings=self.findings.current
+        return build_node_report(
+            self._name,
+            self._last_observation,
+            None,
+            self._dcs_cache,
+            self._coordinator,
+            None,
+            None,
+            findings=self.findings.current,
         )
 
     def recent_events(self) -> tuple[Event, ...]:
         """What this witness noted lately, oldest first."""
-        return tuple(self._journal.recent)
+        return tuple(self._event_log.recent)
 
     @property
     def observation(self) -> Observation | None:
         """The input of the latest HA loop iteration; None before the first."""
-        return self._last
+        return self._last_observation
 
-    def has_looked(self) -> bool:
+    def has_polled(self) -> bool:
         """Whether there is anything to tell yet."""
-        return self._last is not None
+        return self._last_observation is not None
 
     def serves_writes(self) -> bool:
         """Never."""
@@ -197,11 +208,11 @@ class Witness:
 
     def is_healthy(self) -> bool:
         """Whether it can vote."""
-        return self._registry.connected and self._hands.alarm is None
+        return self._dcs_cache.connected and self._coordinator.alarm is None
 
-    def pledge(self, leader: Member, epoch: int, for_ms: int) -> bool:
+    def grant_lease(self, leader: Member, epoch: int, duration_ms: int) -> bool:
         """Promise a leader that is cut off from the store to join no epoch: a witness joins none anyway."""
-        return self._last is not None and may_pledge(self._last, leader, epoch)
+        return self._last_observation is not None and may_grant_lease(self._last_observation, leader, epoch)
 
     async def checkpoint(self) -> None:
         """Raises PostgresError: there is none here to ask."""

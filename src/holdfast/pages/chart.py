@@ -5,25 +5,25 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
-from holdfast.core.course import Course
-from holdfast.core.words import amount, duration, plural
+from holdfast.core.course import TrafficSeries
+from holdfast.core.words import format_count, format_duration, pluralize
 
 WIDTH, HEIGHT = 720, 72
 """Of one panel, in its own units: the page stretches it."""
 
 
-class Panel(NamedTuple):
+class ChartPanel(NamedTuple):
     """One quantity. ``outline`` is the points of a polygon; ``says`` is for who cannot see it."""
 
     name: str
     peak: str
-    outline: str
-    says: str
-    mark: str
+    points: str
+    alt_text: str
+    css_class: str
     """The class of its style."""
 
 
-class Mark(NamedTuple):
+class ChartMarker(NamedTuple):
     """A moment: how far from the left, in units of the panels."""
 
     name: str
@@ -33,40 +33,42 @@ class Mark(NamedTuple):
 class Chart(NamedTuple):
     """Panels, moments, and what is at both ends of the time."""
 
-    panels: tuple[Panel, ...]
-    marks: tuple[Mark, ...]
-    begins: str
-    ends: str
+    panels: tuple[ChartPanel, ...]
+    markers: tuple[ChartMarker, ...]
+    start_label: str
+    end_label: str
 
 
-def chart_of(course: Course | None, began_at_ms: float, moments: Mapping[str, int | None]) -> Chart | None:
+def build_chart(series: TrafficSeries | None, began_at_ms: float, milestones: Mapping[str, int | None]) -> Chart | None:
     """``began_at_ms`` is when the time counts from (Unix time), ``moments`` are names with offsets from then."""
-    if course is None or not course.done:
+    if series is None or not series.done:
         return None
-    per_s = [count * 1000 / course.step_ms for count in course.done]
-    step = duration(course.step_ms)
+    per_s = [count * 1000 / series.step_ms for count in series.done]
+    step = format_duration(series.step_ms)
     panels = [
-        _panel("done", "statements and transactions done", per_s, "a second"),
-        _panel("held", "statements that waited", course.held, "at once"),
+        _build_panel("done", "statements and transactions done", per_s, "a second"),
+        _build_panel("held", "statements that waited", series.held, "at once"),
     ]
-    if any(course.failed):
-        said = f"in {step}; {plural(sum(course.failed), 'statement')} in all"
-        panels.append(_panel("failed", "statements refused, cut off or undone", course.failed, said))
-    whole_ms = course.step_ms * len(course.done)
-    left_ms = course.since_ms - began_at_ms
-    marks = [
-        Mark(name, round(WIDTH * (offset_ms - left_ms) / whole_ms, 1))
-        for name, offset_ms in moments.items()
-        if offset_ms is not None and 0 <= offset_ms - left_ms <= whole_ms
+    if any(series.failed):
+        unit = f"in {step}; {pluralize(sum(series.failed), 'statement')} in all"
+        panels.append(_build_panel("failed", "statements refused, cut off or undone", series.failed, unit))
+    total_ms = series.step_ms * len(series.done)
+    start_offset_ms = series.since_ms - began_at_ms
+    markers = [
+        ChartMarker(name, round(WIDTH * (offset_ms - start_offset_ms) / total_ms, 1))
+        for name, offset_ms in milestones.items()
+        if offset_ms is not None and 0 <= offset_ms - start_offset_ms <= total_ms
     ]
-    return Chart(tuple(panels), tuple(marks), _moment(left_ms), _moment(left_ms + whole_ms))
+    return Chart(
+        tuple(panels), tuple(markers), _format_offset(start_offset_ms), _format_offset(start_offset_ms + total_ms)
+    )
 
 
-def _moment(ms: float) -> str:
-    return f"{duration(abs(ms))} {'before' if ms < 0 else 'after'}"
+def _format_offset(ms: float) -> str:
+    return f"{format_duration(abs(ms))} {'before' if ms < 0 else 'after'}"
 
 
-def _panel(mark: str, name: str, values: Sequence[float], unit: str) -> Panel:
+def _build_panel(css_class: str, name: str, values: Sequence[float], unit: str) -> ChartPanel:
     highest = max(values)
     width, scale = WIDTH / len(values), (HEIGHT - 4) / (highest or 1)
     corners = [(0.0, float(HEIGHT))]
@@ -74,7 +76,7 @@ def _panel(mark: str, name: str, values: Sequence[float], unit: str) -> Panel:
         y = HEIGHT - value * scale
         corners += [(n * width, y), ((n + 1) * width, y)]
     corners.append((float(WIDTH), float(HEIGHT)))
-    peak = f"at most {amount(round(highest))} {unit}"
-    none = sum(value == 0 for value in values)
-    says = f"{name}: {peak}; none in {none} of {len(values)} steps"
-    return Panel(name, peak, " ".join(f"{x:.1f},{y:.1f}" for x, y in corners), says, mark)
+    peak = f"at most {format_count(round(highest))} {unit}"
+    zero_count = sum(value == 0 for value in values)
+    alt_text = f"{name}: {peak}; none in {zero_count} of {len(values)} steps"
+    return ChartPanel(name, peak, " ".join(f"{x:.1f},{y:.1f}" for x, y in corners), alt_text, css_class)

@@ -6,275 +6,299 @@ from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
 from holdfast import __version__
-from holdfast.core.cost import CLASS_HEAD, Objectives, class_rows
-from holdfast.core.incident import Incident, against, cost_of
-from holdfast.core.phases import ENDS
-from holdfast.core.playbook import State
-from holdfast.core.whose import Whose
-from holdfast.core.words import amount, duration
-from holdfast.model.lost import LostLog, Tuples
-from holdfast.model.owner import Owner, Unanswered
-from holdfast.pages.chart import Chart, chart_of
-from holdfast.pages.page import clock, day, moment, source, style, template
+from holdfast.core.cost import CLASS_TABLE_HEADER, ServiceObjectives, build_class_rows
+from holdfast.core.incident import Incident, compute_incident_slo_impact, describe_against_objectives
+from holdfast.core.phases import PHASE_END_EVENTS
+from holdfast.core.playbook import StepState
+from holdfast.core.whose import Attribution
+from holdfast.core.words import format_count, format_duration
+from holdfast.model.lost import LostTransactionReport, TupleCounts
+from holdfast.model.owner import ClientIdentity, InterruptedOutcome
+from holdfast.pages.chart import Chart, build_chart
+from holdfast.pages.page import compile_template, format_date, format_time, read_resource, read_stylesheet, to_datetime
 
-LISTED_MAX = 200
+MAX_LISTED = 200
 """Lost transactions that the page lists; `holdfast lost show` has all of them."""
 
 
 """What the listed transactions are when nothing that was acknowledged is lost."""
 
 
-_THIS = "this is it"
+_REPORT_STEP_TEXT = "this is it"
 """What the report says of the step that is the report."""
-_TOLD = {Unanswered.UNKNOWN: "outcome unknown", Unanswered.UNDONE: "undone"}
+_OUTCOME_LABELS = {InterruptedOutcome.UNKNOWN: "outcome unknown", InterruptedOutcome.ROLLED_BACK: "undone"}
 
 
 class _Tile(NamedTuple):
     name: str
-    figure: str
+    value: str
     note: str
 
 
-class _Part(NamedTuple):
+class _PhaseRow(NamedTuple):
     number: int
     name: str
     ms: float
-    meaning: str
+    description: str
 
 
-class _Client(NamedTuple):
+class _ClientRow(NamedTuple):
     at: str
-    told: str
-    owner: Owner
+    outcome: str
+    client: ClientIdentity
     server: str
 
 
-class _Step(NamedTuple):
+class _StepRow(NamedTuple):
     letter: str
     name: str
-    does: str
+    description: str
     state: str
-    mark: str
+    css_class: str
     left: float
     width: float
-    took: str
-    says: str
+    elapsed: str
+    message: str
 
 
-class _Lost(NamedTuple):
+class _LostRow(NamedTuple):
     node: str
     xid: int
     committed_at: str
-    wrote: str
+    changes: str
 
 
-def incident_page(
-    incident: Incident, cluster: str, accounts: Sequence[LostLog] = (), objectives: Objectives | None = None
+def render_incident_html(
+    incident: Incident,
+    cluster: str,
+    lost_reports: Sequence[LostTransactionReport] = (),
+    objectives: ServiceObjectives | None = None,
 ) -> str:
     """The page as text; ``accounts`` are the lists of lost transactions that belong to the incident."""
-    parts = [_Part(i, p.name, p.ms, p.meaning) for i, p in enumerate(incident.parts, 1)]
-    lost = _lost(accounts)
-    return template(source("holdfast.pages", "incident.html.j2")).render(
+    phases = [_PhaseRow(i, p.name, p.ms, p.description) for i, p in enumerate(incident.phases, 1)]
+    lost = _build_lost_rows(lost_reports)
+    return compile_template(read_resource("holdfast.pages", "incident.html.j2")).render(
         i=incident,
         cluster=cluster,
-        ended=incident.story.serving_ms is not None,
-        began=moment(incident.story.began_at_ms),
-        promised=against(objectives or Objectives(), incident),
-        tiles=_tiles(incident),
-        class_head=CLASS_HEAD,
-        classes=_classes(incident, objectives),
-        parts=parts,
-        steps=_steps(incident),
-        chart=_chart(incident),
-        total_ms=sum(p.ms for p in parts),
-        lost=lost[:LISTED_MAX],
-        left_out=max(0, len(lost) - LISTED_MAX),
-        clients=_clients(incident.whose),
-        clients_left_out=_clients_left_out(incident.whose),
-        marks=set(ENDS.values()),
-        css=style(),
+        ended=incident.history.serving_ms is not None,
+        began=to_datetime(incident.history.began_at_ms),
+        promised=describe_against_objectives(objectives or ServiceObjectives(), incident),
+        tiles=_build_tiles(incident),
+        class_head=CLASS_TABLE_HEADER,
+        classes=_build_class_rows(incident, objectives),
+        parts=phases,
+        steps=_build_step_rows(incident),
+        chart=_build_chart(incident),
+        total_ms=sum(p.ms for p in phases),
+        lost=lost[:MAX_LISTED],
+        left_out=max(0, len(lost) - MAX_LISTED),
+        clients=_build_client_rows(incident.attribution),
+        clients_left_out=_count_omitted_clients(incident.attribution),
+        marks=set(PHASE_END_EVENTS.values()),
+        css=read_stylesheet(),
         version=__version__,
     )
 
 
-def incident_markdown(
-    incident: Incident, cluster: str, accounts: Sequence[LostLog] = (), objectives: Objectives | None = None
+def render_incident_markdown(
+    incident: Incident,
+    cluster: str,
+    lost_reports: Sequence[LostTransactionReport] = (),
+    objectives: ServiceObjectives | None = None,
 ) -> str:
     """The same for a ticket or a wiki."""
-    began = moment(incident.story.began_at_ms)
-    promised = against(objectives or Objectives(), incident)
+    began = to_datetime(incident.history.began_at_ms)
+    slo_lines = describe_against_objectives(objectives or ServiceObjectives(), incident)
     lines = [
-        f"# Incident {incident.number} of cluster {cluster}: {day(began)}, {clock(began)} UTC",
+        f"# Incident {incident.number} of cluster {cluster}: {format_date(began)}, {format_time(began)} UTC",
         "",
-        *(f"- {line}" for line in (*incident.summary, *promised)),
+        *(f"- {line}" for line in (*incident.summary, *slo_lines)),
         "",
         "## How far it is",
         "",
-        *_table(
+        *_render_table(
             ("step", "what it does", "state", "took", "evidence, or why not"),
-            [(f"{s.letter} {s.name}", s.does, s.state, s.took, s.says) for s in _steps(incident)],
+            [
+                (f"{s.letter} {s.name}", s.description, s.state, s.elapsed, s.message)
+                for s in _build_step_rows(incident)
+            ],
         ),
         "",
         "## Where the time went",
         "",
-        *_table(("part", "took", "what it is"), [(p.name, duration(p.ms), p.meaning) for p in incident.parts]),
+        *_render_table(
+            ("part", "took", "what it is"), [(p.name, format_duration(p.ms), p.description) for p in incident.phases]
+        ),
         "",
-        *_classes_table(incident, objectives),
+        *_render_class_table(incident, objectives),
         "## Why it may have happened",
         "",
-        *_causes(incident),
+        *_render_causes(incident),
         "",
         "## What was lost",
         "",
         incident.summary[3],
         *(f"- {doubt}" for doubt in incident.losses.doubts),
-        *_lost_table(accounts),
+        *_render_lost_table(lost_reports),
         "",
-        *_clients_table(incident.whose),
-        *_evidence(incident),
+        *_render_client_table(incident.attribution),
+        *_render_evidence(incident),
         "## What would make the next time better",
         "",
-        *(f"- {g.what}." + (f" `{g.command}`" if g.command else "") for g in incident.guardrails),
+        *(f"- {g.description}." + (f" `{g.command}`" if g.command else "") for g in incident.recommendations),
         "",
         "## What happened",
         "",
-        *_table(
+        *_render_table(
             ("after", "who", "what", "rule"),
-            [(f"+{duration(line.offset_ms)}", line.who, line.says, line.rule or "") for line in incident.story.lines],
+            [
+                (f"+{format_duration(line.offset_ms)}", line.source, line.message, line.rule or "")
+                for line in incident.history.entries
+            ],
         ),
     ]
     return "\n".join(lines) + "\n"
 
 
-def _steps(incident: Incident) -> list[_Step]:
+def _build_step_rows(incident: Incident) -> list[_StepRow]:
     """The bars are in percent of the time from the first sign to the end of the last step but the report."""
-    moments = [ms for s in incident.steps if s.step.letter != "R" for ms in (s.began_ms, s.ended_ms) if ms is not None]
-    whole_ms = max(moments, default=0) or 1
+    times_ms = [ms for s in incident.steps if s.step.letter != "R" for ms in (s.began_ms, s.ended_ms) if ms is not None]
+    total_ms = max(times_ms, default=0) or 1
     rows = []
     for s in incident.steps:
         left = width = 0.0
         if s.began_ms is not None:
-            ended_ms = whole_ms if s.ended_ms is None else s.ended_ms
-            left = min(99.0, 100 * s.began_ms / whole_ms)
-            width = min(100 - left, max(1.0, 100 * (ended_ms - s.began_ms) / whole_ms))
-        took = "" if s.ended_ms is None or s.began_ms is None else duration(s.ended_ms - s.began_ms)
-        state, says = (State.DONE, _THIS) if s.step.letter == "R" else (s.state, s.says)
-        mark = state.value.replace(" ", "-")
-        rows.append(_Step(s.step.letter, s.step.name, s.step.does, state.value, mark, left, width, took, says))
+            ended_ms = total_ms if s.ended_ms is None else s.ended_ms
+            left = min(99.0, 100 * s.began_ms / total_ms)
+            width = min(100 - left, max(1.0, 100 * (ended_ms - s.began_ms) / total_ms))
+        elapsed = "" if s.ended_ms is None or s.began_ms is None else format_duration(s.ended_ms - s.began_ms)
+        state, message = (StepState.DONE, _REPORT_STEP_TEXT) if s.step.letter == "R" else (s.state, s.message)
+        css_class = state.value.replace(" ", "-")
+        rows.append(
+            _StepRow(
+                s.step.letter, s.step.name, s.step.description, state.value, css_class, left, width, elapsed, message
+            )
+        )
     return rows
 
 
-def _chart(incident: Incident) -> Chart | None:
-    story, course = incident.story, None if incident.impact is None else incident.impact.course
-    moments = {
+def _build_chart(incident: Incident) -> Chart | None:
+    history, series = incident.history, None if incident.impact is None else incident.impact.traffic
+    milestones = {
         "the first sign": 0,
-        "an epoch is opened": story.opened_ms,
-        "the new primary is promoted": story.promoted_ms,
-        "it serves": story.serving_ms,
+        "an epoch is opened": history.opened_ms,
+        "the new primary is promoted": history.promoted_ms,
+        "it serves": history.serving_ms,
     }
-    return chart_of(course, story.began_at_ms, moments)
+    return build_chart(series, history.began_at_ms, milestones)
 
 
-def _classes(incident: Incident, objectives: Objectives | None) -> list[tuple[str, ...]]:
-    told = () if incident.impact is None else incident.impact.classes
-    return [*class_rows(told, cost_of(objectives or Objectives(), incident))]
+def _build_class_rows(incident: Incident, objectives: ServiceObjectives | None) -> list[tuple[str, ...]]:
+    class_impacts = () if incident.impact is None else incident.impact.classes
+    return [*build_class_rows(class_impacts, compute_incident_slo_impact(objectives or ServiceObjectives(), incident))]
 
 
-def _classes_table(incident: Incident, objectives: Objectives | None) -> list[str]:
-    rows = _classes(incident, objectives)
-    return ["## What clients met, by class", "", *_table(CLASS_HEAD, rows), ""] if rows else []
+def _render_class_table(incident: Incident, objectives: ServiceObjectives | None) -> list[str]:
+    rows = _build_class_rows(incident, objectives)
+    return ["## What clients met, by class", "", *_render_table(CLASS_TABLE_HEADER, rows), ""] if rows else []
 
 
-def _evidence(incident: Incident) -> list[str]:
+def _render_evidence(incident: Incident) -> list[str]:
     if not incident.evidence:
         return []
-    return ["## What was taken as evidence", "", *(f"- {words}" for words in incident.evidence), ""]
+    return ["## What was taken as evidence", "", *(f"- {text}" for text in incident.evidence), ""]
 
 
-def _clients(whose: Whose) -> list[_Client]:
+def _build_client_rows(attribution: Attribution) -> list[_ClientRow]:
     return [
-        _Client(clock(moment(c.at_ms)), _TOLD[c.told], c.owner, f"{c.node}, epoch {c.epoch}")
-        for c in whose.clients[:LISTED_MAX]
+        _ClientRow(
+            format_time(to_datetime(c.at_ms)), _OUTCOME_LABELS[c.outcome], c.client, f"{c.node}, epoch {c.epoch}"
+        )
+        for c in attribution.transactions[:MAX_LISTED]
     ]
 
 
-def _clients_left_out(whose: Whose) -> int:
-    return max(0, len(whose.clients) - LISTED_MAX) + whose.unnamed
+def _count_omitted_clients(attribution: Attribution) -> int:
+    return max(0, len(attribution.transactions) - MAX_LISTED) + attribution.omitted_count
 
 
-def _clients_table(whose: Whose) -> list[str]:
-    if not whose.clients:
+def _render_client_table(attribution: Attribution) -> list[str]:
+    if not attribution.transactions:
         return []
-    head = ("at (UTC)", "told", "user", "database", "application", "address", "server")
+    header = ("at (UTC)", "told", "user", "database", "application", "address", "server")
     rows = [
-        (c.at, c.told, c.owner.user, c.owner.database, c.owner.application, c.owner.address, c.server)
-        for c in _clients(whose)
+        (c.at, c.outcome, c.client.user, c.client.database, c.client.application, c.client.address, c.server)
+        for c in _build_client_rows(attribution)
     ]
-    more = _clients_left_out(whose)
+    more = _count_omitted_clients(attribution)
     left_out = ("", f"And {more} more.") if more else ()
-    return ["## Whose transactions were cut off", "", *_table(head, rows), *left_out, ""]
+    return ["## Whose transactions were cut off", "", *_render_table(header, rows), *left_out, ""]
 
 
-def _tiles(incident: Incident) -> list[_Tile]:
+def _build_tiles(incident: Incident) -> list[_Tile]:
     impact, stall_ms = incident.impact, incident.stall_ms
-    told = "not known"
+    unknown_text = "not known"
     failed = None if impact is None else impact.refused + impact.unknown + impact.undone
     return [
         _Tile(
             "Longest stall",
-            told if stall_ms is None else duration(stall_ms),
+            unknown_text if stall_ms is None else format_duration(stall_ms),
             "from the first sign until writes were served" if impact is None else "wait of one statement at a proxy",
         ),
         _Tile(
             "Acknowledged writes lost",
             "0"
-            if incident.losses.proved
-            else f"up to {amount(incident.losses.transactions)}"
+            if incident.losses.nothing_lost
+            else f"up to {format_count(incident.losses.transactions)}"
             if incident.losses.transactions
-            else told,
-            "proved" if incident.losses.proved else "transactions; see below",
+            else unknown_text,
+            "proved" if incident.losses.nothing_lost else "transactions; see below",
         ),
-        _Tile("Statements held", told if impact is None else amount(impact.held), "they waited and went on"),
-        _Tile("Statements failed", told if failed is None else amount(failed), "refused, cut off or undone"),
+        _Tile(
+            "Statements held", unknown_text if impact is None else format_count(impact.held), "they waited and went on"
+        ),
+        _Tile(
+            "Statements failed", unknown_text if failed is None else format_count(failed), "refused, cut off or undone"
+        ),
     ]
 
 
-def _causes(incident: Incident) -> list[str]:
+def _render_causes(incident: Incident) -> list[str]:
     lines = []
     for cause in incident.causes:
-        lines.append(f"- **{cause.what}**" + (f" (look at {cause.look_at})" if cause.look_at else ""))
-        lines += [f"  - {words}" for words in cause.evidence]
+        lines.append(f"- **{cause.description}**" + (f" (look at {cause.hint})" if cause.hint else ""))
+        lines += [f"  - {text}" for text in cause.evidence]
     return lines or ["The journal tells of nothing that would explain it."]
 
 
-def _lost(accounts: Sequence[LostLog]) -> list[_Lost]:
+def _build_lost_rows(lost_reports: Sequence[LostTransactionReport]) -> list[_LostRow]:
     return [
-        _Lost(account.member.node, t.xid, t.committed_at, _wrote(t.relations))
-        for account in accounts
-        for t in account.of_clients
+        _LostRow(report.member.node, t.xid, t.committed_at, _format_changes(t.relations))
+        for report in lost_reports
+        for t in report.client_transactions
     ]
 
 
-def _wrote(relations: Mapping[str, Tuples]) -> str:
-    return ", ".join(f"{name}: {_counted(tuples)}" for name, tuples in relations.items())
+def _format_changes(relations: Mapping[str, TupleCounts]) -> str:
+    return ", ".join(f"{name}: {_format_tuple_counts(tuples)}" for name, tuples in relations.items())
 
 
-def _counted(tuples: Tuples) -> str:
+def _format_tuple_counts(tuples: TupleCounts) -> str:
     counts = (("inserted", tuples.inserted), ("updated", tuples.updated), ("deleted", tuples.deleted))
     return " ".join(f"{count} {word}" for word, count in counts if count)
 
 
-def _lost_table(accounts: Sequence[LostLog]) -> list[str]:
-    lost = _lost(accounts)
+def _render_lost_table(lost_reports: Sequence[LostTransactionReport]) -> list[str]:
+    lost = _build_lost_rows(lost_reports)
     if not lost:
         return []
-    rows = [(row.node, str(row.xid), row.committed_at, row.wrote) for row in lost[:LISTED_MAX]]
-    return ["", *_table(("node", "xid", "committed (UTC)", "what it wrote"), rows)]
+    rows = [(row.node, str(row.xid), row.committed_at, row.changes) for row in lost[:MAX_LISTED]]
+    return ["", *_render_table(("node", "xid", "committed (UTC)", "what it wrote"), rows)]
 
 
-def _table(head: Sequence[str], rows: Sequence[Sequence[str]]) -> list[str]:
-    return [_row(head), _row(["---"] * len(head)), *(_row(row) for row in rows)]
+def _render_table(header: Sequence[str], rows: Sequence[Sequence[str]]) -> list[str]:
+    return [_render_row(header), _render_row(["---"] * len(header)), *(_render_row(row) for row in rows)]
 
 
-def _row(cells: Sequence[str]) -> str:
+def _render_row(cells: Sequence[str]) -> str:
     return "| " + " | ".join(cell.replace("|", "\\|").replace("\n", " ") for cell in cells) + " |"

@@ -11,64 +11,69 @@ from pathlib import Path
 from jinja2 import DictLoader, Environment, StrictUndefined, Template
 from markupsafe import Markup, escape
 
-from holdfast.core.words import duration
-from holdfast.model.errors import EnvironmentFault
+from holdfast.core.words import format_duration
+from holdfast.model.errors import HostEnvironmentError
 
 _BACKQUOTED = re.compile(r"`([^`]+)`")
 
 
-def template(source: str) -> Template:
+def compile_template(source: str) -> Template:
     """A template with the filters ``duration`` (of milliseconds), ``day`` and ``clock`` (of a time), ``code``."""
     environment = Environment(loader=DictLoader({"page": source}), autoescape=True, undefined=StrictUndefined)
-    environment.filters |= {"duration": duration, "day": day, "clock": clock, "code": code}
+    environment.filters |= {
+        "duration": format_duration,
+        "day": format_date,
+        "clock": format_time,
+        "code": format_code_spans,
+    }
     return environment.get_template("page")
 
 
-def source(package: str, *path: str) -> str:
+def read_resource(package: str, *path: str) -> str:
     """A file of a package."""
     return resources.files(package).joinpath(*path).read_text(encoding="utf-8")
 
 
-def asset(package: str, *path: str) -> Markup:
+def read_asset(package: str, *path: str) -> Markup:
     """One of our own files, which goes into a page as it is."""
-    return Markup(source(package, *path))
+    return Markup(read_resource(package, *path))
 
 
-def style() -> Markup:
+def read_stylesheet() -> Markup:
     """The style sheet of all pages."""
-    return asset("holdfast.pages", "style.css")
+    return read_asset("holdfast.pages", "style.css")
 
 
-def code(text: str) -> Markup:
+def format_code_spans(text: str) -> Markup:
     """A text in which what stands in backquotes is set as code."""
     return Markup(_BACKQUOTED.sub(r"<code>\1</code>", str(escape(text))))
 
 
-def day(at: datetime) -> str:
+def format_date(at: datetime) -> str:
     """``3 May 2024``."""
     return f"{at.day} {at:%B %Y}"
 
 
-def clock(at: datetime) -> str:
+def format_time(at: datetime) -> str:
     """``14:03:07``."""
     return f"{at:%H:%M:%S}"
 
 
-def moment(at_ms: float) -> datetime:
+def to_datetime(at_ms: float) -> datetime:
     """Unix milliseconds as a time, UTC."""
     return datetime.fromtimestamp(at_ms / 1000, UTC)
 
 
-def write_whole(path: Path, text: str) -> None:
+def write_report_file(path: Path, text: str) -> None:
     """Write a file, whole or not at all; raises EnvironmentFault."""
-    half_made = path.with_name(f".{path.name}.part")
+    temp_path = path.with_name(f".{path.name}.part")
     try:
         path.parent.mkdir(parents=True, exist_ok=True)
-        half_made.write_text(text, encoding="utf-8")
-        half_made.replace(path)
+        temp_path.write_text(text, encoding="utf-8")
+        temp_path.replace(path)
     except OSError as error:
         with suppress(OSError):
-            half_made.unlink(missing_ok=True)
-        raise EnvironmentFault(
+            temp_path.unlink(missing_ok=True)
+        raise HostEnvironmentError(
             f"the report cannot be written to {path}: {error.strerror}. Choose another place for it, or free some space"
         ) from error

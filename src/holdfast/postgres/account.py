@@ -6,7 +6,7 @@ import os
 import pwd
 from dataclasses import dataclass
 
-from holdfast.model.errors import ConfigurationError, EnvironmentFault
+from holdfast.model.errors import ConfigurationError, HostEnvironmentError
 
 
 @dataclass(frozen=True, slots=True)
@@ -18,7 +18,7 @@ class OsUser:
     gid: int
 
 
-def run_as(os_user: str | None) -> OsUser | None:
+def resolve_os_user(os_user: str | None) -> OsUser | None:
     """Whom to run PostgreSQL as: None (ourselves) unless we are root, then ``os_user``, postgres or nobody.
 
     Raises ConfigurationError for a named user that does not exist or is root, EnvironmentFault if there is nobody.
@@ -35,7 +35,7 @@ def run_as(os_user: str | None) -> OsUser | None:
         return OsUser(entry.pw_name, entry.pw_uid, entry.pw_gid)
     if os_user:
         raise ConfigurationError(f"postgres.os_user = {os_user!r} does not exist: create it, or name another user")
-    raise EnvironmentFault(
+    raise HostEnvironmentError(
         "running as root, and there is neither a user postgres nor nobody to run PostgreSQL as: "
         "create one and name it in postgres.os_user"
     )

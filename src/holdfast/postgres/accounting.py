@@ -16,30 +16,30 @@ import psycopg
 import structlog
 
 from holdfast.model.errors import PostgresError
-from holdfast.model.lost import LostLog, LostTransaction
-from holdfast.model.lsn import History, Lsn, Position
+from holdfast.model.lost import LostTransaction, LostTransactionReport
+from holdfast.model.lsn import Lsn, TimelineHistory, WalPosition
 from holdfast.model.quoting import format_name
 from holdfast.model.register import Member
-from holdfast.postgres.control import dump_arguments, read_control
-from holdfast.postgres.dump import each_record
+from holdfast.postgres.control import build_waldump_arguments, read_control
+from holdfast.postgres.dump import run_waldump
 from holdfast.postgres.files import write_durably
 from holdfast.postgres.instance import Instance
-from holdfast.postgres.layout import free_bytes
+from holdfast.postgres.layout import get_free_bytes
 from holdfast.postgres.salvage.run import salvage
 from holdfast.postgres.session import connect
-from holdfast.postgres.timelines import read_history, segment_name
-from holdfast.postgres.waldump import DivergentLog
+from holdfast.postgres.timelines import format_segment_name, read_history
+from holdfast.postgres.waldump import DivergentWalParser
 
 _log = structlog.get_logger(__name__)
 
-ACCOUNT_FILE = "lost.json"
-COPY_BYTES_MAX = 1024**3
+REPORT_FILE = "lost.json"
+MAX_COPY_BYTES = 1024**3
 """More divergent log than this is listed, but not copied."""
-KEPT_ACCOUNTS = 10
+MAX_KEPT_REPORTS = 10
 LOOK_BACK_BYTES = 64 * 1024 * 1024
 """How far before the fork is read for what a transaction wrote that was committed beyond it."""
 _SERVER_LOG_BYTES = 1024 * 1024
-_NAMES = """
+_RELATION_NAMES_QUERY = """
 SELECT t || '/' || d || '/' || f, current_database(), n.nspname, c.relname
   FROM unnest(%s::oid[], %s::oid[], %s::oid[]) AS k (t, d, f)
   JOIN pg_database ON pg_database.oid = d AND datname = current_database()
@@ -49,85 +49,87 @@ SELECT t || '/' || d || '/' || f, current_database(), n.nspname, c.relname
 
 
 @dataclass(frozen=True, slots=True)
-class Fork:
+class DivergencePoint:
     """Where the own log left the source's: the timeline whose log is divergent from ``lsn`` on."""
 
     timeline: int
     lsn: Lsn
 
 
-def fork_of(own_end: Position, own_history: History, timeline: int, history: History) -> Fork:
+def find_divergence_point(
+    local_end: WalPosition, local_history: TimelineHistory, timeline: int, history: TimelineHistory
+) -> DivergencePoint:
     """Where two logs part; ``own_end`` is not on the other's history."""
-    others = {s.timeline: s.switch_lsn for s in history}
-    if own_end.timeline in others:
-        return Fork(own_end.timeline, others[own_end.timeline])
-    for switch in reversed(own_history):
-        if switch.timeline in others:
-            return Fork(own_end.timeline, min(switch.switch_lsn, others[switch.timeline]))
+    source_switches = {s.timeline: s.switch_lsn for s in history}
+    if local_end.timeline in source_switches:
+        return DivergencePoint(local_end.timeline, source_switches[local_end.timeline])
+    for switch in reversed(local_history):
+        if switch.timeline in source_switches:
+            return DivergencePoint(local_end.timeline, min(switch.switch_lsn, source_switches[switch.timeline]))
         if switch.timeline == timeline:
-            return Fork(own_end.timeline, switch.switch_lsn)
-    raise PostgresError(f"timelines {own_end.timeline} and {timeline} have nothing in common")
+            return DivergencePoint(local_end.timeline, switch.switch_lsn)
+    raise PostgresError(f"timelines {local_end.timeline} and {timeline} have nothing in common")
 
 
-async def account(
+async def build_lost_transaction_report(
     instance: Instance,
-    own_end: Position,
+    local_end: WalPosition,
     timeline: int,
-    history: History,
+    history: TimelineHistory,
     source_conninfo: str,
     progress: Callable[[str, float | None], None],
-) -> LostLog:
+) -> LostTransactionReport:
     """Copy and list the log beyond the fork of the stopped directory; raises PostgresError and OSError."""
     wal_dir = instance.layout.wal_dir
-    own_history = await asyncio.to_thread(read_history, wal_dir, own_end.timeline) or ()
-    fork = fork_of(own_end, own_history, timeline, history)
-    incarnation = instance.layout.incarnation() or "00000000"
+    local_history = await asyncio.to_thread(read_history, wal_dir, local_end.timeline) or ()
+    divergence = find_divergence_point(local_end, local_history, timeline, history)
+    incarnation = instance.layout.read_incarnation() or "00000000"
     target = instance.state_dir / "evidence" / f"epoch-{timeline}-{incarnation}"
     progress("copying the log beyond the fork", None)
     control = await read_control(instance.installation, instance.layout.data_dir, instance.user)
-    left_out = await asyncio.to_thread(_copy, instance, target, fork, control.segment_bytes)
+    omitted = await asyncio.to_thread(_copy_evidence, instance, target, divergence, control.segment_bytes)
     progress("listing the transactions beyond the fork", None)
-    log, unread = await _list(instance, fork, own_end.lsn, control.segment_bytes)
-    named = await _named(log.transactions(), source_conninfo)
-    lost = LostLog(
+    wal, read_error = await _scan_divergent_wal(instance, divergence, local_end.lsn, control.segment_bytes)
+    transactions = await _resolve_relation_names(wal.list_transactions(), source_conninfo)
+    report = LostTransactionReport(
         member=Member(instance.node, incarnation),
         epoch=timeline,
-        timeline=fork.timeline,
-        fork_lsn=fork.lsn,
-        end_lsn=own_end.lsn,
+        timeline=divergence.timeline,
+        divergence_lsn=divergence.lsn,
+        end_lsn=local_end.lsn,
         evidence_dir=str(target),
-        transactions=named,
-        left_out=tuple(left_out),
-        unread=unread,
-        next_xid=log.next_xid,
+        transactions=transactions,
+        omitted=tuple(omitted),
+        read_error=read_error,
+        next_xid=wal.next_xid,
     )
-    await asyncio.to_thread(write_durably, target / ACCOUNT_FILE, lost.to_json(), None)
-    await asyncio.to_thread(_prune, target.parent)
-    if lost.of_clients and instance.settings.salvage:
-        lost = await salvage(instance, lost, log, control, progress)
-        await asyncio.to_thread(write_durably, target / ACCOUNT_FILE, lost.to_json(), None)
-    return lost
+    await asyncio.to_thread(write_durably, target / REPORT_FILE, report.to_json(), None)
+    await asyncio.to_thread(_prune_reports, target.parent)
+    if report.client_transactions and instance.settings.salvage:
+        report = await salvage(instance, report, wal, control, progress)
+        await asyncio.to_thread(write_durably, target / REPORT_FILE, report.to_json(), None)
+    return report
 
 
-def read_accounts(state_dir: Path) -> list[LostLog]:
+def read_lost_transaction_reports(state_dir: Path) -> list[LostTransactionReport]:
     """What was accounted for on this node, oldest first; raises RegisterError for one that cannot be read."""
-    found = sorted((state_dir / "evidence").glob(f"*/{ACCOUNT_FILE}"), key=lambda p: p.stat().st_mtime)
-    return [LostLog.from_json(path.read_bytes()) for path in found]
+    paths = sorted((state_dir / "evidence").glob(f"*/{REPORT_FILE}"), key=lambda p: p.stat().st_mtime)
+    return [LostTransactionReport.from_json(path.read_bytes()) for path in paths]
 
 
-def _segments(instance: Instance, timeline: int, start: Lsn, segment_bytes: int) -> list[Path]:
-    first = segment_name(timeline, start, segment_bytes)
+def _list_segments(instance: Instance, timeline: int, start: Lsn, segment_bytes: int) -> list[Path]:
+    first = format_segment_name(timeline, start, segment_bytes)
     names = f"{timeline:08X}" + "?" * 16
     return sorted(p for p in instance.layout.wal_dir.glob(names) if p.name >= first)
 
 
-def _copy(instance: Instance, target: Path, fork: Fork, segment_bytes: int) -> list[str]:
-    layout, left_out = instance.layout, []
+def _copy_evidence(instance: Instance, target: Path, divergence: DivergencePoint, segment_bytes: int) -> list[str]:
+    layout, omitted = instance.layout, []
     target.mkdir(parents=True, exist_ok=True, mode=0o700)
-    segments = _segments(instance, fork.timeline, fork.lsn, segment_bytes)
+    segments = _list_segments(instance, divergence.timeline, divergence.lsn, segment_bytes)
     needed_bytes = sum(p.stat().st_size for p in segments)
-    if needed_bytes > COPY_BYTES_MAX or 2 * needed_bytes > free_bytes(target):
-        left_out.append(f"{needed_bytes:,} bytes of log: more than may be copied, or too little room for them")
+    if needed_bytes > MAX_COPY_BYTES or 2 * needed_bytes > get_free_bytes(target):
+        omitted.append(f"{needed_bytes:,} bytes of log: more than may be copied, or too little room for them")
         segments = []
     (target / "pg_wal").mkdir(exist_ok=True)
     histories = layout.wal_dir.glob("*.history")
@@ -141,44 +143,48 @@ def _copy(instance: Instance, target: Path, fork: Fork, segment_bytes: int) -> l
         with path.open("rb") as file:
             file.seek(max(0, path.stat().st_size - _SERVER_LOG_BYTES))
             (target / "server.log").write_bytes(file.read())
-    return left_out
+    return omitted
 
 
-def _prune(directory: Path) -> None:
-    accounts = sorted((p for p in directory.iterdir() if p.is_dir()), key=lambda p: p.stat().st_mtime)
-    for old in accounts[:-KEPT_ACCOUNTS]:
+def _prune_reports(directory: Path) -> None:
+    reports = sorted((p for p in directory.iterdir() if p.is_dir()), key=lambda p: p.stat().st_mtime)
+    for old in reports[:-MAX_KEPT_REPORTS]:
         shutil.rmtree(old, ignore_errors=True)
 
 
-async def _list(instance: Instance, fork: Fork, end: Lsn, segment_bytes: int) -> tuple[DivergentLog, str]:
+async def _scan_divergent_wal(
+    instance: Instance, divergence: DivergencePoint, end: Lsn, segment_bytes: int
+) -> tuple[DivergentWalParser, str]:
     """What was read, and why not all of it was."""
-    kept = _segments(instance, fork.timeline, Lsn(0), segment_bytes)
-    if not kept:
-        raise PostgresError(f"no log of timeline {fork.timeline} is left to list")
-    name = kept[0].name
+    segments = _list_segments(instance, divergence.timeline, Lsn(0), segment_bytes)
+    if not segments:
+        raise PostgresError(f"no log of timeline {divergence.timeline} is left to list")
+    name = segments[0].name
     oldest = Lsn(int(name[8:16], 16) * 2**32 + int(name[16:], 16) * segment_bytes)
-    start = max(oldest, Lsn(max(0, fork.lsn - LOOK_BACK_BYTES)))
-    log = DivergentLog(fork.lsn)
-    arguments = dump_arguments(instance.layout.wal_dir, fork.timeline, start, end, segment_bytes)
-    status, words = await each_record(instance.installation, instance.user, arguments, log.take)
-    if status != 0 and "invalid record length" not in words and "invalid magic number" not in words:
-        raise PostgresError(f"pg_waldump could not read the log beyond the fork: {words}")
-    if oldest > fork.lsn:
-        words = f"its log from {fork.lsn} to {oldest} is gone. {words}".rstrip()
-    return log, words if status != 0 or oldest > fork.lsn else ""
+    start = max(oldest, Lsn(max(0, divergence.lsn - LOOK_BACK_BYTES)))
+    wal = DivergentWalParser(divergence.lsn)
+    arguments = build_waldump_arguments(instance.layout.wal_dir, divergence.timeline, start, end, segment_bytes)
+    status, stderr = await run_waldump(instance.installation, instance.user, arguments, wal.feed)
+    if status != 0 and "invalid record length" not in stderr and "invalid magic number" not in stderr:
+        raise PostgresError(f"pg_waldump could not read the log beyond the fork: {stderr}")
+    if oldest > divergence.lsn:
+        stderr = f"its log from {divergence.lsn} to {oldest} is gone. {stderr}".rstrip()
+    return wal, stderr if status != 0 or oldest > divergence.lsn else ""
 
 
-async def _named(listed: tuple[LostTransaction, ...], conninfo: str) -> tuple[LostTransaction, ...]:
+async def _resolve_relation_names(
+    transactions: tuple[LostTransaction, ...], conninfo: str
+) -> tuple[LostTransaction, ...]:
     """With names for the relations of database ``postgres``, where Holdfast keeps its own; the others keep numbers."""
-    keys = sorted({key for t in listed for key in t.relations})
+    keys = sorted({key for t in transactions for key in t.relations})
     numbers: list[list[int]] = [[int(key.split("/")[i]) for key in keys] for i in range(3)]
     names: dict[str, str] = {}
     try:
         async with await connect(conninfo) as connection:
-            cursor: psycopg.AsyncCursor[Any] = await connection.execute(_NAMES.encode(), numbers)
+            cursor: psycopg.AsyncCursor[Any] = await connection.execute(_RELATION_NAMES_QUERY.encode(), numbers)
             names = {key: format_name(*parts) for key, *parts in await cursor.fetchall()}
     except psycopg.Error as error:
         _log.warning("relations have no names", error=str(error))
     return tuple(
-        replace(t, relations={names.get(key, key): tuples for key, tuples in t.relations.items()}) for t in listed
+        replace(t, relations={names.get(key, key): tuples for key, tuples in t.relations.items()}) for t in transactions
     )

@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from holdfast.model.activity import ClientSession, StatementId
+from holdfast.model.activity import ActiveSession, StatementId
 from holdfast.postgres.instance import Instance
 from holdfast.postgres.session import APPLICATION_NAME
 
-_SESSIONS = """
+_SESSIONS_QUERY = """
 SELECT pid, backend_start::text, query_start::text, coalesce(usename, ''), coalesce(datname, ''), application_name,
        coalesce(host(client_addr), 'this machine'), state = 'active' OR state LIKE 'fastpath%%',
        greatest(0, 1000 * extract(epoch FROM clock_timestamp()
@@ -20,28 +20,28 @@ SELECT pid, backend_start::text, query_start::text, coalesce(usename, ''), coale
  WHERE backend_type = 'client backend' AND state <> 'idle' AND state <> 'disabled' AND query_start IS NOT NULL
    AND NOT (application_name = %s AND usename = current_user)
 """
-_STOP = """
+_SIGNAL_TEMPLATE = """
 SELECT {function}(pid) FROM pg_stat_activity
  WHERE pid = %s AND backend_start::text = %s AND query_start::text = %s AND state <> 'idle' AND {condition}
 """
-_CANCEL = _STOP.format(function="pg_cancel_backend", condition="backend_xid IS NULL")
-_END = _STOP.format(function="pg_terminate_backend", condition="true")
+_CANCEL_QUERY = _SIGNAL_TEMPLATE.format(function="pg_cancel_backend", condition="backend_xid IS NULL")
+_TERMINATE_QUERY = _SIGNAL_TEMPLATE.format(function="pg_terminate_backend", condition="true")
 
 
-async def client_sessions(instance: Instance) -> tuple[ClientSession, ...]:
+async def list_client_sessions(instance: Instance) -> tuple[ActiveSession, ...]:
     """Sessions that run a statement or stand in a transaction, without the agent's own; raises PostgresError."""
-    rows = await instance.session("activity").fetch(_SESSIONS, (APPLICATION_NAME,))
-    found = []
-    for pid, session, statement, *seen, blocked_by, blocked_ms in rows:
-        fields = [*seen, tuple(blocked_by or ()), blocked_ms or 0]
-        found.append(ClientSession((pid, session, statement), *fields))
-    return tuple(found)
+    rows = await instance.get_session("activity").fetch(_SESSIONS_QUERY, (APPLICATION_NAME,))
+    sessions = []
+    for pid, session, statement, *columns, blocked_by, blocked_ms in rows:
+        fields = [*columns, tuple(blocked_by or ()), blocked_ms or 0]
+        sessions.append(ActiveSession((pid, session, statement), *fields))
+    return tuple(sessions)
 
 
-async def stop_statement(instance: Instance, statement: StatementId, *, ends_session: bool) -> bool:
+async def stop_statement(instance: Instance, statement: StatementId, *, terminate: bool) -> bool:
     """Cancel a statement, or end its session; False if it has ended, or was to be cancelled and has written meanwhile.
 
     Raises PostgresError.
     """
-    rows = await instance.session("activity").fetch(_END if ends_session else _CANCEL, statement)
+    rows = await instance.get_session("activity").fetch(_TERMINATE_QUERY if terminate else _CANCEL_QUERY, statement)
     return rows == [(True,)]

@@ -12,24 +12,24 @@ from collections import deque
 from holdfast.model.lsn import Lsn
 from holdfast.postgres.config import SLOT_PREFIX
 
-ANCHOR = f"{SLOT_PREFIX}_rewind"
+REWIND_SLOT = f"{SLOT_PREFIX}_rewind"
 """A slot that nobody streams through; no node's name begins with an underscore."""
-_REMEMBERED = 10_000
+_MAX_CHECKPOINTS = 10_000
 
 
-class Checkpoints:
+class CheckpointTracker:
     """Those of this primary that some node may not have yet, and the newest that all have."""
 
     def __init__(self) -> None:
-        self._seen: deque[tuple[Lsn, Lsn]] = deque(maxlen=_REMEMBERED)
+        self._checkpoints: deque[tuple[Lsn, Lsn]] = deque(maxlen=_MAX_CHECKPOINTS)
 
-    def anchor(self, checkpoint: Lsn, redo: Lsn, common: Lsn | None) -> Lsn | None:
+    def update_retention_lsn(self, checkpoint: Lsn, redo: Lsn, min_restart_lsn: Lsn | None) -> Lsn | None:
         """From where log has to be kept, given the newest checkpoint and what all nodes have; None: not known."""
-        if not self._seen or self._seen[-1][0] != checkpoint:
-            self._seen.append((checkpoint, redo))
-        if common is None:
+        if not self._checkpoints or self._checkpoints[-1][0] != checkpoint:
+            self._checkpoints.append((checkpoint, redo))
+        if min_restart_lsn is None:
             return None
-        while len(self._seen) > 1 and self._seen[1][0] < common:
-            self._seen.popleft()
-        first_checkpoint, first_redo = self._seen[0]
-        return first_redo if first_checkpoint < common else None
+        while len(self._checkpoints) > 1 and self._checkpoints[1][0] < min_restart_lsn:
+            self._checkpoints.popleft()
+        first_checkpoint, first_redo = self._checkpoints[0]
+        return first_redo if first_checkpoint < min_restart_lsn else None

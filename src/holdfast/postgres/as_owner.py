@@ -21,9 +21,9 @@ Connection = psycopg.AsyncConnection[tuple[Any, ...]]
 
 SETTINGS: Final[Mapping[str, str]] = {**SUPERUSER_SETTINGS, "synchronous_commit": "local"}
 """Settings of the connections. They also need ``prepare_threshold=None``: user code can replace prepared statements."""
-_VIEWS_MAX: Final = 32
+_MAX_VIEWS: Final = 32
 
-_READER = """
+_READER_ROLE_QUERY = """
 SELECT r.rolname, has_table_privilege(r.oid, c.oid, 'SELECT') AND has_schema_privilege(r.oid, c.relnamespace, 'USAGE')
                   AND NOT (c.relrowsecurity AND (c.relforcerowsecurity OR o.rolsuper) AND NOT r.rolbypassrls)
   FROM pg_class c JOIN pg_roles o ON o.oid = c.relowner
@@ -31,7 +31,7 @@ SELECT r.rolname, has_table_privilege(r.oid, c.oid, 'SELECT') AND has_schema_pri
  WHERE c.oid = %s::oid
 """
 """The role that reads a table, and whether it can see all rows by itself."""
-_DIRECT = """
+_DIRECT_FUNCTION_SQL = """
 CREATE FUNCTION pg_temp.{name}(name text, expected oid, query text) RETURNS SETOF text[]
 LANGUAGE plpgsql SECURITY DEFINER AS $$
 BEGIN
@@ -43,16 +43,16 @@ END $$
 """
 # The view supplies the superuser's access to the rows; functions still run as the caller. The function's body is
 # parsed at creation, because on a standby the role cannot look up names in the temporary schema.
-_THROUGH_VIEW = """
+_VIEW_FUNCTION_SQL = """
 CREATE TEMPORARY VIEW {name} (result) AS {query};
 GRANT SELECT ON pg_temp.{name} TO {role};
 CREATE FUNCTION pg_temp.{name}() RETURNS SETOF text[] LANGUAGE sql SECURITY DEFINER
 BEGIN ATOMIC SELECT result FROM pg_temp.{name}; END
 """
-_HAND_OVER = "; REVOKE ALL ON FUNCTION pg_temp.{name} FROM PUBLIC; ALTER FUNCTION pg_temp.{name} OWNER TO {role}"
+_CHANGE_OWNER_SQL = "; REVOKE ALL ON FUNCTION pg_temp.{name} FROM PUBLIC; ALTER FUNCTION pg_temp.{name} OWNER TO {role}"
 
 
-def build_text(expression: str) -> str:
+def build_text_expression(expression: str) -> str:
     """Return SQL for a value as its type's output function prints it. A cast to text could be the user's own."""
     return f'CASE WHEN pg_catalog.num_nulls({expression}) = 0 THEN pg_catalog.concat({expression}) END COLLATE "C"'
 
@@ -67,31 +67,31 @@ class OwnerReader:
         self._primary = primary
         self._names = (f"holdfast_read_{number}" for number in itertools.count())
         self._role: str | None = None
-        self._direct: str | None = None
+        self._direct_function: str | None = None
         self._views: dict[str, str] = {}
         """Names of a view and its function, by query."""
         self._schema = ""
 
-    async def bind(self, oid: int, parts: tuple[str, str], query: str) -> str:
+    async def bind(self, oid: int, name_parts: tuple[str, str], query: str) -> str:
         """Return the statement for `fetch_bound` that runs ``query``, which selects one column of type ``text[]``.
 
         ``parts`` are the schema and name by which the query refers to table ``oid``. Raises PostgresError if the table
         no longer has that name.
         """
-        name, regclass = format_name(*parts), quote_regclass(*parts)
+        name, regclass = format_name(*name_parts), quote_regclass(*name_parts)
         if query not in self._views:
-            found = await (await self._primary.execute(_READER, (oid,))).fetchone()
-            if found is None:
+            row = await (await self._primary.execute(_READER_ROLE_QUERY, (oid,))).fetchone()
+            if row is None:
                 raise PostgresError(f"table {name} was dropped")
-            role, sees_all_rows = found
+            role, sees_all_rows = row
             if role != self._role:
                 await self._switch_role(role)
             if sees_all_rows:
-                self._direct = self._direct or await self._create(_DIRECT)
+                self._direct_function = self._direct_function or await self._create_function(_DIRECT_FUNCTION_SQL)
                 arguments = f"{regclass}::text, {oid:d}::oid, {quote_literal(query)}::text"
-                return f"SELECT * FROM {self._schema}.{self._direct}({arguments})"
-            await self.drop_views(keep=_VIEWS_MAX)
-            self._views[query] = await self._create(_THROUGH_VIEW, query)
+                return f"SELECT * FROM {self._schema}.{self._direct_function}({arguments})"
+            await self.drop_views(keep=_MAX_VIEWS)
+            self._views[query] = await self._create_function(_VIEW_FUNCTION_SQL, query)
             cursor = await self._primary.execute(f"SELECT to_regclass({regclass})::oid = {oid:d}::oid".encode())
             if await cursor.fetchone() != (True,):
                 await self.drop_views()
@@ -108,14 +108,14 @@ class OwnerReader:
     async def _switch_role(self, role: str) -> None:
         """Drop the previous role's functions, which default privileges might allow the next role to call."""
         await self.drop_views()
-        if self._direct is not None:
-            await self._primary.execute(f"DROP FUNCTION IF EXISTS pg_temp.{self._direct}".encode())
-        self._role, self._direct = role, None
+        if self._direct_function is not None:
+            await self._primary.execute(f"DROP FUNCTION IF EXISTS pg_temp.{self._direct_function}".encode())
+        self._role, self._direct_function = role, None
 
-    async def _create(self, template: str, query: str = "") -> str:
+    async def _create_function(self, template: str, query: str = "") -> str:
         assert self._role is not None
         name = next(self._names)
-        statements = (template + _HAND_OVER).format(name=name, role=quote_identifier(self._role), query=query)
+        statements = (template + _CHANGE_OWNER_SQL).format(name=name, role=quote_identifier(self._role), query=query)
         await self._primary.execute(statements.encode())
         cursor = await self._primary.execute("SELECT pg_my_temp_schema()::regnamespace::text")
         ((self._schema,),) = await cursor.fetchall()

@@ -4,25 +4,25 @@ from __future__ import annotations
 
 import structlog
 
-from holdfast.model.errors import ConfigurationError, EnvironmentFault, HoldfastError, PostgresError
+from holdfast.model.errors import ConfigurationError, HoldfastError, HostEnvironmentError, PostgresError
 from holdfast.postgres.config import REPLICATION_ROLE, read_secret
-from holdfast.postgres.faults import explain
+from holdfast.postgres.faults import classify_log_error
 from holdfast.postgres.instance import Instance
-from holdfast.postgres.layout import Layout, system_identifier_of
-from holdfast.postgres.programs import Outcome, run_program
-from holdfast.postgres.salvage.trees import on_thread
-from holdfast.postgres.schema import BOOTSTRAP, FIRST_NORMAL_OID
+from holdfast.postgres.layout import InstanceLayout, read_system_identifier
+from holdfast.postgres.programs import ProgramResult, run_program
+from holdfast.postgres.salvage.trees import run_in_thread
+from holdfast.postgres.schema import BOOTSTRAP_SQL, FIRST_NORMAL_OID
 from holdfast.postgres.volumes import Volumes, discard_staging, install_staged, is_empty, prepare_staging
 
 _log = structlog.get_logger(__name__)
 
-_SQL = """
+_BOOTSTRAP_SQL = """
 SET password_encryption = 'scram-sha-256';
 ALTER ROLE postgres PASSWORD {superuser_password};
 CREATE ROLE {role} LOGIN REPLICATION PASSWORD {replication_password};
 {objects};
 """
-_MARK = b"initdb\n"
+_INITDB_MARKER = b"initdb\n"
 _LOCALES = ("C.UTF-8", "C")
 _INITDB_OPTIONS = (
     *("--username=postgres", "--auth=trust", "--data-checksums", "--encoding=UTF8", "--lc-collate=C"),
@@ -41,62 +41,62 @@ async def initialize(instance: Instance) -> None:
     replication = read_secret(instance.settings.replication_password_file, "postgres.replication_password_file")
     _require_empty(layout)
     layout.prepare()
-    await instance.remove_leftovers()
+    await instance.remove_stale_staging()
     try:
-        await on_thread(prepare_staging, layout)
+        await run_in_thread(prepare_staging, layout)
         await _initdb(instance)
         await _skip_system_oids(instance)
-        sql = _SQL.format(
+        sql = _BOOTSTRAP_SQL.format(
             role=REPLICATION_ROLE,
-            objects=BOOTSTRAP,
-            superuser_password=_quoted(superuser),
-            replication_password=_quoted(replication),
+            objects=BOOTSTRAP_SQL,
+            superuser_password=_quote_literal(superuser),
+            replication_password=_quote_literal(replication),
         )
-        outcome = await run_program(
+        result = await run_program(
             instance.installation,
             ["postgres", "--single", "-j", "-c", "exit_on_error=on", "-D", str(layout.staging_dir), "postgres"],
             instance.user,
             stdin=";\n\n".join(statement.strip() for statement in sql.split(";\n")),
-            working_dir=layout.side_dir,
+            working_dir=layout.agent_dir,
         )
-        if outcome.status != 0 or "ERROR:" in outcome.said:
-            raise _failure("cannot make Holdfast's roles and schema", outcome)
-        volumes = Volumes(system_identifier_of(layout.staging_dir), None, {})
-        await on_thread(install_staged, layout, volumes, instance.installation.major, _MARK)
+        if result.status != 0 or "ERROR:" in result.combined_output:
+            raise _build_error("cannot make Holdfast's roles and schema", result)
+        volumes = Volumes(read_system_identifier(layout.staging_dir), None, {})
+        await run_in_thread(install_staged, layout, volumes, instance.installation.major, _INITDB_MARKER)
     except OSError as error:
-        raise EnvironmentFault(f"could not create postgres.data_dir = {str(layout.data_dir)!r}: {error}") from error
+        raise HostEnvironmentError(f"could not create postgres.data_dir = {str(layout.data_dir)!r}: {error}") from error
     finally:
-        await on_thread(discard_staging, layout)
-    _log.info("initialized", node=instance.node, system_identifier=layout.system_identifier())
+        await run_in_thread(discard_staging, layout)
+    _log.info("initialized", node=instance.node, system_identifier=layout.read_system_identifier())
 
 
 async def _initdb(instance: Instance) -> None:
     directory = ("-D", str(instance.layout.staging_dir))
     options = (*_INITDB_OPTIONS, f"--wal-segsize={instance.settings.wal_segment_mib}")
     for locale in _LOCALES:
-        outcome = await run_program(
+        result = await run_program(
             instance.installation,
             ["initdb", *directory, *options, f"--lc-ctype={locale}"],
             instance.user,
-            working_dir=instance.layout.side_dir,
+            working_dir=instance.layout.agent_dir,
         )
-        if outcome.status == 0:
+        if result.status == 0:
             return
-        if "locale" not in outcome.errors:
+        if "locale" not in result.stderr:
             break
-    raise _failure("initdb fails", outcome)
+    raise _build_error("initdb fails", result)
 
 
 async def _skip_system_oids(instance: Instance) -> None:
     """Make single-user mode assign the OIDs that a normal session would, which pg_upgrade requires."""
     command = ["pg_resetwal", f"--next-oid={FIRST_NORMAL_OID}", "-D", str(instance.layout.staging_dir)]
-    outcome = await run_program(instance.installation, command, instance.user, working_dir=instance.layout.side_dir)
-    if outcome.status != 0:
-        raise _failure("could not set the next OID", outcome)
+    result = await run_program(instance.installation, command, instance.user, working_dir=instance.layout.agent_dir)
+    if result.status != 0:
+        raise _build_error("could not set the next OID", result)
 
 
-def _require_empty(layout: Layout) -> None:
-    was_interrupted = layout.half_done_mark.exists() and layout.half_done_mark.read_bytes() == _MARK
+def _require_empty(layout: InstanceLayout) -> None:
+    was_interrupted = layout.incomplete_marker.exists() and layout.incomplete_marker.read_bytes() == _INITDB_MARKER
     if not was_interrupted and not is_empty(layout.data_dir):
         raise ConfigurationError(
             f"postgres.data_dir = {str(layout.data_dir)!r} is not empty: a new cluster is made only in an empty "
@@ -104,13 +104,13 @@ def _require_empty(layout: Layout) -> None:
         )
 
 
-def _failure(what: str, outcome: Outcome) -> HoldfastError:
-    fault = explain(outcome.said)
-    if fault is not None and not isinstance(fault, PostgresError):
-        return type(fault)(f"{what}: {fault}")
-    return PostgresError(f"{what}: {outcome.last_words}")
+def _build_error(message: str, result: ProgramResult) -> HoldfastError:
+    error = classify_log_error(result.combined_output)
+    if error is not None and not isinstance(error, PostgresError):
+        return type(error)(f"{message}: {error}")
+    return PostgresError(f"{message}: {result.last_error}")
 
 
-def _quoted(text: str) -> str:
+def _quote_literal(text: str) -> str:
     escaped = text.replace("'", "''")
     return f"'{escaped}'" if "\\" not in text else "E'" + escaped.replace("\\", "\\\\") + "'"

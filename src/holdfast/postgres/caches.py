@@ -13,20 +13,22 @@ from typing import Any, Final
 
 from holdfast.model.errors import PostgresError
 from holdfast.postgres.instance import Instance
-from holdfast.postgres.session import Session
+from holdfast.postgres.session import SuperuserSession
 
-LINE_BYTES_MIN: Final = 16
+MIN_LINE_BYTES: Final = 16
 """The shortest line of a list: so many are looked at at most before their lengths are added up."""
-PORTION_BLOCKS: Final = 128
+BATCH_BLOCKS: Final = 128
 """Read at once, 1 MB: whoever needs the disk, or a lock on the table, does not wait long."""
-SESSIONS_MAX: Final = 4
+MAX_SESSIONS: Final = 4
 """Databases in which a session is held at the same time."""
 
 SESSION_LIFETIME_S: Final = 1.0
 """DROP DATABASE and CREATE DATABASE wait only five seconds for other sessions to leave the database or template."""
 
-_SCHEMA = "SELECT quote_ident(nspname) FROM pg_extension JOIN pg_namespace n ON n.oid = extnamespace WHERE extname = %s"
-_CACHED = """
+_EXTENSION_SCHEMA_QUERY = (
+    "SELECT quote_ident(nspname) FROM pg_extension JOIN pg_namespace n ON n.oid = extnamespace WHERE extname = %s"
+)
+_CACHED_BLOCKS_QUERY = """
 SELECT reldatabase AS database, reltablespace AS tablespace, relfilenode AS file, relforknumber AS fork,
        relblocknumber / 64 AS piece, bit_or(1::bigint << mod(relblocknumber, 64)::int) AS mask, sum(usagecount) AS heat
   FROM {schema}.pg_buffercache
@@ -34,7 +36,7 @@ SELECT reldatabase AS database, reltablespace AS tablespace, relfilenode AS file
  GROUP BY 1, 2, 3, 4, 5
 """
 # Nobody is asked for the extension where usually nobody works: in templates, and in the database with Holdfast's rows.
-_HOT = """
+_HOT_BLOCKS_QUERY = """
 WITH cached AS ({cached}), served AS (
     SELECT oid FROM pg_database
      WHERE datallowconn AND NOT datistemplate
@@ -49,7 +51,7 @@ SELECT coalesce(string_agg(line, E'\\n' ORDER BY place), '')
   FROM (SELECT *, sum(length(line) + 1) OVER (ORDER BY place) AS bytes FROM hot) AS h WHERE bytes <= %s
 """
 # What is wanted is cut at three quarters of the cache: the rest is for what this server is asked for itself.
-_LACKING = """
+_MISSING_BLOCKS_QUERY = """
 WITH listed AS (
     SELECT place, f[1]::oid AS database, f[2]::oid AS tablespace, f[3]::oid AS file, f[4]::smallint AS fork,
            f[5]::bigint AS piece, f[6]::bigint AS mask,
@@ -75,7 +77,7 @@ SELECT (SELECT coalesce(sum(bit_count(mask::bit(64))), 0)::bigint FROM wanted),
           FROM portions)
 """
 # Files that are gone, and ends of files that were cut off meanwhile, are left out.
-_READ = """
+_PREWARM_QUERY = """
 WITH pieces AS MATERIALIZED (
     SELECT pg_filenode_relation(f[1]::oid, f[2]::oid) AS relation, (ARRAY['main', 'fsm', 'vm'])[f[3]::int + 1] AS fork,
            64 * f[4]::bigint AS first, f[5]::bigint AS mask
@@ -94,7 +96,7 @@ SELECT coalesce(sum({schema}.pg_prewarm(relation, 'buffer'::text, fork, first, l
 """
 
 
-class ExtensionMissing(PostgresError):
+class ExtensionMissingError(PostgresError):
     """An extension is not there in a database; the message names the fix."""
 
     def __init__(self, extension: str, database: str) -> None:
@@ -105,8 +107,8 @@ class ExtensionMissing(PostgresError):
 
 
 @dataclass(frozen=True, slots=True)
-class Portion:
-    """Blocks of one database that are read at once; ``lines`` is for `Caches.read`."""
+class PrewarmBatch:
+    """Blocks of one database that are read at once; ``lines`` is for `BufferCache.prewarm`."""
 
     database: str
     blocks: int
@@ -114,65 +116,65 @@ class Portion:
 
 
 @dataclass(frozen=True, slots=True)
-class Lacking:
+class PrewarmPlan:
     """What a cache lacks of a list: ``hot_blocks`` is how much of the list it can hold, ``portions`` the rest to read.
 
     Those used most come first.
     """
 
     hot_blocks: int
-    portions: tuple[Portion, ...]
+    batches: tuple[PrewarmBatch, ...]
 
     @property
     def blocks(self) -> int:
         """How many are missing."""
-        return sum(portion.blocks for portion in self.portions)
+        return sum(batch.blocks for batch in self.batches)
 
 
-class Caches:
+class BufferCache:
     """The cache of one server. Every call may raise PostgresError, and ExtensionMissing."""
 
     def __init__(self, instance: Instance) -> None:
         self._instance = instance
-        self._sessions: dict[str, tuple[Session, str]] = {}
+        self._sessions: dict[str, tuple[SuperuserSession, str]] = {}
         """In each database: a session, and the schema of pg_prewarm."""
-        self._release_at_s = 0.0
+        self._close_at_s = 0.0
 
-    async def hot(self, bytes_max: int) -> str:
+    async def list_hot_blocks(self, max_bytes: int) -> str:
         """The list of what is cached and in use. PostgreSQL looks at every buffer: a second for eight gigabytes."""
-        return str((await self._ask(_HOT, bytes_max // LINE_BYTES_MIN, bytes_max))[0])
+        return str((await self._query_buffercache(_HOT_BLOCKS_QUERY, max_bytes // MIN_LINE_BYTES, max_bytes))[0])
 
-    async def lacking(self, hot: str) -> Lacking:
+    async def plan_prewarm(self, hot_list: str) -> PrewarmPlan:
         """What of a list is not in this server's cache."""
-        hot_blocks, portions = await self._ask(_LACKING, hot, PORTION_BLOCKS)
-        return Lacking(hot_blocks, tuple(Portion(*portion) for portion in portions))
+        hot_blocks, batches = await self._query_buffercache(_MISSING_BLOCKS_QUERY, hot_list, BATCH_BLOCKS)
+        return PrewarmPlan(hot_blocks, tuple(PrewarmBatch(*batch) for batch in batches))
 
-    async def read(self, portion: Portion) -> int:
+    async def prewarm(self, batch: PrewarmBatch) -> int:
         """Read a portion into the cache; how many blocks were there to be read."""
-        if time.monotonic() >= self._release_at_s:
-            await self.release()
-            self._release_at_s = time.monotonic() + SESSION_LIFETIME_S
-        session, schema = await self._session_in(portion.database)
-        return int((await session.fetch(_READ.format(schema=schema), (portion.lines,)))[0][0])
+        if time.monotonic() >= self._close_at_s:
+            await self.close_sessions()
+            self._close_at_s = time.monotonic() + SESSION_LIFETIME_S
+        session, schema = await self._get_session(batch.database)
+        return int((await session.fetch(_PREWARM_QUERY.format(schema=schema), (batch.lines,)))[0][0])
 
-    async def release(self) -> None:
+    async def close_sessions(self) -> None:
         """Close the sessions in databases of applications: who wants to drop one is not to meet them."""
         while self._sessions:
             await self._sessions.popitem()[1][0].close()
 
-    async def _ask(self, query: str, *parameters: object) -> tuple[Any, ...]:
-        session, deadline_ms = self._instance.session("caches"), self._instance.timeouts.start_ms
-        schema = await _schema_of(session, "pg_buffercache", "postgres")
-        query = query.format(cached=_CACHED.format(schema=schema))
+    async def _query_buffercache(self, query: str, *parameters: object) -> tuple[Any, ...]:
+        session, deadline_ms = self._instance.get_session("caches"), self._instance.timeouts.start_timeout_ms
+        schema = await _find_extension_schema(session, "pg_buffercache", "postgres")
+        query = query.format(cached=_CACHED_BLOCKS_QUERY.format(schema=schema))
         return (await session.fetch(query, parameters, deadline_ms=deadline_ms))[0]
 
-    async def _session_in(self, database: str) -> tuple[Session, str]:
+    async def _get_session(self, database: str) -> tuple[SuperuserSession, str]:
         if database not in self._sessions:
-            while len(self._sessions) >= SESSIONS_MAX:
+            while len(self._sessions) >= MAX_SESSIONS:
                 await self._sessions.pop(next(iter(self._sessions)))[0].close()
             session = self._instance.new_session(database=database)
             try:
-                schema = await _schema_of(session, "pg_prewarm", database)
+                schema = await _find_extension_schema(session, "pg_prewarm", database)
             except PostgresError:
                 await session.close()
                 raise
@@ -180,8 +182,8 @@ class Caches:
         return self._sessions[database]
 
 
-async def _schema_of(session: Session, extension: str, database: str) -> str:
-    rows = await session.fetch(_SCHEMA, (extension,))
+async def _find_extension_schema(session: SuperuserSession, extension: str, database: str) -> str:
+    rows = await session.fetch(_EXTENSION_SCHEMA_QUERY, (extension,))
     if not rows:
-        raise ExtensionMissing(extension, database)
+        raise ExtensionMissingError(extension, database)
     return str(rows[0][0]).replace("%", "%%")

@@ -21,13 +21,13 @@ from holdfast.postgres.config import BARRIER, REPLICATION_ROLE, SLOT_PREFIX
 from holdfast.postgres.instance import Instance
 
 # A member streams through its own slot, which only one connection can hold.
-IMPOSTORS: Final = f"""
+IMPOSTORS_QUERY: Final = f"""
 SELECT application_name, coalesce(host(client_addr), 'a Unix socket') FROM pg_stat_replication r
  WHERE sync_priority > 0 AND state IN ('catchup', 'streaming') AND NOT EXISTS (
        SELECT FROM pg_replication_slots WHERE active_pid = r.pid AND slot_type = 'physical'
           AND slot_name = '{SLOT_PREFIX}' || regexp_replace(application_name, '_[^_]*$', ''))
 """
-_PROGRESS: Final = f"""
+_PROGRESS_QUERY: Final = f"""
 SELECT pg_walfile_name(pg_current_wal_flush_lsn()), (pg_current_wal_flush_lsn() - '0/0')::bigint,
        (SELECT json_object_agg(application_name, flush_lsn - '0/0')
           FROM pg_stat_replication JOIN pg_replication_slots ON active_pid = pid
@@ -35,104 +35,106 @@ SELECT pg_walfile_name(pg_current_wal_flush_lsn()), (pg_current_wal_flush_lsn() 
        current_setting('log_min_messages') NOT IN ('error', 'log', 'fatal', 'panic')
          AND current_setting('log_destination') = 'stderr',
        current_setting('log_line_prefix'), current_setting('log_directory'),
-       current_setting('synchronous_standby_names'), EXISTS ({IMPOSTORS})
+       current_setting('synchronous_standby_names'), EXISTS ({IMPOSTORS_QUERY})
 """
-_MESSAGE: Final = b"canceling wait for synchronous replication"
+_CANCELLED_WAIT_MESSAGE: Final = b"canceling wait for synchronous replication"
 # Continuation lines, which a client can fill with any text, begin with a tab.
-_LINE: Final = re.compile(rb"^(?!\t)((?:(?!:  ).)*)WARNING:  (?:01000: )?" + _MESSAGE, re.MULTILINE)
+_CANCELLED_WAIT_LINE: Final = re.compile(
+    rb"^(?!\t)((?:(?!:  ).)*)WARNING:  (?:01000: )?" + _CANCELLED_WAIT_MESSAGE, re.MULTILINE
+)
 _NAMES_CHANGED: Final = re.compile(
     rb'^(?!\t)(?:(?!:  ).)*LOG:  (?:00000: )?parameter "synchronous_standby_names" changed to "(.*)"', re.MULTILINE
 )
 _BACKLOG_BYTES: Final = 8 * 1024 * 1024
 """How far back a log file is read. The entry that a proxy asks about is milliseconds old."""
-_PREFIXES_MAX: Final = 100_000
+_MAX_PREFIXES: Final = 100_000
 _COLLECTOR_POLLS: Final = 50
 _COLLECTOR_POLL_S: Final = 0.001
 
 
-class CommitWaits:
+class CommitWaitMonitor:
     """Sampler of `ReplicationProgress`. Concurrent callers share one sample, which bounds the work."""
 
     def __init__(self, instance: Instance) -> None:
         self._instance = instance
         self._lock = asyncio.Lock()
-        self._started = 0
-        self._last: tuple[int, ReplicationProgress] | None = None
+        self._samples_started = 0
+        self._last_sample: tuple[int, ReplicationProgress] | None = None
         self._collector: psutil.Process | None = None
         self._offsets: dict[Path, int] = {}
         self._prefixes: list[bytes] = []
         """Line prefixes of log entries that are not in ``_interrupted`` yet."""
         self._interrupted: dict[int, tuple[int, int]] = {}
         """Process ID → timeline and an LSN at or after its commit record."""
-        self._emptied = 0
+        self._expected_empty_count = 0
         """Times that the agent has emptied ``synchronous_standby_names`` and that were not yet read from the log."""
-        self._foreign_names: set[str] = set()
+        self._external_names: set[str] = set()
         self._may_be_bypassed = False
         """The quorum may have been bypassed after the previous sample."""
-        self._bypassed = 0, 0
+        self._bypassed_until = 0, 0
         """Timeline and LSN up to which commits may have been released without the quorum."""
 
     def expect_empty_names(self) -> None:
         """Announce that the agent is about to empty ``synchronous_standby_names``."""
-        self._emptied += bool(self._instance.runtime.synchronous_names)
+        self._expected_empty_count += bool(self._instance.runtime.synchronous_names)
 
     async def sample(self) -> ReplicationProgress:
         """Return a sample that began after this call. Raises PostgresError, also on a standby."""
-        started = self._started
+        started = self._samples_started
         async with self._lock:
-            if self._last is None or self._last[0] <= started:
-                self._started += 1
-                self._last = self._started, await self._take_sample()
-            return self._last[1]
+            if self._last_sample is None or self._last_sample[0] <= started:
+                self._samples_started += 1
+                self._last_sample = self._samples_started, await self._take_sample()
+            return self._last_sample[1]
 
-    async def take_foreign_names(self) -> set[str]:
+    async def pop_external_names(self) -> set[str]:
         """Return the values of ``synchronous_standby_names`` that bypassed the quorum since the previous call."""
         async with self._lock:
             await self._update_from_log()
-        names, self._foreign_names = self._foreign_names, set()
+        names, self._external_names = self._external_names, set()
         return names
 
     async def _update_from_log(self) -> bool:
         """Process new log entries, and return whether the log was up to date."""
-        instance, is_read, is_backlog = self._instance, False, not self._offsets
+        instance, is_log_current, is_backlog = self._instance, False, not self._offsets
         with contextlib.suppress(PostgresError, OSError, psutil.Error):
-            offsets, prefixes, logged_names, is_read = await instance.disk.call(
-                "commit waits", self._read_log, instance.timeouts.statement_ms
+            offsets, prefixes, logged_names, is_log_current = await instance.disk.call(
+                "commit waits", self._read_log, instance.timeouts.agent_statement_timeout_ms
             )
             self._offsets = offsets
-            self._prefixes = (self._prefixes + prefixes)[-_PREFIXES_MAX:]
+            self._prefixes = (self._prefixes + prefixes)[-_MAX_PREFIXES:]
             for value in logged_names:
-                if not value and self._emptied:
-                    self._emptied -= 1
+                if not value and self._expected_empty_count:
+                    self._expected_empty_count -= 1
                 elif _bypasses_quorum(value):
                     self._may_be_bypassed = True
                     if not is_backlog:  # which has the values of an earlier agent too
-                        self._foreign_names.add(value)
-        return is_read
+                        self._external_names.add(value)
+        return is_log_current
 
     async def _take_sample(self) -> ReplicationProgress:
-        instance, is_read = self._instance, await self._update_from_log()
-        (row,) = await instance.session("commit waits").fetch(_PROGRESS)
+        instance, is_log_current = self._instance, await self._update_from_log()
+        (row,) = await instance.get_session("commit waits").fetch(_PROGRESS_QUERY)
         wal_file, flush_lsn, standbys, is_logged, line_prefix, log_dir, names, has_impostor = row
         epoch = int(wal_file[:8], 16)
         quorum_lsn = _find_quorum_lsn(instance.runtime.synchronous_names, standbys or {}, flush_lsn)
         is_bypassed = has_impostor or (names != instance.runtime.synchronous_names and _bypasses_quorum(names))
         if is_bypassed or self._may_be_bypassed:
-            self._bypassed = epoch, flush_lsn
+            self._bypassed_until = epoch, flush_lsn
         self._may_be_bypassed = is_bypassed
         # In a custom prefix, any number may be the process ID.
         pids = re.findall(rb"\[(\d+)\]" if "[%p]" in line_prefix else rb"\d+", b" ".join(self._prefixes))
         self._prefixes = []
-        found = self._interrupted | {int(pid): (epoch, flush_lsn) for pid in pids}
-        self._interrupted = {pid: position for pid, position in found.items() if position > (epoch, quorum_lsn)}
-        is_known = is_read and is_logged and "%p" in line_prefix and log_dir == str(instance.layout.log_dir)
+        candidates = self._interrupted | {int(pid): (epoch, flush_lsn) for pid in pids}
+        self._interrupted = {pid: position for pid, position in candidates.items() if position > (epoch, quorum_lsn)}
+        is_known = is_log_current and is_logged and "%p" in line_prefix and log_dir == str(instance.layout.log_dir)
         interrupted = frozenset(self._interrupted) if is_known else None
         return ReplicationProgress(
             epoch=epoch,
             flush_lsn=flush_lsn,
             quorum_lsn=quorum_lsn,
             interrupted_pids=interrupted,
-            is_quorum_bypassed=self._bypassed > (epoch, quorum_lsn),
+            is_quorum_bypassed=self._bypassed_until > (epoch, quorum_lsn),
         )
 
     def _read_log(self) -> tuple[dict[Path, int], list[bytes], list[str], bool]:
@@ -147,8 +149,8 @@ class CommitWaits:
                 file.seek(start)
                 text = file.read(size - start)
             offsets[path] = start + text.rfind(b"\n") + 1
-            if _MESSAGE in text:
-                prefixes += _LINE.findall(text)
+            if _CANCELLED_WAIT_MESSAGE in text:
+                prefixes += _CANCELLED_WAIT_LINE.findall(text)
             if b"synchronous_standby_names" in text:
                 values = _NAMES_CHANGED.findall(text, 0, offsets[path] - start)
                 names += [value.decode(errors="replace") for value in values]
@@ -156,7 +158,7 @@ class CommitWaits:
 
     def _wait_for_collector(self) -> bool:
         """Wait until the logging collector sleeps, which it does only when its pipe is empty (syslogger.c)."""
-        postmaster_pid = self._instance.running_postmaster().pid
+        postmaster_pid = self._instance.require_postmaster().pid
         if self._collector is None or not self._collector.is_running() or self._collector.ppid() != postmaster_pid:
             self._collector = None
             title = f"postgres: {self._instance.node}: logger"
@@ -184,4 +186,4 @@ def _find_quorum_lsn(names: str, standbys: dict[str, int], flush_lsn: int) -> in
     quorum = Quorum.parse(names)
     if quorum is None:
         return 0
-    return sorted(standbys.get(member.application_name, 0) for member in quorum.members)[-quorum.k]
+    return sorted(standbys.get(member.application_name, 0) for member in quorum.members)[-quorum.num_sync]

@@ -18,7 +18,7 @@ from holdfast.model.server import Upstream
 from holdfast.model.settings import PostgresSettings
 from holdfast.postgres.files import write_atomically, write_if_changed
 from holdfast.postgres.installation import Installation
-from holdfast.postgres.layout import Layout
+from holdfast.postgres.layout import InstanceLayout
 
 _log = structlog.get_logger(__name__)
 
@@ -26,10 +26,10 @@ CONF_FILE = "holdfast.conf"
 REPLICATION_ROLE = "holdfast_replication"
 BARRIER = f"ANY 1 ({BARRIER_NAME})"
 SLOT_PREFIX = "holdfast_"
-SOCKET_PATH_BYTES_MAX = 107
+MAX_SOCKET_PATH_BYTES = 107
 """What fits into ``sun_path`` (unix(7)), without the closing zero."""
 
-_NAME = re.compile(r"\A[a-z_][a-z0-9_]*(\.[a-z_][a-z0-9_]*)*\Z")
+_SETTING_NAME = re.compile(r"\A[a-z_][a-z0-9_]*(\.[a-z_][a-z0-9_]*)*\Z")
 _SETTING_LINE = re.compile(r"\A\s*([A-Za-z_][A-Za-z0-9_.]*)\s*(?:=|\s)\s*(.*?)\s*\Z")
 _INCLUDE_LINE = re.compile(rf"\A\s*include\s*=?\s*'{re.escape(CONF_FILE)}'")
 
@@ -100,69 +100,71 @@ _RESTRICTED: Mapping[str, frozenset[str]] = {
 """What may be set, but not to anything: below these, an acknowledged commit may be nowhere else."""
 _PINNED = ("synchronous_commit", "fsync", "full_page_writes", "wal_log_hints")
 _IDENT_MAP = "holdfast"
-_DELAYS = ("max_standby_streaming_delay", "max_standby_archive_delay")
-_DYNAMIC = frozenset({"synchronous_standby_names", "primary_conninfo", "primary_slot_name", *_DELAYS})
-"""The settings that follow `Runtime`."""
+_STANDBY_DELAY_SETTINGS = ("max_standby_streaming_delay", "max_standby_archive_delay")
+_DYNAMIC = frozenset({"synchronous_standby_names", "primary_conninfo", "primary_slot_name", *_STANDBY_DELAY_SETTINGS})
+"""The settings that follow `RuntimeConfig`."""
 
-OWNED = _COMPUTED | _FORBIDDEN | frozenset(_FIXED)
+MANAGED_SETTINGS = _COMPUTED | _FORBIDDEN | frozenset(_FIXED)
 """What ``postgres.parameters`` may not set."""
-STRIPPED = OWNED | frozenset(_RESTRICTED) | frozenset(_DELAYS)
+STRIPPED_SETTINGS = MANAGED_SETTINGS | frozenset(_RESTRICTED) | frozenset(_STANDBY_DELAY_SETTINGS)
 """What is taken out of ``postgresql.auto.conf``, which PostgreSQL reads last."""
 
 
 class HbaState(Enum):
     """Differences between ``pg_hba.conf`` and what the agent writes."""
 
-    AS_WRITTEN = auto()
+    UNCHANGED = auto()
     EDITED = auto()
-    OWN_RULES_CHANGED = auto()
+    MANAGED_RULES_CHANGED = auto()
     """The rules for the agent and for replication are missing, or other rules precede them."""
 
 
 @dataclass(frozen=True, slots=True)
-class Runtime:
+class RuntimeConfig:
     """The settings that change while the server runs."""
 
     synchronous_names: str = BARRIER
     upstream: Upstream | None = None
     application_name: str | None = None
-    quick_replay: bool = False
+    cancel_conflicts: bool = False
     """Cancel every query that replay would have to wait for."""
 
     @property
     def uses_slot(self) -> bool:
         """Whether it streams through its node's slot: not under a name that no member has, which counts for nothing."""
-        a_member = self.application_name is None or Member.parse(self.application_name) is not None
-        return self.upstream is not None and a_member
+        is_member = self.application_name is None or Member.parse(self.application_name) is not None
+        return self.upstream is not None and is_member
 
 
-class Configuration:
+class ConfigWriter:
     """Writes the configuration of one server. The caller reloads.
 
     Nothing is brought to the disk by force, which could take long on the way to a promotion: every start writes it all.
     """
 
-    def __init__(self, settings: PostgresSettings, node: str, installation: Installation, layout: Layout) -> None:
+    def __init__(
+        self, settings: PostgresSettings, node: str, installation: Installation, layout: InstanceLayout
+    ) -> None:
         """Raises ConfigurationError for a setting that cannot be, naming it and the fix."""
         self._settings = settings
         self._node = node
         self._layout = layout
         self._hba_file = layout.data_dir / "pg_hba.conf"
         self.peer_addresses: Collection[str] = ()
-        self.only: Collection[str] | None = None
+        self.isolation_hba: Collection[str] | None = None
         """Lines of pg_hba.conf that stand for those of the settings while the node is isolated."""
         self.agent_user: str | None = None
         """The system user by which the agent is known while its role has another password than its file."""
-        self._parameters = _checked_parameters(settings.parameters)
+        self._parameters = _validate_parameters(settings.parameters)
         self.socket = settings.socket_dir / f".s.PGSQL.{settings.port}"
         length = len(bytes(self.socket))
-        if length > SOCKET_PATH_BYTES_MAX:
+        if length > MAX_SOCKET_PATH_BYTES:
             raise ConfigurationError(
                 f"postgres.socket_dir makes the socket's path {self.socket} {length} bytes long, and a Unix "
-                f"socket's path has at most {SOCKET_PATH_BYTES_MAX}: choose a shorter directory"
+                f"socket's path has at most {MAX_SOCKET_PATH_BYTES}: choose a shorter directory"
             )
 
-    def write(self, runtime: Runtime) -> None:
+    def write(self, runtime: RuntimeConfig) -> None:
         """Bring everything on the disk to ``runtime``: the password file first, the settings last."""
         data_dir, owner = self._layout.data_dir, self._layout.owner
         if runtime.upstream is None:
@@ -170,15 +172,15 @@ class Configuration:
         else:
             self.write_passfile(self._layout.passfile)
         self.write_hba()
-        self._include()
-        if removed := strip_owned(data_dir / "postgresql.auto.conf", self._layout):
+        self._ensure_include()
+        if removed := strip_managed_settings(data_dir / "postgresql.auto.conf", self._layout):
             _log.warning("removed ALTER SYSTEM settings that Holdfast manages", names=removed, node=self._node)
         write_if_changed(data_dir / CONF_FILE, self.render(runtime), owner)
 
     def write_barrier(self) -> None:
         """Configure a stopped server so that, whatever starts it, it neither streams nor acknowledges commits."""
         self._layout.passfile.unlink(missing_ok=True)
-        write_if_changed(self._layout.data_dir / CONF_FILE, self.render(Runtime()), self._layout.owner)
+        write_if_changed(self._layout.data_dir / CONF_FILE, self.render(RuntimeConfig()), self._layout.owner)
 
     def write_passfile(self, path: Path, *, superuser: bool = False) -> None:
         """Write a password file for the replication role or the ``superuser``, whatever the host."""
@@ -187,23 +189,25 @@ class Configuration:
         escaped = password.replace("\\", "\\\\").replace(":", "\\:")
         write_if_changed(path, f"*:*:*:{role}:{escaped}\n", self._layout.owner)
 
-    def render(self, runtime: Runtime) -> str:
+    def render(self, runtime: RuntimeConfig) -> str:
         """The text of ``holdfast.conf``."""
-        lines = "".join(f"{name} = {quote(value)}\n" for name, value in self._merge(runtime).items())
+        lines = "".join(f"{name} = {quote_setting(value)}\n" for name, value in self._merge_settings(runtime).items())
         return f"# Written by Holdfast, whole, whenever something changes. Use postgres.parameters instead.\n{lines}"
 
-    def build_upstream(self, runtime: Runtime) -> tuple[str, str]:
+    def build_upstream(self, runtime: RuntimeConfig) -> tuple[str, str]:
         """Return the values of ``primary_conninfo`` and ``primary_slot_name``."""
-        return self._conninfo(runtime), slot_of(self._node) if runtime.uses_slot else ""
+        return self._build_conninfo(runtime), get_slot_name(self._node) if runtime.uses_slot else ""
 
     def find_conflicts(self, options: Mapping[str, str]) -> list[str]:
         """Return the names of the command-line settings that keep the agent from managing the server."""
-        wanted = self._merge(Runtime())
+        desired = self._merge_settings(RuntimeConfig())
         return sorted(
-            name for name, value in options.items() if name in _DYNAMIC or (name in OWNED and value != wanted.get(name))
+            name
+            for name, value in options.items()
+            if name in _DYNAMIC or (name in MANAGED_SETTINGS and value != desired.get(name))
         )
 
-    def _merge(self, runtime: Runtime) -> dict[str, str]:
+    def _merge_settings(self, runtime: RuntimeConfig) -> dict[str, str]:
         conninfo, slot = self.build_upstream(runtime)
         computed = {
             "listen_addresses": self._settings.host,
@@ -215,7 +219,7 @@ class Configuration:
             "primary_conninfo": conninfo,
             "primary_slot_name": slot,
         }
-        delays = dict.fromkeys(_DELAYS, "0") if runtime.quick_replay else {}
+        delays = dict.fromkeys(_STANDBY_DELAY_SETTINGS, "0") if runtime.cancel_conflicts else {}
         restricted = {"wal_level": "replica", "synchronous_commit": "on"}
         return {**DEFAULTS, **restricted, **self._parameters, **_FIXED, **computed, **delays}
 
@@ -226,32 +230,34 @@ class Configuration:
 
     def render_hba(self) -> str:
         """The text of ``pg_hba.conf``: Holdfast's own lines first, then those of the settings."""
-        others = ["# postgres.hba", *self._settings.hba]
-        if self.only is not None:
-            others = ["# Isolated: postgres.hba counts again once the node is back.", *self.only]
-        return "\n".join(["# Written by Holdfast. Use postgres.hba instead.", *self._build_own_hba(), *others, ""])
+        extra_rules = ["# postgres.hba", *self._settings.hba]
+        if self.isolation_hba is not None:
+            extra_rules = ["# Isolated: postgres.hba counts again once the node is back.", *self.isolation_hba]
+        return "\n".join(
+            ["# Written by Holdfast. Use postgres.hba instead.", *self._build_managed_hba(), *extra_rules, ""]
+        )
 
-    def _build_own_hba(self) -> list[str]:
-        peers = ["samenet", "127.0.0.1/32", "::1/128", *map(_as_network, self.peer_addresses)]
+    def _build_managed_hba(self) -> list[str]:
+        peers = ["samenet", "127.0.0.1/32", "::1/128", *map(_to_cidr, self.peer_addresses)]
         method = "scram-sha-256" if self.agent_user is None else f"peer map={_IDENT_MAP}"
-        own = [f"local all postgres {method}", f"local replication {REPLICATION_ROLE} scram-sha-256"]
+        managed = [f"local all postgres {method}", f"local replication {REPLICATION_ROLE} scram-sha-256"]
         for peer in peers:
-            own.append(f"host replication {REPLICATION_ROLE} {peer} scram-sha-256")
-            own.append(f"host postgres {REPLICATION_ROLE} {peer} scram-sha-256")
-        return own
+            managed.append(f"host replication {REPLICATION_ROLE} {peer} scram-sha-256")
+            managed.append(f"host postgres {REPLICATION_ROLE} {peer} scram-sha-256")
+        return managed
 
     def inspect_hba(self) -> HbaState:
         """Compare ``pg_hba.conf`` with `render_hba`, ignoring comments. Raises OSError."""
-        own, rules = self._build_own_hba(), _list_rules(self._hba_file.read_text(errors="replace"))
-        if rules[: len(own)] != own:
-            return HbaState.OWN_RULES_CHANGED
-        return HbaState.AS_WRITTEN if rules == _list_rules(self.render_hba()) else HbaState.EDITED
+        managed, rules = self._build_managed_hba(), _list_rules(self._hba_file.read_text(errors="replace"))
+        if rules[: len(managed)] != managed:
+            return HbaState.MANAGED_RULES_CHANGED
+        return HbaState.UNCHANGED if rules == _list_rules(self.render_hba()) else HbaState.EDITED
 
-    def restore_own_hba(self) -> None:
+    def restore_managed_hba(self) -> None:
         """Put Holdfast's own rules first in ``pg_hba.conf``, keeping the operator's. Raises OSError."""
-        own = [line.encode() for line in self._build_own_hba()]
-        rest = [line for line in self._hba_file.read_bytes().splitlines() if line not in own]
-        write_atomically(self._hba_file, b"\n".join([*own, *rest, b""]), self._layout.owner)
+        managed = [line.encode() for line in self._build_managed_hba()]
+        rest = [line for line in self._hba_file.read_bytes().splitlines() if line not in managed]
+        write_atomically(self._hba_file, b"\n".join([*managed, *rest, b""]), self._layout.owner)
 
     def write_hba(self) -> bool:
         """Bring ``pg_hba.conf`` alone to what it should say; returns whether it said something else."""
@@ -263,53 +269,53 @@ class Configuration:
         """Name the agent in ``pg_ident.conf``, and no other node's; the rest of it is the administrator's."""
         path, line = self._layout.data_dir / "pg_ident.conf", f'{_IDENT_MAP} "{user}" postgres'.encode()
         lines = path.read_bytes().splitlines() if path.exists() else []
-        wanted = [*(other for other in lines if not other.startswith(f"{_IDENT_MAP} ".encode())), line]
-        if lines != wanted:
-            write_atomically(path, b"\n".join([*wanted, b""]), self._layout.owner)
+        desired = [*(other for other in lines if not other.startswith(f"{_IDENT_MAP} ".encode())), line]
+        if lines != desired:
+            write_atomically(path, b"\n".join([*desired, b""]), self._layout.owner)
 
-    def read_back(self) -> Runtime:
+    def read_runtime_config(self) -> RuntimeConfig:
         """The runtime settings that a former agent wrote."""
-        runtime, slot = Runtime(), ""
+        runtime, slot = RuntimeConfig(), ""
         for name, value in read_settings(self._layout.data_dir / CONF_FILE):
             if name == "synchronous_standby_names":
                 runtime = replace(runtime, synchronous_names=value)
             elif name == "max_standby_streaming_delay":
-                runtime = replace(runtime, quick_replay=value == "0")
+                runtime = replace(runtime, cancel_conflicts=value == "0")
             elif name == "primary_conninfo" and value:
-                found = conninfo_to_dict(value)
-                member = Member.parse(str(found.get("application_name")))
-                host, port = str(found.get("host")), int(found.get("port") or 5432)
-                upstream = Upstream(str(found.get("fallback_application_name") or ""), host, port)
-                name_used = member.application_name if member else None
-                runtime = replace(runtime, upstream=upstream, application_name=name_used)
+                options = conninfo_to_dict(value)
+                member = Member.parse(str(options.get("application_name")))
+                host, port = str(options.get("host")), int(options.get("port") or 5432)
+                upstream = Upstream(str(options.get("fallback_application_name") or ""), host, port)
+                application_name = member.application_name if member else None
+                runtime = replace(runtime, upstream=upstream, application_name=application_name)
             elif name == "primary_slot_name":
                 slot = value
         # What an older agent wrote streams through no slot: it counts as unnamed, so that it is written anew.
         return runtime if slot else replace(runtime, application_name=None)
 
-    def _conninfo(self, runtime: Runtime) -> str:
+    def _build_conninfo(self, runtime: RuntimeConfig) -> str:
         if runtime.upstream is None:
             return ""
-        return upstream_conninfo(
+        return build_upstream_conninfo(
             runtime.upstream,
             runtime.application_name or f"{self._node}_unnamed",
             self._layout.passfile,
             options=_WALSENDER_OPTIONS,
         )
 
-    def _include(self) -> None:
+    def _ensure_include(self) -> None:
         path = self._layout.data_dir / "postgresql.conf"
         lines = path.read_text().splitlines() if path.exists() else []
         kept = [line for line in lines if not _INCLUDE_LINE.match(line)]
         write_if_changed(path, "\n".join([*kept, f"include '{CONF_FILE}'", ""]), self._layout.owner)
 
 
-def slot_of(node: str) -> str:
+def get_slot_name(node: str) -> str:
     """The physical slot through which a node streams, by the same name on every server."""
     return f"{SLOT_PREFIX}{node}"
 
 
-def upstream_conninfo(upstream: Upstream, application_name: str, passfile: Path, **extra: str | int) -> str:
+def build_upstream_conninfo(upstream: Upstream, application_name: str, passfile: Path, **extra: str | int) -> str:
     """How to reach another server as the replication role: no secret in it, and no long waits."""
     return make_conninfo(
         "",
@@ -330,15 +336,15 @@ def upstream_conninfo(upstream: Upstream, application_name: str, passfile: Path,
     )
 
 
-def upstream_of(conninfo: str) -> str | None:
+def parse_upstream_address(conninfo: str) -> str | None:
     """``host:port`` of a primary_conninfo; None if it is empty."""
     if not conninfo.strip():
         return None
     try:
-        found = conninfo_to_dict(conninfo)
+        options = conninfo_to_dict(conninfo)
     except ProgrammingError:
         return "unreadable"
-    return f"{found.get('host', '')}:{found.get('port', 5432)}"
+    return f"{options.get('host', '')}:{options.get('port', 5432)}"
 
 
 def read_secret(path: Path, setting: str) -> str:
@@ -355,24 +361,24 @@ def read_secret(path: Path, setting: str) -> str:
     return secret
 
 
-def strip_owned(auto_conf: Path, layout: Layout) -> list[str]:
+def strip_managed_settings(auto_conf: Path, layout: InstanceLayout) -> list[str]:
     """Take what Holdfast owns out of ``postgresql.auto.conf``; returns the names taken out."""
     try:
         lines = auto_conf.read_text().splitlines()
     except FileNotFoundError:
         return []
-    kept, taken = [], []
+    kept, removed = [], []
     for line in lines:
         match = _SETTING_LINE.match(line)
         # Logical replication slots keep a server from starting without this value.
         is_logical = match and (match[1].lower(), match[2].strip("'").lower()) == ("wal_level", "logical")
-        if match and match[1].lower() in STRIPPED and not is_logical:
-            taken.append(match[1].lower())
+        if match and match[1].lower() in STRIPPED_SETTINGS and not is_logical:
+            removed.append(match[1].lower())
         else:
             kept.append(line)
-    if taken:
+    if removed:
         write_atomically(auto_conf, "\n".join([*kept, ""]), layout.owner)
-    return taken
+    return removed
 
 
 def read_settings(path: Path) -> list[tuple[str, str]]:
@@ -381,30 +387,30 @@ def read_settings(path: Path) -> list[tuple[str, str]]:
         lines = path.read_text().splitlines()
     except OSError:
         return []
-    found = []
+    settings = []
     for line in lines:
         match = _SETTING_LINE.match(line)
         if match and not line.startswith("#"):
             value = match[2]
             if value.startswith("'") and value.endswith("'"):
                 value = value[1:-1].replace("''", "'").replace("\\\\", "\\")
-            found.append((match[1].lower(), value))
-    return found
+            settings.append((match[1].lower(), value))
+    return settings
 
 
-def quote(value: str) -> str:
+def quote_setting(value: str) -> str:
     """A value as postgresql.conf wants it."""
     return "'" + value.replace("\\", "\\\\").replace("'", "''") + "'"
 
 
-def _checked_parameters(parameters: Mapping[str, str]) -> dict[str, str]:
+def _validate_parameters(parameters: Mapping[str, str]) -> dict[str, str]:
     checked = {}
-    for given, value in parameters.items():
-        name = given.strip().lower()
-        if name in OWNED:
+    for raw_name, value in parameters.items():
+        name = raw_name.strip().lower()
+        if name in MANAGED_SETTINGS:
             raise ConfigurationError(f"postgres.parameters may not set {name}: Holdfast owns it; remove it there")
-        if not _NAME.match(name):
-            raise ConfigurationError(f"postgres.parameters: {given!r} is not the name of a PostgreSQL setting")
+        if not _SETTING_NAME.match(name):
+            raise ConfigurationError(f"postgres.parameters: {raw_name!r} is not the name of a PostgreSQL setting")
         if "\n" in value or "\0" in value:
             raise ConfigurationError(f"postgres.parameters: the value of {name} must be one line")
         allowed = _RESTRICTED.get(name)
@@ -421,7 +427,7 @@ def _list_rules(hba: str) -> list[str]:
     return [rule for line in hba.splitlines() if (rule := line.strip()) and not rule.startswith("#")]
 
 
-def _as_network(address: str) -> str:
+def _to_cidr(address: str) -> str:
     if "/" in address or not re.fullmatch(r"[0-9.]+|[0-9A-Fa-f:.]*:[0-9A-Fa-f:.]*", address):
         return address  # a network, or a host name
     return f"{address}/128" if ":" in address else f"{address}/32"

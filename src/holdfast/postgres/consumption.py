@@ -13,65 +13,69 @@ from typing import Final
 
 import psutil
 
-from holdfast.model.activity import ClientSession, StatementId
-from holdfast.postgres.disk import DiskSilent
+from holdfast.model.activity import ActiveSession, StatementId
+from holdfast.postgres.disk import DiskTimeoutError
 from holdfast.postgres.instance import Instance
 
-_HELPERS: Final = "SELECT leader_pid, pid FROM pg_stat_activity WHERE backend_type = 'parallel worker'"
-_OWNER: Final = re.compile(r"pgsql_tmp(\d+)\.")
+_PARALLEL_WORKERS_QUERY: Final = "SELECT leader_pid, pid FROM pg_stat_activity WHERE backend_type = 'parallel worker'"
+_TEMP_FILE_PID: Final = re.compile(r"pgsql_tmp(\d+)\.")
 """Temporary files, and directories of those that a statement shares with its parallel workers, begin with a process."""
 
 
-class Consumption:
+class ResourceUsageTracker:
     """Counts from the look on at which it saw a statement first: what came before is the session's, not its own."""
 
     def __init__(self, instance: Instance) -> None:
         self._instance = instance
-        self._ran: dict[StatementId, _ProcessorTime] = {}
+        self._cpu_times: dict[StatementId, _StatementCpuTime] = {}
 
-    async def measure(self, sessions: Sequence[ClientSession]) -> tuple[ClientSession, ...]:
+    async def measure(self, sessions: Sequence[ActiveSession]) -> tuple[ActiveSession, ...]:
         """The same sessions with what they use; raises PostgresError."""
-        helpers: dict[int, list[int]] = defaultdict(list)
-        for leader, pid in await self._instance.session("activity").fetch(_HELPERS):
-            helpers[leader].append(pid)
-        look = partial(temporary_bytes, self._instance.layout.data_dir)
-        room: Mapping[int, int] = {}
-        with suppress(DiskSilent, OSError):  # all other limits are needed most when the disk has too much to do
-            room = await self._instance.disk.call("temporary files", look, self._instance.timeouts.statement_ms)
+        workers: dict[int, list[int]] = defaultdict(list)
+        for leader, pid in await self._instance.get_session("activity").fetch(_PARALLEL_WORKERS_QUERY):
+            workers[leader].append(pid)
+        scan = partial(measure_temp_files, self._instance.layout.data_dir)
+        temp_sizes: Mapping[int, int] = {}
+        with suppress(DiskTimeoutError, OSError):  # all other limits are needed most when the disk has too much to do
+            temp_sizes = await self._instance.disk.call(
+                "temporary files", scan, self._instance.timeouts.agent_statement_timeout_ms
+            )
         active = [session.id for session in sessions if session.is_active]
-        self._ran = {statement: self._ran.get(statement) or _ProcessorTime(statement[0]) for statement in active}
+        self._cpu_times = {
+            statement: self._cpu_times.get(statement) or _StatementCpuTime(statement[0]) for statement in active
+        }
         measured = []
         for session in sessions:
             pid = session.id[0]
-            ran = self._ran.get(session.id)
+            cpu_time = self._cpu_times.get(session.id)
             measured.append(
                 replace(
                     session,
-                    cpu_ms=0 if ran is None else ran.look(helpers[pid]),
-                    temp_bytes=sum(room.get(each, 0) for each in (pid, *helpers[pid])),
+                    cpu_ms=0 if cpu_time is None else cpu_time.sample_ms(workers[pid]),
+                    temp_bytes=sum(temp_sizes.get(process_id, 0) for process_id in (pid, *workers[pid])),
                 )
             )
         return tuple(measured)
 
 
-class _ProcessorTime:
+class _StatementCpuTime:
     """That of one statement: its session's process, and parallel workers, also those that have ended."""
 
     def __init__(self, pid: int) -> None:
         self._pid = pid
-        self._before_ms = _processor_ms(pid) or 0
-        self._ran_ms = {pid: self._before_ms}
+        self._baseline_ms = _read_cpu_ms(pid) or 0
+        self._cpu_ms = {pid: self._baseline_ms}
 
-    def look(self, helpers: Iterable[int]) -> int:
+    def sample_ms(self, workers: Iterable[int]) -> int:
         """Milliseconds so far."""
-        for pid in (self._pid, *helpers):
-            ran_ms = _processor_ms(pid)
-            if ran_ms is not None:
-                self._ran_ms[pid] = ran_ms
-        return sum(self._ran_ms.values()) - self._before_ms
+        for pid in (self._pid, *workers):
+            cpu_ms = _read_cpu_ms(pid)
+            if cpu_ms is not None:
+                self._cpu_ms[pid] = cpu_ms
+        return sum(self._cpu_ms.values()) - self._baseline_ms
 
 
-def _processor_ms(pid: int) -> int | None:
+def _read_cpu_ms(pid: int) -> int | None:
     """What a process has used since it began; None if it has ended."""
     try:
         times = psutil.Process(pid).cpu_times()
@@ -80,20 +84,20 @@ def _processor_ms(pid: int) -> int | None:
     return round(1000 * (times.user + times.system))
 
 
-def temporary_bytes(data_dir: Path) -> Mapping[int, int]:
+def measure_temp_files(data_dir: Path) -> Mapping[int, int]:
     """Room that temporary files take by the process that made them, in all tablespaces; raises OSError."""
-    found: dict[int, int] = defaultdict(int)
-    for room in (data_dir / "base" / "pgsql_tmp", *(data_dir / "pg_tblspc").glob("*/PG_*/pgsql_tmp")):
-        for path in room.glob("pgsql_tmp*"):
-            owner = _OWNER.match(path.name)
-            if owner is not None:
-                found[int(owner[1])] += _bytes(path)
-    return found
+    sizes: dict[int, int] = defaultdict(int)
+    for temp_dir in (data_dir / "base" / "pgsql_tmp", *(data_dir / "pg_tblspc").glob("*/PG_*/pgsql_tmp")):
+        for path in temp_dir.glob("pgsql_tmp*"):
+            match = _TEMP_FILE_PID.match(path.name)
+            if match is not None:
+                sizes[int(match[1])] += _measure_size(path)
+    return sizes
 
 
-def _bytes(path: Path) -> int:
+def _measure_size(path: Path) -> int:
     """Of a file, or of those in a directory; 0 if the statement has ended meanwhile."""
     try:
-        return sum(map(_bytes, path.iterdir())) if path.is_dir() else path.stat().st_size
+        return sum(map(_measure_size, path.iterdir())) if path.is_dir() else path.stat().st_size
     except FileNotFoundError:
         return 0

@@ -12,18 +12,18 @@ from pathlib import Path
 from typing import Final
 
 from holdfast.core.admission.attribution import GROWTH_BYTES, MemoryHistory, find_crashed_backend
-from holdfast.core.symptoms import MEMORY_LEFT_PERCENT
+from holdfast.core.symptoms import LOW_MEMORY_PERCENT
 from holdfast.model.crash import BackendEvidence
-from holdfast.postgres.disk import DiskSilent
-from holdfast.postgres.faults import LogMark
+from holdfast.postgres.disk import DiskTimeoutError
+from holdfast.postgres.faults import ServerLogCursor
 from holdfast.postgres.instance import Instance
-from holdfast.postgres.process import Postmaster, child_titles
+from holdfast.postgres.process import Postmaster, read_child_titles
 
 POLL_S: Final = 0.04
 """Interval between reads of the host's memory use. A backend can allocate 1 GiB per second."""
-SCAN_INTERVAL_MAX_S: Final = 2.0
+MAX_SCAN_INTERVAL_S: Final = 2.0
 """Backends are scanned when the host's memory use changes, and at least this often."""
-SCAN_CPU_SHARE_MAX: Final = 0.05
+MAX_SCAN_CPU_SHARE: Final = 0.05
 """Share of one CPU that scans may use when the host's memory use keeps changing."""
 SCAN_CPU_BURST_S: Final = 0.1
 """CPU time that scans may use before that limit applies."""
@@ -44,31 +44,33 @@ class CrashMonitor:
         instance = self._instance
         while not instance.running:  # noqa: ASYNC110 - the instance has no event for a start
             await asyncio.sleep(POLL_S)
-        postmaster, log = instance.running_postmaster(), instance.log_mark
+        postmaster, log = instance.require_postmaster(), instance.log_cursor
         by_memory = await self._sample_until_exit(postmaster)
-        if postmaster.ended_well:
+        if postmaster.exited_cleanly:
             return None
         await asyncio.sleep(LOG_FLUSH_S)
         return find_crashed_backend(await self._read_log(log), postmaster.pid) or by_memory
 
-    async def _read_log(self, mark: LogMark | None) -> str:
-        with suppress(DiskSilent):
+    async def _read_log(self, mark: ServerLogCursor | None) -> str:
+        with suppress(DiskTimeoutError):
             if mark is not None:
-                return await self._instance.disk.call("crash log", mark.text, self._instance.timeouts.statement_ms)
+                return await self._instance.disk.call(
+                    "crash log", mark.read_text, self._instance.timeouts.agent_statement_timeout_ms
+                )
         return ""
 
     async def _sample_until_exit(self, postmaster: Postmaster) -> BackendEvidence | None:
         history = MemoryHistory()
         scanned_s, scanned_kib, credit_s = 0.0, 0, 0.0
         (oom_kills,) = _read_counters("vmstat", "oom_kill")
-        shortage_s = -SCAN_INTERVAL_MAX_S
+        shortage_s = -MAX_SCAN_INTERVAL_S
         while self._instance.running and self._instance.postmaster is postmaster:
             used_kib, free_kib, total_kib = _read_counters("meminfo", "AnonPages", "MemAvailable", "MemTotal")
             now_s = time.monotonic()
-            if 100 * free_kib < MEMORY_LEFT_PERCENT * total_kib:
+            if 100 * free_kib < LOW_MEMORY_PERCENT * total_kib:
                 shortage_s = now_s
-            earned_s = min(SCAN_CPU_BURST_S, credit_s + SCAN_CPU_SHARE_MAX * (now_s - scanned_s))
-            is_due = 1024 * abs(used_kib - scanned_kib) >= GROWTH_BYTES or now_s - scanned_s >= SCAN_INTERVAL_MAX_S
+            earned_s = min(SCAN_CPU_BURST_S, credit_s + MAX_SCAN_CPU_SHARE * (now_s - scanned_s))
+            is_due = 1024 * abs(used_kib - scanned_kib) >= GROWTH_BYTES or now_s - scanned_s >= MAX_SCAN_INTERVAL_S
             if is_due and earned_s > 0:
                 sizes_bytes, cpu_s = await asyncio.to_thread(_scan_backends, postmaster.pid)
                 history.record(sizes_bytes, 1000 * now_s)
@@ -77,25 +79,25 @@ class CrashMonitor:
                     oom_kills, shortage_s = counted, now_s
             await asyncio.sleep(POLL_S)
         now_s = time.monotonic()
-        is_short = now_s - shortage_s < SCAN_INTERVAL_MAX_S or _read_counters("vmstat", "oom_kill") != [oom_kills]
-        return history.find_responsible(1000 * now_s, out_of_memory=is_short)
+        is_memory_low = now_s - shortage_s < MAX_SCAN_INTERVAL_S or _read_counters("vmstat", "oom_kill") != [oom_kills]
+        return history.find_responsible(1000 * now_s, out_of_memory=is_memory_low)
 
 
 def _scan_backends(postmaster_pid: int) -> tuple[dict[int, int], float]:
     """Return private resident bytes by backend, including its parallel workers, and the CPU seconds of the scan."""
-    began_s = time.thread_time()
+    started_s = time.thread_time()
     sizes_bytes: Counter[int] = Counter()
-    for pid, title in child_titles(postmaster_pid).items():
+    for pid, title in read_child_titles(postmaster_pid).items():
         with suppress(OSError, ValueError):  # the process has exited
             _, resident, shared = map(int, Path(f"/proc/{pid}/statm").read_bytes().split()[:3])
             leader = _PARALLEL_WORKER.search(title)
             sizes_bytes[int(leader[1]) if leader else pid] += (resident - shared) * mmap.PAGESIZE
-    return sizes_bytes, time.thread_time() - began_s
+    return sizes_bytes, time.thread_time() - started_s
 
 
 def _read_counters(file: str, *names: str) -> list[int]:
     """Return values from a file in /proc (see proc(5)); 0 for each that the kernel does not provide."""
-    words: list[str] = []
+    fields: list[str] = []
     with suppress(OSError):
-        words = Path("/proc", file).read_text().replace(":", " ").split()
-    return [int(words[words.index(name) + 1]) if name in words else 0 for name in names]
+        fields = Path("/proc", file).read_text().replace(":", " ").split()
+    return [int(fields[fields.index(name) + 1]) if name in fields else 0 for name in names]

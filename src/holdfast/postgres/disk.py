@@ -17,49 +17,49 @@ from typing import TypeVar
 import psutil
 
 from holdfast.model.errors import HoldfastError, PostgresError
-from holdfast.model.vitals import Pressure, Space
+from holdfast.model.vitals import DiskSpace, ResourcePressure
 from holdfast.postgres.files import sync_directory
 
 T = TypeVar("T")
 _PROBE_FILE = "storage-probe"
 _PROBE_BYTES = 4096
-_COMPLETED = (4, 15)
+_COMPLETED_WRITE_FIELDS = (4, 15)
 """Fields of a device's ``stat``: writes completed, and flushes (since Linux 5.5)."""
 BOOT_ID = Path("/proc/sys/kernel/random/boot_id")
 
 
-class DiskSilent(PostgresError):
+class DiskTimeoutError(PostgresError):
     """The file system did not answer in time; what was asked may still happen."""
 
 
-class Disk:
+class DiskExecutor:
     """At most one call for each purpose at a time: while one hangs, others for the same purpose fail at once."""
 
     def __init__(self) -> None:
-        self._under_way: dict[str, asyncio.Future[object]] = {}
+        self._in_flight: dict[str, asyncio.Future[object]] = {}
 
-    async def call(self, purpose: str, work: Callable[[], T], deadline_ms: int | None) -> T:
+    async def call(self, purpose: str, function: Callable[[], T], deadline_ms: int | None) -> T:
         """Run ``work`` on a thread; raises DiskSilent, or what ``work`` raises. None waits for as long as it takes."""
-        if purpose in self._under_way:
-            raise DiskSilent(f"the file system has not answered an earlier call yet ({purpose})")
+        if purpose in self._in_flight:
+            raise DiskTimeoutError(f"the file system has not answered an earlier call yet ({purpose})")
         loop = asyncio.get_running_loop()
-        done: asyncio.Future[T] = loop.create_future()
-        self._under_way[purpose] = done  # type: ignore[assignment]
-        done.add_done_callback(lambda _: self._under_way.pop(purpose, None))
+        future: asyncio.Future[T] = loop.create_future()
+        self._in_flight[purpose] = future  # type: ignore[assignment]
+        future.add_done_callback(lambda _: self._in_flight.pop(purpose, None))
 
         def tell(result: T | None, error: Exception | None) -> None:
-            if done.cancelled():
+            if future.cancelled():
                 return
             if error is not None:
-                done.set_exception(error)
+                future.set_exception(error)
             else:
-                done.set_result(result)  # type: ignore[arg-type]
+                future.set_result(result)  # type: ignore[arg-type]
 
         def run() -> None:
             result: T | None = None
             error: Exception | None = RuntimeError(f"a bug below ({purpose}): the thread's own words are in the log")
             try:
-                result, error = work(), None
+                result, error = function(), None
             except (OSError, ValueError, HoldfastError, psutil.Error) as expected:
                 error = expected
             finally:
@@ -68,20 +68,20 @@ class Disk:
 
         threading.Thread(target=run, name=f"disk-{purpose}", daemon=True).start()
         try:
-            finished, _ = await asyncio.wait({done}, timeout=None if deadline_ms is None else deadline_ms / 1000)
+            finished, _ = await asyncio.wait({future}, timeout=None if deadline_ms is None else deadline_ms / 1000)
         except asyncio.CancelledError:
-            done.add_done_callback(_forget)
+            future.add_done_callback(_discard_result)
             raise
         if not finished:
-            done.add_done_callback(_forget)
-            raise DiskSilent(f"the file system did not answer within {deadline_ms} ms ({purpose})")
-        return done.result()
+            future.add_done_callback(_discard_result)
+            raise DiskTimeoutError(f"the file system did not answer within {deadline_ms} ms ({purpose})")
+        return future.result()
 
 
-def _forget(done: asyncio.Future[T]) -> None:
+def _discard_result(future: asyncio.Future[T]) -> None:
     """Nobody waits for it any more."""
-    if not done.cancelled():
-        done.exception()
+    if not future.cancelled():
+        future.exception()
 
 
 def write_probe(side_dir: Path) -> None:
@@ -100,38 +100,40 @@ def remove_probe(side_dir: Path) -> None:
     sync_directory(side_dir)
 
 
-def space_of(directory: Path) -> Space | None:
+def read_disk_space(directory: Path) -> DiskSpace | None:
     """Room on the file system of a directory; None if there is no such directory."""
     try:
-        found, device = os.statvfs(directory), os.stat(directory).st_dev
+        fs_stat, device = os.statvfs(directory), os.stat(directory).st_dev
         boot_id = BOOT_ID.read_text().strip()
     except OSError:
         return None
-    free, total = found.f_bavail * found.f_frsize, found.f_blocks * found.f_frsize
-    return Space(free, total, f"{boot_id}:{device}")
+    free, total = fs_stat.f_bavail * fs_stat.f_frsize, fs_stat.f_blocks * fs_stat.f_frsize
+    return DiskSpace(free, total, f"{boot_id}:{device}")
 
 
-def writes_completed(device: int) -> int | None:
+def read_completed_writes(device: int) -> int | None:
     """How many writes and flushes a block device has completed; None for what is none (network, overlay, btrfs...).
 
     The kernel tells from memory (Documentation/admin-guide/iostats.rst), also while the device does not answer.
     """
     try:
         counts = Path(f"/sys/dev/block/{os.major(device)}:{os.minor(device)}/stat").read_text().split()
-        return sum(int(counts[field]) for field in _COMPLETED if field < len(counts))
+        return sum(int(counts[field]) for field in _COMPLETED_WRITE_FIELDS if field < len(counts))
     except (OSError, ValueError):
         return None
 
 
-def pressure() -> Pressure | None:
+def read_pressure() -> ResourcePressure | None:
     """Waits for resources on this machine; None where the kernel does not tell (before 4.20, or without PSI)."""
     try:
-        shares = [_some(Path("/proc/pressure", what).read_text()) for what in ("cpu", "io", "memory")]
+        averages = [
+            _parse_some_avg10(Path("/proc/pressure", resource).read_text()) for resource in ("cpu", "io", "memory")
+        ]
     except (OSError, ValueError, IndexError):
         return None
-    return Pressure(*shares)
+    return ResourcePressure(*averages)
 
 
-def _some(text: str) -> float:
+def _parse_some_avg10(text: str) -> float:
     """The ten-second average of "some" (Documentation/accounting/psi.rst)."""
     return float(text.split("avg10=", 1)[1].split()[0])

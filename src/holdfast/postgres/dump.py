@@ -13,12 +13,12 @@ import string
 import subprocess
 from collections.abc import AsyncIterator, Callable
 
-from holdfast.model.errors import EnvironmentFault
+from holdfast.model.errors import HostEnvironmentError
 from holdfast.postgres.account import OsUser
 from holdfast.postgres.installation import Installation
-from holdfast.postgres.programs import environment, identity
+from holdfast.postgres.programs import build_environment, build_user_arguments
 
-LINE_BYTES_MAX = 4 * 1024 * 1024
+MAX_RECORD_TEXT_BYTES = 4 * 1024 * 1024
 """Of what pg_waldump prints for one record: enough for a commit with a few hundred thousand subtransactions."""
 _READ_BYTES = 64 * 1024
 _FREE_TEXT = re.compile(
@@ -29,35 +29,35 @@ _MESSAGE_OVERHEAD_BYTES = 51
 """Least size of a logical message's record without prefix and payload. It can be 11 bytes more, and at least 22 bytes
 are printed after the prefix. So the rest of the record's size reaches past the prefix, but not past the record's text.
 """
-_GID_BYTES_MAX = 199
+_MAX_GID_BYTES = 199
 _ZONE_LETTERS = 6
 """The longest time zone abbreviation that POSIX guarantees."""
 
 
-async def each_record(
-    installation: Installation, user: OsUser | None, arguments: list[str], take: Callable[[str], None]
+async def run_waldump(
+    installation: Installation, user: OsUser | None, arguments: list[str], on_record: Callable[[str], None]
 ) -> tuple[int, str]:
     """Run pg_waldump and pass each record's text to ``take``: a gigabyte of WAL must not become a gigabyte of text.
 
     Returns its exit status and what it complained of. Raises EnvironmentFault.
     """
-    program = installation.program("pg_waldump")
+    program = installation.get_program_path("pg_waldump")
     # A timestamp follows the name of a prepared transaction. Under a random name for UTC, it cannot be forged.
     zone = "".join(secrets.choice(string.ascii_letters) for _ in range(_ZONE_LETTERS))
     try:
         process = await asyncio.create_subprocess_exec(
-            program, *arguments, cwd="/", env=environment(TZ=f"{zone}0"), stdin=subprocess.DEVNULL,
-            stdout=subprocess.PIPE, stderr=subprocess.PIPE, **identity(user),
+            program, *arguments, cwd="/", env=build_environment(TZ=f"{zone}0"), stdin=subprocess.DEVNULL,
+            stdout=subprocess.PIPE, stderr=subprocess.PIPE, **build_user_arguments(user),
         )  # fmt: skip
     except OSError as error:
-        raise EnvironmentFault(f"cannot run {program}: {error}") from error
+        raise HostEnvironmentError(f"cannot run {program}: {error}") from error
     assert process.stdout is not None
     assert process.stderr is not None
     try:
         async for raw in _read_records(process.stdout, f" {zone}".encode()):
-            take(raw.decode(errors="replace").rstrip())
-        words = (await process.stderr.read()).decode(errors="replace").strip()
-        return await process.wait(), words
+            on_record(raw.decode(errors="replace").rstrip())
+        stderr = (await process.stderr.read()).decode(errors="replace").strip()
+        return await process.wait(), stderr
     except BaseException:
         process.kill()
         await process.wait()
@@ -65,12 +65,12 @@ async def each_record(
 
 
 async def _read_records(stream: asyncio.StreamReader, zone: bytes) -> AsyncIterator[bytes]:
-    """Yield the text of each record, up to `LINE_BYTES_MAX`, with ``zone`` replaced by UTC."""
+    """Yield the text of each record, up to `MAX_RECORD_TEXT_BYTES`, with ``zone`` replaced by UTC."""
     record, size_bytes = bytearray(), 0
     while chunk := await stream.read(_READ_BYTES):
         parts = chunk.split(b"\n")
         for number, part in enumerate(parts, 1):
-            record += part[: max(0, LINE_BYTES_MAX - len(record))]
+            record += part[: max(0, MAX_RECORD_TEXT_BYTES - len(record))]
             size_bytes += len(part)
             if number == len(parts):
                 break
@@ -78,7 +78,7 @@ async def _read_records(stream: asyncio.StreamReader, zone: bytes) -> AsyncItera
                 yield bytes(record).replace(zone, b" UTC")
                 record, size_bytes = bytearray(), 0
             else:
-                record += b"\n" if len(record) < LINE_BYTES_MAX else b""
+                record += b"\n" if len(record) < MAX_RECORD_TEXT_BYTES else b""
                 size_bytes += 1
     if record:
         yield bytes(record).replace(zone, b" UTC")
@@ -91,4 +91,4 @@ def _is_complete(record: bytearray, size_bytes: int, zone: bytes) -> bool:
         return True
     if head["message"]:
         return size_bytes - head.end() >= int(head["total"]) - _MESSAGE_OVERHEAD_BYTES
-    return zone in record or size_bytes - head.end() > _GID_BYTES_MAX
+    return zone in record or size_bytes - head.end() > _MAX_GID_BYTES

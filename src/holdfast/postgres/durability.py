@@ -10,14 +10,14 @@ from typing import Final
 from holdfast.core.losses import UNLOGGED_TABLES
 from holdfast.model.errors import PostgresError
 from holdfast.model.health import HealthFinding, Severity
-from holdfast.postgres.commit_waits import IMPOSTORS, CommitWaits
+from holdfast.postgres.commit_waits import IMPOSTORS_QUERY, CommitWaitMonitor
 from holdfast.postgres.instance import Instance
 from holdfast.wire.commit_settings import HIDES_WARNINGS, SKIPS_WAIT, scan_settings
 
 WEAKENING_CODES: Final = frozenset({"durability_setting", "durability_opt_out", "impostor_standby", UNLOGGED_TABLES})
 """Findings under which a commit may be acknowledged before it is safe."""
 
-_REQUIRED: Final = {
+_REQUIRED_SETTINGS: Final = {
     "fsync": "on",
     "full_page_writes": "on",
     "wal_log_hints": "on",
@@ -25,19 +25,19 @@ _REQUIRED: Final = {
     "data_sync_retry": "off",
     "ignore_invalid_pages": "off",
 }
-_SETTINGS: Final = "SELECT name, setting, coalesce(sourcefile, source) FROM pg_settings WHERE name = ANY(%s)"
-_IN_FILES: Final = """
+_SETTINGS_QUERY: Final = "SELECT name, setting, coalesce(sourcefile, source) FROM pg_settings WHERE name = ANY(%s)"
+_FILE_SETTINGS_QUERY: Final = """
 SELECT lower(setting), sourcefile FROM pg_file_settings WHERE lower(name) = 'synchronous_commit' ORDER BY seqno
 """
-_DEFAULTS: Final = """
+_ROLE_DEFAULTS_QUERY: Final = """
 SELECT coalesce('role ' || quote_ident(rolname), 'all roles') || coalesce(' in database ' || quote_ident(datname), ''),
        setrole = 0 AND setdatabase = 0, setting
   FROM pg_db_role_setting LEFT JOIN pg_roles r ON r.oid = setrole LEFT JOIN pg_database d ON d.oid = setdatabase,
        unnest(setconfig) AS setting
  WHERE setting ILIKE 'synchronous_commit=%' ORDER BY 1
 """
-_DATABASES: Final = "SELECT datname FROM pg_database WHERE datallowconn AND NOT datistemplate"
-_FUNCTIONS: Final = """
+_DATABASES_QUERY: Final = "SELECT datname FROM pg_database WHERE datallowconn AND NOT datistemplate"
+_FUNCTIONS_QUERY: Final = """
 SELECT pronamespace::regnamespace || '.' || quote_ident(proname), body, coalesce(array_to_string(proconfig, ';'), ''),
        EXISTS (SELECT FROM pg_depend WHERE classid = 'pg_proc'::regclass AND objid = p.oid AND deptype = 'e')
   FROM pg_proc p,
@@ -45,19 +45,19 @@ SELECT pronamespace::regnamespace || '.' || quote_ident(proname), body, coalesce
          AS body
  WHERE p.oid >= 16384 AND concat(body, proconfig) ~* 'synchronous_commit|client_min_messages' ORDER BY 1 LIMIT 1000
 """
-_NAMED_MAX: Final = 10
-_UNLOGGED: Final = f"""
+_MAX_LISTED_NAMES: Final = 10
+_UNLOGGED_TABLES_QUERY: Final = f"""
 SELECT relnamespace::regnamespace || '.' || quote_ident(relname) FROM pg_class
- WHERE oid >= 16384 AND relpersistence = 'u' AND relkind = 'r' ORDER BY 1 LIMIT {_NAMED_MAX}
+ WHERE oid >= 16384 AND relpersistence = 'u' AND relkind = 'r' ORDER BY 1 LIMIT {_MAX_LISTED_NAMES}
 """
-_OUTSIDE: Final = "a change outside Holdfast"
-_AT_RISK: Final = "Acknowledged commits can be lost in a crash or failover."
+_EXTERNAL_SOURCE: Final = "a change outside Holdfast"
+_RISK_DETAIL: Final = "Acknowledged commits can be lost in a crash or failover."
 
 
 class DurabilityCheck:
     """Periodic check of one server, primary or standby."""
 
-    def __init__(self, instance: Instance, commit_waits: CommitWaits) -> None:
+    def __init__(self, instance: Instance, commit_waits: CommitWaitMonitor) -> None:
         self._instance = instance
         self._commit_waits = commit_waits
         self._unconfirmed: list[HealthFinding] = []
@@ -68,34 +68,39 @@ class DurabilityCheck:
         """Return the current findings; ``scan_functions`` rescans one database. Raises PostgresError and OSError."""
         if not self._instance.running:
             return []
-        session = self._instance.session("durability")
-        rows = await session.fetch(_SETTINGS, (list(_REQUIRED),))
-        findings = [_describe_setting(name, value, source) for name, value, source in rows if value != _REQUIRED[name]]
+        session = self._instance.get_session("durability")
+        rows = await session.fetch(_SETTINGS_QUERY, (list(_REQUIRED_SETTINGS),))
+        findings = [
+            _describe_setting(name, value, source) for name, value, source in rows if value != _REQUIRED_SETTINGS[name]
+        ]
         findings += await self._check_synchronous_commit()
         ((standby, names),) = await session.fetch(
             "SELECT pg_is_in_recovery(), current_setting('synchronous_standby_names')"
         )
-        foreign_names = await self._commit_waits.take_foreign_names()
+        external_names = await self._commit_waits.pop_external_names()
         if standby:  # the primary reports what is in the catalogs
             self._by_database.clear()
             return findings
         # The HA loop usually undoes a change before a check sees it, but the server log has it.
-        findings += [_describe_setting("synchronous_standby_names", each, _OUTSIDE) for each in sorted(foreign_names)]
+        findings += [
+            _describe_setting("synchronous_standby_names", external_value, _EXTERNAL_SOURCE)
+            for external_value in sorted(external_names)
+        ]
         findings += await self._check_standbys(names)
-        for scope, is_global, setting in await session.fetch(_DEFAULTS):
+        for scope, is_global, setting in await session.fetch(_ROLE_DEFAULTS_QUERY):
             if scan_settings(setting.encode()) & SKIPS_WAIT:
                 severity = Severity.ALARM if is_global else Severity.WARNING
                 hint = "If this is not intended, reset it with ALTER ROLE or ALTER DATABASE and reconnect the sessions."
                 message = f"{setting} is the default for {scope}"
-                findings.append(HealthFinding("durability_opt_out", severity, message, _AT_RISK, hint))
+                findings.append(HealthFinding("durability_opt_out", severity, message, _RISK_DETAIL, hint))
         await self._scan_next_database(rescan=scan_functions)
-        return findings + [finding for found in self._by_database.values() for finding in found]
+        return findings + [finding for current in self._by_database.values() for finding in current]
 
     async def _check_synchronous_commit(self) -> list[HealthFinding]:
         """Derive the server-wide value from its sources, because the agent's sessions override it."""
-        in_files = await self._instance.session("durability").fetch(_IN_FILES)
+        in_files = await self._instance.get_session("durability").fetch(_FILE_SETTINGS_QUERY)
         value, source = in_files[-1] if in_files else ("on", "default")
-        if option := _read_options(self._instance.running_postmaster().pid).get("synchronous_commit"):
+        if option := _read_options(self._instance.require_postmaster().pid).get("synchronous_commit"):
             value, source = option, "command line"
         if scan_settings(f"synchronous_commit={value}".encode()) & SKIPS_WAIT:
             return [_describe_setting("synchronous_commit", value, source)]
@@ -107,19 +112,19 @@ class DurabilityCheck:
 
     async def _check_standbys(self, names: str) -> list[HealthFinding]:
         """Report what two consecutive checks find; a quorum change or a disconnecting standby looks the same once."""
-        found = []
-        if self._instance.in_force and names != self._instance.runtime.synchronous_names:
-            found.append(_describe_setting("synchronous_standby_names", names, _OUTSIDE))
-        for name, address in await self._instance.session("durability").fetch(IMPOSTORS):
+        current = []
+        if self._instance.is_config_applied and names != self._instance.runtime.synchronous_names:
+            current.append(_describe_setting("synchronous_standby_names", names, _EXTERNAL_SOURCE))
+        for name, address in await self._instance.get_session("durability").fetch(IMPOSTORS_QUERY):
             message = f'a replication client at {address} uses the name of synchronous standby "{name}"'
             hint = "Give the client another application_name; PostgreSQL counts it towards the quorum."
-            found.append(HealthFinding("impostor_standby", Severity.ALARM, message, _AT_RISK, hint))
-        before, self._unconfirmed = self._unconfirmed, found
-        return [finding for finding in found if finding in before]
+            current.append(HealthFinding("impostor_standby", Severity.ALARM, message, _RISK_DETAIL, hint))
+        previous, self._unconfirmed = self._unconfirmed, current
+        return [finding for finding in current if finding in previous]
 
     async def _scan_next_database(self, *, rescan: bool) -> None:
-        names = {name for (name,) in await self._instance.session("durability").fetch(_DATABASES)}
-        known = {name: found for name, found in self._by_database.items() if name in names}
+        names = {name for (name,) in await self._instance.get_session("durability").fetch(_DATABASES_QUERY)}
+        known = {name: current for name, current in self._by_database.items() if name in names}
         self._by_database = known
         if not names or (names == known.keys() and not rescan):
             return
@@ -128,8 +133,8 @@ class DurabilityCheck:
         session = self._instance.new_session(database=database)
         try:
             with contextlib.suppress(PostgresError):  # one database must not keep the others from being checked
-                found = _describe_functions(database, await session.fetch(_FUNCTIONS))
-                known[database] = found + _describe_unlogged(database, await session.fetch(_UNLOGGED))
+                current = _describe_functions(database, await session.fetch(_FUNCTIONS_QUERY))
+                known[database] = current + _describe_unlogged(database, await session.fetch(_UNLOGGED_TABLES_QUERY))
         finally:
             await session.close()
 
@@ -140,7 +145,7 @@ def _read_options(pid: int) -> dict[str, str]:
 
 
 def _describe_setting(name: str, value: str, source: str) -> HealthFinding:
-    detail, hint = f"{_AT_RISK} Source: {source}.", "Remove the setting, then reload or restart PostgreSQL."
+    detail, hint = f"{_RISK_DETAIL} Source: {source}.", "Remove the setting, then reload or restart PostgreSQL."
     return HealthFinding("durability_setting", Severity.ALARM, f"{name} is set to '{value}'", detail, hint)
 
 
@@ -155,13 +160,13 @@ def _describe_functions(database: str, rows: list[tuple[str, str, str, bool]]) -
     findings = []
     if names := [name for name, body, clauses, _ in rows if scan_settings(f"{body};{clauses}".encode()) & SKIPS_WAIT]:
         message = f'functions in database "{database}" lower synchronous_commit'
-        detail = f"{_AT_RISK} Functions: {', '.join(names[:_NAMED_MAX])}."
+        detail = f"{_RISK_DETAIL} Functions: {', '.join(names[:_MAX_LISTED_NAMES])}."
         findings.append(HealthFinding("durability_opt_out", Severity.WARNING, message, detail))
     # The operator cannot change the functions of an extension.
-    own = [(name, body) for name, body, _, in_extension in rows if not in_extension]
-    if names := [name for name, body in own if scan_settings(body.encode()) & HIDES_WARNINGS]:
+    user_functions = [(name, body) for name, body, _, in_extension in rows if not in_extension]
+    if names := [name for name, body in user_functions if scan_settings(body.encode()) & HIDES_WARNINGS]:
         message = f'functions in database "{database}" can suppress the warning about a cancelled commit'
-        detail = f"Their callers commit more slowly. They change client_min_messages: {', '.join(names[:_NAMED_MAX])}."
+        detail = f"Their callers commit more slowly. They change client_min_messages: {', '.join(names[:_MAX_LISTED_NAMES])}."
         hint = "Use the SET clause of CREATE FUNCTION instead, which ends before the commit."
         findings.append(HealthFinding("commit_warning_hidden", Severity.WARNING, message, detail, hint))
     return findings

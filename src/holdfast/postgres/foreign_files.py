@@ -17,7 +17,7 @@ from pathlib import Path
 from urllib.parse import quote, unquote
 
 from holdfast.postgres.files import make_directory, sync_directory, sync_file
-from holdfast.postgres.layout import Layout
+from holdfast.postgres.layout import InstanceLayout
 from holdfast.postgres.volumes import (
     CONFIGURATION_FILES,
     DATA_ENTRY,
@@ -35,14 +35,14 @@ _TEMPORARY = re.compile(r"\..+\.\w{8}")
 """A temporary file of `files.write_atomically`, which belongs to the agent for a moment."""
 
 
-def find_foreign(layout: Layout, major: int) -> list[Path]:
+def find_foreign(layout: InstanceLayout, major: int) -> list[Path]:
     """Return the top-level entries of the data, WAL and tablespace directories that are not this server's."""
-    patterns = Volumes(None, None, read_tablespace_links(layout.data_dir)).patterns(major)
+    patterns = Volumes(None, None, read_tablespace_links(layout.data_dir)).build_entry_patterns(major)
     patterns |= {layout.wal_dir.resolve(): WAL_ENTRY, layout.data_dir: DATA_ENTRY}
     return [
         entry
         for directory, pattern in patterns.items()
-        if _is_servers(layout, directory)
+        if _is_server_writable(layout, directory)
         for entry in list_entries(directory)
         if not pattern.fullmatch(entry.name)
         and not (directory == layout.data_dir and entry.name in CONFIGURATION_FILES)
@@ -50,27 +50,27 @@ def find_foreign(layout: Layout, major: int) -> list[Path]:
     ]
 
 
-def find_unreadable(layout: Layout, major: int) -> list[Path]:
+def find_unreadable(layout: InstanceLayout, major: int) -> list[Path]:
     """Return the foreign entries that the server cannot read, and therefore neither uses nor can send."""
     entries = (entry for entry in find_foreign(layout, major) if not _TEMPORARY.fullmatch(entry.name))
-    return [entry for entry in entries if not _permits(layout, entry, os.R_OK)]
+    return [entry for entry in entries if not _has_access(layout, entry, os.R_OK)]
 
 
-def protect_from_rewind(layout: Layout, major: int) -> None:
+def protect_from_rewind(layout: InstanceLayout, major: int) -> None:
     """Set aside all foreign entries, and the configuration files that pg_rewind could not overwrite."""
     files = [path for name in CONFIGURATION_FILES if (path := layout.data_dir / name).is_file()]
-    fixed = [path for path in files if path.is_symlink() or not _permits(layout, path, os.W_OK)]
-    set_aside(layout, [*find_foreign(layout, major), *fixed])
+    unwritable = [path for path in files if path.is_symlink() or not _has_access(layout, path, os.W_OK)]
+    set_aside(layout, [*find_foreign(layout, major), *unwritable])
 
 
-def set_aside(layout: Layout, entries: Iterable[Path]) -> None:
-    """Move entries out of the server's directories until `put_back` is called."""
+def set_aside(layout: InstanceLayout, entries: Iterable[Path]) -> None:
+    """Move entries out of the server's directories until `restore_set_aside` is called."""
     for entry in entries:
         is_tree = entry.is_dir() and not entry.is_symlink() and entry.name != LOST_AND_FOUND
         if is_tree and entry.parent != layout.data_dir:
             raise OSError(errno.EBUSY, "directory may be in use by another program", str(entry))
-        make_directory(layout.aside_dir, layout.owner)
-        saved = layout.aside_dir / quote(str(entry), safe="")
+        make_directory(layout.set_aside_dir, layout.owner)
+        saved = layout.set_aside_dir / quote(str(entry), safe="")
         if os.path.lexists(saved):
             raise OSError(errno.EEXIST, "an earlier file of this name is still set aside", str(saved))
         try:
@@ -81,11 +81,15 @@ def set_aside(layout: Layout, entries: Iterable[Path]) -> None:
             entry.rmdir()  # only root can move it; this fails unless it is empty, and fsck creates it when needed
 
 
-def put_back(layout: Layout, *, replace: bool) -> None:
+def restore_set_aside(layout: InstanceLayout, *, replace: bool) -> None:
     """Return the entries that were set aside. ``replace`` those that pg_rewind has copied from its source meanwhile."""
-    for saved in list_entries(layout.aside_dir):
+    for saved in list_entries(layout.set_aside_dir):
         entry = Path(unquote(saved.name))
-        if not entry.is_absolute() or not _is_servers(layout, entry.parent) or (os.path.lexists(entry) and not replace):
+        if (
+            not entry.is_absolute()
+            or not _is_server_writable(layout, entry.parent)
+            or (os.path.lexists(entry) and not replace)
+        ):
             continue
         if all(path.is_dir() and not path.is_symlink() for path in (entry, saved)):
             with contextlib.suppress(OSError):
@@ -110,7 +114,7 @@ def _move(source: Path, target: Path) -> None:
 
 
 def _copy(source: Path, target: Path) -> None:
-    found = source.lstat()
+    file_stat = source.lstat()
     if source.is_symlink():
         target.symlink_to(source.readlink())
     elif source.is_dir():
@@ -123,27 +127,27 @@ def _copy(source: Path, target: Path) -> None:
         sync_file(target)
     shutil.copystat(source, target, follow_symlinks=False)
     with contextlib.suppress(PermissionError):
-        os.lchown(target, found.st_uid, found.st_gid)
+        os.lchown(target, file_stat.st_uid, file_stat.st_gid)
 
 
-def _is_servers(layout: Layout, directory: Path) -> bool:
+def _is_server_writable(layout: InstanceLayout, directory: Path) -> bool:
     """Return whether the server may change a directory. An agent that runs as root must not follow links elsewhere."""
-    return directory.is_dir() and _permits(layout, directory, os.W_OK)
+    return directory.is_dir() and _has_access(layout, directory, os.W_OK)
 
 
-def _permits(layout: Layout, path: Path, access: int) -> bool:
+def _has_access(layout: InstanceLayout, path: Path, access: int) -> bool:
     """Return whether the server's user has ``access`` (``os.R_OK`` or ``os.W_OK``); True if there is no such file."""
     try:
-        found = path.stat()
+        file_stat = path.stat()
     except FileNotFoundError:
         return True
     except PermissionError:
         return False
     if layout.owner is None:
         return os.access(path, access)
-    is_in_group = found.st_gid == layout.owner.gid or _has_acl(path)  # an ACL grants at most the group's bits
-    shift = 6 if found.st_uid == layout.owner.uid else 3 if is_in_group else 0
-    return bool(found.st_mode >> shift & access)
+    is_in_group = file_stat.st_gid == layout.owner.gid or _has_acl(path)  # an ACL grants at most the group's bits
+    shift = 6 if file_stat.st_uid == layout.owner.uid else 3 if is_in_group else 0
+    return bool(file_stat.st_mode >> shift & access)
 
 
 def _has_acl(path: Path) -> bool:

@@ -28,30 +28,32 @@ from holdfast.model.errors import PostgresError
 
 _POLL_S = 0.02
 _CREDENTIALS = struct.Struct("3i")
-_FIRST_WORD_S = 10.0
-_LARGEST = 4096
-_RELEASE = b"release"
-_WHAT = b"what"
+_FIRST_REQUEST_TIMEOUT_S = 10.0
+_MAX_MESSAGE_BYTES = 4096
+_DISARM = b"release"
+_STATUS = b"what"
 
 
 @dataclass(frozen=True, slots=True)
-class Hold:
+class KillDeadline:
     """Kill the postmaster ``pid``, born at ``started`` (seconds since 1970), at ``deadline_ms`` on CLOCK_BOOTTIME.
 
     ``about`` is the agent's own word for whose lease it is.
     """
 
     pid: int
-    started: float
+    started_at: float
     deadline_ms: int
-    about: str
+    lease_id: str
 
     @classmethod
-    def parse(cls, raw: bytes) -> Hold | None:
+    def parse(cls, raw: bytes) -> KillDeadline | None:
         """Read what travels between agent and guard; None for anything else."""
         try:
-            said = json.loads(raw)
-            return cls(int(said["pid"]), float(said["started"]), int(said["deadline_ms"]), str(said["about"]))
+            fields = json.loads(raw)
+            return cls(
+                int(fields["pid"]), float(fields["started_at"]), int(fields["deadline_ms"]), str(fields["lease_id"])
+            )
         except (ValueError, KeyError, TypeError):
             return None
 
@@ -60,45 +62,45 @@ class Hold:
         return json.dumps(asdict(self)).encode()
 
 
-class Guard:
+class LeaseWatchdog:
     """An agent's way to the guard of its data directory."""
 
     def __init__(self, data_dir: Path) -> None:
         self._name = "holdfast-guard-" + hashlib.sha256(bytes(data_dir)).hexdigest()[:24]
         self._process: subprocess.Popen[bytes] | None = None
 
-    async def hold(self, pid: int, deadline_ms: int, about: str, answer_ms: int) -> None:
+    async def arm(self, pid: int, deadline_ms: int, lease_id: str, timeout_ms: int) -> None:
         """Set the deadline (CLOCK_BOOTTIME); starts a guard if there is none. Raises PostgresError without a guard."""
         try:
-            order = Hold(pid, psutil.Process(pid).create_time(), deadline_ms, about).to_json()
+            request = KillDeadline(pid, psutil.Process(pid).create_time(), deadline_ms, lease_id).to_json()
         except psutil.NoSuchProcess as error:
             raise PostgresError("there is no server to guard") from error
         try:
-            async with asyncio.timeout(answer_ms / 1000):
-                while await self._ask(order) is None:
+            async with asyncio.timeout(timeout_ms / 1000):
+                while await self._request(request) is None:
                     self._spawn()
                     await asyncio.sleep(_POLL_S)
         except TimeoutError as error:
-            raise PostgresError(f"the guard of the lease did not answer within {answer_ms} ms") from error
+            raise PostgresError(f"the guard of the lease did not answer within {timeout_ms} ms") from error
 
-    async def release(self, answer_ms: int) -> None:
+    async def disarm(self, timeout_ms: int) -> None:
         """Let the guard go, if there is one."""
         with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(answer_ms / 1000):
-                await self._ask(_RELEASE)
+            async with asyncio.timeout(timeout_ms / 1000):
+                await self._request(_DISARM)
         if self._process is not None:
             self._process.poll()
 
-    async def held(self, pid: int, answer_ms: int) -> Hold | None:
+    async def read_deadline(self, pid: int, timeout_ms: int) -> KillDeadline | None:
         """What a guard, also a former agent's, holds against this server; None if there is none."""
         with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(answer_ms / 1000):
-                answer = await self._ask(_WHAT)
-                hold = None if answer is None else Hold.parse(answer)
-                return hold if hold is not None and hold.pid == pid else None
+            async with asyncio.timeout(timeout_ms / 1000):
+                response = await self._request(_STATUS)
+                deadline = None if response is None else KillDeadline.parse(response)
+                return deadline if deadline is not None and deadline.pid == pid else None
         return None
 
-    async def _ask(self, order: bytes) -> bytes | None:
+    async def _request(self, request: bytes) -> bytes | None:
         """What the guard answers; None if there is no guard."""
         loop = asyncio.get_running_loop()
         with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as sock:
@@ -106,8 +108,8 @@ class Guard:
             sock.bind("")
             try:
                 sock.connect(f"\0{self._name}")
-                sock.send(order)
-                return await loop.sock_recv(sock, _LARGEST)
+                sock.send(request)
+                return await loop.sock_recv(sock, _MAX_MESSAGE_BYTES)
             except (ConnectionRefusedError, ConnectionResetError, BlockingIOError):
                 return None
 
@@ -134,39 +136,39 @@ def main() -> int:
 
 
 def _watch(sock: socket.socket) -> int:
-    hold: Hold | None = None
+    deadline: KillDeadline | None = None
     server: psutil.Process | None = None
-    alone_until = time.monotonic() + _FIRST_WORD_S
+    idle_until = time.monotonic() + _FIRST_REQUEST_TIMEOUT_S
     while True:
-        readable, _, _ = select.select([sock], [], [], _patience_s(hold))
+        readable, _, _ = select.select([sock], [], [], _compute_timeout_s(deadline))
         if readable:
-            order, sender = _receive(sock)
-            if (ordered := Hold.parse(order)) is not None:
-                hold, server = ordered, _server(ordered)
+            request, sender = _receive(sock)
+            if (requested := KillDeadline.parse(request)) is not None:
+                deadline, server = requested, _find_postmaster(requested)
             if sender is not None:
                 with contextlib.suppress(OSError):
-                    sock.sendto(hold.to_json() if order == _WHAT and hold is not None else b"ok", sender)
-            if order == _RELEASE:
+                    sock.sendto(deadline.to_json() if request == _STATUS and deadline is not None else b"ok", sender)
+            if request == _DISARM:
                 return 0
-        if hold is None:
-            if time.monotonic() > alone_until:
+        if deadline is None:
+            if time.monotonic() > idle_until:
                 return 0
         elif server is None or not _is_alive(server):
             return 0
-        elif _boot_ms() >= hold.deadline_ms:
+        elif _read_boottime_ms() >= deadline.deadline_ms:
             _kill(server)
-            print(json.dumps({"event": "lease.ended", "killed": hold.pid, "level": "warning"}), file=sys.stderr)
+            print(json.dumps({"event": "lease.ended", "killed": deadline.pid, "level": "warning"}), file=sys.stderr)
             return 0
 
 
-def _patience_s(hold: Hold | None) -> float:
+def _compute_timeout_s(deadline: KillDeadline | None) -> float:
     """At most a moment, to see that the server has ended by itself."""
-    return 0.25 if hold is None else min(0.25, max(0.0, (hold.deadline_ms - _boot_ms()) / 1000))
+    return 0.25 if deadline is None else min(0.25, max(0.0, (deadline.deadline_ms - _read_boottime_ms()) / 1000))
 
 
 def _receive(sock: socket.socket) -> tuple[bytes, bytes | None]:
     """One order, and whom to answer; nothing and nobody if it is a stranger's."""
-    message, ancillary, _, sender = sock.recvmsg(_LARGEST, socket.CMSG_SPACE(_CREDENTIALS.size))
+    message, ancillary, _, sender = sock.recvmsg(_MAX_MESSAGE_BYTES, socket.CMSG_SPACE(_CREDENTIALS.size))
     users = {
         _CREDENTIALS.unpack(data[: _CREDENTIALS.size])[1]
         for level, kind, data in ancillary
@@ -177,11 +179,11 @@ def _receive(sock: socket.socket) -> tuple[bytes, bytes | None]:
     return message, sender
 
 
-def _server(hold: Hold) -> psutil.Process | None:
+def _find_postmaster(deadline: KillDeadline) -> psutil.Process | None:
     """The server of an order that has just come. Once the clock has been set, it was born at another time."""
     with contextlib.suppress(psutil.NoSuchProcess):
-        process = psutil.Process(hold.pid)
-        return process if process.create_time() == hold.started else None
+        process = psutil.Process(deadline.pid)
+        return process if process.create_time() == deadline.started_at else None
     return None
 
 
@@ -201,7 +203,7 @@ def _kill(postmaster: psutil.Process) -> None:
                 process.kill()
 
 
-def _boot_ms() -> int:
+def _read_boottime_ms() -> int:
     return time.clock_gettime_ns(time.CLOCK_BOOTTIME) // 1_000_000
 
 

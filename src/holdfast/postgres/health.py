@@ -10,7 +10,7 @@ from holdfast.postgres.instance import Instance
 from holdfast.postgres.schema import NO_LOCK_WAIT
 
 # A setting that merely awaits a restart is listed in pg_file_settings as an error too, but does not block a reload.
-_SAMPLE = f"""
+_SAMPLE_QUERY = f"""
 SELECT pg_is_in_recovery(),
        current_setting('archive_mode'),
        (SELECT json_agg(json_build_array(backend_type, pid) ORDER BY pid) FROM pg_stat_activity
@@ -26,7 +26,7 @@ SELECT pg_is_in_recovery(),
          WHERE backend_type = 'startup')
 """
 # pg_stat_archiver alone misses a command that hangs, is not found or is killed (manual, "Setting Up WAL Archiving").
-_ARCHIVER = """
+_ARCHIVER_QUERY = """
 SELECT oldest, files, archived_count, coalesce(last_failed_time > coalesce(last_archived_time, '-infinity'), false)
   FROM pg_stat_archiver,
        (SELECT min(left(name, -6) COLLATE "C") AS oldest, count(*) AS files
@@ -37,10 +37,10 @@ SELECT oldest, files, archived_count, coalesce(last_failed_time > coalesce(last_
 
 async def sample_health(instance: Instance) -> ServerSample:
     """Sample a running server. Raise PostgresError if it does not answer."""
-    session = instance.session("survey", settings=NO_LOCK_WAIT)
-    ((standby, archive_mode, children, configuration_error, *recovery),) = await session.fetch(_SAMPLE)
+    session = instance.get_session("survey", settings=NO_LOCK_WAIT)
+    ((standby, archive_mode, children, configuration_error, *recovery),) = await session.fetch(_SAMPLE_QUERY)
     archives = archive_mode == "always" or (archive_mode == "on" and not standby)
-    archiver = await session.fetch(_ARCHIVER) if archives else []
+    archiver = await session.fetch(_ARCHIVER_QUERY) if archives else []
     processes = [("postmaster", instance.postmaster_pid), *(children or ())]
     return ServerSample(
         recovery=RecoveryState(*recovery) if standby and None not in recovery else None,

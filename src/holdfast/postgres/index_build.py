@@ -17,19 +17,19 @@ import psycopg
 from psycopg import sql
 from psycopg.conninfo import make_conninfo
 
-from holdfast.core.indexing.building import PREFIX, BuildLook, gives_way
+from holdfast.core.indexing.building import INDEX_NAME_PREFIX, IndexBuildProgress, should_abort_build
 from holdfast.model.errors import PostgresError
-from holdfast.model.index import IndexProposal, Table
+from holdfast.model.index import IndexProposal, TableStats
 from holdfast.model.quoting import format_name
-from holdfast.postgres.indexes import order_for, read_table
-from holdfast.postgres.session import APPLICATION_NAME, connect, message_of
+from holdfast.postgres.indexes import build_create_index, read_table
+from holdfast.postgres.session import APPLICATION_NAME, connect, format_error
 
-_LOOK_S: Final = 0.25
-_CLEANING_S: Final = 20.0
+_POLL_S: Final = 0.25
+_CLEANUP_TIMEOUT_S: Final = 20.0
 """What is left of a build is removed at once, unless old transactions hold that up for longer."""
 # The agent's name: the limits of time for clients do not count. A server whose client is gone stops building.
 _SETTINGS = {"client_connection_check_interval": "2s"}
-_LOOK = """
+_PROGRESS_QUERY = """
 SELECT p.phase, coalesce(nullif(p.lockers_total, 0), nullif(p.blocks_total, 0), p.tuples_total),
        CASE WHEN p.lockers_total > 0 THEN p.lockers_done WHEN p.blocks_total > 0 THEN p.blocks_done
             ELSE p.tuples_done END,
@@ -41,7 +41,7 @@ SELECT p.phase, coalesce(nullif(p.lockers_total, 0), nullif(p.blocks_total, 0), 
        p.index_relid
   FROM (SELECT %s::int AS pid) w LEFT JOIN pg_stat_progress_create_index p ON p.pid = w.pid
 """
-_LEFTOVERS = """
+_INVALID_INDEXES_QUERY = """
 SELECT n.nspname, i.relname, t.relname
   FROM pg_index x JOIN pg_class i ON i.oid = x.indexrelid JOIN pg_class t ON t.oid = x.indrelid
   JOIN pg_namespace n ON n.oid = i.relnamespace
@@ -51,15 +51,15 @@ SELECT n.nspname, i.relname, t.relname
  ORDER BY n.nspname, i.relname
 """
 
-Tell = Callable[[BuildLook], None]
+BuildProgressCallback = Callable[[IndexBuildProgress], None]
 
 
-class GaveWay(PostgresError):
+class BuildYieldedError(PostgresError):
     """The build was given up for somebody who wanted the table for himself."""
 
 
 @dataclass(frozen=True, slots=True)
-class Leftover:
+class InvalidIndex:
     """An index of a build that did not end: no query uses it, and every write keeps it up to date."""
 
     schema: str
@@ -70,94 +70,102 @@ class Leftover:
         return format_name(self.schema, self.name)
 
 
-class Workshop:
+class IndexBuilder:
     """One database of the primary. Every call raises PostgresError."""
 
-    def __init__(self, place: str, connection: psycopg.AsyncConnection[tuple[Any, ...]]) -> None:
-        self._place = place
+    def __init__(self, conninfo: str, connection: psycopg.AsyncConnection[tuple[Any, ...]]) -> None:
+        self._conninfo = conninfo
         self._connection = connection
         self._index_oid: int | None = None
         """Of what this session builds, once it was seen at it."""
 
     @classmethod
     @asynccontextmanager
-    async def open(cls, dsn: str, database: str) -> AsyncIterator[Workshop]:
+    async def open(cls, dsn: str, database: str) -> AsyncIterator[IndexBuilder]:
         """``dsn`` is a superuser's, to any database of the server."""
-        place = make_conninfo(dsn, dbname=database)
-        async with await _connect(place) as connection:
-            yield cls(place, connection)
+        conninfo = make_conninfo(dsn, dbname=database)
+        async with await _connect(conninfo) as connection:
+            yield cls(conninfo, connection)
 
-    async def databases(self) -> list[str]:
+    async def list_databases(self) -> list[str]:
         """The databases that take sessions."""
         return [name for (name,) in await self._fetch("SELECT datname FROM pg_database WHERE datallowconn ORDER BY 1")]
 
-    async def table(self, schema: str, name: str) -> Table | None:
+    async def describe_table(self, schema: str, name: str) -> TableStats | None:
         """See `read_table`."""
         return await read_table(self._fetch, schema, name)
 
-    async def leftovers(self) -> list[Leftover]:
+    async def list_invalid_indexes(self) -> list[InvalidIndex]:
         """What is left of builds that did not end, and on which nobody works."""
-        return [Leftover(*row) for row in await self._fetch(_LEFTOVERS, (PREFIX,))]
+        return [InvalidIndex(*row) for row in await self._fetch(_INVALID_INDEXES_QUERY, (INDEX_NAME_PREFIX,))]
 
-    async def build(self, proposal: IndexProposal, name: str, tell: Tell) -> None:
+    async def build(self, proposal: IndexProposal, name: str, on_progress: BuildProgressCallback) -> None:
         """Build the index; ended before its time, by whatever, it leaves none. Raises GaveWay."""
         is_built, self._index_oid = False, None
         try:
-            await self._work(order_for(proposal, name), tell)
+            await self._execute_monitored(build_create_index(proposal, name), on_progress)
             is_built = True
         finally:
             if not is_built:
-                await self._clean(Leftover(proposal.schema, name, proposal.table))
+                await self._clean_up(InvalidIndex(proposal.schema, name, proposal.table))
 
-    async def drop(self, leftover: Leftover) -> None:
+    async def drop(self, index: InvalidIndex) -> None:
         """Remove what is left of a build, and keep nobody out meanwhile. Raises GaveWay."""
-        name = sql.Identifier(leftover.schema, leftover.name)
-        await self._work(sql.SQL("DROP INDEX CONCURRENTLY IF EXISTS {}").format(name), lambda look: None)
+        name = sql.Identifier(index.schema, index.name)
+        await self._execute_monitored(
+            sql.SQL("DROP INDEX CONCURRENTLY IF EXISTS {}").format(name), lambda progress: None
+        )
 
-    async def _clean(self, built: Leftover) -> None:
+    async def _clean_up(self, index: InvalidIndex) -> None:
         """Remove what is left of the build, all of it if it was done before its end came; its session may be gone."""
         try:
-            async with asyncio.timeout(_CLEANING_S), await _connect(self._place) as connection:
-                other = Workshop(self._place, connection)
-                is_whole = await other._fetch("SELECT FROM pg_class WHERE oid = %s", (self._index_oid,))
-                if is_whole or built in await other.leftovers():
-                    await other.drop(built)
+            async with asyncio.timeout(_CLEANUP_TIMEOUT_S), await _connect(self._conninfo) as connection:
+                builder = IndexBuilder(self._conninfo, connection)
+                index_exists = await builder._fetch("SELECT FROM pg_class WHERE oid = %s", (self._index_oid,))
+                if index_exists or index in await builder.list_invalid_indexes():
+                    await builder.drop(index)
         except (PostgresError, TimeoutError):
             return  # `leftovers` tells of it
 
-    async def _work(self, order: sql.Composed, tell: Tell) -> None:
+    async def _execute_monitored(self, statement: sql.Composed, on_progress: BuildProgressCallback) -> None:
         """Run an order in this session, and look at it from another one."""
-        async with await _connect(self._place) as watch:
-            working = asyncio.create_task(self._connection.execute(order))
+        async with await _connect(self._conninfo) as monitor:
+            task = asyncio.create_task(self._connection.execute(statement))
             try:
-                while not (await asyncio.wait({working}, timeout=_LOOK_S))[0]:
-                    look = await self._look(watch)
-                    tell(look)
-                    if gives_way(look):
-                        raise GaveWay("somebody wants the table for himself, and writers would have queued behind him")
-                await working
+                while not (await asyncio.wait({task}, timeout=_POLL_S))[0]:
+                    progress = await self._poll_progress(monitor)
+                    on_progress(progress)
+                    if should_abort_build(progress):
+                        raise BuildYieldedError(
+                            "somebody wants the table for himself, and writers would have queued behind him"
+                        )
+                await task
             except psycopg.Error as error:
-                raise PostgresError(message_of(error)) from error
+                raise PostgresError(format_error(error)) from error
             finally:
-                working.cancel()  # psycopg tells the server
-                await asyncio.gather(working, return_exceptions=True)
+                task.cancel()  # psycopg tells the server
+                await asyncio.gather(task, return_exceptions=True)
 
-    async def _look(self, watch: psycopg.AsyncConnection[tuple[Any, ...]]) -> BuildLook:
-        row = await (await watch.execute(_LOOK, (self._connection.info.backend_pid,))).fetchone()
+    async def _poll_progress(self, monitor: psycopg.AsyncConnection[tuple[Any, ...]]) -> IndexBuildProgress:
+        row = await (await monitor.execute(_PROGRESS_QUERY, (self._connection.info.backend_pid,))).fetchone()
         phase, total, done, others_wait_ms, index_oid = row or (None, None, None, None, None)
         self._index_oid = index_oid or self._index_oid
         waits_ms = max(0, others_wait_ms or 0)
-        return BuildLook(others_wait_ms=waits_ms) if phase is None else BuildLook(phase, done, total, waits_ms)
+        return (
+            IndexBuildProgress(blocking_ms=waits_ms)
+            if phase is None
+            else IndexBuildProgress(phase, done, total, waits_ms)
+        )
 
     async def _fetch(self, query: str, values: Sequence[Any] = ()) -> list[tuple[Any, ...]]:
         try:
             return await (await self._connection.execute(query.encode(), values or None)).fetchall()
         except psycopg.Error as error:
-            raise PostgresError(message_of(error)) from error
+            raise PostgresError(format_error(error)) from error
 
 
-async def _connect(place: str) -> psycopg.AsyncConnection[tuple[Any, ...]]:
+async def _connect(conninfo: str) -> psycopg.AsyncConnection[tuple[Any, ...]]:
     try:
-        return await connect(place, _SETTINGS, connect_timeout=10, application_name=APPLICATION_NAME)
+        return await connect(conninfo, _SETTINGS, connect_timeout=10, application_name=APPLICATION_NAME)
     except psycopg.Error as error:
-        raise PostgresError(message_of(error)) from error
+        raise PostgresError(format_error(error)) from error

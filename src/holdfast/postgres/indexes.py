@@ -7,21 +7,21 @@ from typing import Any, Final
 
 from psycopg import sql
 
-from holdfast.core.indexing.proposal import propose, scans, verified
-from holdfast.model.index import Column, IndexProposal, Table, TableIndex
+from holdfast.core.indexing.proposal import find_seq_scans, propose_index, verify_proposal
+from holdfast.model.index import ColumnStats, IndexProposal, TableIndex, TableStats
 from holdfast.postgres.instance import Instance
-from holdfast.postgres.planning import PLANNING, NoPlan, make_plan
+from holdfast.postgres.planning import PLANNING_SETTINGS, PlanUnavailableError, make_plan
 
-TABLES_MAX: Final = 20
+MAX_TABLES: Final = 20
 """Of one plan; a view over hundreds of partitions has that many."""
 
-_TABLE = """
+_TABLE_QUERY = """
 SELECT c.oid::bigint, greatest(c.reltuples, 0)::float8, pg_relation_size(c.oid)::bigint,
        c.relkind IN ('r', 'm') AND c.relpersistence <> 't' AND NOT c.relispartition
   FROM pg_class c JOIN pg_namespace n ON n.oid = c.relnamespace
  WHERE n.nspname = %s AND c.relname = %s AND n.nspname NOT IN ('pg_catalog', 'information_schema')
 """
-_COLUMNS = """
+_COLUMNS_QUERY = """
 SELECT a.attname, format_type(a.atttypid, NULL),
        t.typtype = 'e' OR EXISTS (
            SELECT FROM pg_opclass o JOIN pg_am m ON m.oid = o.opcmethod
@@ -36,7 +36,7 @@ SELECT a.attname, format_type(a.atttypid, NULL),
                       AND s.tablename = c.relname AND s.attname = a.attname AND NOT s.inherited
  WHERE a.attrelid = %s::oid AND a.attnum > 0 AND NOT a.attisdropped
 """
-_INDEXES = """
+_INDEXES_QUERY = """
 SELECT i.relname, m.amname = 'btree' AND x.indpred IS NULL, x.indisvalid AND x.indisready,
        ARRAY(SELECT coalesce(a.attname, '') FROM unnest(x.indkey) WITH ORDINALITY AS k (attnum, place)
                LEFT JOIN pg_attribute a ON a.attrelid = x.indrelid AND a.attnum = k.attnum AND k.attnum <> 0
@@ -45,7 +45,7 @@ SELECT i.relname, m.amname = 'btree' AND x.indpred IS NULL, x.indisvalid AND x.i
  WHERE x.indrelid = %s::oid ORDER BY i.relname
 """
 
-_LOOKING: Final = {
+_CATALOG_SETTINGS: Final = {
     "statement_timeout": "1s",
     "lock_timeout": "100ms",
     "default_transaction_read_only": "on",
@@ -56,22 +56,22 @@ Fetch = Callable[[str, Sequence[Any]], Awaitable[list[tuple[Any, ...]]]]
 """Runs one statement and returns its rows; raises PostgresError."""
 
 
-async def read_table(fetch: Fetch, schema: str, name: str) -> Table | None:
+async def read_table(fetch: Fetch, schema: str, name: str) -> TableStats | None:
     """What is known of a table; None if there is none."""
-    found = await fetch(_TABLE, (schema, name))
-    if not found:
+    table_rows = await fetch(_TABLE_QUERY, (schema, name))
+    if not table_rows:
         return None
-    ((oid, rows, size_bytes, takes_index),) = found
-    columns = await fetch(_COLUMNS, (oid,))
-    indexes = await fetch(_INDEXES, (oid,))
-    return Table(
-        schema, name, rows, size_bytes, takes_index,
-        tuple(Column(*column) for column in columns),
+    ((oid, rows, size_bytes, is_indexable),) = table_rows
+    columns = await fetch(_COLUMNS_QUERY, (oid,))
+    indexes = await fetch(_INDEXES_QUERY, (oid,))
+    return TableStats(
+        schema, name, rows, size_bytes, is_indexable,
+        tuple(ColumnStats(*column) for column in columns),
         tuple(TableIndex(index, tuple(key), is_valid, is_plain) for index, is_plain, is_valid, key in indexes),
     )  # fmt: skip
 
 
-def order_for(proposal: IndexProposal, name: str | None = None) -> sql.Composed:
+def build_create_index(proposal: IndexProposal, name: str | None = None) -> sql.Composed:
     """The CREATE INDEX for a proposal: CONCURRENTLY under a name, or as hypopg takes it."""
     return sql.SQL("CREATE INDEX {}ON {} ({})").format(
         sql.SQL("") if name is None else sql.SQL("CONCURRENTLY {} ").format(sql.Identifier(name)),
@@ -87,19 +87,19 @@ async def suggest_index(instance: Instance, database: str, user: str, text: str)
     """
 
     async def plan_of(index: str | None = None) -> Mapping[str, Any]:
-        return await make_plan(instance.new_session(database=database, settings=PLANNING), user, text, index)
+        return await make_plan(instance.new_session(database=database, settings=PLANNING_SETTINGS), user, text, index)
 
     plan = await plan_of()
-    wanted = sorted({(scan.schema, scan.table) for scan in scans(plan)})[:TABLES_MAX]
-    session = instance.new_session(database=database, settings=_LOOKING)
+    table_names = sorted({(scan.schema, scan.table) for scan in find_seq_scans(plan)})[:MAX_TABLES]
+    session = instance.new_session(database=database, settings=_CATALOG_SETTINGS)
     try:
-        tables = [table for name in wanted if (table := await read_table(session.fetch, *name)) is not None]
+        tables = [table for name in table_names if (table := await read_table(session.fetch, *name)) is not None]
     finally:
         await session.close()
-    found = propose(database, plan, tables)
-    if found is None:
+    proposal = propose_index(database, plan, tables)
+    if proposal is None:
         return None
     try:
-        return verified(found, await plan_of(order_for(found).as_string()))
-    except NoPlan:
-        return found
+        return verify_proposal(proposal, await plan_of(build_create_index(proposal).as_string()))
+    except PlanUnavailableError:
+        return proposal

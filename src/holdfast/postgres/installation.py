@@ -11,17 +11,19 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
 
-from holdfast.model.errors import ConfigurationError, EnvironmentFault
-from holdfast.postgres.account import OsUser, run_as
+from holdfast.model.errors import ConfigurationError, HostEnvironmentError
+from holdfast.postgres.account import OsUser, resolve_os_user
 
-OLDEST_MAJOR = 14
+MIN_MAJOR_VERSION = 14
 PROGRAMS = ("initdb", "postgres", "pg_basebackup", "pg_rewind", "pg_waldump", "pg_controldata", "pg_resetwal")
 ENVIRONMENT_VARIABLE = "HOLDFAST_PG_BINDIR"
-SYSTEM_PLACES = ("usr/lib/postgresql/*/bin", "usr/pgsql-*/bin")
+SYSTEM_BIN_PATTERNS = ("usr/lib/postgresql/*/bin", "usr/pgsql-*/bin")
 """Of Debian's packages and of PostgreSQL's own RPMs; others are on PATH."""
-FETCHED = Path(sys.prefix, "holdfast-programs", "postgresql", "bin")
+FETCHED_BIN_DIR = Path(sys.prefix, "holdfast-programs", "postgresql", "bin")
 """Where ./holdfast puts them if the machine has none; nowhere for who installed Holdfast otherwise."""
-_FIX = f"set postgres.bin_dir or {ENVIRONMENT_VARIABLE} to the bin directory of PostgreSQL {OLDEST_MAJOR} or newer"
+_HINT = (
+    f"set postgres.bin_dir or {ENVIRONMENT_VARIABLE} to the bin directory of PostgreSQL {MIN_MAJOR_VERSION} or newer"
+)
 _VERSION_TIMEOUT_S = 20
 
 
@@ -38,7 +40,7 @@ class Installation:
         """The major version: data directories of another one cannot be used."""
         return self.version[0]
 
-    def program(self, name: str) -> str:
+    def get_program_path(self, name: str) -> str:
         """The full path of one program."""
         return str(self.bin_dir / name)
 
@@ -58,46 +60,56 @@ def find_installation(
     there is none; both name the fix.
     """
     if explicit is not None:
-        return readable_for(run_as(os_user), _chosen(explicit, "setting", "postgres.bin_dir"), None)
-    if named := os.environ.get(ENVIRONMENT_VARIABLE):
-        return readable_for(run_as(os_user), _chosen(Path(named), "environment", ENVIRONMENT_VARIABLE), None)
-    found = installed(major)
-    return found if found.source == "system" else readable_for(run_as(os_user), found, private_copy_dir)
-
-
-def installed(major: int | None = None) -> Installation:
-    """What is used if nothing is named, of this major version if there is one; raises EnvironmentFault."""
-    found = [i for i in (look_at(d, "system") for d in _system_directories()) if isinstance(i, Installation)]
-    if usable := [i for i in found if i.major >= OLDEST_MAJOR]:
-        return max(usable, key=lambda i: (i.major == major, i.version))
-    fetched = look_at(FETCHED.resolve(), "fetched") if FETCHED.exists() else ""
-    if isinstance(fetched, Installation) and fetched.major >= OLDEST_MAJOR:
-        return fetched
-    older = f" (found only {', '.join(str(i) for i in found)})" if found else ""
-    broken = f" ({FETCHED}: {fetched})" if fetched else ""
-    raise EnvironmentFault(
-        f"no PostgreSQL {OLDEST_MAJOR} or newer on this machine{older}{broken}: install one (Debian, Ubuntu: `apt "
-        "install postgresql`; Fedora: `dnf install postgresql-server`; macOS: `brew install postgresql`), or " + _FIX
+        return ensure_readable(
+            resolve_os_user(os_user), _require_installation(explicit, "setting", "postgres.bin_dir"), None
+        )
+    if env_dir := os.environ.get(ENVIRONMENT_VARIABLE):
+        return ensure_readable(
+            resolve_os_user(os_user), _require_installation(Path(env_dir), "environment", ENVIRONMENT_VARIABLE), None
+        )
+    installation = find_default_installation(major)
+    return (
+        installation
+        if installation.source == "system"
+        else ensure_readable(resolve_os_user(os_user), installation, private_copy_dir)
     )
 
 
-def readable_for(user: OsUser | None, installation: Installation, private_copy_dir: Path | None) -> Installation:
+def find_default_installation(major: int | None = None) -> Installation:
+    """What is used if nothing is named, of this major version if there is one; raises EnvironmentFault."""
+    candidates = [
+        i for i in (inspect_bin_dir(d, "system") for d in _list_system_directories()) if isinstance(i, Installation)
+    ]
+    if usable := [i for i in candidates if i.major >= MIN_MAJOR_VERSION]:
+        return max(usable, key=lambda i: (i.major == major, i.version))
+    fetched = inspect_bin_dir(FETCHED_BIN_DIR.resolve(), "fetched") if FETCHED_BIN_DIR.exists() else ""
+    if isinstance(fetched, Installation) and fetched.major >= MIN_MAJOR_VERSION:
+        return fetched
+    older = f" (found only {', '.join(str(i) for i in candidates)})" if candidates else ""
+    broken = f" ({FETCHED_BIN_DIR}: {fetched})" if fetched else ""
+    raise HostEnvironmentError(
+        f"no PostgreSQL {MIN_MAJOR_VERSION} or newer on this machine{older}{broken}: install one (Debian, Ubuntu: `apt "
+        "install postgresql`; Fedora: `dnf install postgresql-server`; macOS: `brew install postgresql`), or " + _HINT
+    )
+
+
+def ensure_readable(user: OsUser | None, installation: Installation, private_copy_dir: Path | None) -> Installation:
     """The installation, or a copy of it that ``user`` can read; raises EnvironmentFault if there can be none."""
-    if user is None or _runs_as(installation, user):
+    if user is None or _can_run_as(installation, user):
         return installation
-    return _private_copy(installation, private_copy_dir, user)
+    return _make_private_copy(installation, private_copy_dir, user)
 
 
-def _chosen(bin_dir: Path, source: str, name: str) -> Installation:
-    installation = look_at(bin_dir, source)
+def _require_installation(bin_dir: Path, source: str, name: str) -> Installation:
+    installation = inspect_bin_dir(bin_dir, source)
     if not isinstance(installation, Installation):
-        raise ConfigurationError(f"{name} = {str(bin_dir)!r}: {installation}; {_FIX}")
-    if installation.major < OLDEST_MAJOR:
-        raise ConfigurationError(f"{name} = {str(bin_dir)!r}: PostgreSQL {installation.major} is too old; {_FIX}")
+        raise ConfigurationError(f"{name} = {str(bin_dir)!r}: {installation}; {_HINT}")
+    if installation.major < MIN_MAJOR_VERSION:
+        raise ConfigurationError(f"{name} = {str(bin_dir)!r}: PostgreSQL {installation.major} is too old; {_HINT}")
     return installation
 
 
-def look_at(bin_dir: Path, source: str) -> Installation | str:
+def inspect_bin_dir(bin_dir: Path, source: str) -> Installation | str:
     """The installation in a directory, or what is wrong with it."""
     missing = [p for p in PROGRAMS if not os.access(bin_dir / p, os.X_OK)]
     if missing:
@@ -114,8 +126,8 @@ def look_at(bin_dir: Path, source: str) -> Installation | str:
     return Installation(bin_dir.absolute(), (int(match[1]), int(match[2] or 0)), source)
 
 
-def _system_directories() -> Iterator[Path]:
-    for pattern in SYSTEM_PLACES:
+def _list_system_directories() -> Iterator[Path]:
+    for pattern in SYSTEM_BIN_PATTERNS:
         yield from sorted(Path("/").glob(pattern))
     if postgres := shutil.which("postgres"):
         yield Path(postgres).resolve().parent
@@ -129,10 +141,10 @@ def _system_directories() -> Iterator[Path]:
         yield Path(out.strip())
 
 
-def _runs_as(installation: Installation, user: OsUser) -> bool:
+def _can_run_as(installation: Installation, user: OsUser) -> bool:
     try:
         subprocess.run(
-            [installation.program("postgres"), "--version"],
+            [installation.get_program_path("postgres"), "--version"],
             user=user.uid,
             group=user.gid,
             extra_groups=[],
@@ -145,12 +157,12 @@ def _runs_as(installation: Installation, user: OsUser) -> bool:
     return True
 
 
-def _private_copy(installation: Installation, directory: Path | None, user: OsUser) -> Installation:
+def _make_private_copy(installation: Installation, directory: Path | None, user: OsUser) -> Installation:
     """Copy the programs to where ``user`` can read them; done once per version, complete or not at all."""
     if directory is None:
-        raise EnvironmentFault(
+        raise HostEnvironmentError(
             f"user {user.name}, who runs PostgreSQL, cannot read {installation.bin_dir}: "
-            f"make the directories above it searchable for that user, or {_FIX}"
+            f"make the directories above it searchable for that user, or {_HINT}"
         )
     major, minor = installation.version
     target = directory / f"postgresql-{major}.{minor}"
@@ -165,11 +177,11 @@ def _private_copy(installation: Installation, directory: Path | None, user: OsUs
         except OSError as error:
             shutil.rmtree(staging, ignore_errors=True)
             if not target.is_dir():  # somebody else may have been faster
-                raise EnvironmentFault(f"cannot copy PostgreSQL to {target}: {error}; {_FIX}") from error
+                raise HostEnvironmentError(f"cannot copy PostgreSQL to {target}: {error}; {_HINT}") from error
     copy = Installation(target / "bin", installation.version, installation.source)
-    if not _runs_as(copy, user):
-        raise EnvironmentFault(
+    if not _can_run_as(copy, user):
+        raise HostEnvironmentError(
             f"user {user.name}, who runs PostgreSQL, cannot read the copy in {target}: "
-            f"make the directories above it searchable for that user, or {_FIX}"
+            f"make the directories above it searchable for that user, or {_HINT}"
         )
     return copy

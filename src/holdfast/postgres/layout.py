@@ -9,7 +9,7 @@ from pathlib import Path
 
 import psutil
 
-from holdfast.model.errors import EnvironmentFault
+from holdfast.model.errors import HostEnvironmentError
 from holdfast.model.register import INCARNATION
 from holdfast.postgres.account import OsUser
 from holdfast.postgres.files import make_directory, remove_durably, write_durably
@@ -20,7 +20,7 @@ _INCARNATION_FILE = "holdfast.incarnation"
 
 
 @dataclass(frozen=True, slots=True)
-class Layout:
+class InstanceLayout:
     """Paths of one server.
 
     ``<data_dir>.holdfast`` is a directory beside the data directory, for what neither a base backup nor a rewind may
@@ -32,29 +32,29 @@ class Layout:
     owner: OsUser | None
 
     @property
-    def side_dir(self) -> Path:
+    def agent_dir(self) -> Path:
         """The directory beside."""
         return self.data_dir.with_name(f"{self.data_dir.name}.holdfast")
 
     @property
     def log_dir(self) -> Path:
         """Where the server writes its logs."""
-        return self.side_dir / "log"
+        return self.agent_dir / "log"
 
     @property
     def startup_log(self) -> Path:
         """What the postmaster says before its log collector runs."""
-        return self.side_dir / "startup.log"
+        return self.agent_dir / "startup.log"
 
     @property
     def passfile(self) -> Path:
         """The password file of the walreceiver; absent while the server must not stream."""
-        return self.side_dir / "upstream.pass"
+        return self.agent_dir / "upstream.pass"
 
     @property
     def tool_passfile(self) -> Path:
         """The password file of pg_basebackup and pg_rewind."""
-        return self.side_dir / "source.pass"
+        return self.agent_dir / "source.pass"
 
     @property
     def staging_dir(self) -> Path:
@@ -68,12 +68,12 @@ class Layout:
 
     @property
     def _work_dir(self) -> Path:
-        return self.data_dir / WORK_DIR if is_mount_point(self.data_dir) else self.side_dir
+        return self.data_dir / WORK_DIR if is_mount_point(self.data_dir) else self.agent_dir
 
     @property
-    def aside_dir(self) -> Path:
+    def set_aside_dir(self) -> Path:
         """Directory that holds the operator's files while they would break a rewind or a clone."""
-        return self.side_dir / "set-aside"
+        return self.agent_dir / "set-aside"
 
     @property
     def wal_dir(self) -> Path:
@@ -81,47 +81,47 @@ class Layout:
         return self.data_dir / "pg_wal"
 
     @property
-    def half_done_mark(self) -> Path:
+    def incomplete_marker(self) -> Path:
         """Present while the data directory is being changed and must not be started."""
-        return self.side_dir / "half-done"
+        return self.agent_dir / "half-done"
 
     @property
     def standby_record(self) -> Path:
         """The file of `holdfast.postgres.standby_record`."""
-        return self.side_dir / "standby-record"
+        return self.agent_dir / "standby-record"
 
     def prepare(self) -> None:
         """Make the directories that must exist; raises EnvironmentFault."""
         try:
-            make_directory(self.side_dir, self.owner)
+            make_directory(self.agent_dir, self.owner)
             make_directory(self.log_dir, self.owner)
             make_directory(self.socket_dir, self.owner, 0o711)
         except OSError as error:
-            raise EnvironmentFault(
+            raise HostEnvironmentError(
                 f"cannot make {error.filename}: {error.strerror}; the directories above postgres.data_dir and "
                 "postgres.socket_dir must be writable"
             ) from error
 
-    def complete(self) -> bool:
+    def is_complete(self) -> bool:
         """Whether the data directory is one that could be started."""
         return (
-            not self.half_done_mark.exists()
+            not self.incomplete_marker.exists()
             and (self.data_dir / "PG_VERSION").is_file()
             and (self.data_dir / "global" / "pg_control").is_file()
         )
 
-    def major_version(self) -> int | None:
+    def read_major_version(self) -> int | None:
         """The major version that the data directory was made by; None if there is none."""
         try:
             return int((self.data_dir / "PG_VERSION").read_text().strip())
         except (OSError, ValueError):
             return None
 
-    def system_identifier(self) -> str | None:
+    def read_system_identifier(self) -> str | None:
         """The first eight bytes of the control file; None if there is none."""
-        return system_identifier_of(self.data_dir)
+        return read_system_identifier(self.data_dir)
 
-    def incarnation(self) -> str | None:
+    def read_incarnation(self) -> str | None:
         """The incarnation of the data directory; None if it has none."""
         try:
             text = (self.data_dir / _INCARNATION_FILE).read_text().strip()
@@ -135,12 +135,12 @@ class Layout:
             raise ValueError(f"{incarnation!r} is no incarnation: eight hexadecimal digits are")
         write_durably((directory or self.data_dir) / _INCARNATION_FILE, f"{incarnation}\n", self.owner)
 
-    def forget_incarnation(self) -> None:
+    def remove_incarnation(self) -> None:
         """Remove the incarnation, which a rewind copies from its source."""
         remove_durably(self.data_dir / _INCARNATION_FILE)
 
 
-def system_identifier_of(data_dir: Path) -> str | None:
+def read_system_identifier(data_dir: Path) -> str | None:
     """The system identifier of any data directory, as ``pg_controldata`` prints it."""
     try:
         with (data_dir / "global" / "pg_control").open("rb") as stream:
@@ -155,7 +155,7 @@ def is_mount_point(path: Path) -> bool:
     return path.is_mount() or any(mount.mountpoint == str(path) for mount in psutil.disk_partitions(all=True))
 
 
-def free_bytes(path: Path) -> int:
+def get_free_bytes(path: Path) -> int:
     """How many bytes can still be written below ``path``."""
-    found = os.statvfs(path)
-    return found.f_bavail * found.f_frsize
+    fs_stat = os.statvfs(path)
+    return fs_stat.f_bavail * fs_stat.f_frsize

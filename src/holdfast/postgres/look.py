@@ -10,17 +10,17 @@ from pathlib import Path
 from typing import Any
 
 from holdfast.model.errors import PostgresError
-from holdfast.model.lsn import History, Lsn, Position
+from holdfast.model.lsn import Lsn, TimelineHistory, WalPosition
 from holdfast.model.register import Member
 from holdfast.model.server import Replica, ServerStatus, ServerView
-from holdfast.postgres.config import REPLICATION_ROLE, upstream_of
+from holdfast.postgres.config import REPLICATION_ROLE, parse_upstream_address
 from holdfast.postgres.instance import Instance
-from holdfast.postgres.session import Session
-from holdfast.postgres.timelines import history_before, located, read_history
+from holdfast.postgres.session import SuperuserSession
+from holdfast.postgres.timelines import locate_lsn, read_history, truncate_history
 
 # What tells that the log's end is known is read before the positions: a CTE's row is made before the select list.
 # The views pg_stat_activity and pg_stat_replication would wait for a lock on pg_authid or pg_database.
-_LOOK = f"""
+_POLL_QUERY = f"""
 WITH seen AS MATERIALIZED (
   SELECT pg_is_in_recovery() AS standby,
          max(wait_event) FILTER (WHERE backend_type = 'startup') AS startup_waits_for,
@@ -54,151 +54,154 @@ SELECT standby, startup_waits_for, walreceivers,
        standby AND coalesce(replay_blocked, false), current_setting('primary_slot_name'), releasers
   FROM seen
 """
-_WAITS_FOR_WALRECEIVER = "RecoveryWalStream"
-_WAITS_TO_TRY_AGAIN = "RecoveryRetrieveRetryInterval"
+_WAL_STREAM_WAIT_EVENT = "RecoveryWalStream"
+_RETRY_WAIT_EVENT = "RecoveryRetrieveRetryInterval"
 _TIMELINE = re.compile(r"\A[0-9A-F]{8}")
 
 
 @dataclass(frozen=True, slots=True)
-class Look:
+class ServerPoll:
     """What the statement said, before the log's files are looked at."""
 
-    standby: bool
-    startup_waits_for: str | None
-    walreceivers: tuple[int, ...]
+    is_standby: bool
+    startup_wait_event: str | None
+    walreceiver_pids: tuple[int, ...]
     walreceiver_status: str | None
-    heard: bool
+    has_received_wal: bool
     """Whether the upstream answered this walreceiver with log; its status says streaming from the connection on."""
-    flushed: Lsn | None
-    flushed_file: str | None
-    replayed: Lsn | None
-    received: Lsn | None
+    flush_lsn: Lsn | None
+    flush_segment: str | None
+    replay_lsn: Lsn | None
+    receive_lsn: Lsn | None
     synchronous_names: str
     primary_conninfo: str
     segment_bytes: int
-    configured_at: str
+    conf_load_time: str
     replicas: tuple[Replica, ...]
     replay_paused: bool
     replay_blocked: bool
     """Whether the startup process waits for a session (a recovery conflict)."""
     primary_slot_name: str
-    releasers: Mapping[int, bool]
+    syncrep_processes: Mapping[int, bool]
     """Processes that decide whether a commit waits on, and whether each has nothing to do."""
 
     @property
-    def shows_end(self) -> bool:
+    def is_wal_end_known(self) -> bool:
         """Whether the end of the log is known from this look alone.
 
         A walreceiver is started only once the startup process has come to the end of the local log.
         """
-        waits = self.startup_waits_for in (_WAITS_FOR_WALRECEIVER, _WAITS_TO_TRY_AGAIN)
-        return waits or self.walreceiver_status is not None
+        is_waiting = self.startup_wait_event in (_WAL_STREAM_WAIT_EVENT, _RETRY_WAIT_EVENT)
+        return is_waiting or self.walreceiver_status is not None
 
     @property
-    def end(self) -> Lsn | None:
+    def end_lsn(self) -> Lsn | None:
         """Where a standby's log ends.
 
         What was received counts, unless the startup process waits to try again, and there is no walreceiver: it has
         read the whole log after the last walreceiver left, and what lies behind the last replayed record is a part of
         a record, no commit. (While it waits for a walreceiver, it may just not have run since more log came.)
         """
-        if self.startup_waits_for == _WAITS_TO_TRY_AGAIN and not self.walreceivers:
-            return self.replayed
-        ends = [lsn for lsn in (self.received, self.replayed) if lsn is not None]
+        if self.startup_wait_event == _RETRY_WAIT_EVENT and not self.walreceiver_pids:
+            return self.replay_lsn
+        ends = [lsn for lsn in (self.receive_lsn, self.replay_lsn) if lsn is not None]
         return max(ends) if ends else None
 
 
-async def take_look(session: Session, deadline_ms: int) -> Look:
+async def poll_server(session: SuperuserSession, deadline_ms: int) -> ServerPoll:
     """Ask the server; raises NotAccepting, NoAnswer or PostgresError."""
-    (row,) = await session.fetch(_LOOK, deadline_ms=deadline_ms)
-    return Look(
-        standby=row[0],
-        startup_waits_for=row[1],
-        walreceivers=tuple(row[2] or ()),
+    (row,) = await session.fetch(_POLL_QUERY, deadline_ms=deadline_ms)
+    return ServerPoll(
+        is_standby=row[0],
+        startup_wait_event=row[1],
+        walreceiver_pids=tuple(row[2] or ()),
         walreceiver_status=row[3],
-        heard=bool(row[4]),
-        flushed=_lsn(row[5]),
-        flushed_file=row[6],
-        replayed=_lsn(row[7]),
-        received=_lsn(row[8]),
+        has_received_wal=bool(row[4]),
+        flush_lsn=_parse_lsn(row[5]),
+        flush_segment=row[6],
+        replay_lsn=_parse_lsn(row[7]),
+        receive_lsn=_parse_lsn(row[8]),
         synchronous_names=row[9],
         primary_conninfo=row[10],
         segment_bytes=row[11],
-        configured_at=row[12],
-        replicas=_replicas(row[13] or ()),
+        conf_load_time=row[12],
+        replicas=_parse_replicas(row[13] or ()),
         replay_paused=row[14],
         replay_blocked=row[15],
         primary_slot_name=row[16],
-        releasers={int(pid): bool(at_rest) for pid, at_rest in (row[17] or {}).items()},
+        syncrep_processes={int(pid): bool(is_idle) for pid, is_idle in (row[17] or {}).items()},
     )
 
 
-async def position_of(look: Look, instance: Instance) -> tuple[Position, History]:
+async def find_wal_position(poll: ServerPoll, instance: Instance) -> tuple[WalPosition, TimelineHistory]:
     """Where the log of a server ends; raises PostgresError if its files do not tell, or not in time."""
-    timeline = None if look.standby else _timeline_of(look)
-    if timeline is not None and look.flushed is not None and instance.own_history is not None:
-        known, history = instance.own_history
-        if known == timeline:
-            return Position(timeline, look.flushed), history
-    find = partial(_position_of, look, instance.layout.wal_dir)
-    position, history = await instance.disk.call("log", find, instance.timeouts.statement_ms)
+    timeline = None if poll.is_standby else _parse_timeline(poll)
+    if timeline is not None and poll.flush_lsn is not None and instance.primary_history is not None:
+        cached_timeline, history = instance.primary_history
+        if cached_timeline == timeline:
+            return WalPosition(timeline, poll.flush_lsn), history
+    find = partial(_read_wal_position, poll, instance.layout.wal_dir)
+    position, history = await instance.disk.call("log", find, instance.timeouts.agent_statement_timeout_ms)
     if timeline is not None:
-        instance.own_history = timeline, history
+        instance.primary_history = timeline, history
     return position, history
 
 
-def has_own_upstream(look: Look, instance: Instance) -> bool:
+def has_managed_upstream(poll: ServerPoll, instance: Instance) -> bool:
     """Return whether a standby uses the connection and slot that the agent wrote; ALTER SYSTEM overrides them."""
-    return (look.primary_conninfo, look.primary_slot_name) == instance.configuration.build_upstream(instance.runtime)
+    return (poll.primary_conninfo, poll.primary_slot_name) == instance.configuration.build_upstream(instance.runtime)
 
 
-def view_of(look: Look, position: Position, history: History, instance: Instance) -> ServerView:
+def build_server_view(
+    poll: ServerPoll, position: WalPosition, history: TimelineHistory, instance: Instance
+) -> ServerView:
     """The view of a server whose log's end is known."""
     pid = instance.postmaster_pid
     return ServerView(
-        status=ServerStatus.STANDBY if look.standby else ServerStatus.PRIMARY,
+        status=ServerStatus.STANDBY if poll.is_standby else ServerStatus.PRIMARY,
         position=position,
-        replay_lsn=look.replayed if look.standby else None,
+        replay_lsn=poll.replay_lsn if poll.is_standby else None,
         history=history,
-        upstream_host=upstream_of(look.primary_conninfo) if look.standby else None,
-        through_slot=bool(look.primary_slot_name) and has_own_upstream(look, instance),
-        walreceiver=bool(look.walreceivers),
-        streaming=look.walreceiver_status == "streaming" and look.heard,
-        synchronous_names=look.synchronous_names,
-        names_taken=pid is not None and instance.reload.is_taken(look.configured_at, look.releasers, pid),
-        replicas=look.replicas,
+        upstream_host=parse_upstream_address(poll.primary_conninfo) if poll.is_standby else None,
+        uses_own_slot=bool(poll.primary_slot_name) and has_managed_upstream(poll, instance),
+        has_walreceiver=bool(poll.walreceiver_pids),
+        streaming=poll.walreceiver_status == "streaming" and poll.has_received_wal,
+        synchronous_standby_names=poll.synchronous_names,
+        standby_names_applied=pid is not None
+        and instance.reload_tracker.is_applied(poll.conf_load_time, poll.syncrep_processes, pid),
+        replicas=poll.replicas,
     )
 
 
-def _position_of(look: Look, wal_dir: Path) -> tuple[Position, History]:
-    if look.standby:
-        if look.end is None:
+def _read_wal_position(poll: ServerPoll, wal_dir: Path) -> tuple[WalPosition, TimelineHistory]:
+    if poll.is_standby:
+        if poll.end_lsn is None:
             raise PostgresError("the standby does not know yet where its log ends")
-        return located(wal_dir, look.end, look.segment_bytes)
-    assert look.flushed is not None
-    timeline = _timeline_of(look)
+        return locate_lsn(wal_dir, poll.end_lsn, poll.segment_bytes)
+    assert poll.flush_lsn is not None
+    timeline = _parse_timeline(poll)
     history = read_history(wal_dir, timeline)
     if history is None:
         raise PostgresError(f"the history file of the primary's own timeline {timeline} is missing in {wal_dir}")
-    return Position(timeline, look.flushed), history_before(timeline, history)
+    return WalPosition(timeline, poll.flush_lsn), truncate_history(timeline, history)
 
 
-def _timeline_of(look: Look) -> int:
+def _parse_timeline(poll: ServerPoll) -> int:
     """The timeline that a primary leads."""
-    match = _TIMELINE.match(look.flushed_file or "")
+    match = _TIMELINE.match(poll.flush_segment or "")
     if match is None:
-        raise PostgresError(f"PostgreSQL names its log file {look.flushed_file!r}")
+        raise PostgresError(f"PostgreSQL names its log file {poll.flush_segment!r}")
     return int(match[0], 16)
 
 
-def _lsn(text: str | None) -> Lsn | None:
+def _parse_lsn(text: str | None) -> Lsn | None:
     return None if text is None else Lsn.parse(text)
 
 
-def _replicas(rows: Any) -> tuple[Replica, ...]:
-    found = []
+def _parse_replicas(rows: Any) -> tuple[Replica, ...]:
+    replicas = []
     for name, state, flushed, priority in rows:
         member = Member.parse(name)
         if member is not None:
-            found.append(Replica(member, state, _lsn(flushed), bool(priority)))
-    return tuple(found)
+            replicas.append(Replica(member, state, _parse_lsn(flushed), bool(priority)))
+    return tuple(replicas)

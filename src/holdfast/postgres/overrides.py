@@ -6,14 +6,14 @@ from typing import Final
 
 from holdfast.model.health import HealthFinding, Severity
 from holdfast.postgres.instance import Instance
-from holdfast.postgres.recovery_parameters import RECOVERY_PARAMETERS, read_required
+from holdfast.postgres.recovery_parameters import RECOVERY_PARAMETERS, read_required_parameters
 
-_STARTUP_SETTINGS: Final = """
+_STARTUP_SETTINGS_QUERY: Final = """
 SELECT name, current_setting(name), source = 'command line' FROM pg_settings
  WHERE source = 'command line' OR name = ANY(%s)
 """
-_FILES: Final = {"config_file": "postgresql.conf", "hba_file": "pg_hba.conf"}
-_MASKED: Final = """
+_CONFIG_FILES: Final = {"config_file": "postgresql.conf", "hba_file": "pg_hba.conf"}
+_MASKED_PARAMETERS_QUERY: Final = """
 SELECT name, setting, configured
   FROM pg_settings s,
        coalesce((SELECT f.setting FROM pg_file_settings f WHERE lower(f.name) = s.name ORDER BY seqno DESC LIMIT 1),
@@ -27,18 +27,20 @@ async def find_restart_reason(instance: Instance, *, replay_paused: bool, deadli
     if instance.smart_shutdown_pid is not None and instance.smart_shutdown_pid == instance.postmaster_pid:
         return "it refuses new connections, and its smart shutdown cannot end while Holdfast is connected"
     if instance.startup_settings is None:
-        names = [*RECOVERY_PARAMETERS, *_FILES, "data_directory"]
-        rows = await instance.session("look").fetch(_STARTUP_SETTINGS, (names,), deadline_ms=deadline_ms)
+        names = [*RECOVERY_PARAMETERS, *_CONFIG_FILES, "data_directory"]
+        rows = await instance.get_session("look").fetch(_STARTUP_SETTINGS_QUERY, (names,), deadline_ms=deadline_ms)
         instance.startup_settings = {name: value for name, value, _ in rows}
         instance.command_line = {name: value for name, value, is_option in rows if is_option}
     settings = instance.startup_settings
     conflicts = instance.configuration.find_conflicts(instance.command_line)
     if instance.is_adopted:
-        conflicts += [name for name, file in _FILES.items() if settings[name] != f"{settings['data_directory']}/{file}"]
+        conflicts += [
+            name for name, file in _CONFIG_FILES.items() if settings[name] != f"{settings['data_directory']}/{file}"
+        ]
     if conflicts:
         return f"it was started with its own value of {', '.join(conflicts)}, which Holdfast manages"
     if replay_paused:
-        required = await read_required(instance.installation, instance.layout.data_dir, instance.user)
+        required = await read_required_parameters(instance.installation, instance.layout.data_dir, instance.user)
         for name, minimum in required.items():
             if int(settings[name]) < minimum:
                 return f"WAL replay requires {name} = {minimum}, as on the primary, but it is {settings[name]}"
@@ -53,5 +55,7 @@ async def find_masked_parameters(instance: Instance) -> list[HealthFinding]:
     hint = "Configure the same value on all nodes. To lower it, restart the primary first and the standbys afterwards."
     return [
         HealthFinding("parameter_raised", Severity.WARNING, f"{name} is {value} instead of {configured}", detail, hint)
-        for name, value, configured in await instance.session("upkeep").fetch(_MASKED, (list(RECOVERY_PARAMETERS),))
+        for name, value, configured in await instance.get_session("upkeep").fetch(
+            _MASKED_PARAMETERS_QUERY, (list(RECOVERY_PARAMETERS),)
+        )
     ]

@@ -10,31 +10,31 @@ from typing import Any, TypeVar
 
 import psycopg
 
-from holdfast.core.parity import Version
+from holdfast.core.parity import RowVersion
 from holdfast.model.errors import PostgresError
 from holdfast.model.lsn import Lsn
 from holdfast.model.quoting import format_name, quote_identifier
-from holdfast.postgres.as_owner import SETTINGS, OwnerReader, build_text, fetch_bound
-from holdfast.postgres.session import connect, message_of
+from holdfast.postgres.as_owner import SETTINGS, OwnerReader, build_text_expression, fetch_bound
+from holdfast.postgres.session import connect, format_error
 
 T = TypeVar("T")
 
 CHUNK_BLOCKS = 512
 """4 MB: a standby that holds a chunk's rows up is in nobody's way for long."""
-_CONFLICTS_MAX = 20
+_MAX_CONFLICT_ATTEMPTS = 20
 _CONFLICT_PAUSE_S = 0.25
 _REPLAY_POLL_S = 0.01
 
 _SETTINGS = {
     **SETTINGS,
-    "application_name": "holdfast_parity",
+    "application_name": "holdfast_consistency",
     "lock_timeout": "5s",
     "max_parallel_workers_per_gather": "0",
     "synchronize_seqscans": "off",
     "enable_seqscan": "off",
 }
-_DATABASES = "SELECT datname FROM pg_database WHERE datallowconn ORDER BY datname"
-_TABLES = """
+_DATABASES_QUERY = "SELECT datname FROM pg_database WHERE datallowconn ORDER BY datname"
+_TABLES_QUERY = """
 SELECT c.oid::bigint, n.nspname, c.relname, pg_relation_filenode(c.oid)::bigint,
        (pg_relation_size(c.oid) / current_setting('block_size')::int)::bigint,
        ARRAY(SELECT a.attname
@@ -47,15 +47,15 @@ SELECT c.oid::bigint, n.nspname, c.relname, pg_relation_filenode(c.oid)::bigint,
    AND n.nspname NOT IN ('pg_catalog', 'information_schema') AND n.nspname !~ '^pg_t(emp|oast)'
  ORDER BY pg_relation_size(c.oid), n.nspname, c.relname
 """
-_OLDEST = "SELECT pg_snapshot_xmin(pg_current_snapshot())::text::bigint & 4294967295"
-_SAME = "SELECT pg_relation_filenode(%s::oid)::bigint"
+_OLDEST_XID_QUERY = "SELECT pg_snapshot_xmin(pg_current_snapshot())::text::bigint & 4294967295"
+_FILENODE_QUERY = "SELECT pg_relation_filenode(%s::oid)::bigint"
 _DIGEST = 'hashtextextended(concat(t.*) COLLATE "C", 0)'
-_SUM = (
+_CHECKSUM_COLUMNS = (
     "count(*)::text, "
     f"""coalesce(bit_xor(hashtextextended(concat_ws(',', t.ctid, t.xmin, {_DIGEST}) COLLATE "C", 0)), 0)::text"""
 )
-_ROWS = f"t.ctid::text, t.xmin::text, t.xmax::text, {_DIGEST}::text"
-_INDEXES = """
+_ROW_COLUMNS = f"t.ctid::text, t.xmin::text, t.xmax::text, {_DIGEST}::text"
+_INDEXES_QUERY = """
 SELECT i.indexrelid::bigint, n.nspname, c.relname,
        (SELECT quote_ident(en.nspname) FROM pg_extension e JOIN pg_namespace en ON en.oid = e.extnamespace
          WHERE e.extname = 'amcheck')
@@ -80,14 +80,16 @@ class ComparedTable:
     def __str__(self) -> str:
         return format_name(self.database, self.schema, self.name)
 
-    def chunks(self) -> list[Chunk]:
+    def split_into_chunks(self) -> list[BlockRange]:
         """The table in parts; the last one has no end, for what comes in meanwhile."""
         starts = range(0, max(self.blocks, 1), CHUNK_BLOCKS)
-        return [Chunk(first, first + CHUNK_BLOCKS if first + CHUNK_BLOCKS < self.blocks else None) for first in starts]
+        return [
+            BlockRange(first, first + CHUNK_BLOCKS if first + CHUNK_BLOCKS < self.blocks else None) for first in starts
+        ]
 
 
 @dataclass(frozen=True, slots=True)
-class Chunk:
+class BlockRange:
     """Blocks of a table: from ``first`` up to ``end``, which is not among them (None: all from there on)."""
 
     first: int
@@ -95,36 +97,40 @@ class Chunk:
 
 
 @dataclass(frozen=True, slots=True)
-class Sum:
+class ChunkChecksum:
     """What equal chunks have in common."""
 
     rows: int
     digest: int
 
 
-class CannotCompare(PostgresError):
+class ComparisonAbortedError(PostgresError):
     """The session with a server is gone, or its replay does not go on: no table can be compared."""
 
 
-class Damaged(PostgresError):
+class DataCorruptedError(PostgresError):
     """A server cannot read what it has. ``node``: which one."""
 
-    def __init__(self, node: str, words: str) -> None:
-        super().__init__(words)
+    def __init__(self, node: str, message: str) -> None:
+        super().__init__(message)
         self.node = node
 
 
-class Side:
+class ConsistencyReader:
     """One server, in one database."""
 
-    def __init__(self, node: str, connection: psycopg.AsyncConnection[tuple[Any, ...]], primary: Side | None) -> None:
+    def __init__(
+        self, node: str, connection: psycopg.AsyncConnection[tuple[Any, ...]], primary: ConsistencyReader | None
+    ) -> None:
         self._node = node
         self._connection = connection
         self._reader: OwnerReader = OwnerReader(connection) if primary is None else primary._reader
 
     @classmethod
     @asynccontextmanager
-    async def open(cls, node: str, dsn: str, primary: Side | None = None) -> AsyncIterator[Side]:
+    async def open(
+        cls, node: str, dsn: str, primary: ConsistencyReader | None = None
+    ) -> AsyncIterator[ConsistencyReader]:
         """Open a session for comparing; raises PostgresError.
 
         A standby reads through functions of its ``primary``: it can read a chunk after the primary has read it and
@@ -133,90 +139,90 @@ class Side:
         try:
             connection = await connect(dsn, _SETTINGS, connect_timeout=10, prepare_threshold=None)
         except psycopg.Error as error:
-            raise PostgresError(message_of(error)) from error
+            raise PostgresError(format_error(error)) from error
         async with connection:
             yield cls(node, connection, primary)
 
-    async def databases(self) -> list[str]:
+    async def list_databases(self) -> list[str]:
         """The databases that take sessions."""
-        return [name for (name,) in await self._fetch(_DATABASES)]
+        return [name for (name,) in await self._fetch(_DATABASES_QUERY)]
 
-    async def tables(self, database: str) -> list[ComparedTable]:
+    async def list_tables(self, database: str) -> list[ComparedTable]:
         """The tables of this database whose rows a standby has as well, small ones first."""
         return [
             ComparedTable(oid, database, schema, name, filenode, blocks, tuple(key))
-            for oid, schema, name, filenode, blocks, key in await self._fetch(_TABLES)
+            for oid, schema, name, filenode, blocks, key in await self._fetch(_TABLES_QUERY)
         ]
 
-    async def is_same(self, table: ComparedTable) -> bool:
+    async def has_same_filenode(self, table: ComparedTable) -> bool:
         """Whether the table is still in the file that it was in: neither dropped nor rewritten."""
-        return await self._fetch(_SAME, (table.oid,)) == [(table.filenode,)]
+        return await self._fetch(_FILENODE_QUERY, (table.oid,)) == [(table.filenode,)]
 
-    async def sum_up(self, table: ComparedTable, chunk: Chunk) -> Sum:
+    async def compute_checksum(self, table: ComparedTable, chunk: BlockRange) -> ChunkChecksum:
         """A digest of what is visible in a chunk."""
-        ((rows, digest),) = await self._read(_SUM, table, chunk)
-        return Sum(int(rows), int(digest))
+        ((rows, digest),) = await self._read(_CHECKSUM_COLUMNS, table, chunk)
+        return ChunkChecksum(int(rows), int(digest))
 
-    async def versions(self, table: ComparedTable, chunk: Chunk) -> tuple[list[Version], int]:
+    async def read_row_versions(self, table: ComparedTable, chunk: BlockRange) -> tuple[list[RowVersion], int]:
         """What is visible in a chunk, and the oldest transaction that was still running before that look."""
-        ((oldest,),) = await self._fetch(_OLDEST)
+        ((oldest,),) = await self._fetch(_OLDEST_XID_QUERY)
         columns = ", ".join(f"t.{quote_identifier(name)}" for name in table.key)
-        key_text = build_text(f"ROW({columns})") if table.key else "''"
-        found = []
-        for ctid, xmin, xmax, digest, key in await self._read(f"{_ROWS}, {key_text}", table, chunk):
+        key_text = build_text_expression(f"ROW({columns})") if table.key else "''"
+        versions = []
+        for ctid, xmin, xmax, digest, key in await self._read(f"{_ROW_COLUMNS}, {key_text}", table, chunk):
             block, offset = map(int, ctid.strip("()").split(","))
-            found.append(Version(block, offset, int(xmin), int(xmax), int(digest), key))
-        return found, oldest
+            versions.append(RowVersion(block, offset, int(xmin), int(xmax), int(digest), key))
+        return versions, oldest
 
     async def release_table(self) -> None:
         """Drop the temporary objects that depend on the table last read. Raises PostgresError."""
         await self._retry(self._reader.drop_views)
 
-    async def written_lsn(self) -> Lsn:
+    async def read_insert_lsn(self) -> Lsn:
         """Of a primary: beyond everything that could be seen until now."""
         ((text,),) = await self._fetch("SELECT pg_current_wal_insert_lsn()::text")
         return Lsn.parse(text)
 
-    async def replayed_lsn(self) -> Lsn:
+    async def read_replay_lsn(self) -> Lsn:
         """Of a standby: how far it has replayed."""
         ((text,),) = await self._fetch("SELECT coalesce(pg_last_wal_replay_lsn(), '0/0')::text")
         return Lsn.parse(text)
 
-    async def block_bytes(self) -> int:
+    async def read_block_size(self) -> int:
         """The size of a block."""
         ((size,),) = await self._fetch("SELECT current_setting('block_size')::int")
         return int(size)
 
-    async def replayed(self, lsn: Lsn, deadline_s: float) -> None:
+    async def wait_for_replay(self, lsn: Lsn, deadline_s: float) -> None:
         """Of a standby: wait until it has replayed that far; raises CannotCompare if it does not in time."""
-        give_up_s = asyncio.get_running_loop().time() + deadline_s
+        expires_s = asyncio.get_running_loop().time() + deadline_s
         while True:
-            ((there, at),) = await self._fetch(
+            ((is_reached, replay_lsn),) = await self._fetch(
                 "SELECT coalesce(pg_last_wal_replay_lsn() >= %s::pg_lsn, true), pg_last_wal_replay_lsn()::text",
                 (str(lsn),),
             )
-            if there:
+            if is_reached:
                 return
-            if asyncio.get_running_loop().time() > give_up_s:
-                raise CannotCompare(
-                    f"the standby has replayed up to {at}, and does not come to {lsn}: replay stands still"
+            if asyncio.get_running_loop().time() > expires_s:
+                raise ComparisonAbortedError(
+                    f"the standby has replayed up to {replay_lsn}, and does not come to {lsn}: replay stands still"
                 )
             await asyncio.sleep(_REPLAY_POLL_S)
 
     async def check_indexes(self, table: ComparedTable) -> tuple[int, list[str]] | None:
         """Let amcheck go through the B-trees: how many, and its words against some; None where it is not installed."""
-        broken: list[str] = []
-        indexes = await self._fetch(_INDEXES, (table.oid,))
+        errors: list[str] = []
+        indexes = await self._fetch(_INDEXES_QUERY, (table.oid,))
         for oid, *name, schema in indexes:
             if schema is None:
                 return None
             try:
                 await self._fetch(f"SELECT {schema}.bt_index_check({oid:d}::oid::regclass, true)")
-            except Damaged as error:
-                broken.append(f"{format_name(table.database, *name)}: {error}")
-        return len(indexes), broken
+            except DataCorruptedError as error:
+                errors.append(f"{format_name(table.database, *name)}: {error}")
+        return len(indexes), errors
 
-    async def _read(self, values: str, table: ComparedTable, chunk: Chunk) -> list[list[Any]]:
+    async def _read(self, values: str, table: ComparedTable, chunk: BlockRange) -> list[list[Any]]:
         """Select ``values``, expressions of type text, from a chunk with the privileges of the table's owner."""
         name = quote_identifier(table.schema, table.name)
         query = f"SELECT ARRAY[{values}] FROM ONLY {name} AS t WHERE t.ctid >= '({chunk.first},0)'::tid"
@@ -236,18 +242,18 @@ class Side:
 
         return await self._retry(fetch)
 
-    async def _retry(self, work: Callable[[], Awaitable[T]]) -> T:
+    async def _retry(self, operation: Callable[[], Awaitable[T]]) -> T:
         """Raises PostgresError, Damaged, CannotCompare; what a recovery conflict ended is asked again."""
-        for attempt in range(_CONFLICTS_MAX):
+        for attempt in range(_MAX_CONFLICT_ATTEMPTS):
             try:
-                return await work()
+                return await operation()
             except (psycopg.errors.SerializationFailure, psycopg.errors.QueryCanceled) as error:
-                if attempt == _CONFLICTS_MAX - 1:
-                    raise PostgresError(message_of(error)) from error
+                if attempt == _MAX_CONFLICT_ATTEMPTS - 1:
+                    raise PostgresError(format_error(error)) from error
                 await asyncio.sleep(_CONFLICT_PAUSE_S)
             except (psycopg.errors.DataCorrupted, psycopg.errors.IndexCorrupted) as error:
-                raise Damaged(self._node, message_of(error)) from error
+                raise DataCorruptedError(self._node, format_error(error)) from error
             except psycopg.Error as error:
-                kind = CannotCompare if self._connection.closed else PostgresError
-                raise kind(message_of(error)) from error
+                error_type = ComparisonAbortedError if self._connection.closed else PostgresError
+                raise error_type(format_error(error)) from error
         raise AssertionError("unreachable")

@@ -12,10 +12,10 @@ from collections.abc import Mapping
 from typing import Any, Final
 
 from holdfast.model.errors import PostgresError
-from holdfast.postgres.session import Session
+from holdfast.postgres.session import SuperuserSession
 from holdfast.wire.sql import split_statements
 
-QUIET: Final[Mapping[str, str]] = {
+NO_LOGGING_SETTINGS: Final[Mapping[str, str]] = {
     "log_min_messages": "panic",
     "log_min_error_statement": "panic",
     "log_statement": "none",
@@ -40,10 +40,10 @@ _LIMITS: Final[Mapping[str, str]] = {
     "jit": "off",
     "client_encoding": "UTF8",
 }
-PLANNING: Final = {**QUIET, **_LIMITS}
+PLANNING_SETTINGS: Final = {**NO_LOGGING_SETTINGS, **_LIMITS}
 """The settings of a session for `make_plan`."""
 
-_FUNCTION = """
+_PLAN_FUNCTION_SQL = """
 CREATE FUNCTION pg_temp.holdfast_plan(statement text, path text) RETURNS json
 LANGUAGE plpgsql SECURITY DEFINER AS $function$
 DECLARE
@@ -61,8 +61,8 @@ BEGIN
 END
 $function$
 """
-_OWNER = "SELECT format('ALTER FUNCTION pg_temp.holdfast_plan(text, text) OWNER TO %%I', %s::text)"
-_SENDER = """
+_ALTER_OWNER_QUERY = "SELECT format('ALTER FUNCTION pg_temp.holdfast_plan(text, text) OWNER TO %%I', %s::text)"
+_CLIENT_CONTEXT_QUERY = """
 SELECT %s::int < (SELECT setting::int - 1 FROM pg_settings WHERE name = 'track_activity_query_size'),
        coalesce(
            (SELECT substr(setting, 13)
@@ -75,68 +75,70 @@ SELECT %s::int < (SELECT setting::int - 1 FROM pg_settings WHERE name = 'track_a
            '"$user", public')
 """
 
-_READS: Final = frozenset(("select", "with", "values", "table", ""))
-_WRITES: Final = frozenset(("insert", "update", "delete"))
+_READ_KEYWORDS: Final = frozenset(("select", "with", "values", "table", ""))
+_WRITE_KEYWORDS: Final = frozenset(("insert", "update", "delete"))
 
 
-class NoPlan(PostgresError):
+class PlanUnavailableError(PostgresError):
     """The statement cannot be planned. The reason names nothing that is in it."""
 
 
-def to_prepare(text: str) -> str:
+def build_prepare_statement(text: str) -> str:
     """The order that prepares a statement; raises NoPlan for several, or one that has no plan.
 
     In parentheses a semicolon is an error: whatever is in the text, no second statement is run with it.
     """
-    found = split_statements(text.encode(errors="replace"))
-    word = found[0].word(0) if len(found) == 1 else None
-    own = found[0].text.encode("latin-1").decode() if found else ""
-    if word in _READS:
-        return f"PREPARE holdfast_planned AS (\n{own}\n)"
-    if word in _WRITES:
-        return f"PREPARE holdfast_planned AS WITH holdfast_planned AS (\n{own}\n) SELECT 1"
-    raise NoPlan("it is not one statement that reads or writes rows")
+    statements = split_statements(text.encode(errors="replace"))
+    keyword = statements[0].word(0) if len(statements) == 1 else None
+    body = statements[0].text.encode("latin-1").decode() if statements else ""
+    if keyword in _READ_KEYWORDS:
+        return f"PREPARE holdfast_planned AS (\n{body}\n)"
+    if keyword in _WRITE_KEYWORDS:
+        return f"PREPARE holdfast_planned AS WITH holdfast_planned AS (\n{body}\n) SELECT 1"
+    raise PlanUnavailableError("it is not one statement that reads or writes rows")
 
 
-async def make_plan(session: Session, user: str, text: str, index: str | None = None) -> Mapping[str, Any]:
+async def make_plan(session: SuperuserSession, user: str, text: str, index: str | None = None) -> Mapping[str, Any]:
     """The plan (``Plan`` of EXPLAIN) of what ``user`` sent, for any values of its parameters.
 
-    ``session`` is a fresh one with the settings `PLANNING`, and of no use to anybody afterwards. ``index``: a CREATE
+    ``session`` is a fresh one with the settings `PLANNING_SETTINGS`, and of no use to anybody afterwards. ``index``: a CREATE
     INDEX that the planner is to take for done (extension hypopg). Raises NoPlan.
     """
-    order, size_bytes = to_prepare(text), len(text.encode(errors="replace"))
+    prepare_sql, size_bytes = build_prepare_statement(text), len(text.encode(errors="replace"))
     try:
         await session.fetch("BEGIN READ WRITE")
-        ((is_whole, path),) = await session.fetch(_SENDER, (size_bytes, user))
-        if not is_whole:
-            raise NoPlan("it is longer than the server remembers: raise track_activity_query_size")
+        ((is_complete, search_path),) = await session.fetch(_CLIENT_CONTEXT_QUERY, (size_bytes, user))
+        if not is_complete:
+            raise PlanUnavailableError("it is longer than the server remembers: raise track_activity_query_size")
         if index is not None:
-            await _assume(session, index)
-        await session.fetch(_FUNCTION)
-        ((owner,),) = await session.fetch(_OWNER, (user,))
-        await session.fetch(owner)
+            await _create_hypothetical_index(session, index)
+        await session.fetch(_PLAN_FUNCTION_SQL)
+        ((alter_owner_sql,),) = await session.fetch(_ALTER_OWNER_QUERY, (user,))
+        await session.fetch(alter_owner_sql)
         await session.fetch("SET TRANSACTION READ ONLY")
         # From here on the session may be as the sender wants it: it is used for nothing more.
-        ((found,),) = await session.fetch("SELECT pg_temp.holdfast_plan(%s::text, %s::text)", (order, path))
-    except NoPlan:
+        ((explained,),) = await session.fetch(
+            "SELECT pg_temp.holdfast_plan(%s::text, %s::text)", (prepare_sql, search_path)
+        )
+    except PlanUnavailableError:
         raise
     except PostgresError as error:
         # What the server says may quote the statement.
         code = getattr(error.__cause__, "sqlstate", None)
-        raise NoPlan(f"PostgreSQL does not plan it (SQLSTATE {code})") from None
+        raise PlanUnavailableError(f"PostgreSQL does not plan it (SQLSTATE {code})") from None
     finally:
         await session.close()
-    if found is None:
-        raise NoPlan("its plan is too long")
-    plan: Mapping[str, Any] = found[0]["Plan"]
+    if explained is None:
+        raise PlanUnavailableError("its plan is too long")
+    plan: Mapping[str, Any] = explained[0]["Plan"]
     return plan
 
 
-async def _assume(session: Session, index: str) -> None:
+async def _create_hypothetical_index(session: SuperuserSession, index: str) -> None:
     schemas = await session.fetch(
         "SELECT quote_ident(n.nspname) FROM pg_extension e JOIN pg_namespace n ON n.oid = e.extnamespace "
         "WHERE e.extname = 'hypopg'"
     )
     if not schemas:
-        raise NoPlan("the extension hypopg is not there")
+        raise PlanUnavailableError("the extension hypopg is not there")
     await session.fetch(f"SELECT {schemas[0][0]}.hypopg_create_index(%s::text)", (index,))

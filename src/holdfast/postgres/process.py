@@ -17,10 +17,10 @@ from typing import Literal
 import psutil
 import structlog
 
-from holdfast.model.errors import EnvironmentFault, PostgresError
+from holdfast.model.errors import HostEnvironmentError, PostgresError
 from holdfast.postgres.account import OsUser
-from holdfast.postgres.disk import Disk, DiskSilent
-from holdfast.postgres.programs import environment, identity
+from holdfast.postgres.disk import DiskExecutor, DiskTimeoutError
+from holdfast.postgres.programs import build_environment, build_user_arguments
 
 _log = structlog.get_logger(__name__)
 
@@ -28,7 +28,7 @@ StopMode = Literal["fast", "immediate"]
 _SIGNALS = {"fast": signal.SIGINT, "immediate": signal.SIGQUIT}
 _POLL_S = 0.002
 _POLL_WITHOUT_PIDFD_S = 0.05
-_WATCHED_MAX = 64
+_MAX_WATCHED_CHILDREN = 64
 _PROCESS_NAMES = ("postgres", "postmaster")
 """Up to PostgreSQL 15, service files may start the server through the link ``postmaster``."""
 
@@ -81,47 +81,47 @@ class Postmaster:
                     stdout=descriptor,
                     stderr=descriptor,
                     cwd=working_dir,
-                    env=environment(),
+                    env=build_environment(),
                     start_new_session=True,
-                    **identity(user),
+                    **build_user_arguments(user),
                 )
             finally:
                 os.close(descriptor)
         except OSError as error:
-            raise EnvironmentFault(f"cannot start {arguments[0]}: {error}") from error
+            raise HostEnvironmentError(f"cannot start {arguments[0]}: {error}") from error
         return cls(psutil.Process(child.pid), child, exited)
 
     @classmethod
     def find(cls, data_dir: Path, exited: asyncio.Event) -> Postmaster | None:
         """The postmaster that runs on ``data_dir``, whoever started it; None if its pid file is stale or absent."""
-        recorded = PidFile.read(data_dir)
-        if recorded is None:
+        pid_file = PidFile.read(data_dir)
+        if pid_file is None:
             return None
         try:
-            process = psutil.Process(recorded.pid)
+            process = psutil.Process(pid_file.pid)
             if not _is_postmaster_of(process, data_dir):
                 return None
-            found = cls(process, None, exited)
+            postmaster = cls(process, None, exited)
         except (psutil.NoSuchProcess, psutil.AccessDenied, ProcessLookupError):
             return None
         if not process.is_running():  # the pid changed hands between the look and the watch
-            found.release()
+            postmaster.stop_watching()
             exited.set()
             return None
-        return found
+        return postmaster
 
     @property
-    def ended_well(self) -> bool:
+    def exited_cleanly(self) -> bool:
         """Whether it is known to have ended by itself and in good order, which it does as the last of its processes."""
         return self._child is not None and self._child.returncode == 0
 
-    def alive(self) -> bool:
+    def is_alive(self) -> bool:
         """Whether it still runs (a zombie does not)."""
         if self.exited.is_set():
             return False
         if self._child is not None:
             return self._child.poll() is None
-        return _alive(self.process)
+        return _is_alive(self.process)
 
     def signal(self, number: signal.Signals) -> None:
         """Send a signal, unless the process is gone."""
@@ -141,14 +141,14 @@ class Postmaster:
                 await self.exited.wait()
         return self.exited.is_set()
 
-    def children(self) -> list[psutil.Process]:
+    def list_children(self) -> list[psutil.Process]:
         """Its direct and indirect children; they have sessions of their own, so the process group is not enough."""
         try:
             return self.process.children(recursive=True)
         except psutil.NoSuchProcess:
             return []
 
-    def release(self) -> None:
+    def stop_watching(self) -> None:
         """Stop watching; the postmaster goes on."""
         if self._pidfd is not None:
             asyncio.get_running_loop().remove_reader(self._pidfd)
@@ -164,14 +164,14 @@ class Postmaster:
         try:
             self._pidfd = os.pidfd_open(self.pid)
         except ProcessLookupError:
-            self._ended()
+            self._on_exit()
         except (OSError, AttributeError):  # an old kernel, or a sandbox that forbids it
             self._poller = loop.create_task(self._poll())
         else:
-            loop.add_reader(self._pidfd, self._ended)
+            loop.add_reader(self._pidfd, self._on_exit)
 
-    def _ended(self) -> None:
-        self.release()
+    def _on_exit(self) -> None:
+        self.stop_watching()
         if self._child is not None:
             try:
                 self._child.wait(timeout=1)  # reap
@@ -181,35 +181,37 @@ class Postmaster:
         self.exited.set()
 
     async def _poll(self) -> None:
-        while self.alive():  # noqa: ASYNC110 - there is no event where pidfd is missing
+        while self.is_alive():  # noqa: ASYNC110 - there is no event where pidfd is missing
             await asyncio.sleep(_POLL_WITHOUT_PIDFD_S)
         self._poller = None
-        self._ended()
+        self._on_exit()
 
 
-async def kill_everything(data_dir: Path, postmaster: Postmaster | None, deadline_ms: int, disk: Disk) -> None:
+async def kill_server_processes(
+    data_dir: Path, postmaster: Postmaster | None, deadline_ms: int, disk: DiskExecutor
+) -> None:
     """End every process of the server for certain: freeze the postmaster so that it forks no more, then SIGKILL all.
 
     Raises PostgresError if a process does not go (uninterruptible sleep: the storage hangs).
     """
     deadline = time.monotonic() + deadline_ms / 1000
     while True:
-        found: set[psutil.Process] = set()
-        if postmaster is not None and postmaster.alive():
+        processes: set[psutil.Process] = set()
+        if postmaster is not None and postmaster.is_alive():
             postmaster.signal(signal.SIGSTOP)
-            found = {postmaster.process, *postmaster.children()}
-            _kill(found)  # before anything is asked of the file system, which may hang
+            processes = {postmaster.process, *postmaster.list_children()}
+            _kill(processes)  # before anything is asked of the file system, which may hang
         try:
-            left = await disk.call("processes", partial(processes_in, data_dir), deadline_ms)
-        except DiskSilent:
+            orphans = await disk.call("processes", partial(find_server_processes, data_dir), deadline_ms)
+        except DiskTimeoutError:
             _log.warning("processes left behind cannot be looked for: the file system is silent")
-            left = []
-        found.update(left)
-        found = {p for p in found if _alive(p)}
-        if not found:
+            orphans = []
+        processes.update(orphans)
+        processes = {p for p in processes if _is_alive(p)}
+        if not processes:
             break
-        _kill(found)
-        await _wait_until_gone(found, deadline, postmaster)
+        _kill(processes)
+        await _wait_for_exit(processes, deadline, postmaster)
     if postmaster is not None:
         await postmaster.exited.wait()
 
@@ -220,41 +222,41 @@ def _kill(processes: Iterable[psutil.Process]) -> None:
             process.kill()
 
 
-async def _wait_until_gone(processes: Iterable[psutil.Process], deadline: float, postmaster: Postmaster | None) -> None:
+async def _wait_for_exit(processes: Iterable[psutil.Process], deadline: float, postmaster: Postmaster | None) -> None:
     waiting = list(processes)
-    while waiting := [p for p in waiting if _alive(p)]:
+    while waiting := [p for p in waiting if _is_alive(p)]:
         if postmaster is not None:
-            postmaster.alive()  # reaps it
+            postmaster.is_alive()  # reaps it
         if time.monotonic() > deadline:
             pids = ", ".join(str(p.pid) for p in waiting)
             raise PostgresError(f"processes {pids} do not end although killed: the storage below them may hang")
         await asyncio.sleep(_POLL_S)
 
 
-def processes_in(data_dir: Path) -> list[psutil.Process]:
+def find_server_processes(data_dir: Path) -> list[psutil.Process]:
     """Every server process whose working directory is ``data_dir``: also those a dead postmaster left behind."""
     try:
         directory = os.stat(data_dir)
     except OSError:
         return []
-    found = []
+    processes = []
     for name in os.listdir("/proc"):
-        if name.isdigit() and int(name) != os.getpid() and _works_in(int(name), directory):
+        if name.isdigit() and int(name) != os.getpid() and _has_cwd(int(name), directory):
             with contextlib.suppress(psutil.NoSuchProcess):
                 process = psutil.Process(int(name))
                 if process.name().startswith(_PROCESS_NAMES):
-                    found.append(process)
-    return found
+                    processes.append(process)
+    return processes
 
 
-def child_titles(pid: int) -> dict[int, str]:
+def read_child_titles(pid: int) -> dict[int, str]:
     """Process id and title of each direct child; an empty title is one that has not introduced itself yet.
 
     A recruit waits for it, so that those of other users are passed over: what ``/proc/PID/stat`` costs adds up. A child
     has the owner of its parent there, for it has its parent's user and may be looked at as much. The kernel's own list
     of children (``/proc/PID/task/TID/children``) may miss some while others end (proc(5)).
     """
-    own = _command_line(pid)
+    parent_title = _read_command_line(pid)
     titles: dict[int, str] = {}
     try:
         owner = os.stat(f"/proc/{pid}").st_uid
@@ -264,12 +266,12 @@ def child_titles(pid: int) -> dict[int, str]:
         for entry in entries:
             if not entry.name.isdigit() or not _is_child(entry, owner, pid):
                 continue
-            title = _command_line(int(entry.name))
-            titles[int(entry.name)] = "" if title == own else title
+            title = _read_command_line(int(entry.name))
+            titles[int(entry.name)] = "" if title == parent_title else title
     return titles
 
 
-def processor_turns(pid: int) -> dict[int, int] | None:
+def read_timeslice_counts(pid: int) -> dict[int, int] | None:
     """How often the processor was given to a postmaster and each of its children; None where the kernel does not tell.
 
     Only whether it changes matters: it does as long as any of them runs. (A sum could stay as it is while one ends and
@@ -277,15 +279,17 @@ def processor_turns(pid: int) -> dict[int, int] | None:
     looked at: PostgreSQL's own are among them.
     """
     try:
-        children = Path(f"/proc/{pid}/task/{pid}/children").read_text().split()[:_WATCHED_MAX]
+        children = Path(f"/proc/{pid}/task/{pid}/children").read_text().split()[:_MAX_WATCHED_CHILDREN]
         watched = (pid, *map(int, children))
-        turns = {each: int(Path(f"/proc/{each}/schedstat").read_text().split()[2]) for each in watched}
+        counts = {
+            process_id: int(Path(f"/proc/{process_id}/schedstat").read_text().split()[2]) for process_id in watched
+        }
     except (OSError, ValueError, IndexError):
         return None
-    return turns if any(turns.values()) else None  # a kernel that does not count says 0 of everybody
+    return counts if any(counts.values()) else None  # a kernel that does not count says 0 of everybody
 
 
-def runnable_ms(pid: int) -> float | None:
+def read_runnable_ms(pid: int) -> float | None:
     """For how long a process has run or waited for the processor, in all; None where the kernel does not tell."""
     try:
         ran_ns, waited_ns = Path(f"/proc/{pid}/schedstat").read_text().split()[:2]
@@ -303,11 +307,11 @@ def _is_child(entry: os.DirEntry[str], owner: int, parent: int) -> bool:
             stat = file.read(1024)
     except OSError:
         return False
-    state, found = stat[stat.rindex(b")") + 2 :].split(maxsplit=2)[:2]
-    return int(found) == parent and state != b"Z"
+    state, ppid = stat[stat.rindex(b")") + 2 :].split(maxsplit=2)[:2]
+    return int(ppid) == parent and state != b"Z"
 
 
-def _command_line(pid: int) -> str:
+def _read_command_line(pid: int) -> str:
     try:
         return Path(f"/proc/{pid}/cmdline").read_bytes().replace(b"\0", b" ").decode(errors="replace").strip()
     except OSError:
@@ -319,25 +323,25 @@ def _is_postmaster_of(process: psutil.Process, data_dir: Path) -> bool:
 
     Its age says nothing: the time of the file is by a clock that may have been set since.
     """
-    if not _alive(process) or not process.name().startswith(_PROCESS_NAMES):
+    if not _is_alive(process) or not process.name().startswith(_PROCESS_NAMES):
         return False
     directory = os.stat(data_dir)
-    if not _works_in(process.pid, directory):
+    if not _has_cwd(process.pid, directory):
         return False
     parent = process.ppid()
-    is_backend = parent and _works_in(parent, directory) and psutil.Process(parent).name().startswith(_PROCESS_NAMES)
+    is_backend = parent and _has_cwd(parent, directory) and psutil.Process(parent).name().startswith(_PROCESS_NAMES)
     return not is_backend
 
 
-def _works_in(pid: int, directory: os.stat_result) -> bool:
+def _has_cwd(pid: int, directory: os.stat_result) -> bool:
     try:
-        found = os.stat(f"/proc/{pid}/cwd")
+        cwd_stat = os.stat(f"/proc/{pid}/cwd")
     except OSError:
         return False
-    return (found.st_dev, found.st_ino) == (directory.st_dev, directory.st_ino)
+    return (cwd_stat.st_dev, cwd_stat.st_ino) == (directory.st_dev, directory.st_ino)
 
 
-def _alive(process: psutil.Process) -> bool:
+def _is_alive(process: psutil.Process) -> bool:
     try:
         return process.is_running() and process.status() != psutil.STATUS_ZOMBIE
     except psutil.NoSuchProcess:

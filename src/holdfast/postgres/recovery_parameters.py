@@ -25,10 +25,10 @@ RECOVERY_PARAMETERS: Final[Mapping[str, str]] = {
 """The label of each parameter in the output of ``pg_controldata``."""
 
 
-async def read_required(installation: Installation, data_dir: Path, user: OsUser | None) -> dict[str, int]:
+async def read_required_parameters(installation: Installation, data_dir: Path, user: OsUser | None) -> dict[str, int]:
     """Return the minimum value of each parameter; empty if the control file is unreadable. Raises EnvironmentFault."""
-    outcome = await run_program(installation, ["pg_controldata", "-D", str(data_dir)], user)
-    fields = dict(line.split(":", 1) for line in outcome.output.splitlines() if ":" in line)
+    result = await run_program(installation, ["pg_controldata", "-D", str(data_dir)], user)
+    fields = dict(line.split(":", 1) for line in result.stdout.splitlines() if ":" in line)
     return {name: int(fields[label]) for name, label in RECOVERY_PARAMETERS.items() if label in fields}
 
 
@@ -37,13 +37,13 @@ async def build_recovery_options(installation: Installation, data_dir: Path, use
 
     An invalid configuration yields no options; the start that follows reports it.
     """
-    required = await read_required(installation, data_dir, user)
+    required = await read_required_parameters(installation, data_dir, user)
     # As the first option, -C leaves the data directory untouched and sees includes and ALTER SYSTEM.
-    shown = await asyncio.gather(
+    results = await asyncio.gather(
         *(run_program(installation, ["postgres", "-C", name, "-D", str(data_dir)], user) for name in required)
     )
     return [
         f"--{name}={minimum}"
-        for (name, minimum), configured in zip(required.items(), shown, strict=True)
-        if configured.status == 0 and int(configured.output) < minimum
+        for (name, minimum), configured in zip(required.items(), results, strict=True)
+        if configured.status == 0 and int(configured.stdout) < minimum
     ]

@@ -15,130 +15,132 @@ import psycopg
 import structlog
 from psycopg.conninfo import make_conninfo
 
-from holdfast.model.errors import ConfigurationError, EnvironmentFault, PostgresError
-from holdfast.model.lost import LostLog, Unaccounted
-from holdfast.model.lsn import History, Lsn, Position, is_on_history
+from holdfast.model.errors import ConfigurationError, HostEnvironmentError, PostgresError
+from holdfast.model.lost import LostTransactionReport, WalAnalysisFailure
+from holdfast.model.lsn import Lsn, TimelineHistory, WalPosition, is_on_history
 from holdfast.model.register import Member
 from holdfast.model.server import Upstream
 from holdfast.model.session_options import build_options
 from holdfast.postgres import foreign_files, volumes
-from holdfast.postgres.accounting import account
-from holdfast.postgres.config import BARRIER, Runtime, upstream_conninfo
+from holdfast.postgres.accounting import build_lost_transaction_report
+from holdfast.postgres.config import BARRIER, RuntimeConfig, build_upstream_conninfo
 from holdfast.postgres.control import read_control
-from holdfast.postgres.faults import ParametersTooLow, explain
+from holdfast.postgres.faults import ParametersTooLowError, classify_log_error
 from holdfast.postgres.files import remove_durably, write_durably
 from holdfast.postgres.instance import Instance
-from holdfast.postgres.layout import WORK_DIR, system_identifier_of
-from holdfast.postgres.process import kill_everything
-from holdfast.postgres.programs import Outcome, run_program
-from holdfast.postgres.recovery_parameters import read_required
-from holdfast.postgres.salvage.trees import on_thread
-from holdfast.postgres.schema import HAS_PRIVILEGES
-from holdfast.postgres.session import LockedOut, Session, connect, is_rejection
-from holdfast.postgres.timelines import history_name, parse_history, read_history
+from holdfast.postgres.layout import WORK_DIR, read_system_identifier
+from holdfast.postgres.process import kill_server_processes
+from holdfast.postgres.programs import ProgramResult, run_program
+from holdfast.postgres.recovery_parameters import read_required_parameters
+from holdfast.postgres.salvage.trees import run_in_thread
+from holdfast.postgres.schema import HAS_PRIVILEGES_QUERY
+from holdfast.postgres.session import AgentAuthenticationError, SuperuserSession, connect, is_rejection
+from holdfast.postgres.timelines import format_history_name, parse_history, read_history
 from holdfast.postgres.volumes import Volumes
 
 _log = structlog.get_logger(__name__)
 
-Progress = Callable[[str, float | None], None]
+ProgressCallback = Callable[[str, float | None], None]
 
 _PERCENT = re.compile(r"\((\d+)%\)")
-_NOT_ADMITTED = re.compile(r"permission denied|too many connections|connection slots are reserved")
+_ACCESS_DENIED = re.compile(r"permission denied|too many connections|connection slots are reserved")
 _BASEBACKUP_OPTIONS = ("--wal-method=stream", "--checkpoint=fast", "--no-password", "--progress")
-_SOURCE = """
+_SOURCE_STATE_QUERY = """
 SELECT pg_is_in_recovery(), (SELECT system_identifier::text FROM pg_control_system()),
        (SELECT timeline_id FROM pg_control_checkpoint()),
        CASE WHEN NOT pg_is_in_recovery() THEN pg_walfile_name(pg_current_wal_lsn()) END,
        CASE WHEN NOT pg_is_in_recovery() THEN pg_current_wal_flush_lsn()::text END
 """
-_TABLESPACES = """
+_TABLESPACES_QUERY = """
 SELECT oid::text, pg_tablespace_location(oid) FROM pg_tablespace WHERE starts_with(pg_tablespace_location(oid), '/')
 """
 
 
 @dataclass(frozen=True, slots=True)
-class Source:
+class RewindSource:
     """What a rewind needs to know of the primary it aims at."""
 
     system_identifier: str
     timeline: int
-    history: History
-    flushed: Lsn
+    history: TimelineHistory
+    flush_lsn: Lsn
 
 
 async def rewind(
-    instance: Instance, source: Upstream, own_end: Position, progress: Progress
-) -> LostLog | Unaccounted | None:
+    instance: Instance, source: Upstream, local_end: WalPosition, progress: ProgressCallback
+) -> LostTransactionReport | WalAnalysisFailure | None:
     """Rewind the stopped directory to ``source``. See ``Server.rewind``."""
     instance.require_stopped()
     layout = instance.layout
     progress("checkpoint of the source", None)
-    found = await inspect_source(instance, source)
-    own_identifier = layout.system_identifier()
-    if found.system_identifier != own_identifier:
+    source_state = await inspect_source(instance, source)
+    local_identifier = layout.read_system_identifier()
+    if source_state.system_identifier != local_identifier:
         raise ConfigurationError(
             f"postgres.data_dir = {str(layout.data_dir)!r} belongs to another cluster (system identifier "
-            f"{own_identifier}) than {source.node} ({found.system_identifier}): move it away, or correct [cluster]"
+            f"{local_identifier}) than {source.node} ({source_state.system_identifier}): move it away, or correct [cluster]"
         )
-    if instance.promoted_externally and own_end.timeline <= found.timeline:
+    if instance.promoted_externally and local_end.timeline <= source_state.timeline:
         raise PostgresError(
-            f"the standby was promoted outside Holdfast and wrote WAL on timeline {own_end.timeline}, which pg_rewind "
+            f"the standby was promoted outside Holdfast and wrote WAL on timeline {local_end.timeline}, which pg_rewind "
             "cannot tell from the cluster's: a clone is needed"
         )
-    await asyncio.to_thread(_require_same_promotion, instance, found, own_end)
-    if is_on_history(own_end, found.timeline, found.history):
+    await asyncio.to_thread(_require_same_promotion, instance, source_state, local_end)
+    if is_on_history(local_end, source_state.timeline, source_state.history):
         progress("nothing to rewind", 1.0)
         return None
-    await instance.end_orphans()
-    async with instance.excluding_postmasters() as intruders, _access(instance, source) as conninfo:
-        lost = await _account(instance, own_end, found, conninfo, progress)
+    await instance.kill_orphans()
+    async with instance.prevent_postmaster_start() as killed_pids, _authorize_source(instance, source) as conninfo:
+        report = await _report_lost_transactions(instance, local_end, source_state, conninfo, progress)
         try:
-            outcome = await _run_rewind(instance, source, conninfo, own_end, progress)
+            result = await _run_rewind(instance, source, conninfo, local_end, progress)
         except OSError as error:
             raise PostgresError(f"could not protect files from pg_rewind, a clone is needed: {error}") from error
-    if intruders:
+    if killed_pids:
         raise PostgresError("PostgreSQL was started outside Holdfast during the rewind: a clone is needed")
-    await verify_rewound(instance, outcome, found, own_end)
+    await verify_rewound(instance, result, source_state, local_end)
     progress("fetching log up to a consistent state", None)
     while not await _reach_consistency(instance, source):
         _log.info("restarting the rewound server with the parameters that its WAL requires", node=instance.node)
-    layout.forget_incarnation()
-    remove_durably(layout.half_done_mark)
+    layout.remove_incarnation()
+    remove_durably(layout.incomplete_marker)
     progress("rewound", 1.0)
-    _log.info("rewound", node=instance.node, source=source.node, timeline=found.timeline, own_end=str(own_end.lsn))
-    return lost
+    _log.info(
+        "rewound", node=instance.node, source=source.node, timeline=source_state.timeline, local_end=str(local_end.lsn)
+    )
+    return report
 
 
 async def _run_rewind(
-    instance: Instance, source: Upstream, conninfo: str, own_end: Position, progress: Progress
-) -> Outcome:
+    instance: Instance, source: Upstream, conninfo: str, local_end: WalPosition, progress: ProgressCallback
+) -> ProgramResult:
     """Run pg_rewind on the files that are this node's. Raises PostgresError, EnvironmentFault and OSError."""
     layout = instance.layout
-    own = await on_thread(volumes.find_volumes, layout)
+    local_volumes = await run_in_thread(volumes.find_volumes, layout)
     try:
-        await _claim(instance, source, conninfo, own, own.paths)
+        await _claim_volumes(instance, source, conninfo, local_volumes, local_volumes.paths)
     finally:
-        await on_thread(volumes.discard_staging, layout)
-    await on_thread(volumes.remember_volumes, layout, own)
+        await run_in_thread(volumes.discard_staging, layout)
+    await run_in_thread(volumes.record_volumes, layout, local_volumes)
     for signal_file in ("standby.signal", "recovery.signal"):
         remove_durably(layout.data_dir / signal_file)
-    write_durably(layout.half_done_mark, b"rewind\n", instance.user)
-    await _finish_recovery(instance, own_end, progress)
+    write_durably(layout.incomplete_marker, b"rewind\n", instance.user)
+    await _finish_recovery(instance, local_end, progress)
     progress("rewinding", 0.0)
     try:
-        await on_thread(foreign_files.protect_from_rewind, layout, instance.installation.major)
+        await run_in_thread(foreign_files.protect_from_rewind, layout, instance.installation.major)
         return await run_program(
             instance.installation,
             ["pg_rewind", "-D", str(layout.data_dir), "--source-server", conninfo, "-R", "-P"],
             instance.user,
-            on_line=lambda line: _report(progress, "rewinding", line),
-            working_dir=layout.side_dir,
+            on_line=lambda line: _report_progress(progress, "rewinding", line),
+            working_dir=layout.agent_dir,
         )
     finally:
-        await on_thread(foreign_files.put_back, layout, replace=True)
+        await run_in_thread(foreign_files.restore_set_aside, layout, replace=True)
 
 
-async def _finish_recovery(instance: Instance, own_end: Position, progress: Progress) -> None:
+async def _finish_recovery(instance: Instance, local_end: WalPosition, progress: ProgressCallback) -> None:
     """Let the control file name the timeline that the log ends on. Raises PostgresError.
 
     Up to PostgreSQL 15 pg_rewind takes the timeline of the last checkpoint for the directory's own. If that primary was
@@ -148,50 +150,57 @@ async def _finish_recovery(instance: Instance, own_end: Position, progress: Prog
     """
     layout = instance.layout
     control = await read_control(instance.installation, layout.data_dir, instance.user)
-    if control.shut_down and control.timeline >= own_end.timeline:
+    if control.is_shut_down and control.timeline >= local_end.timeline:
         return
     progress("finishing recovery", None)
     command = ["postgres", "--single", "-F", "-D", str(layout.data_dir), "template1"]
-    outcome = await run_program(instance.installation, command, instance.user, stdin="", working_dir=layout.side_dir)
-    if outcome.status != 0:
-        raise PostgresError(f"recovery before the rewind failed, a clone is needed: {outcome.last_words}")
+    result = await run_program(instance.installation, command, instance.user, stdin="", working_dir=layout.agent_dir)
+    if result.status != 0:
+        raise PostgresError(f"recovery before the rewind failed, a clone is needed: {result.last_error}")
 
 
-async def _account(
-    instance: Instance, own_end: Position, found: Source, conninfo: str, progress: Progress
-) -> LostLog | Unaccounted:
+async def _report_lost_transactions(
+    instance: Instance, local_end: WalPosition, source_state: RewindSource, conninfo: str, progress: ProgressCallback
+) -> LostTransactionReport | WalAnalysisFailure:
     """Evidence first; but a node that cannot be captured (its disk is full, say) is brought back all the same."""
     try:
-        return await account(instance, own_end, found.timeline, found.history, conninfo, progress)
-    except (PostgresError, EnvironmentFault, OSError) as error:
-        _log.error("log.unaccounted", node=instance.node, error=str(error))
-        return Unaccounted(str(error))
+        return await build_lost_transaction_report(
+            instance, local_end, source_state.timeline, source_state.history, conninfo, progress
+        )
+    except (PostgresError, HostEnvironmentError, OSError) as error:
+        _log.error("wal.analysis_failed", node=instance.node, error=str(error))
+        return WalAnalysisFailure(str(error))
 
 
-def _require_same_promotion(instance: Instance, found: Source, own_end: Position) -> None:
+def _require_same_promotion(instance: Instance, source_state: RewindSource, local_end: WalPosition) -> None:
     """Two promotions to one timeline look alike to pg_rewind, which would find nothing to do and keep phantom rows."""
-    if own_end.timeline != found.timeline:
+    if local_end.timeline != source_state.timeline:
         return
-    if read_history(instance.layout.wal_dir, found.timeline) != found.history or own_end.lsn > found.flushed:
+    if (
+        read_history(instance.layout.wal_dir, source_state.timeline) != source_state.history
+        or local_end.lsn > source_state.flush_lsn
+    ):
         raise PostgresError(
-            f"the log ends at {own_end.lsn} of timeline {own_end.timeline}, beyond the source's: a clone is needed"
+            f"the log ends at {local_end.lsn} of timeline {local_end.timeline}, beyond the source's: a clone is needed"
         )
 
 
-async def verify_rewound(instance: Instance, outcome: Outcome, found: Source, own_end: Position) -> None:
+async def verify_rewound(
+    instance: Instance, result: ProgramResult, source_state: RewindSource, local_end: WalPosition
+) -> None:
     """Raises PostgresError unless the directory, whose log went beyond the fork, is on the source's timeline now."""
     layout = instance.layout
-    if outcome.status != 0:
-        raise PostgresError(f"pg_rewind failed, a clone is needed: {outcome.last_words}")
-    if "no rewind required" in outcome.said:
+    if result.status != 0:
+        raise PostgresError(f"pg_rewind failed, a clone is needed: {result.last_error}")
+    if "no rewind required" in result.combined_output:
         raise PostgresError(
-            f"pg_rewind sees nothing to rewind although the log ends beyond the fork, at {own_end.lsn} of timeline "
-            f"{own_end.timeline}: a clone is needed"
+            f"pg_rewind sees nothing to rewind although the log ends beyond the fork, at {local_end.lsn} of timeline "
+            f"{local_end.timeline}: a clone is needed"
         )
     control = await read_control(instance.installation, layout.data_dir, instance.user)
-    if control.newest_timeline != found.timeline:
+    if control.newest_timeline != source_state.timeline:
         raise PostgresError(
-            f"pg_rewind left timeline {control.newest_timeline} instead of {found.timeline}: a clone is needed"
+            f"pg_rewind left timeline {control.newest_timeline} instead of {source_state.timeline}: a clone is needed"
         )
 
 
@@ -202,103 +211,115 @@ async def _reach_consistency(instance: Instance, source: Upstream) -> bool:
     would never accept a session. It streams under a name that is never a member's and listens to nobody else.
     Returns False if it must run again because replay has raised a parameter in the control file.
     """
-    required = partial(read_required, instance.installation, instance.layout.data_dir, instance.user)
+    required = partial(read_required_parameters, instance.installation, instance.layout.data_dir, instance.user)
     required_before = await required()
     exited = asyncio.Event()
-    runtime = Runtime(BARRIER, source, "holdfast_rewind", quick_replay=True)
+    runtime = RuntimeConfig(BARRIER, source, "holdfast_rewind", cancel_conflicts=True)
     postmaster = await instance.spawn(runtime, exited, standby=True, options=("-c", "listen_addresses="))
     session = instance.new_session()
     try:
-        async with asyncio.timeout(instance.timeouts.start_ms / 1000):
-            while not await _accepts(session):
-                if not postmaster.alive():
-                    reason = instance.why_it_ended()
-                    if isinstance(reason, ParametersTooLow) and await required() != required_before:
+        async with asyncio.timeout(instance.timeouts.start_timeout_ms / 1000):
+            while not await _accepts_connections(session):
+                if not postmaster.is_alive():
+                    reason = instance.find_exit_error()
+                    if isinstance(reason, ParametersTooLowError) and await required() != required_before:
                         return False
                     raise PostgresError(f"the rewound server does not run, a clone is needed: {reason}")
-                await asyncio.sleep(instance.timeouts.busy_tick_interval_ms / 1000)
-        await postmaster.stop("fast", instance.timeouts.start_ms)
+                await asyncio.sleep(instance.timeouts.busy_loop_interval_ms / 1000)
+        await postmaster.stop("fast", instance.timeouts.start_timeout_ms)
     except TimeoutError as error:
         raise PostgresError("the rewound server does not become consistent, a clone is needed") from error
     finally:
         await session.close()
         await asyncio.shield(
-            kill_everything(instance.layout.data_dir, postmaster, instance.timeouts.kill_ms, instance.disk)
+            kill_server_processes(
+                instance.layout.data_dir, postmaster, instance.timeouts.kill_timeout_ms, instance.disk
+            )
         )
     return True
 
 
-async def _accepts(session: Session) -> bool:
+async def _accepts_connections(session: SuperuserSession) -> bool:
     try:
         await session.fetch("SELECT 1")
-    except LockedOut:  # who is asked for a password would be let in: the new primary may have another one by now
+    except (
+        AgentAuthenticationError
+    ):  # who is asked for a password would be let in: the new primary may have another one by now
         return True
     except PostgresError:
         return False
     return True
 
 
-async def inspect_source(instance: Instance, source: Upstream) -> Source:
+async def inspect_source(instance: Instance, source: Upstream) -> RewindSource:
     """Ask the source what it is; its control file must name its own timeline, which pg_rewind goes by."""
-    async with _access(instance, source) as conninfo, _open(instance, source, conninfo) as connection:
-        return await _ask(connection, source)
+    async with (
+        _authorize_source(instance, source) as conninfo,
+        _connect_to_source(instance, source, conninfo) as connection,
+    ):
+        return await _query_source(connection, source)
 
 
 @contextlib.asynccontextmanager
-async def _access(instance: Instance, source: Upstream) -> AsyncIterator[str]:
+async def _authorize_source(instance: Instance, source: Upstream) -> AsyncIterator[str]:
     """Yield a connection string for SQL on the source. Raises PostgresError.
 
     It names the replication role, or the superuser if a connection limit or a revoked privilege stops that role.
     """
-    conninfo = await _conninfo(instance, source, "holdfast_rewind")
+    conninfo = await _build_conninfo(instance, source, "holdfast_rewind")
     try:
-        async with _open(instance, source, conninfo) as connection:
-            (is_allowed,) = await _row(connection, HAS_PRIVILEGES)
+        async with _connect_to_source(instance, source, conninfo) as connection:
+            (is_allowed,) = await _fetch_row(connection, HAS_PRIVILEGES_QUERY)
     except PostgresError as error:
-        if not is_rejection(error) and not _NOT_ADMITTED.search(str(error)):
+        if not is_rejection(error) and not _ACCESS_DENIED.search(str(error)):
             raise
         is_allowed = False
     passfile = instance.layout.tool_passfile
     try:
         if not is_allowed:
-            await on_thread(instance.configuration.write_passfile, passfile, superuser=True)
+            await run_in_thread(instance.configuration.write_passfile, passfile, superuser=True)
         yield conninfo if is_allowed else make_conninfo(conninfo, user="postgres")
     finally:
         if not is_allowed:
-            await on_thread(passfile.unlink, missing_ok=True)
+            await run_in_thread(passfile.unlink, missing_ok=True)
 
 
 @contextlib.asynccontextmanager
-async def _open(
+async def _connect_to_source(
     instance: Instance, source: Upstream, conninfo: str
 ) -> AsyncIterator[psycopg.AsyncConnection[tuple[Any, ...]]]:
     """Yield a connection to the source for a limited time. Raises PostgresError."""
     try:
-        async with asyncio.timeout(instance.timeouts.source_checkpoint_ms / 1000), await connect(conninfo) as opened:
-            yield opened
+        async with (
+            asyncio.timeout(instance.timeouts.rewind_checkpoint_timeout_ms / 1000),
+            await connect(conninfo) as connection,
+        ):
+            yield connection
     except (psycopg.Error, TimeoutError) as error:
         raise PostgresError(f"cannot ask {source.node} at {source.host}:{source.port}: {error}") from error
 
 
-async def _ask(connection: psycopg.AsyncConnection[tuple[Any, ...]], source: Upstream) -> Source:
-    in_recovery, identifier, recorded, log_file, flushed = await _row(connection, _SOURCE)
+async def _query_source(connection: psycopg.AsyncConnection[tuple[Any, ...]], source: Upstream) -> RewindSource:
+    in_recovery, identifier, control_timeline, wal_file, flushed = await _fetch_row(connection, _SOURCE_STATE_QUERY)
     if in_recovery:
         raise PostgresError(f"{source.node} is not a primary, it cannot be rewound to")
-    timeline = int(log_file[:8], 16)
-    if recorded != timeline:
+    timeline = int(wal_file[:8], 16)
+    if control_timeline != timeline:
         is_superuser = connection.info.parameter_status("is_superuser") == "on"
         await connection.execute("CHECKPOINT" if is_superuser else "SELECT holdfast.request_checkpoint()")
-        _, _, recorded, _, _ = await _row(connection, _SOURCE)
-    if recorded != timeline:
-        raise PostgresError(f"the control file of {source.node} says timeline {recorded}, it leads {timeline}")
-    history: History = ()
+        _, _, control_timeline, _, _ = await _fetch_row(connection, _SOURCE_STATE_QUERY)
+    if control_timeline != timeline:
+        raise PostgresError(f"the control file of {source.node} says timeline {control_timeline}, it leads {timeline}")
+    history: TimelineHistory = ()
     if timeline > 1:
-        (raw,) = await _row(connection, "SELECT pg_read_binary_file(%s)", (f"pg_wal/{history_name(timeline)}",))
+        (raw,) = await _fetch_row(
+            connection, "SELECT pg_read_binary_file(%s)", (f"pg_wal/{format_history_name(timeline)}",)
+        )
         history = parse_history(bytes(raw).decode())
-    return Source(identifier, timeline, history, Lsn.parse(flushed))
+    return RewindSource(identifier, timeline, history, Lsn.parse(flushed))
 
 
-async def _row(
+async def _fetch_row(
     connection: psycopg.AsyncConnection[tuple[Any, ...]], query: str, parameters: tuple[Any, ...] = ()
 ) -> tuple[Any, ...]:
     cursor = await connection.execute(query.encode(), parameters or None)
@@ -308,101 +329,112 @@ async def _row(
     return row
 
 
-async def clone(instance: Instance, source: Upstream, member: Member, progress: Progress) -> None:
+async def clone(instance: Instance, source: Upstream, member: Member, progress: ProgressCallback) -> None:
     """Replace the data directory with a copy of ``source``. See ``Server.clone``."""
     if instance.running:
         raise PostgresError(f"the server in {instance.layout.data_dir} runs: stop it before it is cloned")
     layout = instance.layout
-    await instance.end_orphans()
+    await instance.kill_orphans()
     layout.prepare()
     progress("waiting for the source's checkpoint", None)
     try:
-        await instance.remove_leftovers()
-        if not await on_thread(volumes.is_data_directory, layout):
+        await instance.remove_stale_staging()
+        if not await run_in_thread(volumes.is_data_directory, layout):
             raise ConfigurationError(
                 f"postgres.data_dir = {str(layout.data_dir)!r} is not empty and is not a PostgreSQL data directory: "
                 "name another directory, or move its content away"
             )
-        if layout.half_done_mark.exists():
-            await on_thread(foreign_files.put_back, layout, replace=True)
-        async with instance.excluding_postmasters():
-            await _copy(instance, source, member, progress)
+        if layout.incomplete_marker.exists():
+            await run_in_thread(foreign_files.restore_set_aside, layout, replace=True)
+        async with instance.prevent_postmaster_start():
+            await _install_base_backup(instance, source, member, progress)
     except OSError as error:
-        raise EnvironmentFault(f"could not clone {source.node} into {layout.data_dir}: {error}") from error
+        raise HostEnvironmentError(f"could not clone {source.node} into {layout.data_dir}: {error}") from error
     _log.info("cloned", node=instance.node, source=source.node, incarnation=member.incarnation)
 
 
-async def _copy(instance: Instance, source: Upstream, member: Member, progress: Progress) -> None:
+async def _install_base_backup(
+    instance: Instance, source: Upstream, member: Member, progress: ProgressCallback
+) -> None:
     """Stage a base backup beside the node's present files, and install it."""
     layout, major = instance.layout, instance.installation.major
-    own = await on_thread(volumes.find_volumes, layout)
-    wanted, locations = Volumes(own.system_identifier, own.wal, {}), {}
+    local_volumes = await run_in_thread(volumes.find_volumes, layout)
+    target_volumes, locations = Volumes(local_volumes.system_identifier, local_volumes.wal, {}), {}
     try:
         try:
-            async with _access(instance, source) as conninfo:
-                async with _open(instance, source, conninfo) as connection:
-                    identifier = (await _row(connection, _SOURCE))[1]
-                    locations = dict(await (await connection.execute(_TABLESPACES)).fetchall())
+            async with _authorize_source(instance, source) as conninfo:
+                async with _connect_to_source(instance, source, conninfo) as connection:
+                    identifier = (await _fetch_row(connection, _SOURCE_STATE_QUERY))[1]
+                    locations = dict(await (await connection.execute(_TABLESPACES_QUERY)).fetchall())
                 _require_same_cluster(instance, identifier)
-                owned = own.tablespaces if own.system_identifier in (None, identifier) else {}
-                paths = {oid: await on_thread(owned.get(oid, Path(at)).resolve) for oid, at in locations.items()}
-                wanted = Volumes(identifier, own.wal, paths)
-                await _claim(instance, source, conninfo, wanted, list(owned.values()))
+                owned = local_volumes.tablespaces if local_volumes.system_identifier in (None, identifier) else {}
+                paths = {
+                    oid: await run_in_thread(owned.get(oid, Path(location_path)).resolve)
+                    for oid, location_path in locations.items()
+                }
+                target_volumes = Volumes(identifier, local_volumes.wal, paths)
+                await _claim_volumes(instance, source, conninfo, target_volumes, list(owned.values()))
         except PostgresError:
-            if own.tablespaces or locations:
+            if local_volumes.tablespaces or locations:
                 raise
-            await _claim(instance, source, "", wanted, [])  # without tablespaces a replication connection is enough
-        options = [f"--waldir={volumes.staging_in(wanted.wal)}"] if wanted.wal else []
+            await _claim_volumes(
+                instance, source, "", target_volumes, []
+            )  # without tablespaces a replication connection is enough
+        options = [f"--waldir={volumes.get_staging_dir(target_volumes.wal)}"] if target_volumes.wal else []
         for oid, location in locations.items():
-            pair = (location, str(volumes.staging_in(wanted.tablespaces[oid])))
+            pair = (location, str(volumes.get_staging_dir(target_volumes.tablespaces[oid])))
             options += ["-T", "=".join(path.replace("=", "\\=") for path in pair)]
-        await _run_basebackup(instance, source, wanted, options, progress)
-        wanted = replace(wanted, system_identifier=system_identifier_of(layout.staging_dir))
-        _require_same_cluster(instance, wanted.system_identifier)
+        await _run_basebackup(instance, source, target_volumes, options, progress)
+        target_volumes = replace(target_volumes, system_identifier=read_system_identifier(layout.staging_dir))
+        _require_same_cluster(instance, target_volumes.system_identifier)
         layout.set_incarnation(member.incarnation, layout.staging_dir)
         progress("moving into place", 1.0)
-        await kill_everything(layout.data_dir, None, instance.timeouts.kill_ms, instance.disk)
-        await on_thread(volumes.install_staged, layout, wanted, major, b"clone\n")
+        await kill_server_processes(layout.data_dir, None, instance.timeouts.kill_timeout_ms, instance.disk)
+        await run_in_thread(volumes.install_staged, layout, target_volumes, major, b"clone\n")
     finally:
-        await on_thread(volumes.discard_staging, layout, wanted.paths)
+        await run_in_thread(volumes.discard_staging, layout, target_volumes.paths)
 
 
-async def _claim(instance: Instance, source: Upstream, conninfo: str, wanted: Volumes, owned: list[Path]) -> None:
+async def _claim_volumes(
+    instance: Instance, source: Upstream, conninfo: str, target_volumes: Volumes, owned: list[Path]
+) -> None:
     """Create work directories in the ``wanted`` directories; raise EnvironmentFault if another server uses one."""
-    await on_thread(volumes.require_exclusive, instance.layout, wanted, owned, instance.installation.major)
-    await on_thread(volumes.prepare_staging, instance.layout, wanted.paths)
-    for oid, path in wanted.tablespaces.items():
+    await run_in_thread(volumes.require_exclusive, instance.layout, target_volumes, owned, instance.installation.major)
+    await run_in_thread(volumes.prepare_staging, instance.layout, target_volumes.paths)
+    for oid, path in target_volumes.tablespaces.items():
         # On shared storage the source sees the work directory.
-        async with _open(instance, source, conninfo) as connection:
-            (size,) = await _row(connection, "SELECT (pg_stat_file(%s, true)).size", (f"pg_tblspc/{oid}/{WORK_DIR}",))
+        async with _connect_to_source(instance, source, conninfo) as connection:
+            (size,) = await _fetch_row(
+                connection, "SELECT (pg_stat_file(%s, true)).size", (f"pg_tblspc/{oid}/{WORK_DIR}",)
+            )
         if size is not None:
-            raise volumes.occupied(path)
+            raise volumes.build_directory_in_use_error(path)
 
 
 async def _run_basebackup(
-    instance: Instance, source: Upstream, wanted: Volumes, options: list[str], progress: Progress
+    instance: Instance, source: Upstream, target_volumes: Volumes, options: list[str], progress: ProgressCallback
 ) -> None:
-    layout, conninfo = instance.layout, await _conninfo(instance, source, "holdfast_clone")
-    outcome = await run_program(
+    layout, conninfo = instance.layout, await _build_conninfo(instance, source, "holdfast_clone")
+    result = await run_program(
         instance.installation,
         ["pg_basebackup", "-D", str(layout.staging_dir), "-d", conninfo, *_BASEBACKUP_OPTIONS, *options],
         instance.user,
-        on_line=lambda line: _report(progress, "copying", line),
-        working_dir=layout.side_dir,
+        on_line=lambda line: _report_progress(progress, "copying", line),
+        working_dir=layout.agent_dir,
     )
-    if outcome.status == 0:
+    if result.status == 0:
         return
-    fault = explain(outcome.said)
-    if isinstance(fault, EnvironmentFault) and "disk" in str(fault):
-        if layout.half_done_mark.exists():  # what a failed rewind left is of no use: the next copy needs the space
-            await on_thread(volumes.discard_contents, layout, wanted, instance.installation.major)
+    fault = classify_log_error(result.combined_output)
+    if isinstance(fault, HostEnvironmentError) and "disk" in str(fault):
+        if layout.incomplete_marker.exists():  # what a failed rewind left is of no use: the next copy needs the space
+            await run_in_thread(volumes.discard_contents, layout, target_volumes, instance.installation.major)
         raise fault
-    cause = next((line for line in outcome.errors.splitlines() if "error:" in line), outcome.last_words)
+    cause = next((line for line in result.stderr.splitlines() if "error:" in line), result.last_error)
     raise PostgresError(f"pg_basebackup from {source.node} failed: {cause}")
 
 
 def _require_same_cluster(instance: Instance, new: str | None) -> None:
-    old = instance.layout.system_identifier()
+    old = instance.layout.read_system_identifier()
     if old is not None and old != new:
         raise ConfigurationError(
             f"postgres.data_dir = {str(instance.layout.data_dir)!r} belongs to another cluster (system identifier "
@@ -410,15 +442,15 @@ def _require_same_cluster(instance: Instance, new: str | None) -> None:
         )
 
 
-async def _conninfo(instance: Instance, source: Upstream, application_name: str) -> str:
+async def _build_conninfo(instance: Instance, source: Upstream, application_name: str) -> str:
     await asyncio.to_thread(instance.layout.prepare)
     passfile = instance.layout.tool_passfile
     await asyncio.to_thread(instance.configuration.write_passfile, passfile)
     options = build_options(major=instance.installation.major)
-    return upstream_conninfo(source, application_name, passfile, dbname="postgres", options=options)
+    return build_upstream_conninfo(source, application_name, passfile, dbname="postgres", options=options)
 
 
-def _report(progress: Progress, step: str, line: str) -> None:
+def _report_progress(progress: ProgressCallback, step: str, line: str) -> None:
     match = _PERCENT.search(line)
     if match is not None:
         progress(step, min(int(match[1]), 100) / 100)

@@ -12,18 +12,18 @@ from collections.abc import Collection, Mapping
 import structlog
 
 from holdfast.model.errors import PostgresError
-from holdfast.model.lsn import Lsn, Position
+from holdfast.model.lsn import Lsn, WalPosition
 from holdfast.model.register import Member, Quorum
 from holdfast.model.server import Upstream, WalSender
-from holdfast.postgres.anchor import ANCHOR
-from holdfast.postgres.config import BARRIER, SLOT_PREFIX, Runtime, slot_of
+from holdfast.postgres.anchor import REWIND_SLOT
+from holdfast.postgres.config import BARRIER, SLOT_PREFIX, RuntimeConfig, get_slot_name
 from holdfast.postgres.instance import Instance
-from holdfast.postgres.look import Look, has_own_upstream, position_of, take_look
-from holdfast.postgres.process import child_titles
-from holdfast.postgres.schema import NO_LOCK_WAIT, commit
+from holdfast.postgres.look import ServerPoll, find_wal_position, has_managed_upstream, poll_server
+from holdfast.postgres.process import read_child_titles
+from holdfast.postgres.schema import NO_LOCK_WAIT, commit_with_fallback
 from holdfast.postgres.session import APPLICATION_NAME
 from holdfast.postgres.standby_record import clear_record
-from holdfast.postgres.survey import HEARTBEAT, LOCAL_ROW
+from holdfast.postgres.survey import HEARTBEAT_SQL, LOCAL_ROW
 from holdfast.postgres.timelines import write_placeholders
 from holdfast.postgres.transactions import record_epoch_start
 
@@ -34,31 +34,31 @@ _PROMOTION_WATCH_S = 0.05
 _WALRECEIVER = re.compile(r"\Apostgres: (?!.*(?:\(\d+\)|\[local\])).*\bwalreceiver\b", re.DOTALL)
 """The title of a client's backend has its role and database, which can have any name, followed by its address."""
 
-_ACTIVE_TRANSACTIONS = f"""
+_ACTIVE_TRANSACTIONS_QUERY = f"""
 SELECT count(*) FROM pg_stat_activity
  WHERE backend_type = 'client backend' AND pid <> pg_backend_pid()
    AND (xact_start IS NOT NULL OR state_change > clock_timestamp() - make_interval(secs => %s))
    AND application_name <> '{APPLICATION_NAME}'
 """
-_END_READERS = """
+_CANCEL_CONFLICTS_QUERY = """
 SELECT CASE WHEN state = 'active' THEN pg_cancel_backend(pid) ELSE pg_terminate_backend(pid) END
   FROM pg_stat_activity
  WHERE backend_type = 'client backend' AND xact_start IS NOT NULL AND pid <> pg_backend_pid()
 """
 """The agent's own, too: to look at a large cache takes seconds."""
-_SLOTS = """
+_SLOTS_QUERY = """
 SELECT slot_name, coalesce(wal_status, 'lost') = 'lost', active FROM pg_replication_slots
  WHERE slot_type = 'physical' AND slot_name LIKE 'holdfast\\_%'
 """
-_SENDERS = """
+_WALSENDERS_QUERY = """
 SELECT s.slot_name, s.active_pid, r.reply_time::text
   FROM pg_replication_slots s JOIN pg_stat_replication r ON r.pid = s.active_pid
  WHERE s.slot_type = 'physical' AND s.slot_name LIKE 'holdfast\\_%'
 """
-_END_SENDER = """
+_TERMINATE_WALSENDER_QUERY = """
 SELECT pg_terminate_backend(active_pid) FROM pg_replication_slots WHERE slot_name = %s AND active_pid = %s
 """
-_ADVANCE = """
+_ADVANCE_SLOTS_QUERY = """
 SELECT pg_replication_slot_advance(s.slot_name, w.lsn)
   FROM unnest(%s::text[], %s::pg_lsn[]) AS w (slot, lsn)
   JOIN pg_replication_slots s ON s.slot_name = w.slot
@@ -66,99 +66,101 @@ SELECT pg_replication_slot_advance(s.slot_name, w.lsn)
 """
 
 
-_CHECKPOINT = """
+_CHECKPOINT_QUERY = """
 SELECT checkpoint_lsn::text, redo_lsn::text,
        (SELECT min(restart_lsn)::text FROM pg_replication_slots WHERE slot_name = ANY(%s) AND wal_status <> 'lost')
   FROM pg_control_checkpoint() WHERE NOT pg_is_in_recovery()
 """
 
 
-_LAST_MESSAGE = """
+_LAST_MESSAGE_QUERY = """
 SELECT extract(epoch FROM clock_timestamp() - last_msg_receipt_time)::float8, written_lsn::text
   FROM pg_stat_wal_receiver WHERE last_msg_receipt_time IS NOT NULL AND written_lsn IS NOT NULL
 """
 
 
-async def detach(instance: Instance) -> Position:
+async def stop_streaming(instance: Instance) -> WalPosition:
     """The recruit step (protocol.md, "Failover", 2). See ``Server.detach``."""
-    look = await take_look(instance.session("look"), instance.timeouts.statement_ms)
-    _require_standby(look)
+    poll = await poll_server(instance.get_session("look"), instance.timeouts.agent_statement_timeout_ms)
+    _require_standby(poll)
     if instance.promoting_to is not None:
         await instance.kill()
         raise PostgresError("a standby that was told to promote cannot be told otherwise: it was stopped")
-    await _ask_walreceiver(instance)
-    wanted = Runtime(synchronous_names=BARRIER, upstream=None, application_name=None, quick_replay=True)
+    await _record_last_receive_time(instance)
+    desired = RuntimeConfig(synchronous_names=BARRIER, upstream=None, application_name=None, cancel_conflicts=True)
     # The password goes first: a walreceiver that is started from here on, by a startup process that has not read the
     # new settings yet, cannot log in. One that was started before is among the children we look at next.
-    await instance.apply(wanted)
-    if look.replay_paused:
-        await instance.session("look").fetch("SELECT pg_wal_replay_resume()")
+    await instance.apply_config(desired)
+    if poll.replay_paused:
+        await instance.get_session("look").fetch("SELECT pg_wal_replay_resume()")
     await _wait_until_no_walreceiver(instance)
-    end = await _wait_until_end_known(instance)
-    instance.heard_s = instance.hearing.last_s(end.lsn, asyncio.get_running_loop().time())
+    end = await _wait_for_wal_end(instance)
+    instance.last_receive_s = instance.receive_tracker.get_last_receive_s(end.lsn, asyncio.get_running_loop().time())
     return end
 
 
-async def _ask_walreceiver(instance: Instance) -> None:
+async def _record_last_receive_time(instance: Instance) -> None:
     """When its last message came, if there is one; a message that comes later moves the end of the log."""
-    rows = await instance.session("look").fetch(_LAST_MESSAGE, deadline_ms=instance.timeouts.statement_ms)
+    rows = await instance.get_session("look").fetch(
+        _LAST_MESSAGE_QUERY, deadline_ms=instance.timeouts.agent_statement_timeout_ms
+    )
     for age_s, written in rows:
-        instance.hearing.last(asyncio.get_running_loop().time() - age_s, Lsn.parse(written))
+        instance.receive_tracker.record_last_message(asyncio.get_running_loop().time() - age_s, Lsn.parse(written))
 
 
 async def _wait_until_no_walreceiver(instance: Instance) -> None:
     clock = asyncio.get_running_loop().time
-    began = clock()
-    patience_s = instance.timeouts.walreceiver_exit_ms / 1000
-    nameless: set[int] | None = None
+    started = clock()
+    grace_s = instance.timeouts.walreceiver_exit_timeout_ms / 1000
+    untitled: set[int] | None = None
     terminated: set[int] = set()
     while True:
-        postmaster = instance.running_postmaster()
-        titles = await asyncio.to_thread(child_titles, postmaster.pid)
-        look = await take_look(instance.session("look"), instance.timeouts.statement_ms)
-        _require_standby(look)
-        await _clear_conflict(instance, look)
-        fresh = {pid for pid, title in titles.items() if not title}
-        nameless = fresh if nameless is None else nameless & fresh
-        receivers = set(look.walreceivers) | {pid for pid, title in titles.items() if _WALRECEIVER.match(title)}
-        if not receivers and not nameless:
+        postmaster = instance.require_postmaster()
+        titles = await asyncio.to_thread(read_child_titles, postmaster.pid)
+        poll = await poll_server(instance.get_session("look"), instance.timeouts.agent_statement_timeout_ms)
+        _require_standby(poll)
+        await _resolve_recovery_conflict(instance, poll)
+        now_untitled = {pid for pid, title in titles.items() if not title}
+        untitled = now_untitled if untitled is None else untitled & now_untitled
+        receivers = set(poll.walreceiver_pids) | {pid for pid, title in titles.items() if _WALRECEIVER.match(title)}
+        if not receivers and not untitled:
             return
-        if clock() - began > patience_s:
+        if clock() - started > grace_s:
             for pid in receivers - terminated:
                 _log.info("the walreceiver is still there after the reload", pid=pid, node=instance.node)
                 _terminate(pid)
                 terminated.add(pid)
-        if clock() - began > patience_s + instance.timeouts.statement_ms / 1000:
+        if clock() - started > grace_s + instance.timeouts.agent_statement_timeout_ms / 1000:
             raise PostgresError(f"a walreceiver (process {sorted(receivers)}) goes on after SIGTERM: not detached")
         await asyncio.sleep(_POLL_S)
 
 
-async def _wait_until_end_known(instance: Instance) -> Position:
+async def _wait_for_wal_end(instance: Instance) -> WalPosition:
     clock = asyncio.get_running_loop().time
-    deadline = clock() + instance.timeouts.recruit_phase_ms / 1000
+    deadline = clock() + instance.timeouts.election_timeout_ms / 1000
     while True:
-        look = await take_look(instance.session("look"), instance.timeouts.statement_ms)
-        _require_standby(look)
-        if look.walreceivers:
+        poll = await poll_server(instance.get_session("look"), instance.timeouts.agent_statement_timeout_ms)
+        _require_standby(poll)
+        if poll.walreceiver_pids:
             raise PostgresError("a walreceiver came back while the standby was being detached")
-        await _clear_conflict(instance, look)
-        if look.shows_end:
-            instance.end_known = True
-        if instance.end_known:
-            position, _ = await position_of(look, instance)
+        await _resolve_recovery_conflict(instance, poll)
+        if poll.is_wal_end_known:
+            instance.is_wal_end_known = True
+        if instance.is_wal_end_known:
+            position, _ = await find_wal_position(poll, instance)
             return position
         if clock() > deadline:
             raise PostgresError("the standby still replays its own log, so that its end is not known yet")
         await asyncio.sleep(_POLL_S)
 
 
-async def _clear_conflict(instance: Instance, look: Look) -> None:
+async def _resolve_recovery_conflict(instance: Instance, poll: ServerPoll) -> None:
     """Make the sessions give way that replay waits for right now.
 
     The delay of zero takes effect with the next record only: a startup process that waits does not read new settings.
     """
-    if look.replay_blocked:
-        rows = await instance.session("work").fetch(_END_READERS)
+    if poll.replay_blocked:
+        rows = await instance.get_session("work").fetch(_CANCEL_CONFLICTS_QUERY)
         _log.info("sessions were ended for replay", count=len(rows), node=instance.node)
 
 
@@ -169,29 +171,29 @@ def _terminate(pid: int) -> None:
 
 async def follow(instance: Instance, upstream: Upstream, member: Member) -> None:
     """Point a running standby at ``upstream``. See ``Server.follow``."""
-    look = await take_look(instance.session("work"), instance.timeouts.statement_ms)
-    _require_standby(look)
-    wanted = Runtime(BARRIER, upstream, member.application_name, quick_replay=False)
-    if instance.runtime != wanted or not instance.in_force or not has_own_upstream(look, instance):
-        await instance.apply(wanted)
+    poll = await poll_server(instance.get_session("work"), instance.timeouts.agent_statement_timeout_ms)
+    _require_standby(poll)
+    desired = RuntimeConfig(BARRIER, upstream, member.application_name, cancel_conflicts=False)
+    if instance.runtime != desired or not instance.is_config_applied or not has_managed_upstream(poll, instance):
+        await instance.apply_config(desired)
 
 
 async def promote(instance: Instance, epoch: int) -> None:
     """Promote to timeline ``epoch``. See ``Server.promote``."""
-    session = instance.session("work")
-    look = await take_look(session, instance.timeouts.statement_ms)
-    if not look.standby:
-        position, _ = await position_of(look, instance)
+    session = instance.get_session("work")
+    poll = await poll_server(session, instance.timeouts.agent_statement_timeout_ms)
+    if not poll.is_standby:
+        position, _ = await find_wal_position(poll, instance)
         if position.timeline == epoch:
             return
         raise PostgresError(f"cannot promote to epoch {epoch}: the server leads timeline {position.timeline} already")
-    await _clear_conflict(instance, look)
+    await _resolve_recovery_conflict(instance, poll)
     if instance.promoting_to == epoch:
         await _watch_promotion(instance)
         return
-    if look.synchronous_names != BARRIER:
+    if poll.synchronous_names != BARRIER:
         raise PostgresError(
-            f"cannot promote: synchronous_standby_names is {look.synchronous_names!r}, which is not the barrier"
+            f"cannot promote: synchronous_standby_names is {poll.synchronous_names!r}, which is not the barrier"
         )
     ((archiving,),) = await session.fetch("SELECT current_setting('archive_mode') <> 'off'")
     try:
@@ -211,9 +213,9 @@ async def promote(instance: Instance, epoch: int) -> None:
 
 async def _watch_promotion(instance: Instance) -> None:
     """Look closely for a moment, so that the end is seen when it comes; clients wait for it."""
-    give_up = asyncio.get_running_loop().time() + _PROMOTION_WATCH_S
-    while asyncio.get_running_loop().time() < give_up:
-        ((standby,),) = await instance.session("work").fetch("SELECT pg_is_in_recovery()")
+    deadline = asyncio.get_running_loop().time() + _PROMOTION_WATCH_S
+    while asyncio.get_running_loop().time() < deadline:
+        ((standby,),) = await instance.get_session("work").fetch("SELECT pg_is_in_recovery()")
         if not standby:
             return
         await asyncio.sleep(_POLL_S)
@@ -221,14 +223,14 @@ async def _watch_promotion(instance: Instance) -> None:
 
 async def set_quorum(instance: Instance, quorum: Quorum | None) -> None:
     """Set the synchronous names. See ``Server.set_quorum``."""
-    names = BARRIER if quorum is None else str(quorum) if quorum.k else ""
-    await instance.change(synchronous_names=names)
-    counted = quorum.members if quorum is not None and quorum.k else frozenset()
+    names = BARRIER if quorum is None else str(quorum) if quorum.num_sync else ""
+    await instance.update_config(synchronous_names=names)
+    sync_members = quorum.members if quorum is not None and quorum.num_sync else frozenset()
     clock = asyncio.get_running_loop().time
-    deadline = clock() + instance.timeouts.reload_settle_ms / 1000
+    deadline = clock() + instance.timeouts.quorum_reload_wait_ms / 1000
     while clock() < deadline:  # each walsender takes the new names by itself, a stuck one when it counts nothing anyway
-        look = await take_look(instance.session("work"), instance.timeouts.statement_ms)
-        if all(r.counted == (r.member in counted) for r in look.replicas if r.state == "streaming"):
+        poll = await poll_server(instance.get_session("work"), instance.timeouts.agent_statement_timeout_ms)
+        if all(r.is_sync_candidate == (r.member in sync_members) for r in poll.replicas if r.state == "streaming"):
             return
         await asyncio.sleep(_POLL_S)
 
@@ -236,83 +238,83 @@ async def set_quorum(instance: Instance, quorum: Quorum | None) -> None:
 async def write_epoch_record(instance: Instance, epoch: int) -> Lsn:
     """Write the record of an epoch's start. See ``Server.write_epoch_record``."""
     await record_epoch_start(instance, epoch)
-    return await flushed_lsn(instance)
+    return await read_flush_lsn(instance)
 
 
-async def flushed_lsn(instance: Instance) -> Lsn:
+async def read_flush_lsn(instance: Instance) -> Lsn:
     """What a primary has flushed; raises PostgresError on a standby."""
-    ((text,),) = await instance.session("work").fetch("SELECT pg_current_wal_flush_lsn()::text")
+    ((text,),) = await instance.get_session("work").fetch("SELECT pg_current_wal_flush_lsn()::text")
     return Lsn.parse(text)
 
 
-async def heartbeat(instance: Instance, epoch: int, deadline_ms: float | None) -> None:
+async def write_heartbeat(instance: Instance, epoch: int, deadline_ms: float | None) -> None:
     """Commit the heartbeat row."""
-    await commit(
-        instance.session("heartbeat", settings=NO_LOCK_WAIT),
-        HEARTBEAT.format(row=LOCAL_ROW, epoch=epoch),
+    await commit_with_fallback(
+        instance.get_session("heartbeat", settings=NO_LOCK_WAIT),
+        HEARTBEAT_SQL.format(row=LOCAL_ROW, epoch=epoch),
         deadline_ms=deadline_ms,
     )
 
 
-async def active_transactions(instance: Instance) -> int:
+async def count_active_transactions(instance: Instance) -> int:
     """How many client sessions are in a transaction, or have only just ended one."""
-    calm_s = instance.timeouts.handover_calm_ms / 1000
-    ((count,),) = await instance.session("work").fetch(_ACTIVE_TRANSACTIONS, (calm_s,))
+    quiet_period_s = instance.timeouts.switchover_quiet_period_ms / 1000
+    ((count,),) = await instance.get_session("work").fetch(_ACTIVE_TRANSACTIONS_QUERY, (quiet_period_s,))
     return int(count)
 
 
 async def ensure_slots(instance: Instance, nodes: Collection[str]) -> None:
     """Make and drop slots. See ``Server.ensure_slots``."""
-    session = instance.session("slots")
-    wanted = {slot_of(node) for node in nodes if node != instance.node}
-    on_primary = await session.fetch(_CHECKPOINT, (sorted(wanted),))
-    if on_primary:
-        wanted.add(ANCHOR)
-    found = {name: (lost, active) for name, lost, active in await session.fetch(_SLOTS)}
-    for name, (lost, active) in found.items():
-        if (lost or name not in wanted) and not active:
+    session = instance.get_session("slots")
+    desired = {get_slot_name(node) for node in nodes if node != instance.node}
+    checkpoint_rows = await session.fetch(_CHECKPOINT_QUERY, (sorted(desired),))
+    if checkpoint_rows:
+        desired.add(REWIND_SLOT)
+    slots = {name: (lost, active) for name, lost, active in await session.fetch(_SLOTS_QUERY)}
+    for name, (lost, active) in slots.items():
+        if (lost or name not in desired) and not active:
             await session.fetch("SELECT pg_drop_replication_slot(%s)", (name,))
-    kept = {name for name, (lost, active) in found.items() if active or not lost}
-    for name in sorted(wanted - kept):
+    kept = {name for name, (lost, active) in slots.items() if active or not lost}
+    for name in sorted(desired - kept):
         await session.fetch("SELECT pg_create_physical_replication_slot(%s, true)", (name,))
-    for checkpoint, redo, common in on_primary:
-        everywhere = None if common is None else Lsn.parse(common)
-        start = instance.checkpoints.anchor(Lsn.parse(checkpoint), Lsn.parse(redo), everywhere)
+    for checkpoint, redo, min_restart in checkpoint_rows:
+        min_restart_lsn = None if min_restart is None else Lsn.parse(min_restart)
+        start = instance.checkpoints.update_retention_lsn(Lsn.parse(checkpoint), Lsn.parse(redo), min_restart_lsn)
         if start is not None:
-            await session.fetch(_ADVANCE, ([ANCHOR], [str(start)]))
+            await session.fetch(_ADVANCE_SLOTS_QUERY, ([REWIND_SLOT], [str(start)]))
 
 
 async def advance_slots(instance: Instance, flushed: Mapping[str, Lsn]) -> None:
     """Move slots forward. See ``Server.advance_slots``."""
     if not flushed:
         return
-    names = [slot_of(node) for node in flushed]
+    names = [get_slot_name(node) for node in flushed]
     try:
-        await instance.session("slots").fetch(_ADVANCE, (names, [str(lsn) for lsn in flushed.values()]))
+        await instance.get_session("slots").fetch(_ADVANCE_SLOTS_QUERY, (names, [str(lsn) for lsn in flushed.values()]))
     except PostgresError as error:
         _log.debug("slots were not advanced", reason=str(error), node=instance.node)
 
 
-async def walsenders(instance: Instance) -> dict[str, WalSender]:
+async def list_walsenders(instance: Instance) -> dict[str, WalSender]:
     """Who streams through the slots. See ``Server.walsenders``."""
-    rows = await instance.session("slots").fetch(_SENDERS)
+    rows = await instance.get_session("slots").fetch(_WALSENDERS_QUERY)
     return {name.removeprefix(SLOT_PREFIX): WalSender(pid, replied) for name, pid, replied in rows}
 
 
-async def end_walsender(instance: Instance, node: str, sender: WalSender) -> None:
+async def terminate_walsender(instance: Instance, node: str, sender: WalSender) -> None:
     """End a walsender. See ``Server.end_walsender``."""
-    await instance.session("slots").fetch(_END_SENDER, (slot_of(node), sender.pid))
+    await instance.get_session("slots").fetch(_TERMINATE_WALSENDER_QUERY, (get_slot_name(node), sender.pid))
 
 
 async def kill_walsender(instance: Instance, sender: WalSender) -> None:
     """Kill a walsender, if it is still one of this server. See ``Server.kill_walsender``."""
     pid = instance.postmaster_pid
-    titles = {} if pid is None else await asyncio.to_thread(child_titles, pid)
+    titles = {} if pid is None else await asyncio.to_thread(read_child_titles, pid)
     if "walsender" in titles.get(sender.pid, ""):
         with contextlib.suppress(ProcessLookupError):
             os.kill(sender.pid, signal.SIGKILL)
 
 
-def _require_standby(look: Look) -> None:
-    if not look.standby:
+def _require_standby(poll: ServerPoll) -> None:
+    if not poll.is_standby:
         raise PostgresError("the server is a primary, not a standby")

@@ -11,21 +11,21 @@ from array import array
 from collections.abc import Iterator
 from typing import NamedTuple
 
-ANYWHERE = 0
+UNKNOWN_OFFSET = 0
 """The offset of tuples of which only the block is known; offsets begin with 1."""
 
 _BLOCK = re.compile(r"blkref #(\d+): rel (\d+/\d+/\d+)(?: fork (\w+))? blk (\d+)")
 _OFFSET = re.compile(r"\boff:? (\d+)")
 _OLD_AND_NEW = re.compile(r"\b(?:old_)?off:? (\d+).*?\bnew[ _]off:? (\d+)")
 _OFFSETS = re.compile(r"offsets: \[([\d, ]*)\]")
-_MANY = re.compile(r"(?:ntuples: )?(\d+)(?: tuples)?")
+_TUPLE_COUNT = re.compile(r"(?:ntuples: )?(\d+)(?: tuples)?")
 
 
-_NOWHERE = (-1, 0, 0)
-_NUMBERS = 1 + 2 * len(_NOWHERE)
+_NO_LOCATION = (-1, 0, 0)
+_FIELDS_PER_WRITE = 1 + 2 * len(_NO_LOCATION)
 
 
-class Place(NamedTuple):
+class TupleLocation(NamedTuple):
     """Where a tuple lies: ``relation`` is tablespace/database/filenode."""
 
     relation: str
@@ -46,27 +46,27 @@ class Place(NamedTuple):
 class RowWrite(NamedTuple):
     """One tuple written by (sub)transaction ``xid``: an insert has no ``old``, a delete no ``new``."""
 
-    order: int
+    sequence: int
     xid: int
-    old: Place | None
-    new: Place | None
+    old: TupleLocation | None
+    new: TupleLocation | None
 
 
-class RelationNames:
+class RelationInterner:
     """Numbers for relations: a log names few of them, and each of them again and again."""
 
     def __init__(self) -> None:
         self._numbers: dict[str, int] = {}
         self._names: list[str] = []
 
-    def number(self, name: str) -> int:
+    def intern(self, name: str) -> int:
         """The same for the same name."""
         if name not in self._numbers:
             self._numbers[name] = len(self._names)
             self._names.append(name)
         return self._numbers[name]
 
-    def name(self, number: int) -> str:
+    def get_name(self, number: int) -> str:
         """What was given this number."""
         return self._names[number]
 
@@ -74,54 +74,54 @@ class RelationNames:
 class PackedWrites:
     """Writes, in 56 bytes each: hundreds of thousands of them are remembered beside a server that wants its memory."""
 
-    def __init__(self, names: RelationNames) -> None:
+    def __init__(self, names: RelationInterner) -> None:
         self._names = names
-        self._numbers = array("q")
+        self._values = array("q")
 
     def append(self, write: RowWrite) -> None:
         """Remember one more."""
-        self._numbers.append(write.order)
-        for place in (write.old, write.new):
-            if place is None:
-                self._numbers.extend(_NOWHERE)
+        self._values.append(write.sequence)
+        for location in (write.old, write.new):
+            if location is None:
+                self._values.extend(_NO_LOCATION)
             else:
-                self._numbers.extend((self._names.number(place.relation), place.block, place.offset))
+                self._values.extend((self._names.intern(location.relation), location.block, location.offset))
 
     def __len__(self) -> int:
-        return len(self._numbers) // _NUMBERS
+        return len(self._values) // _FIELDS_PER_WRITE
 
-    def of(self, xid: int) -> Iterator[RowWrite]:
+    def unpack(self, xid: int) -> Iterator[RowWrite]:
         """All of them, as written by ``xid``."""
-        for start in range(0, len(self._numbers), _NUMBERS):
-            order, *places = self._numbers[start : start + _NUMBERS]
-            yield RowWrite(order, xid, self._place(*places[:3]), self._place(*places[3:]))
+        for start in range(0, len(self._values), _FIELDS_PER_WRITE):
+            sequence, *locations = self._values[start : start + _FIELDS_PER_WRITE]
+            yield RowWrite(sequence, xid, self._unpack_location(*locations[:3]), self._unpack_location(*locations[3:]))
 
-    def _place(self, relation: int, block: int, offset: int) -> Place | None:
-        return None if relation < 0 else Place(self._names.name(relation), block, offset)
+    def _unpack_location(self, relation: int, block: int, offset: int) -> TupleLocation | None:
+        return None if relation < 0 else TupleLocation(self._names.get_name(relation), block, offset)
 
 
-def tuples_of(operation: str, desc: str) -> Iterator[tuple[Place | None, Place | None]]:
+def parse_tuple_locations(operation: str, desc: str) -> Iterator[tuple[TupleLocation | None, TupleLocation | None]]:
     """Old and new place of each tuple that one heap record wrote; ``operation`` is without ``+INIT``."""
     blocks = {int(n): (rel, int(blk)) for n, rel, fork, blk in _BLOCK.findall(desc) if fork in ("", "main")}
     if 0 not in blocks:
         return
     head = desc.split(", blkref", 1)[0]
-    if operation == "INSERT" and (found := _OFFSET.search(head)):
-        yield None, Place(*blocks[0], int(found[1]))
-    elif operation == "DELETE" and (found := _OFFSET.search(head)):
-        yield Place(*blocks[0], int(found[1])), None
-    elif operation in ("UPDATE", "HOT_UPDATE") and (found := _OLD_AND_NEW.search(head)):
-        yield Place(*blocks.get(1, blocks[0]), int(found[1])), Place(*blocks[0], int(found[2]))
+    if operation == "INSERT" and (match := _OFFSET.search(head)):
+        yield None, TupleLocation(*blocks[0], int(match[1]))
+    elif operation == "DELETE" and (match := _OFFSET.search(head)):
+        yield TupleLocation(*blocks[0], int(match[1])), None
+    elif operation in ("UPDATE", "HOT_UPDATE") and (match := _OLD_AND_NEW.search(head)):
+        yield TupleLocation(*blocks.get(1, blocks[0]), int(match[1])), TupleLocation(*blocks[0], int(match[2]))
     elif operation == "MULTI_INSERT":
-        for offset in _offsets(head):
-            yield None, Place(*blocks[0], offset)
+        for offset in _parse_offsets(head):
+            yield None, TupleLocation(*blocks[0], offset)
 
 
-def _offsets(head: str) -> list[int]:
+def _parse_offsets(head: str) -> list[int]:
     name, _, rest = head.partition(" ")
-    count = int(found[1]) if (found := _MANY.match(rest)) else 0
+    count = int(match[1]) if (match := _TUPLE_COUNT.match(rest)) else 0
     if name.endswith("+INIT"):
         return list(range(1, count + 1))
-    if printed := _OFFSETS.search(rest):
-        return [int(text) for text in printed[1].split(",") if text.strip()]
-    return [ANYWHERE] if count else []
+    if offsets_match := _OFFSETS.search(rest):
+        return [int(text) for text in offsets_match[1].split(",") if text.strip()]
+    return [UNKNOWN_OFFSET] if count else []

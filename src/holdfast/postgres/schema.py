@@ -11,7 +11,7 @@ from typing import Final
 
 from holdfast.model.errors import PostgresError
 from holdfast.postgres.config import REPLICATION_ROLE
-from holdfast.postgres.session import DATABASE, USUAL_DEADLINE, Session, is_rejection
+from holdfast.postgres.session import DATABASE, DEFAULT_DEADLINE, SuperuserSession, is_rejection
 
 FIRST_NORMAL_OID: Final = 16384
 """pg_upgrade takes relations with a lower OID for system catalogs. Single-user mode assigns such OIDs."""
@@ -20,7 +20,7 @@ NO_LOCK_WAIT: Final[Mapping[str, str]] = {"lock_timeout": "50ms"}
 
 _BOOTSTRAP_SUPERUSER_OID: Final = 10
 _TABLES: Final[Mapping[str, str]] = {
-    "epochs": "epoch bigint PRIMARY KEY, fork_lsn pg_lsn NOT NULL, next_xid text NOT NULL, at timestamptz NOT NULL",
+    "epochs": "epoch bigint PRIMARY KEY, divergence_lsn pg_lsn NOT NULL, next_xid text NOT NULL, at timestamptz NOT NULL",
     "heartbeat": "id int PRIMARY KEY, epoch bigint NOT NULL, at timestamptz NOT NULL",
 }
 _FUNCTIONS: Final = (
@@ -65,11 +65,11 @@ _GRANTS: Final[Mapping[str, tuple[str, str]]] = {
     for privilege, kind, name in _PRIVILEGES
 }
 
-BOOTSTRAP: Final = "DO $$ BEGIN {} END $$".format(
+BOOTSTRAP_SQL: Final = "DO $$ BEGIN {} END $$".format(
     " ".join(f"IF NOT ({exists}) THEN {create}; END IF;" for exists, create in (*_OBJECTS.values(), *_GRANTS.values()))
 )
 """One statement that creates all objects and privileges."""
-_IS_FOREIGN: Final = f"""EXISTS (
+_HAS_UNTRUSTED_OWNER: Final = f"""EXISTS (
     SELECT FROM pg_namespace n, LATERAL (
         SELECT n.nspowner
         UNION ALL SELECT relowner FROM pg_class WHERE relnamespace = n.oid AND relname IN {tuple(_TABLES)}
@@ -77,20 +77,22 @@ _IS_FOREIGN: Final = f"""EXISTS (
     ) AS owners (role) WHERE n.nspname = 'holdfast' AND NOT pg_has_role(role, {_BOOTSTRAP_SUPERUSER_OID}::oid, 'USAGE'))
 """
 """True if one of the objects belongs to a role that is not a superuser, and so may contain that role's code."""
-REQUIRE_OWN: Final[Mapping[str, str]] = {
-    name: f"DO $$ BEGIN PERFORM 'holdfast.{name}'::regclass; IF {_IS_FOREIGN} THEN "
+OWNERSHIP_CHECKS: Final[Mapping[str, str]] = {
+    name: f"DO $$ BEGIN PERFORM 'holdfast.{name}'::regclass; IF {_HAS_UNTRUSTED_OWNER} THEN "
     "RAISE 'schema holdfast or an object in it is not owned by a superuser'; END IF; END $$"
     for name in _TABLES
 }
 """By table: a statement that must precede each use of it. The server rejects it if the table is missing or foreign."""
-HAS_PRIVILEGES: Final = f"SELECT NOT {_IS_FOREIGN} AND " + " AND ".join(granted for granted, _ in _GRANTS.values())
+HAS_PRIVILEGES_QUERY: Final = f"SELECT NOT {_HAS_UNTRUSTED_OWNER} AND " + " AND ".join(
+    granted for granted, _ in _GRANTS.values()
+)
 """Query for whether the replication role has all privileges that a rewind needs."""
 
-_LOW_OIDS = f"""
+_LOW_OIDS_QUERY = f"""
 SELECT name, (SELECT min(pubname::text) FROM pg_publication WHERE puballtables)
   FROM unnest(%s::text[]) AS name WHERE to_regclass('holdfast.' || name)::oid < {FIRST_NORMAL_OID}
 """
-_RECREATE = """
+_RECREATE_SQL = """
 LOCK TABLE holdfast.{name};
 CREATE TEMPORARY TABLE saved ON COMMIT DROP AS TABLE holdfast.{name};
 DROP TABLE holdfast.{name};
@@ -100,7 +102,9 @@ INSERT INTO holdfast.{name} TABLE pg_temp.saved
 EMPTY_COMMIT: Final = "SELECT pg_logical_emit_message(true, 'heartbeat.holdfast', '')"
 
 
-async def commit(session: Session, statement: str, deadline_ms: float | None = USUAL_DEADLINE) -> None:
+async def commit_with_fallback(
+    session: SuperuserSession, statement: str, deadline_ms: float | None = DEFAULT_DEADLINE
+) -> None:
     """Commit a write to one of the tables or, if the server rejects it, a WAL record that needs no table.
 
     Both are flushed and replicated like any commit. Raises PostgresError.
@@ -113,7 +117,7 @@ async def commit(session: Session, statement: str, deadline_ms: float | None = U
         await session.fetch(EMPTY_COMMIT, deadline_ms=deadline_ms)
 
 
-async def restore_objects(session: Session) -> list[str]:
+async def restore_objects(session: SuperuserSession) -> list[str]:
     """Create the objects and privileges that a primary lacks, and return their descriptions. Raises PostgresError."""
     if await session.fetch("SELECT current_database()") != [(DATABASE,)]:
         if await session.fetch("SELECT 1 FROM pg_database WHERE datname = %s", (DATABASE,)):
@@ -122,31 +126,31 @@ async def restore_objects(session: Session) -> list[str]:
             await session.fetch(f"CREATE DATABASE {DATABASE} TEMPLATE template0", deadline_ms=None)
         return [f"database {DATABASE}"]
     restored = []
-    for (oid,) in await session.fetch(f"SELECT to_regnamespace('holdfast')::oid WHERE {_IS_FOREIGN}"):
-        await session.fetch(f"ALTER SCHEMA holdfast RENAME TO holdfast_foreign_{oid:d}; {BOOTSTRAP}")
+    for (oid,) in await session.fetch(f"SELECT to_regnamespace('holdfast')::oid WHERE {_HAS_UNTRUSTED_OWNER}"):
+        await session.fetch(f"ALTER SCHEMA holdfast RENAME TO holdfast_foreign_{oid:d}; {BOOTSTRAP_SQL}")
         restored.append(f"schema holdfast (one with another owner was renamed to holdfast_foreign_{oid})")
-    for wanted in (_OBJECTS, _GRANTS):
-        (present,) = await session.fetch("SELECT " + ", ".join(exists for exists, _ in wanted.values()))
-        missing = [name for name, is_present in zip(wanted, present, strict=True) if not is_present]
+    for required in (_OBJECTS, _GRANTS):
+        (present,) = await session.fetch("SELECT " + ", ".join(exists for exists, _ in required.values()))
+        missing = [name for name, is_present in zip(required, present, strict=True) if not is_present]
         if missing:
-            await session.fetch("; ".join(wanted[name][1] for name in missing))
+            await session.fetch("; ".join(required[name][1] for name in missing))
         restored += missing
     return restored
 
 
-async def migrate_oids(session: Session) -> list[str]:
+async def migrate_oids(session: SuperuserSession) -> list[str]:
     """Recreate the tables that an earlier version created with system OIDs, keeping their rows.
 
     Returns their descriptions. Raises PostgresError, also if a publication would begin to include the tables, which
     would stop its subscribers.
     """
     migrated = []
-    for name, publication in await session.fetch(_LOW_OIDS, (list(_TABLES),)):
+    for name, publication in await session.fetch(_LOW_OIDS_QUERY, (list(_TABLES),)):
         if publication is not None:
             raise PostgresError(
                 f'table holdfast.{name} must be recreated before pg_upgrade, but publication "{publication}" '
                 "(FOR ALL TABLES) would then include it"
             )
-        await session.fetch(f"{REQUIRE_OWN[name]}; {_RECREATE.format(name=name, columns=_TABLES[name])}")
+        await session.fetch(f"{OWNERSHIP_CHECKS[name]}; {_RECREATE_SQL.format(name=name, columns=_TABLES[name])}")
         migrated.append(f"table holdfast.{name} (new OID)")
     return migrated

@@ -20,9 +20,9 @@ from holdfast.model.session_options import TRANSACTION_TIMEOUT_MAJOR, build_opti
 
 APPLICATION_NAME = "holdfast_agent"
 DATABASE = "postgres"
-USUAL_DEADLINE = -1.0
+DEFAULT_DEADLINE = -1.0
 """The deadline that the session was made with."""
-_SHUT_S = 1.0
+_SHUTDOWN_WAIT_S = 1.0
 SUPERUSER_SETTINGS = {
     "session_replication_role": "replica",  # no triggers or event triggers
     "session_preload_libraries": "",
@@ -34,11 +34,11 @@ _FALLBACK_DATABASE = "template1"
 _DATABASE_UNAVAILABLE = re.compile(
     rf'database "{DATABASE}" (does not exist|is not currently accepting)|invalid database "{DATABASE}"'
 )
-_SERVER_FAULTS = ("08", "53", "57", "58", "XX")
+_SERVER_ERROR_CLASSES = ("08", "53", "57", "58", "XX")
 """SQLSTATE classes: connection, resources, operator intervention, system error, internal error."""
 
 
-class NotAccepting(PostgresError):
+class NotAcceptingError(PostgresError):
     """The server refuses sessions. ``starting``: it says that it is starting up."""
 
     def __init__(self, message: str, *, starting: bool) -> None:
@@ -46,11 +46,11 @@ class NotAccepting(PostgresError):
         self.starting = starting
 
 
-class NoAnswer(PostgresError):
+class NoResponseError(PostgresError):
     """The server did not answer within the deadline, or the session broke."""
 
 
-class LockedOut(NoAnswer):
+class AgentAuthenticationError(NoResponseError):
     """The server does not take the agent for who it is: the role has another password by now, or none."""
 
 
@@ -84,7 +84,7 @@ async def connect(
     return connection
 
 
-class Session:
+class SuperuserSession:
     """A connection that is opened when it is needed and again when it broke. One statement at a time.
 
     ``host`` (the socket's directory, or an address) and ``password`` are asked for whenever one is opened: they may be
@@ -116,19 +116,19 @@ class Session:
         self._deadline_ms = deadline_ms
         self._connection: psycopg.AsyncConnection[tuple[Any, ...]] | None = None
         self._lock = asyncio.Lock()
-        self._running: asyncio.Task[Any] | None = None
-        self._given_up: asyncio.Task[Any] | None = None
+        self._running_task: asyncio.Task[Any] | None = None
+        self._abandoned_task: asyncio.Task[Any] | None = None
         """Whose statement nobody waits for any more: it is not tried again."""
-        self._ended = False
+        self._closed = False
 
     async def fetch(
-        self, query: str, parameters: Sequence[Any] = (), *, deadline_ms: float | None = USUAL_DEADLINE
+        self, query: str, parameters: Sequence[Any] = (), *, deadline_ms: float | None = DEFAULT_DEADLINE
     ) -> list[tuple[Any, ...]]:
         """Run one statement and return its rows; without a deadline (None) it may take as long as it likes.
 
         Raises NotAccepting, NoAnswer (LockedOut), or PostgresError with what the server said against the statement.
         """
-        if deadline_ms == USUAL_DEADLINE:
+        if deadline_ms == DEFAULT_DEADLINE:
             deadline_ms = self._deadline_ms
         task = asyncio.create_task(self._fetch(query, parameters))
         try:
@@ -138,44 +138,48 @@ class Session:
             raise
         if not done:
             await self._abandon(task)
-            raise NoAnswer(f"PostgreSQL did not answer within {deadline_ms} ms")
+            raise NoResponseError(f"PostgreSQL did not answer within {deadline_ms} ms")
         return task.result()
 
     async def close(self) -> None:
         """Close the session for good; a statement that is under way fails."""
-        self._ended = True
+        self._closed = True
         await self._close()
 
     async def _close(self) -> None:
         connection, self._connection = self._connection, None
         if connection is None:
             return
-        if self._running is not None and not self._running.done() and self._running is not asyncio.current_task():
-            _shut(connection)  # closed under a statement that waits, it would wait for ever
-            await asyncio.wait({self._running}, timeout=_SHUT_S)
+        if (
+            self._running_task is not None
+            and not self._running_task.done()
+            and self._running_task is not asyncio.current_task()
+        ):
+            _shutdown_socket(connection)  # closed under a statement that waits, it would wait for ever
+            await asyncio.wait({self._running_task}, timeout=_SHUTDOWN_WAIT_S)
         await connection.close()
 
     async def _fetch(self, query: str, parameters: Sequence[Any]) -> list[tuple[Any, ...]]:
         async with self._lock:
-            self._running = asyncio.current_task()
-            held = self._connection is not None
+            self._running_task = asyncio.current_task()
+            was_connected = self._connection is not None
             try:
                 return await self._execute(query, parameters)
             except (psycopg.OperationalError, psycopg.InterfaceError) as error:
                 if self._connection is not None and not self._connection.broken:
-                    raise PostgresError(f"PostgreSQL: {message_of(error)}") from error
+                    raise PostgresError(f"PostgreSQL: {format_error(error)}") from error
                 await self._close()
-                if not held or self._ended or self._given_up is asyncio.current_task():
-                    raise _refusal(error) from error
+                if not was_connected or self._closed or self._abandoned_task is asyncio.current_task():
+                    raise _classify_connection_error(error) from error
             except psycopg.Error as error:
-                raise PostgresError(f"PostgreSQL: {message_of(error)}") from error
+                raise PostgresError(f"PostgreSQL: {format_error(error)}") from error
             try:  # the held session was from before a restart
                 return await self._execute(query, parameters)
             except (psycopg.OperationalError, psycopg.InterfaceError) as error:
                 await self._close()
-                raise _refusal(error) from error
+                raise _classify_connection_error(error) from error
             except psycopg.Error as error:
-                raise PostgresError(f"PostgreSQL: {message_of(error)}") from error
+                raise PostgresError(f"PostgreSQL: {format_error(error)}") from error
 
     async def _execute(self, query: str, parameters: Sequence[Any]) -> list[tuple[Any, ...]]:
         if self._connection is None:
@@ -202,39 +206,39 @@ class Session:
     async def _abandon(self, task: asyncio.Task[list[tuple[Any, ...]]]) -> None:
         """End a statement that is still under way, without asking a server that may be frozen."""
         connection = self._connection
-        if self._running is not task or connection is None or connection.closed:
+        if self._running_task is not task or connection is None or connection.closed:
             task.cancel()
         else:
-            self._given_up = task
-            _shut(connection)
+            self._abandoned_task = task
+            _shutdown_socket(connection)
         with contextlib.suppress(asyncio.CancelledError, PostgresError, psycopg.Error):
             await task
 
 
-def _shut(connection: psycopg.AsyncConnection[tuple[Any, ...]]) -> None:
+def _shutdown_socket(connection: psycopg.AsyncConnection[tuple[Any, ...]]) -> None:
     """End the connection's socket: a statement that waits on it fails at once."""
     with contextlib.suppress(OSError, psycopg.Error):
-        shut = socket.socket(fileno=os.dup(connection.fileno()))
-        with shut:
-            shut.shutdown(socket.SHUT_RDWR)
+        sock = socket.socket(fileno=os.dup(connection.fileno()))
+        with sock:
+            sock.shutdown(socket.SHUT_RDWR)
 
 
-def _refusal(error: psycopg.Error) -> PostgresError:
-    text = message_of(error)
+def _classify_connection_error(error: psycopg.Error) -> PostgresError:
+    text = format_error(error)
     starting = "starting up" in text or "not yet accepting connections" in text
-    if starting or any(words in text for words in ("Connection refused", "No such file", "shutting down")):
-        return NotAccepting(f"PostgreSQL accepts no session: {text}", starting=starting)
+    if starting or any(phrase in text for phrase in ("Connection refused", "No such file", "shutting down")):
+        return NotAcceptingError(f"PostgreSQL accepts no session: {text}", starting=starting)
     if "authentication failed" in text:
-        return LockedOut(f"PostgreSQL does not let its agent in: {text}")
-    return NoAnswer(f"the session with PostgreSQL broke: {text}")
+        return AgentAuthenticationError(f"PostgreSQL does not let its agent in: {text}")
+    return NoResponseError(f"the session with PostgreSQL broke: {text}")
 
 
 def is_rejection(error: PostgresError) -> bool:
     """Return whether a working server rejected the statement, for example because a table is locked or missing."""
     sqlstate = error.__cause__.sqlstate if isinstance(error.__cause__, psycopg.Error) else None
-    return sqlstate is not None and not sqlstate.startswith(_SERVER_FAULTS)
+    return sqlstate is not None and not sqlstate.startswith(_SERVER_ERROR_CLASSES)
 
 
-def message_of(error: psycopg.Error) -> str:
+def format_error(error: psycopg.Error) -> str:
     """What the server said, in one line."""
     return str(error.diag.message_primary or error).strip().replace("\n", " ")

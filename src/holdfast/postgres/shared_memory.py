@@ -14,9 +14,9 @@ import struct
 from dataclasses import dataclass
 from pathlib import Path
 
-_FILES = "/dev/shm/PostgreSQL."
-_SEGMENT = "/SYSV"
-_SEGMENTS = Path("/proc/sysvipc/shm")
+_DSM_FILE_PREFIX = "/dev/shm/PostgreSQL."
+_SYSV_MAPPING_PREFIX = "/SYSV"
+_SYSV_SEGMENTS_FILE = Path("/proc/sysvipc/shm")
 _KEY_LINE = 6
 """In ``postmaster.pid``: the key and the id of the segment."""
 _IPC_RMID = 0
@@ -41,7 +41,7 @@ class SharedMemory:
         return SharedMemory(self.files | other.files, self.segments | other.segments)
 
 
-def shared_memory_of(*pids: int) -> SharedMemory:
+def find_mapped_shared_memory(*pids: int) -> SharedMemory:
     """What processes of PostgreSQL have mapped."""
     files: set[Path] = set()
     segments: set[int] = set()
@@ -51,25 +51,25 @@ def shared_memory_of(*pids: int) -> SharedMemory:
         except OSError:
             continue
         for line in maps.splitlines():
-            if f" {_FILES}" in line:
+            if f" {_DSM_FILE_PREFIX}" in line:
                 files.add(Path(line.split()[5]))
-            elif f" {_SEGMENT}" in line:
+            elif f" {_SYSV_MAPPING_PREFIX}" in line:
                 segments.add(int(line.split()[4]))  # its id stands where files have their inode
     return SharedMemory(frozenset(files), frozenset(segments))
 
 
-def shared_memory_left_in(data_dir: Path) -> SharedMemory:
+def find_orphaned_shared_memory(data_dir: Path) -> SharedMemory:
     """What the last server of a data directory left, if that was killed and none was started after it."""
     try:
         key, segment = map(int, (data_dir / "postmaster.pid").read_text().splitlines()[_KEY_LINE].split())
     except (OSError, ValueError, IndexError):
         return SharedMemory()
-    if (key, 0) != _known().get(segment):
+    if (key, 0) != _list_segments().get(segment):
         return SharedMemory()  # it is another's by now, or a server uses it
-    return SharedMemory(_files_of(segment), frozenset({segment}))
+    return SharedMemory(_find_dsm_files(segment), frozenset({segment}))
 
 
-def _files_of(segment: int) -> frozenset[Path]:
+def _find_dsm_files(segment: int) -> frozenset[Path]:
     """The files that a segment leads to: it names one (storage/pg_shmem.h), and that the others (storage/ipc/dsm.c)."""
     libc = ctypes.CDLL(None)
     libc.shmat.restype = ctypes.c_void_p
@@ -78,7 +78,7 @@ def _files_of(segment: int) -> frozenset[Path]:
         return frozenset()
     magic, control = _SEGMENT_HEADER.unpack(ctypes.string_at(address, _SEGMENT_HEADER.size))
     libc.shmdt(ctypes.c_void_p(address))
-    first = Path(f"{_FILES}{control}")
+    first = Path(f"{_DSM_FILE_PREFIX}{control}")
     try:
         raw = first.read_bytes() if magic == _SEGMENT_MAGIC else b""
     except OSError:
@@ -89,7 +89,7 @@ def _files_of(segment: int) -> frozenset[Path]:
     if magic != _CONTROL_MAGIC:
         return frozenset()
     items = raw[_CONTROL_HEADER.size : _CONTROL_HEADER.size + count * _CONTROL_ITEM.size]
-    others = (Path(f"{_FILES}{handle}") for (handle,) in _CONTROL_ITEM.iter_unpack(items))
+    others = (Path(f"{_DSM_FILE_PREFIX}{handle}") for (handle,) in _CONTROL_ITEM.iter_unpack(items))
     return frozenset({first, *(file for file in others if file.exists())})
 
 
@@ -103,10 +103,10 @@ def remove_shared_memory(shared: SharedMemory) -> None:
         libc.shmctl(segment, _IPC_RMID, None)
 
 
-def _known() -> dict[int, tuple[int, int]]:
+def _list_segments() -> dict[int, tuple[int, int]]:
     """Every segment: its key, and how many processes use it (proc(5), ``/proc/sysvipc``)."""
     try:
-        lines = _SEGMENTS.read_text().splitlines()[1:]
+        lines = _SYSV_SEGMENTS_FILE.read_text().splitlines()[1:]
     except OSError:
         return {}
     fields = [line.split() for line in lines]

@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from holdfast.model.lsn import Lsn
-from holdfast.postgres.timelines import segment_name
+from holdfast.postgres.timelines import format_segment_name
 
 _PAGE_BYTES = 8192
 _SHUT_DOWN = 1
@@ -31,11 +31,11 @@ _MAIN_DATA = struct.Struct("=BBQI")
 _DATA_SHORT = 255
 _XLOG_MANAGER, _CHECKPOINT_SHUTDOWN, _INFO_MASK = 0, 0x00, 0xF0
 _SEGMENT_NAME_LENGTH = 24
-_SEGMENT_BYTES_LEAST = 1 << 20
+_MIN_SEGMENT_BYTES = 1 << 20
 
 
 @dataclass(frozen=True, slots=True)
-class CleanEnd:
+class CleanShutdown:
     """The end of the log: its timeline, where the shutdown checkpoint begins and the first byte after it."""
 
     timeline: int
@@ -44,7 +44,7 @@ class CleanEnd:
     segment_bytes: int
 
 
-def clean_end(data_dir: Path) -> CleanEnd | None:
+def read_clean_shutdown(data_dir: Path) -> CleanShutdown | None:
     """Where the log ends, if the server was a primary and was stopped cleanly; None if that is not certain."""
     try:
         raw = (data_dir / "global" / "pg_control").read_bytes()
@@ -53,16 +53,16 @@ def clean_end(data_dir: Path) -> CleanEnd | None:
         _, _, _, state, _, checkpoint, redo, timeline = _CONTROL.unpack_from(raw)
         if state != _SHUT_DOWN or redo != checkpoint:
             return None
-        segment_bytes = _segment_bytes(data_dir / "pg_wal")
+        segment_bytes = _read_segment_size(data_dir / "pg_wal")
         if segment_bytes is None:
             return None
-        page = _rest_of_page(data_dir / "pg_wal", timeline, checkpoint, segment_bytes)
+        page = _read_page_remainder(data_dir / "pg_wal", timeline, checkpoint, segment_bytes)
     except OSError:
         return None
-    length = _checkpoint_length(page, checkpoint, timeline)
-    if length is None or _may_go_on(page[length:], checkpoint):
+    length = _validate_checkpoint_record(page, checkpoint, timeline)
+    if length is None or _may_have_next_record(page[length:], checkpoint):
         return None
-    return CleanEnd(timeline, Lsn(checkpoint), Lsn(checkpoint + length), segment_bytes)
+    return CleanShutdown(timeline, Lsn(checkpoint), Lsn(checkpoint + length), segment_bytes)
 
 
 def is_in_recovery(data_dir: Path) -> bool:
@@ -71,24 +71,24 @@ def is_in_recovery(data_dir: Path) -> bool:
     return len(raw) >= _CONTROL.size and _CONTROL.unpack_from(raw)[3] in _RECOVERY_STATES
 
 
-def _segment_bytes(wal_dir: Path) -> int | None:
+def _read_segment_size(wal_dir: Path) -> int | None:
     """The size of the segments, which all have the same."""
     for path in wal_dir.iterdir():
         if len(path.name) == _SEGMENT_NAME_LENGTH and path.is_file():
             size = path.stat().st_size
-            return size if size >= _SEGMENT_BYTES_LEAST and size & (size - 1) == 0 else None
+            return size if size >= _MIN_SEGMENT_BYTES and size & (size - 1) == 0 else None
     return None
 
 
-def _rest_of_page(wal_dir: Path, timeline: int, at: int, segment_bytes: int) -> bytes:
-    with (wal_dir / segment_name(timeline, Lsn(at), segment_bytes)).open("rb") as segment:
+def _read_page_remainder(wal_dir: Path, timeline: int, lsn: int, segment_bytes: int) -> bytes:
+    with (wal_dir / format_segment_name(timeline, Lsn(lsn), segment_bytes)).open("rb") as segment:
         if os.fstat(segment.fileno()).st_size != segment_bytes:
             return b""  # a file that was cut
-        segment.seek(at % segment_bytes)
-        return segment.read(_PAGE_BYTES - at % _PAGE_BYTES)
+        segment.seek(lsn % segment_bytes)
+        return segment.read(_PAGE_BYTES - lsn % _PAGE_BYTES)
 
 
-def _checkpoint_length(page: bytes, checkpoint: int, timeline: int) -> int | None:
+def _validate_checkpoint_record(page: bytes, checkpoint: int, timeline: int) -> int | None:
     """What the shutdown checkpoint at the beginning of ``page`` takes up; None if it is not a whole and sound one."""
     if len(page) < _RECORD_HEADER.size + _MAIN_DATA.size:
         return None
@@ -104,16 +104,16 @@ def _checkpoint_length(page: bytes, checkpoint: int, timeline: int) -> int | Non
         timeline,
     ):
         return None
-    found = _crc32c(page[_RECORD_HEADER.size : length] + page[:_CRC_OFFSET])
-    return (length + 7) & ~7 if found == crc else None
+    actual_crc = _crc32c(page[_RECORD_HEADER.size : length] + page[:_CRC_OFFSET])
+    return (length + 7) & ~7 if actual_crc == crc else None
 
 
-def _may_go_on(rest: bytes, checkpoint: int) -> bool:
+def _may_have_next_record(rest: bytes, checkpoint: int) -> bool:
     """Whether a record may follow: it would name the checkpoint as the one before it. What is too short cannot tell."""
     return len(rest) < _RECORD_HEADER.size or _RECORD_HEADER.unpack_from(rest)[2] == checkpoint
 
 
-def _crc_table() -> tuple[int, ...]:
+def _build_crc_table() -> tuple[int, ...]:
     table = []
     for byte in range(256):
         value = byte
@@ -123,7 +123,7 @@ def _crc_table() -> tuple[int, ...]:
     return tuple(table)
 
 
-_CRC_TABLE = _crc_table()
+_CRC_TABLE = _build_crc_table()
 
 
 def _crc32c(data: bytes) -> int:

@@ -11,25 +11,25 @@ import contextlib
 from typing import Final
 
 from holdfast.postgres.files import remove_durably, write_durably
-from holdfast.postgres.layout import Layout
+from holdfast.postgres.layout import InstanceLayout
 from holdfast.postgres.shutdown import is_in_recovery
 
 _STANDBY: Final = "standby\n"
 _PROMOTED: Final = "promoted externally\n"
 
 
-def record_standby(layout: Layout) -> None:
+def record_standby(layout: InstanceLayout) -> None:
     """Record that the server must remain in recovery. Call it after ``standby.signal`` has been written."""
     if _read(layout) != _STANDBY:
         write_durably(layout.standby_record, _STANDBY, layout.owner)
 
 
-def clear_record(layout: Layout) -> None:
+def clear_record(layout: InstanceLayout) -> None:
     """Record that the server may leave recovery."""
     remove_durably(layout.standby_record)
 
 
-def is_promoted_externally(layout: Layout) -> bool:
+def is_promoted_externally(layout: InstanceLayout) -> bool:
     """Return whether the server has left recovery since `record_standby`, even if it is a standby again."""
     recorded = _read(layout)
     if recorded != _STANDBY:
@@ -41,7 +41,7 @@ def is_promoted_externally(layout: Layout) -> bool:
     return True
 
 
-def _read(layout: Layout) -> str | None:
+def _read(layout: InstanceLayout) -> str | None:
     try:
         return layout.standby_record.read_text()
     except FileNotFoundError:

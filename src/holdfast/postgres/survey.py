@@ -3,14 +3,14 @@
 from __future__ import annotations
 
 from holdfast.model.errors import PostgresError
-from holdfast.model.vitals import Survey
+from holdfast.model.vitals import ActivityStats
 from holdfast.postgres.instance import Instance
-from holdfast.postgres.schema import NO_LOCK_WAIT, REQUIRE_OWN, commit
+from holdfast.postgres.schema import NO_LOCK_WAIT, OWNERSHIP_CHECKS, commit_with_fallback
 from holdfast.postgres.session import is_rejection
 
 LOCAL_ROW, QUORUM_ROW = 1, 2
 
-_SURVEY = """
+_ACTIVITY_QUERY = """
 SELECT count(*) FILTER (WHERE backend_type = 'client backend'),
        count(*) FILTER (WHERE backend_type = 'client backend' AND state = 'active' AND pid <> pg_backend_pid()),
        current_setting('max_connections')::int - current_setting('superuser_reserved_connections')::int
@@ -24,38 +24,38 @@ SELECT count(*) FILTER (WHERE backend_type = 'client backend'),
   FROM pg_stat_activity
 """
 # Before PostgreSQL 15 who asks for counters waits for a process that writes them into a file.
-HEARTBEAT = f"""
-{REQUIRE_OWN["heartbeat"]};
+HEARTBEAT_SQL = f"""
+{OWNERSHIP_CHECKS["heartbeat"]};
 INSERT INTO holdfast.heartbeat (id, epoch, at) VALUES ({{row:d}}, {{epoch:d}}, clock_timestamp())
 ON CONFLICT (id) DO UPDATE SET epoch = excluded.epoch, at = excluded.at
 """
-_HEARTBEATS = "SELECT id, at::text FROM holdfast.heartbeat"
+_HEARTBEATS_QUERY = "SELECT id, at::text FROM holdfast.heartbeat"
 
 
-async def take_survey(instance: Instance) -> Survey:
+async def sample_activity(instance: Instance) -> ActivityStats:
     """Ask the server; raises PostgresError."""
     deadline_ms = instance.timeouts.heartbeat_interval_ms * 2
-    session = instance.session("survey", settings=NO_LOCK_WAIT)
+    session = instance.get_session("survey", settings=NO_LOCK_WAIT)
     try:
-        await session.fetch(REQUIRE_OWN["heartbeat"], deadline_ms=deadline_ms)
-        heartbeats = dict(await session.fetch(_HEARTBEATS, deadline_ms=deadline_ms))
+        await session.fetch(OWNERSHIP_CHECKS["heartbeat"], deadline_ms=deadline_ms)
+        heartbeats = dict(await session.fetch(_HEARTBEATS_QUERY, deadline_ms=deadline_ms))
     except PostgresError as error:
         if not is_rejection(error):
             raise
         heartbeats = {}
     local, quorum = heartbeats.get(LOCAL_ROW), heartbeats.get(QUORUM_ROW)
-    (row,) = await session.fetch(_SURVEY, deadline_ms=deadline_ms)
-    sessions, active, sessions_max, log_waits, io_waits, blocks, upstream_age_ms = row
+    (row,) = await session.fetch(_ACTIVITY_QUERY, deadline_ms=deadline_ms)
+    sessions, active, max_sessions, wal_waits, io_waits, blocks, upstream_age_ms = row
     age_ms = None if upstream_age_ms is None else max(0, int(upstream_age_ms))
-    found = None if blocks is None else (blocks[0], blocks[1])
-    return Survey(sessions, active, sessions_max, log_waits, age_ms, io_waits, found, (local, quorum))
+    block_counts = None if blocks is None else (blocks[0], blocks[1])
+    return ActivityStats(sessions, active, max_sessions, wal_waits, age_ms, io_waits, block_counts, (local, quorum))
 
 
-async def confirm(instance: Instance, epoch: int) -> None:
+async def write_quorum_heartbeat(instance: Instance, epoch: int) -> None:
     """Commit the row that the standbys have to confirm, however long that takes.
 
     A session that waits for them cannot be ended by closing it (the server looks at its socket only later), so a new
     one for each try would pile them up: there is one, and it waits.
     """
-    session = instance.session("confirm", synchronous_commit="on", settings=NO_LOCK_WAIT)
-    await commit(session, HEARTBEAT.format(row=QUORUM_ROW, epoch=epoch), deadline_ms=None)
+    session = instance.get_session("confirm", synchronous_commit="on", settings=NO_LOCK_WAIT)
+    await commit_with_fallback(session, HEARTBEAT_SQL.format(row=QUORUM_ROW, epoch=epoch), deadline_ms=None)

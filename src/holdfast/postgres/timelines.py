@@ -8,26 +8,26 @@ from collections.abc import Iterable
 from pathlib import Path
 
 from holdfast.model.errors import PostgresError
-from holdfast.model.lsn import History, Lsn, Position, TimelineSwitch
+from holdfast.model.lsn import Lsn, TimelineHistory, TimelineSwitch, WalPosition
 from holdfast.postgres.account import OsUser
 from holdfast.postgres.files import sync_directory, write_atomically
 
 _HISTORY_FILE = re.compile(r"\A([0-9A-F]{8})\.history\Z")
 _SEGMENT_FILE = re.compile(r"\A[0-9A-F]{24}\Z")
-_PLACEHOLDER_MARK = "# holdfast placeholder"
+_PLACEHOLDER_MARKER = "# holdfast placeholder"
 
 
-def placeholder(timeline: int) -> str:
+def build_placeholder(timeline: int) -> str:
     """The content of a placeholder: the same bytes for the same timeline everywhere; PostgreSQL reads a comment."""
-    return f"{_PLACEHOLDER_MARK}: timeline {timeline} is left out, so that timelines are epochs\n"
+    return f"{_PLACEHOLDER_MARKER}: timeline {timeline} is left out, so that timelines are epochs\n"
 
 
-def history_name(timeline: int) -> str:
+def format_history_name(timeline: int) -> str:
     """The name of a timeline's history file."""
     return f"{timeline:08X}.history"
 
 
-def parse_history(text: str) -> History:
+def parse_history(text: str) -> TimelineHistory:
     """Read a history file; raises PostgresError for one that is none."""
     switches = []
     for line in text.splitlines():
@@ -41,21 +41,21 @@ def parse_history(text: str) -> History:
     return tuple(switches)
 
 
-def read_history(wal_dir: Path, timeline: int) -> History | None:
+def read_history(wal_dir: Path, timeline: int) -> TimelineHistory | None:
     """The history of a timeline; None if the file is absent or a placeholder. Timeline 1 has an empty one."""
     if timeline == 1:
         return ()
     try:
-        text = (wal_dir / history_name(timeline)).read_text()
+        text = (wal_dir / format_history_name(timeline)).read_text()
     except OSError:
         return None
-    return None if text.startswith(_PLACEHOLDER_MARK) else parse_history(text)
+    return None if text.startswith(_PLACEHOLDER_MARKER) else parse_history(text)
 
 
-def timelines_on_disk(wal_dir: Path) -> list[int]:
+def list_timelines(wal_dir: Path) -> list[int]:
     """All timelines that have a history file, placeholders too, in ascending order."""
-    found = (_HISTORY_FILE.match(name) for name in os.listdir(wal_dir))
-    return sorted(int(match[1], 16) for match in found if match)
+    matches = (_HISTORY_FILE.match(name) for name in os.listdir(wal_dir))
+    return sorted(int(match[1], 16) for match in matches if match)
 
 
 def write_placeholders(wal_dir: Path, epoch: int, owner: OsUser | None, *, archived: bool) -> list[int]:
@@ -66,18 +66,20 @@ def write_placeholders(wal_dir: Path, epoch: int, owner: OsUser | None, *, archi
     files first and in ascending order. Older ones were queued by earlier promotions.
     Raises PostgresError if ``epoch`` or a later timeline is there already.
     """
-    there = timelines_on_disk(wal_dir)
-    newest = there[-1] if there else 1  # the first one has no history file
+    existing = list_timelines(wal_dir)
+    newest = existing[-1] if existing else 1  # the first one has no history file
     if newest >= epoch:
         raise PostgresError(f"cannot promote to epoch {epoch}: timeline {newest} exists already in {wal_dir}")
-    current = next((t for t in reversed(there) if not is_placeholder(wal_dir, t)), 1)
-    ancestors = _derive_ancestors((wal_dir / history_name(current)).read_bytes()) if current > 1 else {}
-    missing = [t for t in range(2, epoch) if t not in there or (t in ancestors and is_placeholder(wal_dir, t))]
+    current = next((t for t in reversed(existing) if not is_placeholder(wal_dir, t)), 1)
+    ancestors = _derive_ancestors((wal_dir / format_history_name(current)).read_bytes()) if current > 1 else {}
+    missing = [t for t in range(2, epoch) if t not in existing or (t in ancestors and is_placeholder(wal_dir, t))]
     for timeline in missing:
-        content = ancestors.get(timeline) or placeholder(timeline)
-        write_atomically(wal_dir / history_name(timeline), content, owner, synced=True)
+        content = ancestors.get(timeline) or build_placeholder(timeline)
+        write_atomically(wal_dir / format_history_name(timeline), content, owner, synced=True)
         if archived and timeline > current:
-            write_atomically(wal_dir / "archive_status" / f"{history_name(timeline)}.ready", b"", owner, synced=True)
+            write_atomically(
+                wal_dir / "archive_status" / f"{format_history_name(timeline)}.ready", b"", owner, synced=True
+            )
     if missing:
         sync_directory(wal_dir)
     return missing
@@ -93,9 +95,9 @@ def _derive_ancestors(history: bytes) -> dict[int, bytes]:
 
 def remove_histories_above(wal_dir: Path, timeline: int) -> list[int]:
     """Remove the history files above ``timeline``; a later upstream sends the real ones again. Returns which."""
-    removed = [t for t in timelines_on_disk(wal_dir) if t > timeline]
-    for each in removed:
-        name = history_name(each)
+    removed = [t for t in list_timelines(wal_dir) if t > timeline]
+    for removed_timeline in removed:
+        name = format_history_name(removed_timeline)
         (wal_dir / name).unlink(missing_ok=True)
         for state in ("ready", "done"):
             (wal_dir / "archive_status" / f"{name}.{state}").unlink(missing_ok=True)
@@ -107,24 +109,24 @@ def remove_histories_above(wal_dir: Path, timeline: int) -> list[int]:
 def is_placeholder(wal_dir: Path, timeline: int) -> bool:
     """Whether the history file of ``timeline`` is a placeholder."""
     try:
-        return (wal_dir / history_name(timeline)).read_text().startswith(_PLACEHOLDER_MARK)
+        return (wal_dir / format_history_name(timeline)).read_text().startswith(_PLACEHOLDER_MARKER)
     except OSError:
         return False
 
 
-def segment_name(timeline: int, lsn: int, segment_bytes: int) -> str:
+def format_segment_name(timeline: int, lsn: int, segment_bytes: int) -> str:
     """The name of the segment file that holds byte ``lsn``."""
     number, per_id = lsn // segment_bytes, 0x1_0000_0000 // segment_bytes
     return f"{timeline:08X}{number // per_id:08X}{number % per_id:08X}"
 
 
-def timelines_of_segment(names: Iterable[str], lsn: int, segment_bytes: int) -> list[int]:
+def find_segment_timelines(names: Iterable[str], lsn: int, segment_bytes: int) -> list[int]:
     """The timelines, newest first, that have a segment file for byte ``lsn``."""
-    wanted = segment_name(0, lsn, segment_bytes)[8:]
-    return sorted((int(n[:8], 16) for n in names if n[8:] == wanted and _SEGMENT_FILE.match(n)), reverse=True)
+    suffix = format_segment_name(0, lsn, segment_bytes)[8:]
+    return sorted((int(n[:8], 16) for n in names if n[8:] == suffix and _SEGMENT_FILE.match(n)), reverse=True)
 
 
-def owner_of(lsn: Lsn, timeline: int, history: History) -> int:
+def find_timeline_at(lsn: Lsn, timeline: int, history: TimelineHistory) -> int:
     """The timeline that wrote the byte before ``lsn``, in the log of ``timeline``.
 
     A standby that has just begun to receive a new timeline gets its segment from the start, long before the fork;
@@ -136,18 +138,18 @@ def owner_of(lsn: Lsn, timeline: int, history: History) -> int:
     return timeline
 
 
-def located(wal_dir: Path, lsn: Lsn, segment_bytes: int) -> tuple[Position, History]:
+def locate_lsn(wal_dir: Path, lsn: Lsn, segment_bytes: int) -> tuple[WalPosition, TimelineHistory]:
     """The position of a log that ends at ``lsn``, with its timeline's history; raises PostgresError if untellable."""
     names = os.listdir(wal_dir)
-    for timeline in timelines_of_segment(names, max(lsn - 1, 0), segment_bytes):
+    for timeline in find_segment_timelines(names, max(lsn - 1, 0), segment_bytes):
         history = read_history(wal_dir, timeline)
         if history is None:
             continue
-        own = owner_of(lsn, timeline, history)
-        return Position(own, lsn), history_before(own, history)
+        end_timeline = find_timeline_at(lsn, timeline, history)
+        return WalPosition(end_timeline, lsn), truncate_history(end_timeline, history)
     raise PostgresError(f"no segment in {wal_dir} holds the end of the log, {lsn}")
 
 
-def history_before(timeline: int, history: History) -> History:
+def truncate_history(timeline: int, history: TimelineHistory) -> TimelineHistory:
     """The part of a history that lies before ``timeline``."""
     return tuple(s for s in history if s.timeline < timeline)

@@ -11,23 +11,23 @@ import tempfile
 from collections.abc import AsyncIterator, Callable, Collection
 from pathlib import Path
 
-from holdfast.core.own_token import OwnFound
-from holdfast.core.token import Found, Stretch
+from holdfast.core.own_token import AppTokenScan
+from holdfast.core.token import TokenScan, WalRange
 from holdfast.model.errors import PostgresError
 from holdfast.model.lsn import Lsn
-from holdfast.postgres.control import dump_arguments
-from holdfast.postgres.dump import each_record
+from holdfast.postgres.control import build_waldump_arguments
+from holdfast.postgres.dump import run_waldump
 from holdfast.postgres.instance import Instance
-from holdfast.postgres.timelines import segment_name
-from holdfast.postgres.waldump import RECORD_HEAD, mark_in, own_token_in
+from holdfast.postgres.timelines import format_segment_name
+from holdfast.postgres.waldump import RECORD_HEADER_PATTERN, parse_application_token, parse_commit_marker
 
-_COMMIT = re.compile(rf"{RECORD_HEAD}COMMIT (?P<rest>.*)")
+_COMMIT = re.compile(rf"{RECORD_HEADER_PATTERN}COMMIT (?P<rest>.*)")
 _SUBXIDS = re.compile(r"subxacts: ([\d ]+)")
-_SEGMENT_BYTES = "SELECT setting::bigint FROM pg_settings WHERE name = 'wal_segment_size'"
-_RUNNING = "SELECT pid FROM pg_stat_activity WHERE pid = ANY(%s)"
+_SEGMENT_SIZE_QUERY = "SELECT setting::bigint FROM pg_settings WHERE name = 'wal_segment_size'"
+_RUNNING_BACKENDS_QUERY = "SELECT pid FROM pg_stat_activity WHERE pid = ANY(%s)"
 
 
-def committed_in(line: str) -> tuple[int, ...]:
+def parse_committed_xids(line: str) -> tuple[int, ...]:
     """The xids that the COMMIT of a line is about, subtransactions too."""
     match = _COMMIT.match(line)
     if match is None:
@@ -36,121 +36,125 @@ def committed_in(line: str) -> tuple[int, ...]:
     return (int(match["xid"]), *(int(xid) for xid in (subxids[1].split() if subxids else ())))
 
 
-async def running_sessions(instance: Instance, pids: Collection[int]) -> frozenset[int]:
+async def find_running_sessions(instance: Instance, pids: Collection[int]) -> frozenset[int]:
     """Which of these server processes are there. Raises PostgresError."""
-    rows = await instance.session("outcome").fetch(_RUNNING, (list(pids),))
+    rows = await instance.get_session("outcome").fetch(_RUNNING_BACKENDS_QUERY, (list(pids),))
     return frozenset(pid for (pid,) in rows)
 
 
-async def find_tokens(instance: Instance, stretch: Stretch, wanted: Collection[str]) -> Found:
+async def find_tokens(instance: Instance, wal_range: WalRange, wanted: Collection[str]) -> TokenScan:
     """Read a stretch of the log for these tokens; raises PostgresError if it cannot be read."""
-    async with _kept(instance, stretch) as (place, start, segment_bytes):
-        return await _read(instance, place, stretch, start, segment_bytes, frozenset(wanted))
+    async with _open_wal_range(instance, wal_range) as (directory, start, segment_bytes):
+        return await _scan_tokens(instance, directory, wal_range, start, segment_bytes, frozenset(wanted))
 
 
-async def find_own_token(instance: Instance, stretch: Stretch, token: str) -> OwnFound:
+async def find_application_token(instance: Instance, wal_range: WalRange, token: str) -> AppTokenScan:
     """Read a stretch of the log for a token that an application gave; raises PostgresError if it cannot be read."""
     xids: dict[int, None] = {}
-    loose = False
+    is_non_transactional = False
 
     def take(line: str) -> None:
-        nonlocal loose
-        found = own_token_in(line)
-        if found is None or found[1] != token:
+        nonlocal is_non_transactional
+        parsed = parse_application_token(line)
+        if parsed is None or parsed[1] != token:
             return
-        if found[0] is None:
-            loose = True
+        if parsed[0] is None:
+            is_non_transactional = True
         else:
-            xids[found[0]] = None
+            xids[parsed[0]] = None
 
-    async with _kept(instance, stretch) as (place, start, segment_bytes):
-        if start < stretch.end:
-            await _dump(instance, place, stretch, start, segment_bytes, "LogicalMessage", take)
-    return OwnFound(start, tuple(xids), loose)
+    async with _open_wal_range(instance, wal_range) as (directory, start, segment_bytes):
+        if start < wal_range.end:
+            await _dump_records(instance, directory, wal_range, start, segment_bytes, "LogicalMessage", take)
+    return AppTokenScan(start, tuple(xids), is_non_transactional)
 
 
 @contextlib.asynccontextmanager
-async def _kept(instance: Instance, stretch: Stretch) -> AsyncIterator[tuple[Path, Lsn, int]]:
+async def _open_wal_range(instance: Instance, wal_range: WalRange) -> AsyncIterator[tuple[Path, Lsn, int]]:
     """A directory with what is kept of a stretch, from where on that is, and the bytes of a segment."""
-    ((segment_bytes,),) = await instance.session("outcome").fetch(_SEGMENT_BYTES)
-    place = await asyncio.to_thread(_linked, instance, stretch, segment_bytes)
+    ((segment_bytes,),) = await instance.get_session("outcome").fetch(_SEGMENT_SIZE_QUERY)
+    directory = await asyncio.to_thread(_link_segments, instance, wal_range, segment_bytes)
     try:
-        yield place, await asyncio.to_thread(_kept_from, place, stretch, segment_bytes), segment_bytes
+        yield (
+            directory,
+            await asyncio.to_thread(_find_contiguous_start, directory, wal_range, segment_bytes),
+            segment_bytes,
+        )
     finally:
-        await asyncio.to_thread(shutil.rmtree, place, ignore_errors=True)
+        await asyncio.to_thread(shutil.rmtree, directory, ignore_errors=True)
 
 
-async def _read(
-    instance: Instance, place: Path, stretch: Stretch, start: Lsn, segment_bytes: int, wanted: frozenset[str]
-) -> Found:
+async def _scan_tokens(
+    instance: Instance, directory: Path, wal_range: WalRange, start: Lsn, segment_bytes: int, wanted: frozenset[str]
+) -> TokenScan:
     xids: dict[str, int] = {}
-    first: list[Lsn] = []
+    token_lsns: list[Lsn] = []
     committed: set[int] = set()
 
     def take_message(line: str) -> None:
-        found = mark_in(line)
-        if found is not None and found[2].token in wanted:
-            xids[found[2].token] = found[0]
-            first.append(found[1])
+        parsed = parse_commit_marker(line)
+        if parsed is not None and parsed[2].token in wanted:
+            xids[parsed[2].token] = parsed[0]
+            token_lsns.append(parsed[1])
 
     def take_commit(line: str) -> None:
-        committed.update(committed_in(line))
+        committed.update(parse_committed_xids(line))
 
-    if start < stretch.end:
-        await _dump(instance, place, stretch, start, segment_bytes, "LogicalMessage", take_message)
+    if start < wal_range.end:
+        await _dump_records(instance, directory, wal_range, start, segment_bytes, "LogicalMessage", take_message)
     if xids:
-        await _dump(instance, place, stretch, min(first), segment_bytes, "Transaction", take_commit)
-    return Found(start, xids, frozenset(committed) & frozenset(xids.values()))
+        await _dump_records(instance, directory, wal_range, min(token_lsns), segment_bytes, "Transaction", take_commit)
+    return TokenScan(start, xids, frozenset(committed) & frozenset(xids.values()))
 
 
-async def _dump(
+async def _dump_records(
     instance: Instance,
-    place: Path,
-    stretch: Stretch,
+    directory: Path,
+    wal_range: WalRange,
     start: Lsn,
     segment_bytes: int,
-    kind: str,
-    take: Callable[[str], None],
+    rmgr: str,
+    on_record: Callable[[str], None],
 ) -> None:
-    arguments = dump_arguments(place, stretch.timeline, start, stretch.end, segment_bytes)
-    status, words = await each_record(instance.installation, instance.user, [f"--rmgr={kind}", *arguments], take)
+    arguments = build_waldump_arguments(directory, wal_range.timeline, start, wal_range.end, segment_bytes)
+    status, stderr = await run_waldump(instance.installation, instance.user, [f"--rmgr={rmgr}", *arguments], on_record)
     if status != 0:
-        raise PostgresError(f"pg_waldump could not read the log from {start} to {stretch.end}: {words}")
+        raise PostgresError(f"pg_waldump could not read the log from {start} to {wal_range.end}: {stderr}")
 
 
-def _linked(instance: Instance, stretch: Stretch, segment_bytes: int) -> Path:
+def _link_segments(instance: Instance, wal_range: WalRange, segment_bytes: int) -> Path:
     """A directory with the segments of the stretch, under the names of its timeline.
 
     The last one may be there only as the beginning of the next timeline's, or set aside for the archive.
     """
     layout = instance.layout
-    place = Path(tempfile.mkdtemp(prefix="tokens-", dir=layout.side_dir))
+    directory = Path(tempfile.mkdtemp(prefix="tokens-", dir=layout.agent_dir))
     if layout.owner is not None:
-        os.chown(place, layout.owner.uid, layout.owner.gid)
-    last = segment_name(stretch.timeline, max(stretch.end - 1, 0), segment_bytes)
-    position = Lsn(stretch.start - stretch.start % segment_bytes)
-    while position < stretch.end:
-        name = segment_name(stretch.timeline, position, segment_bytes)
+        os.chown(directory, layout.owner.uid, layout.owner.gid)
+    last = format_segment_name(wal_range.timeline, max(wal_range.end - 1, 0), segment_bytes)
+    position = Lsn(wal_range.start - wal_range.start % segment_bytes)
+    while position < wal_range.end:
+        name = format_segment_name(wal_range.timeline, position, segment_bytes)
         sources = [layout.wal_dir / name]
-        if name == last and stretch.next_timeline is not None:
+        if name == last and wal_range.next_timeline is not None:
             sources.append(layout.wal_dir / f"{name}.partial")
-            sources.append(layout.wal_dir / segment_name(stretch.next_timeline, position, segment_bytes))
+            sources.append(layout.wal_dir / format_segment_name(wal_range.next_timeline, position, segment_bytes))
         source = next((path for path in sources if path.exists()), None)
         if source is not None:
-            (place / name).symlink_to(source)
+            (directory / name).symlink_to(source)
         position = Lsn(position + segment_bytes)
-    return place
+    return directory
 
 
-def _kept_from(place: Path, stretch: Stretch, segment_bytes: int) -> Lsn:
+def _find_contiguous_start(directory: Path, wal_range: WalRange, segment_bytes: int) -> Lsn:
     """From where on the stretch is there without a gap."""
-    kept = stretch.end
-    position = Lsn(max(stretch.end - 1, 0) // segment_bytes * segment_bytes)
-    while position + segment_bytes > stretch.start:
-        if not (place / segment_name(stretch.timeline, position, segment_bytes)).exists():
-            return kept
-        kept = max(position, stretch.start)
+    start = wal_range.end
+    position = Lsn(max(wal_range.end - 1, 0) // segment_bytes * segment_bytes)
+    while position + segment_bytes > wal_range.start:
+        if not (directory / format_segment_name(wal_range.timeline, position, segment_bytes)).exists():
+            return start
+        start = max(position, wal_range.start)
         if position == 0:
             break
         position = Lsn(position - segment_bytes)
-    return Lsn(kept)
+    return Lsn(start)

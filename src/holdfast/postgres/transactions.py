@@ -11,16 +11,16 @@ from holdfast.model.errors import PostgresError
 from holdfast.model.lsn import Lsn
 from holdfast.model.outcome import EpochStart, XactStatus
 from holdfast.postgres.instance import Instance
-from holdfast.postgres.schema import EMPTY_COMMIT, NO_LOCK_WAIT, REQUIRE_OWN, commit
+from holdfast.postgres.schema import EMPTY_COMMIT, NO_LOCK_WAIT, OWNERSHIP_CHECKS, commit_with_fallback
 from holdfast.postgres.session import is_rejection
 from holdfast.postgres.timelines import read_history
 
 _log = structlog.get_logger(__name__)
 
-_STATUS = "SELECT pg_xact_status(%s::text::xid8)"
-_NEXT_XID = "SELECT pg_snapshot_xmax(pg_current_snapshot())::text"
-_STARTS = "SELECT epoch, fork_lsn::text, next_xid::bigint FROM holdfast.epochs ORDER BY epoch"
-_FIRST_XID = """
+_STATUS_QUERY = "SELECT pg_xact_status(%s::text::xid8)"
+_NEXT_XID_QUERY = "SELECT pg_snapshot_xmax(pg_current_snapshot())::text"
+_EPOCH_STARTS_QUERY = "SELECT epoch, divergence_lsn::text, next_xid::bigint FROM holdfast.epochs ORDER BY epoch"
+_FIRST_XID_QUERY = """
 SELECT coalesce((SELECT min(running::text::bigint) FROM pg_snapshot_xip(pg_current_snapshot()) AS running
                   WHERE running::xid NOT IN (SELECT transaction FROM pg_prepared_xact())),
                 pg_snapshot_xmax(pg_current_snapshot())::text::bigint)
@@ -28,40 +28,40 @@ SELECT coalesce((SELECT min(running::text::bigint) FROM pg_snapshot_xip(pg_curre
 """The end of recovery sets xmax to the next xid. Running transactions that are not prepared belong to sessions opened
 on the standby, and the lowest of their IDs is then the epoch's first. xmin would be the oldest prepared one."""
 # One implicit transaction. The timeout is local because a promotion uses an open session, which has none.
-_RECORD = """
+_EPOCH_RECORD_SQL = """
 SET LOCAL lock_timeout = '{lock_timeout}';
 {require_own};
 DELETE FROM holdfast.epochs WHERE epoch = {0.epoch:d};
-INSERT INTO holdfast.epochs VALUES ({0.epoch:d}, '{0.fork_lsn!s}', '{0.next_xid:d}', clock_timestamp())
+INSERT INTO holdfast.epochs VALUES ({0.epoch:d}, '{0.divergence_lsn!s}', '{0.next_xid:d}', clock_timestamp())
 """
 _INVALID_PARAMETER_VALUE = "22023"
 """What ``pg_xact_status`` says of an id that is not given away yet."""
-_UNREADABLE = ("58", "XX")
+_UNREADABLE_ERROR_CLASSES = ("58", "XX")
 """System errors and internal ones (PostgreSQL manual, "PostgreSQL Error Codes"): its commit log is damaged, say."""
 
 
-async def transaction_status(instance: Instance, xid: int) -> XactStatus:
+async def read_transaction_status(instance: Instance, xid: int) -> XactStatus:
     """What the server says of a transaction id of 64 bits; raises PostgresError."""
     try:
-        ((said,),) = await instance.session("outcome").fetch(_STATUS, (str(xid),))
+        ((status,),) = await instance.get_session("outcome").fetch(_STATUS_QUERY, (str(xid),))
     except PostgresError as error:
         code = error.__cause__.sqlstate or "" if isinstance(error.__cause__, psycopg.Error) else ""
         if code == _INVALID_PARAMETER_VALUE:
             return XactStatus.FUTURE
-        if code.startswith(_UNREADABLE):
+        if code.startswith(_UNREADABLE_ERROR_CLASSES):
             _log.warning("the outcome of a transaction cannot be read", xid=xid, reason=str(error), node=instance.node)
             return XactStatus.UNREADABLE
         raise
-    return XactStatus.FORGOTTEN if said is None else XactStatus(said)
+    return XactStatus.TOO_OLD if status is None else XactStatus(status)
 
 
-async def next_xid(instance: Instance) -> int:
+async def read_next_xid(instance: Instance) -> int:
     """The next transaction id of 64 bits that the server gives away, or a little less; raises PostgresError."""
-    ((found,),) = await instance.session("outcome").fetch(_NEXT_XID)
-    return int(found)
+    ((xid,),) = await instance.get_session("outcome").fetch(_NEXT_XID_QUERY)
+    return int(xid)
 
 
-async def epoch_starts(instance: Instance) -> tuple[EpochStart, ...]:
+async def read_epoch_starts(instance: Instance) -> tuple[EpochStart, ...]:
     """The records of all epochs that the server's log holds, oldest first; raises PostgresError."""
     await _read_records(instance)
     return tuple(start for _, start in sorted(instance.epoch_starts.items()))
@@ -69,17 +69,17 @@ async def epoch_starts(instance: Instance) -> tuple[EpochStart, ...]:
 
 async def record_epoch_start(instance: Instance, epoch: int) -> None:
     """Ensure that a commit exists in ``epoch``, if possible that of its record. Raises PostgresError."""
-    session, known = instance.session("work"), instance.epoch_starts
+    session, known = instance.get_session("work"), instance.epoch_starts
     is_new = instance.promoting_to == epoch and epoch not in known
     if not is_new and epoch in await _read_records(instance):
         return
-    forks = await _read_forks(instance, epoch)
+    start_lsns = await _read_timeline_starts(instance, epoch)
     # If the preceding record is missing too, the rows were deleted, and the current xid is not the epoch's first.
-    previous = max((each for each in forks if each < epoch), default=None)
+    previous = max((timeline for timeline in start_lsns if timeline < epoch), default=None)
     if epoch not in known and (is_new or previous is None or previous in known):
-        ((first_xid,),) = await session.fetch(_FIRST_XID)
-        known[epoch] = EpochStart(epoch, forks[epoch], first_xid)
-    await commit(session, _build_record(known[epoch]) if epoch in known else EMPTY_COMMIT)
+        ((first_xid,),) = await session.fetch(_FIRST_XID_QUERY)
+        known[epoch] = EpochStart(epoch, start_lsns[epoch], first_xid)
+    await commit_with_fallback(session, _build_record(known[epoch]) if epoch in known else EMPTY_COMMIT)
 
 
 async def restore_epoch_records(instance: Instance) -> list[str]:
@@ -87,12 +87,12 @@ async def restore_epoch_records(instance: Instance) -> list[str]:
     stored = await _read_records(instance)
     missing = [start for epoch, start in sorted(instance.epoch_starts.items()) if epoch not in stored]
     for start in missing:
-        await instance.session("objects", settings=NO_LOCK_WAIT).fetch(_build_record(start))
+        await instance.get_session("objects", settings=NO_LOCK_WAIT).fetch(_build_record(start))
     return ["rows of holdfast.epochs"] if missing else []
 
 
 def _build_record(start: EpochStart) -> str:
-    return _RECORD.format(start, require_own=REQUIRE_OWN["epochs"], **NO_LOCK_WAIT)
+    return _EPOCH_RECORD_SQL.format(start, require_own=OWNERSHIP_CHECKS["epochs"], **NO_LOCK_WAIT)
 
 
 async def _read_records(instance: Instance) -> set[int]:
@@ -100,29 +100,29 @@ async def _read_records(instance: Instance) -> set[int]:
 
     Rows that do not match the timeline history were restored from another cluster's dump, and are ignored.
     """
-    session, known = instance.session("objects", settings=NO_LOCK_WAIT), instance.epoch_starts
+    session, known = instance.get_session("objects", settings=NO_LOCK_WAIT), instance.epoch_starts
     try:
-        await session.fetch(REQUIRE_OWN["epochs"])
-        rows = await session.fetch(_STARTS)
+        await session.fetch(OWNERSHIP_CHECKS["epochs"])
+        rows = await session.fetch(_EPOCH_STARTS_QUERY)
         ((segment,),) = await session.fetch("SELECT pg_walfile_name(pg_current_wal_insert_lsn())")
     except PostgresError as error:
         if not is_rejection(error):
             raise
         return set()
-    forks = await _read_forks(instance, int(segment[:8], 16))
-    starts = (EpochStart(epoch, Lsn.parse(fork), first_xid) for epoch, fork, first_xid in rows)
-    valid = {start.epoch: start for start in starts if forks.get(start.epoch) == start.fork_lsn}
+    start_lsns = await _read_timeline_starts(instance, int(segment[:8], 16))
+    starts = (EpochStart(epoch, Lsn.parse(start_lsn), first_xid) for epoch, start_lsn, first_xid in rows)
+    valid = {start.epoch: start for start in starts if start_lsns.get(start.epoch) == start.divergence_lsn}
     known.update(valid)
     return set(valid)
 
 
-async def _read_forks(instance: Instance, timeline: int) -> dict[int, Lsn]:
+async def _read_timeline_starts(instance: Instance, timeline: int) -> dict[int, Lsn]:
     """Return the LSN at which ``timeline`` and each of its ancestors began."""
-    if instance.own_history is not None and instance.own_history[0] == timeline:
-        history = instance.own_history[1]
+    if instance.primary_history is not None and instance.primary_history[0] == timeline:
+        history = instance.primary_history[1]
     else:
         find = partial(read_history, instance.layout.wal_dir, timeline)
-        found = await instance.disk.call("history", find, instance.timeouts.statement_ms)
-        history = found or ()
+        stored = await instance.disk.call("history", find, instance.timeouts.agent_statement_timeout_ms)
+        history = stored or ()
     timelines = [*(switch.timeline for switch in history), timeline]
     return dict(zip(timelines, [Lsn(0), *(switch.switch_lsn for switch in history)], strict=True))

@@ -10,34 +10,34 @@ from pathlib import Path
 
 from holdfast.model.health import HealthFinding
 from holdfast.postgres import foreign_files, replication, schema, transactions
-from holdfast.postgres.anchor import ANCHOR
+from holdfast.postgres.anchor import REWIND_SLOT
 from holdfast.postgres.config import BARRIER, HbaState
 from holdfast.postgres.files import write_atomically
 from holdfast.postgres.instance import Instance
 from holdfast.postgres.overrides import find_masked_parameters
 from holdfast.postgres.process import PidFile
 from holdfast.postgres.timelines import is_placeholder
-from holdfast.postgres.volumes import remember_volumes
+from holdfast.postgres.volumes import record_volumes
 
-_IS_NODE_MISSING = r"""
+_IS_NODE_MISSING_QUERY = r"""
 SELECT NOT pg_is_in_recovery() AND EXISTS (
     SELECT FROM pg_replication_slots WHERE slot_name LIKE 'holdfast\_%%' AND slot_name <> %s AND NOT active)
 """
-_ARCHIVER = """
+_ARCHIVER_QUERY = """
 SELECT archived_count, failed_count, coalesce(last_failed_wal, ''), pid
   FROM pg_stat_get_activity(NULL), pg_stat_archiver
  WHERE backend_type = 'archiver' AND current_setting('archive_mode') <> 'off'
 """
 
 
-class Upkeep:
+class ServerRepairs:
     """Repairs of one server. Every method may raise PostgresError and OSError."""
 
     def __init__(self, instance: Instance) -> None:
         self._instance = instance
         self.slot_nodes: tuple[str, ...] = ()
         """The nodes for which replication slots were last requested."""
-        self._hba_state = HbaState.AS_WRITTEN
+        self._hba_state = HbaState.UNCHANGED
         self._stopping_pid: int | None = None
         self._failed_count = 0
         self._postponed: dict[str, int] = {}
@@ -46,7 +46,7 @@ class Upkeep:
 
     async def restore_objects(self) -> list[str]:
         """Repair Holdfast's database objects on a primary that serves, and describe what was repaired."""
-        session = self._instance.session("objects", settings=schema.NO_LOCK_WAIT)
+        session = self._instance.get_session("objects", settings=schema.NO_LOCK_WAIT)
         return (
             await schema.restore_objects(session)
             or await transactions.restore_epoch_records(self._instance)
@@ -56,7 +56,7 @@ class Upkeep:
     async def restore_slots(self) -> None:
         """Recreate dropped replication slots on a primary at the barrier, which no standby could follow without."""
         instance = self._instance
-        is_primary = instance.running and instance.own_history is not None
+        is_primary = instance.running and instance.primary_history is not None
         if is_primary and instance.runtime.synchronous_names == BARRIER and self.slot_nodes:
             await replication.ensure_slots(instance, self.slot_nodes)
 
@@ -70,21 +70,21 @@ class Upkeep:
         Only what two consecutive checks find counts, because the agent changes the rules before it writes them.
         """
         instance = self._instance
-        state = HbaState.AS_WRITTEN
+        state = HbaState.UNCHANGED
         if instance.running:
             state = await instance.disk.call("hba", instance.configuration.inspect_hba, None)
-        before, self._hba_state = self._hba_state, state
-        if before is state is HbaState.OWN_RULES_CHANGED:
-            await instance.restore_own_hba()
-        return HbaState.AS_WRITTEN not in (before, state)
+        previous, self._hba_state = self._hba_state, state
+        if previous is state is HbaState.MANAGED_RULES_CHANGED:
+            await instance.restore_managed_hba()
+        return HbaState.UNCHANGED not in (previous, state)
 
     async def check_shutdown(self) -> None:
         """Detect a smart shutdown: the only mode in which a stopping server still answers an established session."""
         instance = self._instance
-        found = await instance.disk.call("shutdown", partial(PidFile.read, instance.layout.data_dir), None)
-        if found is not None and found.status == "stopping":
-            before, self._stopping_pid = self._stopping_pid, found.pid
-            instance.smart_shutdown_pid = found.pid if before == found.pid else None
+        pid_file = await instance.disk.call("shutdown", partial(PidFile.read, instance.layout.data_dir), None)
+        if pid_file is not None and pid_file.status == "stopping":
+            previous, self._stopping_pid = self._stopping_pid, pid_file.pid
+            instance.smart_shutdown_pid = pid_file.pid if previous == pid_file.pid else None
 
     async def check_files(self) -> list[Path]:
         """Record the server's directories, and return the files in them that the server cannot read.
@@ -96,15 +96,17 @@ class Upkeep:
             return []
 
         def scan() -> tuple[list[Path], bool]:
-            remember_volumes(layout)
-            return foreign_files.find_unreadable(layout, instance.installation.major), any(layout.aside_dir.glob("*"))
+            record_volumes(layout)
+            return foreign_files.find_unreadable(layout, instance.installation.major), any(
+                layout.set_aside_dir.glob("*")
+            )
 
         unreadable, is_any_aside = await instance.disk.call("files", scan, None)
         if unreadable or is_any_aside:
-            ((is_needed,),) = await instance.session("upkeep").fetch(_IS_NODE_MISSING, (ANCHOR,))
+            ((is_needed,),) = await instance.get_session("upkeep").fetch(_IS_NODE_MISSING_QUERY, (REWIND_SLOT,))
             set_aside = partial(foreign_files.set_aside, layout, unreadable)
-            put_back = partial(foreign_files.put_back, layout, replace=False)
-            await instance.disk.call("files", set_aside if is_needed else put_back, None)
+            restore = partial(foreign_files.restore_set_aside, layout, replace=False)
+            await instance.disk.call("files", set_aside if is_needed else restore, None)
         return unreadable
 
     async def unblock_archiver(self) -> None:
@@ -114,7 +116,7 @@ class Upkeep:
         to overwrite it. An outage looks the same, so the placeholder is tried again after another file was archived.
         """
         instance = self._instance
-        for archived_count, failed_count, name, pid in await instance.session("upkeep").fetch(_ARCHIVER):
+        for archived_count, failed_count, name, pid in await instance.get_session("upkeep").fetch(_ARCHIVER_QUERY):
             failed = name if failed_count != self._failed_count and name.endswith(".history") else None
             if await instance.disk.call("archiver", partial(self._requeue, failed, archived_count), None):
                 with contextlib.suppress(ProcessLookupError):

@@ -19,10 +19,10 @@ from typing import Final
 
 import psutil
 
-from holdfast.model.errors import EnvironmentFault
+from holdfast.model.errors import HostEnvironmentError
 from holdfast.postgres.files import make_directory, remove_durably, sync_directory, write_durably
-from holdfast.postgres.layout import WORK_DIR, Layout, is_mount_point
-from holdfast.postgres.shared_memory import remove_shared_memory, shared_memory_left_in
+from holdfast.postgres.layout import WORK_DIR, InstanceLayout, is_mount_point
+from holdfast.postgres.shared_memory import find_orphaned_shared_memory, remove_shared_memory
 
 LOST_AND_FOUND: Final = "lost+found"
 CONFIGURATION_FILES: Final = frozenset({"postgresql.conf", "postgresql.auto.conf", "pg_hba.conf", "pg_ident.conf"})
@@ -37,7 +37,7 @@ WAL_ENTRY: Final = re.compile(
     r"[0-9A-F]{24}(\.partial|\.[0-9A-F]{8}\.backup)?|[0-9A-F]{8}\.history|archive_status|summaries|xlogtemp\.\d+"
     r"|RECOVERY(XLOG|HISTORY)"
 )
-_RECORD = "volumes.json"
+_VOLUMES_FILE = "volumes.json"
 _SEGMENT_HEADER = struct.Struct("=24xQ")
 """The system identifier in the first page of a WAL segment (XLogLongPageHeaderData)."""
 
@@ -55,16 +55,16 @@ class Volumes:
         """All of these directories."""
         return [*dict.fromkeys(self.tablespaces.values()), *([self.wal] if self.wal else [])]
 
-    def patterns(self, major: int) -> dict[Path, re.Pattern[str]]:
+    def build_entry_patterns(self, major: int) -> dict[Path, re.Pattern[str]]:
         """Return, for each directory, the names that belong to a server of version ``major``."""
         return {path: WAL_ENTRY if path == self.wal else re.compile(rf"PG_{major}_\d+") for path in self.paths}
 
 
-def find_volumes(layout: Layout) -> Volumes:
+def find_volumes(layout: InstanceLayout) -> Volumes:
     """Return the directories that the data directory links to, or did before its links were lost."""
-    identifier, wal, tablespaces = layout.system_identifier(), None, {}
+    identifier, wal, tablespaces = layout.read_system_identifier(), None, {}
     with contextlib.suppress(FileNotFoundError, ValueError):
-        record = json.loads((layout.side_dir / _RECORD).read_text())
+        record = json.loads((layout.agent_dir / _VOLUMES_FILE).read_text())
         if identifier in (None, record["system_identifier"]):
             identifier = record["system_identifier"]
             wal = Path(record["wal"]) if record["wal"] else None
@@ -74,15 +74,15 @@ def find_volumes(layout: Layout) -> Volumes:
     elif layout.wal_dir.exists():
         wal = None
     # DROP TABLESPACE removes the version directory, and with it the claim to the location.
-    tablespaces = {oid: path for oid, path in tablespaces.items() if any(path.glob("PG_*")) or not layout.complete()}
+    tablespaces = {oid: path for oid, path in tablespaces.items() if any(path.glob("PG_*")) or not layout.is_complete()}
     return Volumes(identifier, wal, tablespaces | read_tablespace_links(layout.data_dir))
 
 
-def remember_volumes(layout: Layout, volumes: Volumes | None = None) -> None:
+def record_volumes(layout: InstanceLayout, volumes: Volumes | None = None) -> None:
     """Record the directories outside the data directory, so that a clone finds them after it was lost."""
     volumes = volumes or find_volumes(layout)
     record = {"system_identifier": volumes.system_identifier, "wal": volumes.wal, "tablespaces": volumes.tablespaces}
-    path, text = layout.side_dir / _RECORD, json.dumps(record, default=str, sort_keys=True)
+    path, text = layout.agent_dir / _VOLUMES_FILE, json.dumps(record, default=str, sort_keys=True)
     if not path.exists() or path.read_text() != text:
         write_durably(path, text, layout.owner)
 
@@ -105,27 +105,32 @@ def is_empty(directory: Path) -> bool:
     return all(entry.name == LOST_AND_FOUND for entry in list_entries(directory))
 
 
-def is_data_directory(layout: Layout) -> bool:
+def is_data_directory(layout: InstanceLayout) -> bool:
     """Return whether the data directory is empty or has ever been a server's."""
-    signs = (layout.side_dir / _RECORD, layout.half_done_mark, layout.data_dir / "PG_VERSION", layout.wal_dir)
-    return is_empty(layout.data_dir) or any(map(os.path.lexists, signs))
+    indicators = (
+        layout.agent_dir / _VOLUMES_FILE,
+        layout.incomplete_marker,
+        layout.data_dir / "PG_VERSION",
+        layout.wal_dir,
+    )
+    return is_empty(layout.data_dir) or any(map(os.path.lexists, indicators))
 
 
-def require_exclusive(layout: Layout, wanted: Volumes, owned: Collection[Path], major: int) -> None:
+def require_exclusive(layout: InstanceLayout, target: Volumes, owned: Collection[Path], major: int) -> None:
     """Raise EnvironmentFault unless all PostgreSQL files in the ``wanted`` directories are this node's alone."""
-    for path, pattern in wanted.patterns(major).items():
+    for path, pattern in target.build_entry_patterns(major).items():
         entries = [entry for entry in list_entries(path) if pattern.fullmatch(entry.name)]
-        if path == wanted.wal:
-            is_foreign = any(_read_identifier(entry) not in (None, wanted.system_identifier) for entry in entries)
+        if path == target.wal:
+            is_foreign = any(_read_identifier(entry) not in (None, target.system_identifier) for entry in entries)
         else:
             is_foreign = bool(entries) and path not in owned
         if is_foreign or (entries and _is_used_by_another_server(layout, path, major)):
-            raise occupied(path)
+            raise build_directory_in_use_error(path)
 
 
-def occupied(path: Path) -> EnvironmentFault:
+def build_directory_in_use_error(path: Path) -> HostEnvironmentError:
     """Return the error for a directory that holds another server's files."""
-    return EnvironmentFault(
+    return HostEnvironmentError(
         f'directory "{path}" exists but is not empty, and its files may belong to another server. Each node needs its '
         "own WAL and tablespace directories. If no other server uses this one, empty it."
     )
@@ -139,7 +144,7 @@ def _read_identifier(segment: Path) -> str | None:
     return str(identifier) if identifier else None
 
 
-def _is_used_by_another_server(layout: Layout, path: Path, major: int) -> bool:
+def _is_used_by_another_server(layout: InstanceLayout, path: Path, major: int) -> bool:
     processes = psutil.process_iter(["name", "cwd"])
     running = {Path(p.info["cwd"]) for p in processes if p.info["cwd"] and p.info["name"] in ("postgres", "postmaster")}
     for data_dir in running - {layout.data_dir}:
@@ -150,12 +155,12 @@ def _is_used_by_another_server(layout: Layout, path: Path, major: int) -> bool:
     return False
 
 
-def staging_in(directory: Path) -> Path:
+def get_staging_dir(directory: Path) -> Path:
     """Return where the new content of a WAL or tablespace directory is staged."""
     return directory / WORK_DIR / "staging"
 
 
-def prepare_staging(layout: Layout, directories: Iterable[Path] = ()) -> None:
+def prepare_staging(layout: InstanceLayout, directories: Iterable[Path] = ()) -> None:
     """Create empty work directories for the data directory and for ``directories``."""
     for directory in (*([layout.data_dir] if is_mount_point(layout.data_dir) else []), *directories):
         make_directory(directory, layout.owner)
@@ -165,21 +170,21 @@ def prepare_staging(layout: Layout, directories: Iterable[Path] = ()) -> None:
         make_directory(directory / WORK_DIR, layout.owner)
 
 
-def list_work_directories(layout: Layout) -> list[Path]:
+def list_work_directories(layout: InstanceLayout) -> list[Path]:
     """Return all directories in which staged or replaced files may be left."""
     directories = (layout.data_dir, *find_volumes(layout).paths)
     return [layout.staging_dir, layout.retired_dir, *(directory / WORK_DIR for directory in directories)]
 
 
-def discard_staging(layout: Layout, directories: Iterable[Path] = ()) -> None:
+def discard_staging(layout: InstanceLayout, directories: Iterable[Path] = ()) -> None:
     """Remove staged and replaced files, also those in ``directories``."""
     for path in (*list_work_directories(layout), *(directory / WORK_DIR for directory in directories)):
         shutil.rmtree(path, ignore_errors=True)
 
 
-def discard_contents(layout: Layout, volumes: Volumes, major: int) -> None:
+def discard_contents(layout: InstanceLayout, volumes: Volumes, major: int) -> None:
     """Delete PostgreSQL's files from a data directory that cannot be started, to make space for a copy."""
-    for directory, pattern in {**volumes.patterns(major), layout.data_dir: DATA_ENTRY}.items():
+    for directory, pattern in {**volumes.build_entry_patterns(major), layout.data_dir: DATA_ENTRY}.items():
         for entry in list_entries(directory):
             if pattern.fullmatch(entry.name) and entry != volumes.wal:
                 remove_entry(entry)
@@ -193,7 +198,7 @@ def remove_entry(path: Path) -> None:
         path.unlink(missing_ok=True)
 
 
-def install_staged(layout: Layout, volumes: Volumes, major: int, mark: bytes) -> None:
+def install_staged(layout: InstanceLayout, volumes: Volumes, major: int, marker: bytes) -> None:
     """Replace the server's files with the staged ones. If interrupted, the half-done mark remains with ``mark``."""
     staging = layout.staging_dir
     for link in (staging / "pg_wal", *list_entries(staging / "pg_tblspc")):
@@ -202,25 +207,25 @@ def install_staged(layout: Layout, volumes: Volumes, major: int, mark: bytes) ->
             if target.parents[1] != layout.wal_dir:
                 link.symlink_to(target.parents[1])
             sync_directory(link.parent)
-    write_durably(layout.half_done_mark, mark, layout.owner)
-    remember_volumes(layout, volumes)
-    for directory, pattern in volumes.patterns(major).items():
+    write_durably(layout.incomplete_marker, marker, layout.owner)
+    record_volumes(layout, volumes)
+    for directory, pattern in volumes.build_entry_patterns(major).items():
         old = [entry for entry in list_entries(directory) if pattern.fullmatch(entry.name)]
-        _exchange(directory, old, staging_in(directory), directory / WORK_DIR / "retired")
+        _swap_entries(directory, old, get_staging_dir(directory), directory / WORK_DIR / "retired")
     make_directory(layout.data_dir, layout.owner)
     if layout.owner is not None:
         os.chown(layout.data_dir, layout.owner.uid, layout.owner.gid)
     shutil.copymode(staging, layout.data_dir)
-    remove_shared_memory(shared_memory_left_in(layout.data_dir))
+    remove_shared_memory(find_orphaned_shared_memory(layout.data_dir))
     copied = {name for name in CONFIGURATION_FILES if (staging / name).exists()}
     entries = [entry for entry in list_entries(layout.data_dir) if entry != volumes.wal]
     old = [entry for entry in entries if DATA_ENTRY.fullmatch(entry.name) or entry.name in copied]
-    _exchange(layout.data_dir, old, staging, layout.retired_dir)
+    _swap_entries(layout.data_dir, old, staging, layout.retired_dir)
     remove_durably(layout.standby_record)
-    remove_durably(layout.half_done_mark)
+    remove_durably(layout.incomplete_marker)
 
 
-def _exchange(directory: Path, old: Iterable[Path], staging: Path, retired: Path) -> None:
+def _swap_entries(directory: Path, old: Iterable[Path], staging: Path, retired: Path) -> None:
     retired.mkdir(mode=0o700)
     for entry in old:
         entry.rename(retired / entry.name)
@@ -235,10 +240,10 @@ def is_extension_data(directory: Path) -> bool:
 def merge_missing(source: Path, target: Path, *, overwrite: bool = False) -> None:
     """Move into ``target`` whatever it lacks of ``source``: a node's own certificates, for example, are kept."""
     for entry in list_entries(source):
-        own = target / entry.name
-        if not os.path.lexists(own) or (overwrite and entry.is_file()):
-            entry.rename(own)
-        elif entry.is_dir() and own.is_dir() and not own.is_symlink():
+        destination = target / entry.name
+        if not os.path.lexists(destination) or (overwrite and entry.is_file()):
+            entry.rename(destination)
+        elif entry.is_dir() and destination.is_dir() and not destination.is_symlink():
             with contextlib.suppress(OSError):  # the operator's directory may be read-only or a mount point
-                merge_missing(entry, own, overwrite=overwrite or is_extension_data(entry))
+                merge_missing(entry, destination, overwrite=overwrite or is_extension_data(entry))
     sync_directory(target)

@@ -26,7 +26,7 @@ class AgentToken:
         """One finding if the token is missing or was rejected, otherwise none."""
         if self.headers and not self._is_rejected:
             return []
-        message = "commit verification and commit_guard cannot query the agents"
+        message = "commit verification and commit_tracking cannot query the agents"
         detail = "An agent rejected the proxy's token." if self.headers else "proxy.agent_token_file is not set."
         hint = "Set proxy.agent_token_file to a copy of the agents' api.read_token_file, and reload the proxy."
         return [HealthFinding("agent_token_invalid", Severity.WARNING, message, detail, hint)]

@@ -10,58 +10,60 @@ from typing import Any
 
 from pydantic import JsonValue
 
-from holdfast.core.admission.breaker import Breaker, BreakerLimits, BreakerState, Outcome
+from holdfast.core.admission.breaker import AttemptOutcome, BreakerLimits, BreakerState, CircuitBreaker
 from holdfast.model.policy import DEFAULT_POLICY, Policy
-from holdfast.proxy.routing import Target
-from holdfast.proxy.server import ServerNotReady, ServerRefused, ServerUnavailable
+from holdfast.proxy.routing import ServerTarget
+from holdfast.proxy.server import ServerNotReadyError, ServerRefusedError, ServerUnavailableError
 
-Tell = Callable[[str, int, dict[str, JsonValue]], None]
+RecordBreakerEvent = Callable[[str, int, dict[str, JsonValue]], None]
 """Told the kind of an entry of the journal, the epoch, and its details."""
 
-Key = tuple[str, str, int, int]
+BreakerKey = tuple[str, str, int, int]
 
 
 @dataclass(slots=True)
-class _Server:
-    target: Target
-    breaker: Breaker
+class _BreakerEntry:
+    target: ServerTarget
+    breaker: CircuitBreaker
 
 
-class Breakers:
+class CircuitBreakers:
     """One breaker for each server and epoch: what was so before a promotion says nothing after it."""
 
     def __init__(
         self,
-        connect_ms: int = 1000,
-        tell: Tell = lambda kind, epoch, detail: None,
-        changed: Callable[[], None] = lambda: None,
+        connect_timeout_ms: int = 1000,
+        record_event: RecordBreakerEvent = lambda kind, epoch, detail: None,
+        on_change: Callable[[], None] = lambda: None,
     ) -> None:
         """``connect_ms`` is how long a server may take to answer. ``changed`` is called when one opens or closes."""
-        self._connect_ms = connect_ms
-        self._tell = tell
-        self._changed = changed
-        self._servers: dict[Key, _Server] = {}
-        self._limits = self._limits_of(DEFAULT_POLICY)
+        self._connect_timeout_ms = connect_timeout_ms
+        self._record_event = record_event
+        self._on_change = on_change
+        self._servers: dict[BreakerKey, _BreakerEntry] = {}
+        self._limits = self._build_limits(DEFAULT_POLICY)
         self._epoch = 0
-        self.opened = 0
+        self.opened_count = 0
         """How often one opened, since the start."""
 
-    def _limits_of(self, policy: Policy) -> BreakerLimits:
-        failures_max = policy.breaker_failures if policy.admission else 0
+    def _build_limits(self, policy: Policy) -> BreakerLimits:
+        failures_max = policy.breaker_failure_threshold if policy.admission else 0
         # A trial logs in and asks one question, each within the limit; then it has told.
-        return BreakerLimits(failures_max, policy.breaker_open_ms, 2 * self._connect_ms + policy.breaker_open_ms)
+        return BreakerLimits(
+            failures_max, policy.breaker_open_ms, 2 * self._connect_timeout_ms + policy.breaker_open_ms
+        )
 
-    def policy_is(self, policy: Policy) -> None:
+    def apply_policy(self, policy: Policy) -> None:
         """A policy is in force."""
-        limits = self._limits_of(policy)
+        limits = self._build_limits(policy)
         if limits == self._limits:
             return
         self._limits = limits
-        for server in list(self._servers.values()):
-            with self._noted(server):
-                server.breaker.limits_are(limits)
+        for entry in list(self._servers.values()):
+            with self._record_transition(entry):
+                entry.breaker.set_limits(limits)
 
-    def heard(self, epoch: int) -> None:
+    def on_dcs_change(self, epoch: int) -> None:
         """The store has news, in this committed epoch: pauses are over, and servers of older ones are forgotten."""
         if not self._servers:
             return
@@ -69,79 +71,79 @@ class Breakers:
             self._epoch = epoch
             self._servers = {key: s for key, s in self._servers.items() if s.target.epoch >= epoch}
         now_ms = _now_ms()
-        for server in self._servers.values():
-            server.breaker.hurry(now_ms)
+        for entry in self._servers.values():
+            entry.breaker.allow_probe(now_ms)
 
-    def admits(self, target: Target) -> bool:
+    def allows_attempt(self, target: ServerTarget) -> bool:
         """Whether the server may be tried now."""
-        server = self._servers.get(_key_of(target))
-        return server is None or server.breaker.admits(_now_ms())
+        entry = self._servers.get(_make_key(target))
+        return entry is None or entry.breaker.allows_attempt(_now_ms())
 
-    def is_closed(self, target: Target) -> bool:
+    def is_closed(self, target: ServerTarget) -> bool:
         """Whether nothing speaks against the server."""
-        server = self._servers.get(_key_of(target))
-        return server is None or server.breaker.state is BreakerState.CLOSED
+        entry = self._servers.get(_make_key(target))
+        return entry is None or entry.breaker.state is BreakerState.CLOSED
 
     @contextmanager
-    def trying(self, target: Target) -> Iterator[bool]:
+    def attempt(self, target: ServerTarget) -> Iterator[bool]:
         """Whether the block may try the server, and a note of what came of it.
 
         ServerUnavailable is a failure, but for ServerNotReady: that is an answer, as ServerRefused is.
         """
-        server = self._servers.get(_key_of(target))
-        if server is None:
-            server = self._servers[_key_of(target)] = _Server(target, Breaker(self._limits))
-        trial = server.breaker.ask(_now_ms())
+        entry = self._servers.get(_make_key(target))
+        if entry is None:
+            entry = self._servers[_make_key(target)] = _BreakerEntry(target, CircuitBreaker(self._limits))
+        trial = entry.breaker.try_acquire(_now_ms())
         if trial is None:
             yield False
             return
-        outcome = Outcome.UNKNOWN
+        outcome = AttemptOutcome.UNKNOWN
         try:
             yield True
-            outcome = Outcome.ALIVE
-        except (ServerRefused, ServerNotReady):
-            outcome = Outcome.ALIVE
+            outcome = AttemptOutcome.ALIVE
+        except (ServerRefusedError, ServerNotReadyError):
+            outcome = AttemptOutcome.ALIVE
             raise
-        except ServerUnavailable:
-            outcome = Outcome.FAILED
+        except ServerUnavailableError:
+            outcome = AttemptOutcome.FAILED
             raise
         finally:
-            with self._noted(server):
-                server.breaker.settle(trial, outcome, _now_ms())
+            with self._record_transition(entry):
+                entry.breaker.record_outcome(trial, outcome, _now_ms())
 
     @contextmanager
-    def _noted(self, server: _Server) -> Iterator[None]:
+    def _record_transition(self, entry: _BreakerEntry) -> Iterator[None]:
         """Tell if the block opens or closes it."""
-        breaker, target = server.breaker, server.target
+        breaker, target = entry.breaker, entry.target
         was_closed = breaker.state is BreakerState.CLOSED
         yield
         is_closed = breaker.state is BreakerState.CLOSED
         if was_closed is is_closed:
             return
         if is_closed:
-            took_ms = round(_now_ms() - breaker.since_ms)
-            self._tell("breaker.closed", target.epoch, {"node": target.node, "took_ms": took_ms})
+            duration_ms = round(_now_ms() - breaker.opened_ms)
+            self._record_event("breaker.closed", target.epoch, {"node": target.node, "duration_ms": duration_ms})
         else:
-            self.opened += 1
-            self._tell("breaker.opened", target.epoch, {"node": target.node, "failures": breaker.failures})
-        self._changed()
+            self.opened_count += 1
+            self._record_event("breaker.opened", target.epoch, {"node": target.node, "failures": breaker.failures})
+        self._on_change()
 
     def status(self) -> list[dict[str, Any]]:
         """What ``/status`` says: one entry for each server that was tried."""
         now_ms = _now_ms()
         return [
             {
-                "node": server.target.node,
-                "epoch": server.target.epoch,
-                "state": server.breaker.state.value,
-                "failures": server.breaker.failures,
-                "since_ms": None if self.is_closed(server.target) else round(now_ms - server.breaker.since_ms),
+                "node": entry.target.node,
+                "epoch": entry.target.epoch,
+                "state": entry.breaker.state.value,
+                "failures": entry.breaker.failures,
+                "since_ms": None if self.is_closed(entry.target) else round(now_ms - entry.breaker.opened_ms),
             }
-            for server in self._servers.values()
+            for entry in self._servers.values()
         ]
 
 
-def _key_of(target: Target) -> Key:
+def _make_key(target: ServerTarget) -> BreakerKey:
     return target.node, target.host, target.port, target.epoch
 
 

@@ -12,28 +12,37 @@ import structlog
 from holdfast.model.timeouts import ProxyTimeouts
 from holdfast.proxy.server import ServerConnection
 from holdfast.wire import messages as m
-from holdfast.wire.activity import OBJECTS_PER_CHECK, Schedule
+from holdfast.wire.activity import OBJECTS_PER_CHECK, CatalogCheckSchedule
 from holdfast.wire.commit_settings import HIDES_WARNINGS
 from holdfast.wire.hazards import Hazards, HazardsBuilder
-from holdfast.wire.inspection import DEFINITIONS_SQL, VERSION_SQL, Request, Row, build_catalog_query, fetch_rows
+from holdfast.wire.inspection import (
+    DEFINITIONS_SQL,
+    VERSION_SQL,
+    InspectionRequest,
+    InspectionRow,
+    build_catalog_query,
+    fetch_rows,
+)
 
 log = structlog.get_logger(__name__)
 
 
-class Catalog(Schedule):
+class CatalogCache(CatalogCheckSchedule):
     """The hazards of one database, read through the server connections of its sessions."""
 
     def __init__(self, database: str, connections: Iterable[ServerConnection] = ()) -> None:
-        super().__init__(ProxyTimeouts().catalog_check_ms / 1000)
+        super().__init__(ProxyTimeouts().catalog_check_interval_ms / 1000)
         self._database = database
         self._connections = connections
-        self._version: list[Row] | None = None
+        self._version: list[InspectionRow] | None = None
         self._checked_s = 0.0
         self._loads = 0
         self._last_error = ""
         self._timer: asyncio.TimerHandle | None = None
 
-    def refresh(self, server: ServerConnection | None = None) -> Generator[Request, m.Report | None, bool]:
+    def refresh(
+        self, server: ServerConnection | None = None
+    ) -> Generator[InspectionRequest, m.ErrorReport | None, bool]:
         """Read the catalog version, and the definitions if it has changed; return whether ``hazards`` is current.
 
         The ``commit_flags`` of ``server``, the connection that runs the requests, are updated as well.
@@ -44,7 +53,7 @@ class Catalog(Schedule):
         if self._version is None:
             self.due_s = -math.inf
         rows = yield from fetch_rows(build_catalog_query(VERSION_SQL))
-        if isinstance(rows, m.Report):
+        if isinstance(rows, m.ErrorReport):
             return self._fail(rows)
         version = [row[:2] for row in rows]
         if server is not None:
@@ -73,17 +82,19 @@ class Catalog(Schedule):
             for each in (server, *(other for other in self._connections if other.target == server.target)):
                 each.commit_flags |= HIDES_WARNINGS
 
-    def _install(self, builder: HazardsBuilder, version: list[Row]) -> None:
+    def _install(self, builder: HazardsBuilder, version: list[InspectionRow]) -> None:
         old, new = self.hazards, builder.build()
         self.hazards, self.has_hazards, self._version = new, bool(new.risks), version
         added = Hazards(dict(new.risks.items() - old.risks.items())) if new.settings <= old.settings else new
-        if added.risks and (self.missed_s > self._checked_s or any(map(added.is_named_in, self.samples.values()))):
+        if added.risks and (
+            self.last_skipped_s > self._checked_s or any(map(added.is_named_in, self.samples.values()))
+        ):
             for server in self._find_unchecked():
-                server.distrust()
+                server.mark_state_unverified()
 
     def _find_unchecked(self) -> list[ServerConnection]:
         """Return the connections that have run a transaction that no catalog check has followed."""
-        return [s for s in self._connections if s.held.unchecked_s > self._checked_s and s.catalog is self]
+        return [s for s in self._connections if s.backend_state.unchecked_s > self._checked_s and s.catalog is self]
 
     def _schedule_last_check(self, now_s: float) -> None:
         """Cover the last transactions before the database becomes idle."""
@@ -95,7 +106,7 @@ class Catalog(Schedule):
         self._timer = None
         any(server.verify_session() for server in self._find_unchecked())
 
-    def _fail(self, error: m.Report) -> bool:
+    def _fail(self, error: m.ErrorReport) -> bool:
         self.due_s = -math.inf
         if error.text != self._last_error:
             fix = "allow the application's roles to read pg_catalog; until then every transaction is verified"

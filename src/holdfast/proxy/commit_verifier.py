@@ -20,19 +20,19 @@ from pydantic import ValidationError
 
 from holdfast.model.replication_progress import ReplicationProgress
 from holdfast.model.timeouts import ProxyTimeouts
-from holdfast.proxy.routing import Routing, Target
+from holdfast.proxy.routing import Routing, ServerTarget
 from holdfast.proxy.server import ServerConnection
 from holdfast.wire.commit_settings import HIDES_FROM_LOG, HIDES_WARNINGS
 
 log = structlog.get_logger(__name__)
 
 _TIMEOUTS: Final = ProxyTimeouts()
-SLOW_COMMIT_S: Final = _TIMEOUTS.commit_verification_after_ms / 1000
-UNCONFIRMED: Final = "could not confirm that the synchronous standbys have the commit"
+SLOW_COMMIT_S: Final = _TIMEOUTS.commit_verification_threshold_ms / 1000
+UNCONFIRMED_REASON: Final = "could not confirm that the synchronous standbys have the commit"
 _SAMPLES_MAX: Final = 16
 
 
-class Requirement(Enum):
+class CommitRequirement(Enum):
     """The evidence without which a response is not forwarded."""
 
     REPLICATED = auto()
@@ -46,7 +46,7 @@ class Requirement(Enum):
 @dataclass(slots=True, eq=False)
 class _Verification:
     server: ServerConnection
-    requirement: Requirement
+    requirement: CommitRequirement
     deadline_s: float
     on_result: Callable[[bool], None]
     lsn: int | None = None
@@ -58,13 +58,13 @@ class _Verification:
             if progress.quorum_lsn >= self.lsn:
                 return True
             if progress.is_quorum_bypassed:
-                self.requirement = Requirement.REPLICATED
+                self.requirement = CommitRequirement.REPLICATED
             if progress.interrupted_pids is not None:
                 if self.server.process_id in progress.interrupted_pids:
                     return False
-                if self.requirement is Requirement.NOT_INTERRUPTED:
+                if self.requirement is CommitRequirement.NOT_INTERRUPTED:
                     return True
-        if self.requirement is Requirement.BEST_EFFORT:
+        if self.requirement is CommitRequirement.BEST_EFFORT:
             return True
         return None if self.server.is_open and time.monotonic() < self.deadline_s else False
 
@@ -80,11 +80,11 @@ class CommitVerifier:
         """The quorum has all WAL that was flushed before this monotonic time."""
         self._is_agent_failing = False
         self._task: asyncio.Task[None] | None = None
-        self._session: aiohttp.ClientSession | None = None
+        self._http_session: aiohttp.ClientSession | None = None
 
     def choose_requirement(
         self, server: ServerConnection, flags: int, sent_s: float, is_read: Callable[[], bool]
-    ) -> Requirement | None:
+    ) -> CommitRequirement | None:
         """Return the requirement for a response that arrives now, or None if it needs no verification.
 
         ``flags`` are the session's (`wire.commit_settings`), ``sent_s`` is the monotonic time of the request, and
@@ -95,17 +95,21 @@ class CommitVerifier:
         is_slow = time.monotonic() - max(sent_s, self._replicated_s) >= SLOW_COMMIT_S
         if not (is_cancelled or is_hidden or is_slow):
             return None
-        register = self._routing.register
-        if register is None or register.committed.quorum.k == 0 or not server.target.is_primary:
+        cluster_state = self._routing.cluster_state
+        if cluster_state is None or cluster_state.committed.quorum.num_sync == 0 or not server.target.is_primary:
             return None
         if is_read():
-            return Requirement.BEST_EFFORT if is_cancelled or (is_hidden and is_slow) else None
+            return CommitRequirement.BEST_EFFORT if is_cancelled or (is_hidden and is_slow) else None
         if is_cancelled or (is_hidden and flags & HIDES_FROM_LOG):
-            return Requirement.REPLICATED
-        return Requirement.NOT_INTERRUPTED if is_hidden else Requirement.BEST_EFFORT
+            return CommitRequirement.REPLICATED
+        return CommitRequirement.NOT_INTERRUPTED if is_hidden else CommitRequirement.BEST_EFFORT
 
     def verify(
-        self, server: ServerConnection, requirement: Requirement, timeout_ms: int, on_result: Callable[[bool], None]
+        self,
+        server: ServerConnection,
+        requirement: CommitRequirement,
+        timeout_ms: int,
+        on_result: Callable[[bool], None],
     ) -> bool:
         """Start a verification; ``on_result`` is called later with whether the response may be forwarded.
 
@@ -113,7 +117,7 @@ class CommitVerifier:
         """
         if self._task is None or self._task.done():
             self._task = asyncio.get_running_loop().create_task(self._run(server.target))
-        if requirement is Requirement.BEST_EFFORT and self._is_agent_failing:
+        if requirement is CommitRequirement.BEST_EFFORT and self._is_agent_failing:
             return False
         self._pending.append(_Verification(server, requirement, time.monotonic() + timeout_ms / 1000, on_result))
         return True
@@ -123,14 +127,14 @@ class CommitVerifier:
         if self._task is not None:
             self._task.cancel()
             await asyncio.gather(self._task, return_exceptions=True)
-        if self._session is not None:
-            await self._session.close()
-            self._session = None
+        if self._http_session is not None:
+            await self._http_session.close()
+            self._http_session = None
 
-    async def _run(self, target: Target) -> None:
+    async def _run(self, target: ServerTarget) -> None:
         while True:
             batch, self._pending = self._pending, []
-            progress = await self._fetch(self._routing.primary() or target)
+            progress = await self._fetch(self._routing.get_primary() or target)
             must_pause = True
             for verification in batch:
                 result = verification.decide(progress)
@@ -139,19 +143,19 @@ class CommitVerifier:
                 else:
                     asyncio.get_running_loop().call_soon(verification.on_result, result)
                     # A session that hides warnings is verified at every commit and would wait out every pause.
-                    must_pause &= verification.requirement is Requirement.BEST_EFFORT
+                    must_pause &= verification.requirement is CommitRequirement.BEST_EFFORT
             if must_pause:
                 await asyncio.sleep(_TIMEOUTS.commit_verification_interval_ms / 1000)
             if not self._pending:
                 return
 
-    async def _fetch(self, target: Target) -> ReplicationProgress | None:
-        if self._session is None:
+    async def _fetch(self, target: ServerTarget) -> ReplicationProgress | None:
+        if self._http_session is None:
             timeout = aiohttp.ClientTimeout(total=_TIMEOUTS.commit_verification_timeout_ms / 1000)
-            self._session = aiohttp.ClientSession(timeout=timeout)
-        asked_s, token = time.monotonic(), self._routing.agent_token
+            self._http_session = aiohttp.ClientSession(timeout=timeout)
+        requested_s, token = time.monotonic(), self._routing.agent_token
         try:
-            async with self._session.get(f"{target.api_url}/replication", headers=token.headers) as response:
+            async with self._http_session.get(f"{target.api_url}/replication", headers=token.headers) as response:
                 token.record_response(response.status)
                 response.raise_for_status()
                 progress = ReplicationProgress.model_validate_json(await response.read())
@@ -161,7 +165,7 @@ class CommitVerifier:
             self._is_agent_failing = True
             return None
         self._is_agent_failing = False
-        self._samples.append((asked_s, progress))
+        self._samples.append((requested_s, progress))
         for sampled_s, sample in self._samples:
             if sample.epoch == progress.epoch and sample.flush_lsn <= progress.quorum_lsn:
                 self._replicated_s = sampled_s

@@ -10,24 +10,24 @@ from collections.abc import Callable, Iterator, Mapping
 from typing import Final
 from weakref import WeakSet
 
-from holdfast.core.admission.gate import Tally
-from holdfast.proxy.catalog import Catalog
-from holdfast.proxy.server import ServerConnection, ServerUnavailable
+from holdfast.core.admission.gate import DatabaseStats
+from holdfast.proxy.catalog import CatalogCache
+from holdfast.proxy.server import ServerConnection, ServerUnavailableError
 
-NAMES_MAX: Final = 1000
+TRACKED_DATABASES_MAX: Final = 1000
 """From so many on, those are forgotten that nobody has ever used: names are what clients say they are."""
 
 
-class Database:
+class DatabaseState:
     """One of them."""
 
-    __slots__ = ("catalogs", "full", "is_disabled", "is_paused", "is_used", "name", "tally")
+    __slots__ = ("catalogs", "connection_limit_errors", "is_disabled", "is_paused", "is_used", "name", "stats")
 
     def __init__(self, name: str) -> None:
         self.name = name
-        self.tally = Tally()
-        self.catalogs: dict[str, Catalog] = {}
-        self.full: dict[str, str] = {}
+        self.stats = DatabaseStats()
+        self.catalogs: dict[str, CatalogCache] = {}
+        self.connection_limit_errors: dict[str, str] = {}
         """By user: the message with which a server refused the last connection for a limit on their number."""
         self.is_used = False
         """A client has had a session there."""
@@ -42,7 +42,7 @@ class Database:
         return self.is_used or self.is_paused or self.is_disabled
 
 
-class Databases:
+class DatabaseRegistry:
     """All that were asked for, by name."""
 
     def __init__(self) -> None:
@@ -50,69 +50,72 @@ class Databases:
         """Nothing begins anywhere."""
         self.connections: WeakSet[ServerConnection] = WeakSet()
         """Those of the ports from their login on, also while they are in nobody's hands; some may have ended."""
-        self._all: dict[str, Database] = {}
+        self._by_name: dict[str, DatabaseState] = {}
         self._resumed = asyncio.Event()
 
-    def __iter__(self) -> Iterator[Database]:
-        return iter([database for database in self._all.values() if database.is_known])
+    def __iter__(self) -> Iterator[DatabaseState]:
+        return iter([database for database in self._by_name.values() if database.is_known])
 
-    def get(self, name: str) -> Database:
+    def get(self, name: str) -> DatabaseState:
         """The one of that name."""
-        database = self._all.get(name)
+        database = self._by_name.get(name)
         if database is None:
-            if len(self._all) >= NAMES_MAX:
-                self._all = {known.name: known for known in self}
-            database = self._all[name] = Database(name)
+            if len(self._by_name) >= TRACKED_DATABASES_MAX:
+                self._by_name = {existing.name: existing for existing in self}
+            database = self._by_name[name] = DatabaseState(name)
         return database
 
-    def get_catalog(self, name: str, source: str) -> Catalog:
+    def get_catalog(self, name: str, source: str) -> CatalogCache:
         """Return a database's catalog as seen from ``source``, a port or a standby: standbys may lag."""
         catalogs = self.get(name).catalogs
         if source not in catalogs:
-            catalogs[source] = Catalog(name, self.connections)
+            catalogs[source] = CatalogCache(name, self.connections)
         return catalogs[source]
 
-    def holds(self, name: str) -> bool:
+    def is_database_paused(self, name: str) -> bool:
         """Whether a person has said that nothing may begin there."""
-        database = self._all.get(name)
+        database = self._by_name.get(name)
         return self.is_paused or (database is not None and database.is_paused)
 
     def status(self) -> dict[str, dict[str, float]]:
         """For ``/status``: what the sessions of each have had."""
-        told = "transactions", "inside_ms", "waited_ms"
-        return {each.name: {name: getattr(each.tally, name) for name in told} for each in self}
+        fields = "transactions", "inside_ms", "waited_ms"
+        return {database.name: {name: getattr(database.stats, name) for name in fields} for database in self}
 
-    def said(self) -> dict[str, list[str]]:
+    def export_admin_state(self) -> dict[str, list[str]]:
         """What people have said, for a proxy that takes this one's place: names, and an empty one for all."""
-        paused = [""] * self.is_paused + [each.name for each in self._all.values() if each.is_paused]
-        return {"paused": paused, "disabled": [each.name for each in self._all.values() if each.is_disabled]}
+        paused = [""] * self.is_paused + [database.name for database in self._by_name.values() if database.is_paused]
+        return {
+            "paused": paused,
+            "disabled": [database.name for database in self._by_name.values() if database.is_disabled],
+        }
 
-    def heard(self, said: Mapping[str, list[str]]) -> None:
+    def import_admin_state(self, admin_state: Mapping[str, list[str]]) -> None:
         """It was said to the proxy whose place this one takes."""
-        self.is_paused = "" in said["paused"]
-        for name in filter(None, said["paused"]):
+        self.is_paused = "" in admin_state["paused"]
+        for name in filter(None, admin_state["paused"]):
             self.get(name).is_paused = True
-        for name in said["disabled"]:
+        for name in admin_state["disabled"]:
             self.get(name).is_disabled = True
 
-    def lets_in(self, name: str) -> bool:
+    def accepts_logins(self, name: str) -> bool:
         """Whether new clients may log in."""
-        database = self._all.get(name)
+        database = self._by_name.get(name)
         return database is None or not database.is_disabled
 
-    def resumed(self) -> None:
+    def notify_resumed(self) -> None:
         """Something may begin again: whoever waits looks whether he may."""
         self._resumed.set()
         self._resumed = asyncio.Event()
 
-    async def wait_resumed(self, login: Mapping[str, str], begin: Callable[[], None], *, once: bool) -> None:
+    async def wait_resumed(self, login: Mapping[str, str], on_wait: Callable[[], None], *, once: bool) -> None:
         """Until something may begin in the database of a login. ``begin`` is called if it must wait for that.
 
         With ``once`` raises ServerUnavailable instead of waiting.
         """
         name = login.get("database") or login["user"]
-        while self.holds(name):
+        while self.is_database_paused(name):
             if once:
-                raise ServerUnavailable(f"database {name} is paused")
-            begin()
+                raise ServerUnavailableError(f"database {name} is paused")
+            on_wait()
             await self._resumed.wait()

@@ -11,76 +11,78 @@ import asyncio
 import time
 from collections.abc import Callable, Collection
 
-from holdfast.core.admission.deadlines import Overdue, Wait, overdue
-from holdfast.model.register import Phase
+from holdfast.core.admission.deadlines import DeadlineViolation, SessionWait, check_deadline
+from holdfast.model.register import EpochPhase
 from holdfast.model.timeouts import Timeouts
-from holdfast.model.traffic import class_of
-from holdfast.proxy.admission import Tell
+from holdfast.model.traffic import classify_session
+from holdfast.proxy.admission import RecordEvent
 from holdfast.proxy.relay import Relay
 from holdfast.proxy.routing import Routing
 from holdfast.wire.fingerprint import fingerprint
 
 
-class Deadlines:
+class SessionTimeoutEnforcer:
     """Looks at all sessions now and then, so that no statement pays for a timer of its own."""
 
     def __init__(
-        self, sessions: Collection[Relay], routing: Routing, timeouts: Callable[[], Timeouts], tell: Tell
+        self, sessions: Collection[Relay], routing: Routing, timeouts: Callable[[], Timeouts], record_event: RecordEvent
     ) -> None:
         """``sessions`` is a view that follows them."""
         self._sessions = sessions
         self._routing = routing
         self._timeouts = timeouts
-        self._tell = tell
-        self._seen_ms: dict[tuple[int, object], float] = {}
+        self._record_event = record_event
+        self._first_seen_ms: dict[tuple[int, object], float] = {}
         """When each wait was first seen (monotonic), by its session's number and its mark."""
 
     async def run(self) -> None:
         """Look, for ever; as agents do, not while an epoch is opened or the cluster is paused."""
         while True:
-            await asyncio.sleep(self._timeouts().limits_interval_ms / 1000)
-            policy, register = self._routing.policy, self._routing.register
-            is_serving = register is not None and register.phase is Phase.SERVING
-            if is_serving and policy.bounds_sessions and not policy.paused:
-                self._look(time.monotonic() * 1000)
+            await asyncio.sleep(self._timeouts().limit_check_interval_ms / 1000)
+            policy, cluster_state = self._routing.policy, self._routing.cluster_state
+            is_serving = cluster_state is not None and cluster_state.phase is EpochPhase.SERVING
+            if is_serving and policy.has_session_limits and not policy.paused:
+                self._check_sessions(time.monotonic() * 1000)
             else:
-                self._seen_ms.clear()
+                self._first_seen_ms.clear()
 
-    def _look(self, now_ms: float) -> None:
-        classes = self._routing.policy.traffic_classes()
-        before, self._seen_ms = self._seen_ms, {}
+    def _check_sessions(self, now_ms: float) -> None:
+        classes = self._routing.policy.get_traffic_classes()
+        previous, self._first_seen_ms = self._first_seen_ms, {}
         for session in list(self._sessions):
-            wait = session.wait_at_server()
+            wait = session.get_server_wait()
             if wait is None:
                 continue
-            key, login = (session.process_id, wait.mark), session.login
-            since_ms = self._seen_ms[key] = before.get(key, now_ms)
-            name = class_of(classes, login.user, login.database, _application_of(session))
-            found = overdue(wait, now_ms - since_ms, classes[name], self._timeouts())
-            if found is not None and not session.may_take_another_name():
-                self._give_up(session, name, wait, found)
+            key, login = (session.process_id, wait.identity), session.login
+            since_ms = self._first_seen_ms[key] = previous.get(key, now_ms)
+            name = classify_session(classes, login.user, login.database, _get_application_name(session))
+            violation = check_deadline(wait, now_ms - since_ms, classes[name], self._timeouts())
+            if violation is not None and not session.may_change_application_name():
+                self._terminate_session(session, name, wait, violation)
 
-    def _give_up(self, session: Relay, traffic_class: str, wait: Wait, found: Overdue) -> None:
-        limit = f"classes.{traffic_class}.{found.setting} is {found.limit_ms}"
-        if not session.give_up(limit, is_idle=not wait.statements):
+    def _terminate_session(
+        self, session: Relay, traffic_class: str, wait: SessionWait, violation: DeadlineViolation
+    ) -> None:
+        limit = f"classes.{traffic_class}.{violation.setting} is {violation.limit_ms}"
+        if not session.terminate_on_timeout(limit, is_idle=not wait.statements):
             return
-        session.lane.counters.sessions_given_up += 1
-        self._tell(
-            "session.given-up",
-            found.rule,
+        session.endpoint.counters.sessions_timed_out += 1
+        self._record_event(
+            "session.timed-out",
+            violation.rule,
             {
                 "user": session.login.user,
                 "database": session.login.database,
-                "application": _application_of(session),
-                "client": session.client.owner(session.login).address,
+                "application": _get_application_name(session),
+                "client": session.client.build_identity(session.login).address,
                 "traffic_class": traffic_class,
                 "statement": fingerprint(wait.text).text or "none",
-                "spent_ms": found.spent_ms,
-                "limit_ms": found.limit_ms,
+                "elapsed_ms": violation.elapsed_ms,
+                "limit_ms": violation.limit_ms,
             },
         )
 
 
-def _application_of(session: Relay) -> str:
+def _get_application_name(session: Relay) -> str:
     """As the server has it now, which is what its agent goes by."""
-    return session.reported.get("application_name", "")
+    return session.reported_parameters.get("application_name", "")

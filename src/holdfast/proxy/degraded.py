@@ -9,87 +9,87 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Final
 
 from holdfast.proxy.fast import FastPath
-from holdfast.proxy.lane import Lane
-from holdfast.proxy.pools import PoolKey, key_of
-from holdfast.proxy.stale import Keeping
+from holdfast.proxy.lane import Endpoint
+from holdfast.proxy.pools import PoolKey, make_pool_key
+from holdfast.proxy.stale import ResultRecorder
 from holdfast.wire import messages as m
-from holdfast.wire.flight import Flight
-from holdfast.wire.own import get_token
-from holdfast.wire.stale import READY_BYTES, question_of
-from holdfast.wire.startup import Login
+from holdfast.wire.flight import FastBatch
+from holdfast.wire.own import get_wait_for_token
+from holdfast.wire.stale import READY_BYTES, build_cache_key
+from holdfast.wire.startup import StartupMessage
 
 if TYPE_CHECKING:
     from collections.abc import Hashable
 
-    from holdfast.proxy.client import Client
+    from holdfast.proxy.client import ProxyClient
 
-_CANNOT_BE_ASKED: Final = ("53", "57P03")
+_UNAVAILABLE_SQLSTATES: Final = ("53", "57P03")
 """Beginnings of the SQLSTATEs of refusals after which an older answer is welcome; not of a cancel."""
 
 
-class DegradedPath(FastPath):
+class StaleCachePath(FastPath):
     """What a session keeps and is given of older answers."""
 
-    __slots__ = ("_asker",)
+    __slots__ = ("_pool_key",)
 
-    def __init__(self, client: Client, lane: Lane, login: Login) -> None:
-        super().__init__(client, lane, login)
-        self._asker: PoolKey = key_of(login.user, login.database, login.parameters.items())
+    def __init__(self, client: ProxyClient, endpoint: Endpoint, login: StartupMessage) -> None:
+        super().__init__(client, endpoint, login)
+        self._pool_key: PoolKey = make_pool_key(login.user, login.database, login.parameters.items())
 
-    def _begin_keeping(self) -> Keeping | None:
-        stale = self.lane.stale
-        if stale.tolerance_s(self._flight.text) is None:
+    def _start_recording_result(self) -> ResultRecorder | None:
+        cache = self.endpoint.stale_cache
+        if cache.get_max_age_s(self._fast_batch.text) is None:
             return None
-        question = self._question(self._flight)
-        return None if question is None else Keeping(stale, question)
+        cache_key = self._build_cache_key(self._fast_batch)
+        return None if cache_key is None else ResultRecorder(cache, cache_key)
 
-    def _question(self, flight: Flight) -> tuple[Hashable, ...] | None:
-        asked = question_of(flight, self._state.prepared)
-        shape = self._state.shapes.get(flight.name) if flight.bind_end and not flight.parse_end else None
-        return None if asked is None else (self._asker, self._state.mark, asked, shape)
+    def _build_cache_key(self, batch: FastBatch) -> tuple[Hashable, ...] | None:
+        query_key = build_cache_key(batch, self._state.prepared)
+        shape = self._state.shapes.get(batch.name) if batch.bind_end and not batch.parse_end else None
+        return None if query_key is None else (self._pool_key, self._state.settings_key, query_key, shape)
 
-    def _answer_stale(self, data: bytes) -> bool:
-        is_quiet = self._is_in_order() and self._client_cutter.is_empty and self._replies.is_between_messages
-        if not is_quiet or self._permit.is_in or not self.lane.is_out_of_reach():
+    def _try_serve_stale(self, data: bytes) -> bool:
+        is_quiet = self._is_unblocked() and self._client_parser.is_empty and self._replies.is_between_messages
+        if not is_quiet or self._permit.is_admitted or not self.endpoint.is_unreachable():
             return False
-        answer = self._older_answer(data)
-        if answer is None:
+        result = self._find_stale_result(data)
+        if result is None:
             return False
-        self._client.write(answer)
+        self._client.write(result)
         return True
 
-    def _instead_of(self, report: m.Report, batch: bytes) -> bytes | None:
+    def _find_stale_fallback(self, report: m.ErrorReport, batch: bytes) -> bytes | None:
         """What is said in place of a refusal, up to the ReadyForQuery; ``batch`` is all that was sent."""
-        if not self.lane.stale.is_on or not report.sqlstate.startswith(_CANNOT_BE_ASKED):
+        if not self.endpoint.stale_cache.is_enabled or not report.sqlstate.startswith(_UNAVAILABLE_SQLSTATES):
             return None
-        answer = self._older_answer(batch)
-        return None if answer is None else answer[:-READY_BYTES]
+        result = self._find_stale_result(batch)
+        return None if result is None else result[:-READY_BYTES]
 
-    def _older_answer(self, data: bytes) -> bytes | None:
-        state, ledger, flight = self._state, self._ledger, Flight()
-        if state.pins or ledger.status != m.IDLE or not ledger.is_between_statements:
+    def _find_stale_result(self, data: bytes) -> bytes | None:
+        state, response_queue, batch = self._state, self._response_queue, FastBatch()
+        if state.pins or response_queue.status != m.IDLE or not response_queue.is_between_statements:
             return None
-        if get_token(state.own, self._login.parameters) is not None:
+        if get_wait_for_token(state.proxy_settings, self._login.parameters) is not None:
             return None  # a cached result may be older than the token
-        if not flight.begin(data, self._requests.texts) or (flight.parse_end and self.current is not None):
+        if not batch.try_begin(data, self._requests.texts) or (batch.parse_end and self.server is not None):
             return None  # the unnamed statement would not be on the server that is there
-        tolerance_s = self.lane.stale.tolerance_s(flight.text)
-        question = self._question(flight)
-        if tolerance_s is None or question is None:
+        tolerance_s = self.endpoint.stale_cache.get_max_age_s(batch.text)
+        cache_key = self._build_cache_key(batch)
+        if tolerance_s is None or cache_key is None:
             return None
-        answer = self.lane.stale.find(question, tolerance_s)
-        if answer is not None:
-            self.answered_elsewhere(flight)
-        return answer
+        result = self.endpoint.stale_cache.find(cache_key, tolerance_s)
+        if result is not None:
+            self.record_bypassed_batch(batch)
+        return result
 
-    def answered_elsewhere(self, flight: Flight) -> None:
+    def record_bypassed_batch(self, batch: FastBatch) -> None:
         """The session's server knows nothing of this batch: what became of the client's unnamed statement."""
-        if flight.bind_end and not flight.parse_end:
+        if batch.bind_end and not batch.parse_end:
             return
-        if flight.parse_end:
-            self._requests.texts[flight.name] = flight.sql
-            self._state.parsed(flight.name, flight.data[: flight.parse_end])
+        if batch.parse_end:
+            self._requests.texts[batch.name] = batch.sql
+            self._state.add_prepared(batch.name, batch.data[: batch.parse_end])
         else:
-            self._state.closed(b"")
-        if self._share is not None:
-            self._share.names.answered_elsewhere(flight)
+            self._state.remove_prepared(b"")
+        if self._pool_handle is not None:
+            self._pool_handle.names.record_external_batch(batch)

@@ -2,16 +2,16 @@
 
 cimport cython
 
-from holdfast.core.admission.gate cimport Gate, Permit
+from holdfast.core.admission.gate cimport ConcurrencyLimiter, Permit
 from holdfast.proxy cimport syscalls
 
 
-cdef class Door:
-    cdef public Gate gate
+cdef class AdmissionBase:
+    cdef public ConcurrencyLimiter limiter
     cdef public Py_ssize_t version
     cdef public dict _waiters
 
     @cython.locals(now_ms=double)
-    cdef bint enter_at_once(self, Permit permit, double now_s) except -1
+    cdef bint try_admit_fast(self, Permit permit, double now_s) except -1
 
-    cdef went_out(self, Permit permit, double now_s)
+    cdef release_at(self, Permit permit, double now_s)

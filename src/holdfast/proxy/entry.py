@@ -10,51 +10,51 @@ from dataclasses import replace
 from itertools import takewhile
 from typing import TYPE_CHECKING
 
-from holdfast.core.admission.deadlines import Wait
-from holdfast.proxy.admission import Waiting
-from holdfast.proxy.answers import idle_for_too_long, not_answered
-from holdfast.proxy.fates import Fate
-from holdfast.proxy.holds import HoldEnded, release
-from holdfast.proxy.pool import Pool, Waiter
-from holdfast.proxy.server import ServerConnection, ServerRefused
+from holdfast.core.admission.deadlines import SessionWait
+from holdfast.proxy.admission import AdmissionFuture
+from holdfast.proxy.answers import build_idle_timeout_error, build_statement_timeout_error
+from holdfast.proxy.fates import MessageAction
+from holdfast.proxy.holds import HoldFailedError, release_hold
+from holdfast.proxy.pool import Pool, PoolWaiter
+from holdfast.proxy.server import ServerConnection, ServerRefusedError
 from holdfast.proxy.state_check import StateCheckingPath
 from holdfast.wire import messages as m
-from holdfast.wire.effects import Pin
-from holdfast.wire.held import NONE
-from holdfast.wire.loss import judge_loss
-from holdfast.wire.named import class_in
-from holdfast.wire.owed import Reply
-from holdfast.wire.replies import Replies
-from holdfast.wire.startup import Login
+from holdfast.wire.effects import PinReason
+from holdfast.wire.held import EMPTY_SET
+from holdfast.wire.loss import classify_connection_loss
+from holdfast.wire.named import parse_traffic_class
+from holdfast.wire.owed import ResponseState
+from holdfast.wire.replies import ResponseTracker
+from holdfast.wire.startup import StartupMessage
 from holdfast.wire.state import ReplayStep
 
 if TYPE_CHECKING:
-    from holdfast.proxy.client import Client
+    from holdfast.proxy.client import ProxyClient
 
-_RUNS = frozenset((m.QUERY, m.EXECUTE))
+_EXECUTING_MESSAGES = frozenset((m.QUERY, m.EXECUTE))
 
 
-class Entry(StateCheckingPath):
+class AdmissionPath(StateCheckingPath):
     """The waiting of a session, for whatever it may be."""
 
-    __slots__ = ("_attaching", "_began_to_wait_s", "_last_word", "_refusal")
+    __slots__ = ("_fatal_error", "_rejection", "_wait_started_s", "_wait_task")
 
-    _attaching: asyncio.Task[None] | None
-    _refusal: m.Report | None
-    _last_word: m.Report | None
-    _withheld: bytes
+    _wait_task: asyncio.Task[None] | None
+    _rejection: m.ErrorReport | None
+    _fatal_error: m.ErrorReport | None
+    _withheld_data: bytes
     _is_forwarding: bool
-    _began_to_wait_s: float
+    _wait_started_s: float
 
     @abstractmethod
-    def _fail(self, kind: int, report: m.Report, batch: bytes = b"") -> Fate:
+    def _fail_statement(self, kind: int, report: m.ErrorReport, batch: bytes = b"") -> MessageAction:
         """Answer a statement with an error of our own; the session goes on.
 
         ``batch`` is all that was sent, the statement first, where an older answer may be given in its place.
         """
 
     @abstractmethod
-    def _go_on(self, server: ServerConnection | None) -> None:
+    def _resume_after_wait(self, server: ServerConnection | None) -> None:
         """The wait is over."""
 
     # what it wants (`holds.Wanted`)
@@ -67,281 +67,302 @@ class Entry(StateCheckingPath):
     @property
     def pool(self) -> Pool | None:
         """Where its servers come from, if it shares them."""
-        return self._share.pool if self._share is not None else None
+        return self._pool_handle.pool if self._pool_handle is not None else None
 
     @property
     def traffic_class(self) -> str:
         """The class that the policy gave it when it last asked to be let in."""
         return self._permit.traffic_class
 
-    def steps(self, server: ServerConnection) -> list[ReplayStep]:
+    def get_replay_steps(self, server: ServerConnection) -> list[ReplayStep]:
         """What a server must be told."""
-        return self._steps_for(server, self._ledger.status)
+        return self._build_replay_steps(server, self._response_queue.status)
 
-    def _steps_for(self, server: ServerConnection, status: int) -> list[ReplayStep]:
-        if self._share is not None:
-            return self._share.steps(self._state, server, status)
-        return self._state.replay(status)
+    def _build_replay_steps(self, server: ServerConnection, status: int) -> list[ReplayStep]:
+        if self._pool_handle is not None:
+            return self._pool_handle.get_replay_steps(self._state, server, status)
+        return self._state.build_replay(status)
 
     def mark_stale(self, names: set[bytes]) -> None:
         """Record the prepared statements that the new server could not prepare with their original shape."""
-        self._state.stale = self._state.substituted = frozenset(names) or NONE
+        self._state.stale = self._state.substituted = frozenset(names) or EMPTY_SET
 
     # for a server
 
-    def _wait_fully(self, data: bytes, waiter: Waiter) -> None:
-        self._note_asked(data)
-        self._client_cutter.hold(data)
-        self._wait(self._attach(waiter))
+    def _wait_for_server_in_task(self, data: bytes, waiter: PoolWaiter) -> None:
+        self._record_request(data)
+        self._client_parser.append(data)
+        self._start_wait_task(self._acquire_server(waiter))
         pool = self.pool
-        if self._attaching is not None and pool is not None:
-            self._attaching.add_done_callback(lambda task: self._forsake(waiter, pool))
+        if self._wait_task is not None and pool is not None:
+            self._wait_task.add_done_callback(lambda task: self._abandon_waiter(waiter, pool))
 
-    def _forsake(self, waiter: Waiter, pool: Pool) -> None:
-        release(self.lane, waiter, self.traffic_class)
-        waiter.forsake(pool)
+    def _abandon_waiter(self, waiter: PoolWaiter, pool: Pool) -> None:
+        release_hold(self.endpoint, waiter, self.traffic_class)
+        waiter.abandon(pool)
 
-    def _stand_at_gate(self) -> bool:
-        admission = self.lane.admission
-        if self._permit.is_in or self._permit_version != admission.version or admission.enter(self._permit):
+    def _queue_for_admission(self) -> bool:
+        admission = self.endpoint.admission
+        if self._permit.is_admitted or self._permit_version != admission.version or admission.try_admit(self._permit):
             return False
-        asked = admission.queue(self._permit)
-        if isinstance(asked, m.Report):
-            self._turned_away(asked)
+        decision = admission.enqueue(self._permit)
+        if isinstance(decision, m.ErrorReport):
+            self._on_admission_rejected(decision)
         else:
-            self._at_gate = asked
-            asked.add_done_callback(self._told_at_gate)
+            self._admission_future = decision
+            decision.add_done_callback(self._on_admission_result)
         return True
 
-    def _told_at_gate(self, waiting: Waiting) -> None:
-        if self._at_gate is not waiting:  # a task waits for it
+    def _on_admission_result(self, future: AdmissionFuture) -> None:
+        if self._admission_future is not future:  # a task waits for it
             return
-        self._at_gate, refusal = None, waiting.result()
+        self._admission_future, refusal = None, future.result()
         if refusal is not None:
-            self._turned_away(refusal)
-        elif not self.go_in():
-            self._go_in_fully()
+            self._on_admission_rejected(refusal)
+        elif not self.resume_after_admission():
+            self._resume_on_general_path()
 
-    def _turned_away(self, refusal: m.Report) -> None:
-        self.lane.counters.shed(self._permit.traffic_class)
-        self._refusal = refusal
-        self._go_in_fully()
+    def _on_admission_rejected(self, refusal: m.ErrorReport) -> None:
+        self.endpoint.counters.record_shed(self._permit.traffic_class)
+        self._rejection = refusal
+        self._resume_on_general_path()
 
-    def _go_in_fully(self) -> None:
-        data = self._flight.data
-        self._flight.forget()
-        self._is_quiet = False
-        self._from_client_fully(data)
+    def _resume_on_general_path(self) -> None:
+        data = self._fast_batch.data
+        self._fast_batch.reset()
+        self._is_fast_path_ready = False
+        self._process_client_data(data)
 
-    def _wait_at_gate_fully(self, data: bytes, waiting: Waiting) -> None:
-        self._note_asked(data)
-        self._client_cutter.hold(data)
-        self._wait(self._go_in(waiting))
+    def _wait_for_admission_in_task(self, data: bytes, future: AdmissionFuture) -> None:
+        self._record_request(data)
+        self._client_parser.append(data)
+        self._start_wait_task(self._await_admission(future))
 
-    def _refuse_fully(self, data: bytes) -> None:
-        self._refusal = self.lane.waited_in_vain(self.pool, self.traffic_class)
-        self._from_client_fully(data)
+    def _reject_after_pool_timeout(self, data: bytes) -> None:
+        self._rejection = self.endpoint.record_wait_timeout(self.pool, self.traffic_class)
+        self._process_client_data(data)
 
-    async def _attach(self, waiter: Waiter | None = None) -> None:
+    async def _acquire_server(self, waiter: PoolWaiter | None = None) -> None:
         server: ServerConnection | None = None
-        asked_s = time.time()
+        requested_s = time.time()
         try:
-            server = await self.lane.acquire(self, waiter=waiter)
-        except HoldEnded as ended:
-            self._refusal = ended.report
-        except ServerRefused as refused:
-            self._attaching = None
-            self.end(replace(refused.report, severity="FATAL"))
+            server = await self.endpoint.acquire(self, waiter=waiter)
+        except HoldFailedError as ended:
+            self._rejection = ended.report
+        except ServerRefusedError as refused:
+            self._wait_task = None
+            self.terminate(replace(refused.report, severity="FATAL"))
             return
-        if server is not None and self._permit.is_in:
-            has_place = self._permit.begins(time.monotonic() * 1000)
+        if server is not None and self._permit.is_admitted:
+            is_admitted = self._permit.restart_timer(time.monotonic() * 1000)
             # After a slow login it asks again. Not after a wait for others' connections: that could go on for ever.
-            if not has_place and server.since_s >= asked_s:
-                self.lane.admission.put_off(self._permit)
-        self._go_on(server)
+            if not is_admitted and server.connected_at_s >= requested_s:
+                self.endpoint.admission.defer(self._permit)
+        self._resume_after_wait(server)
 
-    def hold_begun(self) -> None:
+    def on_hold_started(self) -> None:
         """Its place is of no use without a server, and clients of other databases may wait for it."""
-        self.lane.admission.put_off(self._permit)
+        self.endpoint.admission.defer(self._permit)
 
     # for the console
 
     @property
-    def login(self) -> Login:
+    def login(self) -> StartupMessage:
         """What the client logged in with."""
         return self._login
 
     @property
-    def client(self) -> Client:
+    def client(self) -> ProxyClient:
         """Its connection."""
         return self._client
 
     @property
-    def reported(self) -> Mapping[str, str]:
+    def reported_parameters(self) -> Mapping[str, str]:
         """The parameters that the client was told."""
-        return self._replies.reported
+        return self._replies.reported_parameters
 
     @property
-    def asked_s(self) -> float:
+    def last_statement_at_s(self) -> float:
         """When its last statement began, in seconds since 1970; before its login if none did."""
-        return time.time() - time.monotonic() + max(self._permit.since_ms, self._asked_ms) / 1000
+        return time.time() - time.monotonic() + max(self._permit.since_ms, self._statement_started_ms) / 1000
 
     # for `deadlines`
 
-    def wait_at_server(self) -> Wait | None:
+    def get_server_wait(self) -> SessionWait | None:
         """What it waits for at its server; None: nothing, or it is the proxy or a slow reader that keeps it waiting."""
-        if self.current is None or self._withheld or self._is_client_busy:
+        if self.server is None or self._withheld_data or self._is_client_backlogged:
             return None
-        ledger, began = self._ledger, (self._permit.since_ms, self._asked_ms)
-        if self._flight.data or ledger.head is not None or self._deferred:
-            batch = takewhile(lambda owed: owed.reply is not Reply.SYNC, ledger.pending())
-            statements = max(1, sum(owed.reply is Reply.EXECUTE for owed in batch))
-            text, _ = self.in_flight() or (b"", 0.0)
-            return Wait((began, ledger.head), statements, text)
-        is_idle = ledger.is_between_statements and self._attaching is None
-        return Wait(began, 0) if is_idle and ledger.status != m.IDLE else None
+        response_queue, start_times = self._response_queue, (self._permit.since_ms, self._statement_started_ms)
+        if self._fast_batch.data or response_queue.head is not None or self._deferred_response:
+            batch = takewhile(lambda response: response.state is not ResponseState.SYNC, response_queue.pending())
+            statements = max(1, sum(response.state is ResponseState.EXECUTE for response in batch))
+            text, _ = self.get_running_statement() or (b"", 0.0)
+            return SessionWait((start_times, response_queue.head), statements, text)
+        is_idle = response_queue.is_between_statements and self._wait_task is None
+        return SessionWait(start_times, 0) if is_idle and response_queue.status != m.IDLE else None
 
-    def may_take_another_name(self) -> bool:
+    def may_change_application_name(self) -> bool:
         """Whether what is under way may change its application_name, of which the server tells only afterwards."""
-        self.land()
-        texts = (text for owed in self._ledger.pending() for text in (owed.sql, *owed.values) if text)
+        self.fall_back()
+        texts = (
+            text for response in self._response_queue.pending() for text in (response.sql, *response.values) if text
+        )
         return any(b"application_name" in text.lower() for text in texts)
 
-    def give_up(self, limit: str, *, is_idle: bool) -> bool:
+    def terminate_on_timeout(self, limit: str, *, is_idle: bool) -> bool:
         """End the session for a ``limit``, which is in words; False: it commits, and that has no limit."""
-        self.land()
+        self.fall_back()
         if self._is_committing:
             return False
-        may_commit = self.current is not None and self.current.target.is_primary and judge_loss(self._ledger).unknown
-        report = idle_for_too_long(limit) if is_idle else not_answered(limit, may_commit=may_commit)
-        self.end(None if self._replies.inside_frame else report)
+        may_commit = (
+            self.server is not None
+            and self.server.target.is_primary
+            and classify_connection_loss(self._response_queue).is_outcome_unknown
+        )
+        report = (
+            build_idle_timeout_error(limit) if is_idle else build_statement_timeout_error(limit, may_commit=may_commit)
+        )
+        self.terminate(None if self._replies.inside_frame else report)
         return True
 
     # waiting
 
-    def _wait(self, until: Coroutine[None, None, None]) -> None:
-        self._began_to_wait_s = time.monotonic()
-        self._attaching = asyncio.get_running_loop().create_task(until)
-        self._attaching.add_done_callback(self._has_waited)
+    def _start_wait_task(self, wait_coro: Coroutine[None, None, None]) -> None:
+        self._wait_started_s = time.monotonic()
+        self._wait_task = asyncio.get_running_loop().create_task(wait_coro)
+        self._wait_task.add_done_callback(self._on_wait_done)
 
-    def _has_waited(self, task: asyncio.Task[None]) -> None:
-        self._tally.waited_ms += (time.monotonic() - self._began_to_wait_s) * 1000
+    def _on_wait_done(self, task: asyncio.Task[None]) -> None:
+        self._stats.wait_ms += (time.monotonic() - self._wait_started_s) * 1000
         if not task.cancelled() and task.exception() is not None:
-            self.end(None)  # what nobody foresaw: a client that is told nothing waits for ever
+            self.terminate(None)  # what nobody foresaw: a client that is told nothing waits for ever
             task.result()  # so the event loop tells of it
 
     @property
-    def waits_since_s(self) -> float | None:
+    def waiting_since_s(self) -> float | None:
         """Since when its statement has waited to be sent, on the monotonic clock; None: none waits."""
         if self._waiter is not None:
             return self._waiter.since_s
-        if self._at_gate is not None:
+        if self._admission_future is not None:
             return self._permit.since_ms / 1000
-        return self._began_to_wait_s if self._attaching is not None else None
+        return self._wait_started_s if self._wait_task is not None else None
 
-    def _stop_waiting(self, task: asyncio.Task[None]) -> None:
+    def _cancel_wait(self, task: asyncio.Task[None]) -> None:
         task.cancel()
-        if self._ledger.head is None:  # else it is the place of what runs before
-            self.lane.admission.withdraw(self._permit)
-        self._leave_quarantine()
+        if self._response_queue.head is None:  # else it is the place of what runs before
+            self.endpoint.admission.withdraw(self._permit)
+        self._release_quarantine_permit()
 
     @property
     def _has_locks(self) -> bool:
         """Whether others may wait for what the session has open."""
-        ledger = self._ledger
-        if ledger.status != m.IDLE or Pin.ADVISORY_LOCK in self._state.pins:
+        response_queue = self._response_queue
+        if response_queue.status != m.IDLE or PinReason.ADVISORY_LOCK in self._state.pins:
             return True
-        return ledger.in_batch and (ledger.executed or any(owed.reply is Reply.EXECUTE for owed in ledger.pending()))
+        return response_queue.in_batch and (
+            response_queue.has_executed
+            or any(response.state is ResponseState.EXECUTE for response in response_queue.pending())
+        )
 
-    def _leave_quarantine(self) -> None:
+    def _release_quarantine_permit(self) -> None:
         """Of what the session has let in, or waits for, nothing is to be learnt."""
-        self.lane.quarantine.left(self._custody)
+        self.endpoint.quarantine.release(self._quarantine_permit)
 
-    def _turn_away(self, kind: int, report: m.Report, batch: bytes = b"") -> Fate:
+    def _reject_statement(self, kind: int, report: m.ErrorReport, batch: bytes = b"") -> MessageAction:
         """Refuse a statement.
 
         In a transaction the session ends: else the rest of it could be committed without the statement. So it does in
         the middle of a batch, of which the server has the beginning.
         """
-        if self._ledger.is_between_statements and self._ledger.status != m.IN_TRANSACTION:
-            return self._fail(kind, report, batch)
-        self._last_word = m.fatal(report.sqlstate, report.text, detail=report.detail, hint=report.hint)
-        return Fate.END
+        if self._response_queue.is_between_statements and self._response_queue.status != m.IN_TRANSACTION:
+            return self._fail_statement(kind, report, batch)
+        self._fatal_error = m.fatal(report.sqlstate, report.text, detail=report.detail, hint=report.hint)
+        return MessageAction.END
 
-    def _pass_quarantine(self, kind: int, buffer: bytes, start: int, end: int) -> Fate:
+    def _check_quarantine(self, kind: int, buffer: bytes, start: int, end: int) -> MessageAction:
         """A suspect waits for its turn; whoever has something open that others may wait for does not wait himself."""
-        if self._ledger.status == m.IN_FAILED_TRANSACTION:
-            return Fate.FORWARD  # nothing runs there
-        sql = self._requests.text_of(kind, buffer, start, end)
-        may_wait, is_run, is_first = not self._has_locks, kind in _RUNS, self._ledger.is_between_statements
-        asked = self.lane.quarantine.ask(
-            self._custody, sql, self._permit, may_wait=may_wait, is_run=is_run, is_first=is_first
+        if self._response_queue.status == m.IN_FAILED_TRANSACTION:
+            return MessageAction.FORWARD  # nothing runs there
+        sql = self._requests.get_sql(kind, buffer, start, end)
+        may_wait, is_executed, is_first = (
+            not self._has_locks,
+            kind in _EXECUTING_MESSAGES,
+            self._response_queue.is_between_statements,
         )
-        if asked is None:
-            return Fate.FORWARD
-        if isinstance(asked, m.Report):
-            self.lane.counters.shed(self._permit.traffic_class)
-            return self._turn_away(kind, asked, buffer[start:])
-        self.settle()
-        self._wait(self._go_in(asked))
-        return Fate.QUEUE
+        decision = self.endpoint.quarantine.request_admission(
+            self._quarantine_permit, sql, self._permit, may_wait=may_wait, is_executed=is_executed, is_first=is_first
+        )
+        if decision is None:
+            return MessageAction.FORWARD
+        if isinstance(decision, m.ErrorReport):
+            self.endpoint.counters.record_shed(self._permit.traffic_class)
+            return self._reject_statement(kind, decision, buffer[start:])
+        self.release_pooled_server()
+        self._start_wait_task(self._await_admission(decision))
+        return MessageAction.QUEUE
 
     def _classify(self, kind: int, buffer: bytes, start: int, end: int) -> None:
         """Before a statement asks for a server and a place: whose they are to be."""
-        admission = self.lane.admission
-        text = self._requests.text_of(kind, buffer, start, end) if admission.heeds_comments else None
-        named = class_in(text) if text else ""
-        if named or self._permit_version != admission.version:
-            self._renew_permit(named)
+        admission = self.endpoint.admission
+        text = self._requests.get_sql(kind, buffer, start, end) if admission.allows_class_comments else None
+        requested_class = parse_traffic_class(text) if text else ""
+        if requested_class or self._permit_version != admission.version:
+            self._renew_permit(requested_class)
 
-    def _enter(self, kind: int, buffer: bytes, start: int) -> Fate:
+    def _request_admission(self, kind: int, buffer: bytes, start: int) -> MessageAction:
         """Ask for a place; whoever has something open that others may wait for is let in without."""
-        admission = self.lane.admission
-        if admission.enter(self._permit, must=self._has_locks):
-            return Fate.FORWARD
-        self.settle()  # nobody keeps a shared server while he waits to be let in
-        waiting = admission.queue(self._permit)
-        if isinstance(waiting, m.Report):
-            self.lane.counters.shed(self._permit.traffic_class)
-            return self._fail(kind, waiting, buffer[start:])
-        self._wait(self._go_in(waiting))
-        return Fate.QUEUE
+        admission = self.endpoint.admission
+        if admission.try_admit(self._permit, force=self._has_locks):
+            return MessageAction.FORWARD
+        self.release_pooled_server()  # nobody keeps a shared server while he waits to be let in
+        future = admission.enqueue(self._permit)
+        if isinstance(future, m.ErrorReport):
+            self.endpoint.counters.record_shed(self._permit.traffic_class)
+            return self._fail_statement(kind, future, buffer[start:])
+        self._start_wait_task(self._await_admission(future))
+        return MessageAction.QUEUE
 
-    async def _go_in(self, waiting: Waiting) -> None:
-        self._refusal = await waiting
-        if self._refusal is not None:
-            self.lane.counters.shed(self._permit.traffic_class)
-        if self.current is None and self._share is None:
-            self.lane.admission.put_off(self._permit)
-        self._go_on(None)
+    async def _await_admission(self, future: AdmissionFuture) -> None:
+        self._rejection = await future
+        if self._rejection is not None:
+            self.endpoint.counters.record_shed(self._permit.traffic_class)
+        if self.server is None and self._pool_handle is None:
+            self.endpoint.admission.defer(self._permit)
+        self._resume_after_wait(None)
 
-    def _note_beginning(self) -> None:
+    def _record_statement_start(self) -> None:
         """A statement begins inside of an open transaction."""
-        if self._ledger.status != m.IDLE and self._ledger.is_between_statements:
-            self._asked_ms = time.monotonic() * 1000
-            self._permit.goes_on(self._asked_ms)
+        if self._response_queue.status != m.IDLE and self._response_queue.is_between_statements:
+            self._statement_started_ms = time.monotonic() * 1000
+            self._permit.mark_active(self._statement_started_ms)
 
-    def _note_end(self, replies: Replies) -> None:
+    def _record_statement_end(self, replies: ResponseTracker) -> None:
         """Statements have ended, maybe with their transaction."""
-        if replies.ended > replies.is_over:
-            self._permit.rests(time.monotonic() * 1000, replies.ended - replies.is_over)
-        if replies.is_over:
-            self.lane.admission.leave(self._permit)
+        if replies.completed_count > replies.became_idle:
+            self._permit.mark_idle(time.monotonic() * 1000, replies.completed_count - replies.became_idle)
+        if replies.became_idle:
+            self.endpoint.admission.release(self._permit)
 
-    def vacate(self) -> bool:
+    def release_idle_server(self) -> bool:
         """Give up the server if nothing is under way on it, also while a statement waits for leave to begin there.
 
         Returns whether nothing is under way. A session with something that cannot be moved keeps its server.
         """
-        server = self.current
+        server = self.server
         if server is None:
             return True
-        if self._flight.data or not self._ledger.is_idle or self._withheld or self._inspection or not server.is_settled:
+        if (
+            self._fast_batch.data
+            or not self._response_queue.is_idle
+            or self._withheld_data
+            or self._inspection
+            or not server.is_settled
+        ):
             return False
-        self.land()
+        self.fall_back()
         if self._state.pins or self._replies.inside_frame:
             return True
-        self.current, self._is_forwarding = None, False
-        self._requests.ended()
+        self.server, self._is_forwarding = None, False
+        self._requests.clear_portals()
         server.close()
         return True

@@ -2,21 +2,21 @@
 
 cimport cython
 
-from holdfast.core.admission.gate cimport Permit, Tally
+from holdfast.core.admission.gate cimport Permit, DatabaseStats
 from holdfast.proxy cimport syscalls
-from holdfast.proxy.door cimport Door
-from holdfast.proxy.footing cimport Footing, Switched
-from holdfast.proxy.link cimport Link
-from holdfast.proxy.pool cimport Pool, Queued, Waiter
-from holdfast.proxy.reactor cimport Wire
-from holdfast.proxy.sharing cimport Share
+from holdfast.proxy.door cimport AdmissionBase
+from holdfast.proxy.footing cimport RouteCache, OptionalFeature
+from holdfast.proxy.link cimport ServerConnectionBase
+from holdfast.proxy.pool cimport Pool, QueuedSession, PoolWaiter
+from holdfast.proxy.reactor cimport Socket
+from holdfast.proxy.sharing cimport PoolHandle
 from holdfast.wire cimport heads
-from holdfast.wire.activity cimport Activity, Schedule
-from holdfast.wire.flight cimport Flight
-from holdfast.wire.held cimport Kept
-from holdfast.wire.owed cimport Ledger
-from holdfast.wire.replies cimport Replies
-from holdfast.wire.requests cimport Requests
+from holdfast.wire.activity cimport UnverifiedStatements, CatalogCheckSchedule
+from holdfast.wire.flight cimport FastBatch
+from holdfast.wire.held cimport SessionStateBase
+from holdfast.wire.owed cimport ResponseQueue
+from holdfast.wire.replies cimport ResponseTracker
+from holdfast.wire.requests cimport RequestTracker
 
 
 cdef int _IDLE
@@ -24,78 +24,78 @@ cdef int _HIDES_WARNINGS
 cdef double _SLOW_COMMIT_S
 
 
-cdef class FastPath(Queued):
-    cdef public Link current
-    cdef public Wire wire
-    cdef public object lane
+cdef class FastPath(QueuedSession):
+    cdef public ServerConnectionBase server
+    cdef public Socket socket
+    cdef public object endpoint
     cdef public object _client
     cdef public object _login
-    cdef Footing _footing
-    cdef Door _door
-    cdef Switched _quarantine
-    cdef Switched _commit_guard
-    cdef Switched _stale
-    cdef public Share _share
-    cdef public Requests _requests
-    cdef public Kept _state
-    cdef public Activity _activity
-    cdef public Schedule _catalog
-    cdef public Tally _tally
-    cdef public Replies _replies
-    cdef public object _client_cutter
+    cdef RouteCache _route_cache
+    cdef AdmissionBase _admission
+    cdef OptionalFeature _quarantine
+    cdef OptionalFeature _commit_tracker
+    cdef OptionalFeature _stale_cache
+    cdef public PoolHandle _pool_handle
+    cdef public RequestTracker _requests
+    cdef public SessionStateBase _state
+    cdef public UnverifiedStatements _activity
+    cdef public CatalogCheckSchedule _catalog
+    cdef public DatabaseStats _stats
+    cdef public ResponseTracker _replies
+    cdef public object _client_parser
     cdef public Permit _permit
     cdef public Py_ssize_t _permit_version
-    cdef public bint _is_client_busy
+    cdef public bint _is_client_backlogged
     cdef public bint _is_unused
-    cdef public bint hears_answers
-    cdef public bint _may_fly
-    cdef public bint _is_quiet
-    cdef public double _asked_ms
+    cdef public bint notifies_batch_complete
+    cdef public bint _is_fast_path_allowed
+    cdef public bint _is_fast_path_ready
+    cdef public double _statement_started_ms
     cdef public double _sent_s
-    cdef public object _custody
-    cdef public object _keeping
-    cdef public Flight _flight
-    cdef public bytes _unanswered
-    cdef public Waiter _waiter
+    cdef public object _quarantine_permit
+    cdef public object _result_recorder
+    cdef public FastBatch _fast_batch
+    cdef public bytes _retryable_batch
+    cdef public PoolWaiter _waiter
 
-    cdef public Waiter _place
-    cdef public object _at_gate
+    cdef public PoolWaiter _reusable_waiter
+    cdef public object _admission_future
 
-    cdef hear(self, Wire wire, bytes data)
+    cdef on_data(self, Socket sock, bytes data)
 
-    cdef _hear_client(self, bytes data)
+    cdef _dispatch_client_data(self, bytes data)
 
-    @cython.locals(flight=Flight, now_s=double, answer=bytes, catalog=Schedule, activity=Activity, shape=Py_ssize_t, is_exempt=bint)
-    cdef _hear_server(self, bytes data)
+    @cython.locals(batch=FastBatch, now_s=double, response=bytes, catalog=CatalogCheckSchedule, activity=UnverifiedStatements, shape=Py_ssize_t, is_exempt=bint)
+    cdef _dispatch_server_data(self, bytes data)
 
-    @cython.locals(server=Link)
+    @cython.locals(server=ServerConnectionBase)
     cdef bint _may_need_verification(self, double now_s) except -1
 
-    cdef bint _record_flight(self, Link server, bytes answer, double now_s) except -1
+    cdef bint _record_batch(self, ServerConnectionBase server, bytes response, double now_s) except -1
 
-    cdef bint _surely_serves(self, double now_s) except -1
+    cdef bint _is_known_available(self, double now_s) except -1
 
-    @cython.locals(flight=Flight, share=Share, server=Link, is_idle=bint, is_borrowed=bint, now_s=double)
-    cdef bint _take_off(self, bytes data) except -1
+    @cython.locals(batch=FastBatch, pool_handle=PoolHandle, server=ServerConnectionBase, is_idle=bint, is_acquired=bint, now_s=double)
+    cdef bint _try_forward(self, bytes data) except -1
 
-    @cython.locals(share=Share, server=Link, now_s=double)
-    cpdef bint go_in(self) except -1
+    @cython.locals(pool_handle=PoolHandle, server=ServerConnectionBase, now_s=double)
+    cpdef bint resume_after_admission(self) except -1
 
-    cdef bint _needs_full_way(self) except -1
+    cdef bint _needs_general_path(self) except -1
 
-    @cython.locals(flight=Flight, share=Share, permit=Permit, door=Door, data=bytes)
-    cdef bint _send(self, Link server, bint is_idle, double now_s) except -1
+    @cython.locals(batch=FastBatch, pool_handle=PoolHandle, permit=Permit, admission=AdmissionBase, data=bytes)
+    cdef bint _send(self, ServerConnectionBase server, bint is_idle, double now_s) except -1
 
-    @cython.locals(server=Link)
-    cdef Link _borrow_at_once(self, Share share, double now_s)
+    @cython.locals(server=ServerConnectionBase)
+    cdef ServerConnectionBase _acquire_server_fast(self, PoolHandle pool_handle, double now_s)
 
-    cdef _has_at_once(self, Share share, Link server)
+    cdef _attach_server_fast(self, PoolHandle pool_handle, ServerConnectionBase server)
 
-    @cython.locals(share=Share, replies=Replies, flight=Flight, is_ready=bint, data=bytes)
-    cdef served(self, Link server, Waiter waiter, double now_s)
+    @cython.locals(pool_handle=PoolHandle, replies=ResponseTracker, batch=FastBatch, is_ready=bint, data=bytes)
+    cdef on_server_assigned(self, ServerConnectionBase server, PoolWaiter waiter, double now_s)
 
-    @cython.locals(share=Share, state=Kept, is_new=bint, ledger=Ledger, was=int)
-    cdef _arrive(self, Flight flight, double now_s)
+    @cython.locals(pool_handle=PoolHandle, state=SessionStateBase, is_new=bint, response_queue=ResponseQueue, previous_status=int)
+    cdef _complete_batch(self, FastBatch batch, double now_s)
 
-    @cython.locals(server=Link)
-    cdef _give_back(self, Share share, double now_s)
+    @cython.locals(server=ServerConnectionBase)
+    cdef _release_server_fast(self, PoolHandle pool_handle, double now_s)

@@ -6,15 +6,15 @@ from enum import Enum, auto
 from typing import Final
 
 from holdfast.wire import messages as m
-from holdfast.wire.owed import OPENS_BATCH
+from holdfast.wire.owed import EXTENDED_MESSAGES
 
-FROM_CLIENT: Final = frozenset((m.COPY_DATA,))
+STREAMED_CLIENT_MESSAGES: Final = frozenset((m.COPY_DATA,))
 IGNORED_WHEN_IDLE: Final = frozenset((m.FLUSH, m.COPY_DATA, m.COPY_DONE, m.COPY_FAIL))
-WHOLE_STATEMENTS: Final = frozenset((m.QUERY, m.FUNCTION_CALL))
-BEGINS_WORK: Final = frozenset((*WHOLE_STATEMENTS, *OPENS_BATCH))
+SELF_CONTAINED_MESSAGES: Final = frozenset((m.QUERY, m.FUNCTION_CALL))
+WORK_STARTING_MESSAGES: Final = frozenset((*SELF_CONTAINED_MESSAGES, *EXTENDED_MESSAGES))
 
 
-class Fate(Enum):
+class MessageAction(Enum):
     """What becomes of one message of the client."""
 
     FORWARD = auto()

@@ -9,11 +9,11 @@ import structlog
 
 log = structlog.get_logger(__name__)
 
-SPARE: Final = 100
+RESERVED_FILES: Final = 100
 """Open files besides the clients' and their servers' connections."""
 
 
-def raise_limit(connections: int) -> None:
+def raise_file_limit(connections: int) -> None:
     """Take as many as the system allows; says so if that is less than ``connections`` need.
 
     The soft limit is kept low (1024 in most places) for programs that use select(2), which this one does not.
@@ -21,7 +21,9 @@ def raise_limit(connections: int) -> None:
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     if soft != hard:
         resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))
-    needed = connections + SPARE
+    needed = connections + RESERVED_FILES
     if hard != resource.RLIM_INFINITY and hard < needed:
-        fix = f"raise the hard limit of open files to {needed} (LimitNOFILE=, ulimit -Hn), or lower proxy.max_clients"
-        log.warning("proxy.few_files", allowed=hard, needed=needed, fix=fix)
+        fix = (
+            f"raise the hard limit of open files to {needed} (LimitNOFILE=, ulimit -Hn), or lower proxy.max_client_conn"
+        )
+        log.warning("proxy.file_limit_too_low", allowed=hard, needed=needed, fix=fix)

@@ -10,28 +10,28 @@ cdef class Versioned:
 
 
 @cython.final
-cdef class Trust:
-    cdef public double until_s
+cdef class LeaseDeadline:
+    cdef public double expires_s
     cdef object _clock
 
     cpdef double now_s(self) except? -1
 
-    cpdef bint is_fresh(self) except -1
+    cpdef bint is_valid(self) except -1
 
-    cpdef bint is_fresh_at(self, double now_s) except -1
+    cpdef bint is_valid_at(self, double now_s) except -1
 
 
-cdef class Switched:
-    cdef public bint is_on
+cdef class OptionalFeature:
+    cdef public bint is_enabled
 
 
 @cython.final
-cdef class Footing:
+cdef class RouteCache:
     cdef public Versioned routing
-    cdef public Trust trust
+    cdef public LeaseDeadline lease_deadline
     cdef public bint is_failing
-    cdef public long long known_version
+    cdef public long long cached_version
     cdef public bint has_target
 
-    @cython.locals(is_known=bint)
-    cpdef bint surely_serves(self, double now_s) except -1
+    @cython.locals(is_current=bint)
+    cpdef bint is_known_available(self, double now_s) except -1

@@ -8,29 +8,29 @@ from collections.abc import AsyncIterator, Iterator
 from contextlib import asynccontextmanager, contextmanager, suppress
 from typing import TYPE_CHECKING, Final, Protocol
 
-from holdfast.proxy.answers import too_many_wait
-from holdfast.proxy.pool import Pool, Queued, Waiter
+from holdfast.proxy.answers import build_hold_limit_error
+from holdfast.proxy.pool import Pool, PoolWaiter, QueuedSession
 from holdfast.wire import messages as m
 
 if TYPE_CHECKING:
-    from holdfast.proxy.lane import Lane
+    from holdfast.proxy.lane import Endpoint
     from holdfast.proxy.server import ServerConnection
     from holdfast.wire.state import ReplayStep
 
 
-VANGUARD_S: Final = 0.02
+FIRST_ATTEMPT_TIMEOUT_S: Final = 0.02
 """The others follow then in any case: the first may have met a server that does not answer."""
 
 
-class HoldEnded(Exception):
+class HoldFailedError(Exception):
     """The statement waited long enough, or too many wait already; the report says which."""
 
-    def __init__(self, report: m.Report) -> None:
+    def __init__(self, report: m.ErrorReport) -> None:
         super().__init__(report.text)
         self.report = report
 
 
-class Wanted(Protocol):
+class ServerRequester(Protocol):
     """A session that needs a server."""
 
     @property
@@ -38,7 +38,7 @@ class Wanted(Protocol):
         """What to log in with."""
 
     @property
-    def current(self) -> ServerConnection | None:
+    def server(self) -> ServerConnection | None:
         """The server it has, if it waits only for leave to go on."""
 
     @property
@@ -49,63 +49,63 @@ class Wanted(Protocol):
     def traffic_class(self) -> str:
         """The class that the policy gives it."""
 
-    def steps(self, server: ServerConnection) -> list[ReplayStep]:
+    def get_replay_steps(self, server: ServerConnection) -> list[ReplayStep]:
         """What to tell a server."""
 
     def mark_stale(self, names: set[bytes]) -> None:
         """Record the prepared statements that the new server could not prepare with their original shape."""
 
-    def hold_begun(self) -> None:
+    def on_hold_started(self) -> None:
         """No server is to be had for now."""
 
 
-class Hold:
+class StatementHold:
     """Whether one statement counts as held."""
 
-    def __init__(self, lane: Lane, wanted: Wanted) -> None:
-        self._lane = lane
-        self._wanted = wanted
-        self._class = wanted.traffic_class
-        self._is_counted = False
+    def __init__(self, endpoint: Endpoint, requester: ServerRequester) -> None:
+        self._endpoint = endpoint
+        self._requester = requester
+        self._traffic_class = requester.traffic_class
+        self._is_held = False
         self._began_s = 0.0
 
     def begin(self) -> None:
         """From now on it is held; raises HoldEnded if too many are."""
-        if self._is_counted:
+        if self._is_held:
             return
-        limit = self._lane.settings.proxy.hold_max_clients
-        if self._lane.held >= limit:
-            self._lane.counters.held_in_vain(self._class)
-            raise HoldEnded(too_many_wait(limit))
-        self._is_counted = True
+        limit = self._endpoint.settings.proxy.max_held_clients
+        if self._endpoint.held_count >= limit:
+            self._endpoint.counters.record_hold_failure(self._traffic_class)
+            raise HoldFailedError(build_hold_limit_error(limit))
+        self._is_held = True
         self._began_s = asyncio.get_running_loop().time()
-        self._lane.held += 1
-        self._lane.counters.hold_begun(self._class)
-        self._wanted.hold_begun()
+        self._endpoint.held_count += 1
+        self._endpoint.counters.record_hold_start(self._traffic_class)
+        self._requester.on_hold_started()
 
     @property
-    def is_counted(self) -> bool:
+    def is_held(self) -> bool:
         """Whether it has been held."""
-        return self._is_counted
+        return self._is_held
 
-    def go_on_from(self, waiter: Waiter) -> None:
+    def continue_from(self, waiter: PoolWaiter) -> None:
         """It was held in line already, if it was."""
         if waiter.is_held:
-            waiter.is_held, self._is_counted, self._began_s = False, True, waiter.since_s
+            waiter.is_held, self._is_held, self._began_s = False, True, waiter.since_s
 
     @contextmanager
-    def counted(self) -> Iterator[None]:
+    def track(self) -> Iterator[None]:
         """Count it for as long as the block runs."""
         try:
             yield
         finally:
-            if self._is_counted:
+            if self._is_held:
                 waited_s = asyncio.get_running_loop().time() - self._began_s
-                self._lane.held -= 1
-                self._lane.counters.held_for(self._class, waited_s)
+                self._endpoint.held_count -= 1
+                self._endpoint.counters.record_hold_time(self._traffic_class, waited_s)
 
 
-class Vanguard:
+class FirstAttemptLatch:
     """Of those who are held the first goes alone to a server that has just been named, and the others follow at once.
 
     If all went together, he would be through when all of them are: each step of his would wait for one of theirs.
@@ -113,44 +113,48 @@ class Vanguard:
 
     def __init__(self) -> None:
         self._version = -1
-        self._is_through = asyncio.Event()
+        self._first_attempt_done = asyncio.Event()
 
     @asynccontextmanager
-    async def before(self, version: int | None) -> AsyncIterator[None]:
+    async def attempt(self, version: int | None) -> AsyncIterator[None]:
         """The block is one attempt by the routing's ``version``; None: of somebody who was not held."""
         if version is None or version == self._version:
-            if version is not None and not self._is_through.is_set():
+            if version is not None and not self._first_attempt_done.is_set():
                 with suppress(TimeoutError):
-                    async with asyncio.timeout(VANGUARD_S):
-                        await self._is_through.wait()
+                    async with asyncio.timeout(FIRST_ATTEMPT_TIMEOUT_S):
+                        await self._first_attempt_done.wait()
             yield
             return
-        is_through = asyncio.Event()
-        self._version, self._is_through = version, is_through
+        done = asyncio.Event()
+        self._version, self._first_attempt_done = version, done
         try:
             yield
         finally:
-            is_through.set()  # not another version's, which may have come meanwhile
+            done.set()  # not another version's, which may have come meanwhile
 
 
-def hold_in_line(lane: Lane, pool: Pool, session: Queued, traffic_class: str) -> Waiter | None:
+def hold_in_pool_queue(endpoint: Endpoint, pool: Pool, session: QueuedSession, traffic_class: str) -> PoolWaiter | None:
     """A place in a pool's line for a session that comes while no server is to be had.
 
     Very many may come, and a task for each would keep the first of them from the new primary. None: this one must wait
     in a task all the same, or not at all.
     """
-    if lane.held >= lane.settings.proxy.hold_max_clients or lane.stale.is_on or lane.can_serve():
+    if (
+        endpoint.held_count >= endpoint.settings.proxy.max_held_clients
+        or endpoint.stale_cache.is_enabled
+        or endpoint.can_serve()
+    ):
         return None
-    waiter = pool.line_up(session, None, time.monotonic())
+    waiter = pool.enqueue(session, None, time.monotonic())
     waiter.is_held = True
-    lane.held += 1
-    lane.counters.hold_begun(traffic_class)
+    endpoint.held_count += 1
+    endpoint.counters.record_hold_start(traffic_class)
     return waiter
 
 
-def release(lane: Lane, waiter: Waiter, traffic_class: str) -> None:
+def release_hold(endpoint: Endpoint, waiter: PoolWaiter, traffic_class: str) -> None:
     """Somebody in line is held no longer, whatever became of him."""
     if waiter.is_held:
         waiter.is_held = False
-        lane.held -= 1
-        lane.counters.held_for(traffic_class, time.monotonic() - waiter.since_s)
+        endpoint.held_count -= 1
+        endpoint.counters.record_hold_time(traffic_class, time.monotonic() - waiter.since_s)

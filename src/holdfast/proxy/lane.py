@@ -13,41 +13,53 @@ from itertools import compress
 import structlog
 
 from holdfast.core.admission.gate import Permit
-from holdfast.core.freshness import Reached
-from holdfast.model.errors import ProtocolViolation
-from holdfast.model.owner import Owner
-from holdfast.model.report import ProxyOutcome
+from holdfast.core.freshness import WalPosition
+from holdfast.model.errors import ProtocolViolationError
+from holdfast.model.owner import ClientIdentity
+from holdfast.model.report import ProxyContactResult
 from holdfast.model.settings import ProxySettings
 from holdfast.model.timeouts import ProxyTimeouts
 from holdfast.proxy.admission import Admission
-from holdfast.proxy.answers import is_paused, none_reached, pool_is_busy, server_is_full
-from holdfast.proxy.breakers import Breakers
+from holdfast.proxy.answers import (
+    build_connection_limit_error,
+    build_database_paused_error,
+    build_no_server_error,
+    build_pool_exhausted_error,
+)
+from holdfast.proxy.breakers import CircuitBreakers
 from holdfast.proxy.commit_verifier import CommitVerifier
-from holdfast.proxy.counters import Counters
-from holdfast.proxy.databases import Databases
-from holdfast.proxy.early import Early, drop_unused
-from holdfast.proxy.footing import Footing, Trust
-from holdfast.proxy.guard import CommitGuard
-from holdfast.proxy.holds import Hold, HoldEnded, Vanguard, Wanted
-from holdfast.proxy.limits import CONNECTS_AT_ONCE, FULL_AT_ONCE
-from holdfast.proxy.lookup import Lookup
-from holdfast.proxy.opt_outs import OptOuts
-from holdfast.proxy.orphans import Orphans
-from holdfast.proxy.owners import Owners
-from holdfast.proxy.pool import Pool, Waiter
-from holdfast.proxy.pools import PoolLimits, Pools, key_of
+from holdfast.proxy.counters import EndpointCounters
+from holdfast.proxy.databases import DatabaseRegistry
+from holdfast.proxy.early import Preconnect, drop_unused_connection
+from holdfast.proxy.footing import LeaseDeadline, RouteCache
+from holdfast.proxy.guard import CommitTracker
+from holdfast.proxy.holds import FirstAttemptLatch, HoldFailedError, ServerRequester, StatementHold
+from holdfast.proxy.limits import CONCURRENT_CONNECTS_MAX, FULL_SERVER_RETRIERS_MAX
+from holdfast.proxy.lookup import AuthQueryRunner
+from holdfast.proxy.opt_outs import DurabilityOptOuts
+from holdfast.proxy.orphans import OrphanedStatements
+from holdfast.proxy.owners import InterruptedTransactions
+from holdfast.proxy.pool import Pool, PoolWaiter
+from holdfast.proxy.pools import PoolLimits, PoolManager, make_pool_key
 from holdfast.proxy.quarantine import Quarantine
 from holdfast.proxy.reactor import Reactor
-from holdfast.proxy.replicas import Replicas
-from holdfast.proxy.routing import Routing, Target
-from holdfast.proxy.server import ServerConnection, ServerFull, ServerRefused, ServerUnavailable, checked, log_in
-from holdfast.proxy.sharing import Share
-from holdfast.proxy.stale import StaleAnswers
-from holdfast.proxy.users import Users
+from holdfast.proxy.replicas import ReadReplicaSet
+from holdfast.proxy.routing import Routing, ServerTarget
+from holdfast.proxy.server import (
+    ServerConnection,
+    ServerFullError,
+    ServerRefusedError,
+    ServerUnavailableError,
+    check_connection,
+    log_in,
+)
+from holdfast.proxy.sharing import PoolHandle
+from holdfast.proxy.stale import StaleCache
+from holdfast.proxy.users import UserRegistry
 from holdfast.wire import messages as m
-from holdfast.wire.loss import Loss
+from holdfast.wire.loss import ConnectionLoss
 from holdfast.wire.prerequisites import build_import_probe
-from holdfast.wire.startup import Login
+from holdfast.wire.startup import StartupMessage
 
 log = structlog.get_logger(__name__)
 
@@ -55,7 +67,7 @@ _INVALID_AUTHORIZATION = "28"
 """The class of SQLSTATEs (PostgreSQL manual, appendix A)."""
 
 
-class Purpose(StrEnum):
+class EndpointKind(StrEnum):
     """What a port is for."""
 
     WRITE = "write"
@@ -63,194 +75,213 @@ class Purpose(StrEnum):
 
 
 @dataclass(slots=True)
-class Lane:
-    """One port. Waiting sessions go on in the order in which they came, at most `CONNECTS_AT_ONCE` at the same time."""
+class Endpoint:
+    """One port. Waiting sessions go on in the order in which they came, at most `CONCURRENT_CONNECTS_MAX` at the same time."""
 
-    purpose: Purpose
+    kind: EndpointKind
     reactor: Reactor
     routing: Routing
-    users: Users
+    users: UserRegistry
     settings: ProxySettings
-    saw: Callable[[Target, ProxyOutcome], None] = lambda target, outcome: None
+    report_outcome: Callable[[ServerTarget, ProxyContactResult], None] = lambda target, outcome: None
     """Told what was met at a server."""
-    trust: Trust = field(default_factory=Trust)
+    lease_deadline: LeaseDeadline = field(default_factory=LeaseDeadline)
     """Until when the primary that the routing names is surely the only one."""
     admission: Admission = field(default_factory=Admission)
-    breakers: Breakers = field(default_factory=Breakers)
+    breakers: CircuitBreakers = field(default_factory=CircuitBreakers)
     """Of all servers, for all ports."""
     quarantine: Quarantine = field(default_factory=Quarantine)
-    standbys: InitVar[Replicas | None] = None
-    databases: Databases = field(default_factory=Databases)
-    replicas: Replicas = field(init=False)
-    counters: Counters = field(default_factory=Counters)
-    owners: Owners = field(default_factory=Owners)
-    guard: CommitGuard = field(init=False)
-    verifier: CommitVerifier = field(init=False)
-    opt_outs: OptOuts = field(default_factory=OptOuts)
-    stale: StaleAnswers = field(default_factory=StaleAnswers)
-    orphans: Orphans = field(init=False)
-    footing: Footing = field(init=False)
-    pools: Pools = field(init=False)
-    lookup: Lookup = field(init=False)
-    held: int = 0
-    _vanguard: Vanguard = field(default_factory=Vanguard)
-    _slots: asyncio.Semaphore = field(default_factory=lambda: asyncio.Semaphore(CONNECTS_AT_ONCE))
-    _aside: asyncio.Semaphore = field(default_factory=lambda: asyncio.Semaphore(FULL_AT_ONCE))
-    _turn: int = 0
-    _last_refusal: str = ""
-    _login_refusals: dict[tuple[str, str], str] = field(default_factory=dict)
-    _parameters: dict[str, str] | None = None
+    standbys: InitVar[ReadReplicaSet | None] = None
+    databases: DatabaseRegistry = field(default_factory=DatabaseRegistry)
+    replicas: ReadReplicaSet = field(init=False)
+    counters: EndpointCounters = field(default_factory=EndpointCounters)
+    interrupted_transactions: InterruptedTransactions = field(default_factory=InterruptedTransactions)
+    commit_tracker: CommitTracker = field(init=False)
+    commit_verifier: CommitVerifier = field(init=False)
+    opt_outs: DurabilityOptOuts = field(default_factory=DurabilityOptOuts)
+    stale_cache: StaleCache = field(default_factory=StaleCache)
+    orphans: OrphanedStatements = field(init=False)
+    route_cache: RouteCache = field(init=False)
+    pools: PoolManager = field(init=False)
+    auth_query: AuthQueryRunner = field(init=False)
+    held_count: int = 0
+    _first_attempt_latch: FirstAttemptLatch = field(default_factory=FirstAttemptLatch)
+    _connect_slots: asyncio.Semaphore = field(default_factory=lambda: asyncio.Semaphore(CONCURRENT_CONNECTS_MAX))
+    _full_retry_slots: asyncio.Semaphore = field(default_factory=lambda: asyncio.Semaphore(FULL_SERVER_RETRIERS_MAX))
+    _round_robin_index: int = 0
+    _last_connect_error: str = ""
+    _login_errors: dict[tuple[str, str], str] = field(default_factory=dict)
+    _last_login_parameters: dict[str, str] | None = None
     """What was last logged in with."""
 
-    def __post_init__(self, standbys: Replicas | None) -> None:
-        self.replicas = standbys or Replicas(self.reactor, self.routing, self.users)
-        self.guard = CommitGuard(self.routing)
-        self.verifier = CommitVerifier(self.routing)
-        self.orphans = Orphans(self.admission, self.note_in_flight)
+    def __post_init__(self, standbys: ReadReplicaSet | None) -> None:
+        self.replicas = standbys or ReadReplicaSet(self.reactor, self.routing, self.users)
+        self.commit_tracker = CommitTracker(self.routing)
+        self.commit_verifier = CommitVerifier(self.routing)
+        self.orphans = OrphanedStatements(self.admission, self.record_lost_statement)
         # Who reads at the read-only port has agreed to what may be no longer true.
-        self.footing = Footing(self.routing, self.trust if self.purpose is Purpose.WRITE else Trust())
-        self.pools = Pools(PoolLimits.of(self.settings), self, self.footing, self.admission.wait_max_ms)
-        self.lookup = Lookup(self)
-        self.admission.is_disturbed = lambda: self.held > 0 or not self.has_target()
+        self.route_cache = RouteCache(
+            self.routing, self.lease_deadline if self.kind is EndpointKind.WRITE else LeaseDeadline()
+        )
+        self.pools = PoolManager(
+            PoolLimits.from_settings(self.settings), self, self.route_cache, self.admission.queue_timeout_ms
+        )
+        self.auth_query = AuthQueryRunner(self)
+        self.admission.is_server_unavailable = lambda: self.held_count > 0 or not self.has_target()
 
     def configure(self, settings: ProxySettings) -> None:
         """Other settings are in force."""
         self.settings = settings
-        self.pools.limits_are(PoolLimits.of(settings))
+        self.pools.set_limits(PoolLimits.from_settings(settings))
 
-    def share(self, login: Login, traffic_class: str) -> Share | None:
+    def create_pool_handle(self, login: StartupMessage, traffic_class: str) -> PoolHandle | None:
         """A session's part in a pool; None: it has servers of its own."""
-        if self.settings.proxy.pooling_of(login.user, login.database) != "transaction":
+        if self.settings.proxy.get_pool_mode(login.user, login.database) != "transaction":
             return None
-        key = key_of(login.user, login.database, login.parameters.items())
-        return Share(self.pools.get(key, traffic_class), login.parameters.get("application_name", ""))
+        key = make_pool_key(login.user, login.database, login.parameters.items())
+        return PoolHandle(self.pools.get(key, traffic_class), login.parameters.get("application_name", ""))
 
     # rules
 
-    def must_drop(self, server: ServerConnection) -> str | None:
+    def get_drop_reason(self, server: ServerConnection) -> str | None:
         """Why a server connection must be closed now, by the register's last word."""
         target = server.target
         if target.is_primary and self.routing.epoch > target.epoch:
             return f"epoch {self.routing.epoch} has begun"
-        if not target.is_primary and self.routing.is_rising(target.node):
+        if not target.is_primary and self.routing.is_primary_or_candidate(target.node):
             return f"{target.node} becomes the primary"
-        if not target.is_primary and not self.routing.policy.readable(target.node):
+        if not target.is_primary and not self.routing.policy.is_readable(target.node):
             return f"nobody may read from {target.node} any more"
         return None
 
     def must_hold(self, server: ServerConnection) -> bool:
         """Whether new statements must wait although the server is there."""
-        handing_over = self.purpose is Purpose.WRITE and self.routing.is_handing_over() and server.target.is_primary
-        return handing_over or self.must_withhold(server) or self.databases.holds(server.database)
+        is_switchover = (
+            self.kind is EndpointKind.WRITE and self.routing.is_switchover_pending() and server.target.is_primary
+        )
+        return is_switchover or self.must_withhold(server) or self.databases.is_database_paused(server.database)
 
     def must_withhold(self, server: ServerConnection) -> bool:
         """Whether what the server says may be no longer true. Who reads at the read-only port has agreed to that."""
-        return server.target.is_primary and self.is_doubtful()
+        return server.target.is_primary and self.is_lease_expired()
 
-    def is_doubtful(self) -> bool:
+    def is_lease_expired(self) -> bool:
         """Whether what any server of this port says may be no longer true."""
-        return not self.footing.trust.is_fresh()
+        return not self.route_cache.lease_deadline.is_valid()
 
-    def is_fit(self, server: ServerConnection) -> bool:
+    def is_usable(self, server: ServerConnection) -> bool:
         """Whether nothing speaks against a server: no must_drop, no must_hold, no has_better."""
         version = self.routing.version
-        if server.fit_version != version:
-            if self.must_drop(server) is not None or self.has_better(server) or self.must_hold(server):
+        if server.validated_version != version:
+            if self.get_drop_reason(server) is not None or self.has_better_target(server) or self.must_hold(server):
                 return False
-            server.fit_version = version  # but for the time that `is_doubtful` looks at
-        return not self.is_doubtful()
+            server.validated_version = version  # but for the time that `is_doubtful` looks at
+        return not self.is_lease_expired()
 
     @property
-    def takes_turns(self) -> bool:
+    def uses_round_robin(self) -> bool:
         """Whether one server is as good as another, so that the load is to be spread."""
-        return self.purpose is Purpose.READ
+        return self.kind is EndpointKind.READ
 
-    def has_better(self, server: ServerConnection) -> bool:
+    def has_better_target(self, server: ServerConnection) -> bool:
         """Whether a read-only session sits on the primary while a standby could serve it, or on one too far behind."""
         target = server.target
-        if self.purpose is Purpose.WRITE or not (target.is_primary or self.replicas.is_behind(target)):
+        if self.kind is EndpointKind.WRITE or not (target.is_primary or self.replicas.is_behind(target)):
             return False
-        may_leave = not target.is_primary and self.routing.primary() is not None
-        return may_leave or any(map(self._is_well, self.routing.standbys()))
+        can_use_primary = not target.is_primary and self.routing.get_primary() is not None
+        return can_use_primary or any(map(self._is_healthy, self.routing.list_standbys()))
 
-    def _is_well(self, target: Target) -> bool:
+    def _is_healthy(self, target: ServerTarget) -> bool:
         return self.breakers.is_closed(target) and not self.replicas.is_behind(target)
 
     def has_target(self) -> bool:
         """Whether the register and the nodes' records name a server for this port."""
-        return bool(self._targets())
+        return bool(self._list_targets())
 
     def can_serve(self) -> bool:
         """Whether a new session need not wait, as far as is known."""
-        return self.has_target() and not self.footing.is_failing
+        return self.has_target() and not self.route_cache.is_failing
 
-    def is_out_of_reach(self) -> bool:
+    def is_unreachable(self) -> bool:
         """Whether no server is to be had: none is named, or it fails and somebody who waits for it tries again."""
-        return not self.has_target() or (self.footing.is_failing and self.held > 0)
+        return not self.has_target() or (self.route_cache.is_failing and self.held_count > 0)
 
-    def surely_serves(self) -> bool:
+    def is_known_available(self) -> bool:
         """The same, at little cost: what the routing says is looked at once. False: ask `can_serve`."""
-        footing = self.footing
-        if footing.known_version != self.routing.version:
-            footing.known_version, footing.has_target = self.routing.version, self.has_target()
-        return footing.surely_serves(time.monotonic())
+        route_cache = self.route_cache
+        if route_cache.cached_version != self.routing.version:
+            route_cache.cached_version, route_cache.has_target = self.routing.version, self.has_target()
+        return route_cache.is_known_available(time.monotonic())
 
-    def _targets(self) -> list[Target]:
+    def _list_targets(self) -> list[ServerTarget]:
         """Where to go now, the best first; standbys that are too far behind or have an open breaker come last."""
-        primary = self.routing.primary()
-        if self.purpose is Purpose.WRITE:
-            open_to_all = not self.routing.is_handing_over() and not self.is_doubtful()
-            return [primary] if primary is not None and open_to_all else []
-        in_turn = self.replicas.spread(self.routing.standbys(), self._turn)
-        well = [target for target in in_turn if self._is_well(target)]
-        last = [target for target in in_turn if target not in well]
-        return well + ([primary] if primary is not None else []) + last
+        primary = self.routing.get_primary()
+        if self.kind is EndpointKind.WRITE:
+            is_open = not self.routing.is_switchover_pending() and not self.is_lease_expired()
+            return [primary] if primary is not None and is_open else []
+        ordered = self.replicas.order_by_load(self.routing.list_standbys(), self._round_robin_index)
+        healthy = [target for target in ordered if self._is_healthy(target)]
+        unhealthy = [target for target in ordered if target not in healthy]
+        return healthy + ([primary] if primary is not None else []) + unhealthy
 
-    def find_replayed(self, needed: Reached) -> list[Target]:
+    def find_caught_up_targets(self, position: WalPosition) -> list[ServerTarget]:
         """Return the servers that are known to have a position, the best first."""
-        return [target for target in self._targets() if self.replicas.has_replayed(target, needed)]
+        return [target for target in self._list_targets() if self.replicas.has_replayed(target, position)]
 
-    async def find_exporters(self, snapshot: bytes, parameters: dict[str, str]) -> list[Target]:
+    async def find_snapshot_exporters(self, snapshot: bytes, parameters: dict[str, str]) -> list[ServerTarget]:
         """Return the servers on which a session with these startup ``parameters`` can import a snapshot."""
-        connect_ms = self.settings.timeouts.server_connect_ms
+        connect_timeout_ms = self.settings.timeouts.server_connect_timeout_ms
 
-        async def can_import(target: Target) -> bool:
-            with suppress(ServerUnavailable, ServerRefused, ProtocolViolation, TimeoutError):
-                async with self._slots, asyncio.timeout(2 * connect_ms / 1000):
-                    server = await log_in(self.reactor, target, parameters, self.users, connect_ms)
+        async def can_import(target: ServerTarget) -> bool:
+            with suppress(ServerUnavailableError, ServerRefusedError, ProtocolViolationError, TimeoutError):
+                async with self._connect_slots, asyncio.timeout(2 * connect_timeout_ms / 1000):
+                    server = await log_in(self.reactor, target, parameters, self.users, connect_timeout_ms)
                     try:
-                        await server.ask(build_import_probe(snapshot))
+                        await server.query(build_import_probe(snapshot))
                     finally:
                         server.close()
                     return True
             return False
 
-        targets = self._targets()
+        targets = self._list_targets()
         return list(compress(targets, await asyncio.gather(*map(can_import, targets))))
 
-    async def connect(self, target: Target, wanted: Wanted) -> ServerConnection | None:
+    async def connect(self, target: ServerTarget, requester: ServerRequester) -> ServerConnection | None:
         """Open a connection for a session to one server; return None if it is unavailable. Raises ServerRefused."""
-        if not self.breakers.admits(target):
+        if not self.breakers.allows_attempt(target):
             return None
-        early = Early(self.reactor, self.users, self.settings.timeouts.server_connect_ms)
-        async with self._slots:
-            with suppress(ServerFull):
-                return await self._try_while_named(target, wanted, early)
+        preconnect = Preconnect(self.reactor, self.users, self.settings.timeouts.server_connect_timeout_ms)
+        async with self._connect_slots:
+            with suppress(ServerFullError):
+                return await self._try_while_routed(target, requester, preconnect)
         return None
 
-    def lost(self, owner: Owner, traffic_class: str, target: Target, loss: Loss, *, held_open: bool) -> None:
+    def record_server_loss(
+        self,
+        client: ClientIdentity,
+        traffic_class: str,
+        target: ServerTarget,
+        loss: ConnectionLoss,
+        *,
+        idle_in_transaction: bool,
+    ) -> None:
         """A session lost its server; ``held_open``: between two statements of a transaction."""
-        if (told := self.counters.lost(traffic_class, loss, held_open)) is not None:
-            self.owners.lost(owner, target, told)
+        if (outcome := self.counters.record_server_loss(traffic_class, loss, idle_in_transaction)) is not None:
+            self.interrupted_transactions.add(client, target, outcome)
 
-    def note_in_flight(self, server: ServerConnection, permit: Permit) -> None:
+    def record_lost_statement(self, server: ServerConnection, permit: Permit) -> None:
         """Pass the statement of a lost backend to the quarantine."""
-        self.quarantine.lost(server.target, server.process_id, permit)
+        self.quarantine.record_lost_statement(server.target, server.process_id, permit)
 
     # waiting
 
     async def acquire(
-        self, wanted: Wanted, *, once: bool = False, waiter: Waiter | None = None, is_login: bool = False
+        self,
+        requester: ServerRequester,
+        *,
+        once: bool = False,
+        waiter: PoolWaiter | None = None,
+        is_login: bool = False,
     ) -> ServerConnection:
         """A checked server connection with the session's state on it, to be attached before anything is awaited.
 
@@ -258,132 +289,144 @@ class Lane:
         ServerRefused; with ``once`` ServerUnavailable instead of waiting. A login that needs a connection of its own
         does not wait for a connection limit: it gets ServerRefused, as on a direct connection.
         """
-        hold_max_ms = self.settings.timeouts.hold_max_ms
-        hold = Hold(self, wanted)
+        hold_timeout_ms = self.settings.timeouts.hold_timeout_ms
+        hold = StatementHold(self, requester)
         waited_s = 0.0 if waiter is None else time.monotonic() - waiter.since_s
         try:
-            async with asyncio.timeout(max(0.0, hold_max_ms / 1000 - waited_s)):
-                with hold.counted():
+            async with asyncio.timeout(max(0.0, hold_timeout_ms / 1000 - waited_s)):
+                with hold.track():
                     if waiter is not None:
-                        hold.go_on_from(waiter)
+                        hold.continue_from(waiter)
                     elif not self.can_serve():
                         hold.begin()
-                    if wanted.pool is not None and wanted.current is None:
-                        return await self._acquire_shared(wanted, wanted.pool, hold, once, waiter)
-                    server = await self._acquire_own(wanted, hold, once, is_login)
-                    if wanted.pool is not None and server is not wanted.current:
-                        wanted.pool.made(server, in_place_of_another=True)
+                    if requester.pool is not None and requester.server is None:
+                        return await self._acquire_pooled(requester, requester.pool, hold, once, waiter)
+                    server = await self._acquire_dedicated(requester, hold, once, is_login)
+                    if requester.pool is not None and server is not requester.server:
+                        requester.pool.add_connection(server, replaces_existing=True)
                     return server
         except TimeoutError:
-            user = wanted.server_parameters["user"]
-            database = wanted.server_parameters.get("database") or user
-            raise HoldEnded(self.waited_in_vain(wanted.pool, wanted.traffic_class, database, user)) from None
+            user = requester.server_parameters["user"]
+            database = requester.server_parameters.get("database") or user
+            raise HoldFailedError(
+                self.record_wait_timeout(requester.pool, requester.traffic_class, database, user)
+            ) from None
 
-    def waited_in_vain(self, pool: Pool | None, traffic_class: str, database: str = "", user: str = "") -> m.Report:
+    def record_wait_timeout(
+        self, pool: Pool | None, traffic_class: str, database: str = "", user: str = ""
+    ) -> m.ErrorReport:
         """A statement has waited as long as it may for a connection (of ``pool``); what its client is told."""
-        hold_max_ms = self.settings.timeouts.hold_max_ms
-        self.counters.held_in_vain(traffic_class)
+        hold_timeout_ms = self.settings.timeouts.hold_timeout_ms
+        self.counters.record_hold_failure(traffic_class)
         if pool is not None:
             database, user = pool.key.database, pool.key.user
-        if self.databases.holds(database):
-            return is_paused(database, hold_max_ms)
-        wait_max_ms = min(hold_max_ms, self.admission.wait_max_ms(traffic_class))
-        full = self.databases.get(database).full.get(user)
-        if full is not None and self.can_serve() and (pool is None or pool.open < pool.limits.size or pool.is_short):
-            return server_is_full(full, hold_max_ms if pool is None else wait_max_ms)
+        if self.databases.is_database_paused(database):
+            return build_database_paused_error(database, hold_timeout_ms)
+        queue_timeout_ms = min(hold_timeout_ms, self.admission.queue_timeout_ms(traffic_class))
+        limit_error = self.databases.get(database).connection_limit_errors.get(user)
+        if (
+            limit_error is not None
+            and self.can_serve()
+            and (pool is None or pool.open_count < pool.limits.size or pool.is_capped_by_server)
+        ):
+            return build_connection_limit_error(limit_error, hold_timeout_ms if pool is None else queue_timeout_ms)
         if pool is not None and self.can_serve():
-            return pool_is_busy(pool.limits.size, wait_max_ms)
-        return none_reached("primary" if self.purpose is Purpose.WRITE else "server", hold_max_ms)
+            return build_pool_exhausted_error(pool.limits.size, queue_timeout_ms)
+        return build_no_server_error("primary" if self.kind is EndpointKind.WRITE else "server", hold_timeout_ms)
 
-    async def _acquire_shared(
-        self, wanted: Wanted, pool: Pool, hold: Hold, once: bool, waiter: Waiter | None
+    async def _acquire_pooled(
+        self, requester: ServerRequester, pool: Pool, hold: StatementHold, once: bool, waiter: PoolWaiter | None
     ) -> ServerConnection:
         while True:
             server = await pool.reserve(waiter)
             waiter = None
             if server is None:
                 try:
-                    server = await self._acquire(wanted, hold, once)
-                except _GivenBack:
-                    pool.failed()
+                    server = await self._acquire(requester, hold, once)
+                except _ConnectionReleasedError:
+                    pool.release_slot()
                     continue
-                except ServerFull:
-                    waiter = self.pools.refused(pool)
+                except ServerFullError:
+                    waiter = self.pools.requeue_on_server_full(pool)
                     continue
                 except BaseException:
-                    pool.failed()
+                    pool.release_slot()
                     raise
-                pool.made(server)
+                pool.add_connection(server)
                 return server
             try:
-                await self._tell(server, wanted)
-            except ServerUnavailable:
+                await self._replay_session_state(server, requester)
+            except ServerUnavailableError:
                 continue
-            if server.is_open and self.must_drop(server) is None and not self.must_hold(server):
-                self.footing.is_failing = False
+            if server.is_open and self.get_drop_reason(server) is None and not self.must_hold(server):
+                self.route_cache.is_failing = False
                 return server
             server.close()
 
-    async def _acquire_own(self, wanted: Wanted, hold: Hold, once: bool, is_login: bool) -> ServerConnection:
+    async def _acquire_dedicated(
+        self, requester: ServerRequester, hold: StatementHold, once: bool, is_login: bool
+    ) -> ServerConnection:
         """One that does not come from a pool. While there are too many, maybe only of this user, others are let by."""
         try:
-            return await self._acquire(wanted, hold, once)
-        except ServerFull as full:
+            return await self._acquire(requester, hold, once)
+        except ServerFullError as limit_error:
             if is_login:
-                raise ServerRefused(full.report) from None
+                raise ServerRefusedError(limit_error.report) from None
             if once:
                 raise
-        async with self._aside:
+        async with self._full_retry_slots:
             while True:
-                with suppress(ServerFull):
-                    return await self._acquire(wanted, hold, once)
-                await asyncio.sleep(ProxyTimeouts().retry_last_ms / 1000)
+                with suppress(ServerFullError):
+                    return await self._acquire(requester, hold, once)
+                await asyncio.sleep(ProxyTimeouts().max_reconnect_delay_ms / 1000)
 
-    async def _acquire(self, wanted: Wanted, hold: Hold, once: bool) -> ServerConnection:
-        await self.databases.wait_resumed(wanted.server_parameters, hold.begin, once=once)
-        async with self._slots:
-            early = Early(self.reactor, self.users, self.settings.timeouts.server_connect_ms)
+    async def _acquire(self, requester: ServerRequester, hold: StatementHold, once: bool) -> ServerConnection:
+        await self.databases.wait_resumed(requester.server_parameters, hold.begin, once=once)
+        async with self._connect_slots:
+            preconnect = Preconnect(self.reactor, self.users, self.settings.timeouts.server_connect_timeout_ms)
             try:
-                return await self._acquire_once_named(wanted, hold, once, early)
-            except ServerFull:
+                return await self._acquire_with_retry(requester, hold, once, preconnect)
+            except ServerFullError:
                 if not once:
                     hold.begin()
                 raise
             finally:
-                early.drop()
+                preconnect.discard()
 
-    async def _acquire_once_named(self, wanted: Wanted, hold: Hold, once: bool, early: Early) -> ServerConnection:
-        times = ProxyTimeouts()
-        delay_ms = times.retry_first_ms
+    async def _acquire_with_retry(
+        self, requester: ServerRequester, hold: StatementHold, once: bool, preconnect: Preconnect
+    ) -> ServerConnection:
+        timeouts = ProxyTimeouts()
+        delay_ms = timeouts.min_reconnect_delay_ms
         while True:
             version = self.routing.version
-            async with self._vanguard.before(version if hold.is_counted and self._targets() else None):
-                server = await self._try_all(wanted, early)
+            async with self._first_attempt_latch.attempt(version if hold.is_held and self._list_targets() else None):
+                server = await self._try_all_targets(requester, preconnect)
             if server is not None:
                 return server
             if once:
-                raise ServerUnavailable(self._last_refusal)
-            if wanted.pool is not None and wanted.current is None and wanted.pool.peek() is not None:
-                raise _GivenBack
+                raise ServerUnavailableError(self._last_connect_error)
+            if requester.pool is not None and requester.server is None and requester.pool.peek() is not None:
+                raise _ConnectionReleasedError
             hold.begin()
             if self.routing.version != version:
                 continue
-            if self.purpose is Purpose.WRITE:
-                early.begin(self.routing.candidate(), wanted.server_parameters)
-            pause_s = delay_ms / 1000 if self._targets() else None
+            if self.kind is EndpointKind.WRITE:
+                preconnect.start(self.routing.get_candidate(), requester.server_parameters)
+            pause_s = delay_ms / 1000 if self._list_targets() else None
             try:
                 async with asyncio.timeout(pause_s):
                     await self.routing.wait_changed()
-                delay_ms = times.retry_first_ms
+                delay_ms = timeouts.min_reconnect_delay_ms
             except TimeoutError:
-                delay_ms = min(2 * delay_ms, times.retry_last_ms)
+                delay_ms = min(2 * delay_ms, timeouts.max_reconnect_delay_ms)
 
-    async def _try_all(self, wanted: Wanted, early: Early) -> ServerConnection | None:
+    async def _try_all_targets(self, requester: ServerRequester, preconnect: Preconnect) -> ServerConnection | None:
         """The first that can be had. Raises ServerFull if one has too many connections."""
-        version, full = self.routing.version, None
-        self._turn += 1
-        for target in self._targets():
-            current = wanted.current
+        version, limit_error = self.routing.version, None
+        self._round_robin_index += 1
+        for target in self._list_targets():
+            current = requester.server
             if (
                 current is not None
                 and current.is_open
@@ -391,132 +434,136 @@ class Lane:
                 and not self.must_hold(current)
             ):
                 return current
-            if not self.breakers.admits(target):
+            if not self.breakers.allows_attempt(target):
                 continue
             try:
-                server = await self._try_while_named(target, wanted, early)
-            except ServerFull as told:
-                server, full = None, told
+                server = await self._try_while_routed(target, requester, preconnect)
+            except ServerFullError as error:
+                server, limit_error = None, error
             if server is not None:
                 return server
             if self.routing.version != version:
                 break
-        if full is not None:
-            raise full
+        if limit_error is not None:
+            raise limit_error
         return None
 
-    async def _try_while_named(self, target: Target, wanted: Wanted, early: Early) -> ServerConnection | None:
+    async def _try_while_routed(
+        self, target: ServerTarget, requester: ServerRequester, preconnect: Preconnect
+    ) -> ServerConnection | None:
         """Try a server, and stop at once when the register no longer names it: it may be one that never answers."""
-        trying = asyncio.create_task(self._try(target, wanted, early))
+        attempt_task = asyncio.create_task(self._try_target(target, requester, preconnect))
         server: ServerConnection | None = None
         try:
-            while not trying.done() and target in self._targets():
-                change = asyncio.create_task(self.routing.wait_changed())
+            while not attempt_task.done() and target in self._list_targets():
+                change_task = asyncio.create_task(self.routing.wait_changed())
                 try:
-                    await asyncio.wait((trying, change), return_when=asyncio.FIRST_COMPLETED)
+                    await asyncio.wait((attempt_task, change_task), return_when=asyncio.FIRST_COMPLETED)
                 finally:
-                    change.cancel()
-            if trying.done() and target in self._targets():
-                server = trying.result()
+                    change_task.cancel()
+            if attempt_task.done() and target in self._list_targets():
+                server = attempt_task.result()
         finally:
             if server is None:
-                trying.cancel()
-                trying.add_done_callback(drop_unused)
+                attempt_task.cancel()
+                attempt_task.add_done_callback(drop_unused_connection)
         if server is None or not server.is_open:
             return None
-        self.footing.is_failing = False
-        self._last_refusal = ""
-        self.saw(target, ProxyOutcome.ANSWERS)
+        self.route_cache.is_failing = False
+        self._last_connect_error = ""
+        self.report_outcome(target, ProxyContactResult.RESPONSIVE)
         self.counters.servers_opened += 1
-        self.replicas.opened(server)
+        self.replicas.register_connection(server)
         return server
 
-    async def _try(self, target: Target, wanted: Wanted, early: Early) -> ServerConnection | None:
-        parameters = wanted.server_parameters
-        if self.purpose is Purpose.READ and target.is_primary:
+    async def _try_target(
+        self, target: ServerTarget, requester: ServerRequester, preconnect: Preconnect
+    ) -> ServerConnection | None:
+        parameters = requester.server_parameters
+        if self.kind is EndpointKind.READ and target.is_primary:
             parameters = {**parameters, "default_transaction_read_only": "on"}
-        full = self.databases.get(parameters.get("database") or parameters["user"]).full
+        limit_errors = self.databases.get(parameters.get("database") or parameters["user"]).connection_limit_errors
         try:
-            with self.breakers.trying(target) as may_try:
+            with self.breakers.attempt(target) as may_try:
                 if not may_try:
                     return None
-                server = await early.take(target) or await self._log_in(target, parameters)
+                server = await preconnect.take(target) or await self._log_in(target, parameters)
                 self.databases.connections.add(server)
-                server.catalog = self.databases.get_catalog(server.database, self.purpose)
-                await checked(server, self.settings.timeouts.server_connect_ms)
-                await self._tell(server, wanted)
-        except ServerUnavailable as unavailable:
-            self.saw(target, unavailable.outcome)
-            self._refused(target, unavailable)
-            if isinstance(unavailable, ServerFull):
-                full[parameters["user"]] = unavailable.report.text
+                server.catalog = self.databases.get_catalog(server.database, self.kind)
+                await check_connection(server, self.settings.timeouts.server_connect_timeout_ms)
+                await self._replay_session_state(server, requester)
+        except ServerUnavailableError as unavailable:
+            self.report_outcome(target, unavailable.outcome)
+            self._record_connect_failure(target, unavailable)
+            if isinstance(unavailable, ServerFullError):
+                limit_errors[parameters["user"]] = unavailable.report.text
                 raise
-            full.pop(parameters["user"], None)
+            limit_errors.pop(parameters["user"], None)
             return None
-        except ServerRefused as refused:
-            self._login_refused(target, parameters["user"], refused.report)
+        except ServerRefusedError as error:
+            self._log_login_failure(target, parameters["user"], error.report)
             raise
-        full.pop(parameters["user"], None)
+        limit_errors.pop(parameters["user"], None)
         return server
 
-    async def _log_in(self, target: Target, parameters: dict[str, str]) -> ServerConnection:
-        self._parameters = parameters
-        if self.purpose is Purpose.READ:
-            self.replicas.log_in_as(parameters["user"], parameters.get("database") or parameters["user"])
-        connect_ms = self.settings.timeouts.server_connect_ms
-        return await log_in(self.reactor, target, parameters, self.users, connect_ms)
+    async def _log_in(self, target: ServerTarget, parameters: dict[str, str]) -> ServerConnection:
+        self._last_login_parameters = parameters
+        if self.kind is EndpointKind.READ:
+            self.replicas.set_sampler_login(parameters["user"], parameters.get("database") or parameters["user"])
+        connect_timeout_ms = self.settings.timeouts.server_connect_timeout_ms
+        return await log_in(self.reactor, target, parameters, self.users, connect_timeout_ms)
 
     async def probe_standbys(self) -> None:
         """Probe those that nobody reads from because they failed, for ever: no client has to wait for what they say."""
         while True:
-            await asyncio.sleep(ProxyTimeouts().probe_look_ms / 1000)
-            targets = [t for t in self._targets() if not (t.is_primary or self.breakers.is_closed(t))]
+            await asyncio.sleep(ProxyTimeouts().standby_probe_interval_ms / 1000)
+            targets = [t for t in self._list_targets() if not (t.is_primary or self.breakers.is_closed(t))]
             await asyncio.gather(*map(self._probe, targets))
 
-    async def _probe(self, target: Target) -> None:
-        if self._parameters is None:
+    async def _probe(self, target: ServerTarget) -> None:
+        if self._last_login_parameters is None:
             return
         try:
-            with self.breakers.trying(target) as may_try:
+            with self.breakers.attempt(target) as may_try:
                 if may_try:
-                    server = await self._log_in(target, self._parameters)
-                    (await checked(server, self.settings.timeouts.server_connect_ms)).close()
-        except (ServerUnavailable, ServerRefused) as error:
-            log.debug("server.probed", port=self.purpose, node=target.node, reason=str(error))
+                    server = await self._log_in(target, self._last_login_parameters)
+                    (await check_connection(server, self.settings.timeouts.server_connect_timeout_ms)).close()
+        except (ServerUnavailableError, ServerRefusedError) as error:
+            log.debug("server.probed", port=self.kind, node=target.node, reason=str(error))
 
-    async def _tell(self, server: ServerConnection, wanted: Wanted) -> None:
+    async def _replay_session_state(self, server: ServerConnection, requester: ServerRequester) -> None:
         """Make the server's session the wanted one, or drop it; raises ServerUnavailable, ServerRefused."""
         try:
-            async with asyncio.timeout(ProxyTimeouts().replay_ms / 1000):
-                wanted.mark_stale(await server.replay(wanted.steps(server)))
-        except (TimeoutError, ProtocolViolation) as error:
+            async with asyncio.timeout(ProxyTimeouts().session_restore_timeout_ms / 1000):
+                requester.mark_stale(await server.replay(requester.get_replay_steps(server)))
+        except (TimeoutError, ProtocolViolationError) as error:
             server.drop()
             reason = str(error) or "not in time"
-            raise ServerUnavailable(f"{server.target.node} did not take over the session: {reason}") from None
+            raise ServerUnavailableError(f"{server.target.node} did not take over the session: {reason}") from None
         except BaseException:
             server.drop()
             raise
 
-    def _login_refused(self, target: Target, user: str, report: m.Report) -> None:
+    def _log_login_failure(self, target: ServerTarget, user: str, report: m.ErrorReport) -> None:
         """The user proved its password here, but the server has another one, or none: the operator must know."""
         if not report.sqlstate.startswith(_INVALID_AUTHORIZATION):
             return
         reason = f"{report.text}; {report.detail}" if report.detail else report.text
-        if self._login_refusals.get((target.node, user)) != reason:
+        if self._login_errors.get((target.node, user)) != reason:
             fix = f"proxy.users_file must have the password, or the stored secret, that role {user} has on the servers"
-            if self.users.is_found(user):
+            if self.users.is_from_auth_query(user):
                 fix = f"let clients of {user} connect again: the role has another password since they did"
-            log.warning("server.login_refused", port=self.purpose, node=target.node, user=user, reason=reason, fix=fix)
-        self._login_refusals[target.node, user] = reason
+            log.warning("server.login_refused", port=self.kind, node=target.node, user=user, reason=reason, fix=fix)
+        self._login_errors[target.node, user] = reason
 
-    def _refused(self, target: Target, unavailable: ServerUnavailable) -> None:
+    def _record_connect_failure(self, target: ServerTarget, unavailable: ServerUnavailableError) -> None:
         reason = str(unavailable)
-        self.footing.is_failing = not isinstance(unavailable, ServerFull)
+        self.route_cache.is_failing = not isinstance(unavailable, ServerFullError)
         self.counters.servers_refused += 1
-        if reason != self._last_refusal:
-            log.info("server.refused", port=self.purpose, node=target.node, epoch=target.epoch, reason=reason)
-        self._last_refusal = reason
+        if reason != self._last_connect_error:
+            log.info("server.refused", port=self.kind, node=target.node, epoch=target.epoch, reason=reason)
+        self._last_connect_error = reason
 
 
-class _GivenBack(Exception):
+class _ConnectionReleasedError(Exception):
     """Another session does not need its connection any more: no new one has to be made."""

@@ -2,31 +2,31 @@
 
 cimport cython
 
-from holdfast.model.row cimport Placed
-from holdfast.proxy.reactor cimport Hearer, Wire
-from holdfast.wire.held cimport Held
-from holdfast.wire.parameters cimport Parameters
+from holdfast.model.row cimport ListNode
+from holdfast.proxy.reactor cimport DataHandler, Socket
+from holdfast.wire.held cimport BackendState
+from holdfast.wire.parameters cimport ServerParameters
 
 
-cdef class Link(Placed):
-    cdef public Parameters parameters
-    cdef public Held held
+cdef class ServerConnectionBase(ListNode):
+    cdef public ServerParameters parameters
+    cdef public BackendState backend_state
     cdef public int status
     cdef public bint on_hold
     cdef public double opened_s
-    cdef public int cancels
-    cdef public bint is_doubtful
+    cdef public int pending_cancels
+    cdef public bint has_unconfirmed_cancel
     cdef public double cancelled_s
     cdef public int commit_flags
-    cdef public long long fit_version
-    cdef public bint is_full
+    cdef public long long validated_version
+    cdef public bint is_write_buffer_full
     cdef public object output
-    cdef public Wire wire
-    cdef public object rest
+    cdef public Socket socket
+    cdef public object idle_handler
     cdef public object _transport
     cdef public object _session
-    cdef public object _lost
+    cdef public object _lost_reason
 
-    cdef bint stands(self) except -1
+    cdef bint is_connected(self) except -1
 
-    cdef hand_to(self, Hearer session)
+    cdef attach_handler(self, DataHandler session)

@@ -5,32 +5,32 @@ from __future__ import annotations
 import asyncio
 from typing import Any, Final, Protocol
 
-from holdfast.model.row import Placed
-from holdfast.proxy.reactor import Hearer, Wire
-from holdfast.proxy.streams import Output
+from holdfast.model.row import ListNode
+from holdfast.proxy.reactor import DataHandler, Socket
+from holdfast.proxy.streams import ByteSink
 from holdfast.wire import messages as m
-from holdfast.wire.held import Held
-from holdfast.wire.parameters import Parameters
+from holdfast.wire.held import BackendState
+from holdfast.wire.parameters import ServerParameters
 
 
-class _Nowhere:
+class _NullOutput:
     """Takes what is sent before there is a connection."""
 
     def write(self, data: bytes) -> None:
         """Nobody hears it."""
 
 
-_NOWHERE: Final = _Nowhere()
+_NULL_OUTPUT: Final = _NullOutput()
 
 
-class Listener(Protocol):
+class ServerDataReceiver(Protocol):
     """Who hears what a server says."""
 
-    def from_server(self, data: bytes) -> None:
+    def on_server_data(self, data: bytes) -> None:
         """The server sent bytes."""
 
 
-class Link(Placed):
+class ServerConnectionBase(ListNode):
     """A connection to a server, whoever uses it.
 
     What `link.pxd` declares as a function of C only compiled modules can call.
@@ -38,62 +38,62 @@ class Link(Placed):
 
     def __init__(self) -> None:
         super().__init__()
-        self.parameters = Parameters()
-        self.held = Held()
+        self.parameters = ServerParameters()
+        self.backend_state = BackendState()
         """What its session holds, where sessions share it."""
         self.status = m.IDLE
         self.on_hold = False
         """New statements must wait: a switchover is on its way."""
         self.opened_s = 0.0
-        self.cancels = 0
+        self.pending_cancels = 0
         """Requests to cancel that are under way: whoever uses the connection next must not meet one."""
-        self.is_doubtful = False
+        self.has_unconfirmed_cancel = False
         """A request to cancel was sent, and may still arrive."""
         self.cancelled_s = -1.0
         """Monotonic time until which a forwarded cancel request may have reached the backend."""
         self.commit_flags = 0
         """The `wire.commit_settings` flags of the backend's settings at login."""
-        self.fit_version = -1
+        self.validated_version = -1
         """The routing's last version that spoke in no way against it (`Lane.is_fit`)."""
-        self.is_full = False
+        self.is_write_buffer_full = False
         """The server has not taken yet what was written."""
-        self.output: Output = _NOWHERE
+        self.output: ByteSink = _NULL_OUTPUT
         """Where to send, without asking whether the connection is there."""
-        self.wire: Wire | None = None
+        self.socket: Socket | None = None
         """The same, if it is a socket of the proxy's own."""
-        self.rest: Any = None
+        self.idle_handler: Any = None
         """Who hears it in a pool (`pool.Rest`), once it has been in one."""
         self._transport: asyncio.Transport | None = None
         self._session: Any = None
-        self._lost: str | None = None
+        self._lost_reason: str | None = None
 
-    def stands(self) -> bool:
+    def is_connected(self) -> bool:
         """Whether it can be used."""
-        if self._lost is not None:
+        if self._lost_reason is not None:
             return False
-        if self.wire is not None:
-            return not self.wire.is_closing
+        if self.socket is not None:
+            return not self.socket.is_closing
         return self._transport is None or not self._transport.is_closing()
 
     @property
     def is_open(self) -> bool:
         """Whether it can be used."""
-        return self.stands()
+        return self.is_connected()
 
     @property
     def is_settled(self) -> bool:
         """Whether nothing is under way to the server; if it is, its session is told when that is over."""
-        return not (self.cancels or self.is_full)
+        return not (self.pending_cancels or self.is_write_buffer_full)
 
-    def attach(self, session: Listener) -> None:
+    def attach(self, session: ServerDataReceiver) -> None:
         """From now on everything goes to ``session``."""
         self._session = session
-        if self.wire is not None:
-            self.wire.hearer = session if isinstance(session, Hearer) else None
-            self.wire.received = session.from_server
+        if self.socket is not None:
+            self.socket.data_handler = session if isinstance(session, DataHandler) else None
+            self.socket.data_callback = session.on_server_data
 
-    def hand_to(self, session: Hearer) -> None:
+    def attach_handler(self, session: DataHandler) -> None:
         """The same, of a session that hears its wires itself."""
         self._session = session
-        if self.wire is not None:
-            self.wire.hearer = session
+        if self.socket is not None:
+            self.socket.data_handler = session

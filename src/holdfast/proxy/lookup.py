@@ -17,113 +17,113 @@ import structlog
 
 from holdfast.model.errors import ConfigurationError
 from holdfast.model.session_options import build_parameters
-from holdfast.model.timeouts import ABANDONED_AUTH_QUERY_S, ProxyTimeouts
-from holdfast.model.traffic import NORMAL
-from holdfast.proxy.answers import cannot_look_up
-from holdfast.proxy.holds import HoldEnded
-from holdfast.proxy.limits import AUTH_QUERIES_AT_ONCE
+from holdfast.model.timeouts import ABANDONED_AUTH_QUERY_TIMEOUT_S, ProxyTimeouts
+from holdfast.model.traffic import DEFAULT_CLASS
+from holdfast.proxy.answers import build_auth_query_error
+from holdfast.proxy.holds import HoldFailedError
+from holdfast.proxy.limits import CONCURRENT_AUTH_QUERIES_MAX
 from holdfast.proxy.pools import PoolKey
-from holdfast.proxy.server import ServerConnection, ServerRefused, ServerUnavailable
-from holdfast.runtime.log_limit import LogLimit
+from holdfast.proxy.server import ServerConnection, ServerRefusedError, ServerUnavailableError
+from holdfast.runtime.log_limit import LogRateLimiter
 from holdfast.wire.state import ReplayStep
 
 if TYPE_CHECKING:
-    from holdfast.proxy.lane import Lane
+    from holdfast.proxy.lane import Endpoint
     from holdfast.proxy.pool import Pool
-    from holdfast.proxy.turns import Turns
+    from holdfast.proxy.turns import LoginThrottle
 
 log = structlog.get_logger(__name__)
 
 Rows = list[list[bytes | None]]
 
-TRIES: Final = 3
+MAX_ATTEMPTS: Final = 3
 """A question whose server was lost is asked again, but not for ever: it may be what the server died of."""
 _APPLICATION_NAME: Final = "holdfast logins"
 
 
-class _Asker:
+class _AuthRequester:
     """Who needs a server for a question (`holds.Wanted`)."""
 
-    current: ServerConnection | None = None
-    traffic_class: str = NORMAL
+    server: ServerConnection | None = None
+    traffic_class: str = DEFAULT_CLASS
 
-    def __init__(self, lane: Lane) -> None:
-        proxy = lane.settings.proxy
+    def __init__(self, endpoint: Endpoint) -> None:
+        proxy = endpoint.settings.proxy
         user, database = proxy.auth_user or "", proxy.auth_dbname
-        own_name = {"application_name": _APPLICATION_NAME}
-        self.server_parameters = {**build_parameters(), "user": user, "database": database, **own_name}
+        name_parameter = {"application_name": _APPLICATION_NAME}
+        self.server_parameters = {**build_parameters(), "user": user, "database": database, **name_parameter}
         if proxy.auth_query != type(proxy).model_fields["auth_query"].default:
             # The operator's query may use both. The database's owner must not be able to choose the path.
             self.server_parameters |= {"search_path": "pg_catalog,public,pg_temp", "row_security": "on"}
         # No session's key has a name in it: so none can have left anything on these connections.
-        self.pool: Pool = lane.pools.get(PoolKey(user, database, frozenset(own_name.items())))
+        self.pool: Pool = endpoint.pools.get(PoolKey(user, database, frozenset(name_parameter.items())))
 
-    def steps(self, server: ServerConnection) -> list[ReplayStep]:
+    def get_replay_steps(self, server: ServerConnection) -> list[ReplayStep]:
         """A connection is used as it is."""
         return []
 
     def mark_stale(self, names: set[bytes]) -> None:
         """There are none."""
 
-    def hold_begun(self) -> None:
+    def on_hold_started(self) -> None:
         """A question has no place to give back."""
 
 
-class _Question:
+class _PendingAuthQuery:
     """Who a user is, for all who want to log in as him."""
 
     task: asyncio.Task[None]
-    waiting = 0
+    waiter_count = 0
     is_running = False
 
 
-class Lookup:
+class AuthQueryRunner:
     """Asks the servers of one port."""
 
-    def __init__(self, lane: Lane) -> None:
-        self._lane = lane
-        self._unsent: dict[str, _Question] = {}
-        self._asker: _Asker | None = None  # keeps the pool
-        self._trouble = ""
-        self._log_limit = LogLimit()
+    def __init__(self, endpoint: Endpoint) -> None:
+        self._endpoint = endpoint
+        self._unsent: dict[str, _PendingAuthQuery] = {}
+        self._requester: _AuthRequester | None = None  # keeps the pool
+        self._last_error = ""
+        self._log_limit = LogRateLimiter()
         # Separate queues, so that users seen before do not wait behind a flood of invented names.
-        self._slots = {is_known: asyncio.Semaphore(AUTH_QUERIES_AT_ONCE) for is_known in (False, True)}
+        self._slots = {is_cached: asyncio.Semaphore(CONCURRENT_AUTH_QUERIES_MAX) for is_cached in (False, True)}
 
     @property
-    def is_on(self) -> bool:
+    def is_enabled(self) -> bool:
         """Whether anybody may log in whom the file does not name."""
-        return self._lane.settings.proxy.auth_user is not None
+        return self._endpoint.settings.proxy.auth_user is not None
 
-    async def look_up(self, name: str, turns: Turns) -> None:
+    async def refresh_user(self, name: str, login_throttle: LoginThrottle) -> None:
         """Bring up to date what `Users` knows of somebody who logs in; raises HoldEnded or ServerRefused."""
-        users, proxy = self._lane.users, self._lane.settings.proxy
+        users, proxy = self._endpoint.users, self._endpoint.settings.proxy
         if proxy.auth_user is None:
-            users.forget_found()
+            users.clear_cache()
             return
-        users.disguise_by(proxy.auth_user)
-        if name in users or (self._is_known(name) and not self._lane.can_serve()):
+        users.seed_mock_auth(proxy.auth_user)
+        if name in users or (self._is_cached(name) and not self._endpoint.can_serve()):
             return
-        question = self._unsent.get(name)
-        if question is None:
-            question = self._unsent[name] = _Question()
-            question.task = asyncio.create_task(self._find(name, question, turns), name="lookup")
-        question.waiting += 1
+        query = self._unsent.get(name)
+        if query is None:
+            query = self._unsent[name] = _PendingAuthQuery()
+            query.task = asyncio.create_task(self._run_query(name, query, login_throttle), name="lookup")
+        query.waiter_count += 1
         try:
-            await asyncio.shield(question.task)
+            await asyncio.shield(query.task)
         finally:
-            question.waiting -= 1
-            if not question.waiting:  # who waits last takes it with him
-                self._begin(name, question)
-                self._abandon(question)
-        await turns.mine()  # many may have had the same answer
+            query.waiter_count -= 1
+            if not query.waiter_count:  # who waits last takes it with him
+                self._mark_sent(name, query)
+                self._abandon(query)
+        await login_throttle.wait()  # many may have had the same answer
 
-    def _abandon(self, question: _Question) -> None:
+    def _abandon(self, query: _PendingAuthQuery) -> None:
         """End a query that has no clients left. A running one may finish, or each disconnect would cost a backend."""
-        task = question.task
-        if task.done() or not question.is_running:
+        task = query.task
+        if task.done() or not query.is_running:
             task.cancel()
             return
-        timer = asyncio.get_running_loop().call_later(ABANDONED_AUTH_QUERY_S, task.cancel)
+        timer = asyncio.get_running_loop().call_later(ABANDONED_AUTH_QUERY_TIMEOUT_S, task.cancel)
 
         def finish(_: object) -> None:
             timer.cancel()
@@ -132,91 +132,95 @@ class Lookup:
 
         task.add_done_callback(finish)
 
-    def _is_known(self, name: str) -> bool:
+    def _is_cached(self, name: str) -> bool:
         """Whether an answer of before would do."""
-        return self._lane.users.found_s_ago(name) <= self._lane.settings.proxy.auth_cache_s
+        return self._endpoint.users.get_cache_age_s(name) <= self._endpoint.settings.proxy.auth_cache_ttl_s
 
-    def _begin(self, name: str, question: _Question) -> None:
+    def _mark_sent(self, name: str, query: _PendingAuthQuery) -> None:
         """From now on others need another question."""
-        if self._unsent.get(name) is question:
+        if self._unsent.get(name) is query:
             del self._unsent[name]
 
-    async def _find(self, name: str, question: _Question, turns: Turns) -> None:
-        await turns.mine()  # of all who have come at once: they share the question
-        is_known, times = self._is_known(name), self._lane.settings.timeouts
+    async def _run_query(self, name: str, query: _PendingAuthQuery, login_throttle: LoginThrottle) -> None:
+        await login_throttle.wait()  # of all who have come at once: they share the question
+        is_cached, timeouts = self._is_cached(name), self._endpoint.settings.timeouts
         try:
-            async with asyncio.timeout((times.server_connect_ms if is_known else times.hold_max_ms) / 1000):
-                async with self._slots[is_known]:
-                    question.is_running = True
-                    secret, valid_until_s = _read(await self._rows(name, question))
-        except (HoldEnded, TimeoutError) as ended:
-            if is_known:
+            async with asyncio.timeout(
+                (timeouts.server_connect_timeout_ms if is_cached else timeouts.hold_timeout_ms) / 1000
+            ):
+                async with self._slots[is_cached]:
+                    query.is_running = True
+                    secret, valid_until_s = _parse_auth_rows(await self._fetch_rows(name, query))
+        except (HoldFailedError, TimeoutError) as ended:
+            if is_cached:
                 return
-            if isinstance(ended, HoldEnded):
+            if isinstance(ended, HoldFailedError):
                 raise
-            raise HoldEnded(self._lane.waited_in_vain(None, NORMAL)) from None
-        except (ServerRefused, ServerUnavailable, ValueError) as error:
+            raise HoldFailedError(self._endpoint.record_wait_timeout(None, DEFAULT_CLASS)) from None
+        except (ServerRefusedError, ServerUnavailableError, ValueError) as error:
             self._warn(str(error))
-            if not is_known:
-                raise ServerRefused(cannot_look_up()) from error
+            if not is_cached:
+                raise ServerRefusedError(build_auth_query_error()) from error
             return
-        self._trouble = ""
+        self._last_error = ""
         try:
-            self._lane.users.found(name, secret, valid_until_s)
+            self._endpoint.users.update_queried_user(name, secret, valid_until_s)
         except ConfigurationError as error:
-            self._log_limit.write(log.warning, "auth_query.useless", port=self._lane.purpose, reason=str(error))
+            self._log_limit.write(
+                log.warning, "auth_query.unusable_secret", port=self._endpoint.kind, reason=str(error)
+            )
 
-    async def _rows(self, name: str, question: _Question) -> Rows:
+    async def _fetch_rows(self, name: str, query: _PendingAuthQuery) -> Rows:
         """What the query returns; raises HoldEnded, ServerRefused, or ServerUnavailable if it fails there."""
-        lane, tries = self._lane, 0
+        endpoint, attempts = self._endpoint, 0
         while True:
-            self._asker = asker = _Asker(lane)
+            self._requester = requester = _AuthRequester(endpoint)
             try:
-                server = await lane.acquire(asker)
+                server = await endpoint.acquire(requester)
             finally:
-                self._begin(name, question)
-            tries += 1
+                self._mark_sent(name, query)
+            attempts += 1
             try:
-                with _until_replaced(lane, server):
-                    rows = await server.ask(lane.settings.proxy.auth_query, name)
-            except ServerUnavailable:
+                with _abort_on_reroute(endpoint, server):
+                    rows = await server.query(endpoint.settings.proxy.auth_query, name)
+            except ServerUnavailableError:
                 if server.is_open:
-                    asker.pool.give(server)
+                    requester.pool.put(server)
                     raise
-                if tries == TRIES:
+                if attempts == MAX_ATTEMPTS:
                     raise
             except BaseException:
                 server.drop()
                 raise
             else:
-                asker.pool.give(server)
+                requester.pool.put(server)
                 return rows
 
     def _warn(self, reason: str) -> None:
         """Once, not for each client."""
-        if reason != self._trouble:
+        if reason != self._last_error:
             fix = "proxy.auth_query has to run as proxy.auth_user in proxy.auth_dbname, and to return name and secret"
-            self._log_limit.write(log.warning, "auth_query.failed", port=self._lane.purpose, reason=reason, fix=fix)
-        self._trouble = reason
+            self._log_limit.write(log.warning, "auth_query.failed", port=self._endpoint.kind, reason=reason, fix=fix)
+        self._last_error = reason
 
 
 @contextmanager
-def _until_replaced(lane: Lane, server: ServerConnection) -> Iterator[None]:
+def _abort_on_reroute(endpoint: Endpoint, server: ServerConnection) -> Iterator[None]:
     """Give a server up once the register says so: one that stands still may never answer."""
     timer: asyncio.TimerHandle | None = None
 
-    def look_later() -> None:
+    def schedule_check() -> None:
         nonlocal timer
-        timer = asyncio.get_running_loop().call_later(ProxyTimeouts().retry_last_ms / 1000, look)
+        timer = asyncio.get_running_loop().call_later(ProxyTimeouts().max_reconnect_delay_ms / 1000, check)
 
-    def look() -> None:
-        reason = lane.must_drop(server)
+    def check() -> None:
+        reason = endpoint.get_drop_reason(server)
         if reason is None:
-            look_later()
+            schedule_check()
         else:
             server.abort(reason)
 
-    look_later()
+    schedule_check()
     try:
         yield
     finally:
@@ -224,7 +228,7 @@ def _until_replaced(lane: Lane, server: ServerConnection) -> Iterator[None]:
             timer.cancel()
 
 
-def _read(rows: Rows) -> tuple[str | None, float]:
+def _parse_auth_rows(rows: Rows) -> tuple[str | None, float]:
     """A user's secret, and until when it is valid, in seconds since 1970; raises ValueError."""
     if not rows:
         return None, math.inf

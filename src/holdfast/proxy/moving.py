@@ -11,88 +11,90 @@ from dataclasses import dataclass, field
 
 from holdfast.proxy.relay import Relay
 from holdfast.proxy.routed import Routed
-from holdfast.proxy.streams import Stream
+from holdfast.proxy.streams import SocketTransport
 from holdfast.wire import messages as m
 from holdfast.wire.commit_settings import scan_settings
-from holdfast.wire.startup import Login
+from holdfast.wire.startup import StartupMessage
 
 
 @dataclass(frozen=True, slots=True)
-class Moving:
+class SessionSnapshot:
     """A session without its socket. Bytes are written as text of as many characters (ISO 8859-1)."""
 
-    port: str
+    endpoint_kind: str
     """Its `lane.Purpose`."""
-    minor: int
+    protocol_minor: int
     parameters: dict[str, str]
     process_id: int
-    secret: str
-    reported: dict[str, str]
+    cancel_key: str
+    reported_parameters: dict[str, str]
     """What it was told of a server's parameters."""
     settings: dict[str, str]
-    own: dict[str, str]
+    proxy_settings: dict[str, str]
     prepared: dict[str, str]
     prepared_by_sql: list[str]
-    since_s: float
+    connected_at_s: float
     """When the client came, in seconds since 1970."""
     shapes: dict[str, str] = field(default_factory=dict)
 
     @classmethod
-    def of(cls, relay: Relay, since_s: float) -> Moving:
+    def from_session(cls, session: Relay, connected_at_s: float) -> SessionSnapshot:
         """Of a session that can move."""
-        state, login = relay._state, relay.login
+        state, login = session._state, session.login
         return cls(
-            relay.lane.purpose.value,
+            session.endpoint.kind.value,
             login.minor,
             dict(login.parameters),
-            relay.process_id,
-            _text(relay.secret),
-            dict(relay.reported),
+            session.process_id,
+            _decode_latin1(session.cancel_key),
+            dict(session.reported_parameters),
             dict(state.settings),
-            dict(state.own),
-            {_text(name): _text(message) for name, message in state.prepared.items()},
-            [_text(name) for name in state.prepared_by_sql],
-            since_s,
-            {_text(name): _text(shape) for name, shape in state.shapes.items()},
+            dict(state.proxy_settings),
+            {_decode_latin1(name): _decode_latin1(message) for name, message in state.prepared.items()},
+            [_decode_latin1(name) for name in state.prepared_by_sql],
+            connected_at_s,
+            {_decode_latin1(name): _decode_latin1(shape) for name, shape in state.shapes.items()},
         )
 
     @property
-    def login(self) -> Login:
+    def login(self) -> StartupMessage:
         """What the client logged in with."""
-        return Login(self.minor, dict(self.parameters), ())
+        return StartupMessage(self.protocol_minor, dict(self.parameters), ())
 
-    def arrive(self, relay: Relay) -> None:
+    def restore(self, session: Relay) -> None:
         """Give a fresh session all that this one had."""
-        state = relay._state
+        state = session._state
         state.settings.update(self.settings)
-        relay._requests.commit_flags = scan_settings(";".join(self.settings.values()).encode())
-        state.own.update(self.own)
+        session._requests.commit_flags = scan_settings(";".join(self.settings.values()).encode())
+        state.proxy_settings.update(self.proxy_settings)
         state.prepared.update({name.encode("latin-1"): text.encode("latin-1") for name, text in self.prepared.items()})
         state.shapes.update({name.encode("latin-1"): shape.encode("latin-1") for name, shape in self.shapes.items()})
         state.prepared_by_sql = frozenset(name.encode("latin-1") for name in self.prepared_by_sql)
         for name, message in state.prepared.items():
             if message[0] == m.PARSE:
-                (_, relay._requests.texts[name]), _ = m.read_strings(message, 2, 5)
-        if relay._share is not None:
-            relay._share.names.is_supposed = True
-            relay._share.names.settled(state.prepared)
+                (_, session._requests.texts[name]), _ = m.read_strings(message, 2, 5)
+        if session._pool_handle is not None:
+            session._pool_handle.names.has_unconfirmed_changes = True
+            session._pool_handle.names.reconcile(state.prepared)
 
 
-def take_leave(relay: Relay, stream: Stream, since_s: float) -> tuple[socket.socket, Moving] | None:
+def detach_session(
+    session: Relay, stream: SocketTransport, connected_at_s: float
+) -> tuple[socket.socket, SessionSnapshot] | None:
     """The client's socket and session, if it can move now; it is over here then. None: nothing has changed.
 
     ``since_s`` is when the client came.
     """
     if stream.get_extra_info("ssl_object") is not None or stream.is_closing() or stream.get_write_buffer_size():
         return None
-    if isinstance(relay, Routed) and relay._reads.is_under_way:
+    if isinstance(session, Routed) and session._reads.is_active:
         return None
-    if not relay.is_at_rest() or not relay.vacate() or relay.current is not None:
+    if not session.is_transferable() or not session.release_idle_server() or session.server is not None:
         return None
-    moving, sock = Moving.of(relay, since_s), stream.detach()
-    relay.client_lost()
-    return sock, moving
+    snapshot, sock = SessionSnapshot.from_session(session, connected_at_s), stream.detach()
+    session.on_client_lost()
+    return sock, snapshot
 
 
-def _text(raw: bytes) -> str:
+def _decode_latin1(raw: bytes) -> str:
     return raw.decode("latin-1")

@@ -15,129 +15,129 @@ from collections.abc import Callable
 import aiohttp
 import structlog
 
-from holdfast.model.errors import StoreUnavailable
-from holdfast.model.keys import Keys
+from holdfast.model.errors import DcsUnavailableError
+from holdfast.model.keys import DcsKeys
 from holdfast.model.timeouts import Timeouts
-from holdfast.proxy.footing import Trust
+from holdfast.proxy.footing import LeaseDeadline
 from holdfast.proxy.routing import Routing
-from holdfast.store.contract import Lease, Put, Store
+from holdfast.store.contract import Dcs, DcsLease, KeyPut
 
 log = structlog.get_logger(__name__)
 
-DRIFT = 0.98
+CLOCK_DRIFT_FACTOR = 0.98
 """A time that another's clock measures is counted shorter here."""
 
 
-class Obedience:
+class ReadLease:
     """Keeps the record, reads the register before each renewal, and knows until when the proxy may trust."""
 
     def __init__(
         self,
         name: str,
         cluster: str,
-        store: Store,
+        dcs: Dcs,
         routing: Routing,
         timeouts: Timeouts,
-        obey: Callable[[Put], None],
-        on_fresh: Callable[[], None],
+        apply_change: Callable[[KeyPut], None],
+        on_valid: Callable[[], None],
         clock: Callable[[], float] | None = None,
     ) -> None:
         """``name`` is this process's own. ``obey`` makes a change of the register felt before it returns."""
-        self.trust = Trust(-math.inf, clock)
+        self.deadline = LeaseDeadline(-math.inf, clock)
         """Until when the primary that the routing names is surely the only one."""
-        self._keys = Keys(cluster)
-        self._key = self._keys.obeys(name)
-        self._store = store
+        self._keys = DcsKeys(cluster)
+        self._key = self._keys.proxy_epoch(name)
+        self._dcs = dcs
         self._routing = routing
         self._timeouts = timeouts
-        self._obey = obey
-        self._on_fresh = on_fresh
-        self._lease: Lease | None = None
-        self._told = -1
-        self._session: aiohttp.ClientSession | None = None
+        self._apply_change = apply_change
+        self._on_valid = on_valid
+        self._lease: DcsLease | None = None
+        self._published_epoch = -1
+        self._http_session: aiohttp.ClientSession | None = None
 
     async def run(self) -> None:
         """Keep the record and, while the store is away, ask the primary; for ever."""
         async with asyncio.TaskGroup() as group:
-            group.create_task(self._keep_record())
-            group.create_task(self._ask_without_store())
+            group.create_task(self._run_renewals())
+            group.create_task(self._run_primary_fallback())
 
-    async def _keep_record(self) -> None:
+    async def _run_renewals(self) -> None:
         """Renew; at once when an epoch has begun."""
         interval_s = self._timeouts.proxy_lease_s / 4
         while True:
-            began = self.trust.now_s()
+            started_s = self.deadline.now_s()
             try:
                 async with asyncio.timeout(2 * interval_s):
                     await self._renew()
-            except (StoreUnavailable, TimeoutError) as error:
-                log.debug("obedience.store_away", error=str(error))
-                await asyncio.sleep(self._timeouts.store_retry_ms / 1000)
+            except (DcsUnavailableError, TimeoutError) as error:
+                log.debug("read_lease.dcs_unavailable", error=str(error))
+                await asyncio.sleep(self._timeouts.dcs_retry_interval_ms / 1000)
                 continue
-            self._trust_until(began + DRIFT * self._timeouts.proxy_lease_s)
+            self._extend_deadline(started_s + CLOCK_DRIFT_FACTOR * self._timeouts.proxy_lease_s)
             try:
                 async with asyncio.timeout(interval_s):
-                    while self._routing.epoch <= self._told:
+                    while self._routing.epoch <= self._published_epoch:
                         await self._routing.wait_changed()
             except TimeoutError:
                 pass
 
-    async def _ask_without_store(self) -> None:
-        interval_s = self._timeouts.freshness_ms / 4000
+    async def _run_primary_fallback(self) -> None:
+        interval_s = self._timeouts.read_lease_ms / 4000
         while True:
             await asyncio.sleep(interval_s)
-            left_s = self.trust.until_s - self.trust.now_s()
-            if left_s < self._timeouts.proxy_lease_s / 2:
-                await self._ask_primary()
+            remaining_s = self.deadline.expires_s - self.deadline.now_s()
+            if remaining_s < self._timeouts.proxy_lease_s / 2:
+                await self._renew_from_primary()
 
-    def _trust_until(self, time_s: float) -> None:
-        was_fresh = self.trust.is_fresh()
-        self.trust.until_s = max(self.trust.until_s, time_s)
-        if not was_fresh and self.trust.is_fresh():
-            self._on_fresh()
+    def _extend_deadline(self, expires_s: float) -> None:
+        was_valid = self.deadline.is_valid()
+        self.deadline.expires_s = max(self.deadline.expires_s, expires_s)
+        if not was_valid and self.deadline.is_valid():
+            self._on_valid()
 
     async def close(self) -> None:
         """Take the record back: nobody waits for a proxy that has ended."""
-        if self._session is not None:
-            await self._session.close()
+        if self._http_session is not None:
+            await self._http_session.close()
         if self._lease is not None:
             try:
-                async with asyncio.timeout(self._timeouts.store_request_ms / 1000):
-                    await self._store.revoke_lease(self._lease)
-            except (StoreUnavailable, TimeoutError) as error:
-                log.debug("obedience.left", error=str(error))
+                async with asyncio.timeout(self._timeouts.dcs_request_timeout_ms / 1000):
+                    await self._dcs.revoke_lease(self._lease)
+            except (DcsUnavailableError, TimeoutError) as error:
+                log.debug("read_lease.revoke_failed", error=str(error))
 
     async def _renew(self) -> None:
         """The record is there before the register is read: who opens an epoch later finds it, and waits for it."""
-        if self._lease is not None and not await self._store.keep_alive(self._lease):
+        if self._lease is not None and not await self._dcs.keep_alive(self._lease):
             self._lease = None
         if self._lease is None:
-            self._told = -1
-            self._lease = await self._store.grant_lease(self._timeouts.proxy_lease_s)
-            await self._store.put(self._key, b"0", self._lease)
-        entry = await self._store.get(self._keys.register)
+            self._published_epoch = -1
+            self._lease = await self._dcs.grant_lease(self._timeouts.proxy_lease_s)
+            await self._dcs.put(self._key, b"0", self._lease)
+        entry = await self._dcs.get(self._keys.cluster_state)
         if entry is not None:
-            self._obey(Put(entry))
-        if self._routing.epoch > self._told:
+            self._apply_change(KeyPut(entry))
+        if self._routing.epoch > self._published_epoch:
             epoch = self._routing.epoch
-            await self._store.put(self._key, str(epoch).encode(), self._lease)
-            self._told = epoch
+            await self._dcs.put(self._key, str(epoch).encode(), self._lease)
+            self._published_epoch = epoch
 
-    async def _ask_primary(self) -> None:
+    async def _renew_from_primary(self) -> None:
         """The primary's agent says for how long its quorum, or its lease, vouches for it."""
-        primary = self._routing.primary()
+        primary = self._routing.get_primary()
         if primary is None:
             return
-        if self._session is None:
-            limit = aiohttp.ClientTimeout(total=self._timeouts.peer_timeout_ms / 1000)
-            self._session = aiohttp.ClientSession(timeout=limit)
-        began = self.trust.now_s()
+        if self._http_session is None:
+            timeout = aiohttp.ClientTimeout(total=self._timeouts.peer_timeout_ms / 1000)
+            self._http_session = aiohttp.ClientSession(timeout=timeout)
+        started_s = self.deadline.now_s()
         try:
-            async with self._session.get(
+            async with self._http_session.get(
                 f"{primary.api_url}/fresh", headers=self._routing.agent_token.headers
-            ) as answer:
-                said = await answer.json()
-            if said["epoch"] == primary.epoch and self._routing.epoch == primary.epoch:
-                self._trust_until(began + DRIFT * int(said["fresh_for_ms"]) / 1000)
+            ) as response:
+                body = await response.json()
+            if body["epoch"] == primary.epoch and self._routing.epoch == primary.epoch:
+                self._extend_deadline(started_s + CLOCK_DRIFT_FACTOR * int(body["fresh_for_ms"]) / 1000)
         except (aiohttp.ClientError, TimeoutError, OSError, KeyError, TypeError, ValueError) as error:
-            log.debug("obedience.unconfirmed", error=str(error))
+            log.debug("read_lease.unconfirmed", error=str(error))

@@ -6,17 +6,17 @@ import time
 from collections.abc import Callable
 
 from holdfast.model.timeouts import ProxyTimeouts
-from holdfast.wire.startup import Login
+from holdfast.wire.startup import StartupMessage
 
 
-class OptOuts:
+class DurabilityOptOuts:
     """Recent opt-outs by role and database. ``record`` is called with a description, once per epoch for each."""
 
     def __init__(self, record: Callable[[str], None] = lambda reason: None) -> None:
         self._record = record
         self._seen: dict[tuple[str, str], tuple[int, float]] = {}
 
-    def add(self, login: Login, epoch: int) -> None:
+    def add(self, login: StartupMessage, epoch: int) -> None:
         """Register a session that has opted out."""
         key = login.user, login.database
         if key not in self._seen or self._seen[key][0] != epoch:
@@ -25,7 +25,7 @@ class OptOuts:
 
     def list_recent(self) -> list[str]:
         """Return descriptions for ``/status``."""
-        since_s = time.monotonic() - ProxyTimeouts().opt_out_shown_ms / 1000
+        since_s = time.monotonic() - ProxyTimeouts().opt_out_retention_ms / 1000
         return [_describe(*key) for key, (_, seen_s) in self._seen.items() if seen_s >= since_s]
 
 

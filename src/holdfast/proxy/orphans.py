@@ -10,114 +10,114 @@ from collections.abc import Callable
 from typing import Protocol
 
 from holdfast.core.admission.gate import Permit
-from holdfast.model.errors import ProtocolViolation
+from holdfast.model.errors import ProtocolViolationError
 from holdfast.proxy.admission import Admission
 from holdfast.proxy.server import ServerConnection
-from holdfast.wire.frames import FrameCutter
-from holdfast.wire.owed import ASIDE
-from holdfast.wire.replies import PASSABLE
+from holdfast.wire.frames import FrameDecoder
+from holdfast.wire.owed import ASYNC_MESSAGES
+from holdfast.wire.replies import STREAMABLE
 
 
-class Ended(Protocol):
+class OrphanEndCallback(Protocol):
     """Told that an orphan's session is over."""
 
-    def __call__(self, orphan: _Orphan, *, by_itself: bool) -> None:
+    def __call__(self, orphan: _OrphanedStatement, *, completed: bool) -> None:
         """``by_itself``: the statement was done."""
 
 
-class Orphans:
+class OrphanedStatements:
     """The orphans of one port."""
 
-    def __init__(self, admission: Admission, lost: Callable[[ServerConnection, Permit], None]) -> None:
+    def __init__(self, admission: Admission, on_lost: Callable[[ServerConnection, Permit], None]) -> None:
         """``lost`` is told of each whose server is lost."""
         self._admission = admission
-        self._lost = lost
-        self._all: set[_Orphan] = set()
+        self._on_lost = on_lost
+        self._orphans: set[_OrphanedStatement] = set()
 
     def __len__(self) -> int:
-        return len(self._all)
+        return len(self._orphans)
 
-    def servers(self) -> list[ServerConnection]:
+    def list_servers(self) -> list[ServerConnection]:
         """Those that work on them."""
-        return [orphan.server for orphan in self._all]
+        return [orphan.server for orphan in self._orphans]
 
     def adopt(
-        self, server: ServerConnection, permit: Permit, done: Callable[[], None], *, is_between_messages: bool
+        self, server: ServerConnection, permit: Permit, on_done: Callable[[], None], *, is_between_messages: bool
     ) -> None:
         """Nobody waits for the answer any more: the beginning of it ends the session, and ``done`` is called."""
-        orphan = _Orphan(server, permit, self._ended, self._lost, done)
-        orphan.cutter = FrameCutter(PASSABLE) if is_between_messages else None
-        self._all.add(orphan)
+        orphan = _OrphanedStatement(server, permit, self._on_orphan_end, self._on_lost, on_done)
+        orphan.parser = FrameDecoder(STREAMABLE) if is_between_messages else None
+        self._orphans.add(orphan)
         server.attach(orphan)
-        server.say_goodbye()
+        server.send_terminate()
         server.pause_reading(False)
 
-    def reroute(self, must_drop: Callable[[ServerConnection], str | None]) -> None:
+    def reroute(self, get_drop_reason: Callable[[ServerConnection], str | None]) -> None:
         """The routing has changed: what must not be used any more is not waited for either."""
-        for orphan in list(self._all):
-            reason = must_drop(orphan.server)
+        for orphan in list(self._orphans):
+            reason = get_drop_reason(orphan.server)
             if reason is not None:
                 orphan.server.abort(reason)
 
     def kill(self, database: str) -> None:
         """A person ends those of a database: no server is lost by that."""
-        for orphan in list(self._all):
+        for orphan in list(self._orphans):
             if orphan.server.database == database:
                 orphan.server.drop()
-                self._ended(orphan, by_itself=False)
+                self._on_orphan_end(orphan, completed=False)
 
     def close(self) -> None:
         """Wait for none of them; what was sent still runs."""
-        for orphan in list(self._all):
+        for orphan in list(self._orphans):
             orphan.server.close()
-            self._ended(orphan, by_itself=False)
+            self._on_orphan_end(orphan, completed=False)
 
-    def _ended(self, orphan: _Orphan, *, by_itself: bool) -> None:
-        self._all.discard(orphan)
-        orphan.done()
-        if by_itself:
-            self._admission.leave(orphan.permit)
+    def _on_orphan_end(self, orphan: _OrphanedStatement, *, completed: bool) -> None:
+        self._orphans.discard(orphan)
+        orphan.on_done()
+        if completed:
+            self._admission.release(orphan.permit)
         else:
-            self._admission.give_back(orphan.permit)
+            self._admission.release_unused(orphan.permit)
 
 
-class _Orphan:
+class _OrphanedStatement:
     """In the place of a client."""
 
     def __init__(
         self,
         server: ServerConnection,
         permit: Permit,
-        ended: Ended,
-        lost: Callable[[ServerConnection, Permit], None],
-        done: Callable[[], None],
+        on_end: OrphanEndCallback,
+        on_lost: Callable[[ServerConnection, Permit], None],
+        on_done: Callable[[], None],
     ) -> None:
         self.server = server
         self.permit = permit
-        self.done = done
-        self.cutter: FrameCutter | None = None
+        self.on_done = on_done
+        self.parser: FrameDecoder | None = None
         """None: the server is in the middle of its answer."""
-        self._ended = ended
-        self._lost = lost
+        self._on_end = on_end
+        self._on_lost = on_lost
 
-    def from_server(self, data: bytes) -> None:
+    def on_server_data(self, data: bytes) -> None:
         """The statement is done, or has begun to answer: what it sends from now on meets a closed connection."""
-        if self._is_aside(data):
+        if self._is_async_message(data):
             return
         self.server.drop()
-        self._ended(self, by_itself=True)
+        self._on_end(self, completed=True)
 
-    def _is_aside(self, data: bytes) -> bool:
+    def _is_async_message(self, data: bytes) -> bool:
         """Whether the server has said no more than a notice: it may go on for hours before it says anything else."""
         try:
-            return self.cutter is not None and all(kind in ASIDE for kind, _, _ in self.cutter.feed(data)[1])
-        except ProtocolViolation:
+            return self.parser is not None and all(kind in ASYNC_MESSAGES for kind, _, _ in self.parser.feed(data)[1])
+        except ProtocolViolationError:
             return False
 
-    def server_lost(self, server: ServerConnection, reason: str) -> None:
+    def on_server_lost(self, server: ServerConnection, reason: str) -> None:
         """The session has ended without a word."""
-        self._lost(server, self.permit)
-        self._ended(self, by_itself=False)
+        self._on_lost(server, self.permit)
+        self._on_end(self, completed=False)
 
-    def server_busy(self, busy: bool) -> None:
+    def on_server_backpressure(self, is_backlogged: bool) -> None:
         """Nothing is sent any more."""

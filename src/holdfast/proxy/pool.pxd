@@ -2,42 +2,42 @@
 
 cimport cython
 
-from holdfast.model.row cimport Placed, Row
+from holdfast.model.row cimport ListNode, LinkedList
 from holdfast.proxy cimport syscalls
-from holdfast.proxy.footing cimport Footing
-from holdfast.proxy.link cimport Link
-from holdfast.proxy.reactor cimport Hearer, Wire
+from holdfast.proxy.footing cimport RouteCache
+from holdfast.proxy.link cimport ServerConnectionBase
+from holdfast.proxy.reactor cimport DataHandler, Socket
 
 
-cdef class Waiter
+cdef class PoolWaiter
 
 
-cdef class Queued(Hearer):
-    cdef served(self, Link server, Waiter waiter, double now_s)
+cdef class QueuedSession(DataHandler):
+    cdef on_server_assigned(self, ServerConnectionBase server, PoolWaiter waiter, double now_s)
 
 
 @cython.final
-cdef class Waiter(Placed):
+cdef class PoolWaiter(ListNode):
     cdef object _future
     cdef bint _is_awaited
-    cdef Queued _session
+    cdef QueuedSession _session
     cdef public bint is_held
     cdef public double since_s
 
-    cdef again(self, Queued session, double since_s)
+    cdef reuse(self, QueuedSession session, double since_s)
 
-    cpdef bint is_over(self) except -1
+    cpdef bint is_done(self) except -1
 
-    @cython.locals(session=Queued)
-    cdef bint give(self, Link server, double now_s) except -1
+    @cython.locals(session=QueuedSession)
+    cdef bint assign(self, ServerConnectionBase server, double now_s) except -1
 
 
-cdef class Rest(Hearer):
-    cdef public object cutter
-    cdef public Link server
-    cdef public double since_s
+cdef class IdleConnectionHandler(DataHandler):
+    cdef public object parser
+    cdef public ServerConnectionBase server
+    cdef public double idle_since_s
 
-    cdef hear(self, Wire wire, bytes data)
+    cdef on_data(self, Socket sock, bytes data)
 
 
 @cython.final
@@ -48,42 +48,42 @@ cdef class Pool:
     cdef public object limits
     cdef public object rules
     cdef public object clock
-    cdef public Py_ssize_t open
+    cdef public Py_ssize_t open_count
     cdef public object outdated
-    cdef public Row idle
-    cdef public Row _waiting
-    cdef object _alarm
-    cdef Footing _footing
-    cdef public bint may_choose
+    cdef public LinkedList idle
+    cdef public LinkedList _wait_queue
+    cdef object _timeout_timer
+    cdef RouteCache _route_cache
+    cdef public bint is_lifo
     cdef Py_ssize_t _size
     cdef double _lifetime_s
 
     cdef double _now_s(self) except? -1
 
-    @cython.locals(rest=Rest, server=Link, is_sound=bint)
-    cpdef Link peek_at(self, double now_s)
+    @cython.locals(idle_handler=IdleConnectionHandler, server=ServerConnectionBase, is_intact=bint)
+    cpdef ServerConnectionBase peek_at(self, double now_s)
 
-    cpdef Link peek(self)
+    cpdef ServerConnectionBase peek(self)
 
-    cpdef take_shown(self)
+    cpdef acquire_peeked(self)
 
-    @cython.locals(footing=Footing)
-    cdef bint _is_fit(self, Link server, double now_s) except -1
+    @cython.locals(route_cache=RouteCache)
+    cdef bint _is_usable(self, ServerConnectionBase server, double now_s) except -1
 
-    cdef Link _next_idle(self)
+    cdef ServerConnectionBase _next_idle(self)
 
-    cpdef Waiter stand_in_line(self, Queued session, Waiter former, double now_s)
+    cpdef PoolWaiter enqueue_if_exhausted(self, QueuedSession session, PoolWaiter reusable_waiter, double now_s)
 
-    @cython.locals(waiter=Waiter)
-    cpdef Waiter stand_in_front(self, Queued session, Waiter former, double now_s)
+    @cython.locals(waiter=PoolWaiter)
+    cpdef PoolWaiter enqueue_first_if_exhausted(self, QueuedSession session, PoolWaiter reusable_waiter, double now_s)
 
-    @cython.locals(waiter=Waiter)
-    cpdef Waiter line_up(self, Queued session, Waiter former, double now_s)
+    @cython.locals(waiter=PoolWaiter)
+    cpdef PoolWaiter enqueue(self, QueuedSession session, PoolWaiter reusable_waiter, double now_s)
 
-    @cython.locals(waiter=Waiter, since_s=double)
-    cdef Waiter _place_for(self, Queued session, Waiter former, double now_s)
+    @cython.locals(waiter=PoolWaiter, since_s=double)
+    cdef PoolWaiter _prepare_waiter(self, QueuedSession session, PoolWaiter reusable_waiter, double now_s)
 
-    @cython.locals(now_s=double, is_old=bint, is_fit=bint, waiter=Waiter, rest=Rest)
-    cpdef give_at(self, Link server, double monotonic_s)
+    @cython.locals(now_s=double, is_expired=bint, is_usable=bint, waiter=PoolWaiter, idle_handler=IdleConnectionHandler)
+    cpdef put_at(self, ServerConnectionBase server, double monotonic_s)
 
-    cpdef give(self, Link server)
+    cpdef put(self, ServerConnectionBase server)

@@ -6,64 +6,64 @@ import asyncio
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Protocol
 
-from holdfast.model.errors import ProtocolViolation
-from holdfast.model.row import Placed, Row
+from holdfast.model.errors import ProtocolViolationError
+from holdfast.model.row import LinkedList, ListNode
 from holdfast.proxy import syscalls
-from holdfast.proxy.footing import Footing
-from holdfast.proxy.reactor import Hearer, Wire
+from holdfast.proxy.footing import RouteCache
+from holdfast.proxy.reactor import DataHandler, Socket
 from holdfast.wire import messages as m
-from holdfast.wire.frames import FrameCutter
+from holdfast.wire.frames import FrameDecoder
 
 if TYPE_CHECKING:
     from holdfast.proxy.pools import PoolKey, PoolLimits
     from holdfast.proxy.server import ServerConnection
 
-LINE_S = 0.05
+MIN_QUEUE_CHECK_INTERVAL_S = 0.05
 """Between two looks at how long sessions have been in line, at least."""
 
 
-class Rules(Protocol):
+class PoolRules(Protocol):
     """What a port says of a connection that waits in a pool."""
 
-    def must_drop(self, server: ServerConnection) -> str | None:
+    def get_drop_reason(self, server: ServerConnection) -> str | None:
         """Why it must be closed now."""
 
     def must_hold(self, server: ServerConnection) -> bool:
         """Whether nothing may begin on it."""
 
-    def has_better(self, server: ServerConnection) -> bool:
+    def has_better_target(self, server: ServerConnection) -> bool:
         """Whether another server should be used instead."""
 
-    def is_fit(self, server: ServerConnection) -> bool:
+    def is_usable(self, server: ServerConnection) -> bool:
         """Whether none of the three is so."""
 
     @property
-    def takes_turns(self) -> bool:
+    def uses_round_robin(self) -> bool:
         """Whether the one that has been idle for longest is used next; else the other way, so that few stay in use."""
 
 
-class Queued(Hearer):
+class QueuedSession(DataHandler):
     """A session in line that is told at once what it gets, without a task of its own."""
 
     __slots__ = ()
 
-    def served(self, server: ServerConnection, waiter: Waiter, now_s: float) -> None:
+    def on_server_assigned(self, server: ServerConnection, waiter: PoolWaiter, now_s: float) -> None:
         """It has this connection, which may have to be told its state before; ``now_s`` by the monotonic clock."""
         raise NotImplementedError
 
-    def land(self) -> None:
-        """Go on waiting in a task (`Waiter.in_a_task`)."""
+    def fall_back(self) -> None:
+        """Go on waiting in a task (`PoolWaiter.switch_to_task`)."""
 
-    def waited_in_vain(self) -> None:
+    def on_wait_timeout(self) -> None:
         """It waited for as long as it may, and is not in line any more."""
 
 
-class Waiter(Placed):
+class PoolWaiter(ListNode):
     """A place in line: of a session that is told, or of a task that waits."""
 
     __slots__ = ("_future", "_is_awaited", "_session", "is_held", "since_s")
 
-    def __init__(self, session: Queued | None, since_s: float) -> None:
+    def __init__(self, session: QueuedSession | None, since_s: float) -> None:
         super().__init__()
         self.since_s = since_s
         self.is_held = False
@@ -72,49 +72,49 @@ class Waiter(Placed):
         self._future: asyncio.Future[ServerConnection | None] | None = None
         self._is_awaited = False
         if session is None:
-            self.in_a_task()
+            self.switch_to_task()
 
     @property
-    def session(self) -> Queued | None:
+    def session(self) -> QueuedSession | None:
         """Who is told."""
         return self._session
 
-    def again(self, session: Queued, since_s: float) -> None:
+    def reuse(self, session: QueuedSession, since_s: float) -> None:
         """The session, which has been served in this place, takes it once more."""
         self._session, self.since_s = session, since_s
 
-    def is_over(self) -> bool:
+    def is_done(self) -> bool:
         """Whether nobody waits any more, or got what he waited for."""
         return self._session is None and (self._future is None or self._future.done())
 
-    def in_a_task(self) -> None:
+    def switch_to_task(self) -> None:
         """A task waits in this place from now on; the session is not told."""
         self._session = None
         self._future = asyncio.get_running_loop().create_future()
 
-    def give(self, server: ServerConnection, now_s: float) -> bool:
+    def assign(self, server: ServerConnection, now_s: float) -> bool:
         """The connection is his, in whosever hands it was; False: nobody waits any more."""
         session = self._session
         if session is not None:
             self._session = None
-            session.served(server, self, now_s)
+            session.on_server_assigned(server, self, now_s)
             return True
         server.detach()
-        return self.give_to_task(server)
+        return self.assign_to_task(server)
 
-    def give_to_task(self, given: ServerConnection | None) -> bool:
+    def assign_to_task(self, assigned: ServerConnection | None) -> bool:
         """As `give`; None is a place for a connection."""
         if self._session is not None:
-            self._session.land()
+            self._session.fall_back()
         if self._future is None or self._future.done():
             return False
-        self._future.set_result(given)
+        self._future.set_result(assigned)
         return True
 
-    def give_up(self) -> None:
+    def time_out(self) -> None:
         """Whoever waits has waited for as long as he may."""
         if self._session is not None:
-            self._session.waited_in_vain()
+            self._session.on_wait_timeout()
         elif self._future is not None and not self._future.done():
             self._future.set_exception(TimeoutError())
 
@@ -126,26 +126,26 @@ class Waiter(Placed):
         try:
             return await self._future
         except asyncio.CancelledError:
-            self._leave(pool)
+            self._clean_up(pool)
             raise
 
-    def forsake(self, pool: Pool) -> None:
+    def abandon(self, pool: Pool) -> None:
         """The task has ended, maybe before it could begin to wait."""
         if not self._is_awaited and self._future is not None:
             self._future.cancel()
-            self._leave(pool)
+            self._clean_up(pool)
 
-    def _leave(self, pool: Pool) -> None:
+    def _clean_up(self, pool: Pool) -> None:
         if self._future is None or self._future.cancelled() or not self._future.done():
-            pool.left(self)
+            pool.remove_waiter(self)
             return
         if self._future.exception() is not None:
             return
-        given = self._future.result()
-        if given is None:
-            pool.failed()
+        assigned = self._future.result()
+        if assigned is None:
+            pool.release_slot()
         else:
-            pool.give(given)
+            pool.put(assigned)
 
 
 class Pool:
@@ -155,9 +155,9 @@ class Pool:
         self,
         key: PoolKey,
         limits: PoolLimits,
-        rules: Rules,
+        rules: PoolRules,
         clock: Callable[[], float] | None = None,
-        footing: Footing | None = None,
+        route_cache: RouteCache | None = None,
         traffic_class: str = "",
     ) -> None:
         """``clock``: seconds, if not of the monotonic clock. What ``footing`` bears the rules need not be asked
@@ -169,30 +169,30 @@ class Pool:
         self.limits = limits
         self.rules = rules
         self.clock = clock
-        self.open = 0
+        self.open_count = 0
         """Connections that are there or being made."""
-        self.idle = Row()
-        """Connections that nobody uses, in the order in which they were given back; each has a `Rest`."""
-        self._waiting = Row()
-        self._alarm: asyncio.TimerHandle | None = None
-        self._footing = footing
+        self.idle = LinkedList()
+        """Connections that nobody uses, in the order in which they were given back; each has a `IdleConnectionHandler`."""
+        self._wait_queue = LinkedList()
+        self._timeout_timer: asyncio.TimerHandle | None = None
+        self._route_cache = route_cache
         self._size, self._lifetime_s = limits.size, limits.lifetime_s
-        self.may_choose = not rules.takes_turns
+        self.is_lifo = not rules.uses_round_robin
         """Whether it does not matter which one is used next."""
 
-    def limits_are(self, limits: PoolLimits) -> None:
+    def set_limits(self, limits: PoolLimits) -> None:
         """Others are in force: one that grows serves who waits, one that shrinks closes what is given back."""
         self.limits = limits
         self._size, self._lifetime_s = limits.size, limits.lifetime_s
-        self.offer_places()
+        self.offer_free_slots()
 
     @property
-    def waiting(self) -> int:
+    def waiting_count(self) -> int:
         """Sessions that wait for a connection."""
-        return self._waiting.length
+        return self._wait_queue.length
 
     @property
-    def is_short(self) -> bool:
+    def is_capped_by_server(self) -> bool:
         """Whether the server lets in fewer connections than there may be."""
         return self._size < self.limits.size
 
@@ -207,11 +207,11 @@ class Pool:
         """The same of a caller who has just looked at the monotonic clock."""
         while self.idle.length:
             server = self._next_idle()
-            rest = server.rest
-            is_sound = server.stands() and (rest.cutter is None or rest.cutter.is_empty)
-            if is_sound and self._is_fit(server, now_s):
+            idle_handler = server.idle_handler
+            is_intact = server.is_connected() and (idle_handler.cutter is None or idle_handler.cutter.is_empty)
+            if is_intact and self._is_usable(server, now_s):
                 return server
-            if is_sound and not self.rules.has_better(server):
+            if is_intact and not self.rules.has_better_target(server):
                 return None if self.rules.must_hold(server) else server
             self.idle.remove(server)
             server.close()
@@ -219,182 +219,192 @@ class Pool:
 
     def _next_idle(self) -> ServerConnection:
         """Which of those that are idle is used next; there must be one."""
-        server: ServerConnection = self.idle.last if self.may_choose else self.idle.first
+        server: ServerConnection = self.idle.last if self.is_lifo else self.idle.first
         return server
 
-    def take(self) -> ServerConnection | None:
+    def acquire_idle(self) -> ServerConnection | None:
         """The one that `peek` shows, for whoever attaches to it before anything is awaited."""
         server = self.peek()
         if server is not None:
-            self.take_shown()
+            self.acquire_peeked()
             server.detach()
         return server
 
-    def take_shown(self) -> None:
+    def acquire_peeked(self) -> None:
         """The session that was shown a connection by `peek` uses it from now on."""
         self.idle.remove(self._next_idle())
 
-    def _is_fit(self, server: ServerConnection, now_s: float) -> bool:
-        footing = self._footing
-        if footing is not None and server.fit_version == footing.routing.version and footing.trust.is_fresh_at(now_s):
+    def _is_usable(self, server: ServerConnection, now_s: float) -> bool:
+        route_cache = self._route_cache
+        if (
+            route_cache is not None
+            and server.validated_version == route_cache.routing.version
+            and route_cache.lease_deadline.is_valid_at(now_s)
+        ):
             return True
-        return self.rules.is_fit(server)
+        return self.rules.is_usable(server)
 
-    def stand_in_line(self, session: Queued, former: Waiter | None, now_s: float) -> Waiter | None:
+    def enqueue_if_exhausted(
+        self, session: QueuedSession, reusable_waiter: PoolWaiter | None, now_s: float
+    ) -> PoolWaiter | None:
         """A place in line for a session that will be told; None: it need not wait, or not for the others.
 
         ``former`` is the place in which it was served last. ``now_s``: by the monotonic clock.
         """
-        return None if self.idle.length or self.open < self._size else self.line_up(session, former, now_s)
+        return (
+            None if self.idle.length or self.open_count < self._size else self.enqueue(session, reusable_waiter, now_s)
+        )
 
-    def stand_in_front(self, session: Queued, former: Waiter | None, now_s: float) -> Waiter | None:
+    def enqueue_first_if_exhausted(
+        self, session: QueuedSession, reusable_waiter: PoolWaiter | None, now_s: float
+    ) -> PoolWaiter | None:
         """As `stand_in_line`, but before all others: while a session that was let in waits, nobody else is let in."""
-        if self.idle.length or self.open < self._size:
+        if self.idle.length or self.open_count < self._size:
             return None
-        waiter = self._place_for(session, former, now_s)
-        self._waiting.prepend(waiter)
+        waiter = self._prepare_waiter(session, reusable_waiter, now_s)
+        self._wait_queue.prepend(waiter)
         return waiter
 
-    def line_up(self, session: Queued, former: Waiter | None, now_s: float) -> Waiter:
+    def enqueue(self, session: QueuedSession, reusable_waiter: PoolWaiter | None, now_s: float) -> PoolWaiter:
         """A place in line in any case; if there are places for connections, see to it with `offer_places`."""
-        waiter = self._place_for(session, former, now_s)
-        self._waiting.append(waiter)
+        waiter = self._prepare_waiter(session, reusable_waiter, now_s)
+        self._wait_queue.append(waiter)
         return waiter
 
-    def _place_for(self, session: Queued, former: Waiter | None, now_s: float) -> Waiter:
+    def _prepare_waiter(self, session: QueuedSession, reusable_waiter: PoolWaiter | None, now_s: float) -> PoolWaiter:
         since_s = now_s
         if self.clock is not None:
             since_s = self.clock()
-        waiter = former
+        waiter = reusable_waiter
         if waiter is None:
-            waiter = Waiter(session, since_s)
+            waiter = PoolWaiter(session, since_s)
         else:
-            waiter.again(session, since_s)
-        if self._alarm is None:
-            self._wake_up_in(self.limits.wait_s)
+            waiter.reuse(session, since_s)
+        if self._timeout_timer is None:
+            self._schedule_timeout_check(self.limits.wait_timeout_s)
         return waiter
 
-    def _wake_up_in(self, wait_s: float) -> None:
-        self._alarm = asyncio.get_running_loop().call_later(wait_s, self._look_at_line)
+    def _schedule_timeout_check(self, wait_s: float) -> None:
+        self._timeout_timer = asyncio.get_running_loop().call_later(wait_s, self._check_wait_timeouts)
 
-    def _look_at_line(self) -> None:
+    def _check_wait_timeouts(self) -> None:
         """Who was in line for too long is told; who waits in a task looks at the clock himself."""
-        self._alarm = None
-        now_s, wait_s = self._now_s(), self.limits.wait_s
-        told = [waiter for waiter in self._waiting if waiter.session is not None]
-        overdue = [waiter for waiter in told if now_s - waiter.since_s >= wait_s]
-        if len(overdue) < len(told):
-            next_s = min(waiter.since_s for waiter in told if now_s - waiter.since_s < wait_s) + wait_s
-            self._wake_up_in(max(next_s - now_s, LINE_S))
+        self._timeout_timer = None
+        now_s, wait_s = self._now_s(), self.limits.wait_timeout_s
+        session_waiters = [waiter for waiter in self._wait_queue if waiter.session is not None]
+        overdue = [waiter for waiter in session_waiters if now_s - waiter.since_s >= wait_s]
+        if len(overdue) < len(session_waiters):
+            next_s = min(waiter.since_s for waiter in session_waiters if now_s - waiter.since_s < wait_s) + wait_s
+            self._schedule_timeout_check(max(next_s - now_s, MIN_QUEUE_CHECK_INTERVAL_S))
         for waiter in overdue:
             session = waiter.session
             if session is not None:  # it may have been served since: somebody else's leaving can do that
-                self._waiting.remove(waiter)
+                self._wait_queue.remove(waiter)
                 session.waited_in_vain()
 
-    def give_up_on(self, came_before_s: float) -> None:
+    def time_out_waiters(self, cutoff_s: float) -> None:
         """Nobody who is in line since then waits any longer."""
-        for waiter in list(self._waiting):
-            if waiter.since_s < came_before_s and waiter.row is self._waiting:  # another one's end may have served it
-                self._waiting.remove(waiter)
+        for waiter in list(self._wait_queue):
+            if waiter.since_s < cutoff_s and waiter.row is self._wait_queue:  # another one's end may have served it
+                self._wait_queue.remove(waiter)
                 waiter.give_up()
 
-    def left(self, waiter: Waiter) -> None:
+    def remove_waiter(self, waiter: PoolWaiter) -> None:
         """Nobody waits in this place any more."""
-        self._waiting.remove(waiter)
+        self._wait_queue.remove(waiter)
 
-    async def reserve(self, waiter: Waiter | None = None) -> ServerConnection | None:
+    async def reserve(self, waiter: PoolWaiter | None = None) -> ServerConnection | None:
         """A connection; or None: a place for one, to be made with `made` or given up with `failed`.
 
         ``waiter`` is in line already.
         """
         if waiter is not None:
             return await waiter.wait(self)
-        server = self.take()
+        server = self.acquire_idle()
         if server is not None:
             return server
-        if self.open < self._size:
-            self.open += 1
+        if self.open_count < self._size:
+            self.open_count += 1
             return None
-        waiter = Waiter(None, self._now_s())
-        self._waiting.append(waiter)
+        waiter = PoolWaiter(None, self._now_s())
+        self._wait_queue.append(waiter)
         return await waiter.wait(self)
 
-    def made(self, server: ServerConnection, *, in_place_of_another: bool = False) -> None:
+    def add_connection(self, server: ServerConnection, *, replaces_existing: bool = False) -> None:
         """The reserved place is taken by this connection, until it ends.
 
         Without a place if it is ``in_place_of_another``, which will end now.
         """
-        self.open += in_place_of_another
+        self.open_count += replaces_existing
         if not server.is_outdated:  # else it stays too old to be given back
             server.opened_s = self._now_s()
-        if self.is_short:
-            self.limits_are(self.limits)
+        if self.is_capped_by_server:
+            self.set_limits(self.limits)
         if server.has_ended:  # before anybody could be told
-            self.failed()
+            self.release_slot()
         else:
-            server.on_end = self._ended
+            server.on_end = self._on_connection_end
 
-    def refused(self) -> Waiter:
+    def requeue_on_server_full(self) -> PoolWaiter:
         """The reserved place is of no use: the server has too many connections. Returns the first place in line.
 
         There are no more places until the server lets in one more, which is tried each second.
         """
-        self.open -= 1
-        self._size = self.open
-        waiter = Waiter(None, self._now_s())
-        self._waiting.prepend(waiter)
-        self.release()
+        self.open_count -= 1
+        self._size = self.open_count
+        waiter = PoolWaiter(None, self._now_s())
+        self._wait_queue.prepend(waiter)
+        self.serve_waiters()
         return waiter
 
-    def failed(self) -> None:
+    def release_slot(self) -> None:
         """The reserved place is free again."""
-        self.open -= 1
-        self.offer_places()
+        self.open_count -= 1
+        self.offer_free_slots()
 
-    def give(self, server: ServerConnection) -> None:
+    def put(self, server: ServerConnection) -> None:
         """A session does not need the connection any more."""
-        self.give_at(server, syscalls.monotonic())
+        self.put_at(server, syscalls.monotonic())
 
-    def pass_on(self, server: ServerConnection) -> None:
+    def put_callback(self, server: ServerConnection) -> None:
         """The same, in a turn of the event loop of its own: no function of C."""
-        self.give(server)
+        self.put(server)
 
-    def give_at(self, server: ServerConnection, monotonic_s: float) -> None:
+    def put_at(self, server: ServerConnection, monotonic_s: float) -> None:
         """The same of a caller who has just looked at the monotonic clock."""
-        if not server.stands():
+        if not server.is_connected():
             return
         now_s = monotonic_s
         if self.clock is not None:
             now_s = self.clock()
         # One too many is made for a session that lost its connection while it waited for leave to go on with it.
-        is_old = now_s - server.opened_s > self._lifetime_s or self.open > self._size
-        is_fit = not is_old and self._is_fit(server, monotonic_s)
-        if not is_fit and (is_old or self.rules.must_drop(server) or self.rules.has_better(server)):
+        is_expired = now_s - server.opened_s > self._lifetime_s or self.open_count > self._size
+        is_usable = not is_expired and self._is_usable(server, monotonic_s)
+        if not is_usable and (is_expired or self.rules.get_drop_reason(server) or self.rules.has_better_target(server)):
             server.close()  # who waits is given its place
             return
-        if is_fit or not self.rules.must_hold(server):
-            while self._waiting.length:
-                waiter = self._waiting.first
-                self._waiting.remove(waiter)
+        if is_usable or not self.rules.must_hold(server):
+            while self._wait_queue.length:
+                waiter = self._wait_queue.first
+                self._wait_queue.remove(waiter)
                 if not waiter.is_over():
                     waiter.give(server, monotonic_s)
                     return
-        rest = server.rest
-        if rest is None:
-            rest = server.rest = Rest(server)
-        rest.since_s, rest.cutter = now_s, None
-        server.hand_to(rest)
+        idle_handler = server.idle_handler
+        if idle_handler is None:
+            idle_handler = server.idle_handler = IdleConnectionHandler(server)
+        idle_handler.since_s, idle_handler.cutter = now_s, None
+        server.attach_handler(idle_handler)
         self.idle.append(server)
 
-    def release(self) -> None:
+    def serve_waiters(self) -> None:
         """What may not be used before may be used now: hand it to those who wait."""
-        while any(not waiter.is_over() for waiter in self._waiting) and (server := self.take()) is not None:
-            self.give(server)
+        while any(not waiter.is_over() for waiter in self._wait_queue) and (server := self.acquire_idle()) is not None:
+            self.put(server)
 
-    def close_idle(self, unfit: Callable[[ServerConnection], bool]) -> None:
+    def close_idle(self, should_close: Callable[[ServerConnection], bool]) -> None:
         """Close those idle connections."""
-        for server in [server for server in self.idle if unfit(server)]:
+        for server in [server for server in self.idle if should_close(server)]:
             self.idle.remove(server)
             server.close()
 
@@ -402,62 +412,62 @@ class Pool:
         """Close what was idle, or there, for too long."""
         now_s = self._now_s()
         limits = self.limits
-        if self.is_short:
+        if self.is_capped_by_server:
             self._size += 1
-            self.offer_places()
+            self.offer_free_slots()
         for server in list(self.idle):
-            if now_s - server.rest.since_s > limits.idle_s or now_s - server.opened_s > limits.lifetime_s:
+            if now_s - server.rest.since_s > limits.idle_timeout_s or now_s - server.opened_s > limits.lifetime_s:
                 self.idle.remove(server)
                 server.close()
 
-    def _ended(self, server: ServerConnection) -> None:
+    def _on_connection_end(self, server: ServerConnection) -> None:
         self.idle.remove(server)
-        self.failed()
+        self.release_slot()
 
-    def offer_places(self) -> None:
+    def offer_free_slots(self) -> None:
         """Whoever is first in line makes the connections that may still be made."""
-        while self._waiting.length and self.open < self._size:
-            waiter = self._waiting.first
-            self._waiting.remove(waiter)
+        while self._wait_queue.length and self.open_count < self._size:
+            waiter = self._wait_queue.first
+            self._wait_queue.remove(waiter)
             if not waiter.is_over():
-                self.open += 1
-                waiter.give_to_task(None)
+                self.open_count += 1
+                waiter.assign_to_task(None)
 
 
-class Rest(Hearer):
+class IdleConnectionHandler(DataHandler):
     """In the place of a session, while there is none."""
 
     def __init__(self, server: ServerConnection) -> None:
         self.server = server
-        self.since_s = 0.0
-        self.cutter: FrameCutter | None = None
+        self.idle_since_s = 0.0
+        self.parser: FrameDecoder | None = None
         """Of what the server says meanwhile, which is hardly ever anything. It may be inside of a message, whose end a
         session would not understand."""
 
-    def hear(self, wire: Wire, data: bytes) -> None:
+    def on_data(self, sock: Socket, data: bytes) -> None:
         """Bytes came from the server."""
-        self.from_server(data)
+        self.on_server_data(data)
 
-    def from_server(self, data: bytes) -> None:
+    def on_server_data(self, data: bytes) -> None:
         """Nothing was asked: only what comes at any time may come, or a last word."""
         try:
-            if self.cutter is None:
-                self.cutter = FrameCutter()
-            buffer, frames = self.cutter.feed(data)
+            if self.parser is None:
+                self.parser = FrameDecoder()
+            buffer, frames = self.parser.feed(data)
             for kind, start, end in frames:
                 body = buffer[start + 5 : end]
                 if kind == m.PARAMETER_STATUS:
                     name, value = m.read_parameter_status(body)
                     self.server.parameters[name] = value
                 elif kind == m.ERROR:
-                    self.server.abort(m.read_report(body).text)
+                    self.server.abort(m.read_error_report(body).text)
                 elif kind not in (m.NOTICE, m.NOTIFICATION):
                     self.server.abort("the server said something that nobody had asked for")
-        except ProtocolViolation as violation:
+        except ProtocolViolationError as violation:
             self.server.abort(str(violation))
 
-    def server_lost(self, server: ServerConnection, reason: str) -> None:
+    def on_server_lost(self, server: ServerConnection, reason: str) -> None:
         """The pool is told by ``on_end``."""
 
-    def server_busy(self, busy: bool) -> None:
+    def on_server_backpressure(self, is_backlogged: bool) -> None:
         """Nothing is sent."""

@@ -9,23 +9,23 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final
 
-from holdfast.proxy.entry import Entry
-from holdfast.proxy.fates import Fate
-from holdfast.proxy.lane import Lane
+from holdfast.proxy.entry import AdmissionPath
+from holdfast.proxy.fates import MessageAction
+from holdfast.proxy.lane import Endpoint
 from holdfast.wire import messages as m
 from holdfast.wire.frames import HEADER_BYTES
-from holdfast.wire.guard import Told
-from holdfast.wire.held import Held
-from holdfast.wire.owed import Ledger, Owed, Reply
+from holdfast.wire.guard import OutgoingMessages
+from holdfast.wire.held import BackendState
+from holdfast.wire.owed import PendingResponse, ResponseQueue, ResponseState
 from holdfast.wire.shapes import CHANGED_MARKER, build_definition, has_fixed_shape
-from holdfast.wire.sharing import SharedNames
-from holdfast.wire.sql import LONG_BYTES, Kind, split_statements
-from holdfast.wire.startup import Login
+from holdfast.wire.sharing import PreparedStatementMap
+from holdfast.wire.sql import LONG_SQL_BYTES, TokenKind, split_statements
+from holdfast.wire.startup import StartupMessage
 
 if TYPE_CHECKING:
-    from holdfast.proxy.client import Client
+    from holdfast.proxy.client import ProxyClient
 
-_PROBE: Final = b"holdfast_probe"
+_PROBE_STATEMENT_NAME: Final = b"holdfast_probe"
 _BIND: Final = bytes((m.BIND,))
 
 
@@ -36,124 +36,139 @@ class _Stall:
     was_in_batch: bool
 
 
-class PreflightPath(Entry):
+class PreflightPath(AdmissionPath):
     """The part of a session that records and verifies the shapes of prepared statements (`wire.shapes`)."""
 
-    __slots__ = ("_is_own_batch", "_next_describe", "_probe", "_stall", "_translation")
+    __slots__ = ("_is_proxy_batch", "_next_describe", "_probe", "_replacement_bytes", "_stall")
 
-    def __init__(self, client: Client, lane: Lane, login: Login) -> None:
-        super().__init__(client, lane, login)
-        self._translation = b""  # what goes to the server in place of the message at hand
+    def __init__(self, client: ProxyClient, endpoint: Endpoint, login: StartupMessage) -> None:
+        super().__init__(client, endpoint, login)
+        self._replacement_bytes = b""  # what goes to the server in place of the message at hand
         self._stall: _Stall | None = None
-        self._is_own_batch = False  # the open batch has no message of the client yet
-        self._probe: Owed | None = None  # the Describe that the stalled message waits for
+        self._is_proxy_batch = False  # the open batch has no message of the client yet
+        self._probe: PendingResponse | None = None  # the Describe that the stalled message waits for
         self._next_describe: tuple[bytes | None, bytes | None] | None = None
 
     # stalling
 
-    def _stall_for(self, own: Told, message: bytes) -> Fate:
+    def _stall_for(self, injected: OutgoingMessages, message: bytes) -> MessageAction:
         """Send the proxy's ``own`` messages, and process ``message`` again when no response is pending."""
-        self._is_own_batch |= not self._ledger.in_batch
-        self._stall = _Stall(message, was_in_batch=not self._is_own_batch)
-        self._translation = self._sent(own) + m.message(m.FLUSH)
-        return Fate.STALL
+        self._is_proxy_batch |= not self._response_queue.in_batch
+        self._stall = _Stall(message, was_in_batch=not self._is_proxy_batch)
+        self._replacement_bytes = self._register_injected(injected) + m.message(m.FLUSH)
+        return MessageAction.STALL
 
     def _end_stall(self, stall: _Stall) -> None:
         self._stall, message = None, stall.message
-        if self._ledger.skipping:
+        if self._response_queue.is_skipping:
             self._probe = None
             if message.startswith(b"Q") and not stall.was_in_batch:
                 message = m.SYNC_MESSAGE  # the client has received the error, and needs only ReadyForQuery
         if message:
-            self._client_cutter.push_back(message)
+            self._client_parser.push_back(message)
 
     def _abandon_stall(self, stall: _Stall) -> None:
         """Disregard the proxy's own messages to a lost server: the stalled message was never sent."""
         self._end_stall(stall)
-        self._probe, ledger = None, self._ledger
-        if not ledger.skipping:
-            ledger.in_batch = stall.was_in_batch
-            if not ledger.in_batch and all(owed.is_hidden for owed in ledger.pending()):
-                self._replies.ledger = Ledger(ledger.status)
+        self._probe, response_queue = None, self._response_queue
+        if not response_queue.is_skipping:
+            response_queue.in_batch = stall.was_in_batch
+            if not response_queue.in_batch and all(response.is_hidden for response in response_queue.pending()):
+                self._replies.queue = ResponseQueue(response_queue.status)
 
     def _resume(self) -> None:
         self._client.pause_reading(False)
-        self._from_client_fully(b"")
+        self._process_client_data(b"")
 
     # recording shapes
 
-    def _record_shape(self, owed: Owed, buffer: bytes, start: int, end: int) -> None:
+    def _record_shape(self, response: PendingResponse, buffer: bytes, start: int, end: int) -> None:
         """Follow a forwarded Parse with a Describe, or use the client's if that is the next message."""
-        name = owed.name
-        if owed.reply is Reply.DESCRIBE:
-            owed.describes, self._next_describe = self._next_describe, None
-        elif name is None or not has_fixed_shape(owed.sql or b""):
+        name = response.name
+        if response.state is ResponseState.DESCRIBE:
+            response.shape_targets, self._next_describe = self._next_describe, None
+        elif name is None or not has_fixed_shape(response.sql or b""):
             return
         elif buffer.startswith(m.describe_statement(name), end):
-            self._next_describe = name, owed.makes
+            self._next_describe = name, response.created_name
         elif name or not buffer.startswith(_BIND, end):
-            describe = self._sent([_describe(owed.makes or name, name, owed.makes)])
-            self._translation = (self._translation or buffer[start:end]) + describe
+            describe = self._register_injected(
+                [_build_describe(response.created_name or name, name, response.created_name)]
+            )
+            self._replacement_bytes = (self._replacement_bytes or buffer[start:end]) + describe
 
     def _record_sql_shapes(self) -> None:
         """Describe statements made by PREPARE. The session must be idle, so that an error aborts nothing."""
         state = self._state
-        own: Told = []
+        injected: OutgoingMessages = []
         for name in sorted(state.prepared_by_sql.difference(state.shapes, state.stale)):
             state.shapes[name] = b""
-            own += [_describe(name, name, None), (m.SYNC_MESSAGE, Owed(Reply.SYNC, is_hidden=True))]
-        if own and self.current is not None:
+            injected += [
+                _build_describe(name, name, None),
+                (m.SYNC_MESSAGE, PendingResponse(ResponseState.SYNC, is_hidden=True)),
+            ]
+        if injected and self.server is not None:
             self._stall = _Stall(b"", was_in_batch=False)
-            self.current.write(self._sent(own))
+            self.server.write(self._register_injected(injected))
 
     # verifying shapes
 
-    def _verify_shape(self, message: bytes, held: Held) -> Fate:
+    def _verify_shape(self, message: bytes, backend_state: BackendState) -> MessageAction:
         """Stall a message that uses a prepared statement until the server's copy has the shape the client knows."""
         probe, self._probe = self._probe, None
         state = self._state
-        name = _statement_used(message)
+        name = _parse_statement_name(message)
         is_sql = name is None
         if is_sql and state.stale:
-            name = _statement_executed(self._requests.text_of(message[0], message, 0, len(message)) or b"")
-        if name is None or self._ledger.skipping:
-            return Fate.FORWARD
+            name = _parse_executed_name(self._requests.get_sql(message[0], message, 0, len(message)) or b"")
+        if name is None or self._response_queue.is_skipping:
+            return MessageAction.FORWARD
         shape = state.shapes.get(name, b"")
         if probe is not None and shape and probe.shape != shape:
-            return self._stall_for([_describe(CHANGED_MARKER, None, None)], message)
+            return self._stall_for([_build_describe(CHANGED_MARKER, None, None)], message)
         if name in state.stale:
             return self._restore_stale(name, shape, message, is_verified=probe is not None)
-        if self._share is None or is_sql:
-            return Fate.FORWARD
-        return self._verify_shared(self._share.names, name, message, held)
+        if self._pool_handle is None or is_sql:
+            return MessageAction.FORWARD
+        return self._verify_shared(self._pool_handle.names, name, message, backend_state)
 
-    def _verify_shared(self, names: SharedNames, name: bytes, message: bytes, held: Held) -> Fate:
-        state, ledger = self._state, self._ledger
+    def _verify_shared(
+        self, names: PreparedStatementMap, name: bytes, message: bytes, backend_state: BackendState
+    ) -> MessageAction:
+        state, response_queue = self._state, self._response_queue
         shape = state.shapes.get(name, b"")
-        if names.is_ready(name, shape, held, ledger, state.mark):
-            return Fate.FORWARD
-        if any(owed.name == name or (owed.describes and owed.describes[0] == name) for owed in ledger.pending()):
+        if names.is_ready(name, shape, backend_state, response_queue, state.settings_key):
+            return MessageAction.FORWARD
+        if any(
+            response.name == name or (response.shape_targets and response.shape_targets[0] == name)
+            for response in response_queue.pending()
+        ):
             return self._stall_for([], message)  # an earlier batch of the pipeline redefines it
         if not shape:
-            return Fate.FORWARD
-        shared, own = names.prepare_again(name, build_definition(state.prepared[name], shape), held)
-        describe, self._probe = _describe(shared, None, shared or None)
-        return self._stall_for([*own, (describe, self._probe)], message)
+            return MessageAction.FORWARD
+        shared, injected = names.prepare_again(name, build_definition(state.prepared[name], shape), backend_state)
+        describe, self._probe = _build_describe(shared, None, shared or None)
+        return self._stall_for([*injected, (describe, self._probe)], message)
 
-    def _restore_stale(self, name: bytes, shape: bytes, message: bytes, *, is_verified: bool) -> Fate:
+    def _restore_stale(self, name: bytes, shape: bytes, message: bytes, *, is_verified: bool) -> MessageAction:
         """Try a stale statement under a scratch name, then let it replace its placeholder."""
-        if self._ledger.head is not None:
+        if self._response_queue.head is not None:
             return self._stall_for([], message)  # a pending message may deallocate it
         definition = build_definition(self._state.prepared[name], shape)
         if is_verified:
             self._state.stale -= {name}
-            return self._stall_for([_close(name), _parse(name, definition)], message)
-        describe, self._probe = _describe(_PROBE, None, None)
-        own: Told = [_close(_PROBE), _parse(_PROBE, definition), (describe, self._probe), _close(_PROBE)]
-        return self._stall_for(own, message)
+            return self._stall_for([_build_close(name), _build_parse(name, definition)], message)
+        describe, self._probe = _build_describe(_PROBE_STATEMENT_NAME, None, None)
+        injected: OutgoingMessages = [
+            _build_close(_PROBE_STATEMENT_NAME),
+            _build_parse(_PROBE_STATEMENT_NAME, definition),
+            (describe, self._probe),
+            _build_close(_PROBE_STATEMENT_NAME),
+        ]
+        return self._stall_for(injected, message)
 
 
-def _statement_used(message: bytes) -> bytes | None:
+def _parse_statement_name(message: bytes) -> bytes | None:
     if message[0] == m.BIND:
         return m.read_strings(message, 2, HEADER_BYTES)[0][1]
     if message[0] == m.DESCRIBE and message.startswith(b"S", HEADER_BYTES):
@@ -161,23 +176,25 @@ def _statement_used(message: bytes) -> bytes | None:
     return None
 
 
-def _statement_executed(sql: bytes) -> bytes | None:
+def _parse_executed_name(sql: bytes) -> bytes | None:
     """Return the name after EXECUTE in the first statement. Later statements meet the placeholder."""
-    for statement in split_statements(sql[:LONG_BYTES])[:1]:
+    for statement in split_statements(sql[:LONG_SQL_BYTES])[:1]:
         if statement.word(0) in ("execute", "explain", "create") and statement.has_word("execute"):
-            return statement.name(statement.tokens.index((Kind.WORD, "execute")) + 1).encode("latin-1") or None
+            return statement.name(statement.tokens.index((TokenKind.WORD, "execute")) + 1).encode("latin-1") or None
     return None
 
 
-def _describe(server_name: bytes, client_name: bytes | None, shared: bytes | None) -> tuple[bytes, Owed]:
-    owed = Owed(Reply.DESCRIBE, is_hidden=True)
-    owed.describes = client_name, shared
-    return m.describe_statement(server_name), owed
+def _build_describe(
+    server_name: bytes, client_name: bytes | None, shared: bytes | None
+) -> tuple[bytes, PendingResponse]:
+    response = PendingResponse(ResponseState.DESCRIBE, is_hidden=True)
+    response.shape_targets = client_name, shared
+    return m.describe_statement(server_name), response
 
 
-def _parse(name: bytes, definition: bytes) -> tuple[bytes, Owed]:
-    return m.parse(name, definition), Owed(Reply.PARSE, is_hidden=True)
+def _build_parse(name: bytes, definition: bytes) -> tuple[bytes, PendingResponse]:
+    return m.parse(name, definition), PendingResponse(ResponseState.PARSE, is_hidden=True)
 
 
-def _close(name: bytes) -> tuple[bytes, Owed]:
-    return m.close_statement(name), Owed(Reply.CLOSE, is_hidden=True)
+def _build_close(name: bytes) -> tuple[bytes, PendingResponse]:
+    return m.close_statement(name), PendingResponse(ResponseState.CLOSE, is_hidden=True)

@@ -8,37 +8,37 @@ from typing import Final
 import aiohttp
 import structlog
 
-from holdfast.model.errors import RegisterError
+from holdfast.model.errors import StoredStateError
 from holdfast.model.report import NodeReport
 from holdfast.proxy.admission import Admission
 from holdfast.proxy.routing import Routing
 
 log = structlog.get_logger(__name__)
 
-ASKED_S: Final = 0.5
+POLL_INTERVAL_S: Final = 0.5
 """Between two questions: agents look at their servers as often."""
 
 
-async def ask_while_climbing(admission: Admission, routing: Routing, answer_ms: int) -> None:
+async def poll_load_during_ramp(admission: Admission, routing: Routing, timeout_ms: int) -> None:
     """Ask, for ever; without an answer the ramp goes by what statements meet alone."""
-    timeout = aiohttp.ClientTimeout(total=answer_ms / 1000)
+    timeout = aiohttp.ClientTimeout(total=timeout_ms / 1000)
     while True:
-        await admission.climbs.wait()
+        await admission.ramp_active.wait()
         async with aiohttp.ClientSession(timeout=timeout) as session:
-            while admission.climbs.is_set():
-                await _ask(session, admission, routing)
-                await asyncio.sleep(ASKED_S)
+            while admission.ramp_active.is_set():
+                await _poll_load(session, admission, routing)
+                await asyncio.sleep(POLL_INTERVAL_S)
 
 
-async def _ask(session: aiohttp.ClientSession, admission: Admission, routing: Routing) -> None:
-    primary = routing.primary()
+async def _poll_load(session: aiohttp.ClientSession, admission: Admission, routing: Routing) -> None:
+    primary = routing.get_primary()
     if primary is None or not primary.api_url:
         return
     try:
-        async with session.get(f"{primary.api_url}/node", headers=routing.agent_token.headers) as answer:
-            report = NodeReport.from_json(await answer.read()) if answer.status == 200 else None
-    except (aiohttp.ClientError, TimeoutError, OSError, RegisterError) as error:
-        log.debug("load.not_told", node=primary.node, reason=str(error))
+        async with session.get(f"{primary.api_url}/node", headers=routing.agent_token.headers) as response:
+            report = NodeReport.from_json(await response.read()) if response.status == 200 else None
+    except (aiohttp.ClientError, TimeoutError, OSError, StoredStateError) as error:
+        log.debug("load.poll_failed", node=primary.node, reason=str(error))
         return
-    if report is not None and report.vitals is not None and report.vitals.load is not None:
-        admission.server_says(report.vitals.load, report.register_epoch)
+    if report is not None and report.health is not None and report.health.load is not None:
+        admission.update_server_load(report.health.load, report.cluster_epoch)

@@ -8,34 +8,34 @@ from collections.abc import Callable
 from functools import partial
 
 from holdfast.model.settings import ProxySettings
-from holdfast.proxy.garbage import collect_in_pauses
+from holdfast.proxy.garbage import collect_garbage_when_idle
 from holdfast.proxy.run import Proxy
 from holdfast.proxy.succession import find_predecessor
-from holdfast.proxy.users import Users
-from holdfast.store.contract import Store
+from holdfast.proxy.users import UserRegistry
+from holdfast.store.contract import Dcs
 
 
 async def run_proxy(
-    settings: ProxySettings, store: Store, read: Callable[[], ProxySettings], *, takes_over: bool = False
+    settings: ProxySettings, dcs: Dcs, read_settings: Callable[[], ProxySettings], *, take_over: bool = False
 ) -> None:
     """Serve until SIGTERM or SIGINT, or until another proxy has everything; SIGHUP makes it ``read`` its configuration
     again. With ``takes_over`` it takes the place of the proxy that runs at the same address.
 
     Raises ConfigurationError or EnvironmentFault before anything is served.
     """
-    proxy = Proxy(settings, store, Users.load(settings.proxy.users_file), read)
+    proxy = Proxy(settings, dcs, UserRegistry.load(settings.proxy.users_file), read_settings)
     stopping = asyncio.Event()
     loop = asyncio.get_running_loop()
-    for number in (signal.SIGTERM, signal.SIGINT):
-        loop.add_signal_handler(number, stopping.set)
+    for signal_number in (signal.SIGTERM, signal.SIGINT):
+        loop.add_signal_handler(signal_number, stopping.set)
     loop.add_signal_handler(signal.SIGHUP, proxy.reload)
-    await proxy.start(await find_predecessor(settings.proxy) if takes_over else None)
-    collecting = asyncio.create_task(proxy.services.run(partial(collect_in_pauses, proxy.is_quiet)))
-    replaced = asyncio.create_task(proxy.incumbent.is_over.wait())
+    await proxy.start(await find_predecessor(settings.proxy) if take_over else None)
+    gc_task = asyncio.create_task(proxy.services.run(partial(collect_garbage_when_idle, proxy.is_quiet)))
+    replaced = asyncio.create_task(proxy.takeover_server.completed.wait())
     replaced.add_done_callback(lambda task: stopping.set())
     try:
         await proxy.run_until(stopping)
     finally:
         replaced.cancel()
-        collecting.cancel()
+        gc_task.cancel()
         await proxy.stop()

@@ -9,14 +9,14 @@ cdef int _IN
 cdef int _OUT
 cdef int _BROKEN
 cdef unsigned int _EDGE
-cdef bytearray _record
+cdef bytearray _tls_buffer
 
 
-cdef class Wire
+cdef class Socket
 
 
-cdef class Hearer:
-    cdef hear(self, Wire wire, bytes data)
+cdef class DataHandler:
+    cdef on_data(self, Socket sock, bytes data)
 
 
 @cython.final
@@ -26,27 +26,27 @@ cdef class Reactor:
     cdef int _epoll_descriptor
     cdef public bint must_return
     cdef dict _handlers
-    cdef list _wires
+    cdef list _sockets
 
     @cython.locals(until_s=double)
-    cpdef serve(self, double wait_s)
+    cpdef run_for(self, double timeout_s)
 
-    @cython.locals(wires=list)
-    cdef watch(self, int descriptor, unsigned int mask, Wire wire)
+    @cython.locals(sockets=list)
+    cdef watch_socket(self, int descriptor, unsigned int mask, Socket sock)
 
-    @cython.locals(wires=list, wire=Wire, count=int, served=int, index=int, descriptor=int, mask=int)
-    cpdef Py_ssize_t serve_ready(self, double wait_s) except -1
+    @cython.locals(sockets=list, sock=Socket, count=int, served=int, index=int, descriptor=int, mask=int)
+    cpdef Py_ssize_t dispatch_ready(self, double timeout_s) except -1
 
-    @cython.locals(descriptor=int, wire=Wire)
-    cdef _tell_again(self, int index, int count)
+    @cython.locals(descriptor=int, sock=Socket)
+    cdef _rearm_unserved(self, int index, int count)
 
 
 @cython.final
-cdef class Wire:
-    cdef public object received
-    cdef public Hearer hearer
-    cdef public object socket
-    cdef public Py_ssize_t high_bytes
+cdef class Socket:
+    cdef public object data_callback
+    cdef public DataHandler data_handler
+    cdef public object raw_socket
+    cdef public Py_ssize_t high_water_bytes
     cdef public bint is_closing
     cdef public bint is_paused
     cdef Reactor _reactor
@@ -55,24 +55,24 @@ cdef class Wire:
     cdef object _tls
     cdef bytearray _unsent
     cdef int _mask
-    cdef unsigned int _edge
-    cdef bint _is_full
-    cdef object _fault
+    cdef unsigned int _edge_flags
+    cdef bint _is_write_buffer_full
+    cdef object _write_error
 
     @cython.locals(sent=Py_ssize_t)
     cpdef write(self, bytes data)
 
     @cython.locals(mask=int)
-    cpdef look(self)
+    cpdef update_interest(self)
 
-    cdef _want(self, int mask)
+    cdef _set_event_mask(self, int mask)
 
-    cdef ask_again(self)
+    cdef rearm(self)
 
-    cpdef ready(self, int mask)
+    cpdef on_ready(self, int mask)
 
     @cython.locals(sent=Py_ssize_t)
-    cdef _send_more(self)
+    cdef _flush(self)
 
     cdef object _decrypt(self)
 
@@ -81,4 +81,4 @@ cdef class Wire:
 
     cdef _fail(self, Py_ssize_t sent)
 
-    cdef _end(self, object error)
+    cdef _finish_close(self, object error)

@@ -9,20 +9,28 @@ from pathlib import Path
 
 import structlog
 
-from holdfast.model.errors import RegisterError
-from holdfast.model.keys import Keys
+from holdfast.model.errors import StoredStateError
+from holdfast.model.keys import DcsKeys
 from holdfast.model.policy import DEFAULT_POLICY, Policy
-from holdfast.model.register import Member, NodeRecord, NodeState, Phase, Register
+from holdfast.model.register import ClusterState, EpochPhase, Member, NodeRecord, NodeState
 from holdfast.proxy.agent_token import AgentToken
 from holdfast.proxy.footing import Versioned
 from holdfast.proxy.tls import ServerTls
-from holdfast.store.contract import Change, Connected, Deleted, Disconnected, Entry, Put, Resync
+from holdfast.store.contract import (
+    DcsEntry,
+    KeyDeleted,
+    KeyPut,
+    WatchConnected,
+    WatchDisconnected,
+    WatchEvent,
+    WatchResync,
+)
 
 log = structlog.get_logger(__name__)
 
 
 @dataclass(frozen=True, slots=True)
-class Target:
+class ServerTarget:
     """A server to connect to, what it must prove to be, and in which epoch that was said."""
 
     node: str
@@ -36,7 +44,7 @@ class Target:
     tls: ServerTls | None = None
     """How it is asked to encrypt, if it is not reached there."""
 
-    def is_same(self, other: Target) -> bool:
+    def is_same(self, other: ServerTarget) -> bool:
         """Whether a connection to the other one is as good, wherever its agent is asked."""
         return replace(self, api_url="") == replace(other, api_url="")
 
@@ -52,152 +60,169 @@ class Routing(Versioned):
         super().__init__()
         self._sockets: dict[str, str] = {}
         self._tls: ServerTls | None = None
-        self._keys = Keys(cluster)
+        self._keys = DcsKeys(cluster)
         self._records: dict[str, NodeRecord] = {}
-        self._live: set[str] = set()
+        self._live_nodes: set[str] = set()
         self._revision = 0
-        self._event = asyncio.Event()
-        self.register: Register | None = None
+        self._changed = asyncio.Event()
+        self.cluster_state: ClusterState | None = None
         self.policy = DEFAULT_POLICY
         self.agent_token = AgentToken()
-        self.connected = False
+        self.is_dcs_connected = False
 
-    def reach(self, sockets: Mapping[str, Path], tls: ServerTls | None) -> bool:
+    def configure_transport(self, sockets: Mapping[str, Path], tls: ServerTls | None) -> bool:
         """How servers are reached from now on: by which directories' Unix sockets, by node, and whether encrypted.
 
         Returns whether that is another way than before.
         """
-        former = self._sockets, self._tls
+        previous = self._sockets, self._tls
         self._sockets, self._tls = {node: str(directory) for node, directory in sockets.items()}, tls
-        return (self._sockets, self._tls) != former
+        return (self._sockets, self._tls) != previous
 
-    def apply(self, change: Change) -> bool:
+    def apply(self, change: WatchEvent) -> bool:
         """Take one change of the store; returns whether it matters for routing."""
         match change:
-            case Put(entry):
+            case KeyPut(entry):
                 if not self._is_relevant(entry.key):
                     return False
-                self._put(entry)
-            case Deleted(key):
+                self._apply_put(entry)
+            case KeyDeleted(key):
                 if not self._is_relevant(key):
                     return False
-                self._deleted(key)
-            case Resync(snapshot):
-                self._live.clear()
+                self._apply_delete(key)
+            case WatchResync(snapshot):
+                self._live_nodes.clear()
                 self._revision = 0
                 if not any(entry.key == self._keys.policy for entry in snapshot.entries):
                     self.policy = DEFAULT_POLICY
                 for entry in snapshot.entries:
-                    self._put(entry)
-                self.connected = True
-            case Connected():
-                self.connected = True
-            case Disconnected(reason):
-                self.connected = False
-                log.warning("store.away", reason=reason)
-        self.wake()
+                    self._apply_put(entry)
+                self.is_dcs_connected = True
+            case WatchConnected():
+                self.is_dcs_connected = True
+            case WatchDisconnected(reason):
+                self.is_dcs_connected = False
+                log.warning("dcs.unavailable", reason=reason)
+        self.notify_changed()
         return True
 
-    def wake(self) -> None:
+    def notify_changed(self) -> None:
         """Whoever waits shall look again."""
         self.version += 1
-        self._event.set()
-        self._event = asyncio.Event()
+        self._changed.set()
+        self._changed = asyncio.Event()
 
     def _is_relevant(self, key: str) -> bool:
-        named = key in (self._keys.register, self._keys.policy)
-        return named or key.startswith((self._keys.nodes, self._keys.addresses))
+        is_named_key = key in (self._keys.cluster_state, self._keys.policy)
+        return is_named_key or key.startswith((self._keys.nodes, self._keys.addresses))
 
     async def wait_changed(self) -> None:
         """Until the next change. Waiters go on in the order in which they came."""
-        await self._event.wait()
+        await self._changed.wait()
 
-    def _put(self, entry: Entry) -> None:
+    def _apply_put(self, entry: DcsEntry) -> None:
         try:
-            if entry.key == self._keys.register:
+            if entry.key == self._keys.cluster_state:
                 if entry.revision >= self._revision:  # it is read beside the watch, and the watch may be behind
                     self._revision = entry.revision
-                    self._registered(Register.from_json(entry.value))
+                    self._apply_cluster_state(ClusterState.from_json(entry.value))
             elif entry.key == self._keys.policy:
                 self.policy = Policy.from_json(entry.value)
             elif entry.key.startswith(self._keys.nodes):
                 record = NodeRecord.from_json(entry.value)
                 self._records[record.member.node] = record
-                self._live.add(record.member.node)
+                self._live_nodes.add(record.member.node)
             elif entry.key.startswith(self._keys.addresses):
                 address = NodeRecord.from_json(entry.value)
-                known = self._records.get(address.member.node)
-                self._records[address.member.node] = known.moved_to(address) if known is not None else address
-        except RegisterError as error:
-            log.error("store.unreadable", key=entry.key, error=str(error))
+                existing = self._records.get(address.member.node)
+                self._records[address.member.node] = existing.with_address(address) if existing is not None else address
+        except StoredStateError as error:
+            log.error("dcs.unreadable", key=entry.key, error=str(error))
 
-    def _registered(self, register: Register) -> None:
-        old = self.register
-        if old is not None and old.cluster_id != register.cluster_id:
-            log.error("register.foreign", fix="restart the proxy if the cluster was made anew on purpose")
+    def _apply_cluster_state(self, cluster_state: ClusterState) -> None:
+        old = self.cluster_state
+        if old is not None and old.cluster_id != cluster_state.cluster_id:
+            log.error(
+                "cluster_state.cluster_id_mismatch", fix="restart the proxy if the cluster was made anew on purpose"
+            )
             return
-        if old is not None and register.epoch < old.epoch:
-            log.error("register.older", epoch=register.epoch, seen=old.epoch)
+        if old is not None and cluster_state.epoch < old.epoch:
+            log.error("cluster_state.epoch_regressed", epoch=cluster_state.epoch, seen=old.epoch)
             return
-        self.register = register
-        if old is None or (old.epoch, old.phase, old.handover) != (register.epoch, register.phase, register.handover):
-            log.info("register.changed", epoch=register.epoch, phase=register.phase, handover=register.handover)
+        self.cluster_state = cluster_state
+        if old is None or (old.epoch, old.phase, old.switchover_target) != (
+            cluster_state.epoch,
+            cluster_state.phase,
+            cluster_state.switchover_target,
+        ):
+            log.info(
+                "cluster_state.changed",
+                epoch=cluster_state.epoch,
+                phase=cluster_state.phase,
+                handover=cluster_state.switchover_target,
+            )
 
-    def _deleted(self, key: str) -> None:
-        if key == self._keys.register:
-            log.error("register.deleted", fix="the last word stays in force; run `holdfast recover`")
+    def _apply_delete(self, key: str) -> None:
+        if key == self._keys.cluster_state:
+            log.error("cluster_state.deleted", fix="the last word stays in force; run `holdfast recover`")
         elif key == self._keys.policy:
             self.policy = DEFAULT_POLICY
         elif key.startswith(self._keys.nodes):
-            self._live.discard(key.removeprefix(self._keys.nodes))
+            self._live_nodes.discard(key.removeprefix(self._keys.nodes))
 
     @property
     def epoch(self) -> int:
         """The newest epoch heard of; 0 before the first."""
-        return self.register.epoch if self.register is not None else 0
+        return self.cluster_state.epoch if self.cluster_state is not None else 0
 
-    def primary(self) -> Target | None:
+    def get_primary(self) -> ServerTarget | None:
         """The primary, while one serves."""
-        register = self.register
-        return self._leading(register.leader) if register is not None else None
+        cluster_state = self.cluster_state
+        return self._build_primary_target(cluster_state.leader) if cluster_state is not None else None
 
-    def candidate(self) -> Target | None:
+    def get_candidate(self) -> ServerTarget | None:
         """Who becomes the primary, while it is promoted in place of another."""
-        register = self.register
-        is_replacing = register is not None and register.phase is Phase.PROMOTING and register.committed.epoch > 0
-        return self._leading(register.candidate) if register is not None and is_replacing else None
+        cluster_state = self.cluster_state
+        is_replacing = (
+            cluster_state is not None
+            and cluster_state.phase is EpochPhase.PROMOTING
+            and cluster_state.committed.epoch > 0
+        )
+        return (
+            self._build_primary_target(cluster_state.candidate) if cluster_state is not None and is_replacing else None
+        )
 
-    def _leading(self, member: Member | None) -> Target | None:
+    def _build_primary_target(self, member: Member | None) -> ServerTarget | None:
         record = self._records.get(member.node) if member is not None else None
         if record is None:
             return None
         node, host, port = record.member.node, record.postgres_host, record.postgres_port
-        return Target(node, host, port, self.epoch, True, record.api_url, self._sockets.get(node, ""), self._tls)
+        return ServerTarget(node, host, port, self.epoch, True, record.api_url, self._sockets.get(node, ""), self._tls)
 
-    def is_handing_over(self) -> bool:
+    def is_switchover_pending(self) -> bool:
         """Whether a switchover is on its way: new work waits, though the primary still serves."""
-        return self.register is not None and self.register.handover is not None
+        return self.cluster_state is not None and self.cluster_state.switchover_target is not None
 
-    def is_rising(self, node: str) -> bool:
+    def is_primary_or_candidate(self, node: str) -> bool:
         """Whether a node is the primary or about to become it."""
-        register = self.register
-        if register is None:
+        cluster_state = self.cluster_state
+        if cluster_state is None:
             return False
-        rising = register.candidate if register.phase is Phase.PROMOTING else register.leader
-        return rising is not None and rising.node == node
+        member = cluster_state.candidate if cluster_state.phase is EpochPhase.PROMOTING else cluster_state.leader
+        return member is not None and member.node == node
 
-    def standbys(self) -> list[Target]:
+    def list_standbys(self) -> list[ServerTarget]:
         """The standbys that follow the committed leader, and that clients may read from, by name."""
-        register = self.register
-        if register is None:
+        cluster_state = self.cluster_state
+        if cluster_state is None:
             return []
-        epoch, sockets, tls = register.committed.epoch, self._sockets, self._tls
+        epoch, sockets, tls = cluster_state.committed.epoch, self._sockets, self._tls
         return [
-            Target(node, record.postgres_host, record.postgres_port, epoch, False, "", sockets.get(node, ""), tls)
+            ServerTarget(node, record.postgres_host, record.postgres_port, epoch, False, "", sockets.get(node, ""), tls)
             for node, record in sorted(self._records.items())
-            if node in self._live
+            if node in self._live_nodes
             and record.state is NodeState.STANDBY
             and record.epoch == epoch
-            and not self.is_rising(node)
-            and self.policy.readable(node)
+            and not self.is_primary_or_candidate(node)
+            and self.policy.is_readable(node)
         ]

@@ -13,27 +13,27 @@ from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import asynccontextmanager
 from typing import Final, Protocol, cast
 
-from holdfast.model.errors import ProtocolViolation
+from holdfast.model.errors import ProtocolViolationError
 from holdfast.model.lsn import Lsn
-from holdfast.model.report import ProxyOutcome
+from holdfast.model.report import ProxyContactResult
 from holdfast.model.timeouts import ProxyTimeouts
 from holdfast.proxy.limits import WRITE_BUFFER_BYTES
-from holdfast.proxy.link import Link
+from holdfast.proxy.link import ServerConnectionBase
 from holdfast.proxy.reactor import Reactor
-from holdfast.proxy.routing import Target
-from holdfast.proxy.silence import INFO_BYTES, LOOKS, Silence
-from holdfast.proxy.streams import Stream, connect, connect_unix
-from holdfast.proxy.tls import ask_to_encrypt, end_point
-from holdfast.proxy.users import KeysMissing, Users
+from holdfast.proxy.routing import ServerTarget
+from holdfast.proxy.silence import DEAD_PEER_CHECKS, TCP_INFO_BYTES, DeadPeerDetector
+from holdfast.proxy.streams import SocketTransport, connect, connect_unix
+from holdfast.proxy.tls import get_channel_binding_data, negotiate_server_tls
+from holdfast.proxy.users import KeysMissingError, UserRegistry
 from holdfast.wire import messages as m
 from holdfast.wire.commit_settings import FLAGS_SQL, scan_settings
-from holdfast.wire.frames import FrameCutter
-from holdfast.wire.loss import SERVER_GONE
-from holdfast.wire.scram import AuthenticationFailed, ScramClient
+from holdfast.wire.frames import FrameDecoder
+from holdfast.wire.loss import ADMIN_SHUTDOWN
+from holdfast.wire.scram import AuthenticationError, ScramClient
 from holdfast.wire.shapes import PLACEHOLDER, compute_shape
 from holdfast.wire.state import ReplayStep
 
-CHECK: Final = (
+ROLE_CHECK_SQL: Final = (
     "select pg_catalog.pg_is_in_recovery(), case when pg_catalog.pg_is_in_recovery() then null "
     "else pg_catalog.pg_walfile_name(pg_catalog.pg_current_wal_lsn()) end, "
     "case when pg_catalog.pg_is_in_recovery() then null else pg_catalog.pg_current_wal_lsn() end, " + FLAGS_SQL
@@ -41,124 +41,128 @@ CHECK: Final = (
 """One round trip: is it a primary, of which timeline (the first eight digits of the file's name), and how long is its
 log? The last column has the settings that affect commits."""
 
-SILENCE_MS: Final = ProxyTimeouts().server_silence_ms
+DEAD_PEER_TIMEOUT_MS: Final = ProxyTimeouts().dead_peer_timeout_ms
 
-_TOO_MANY: Final = "53300"
-TRANSIENT: Final = frozenset(("57P01", "57P02", "57P03", _TOO_MANY))
+_TOO_MANY_CONNECTIONS: Final = "53300"
+TRANSIENT_SQLSTATES: Final = frozenset(("57P01", "57P02", "57P03", _TOO_MANY_CONNECTIONS))
 """Start-up refusals that pass by themselves: shutting down, crashed, starting, too many connections."""
 
 
-class ServerUnavailable(Exception):
+class ServerUnavailableError(Exception):
     """The server is gone, not ready, or not what the register says: try again."""
 
     @property
-    def outcome(self) -> ProxyOutcome:
+    def outcome(self) -> ProxyContactResult:
         """What the failed attempt says of the server."""
         if isinstance(self.__cause__, TimeoutError):
-            return ProxyOutcome.SILENT
-        return ProxyOutcome.RESET if isinstance(self.__cause__, ConnectionResetError) else ProxyOutcome.REFUSED
+            return ProxyContactResult.UNRESPONSIVE
+        return (
+            ProxyContactResult.RESET if isinstance(self.__cause__, ConnectionResetError) else ProxyContactResult.REFUSED
+        )
 
 
-class ServerNotReady(ServerUnavailable):
+class ServerNotReadyError(ServerUnavailableError):
     """The server answered: it lives, and is not ready or not what the register says."""
 
 
-class ServerFull(ServerNotReady):
+class ServerFullError(ServerNotReadyError):
     """It has as many connections as it may have, or as this user or this database may."""
 
-    def __init__(self, report: m.Report) -> None:
+    def __init__(self, report: m.ErrorReport) -> None:
         super().__init__(report.text)
         self.report = report
 
 
-class ServerRefused(Exception):
+class ServerRefusedError(Exception):
     """The server answered, and its answer will not change by trying again: the client must be told."""
 
-    def __init__(self, report: m.Report) -> None:
+    def __init__(self, report: m.ErrorReport) -> None:
         super().__init__(report.text)
         self.report = report
 
 
-class Session(Protocol):
+class ServerHandler(Protocol):
     """Who uses a server connection."""
 
-    def from_server(self, data: bytes) -> None:
+    def on_server_data(self, data: bytes) -> None:
         """The server sent bytes."""
 
-    def server_lost(self, server: ServerConnection, reason: str) -> None:
+    def on_server_lost(self, server: ServerConnection, reason: str) -> None:
         """The connection is gone."""
 
-    def server_busy(self, busy: bool) -> None:
+    def on_server_backpressure(self, is_backlogged: bool) -> None:
         """The server reads slowly (True), or has caught up."""
 
 
-class ServerConnection(Link, asyncio.Protocol):
-    """A connection in set-up (`log_in`, `checked`) or in the hands of one `Session` (`attach`)."""
+class ServerConnection(ServerConnectionBase, asyncio.Protocol):
+    """A connection in set-up (`log_in`, `check_connection`) or in the hands of one `ServerHandler` (`attach`)."""
 
-    def __init__(self, target: Target) -> None:
+    def __init__(self, target: ServerTarget) -> None:
         super().__init__()
         self.target = target
         self.user = self.database = ""
         """What it is logged in as, and to."""
-        self.since_s = time.time()
+        self.connected_at_s = time.time()
         self.is_outdated = False
         """It is to be closed as soon as nobody uses it."""
         self.catalog: object = None
         """The `catalog.Catalog` by which its transactions are rated."""
-        self.is_distrusted = False
+        self.has_unverified_state = False
         """It may have run code that changes session state before the proxy knew of that code."""
         self.login_notices = b""
         """The NoticeResponse messages that the server sent during the login."""
-        self.opened_moment = 0
+        self.opened_tick = 0
         """When it was opened, in `replicas.Replicas.moments`."""
         self.process_id = 0
-        self.secret = b""
-        self.position = Lsn(0)
+        self.cancel_key = b""
+        self.checked_lsn = Lsn(0)
         """A primary had written its log up to there when the connection was checked."""
         self.on_end: Callable[[ServerConnection], None] | None = None
         """Called once, when the connection is over."""
         self.has_ended = False
-        self._cutter = FrameCutter()
+        self._parser = FrameDecoder()
         self._frames: deque[tuple[int, bytes]] = deque()
         self._waiter: asyncio.Future[None] | None = None
         self._shape = b""  # of the statement described last
-        self._silence = Silence()
-        self._next_look: asyncio.TimerHandle | None = None
+        self._dead_peer_detector = DeadPeerDetector()
+        self._dead_peer_timer: asyncio.TimerHandle | None = None
 
     # asyncio.Protocol
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         """Set the socket up."""
         self._transport = cast(asyncio.Transport, transport)
-        self.wire = transport.wire if isinstance(transport, Stream) else None
-        self.output = self.wire if self.wire is not None else self._transport
+        self.socket = transport.socket if isinstance(transport, SocketTransport) else None
+        self.output = self.socket if self.socket is not None else self._transport
         sock: socket.socket = transport.get_extra_info("socket")
         if sock.family in (socket.AF_INET, socket.AF_INET6):
             sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
-            sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, max(1, SILENCE_MS // 2000))
+            sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, max(1, DEAD_PEER_TIMEOUT_MS // 2000))
             sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPINTVL, 1)
-            sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPCNT, max(1, SILENCE_MS // 2000))
-            self._look_for_silence(sock)
+            sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPCNT, max(1, DEAD_PEER_TIMEOUT_MS // 2000))
+            self._check_dead_peer(sock)
 
-    def _look_for_silence(self, sock: socket.socket) -> None:
+    def _check_dead_peer(self, sock: socket.socket) -> None:
         """Keepalive finds a host that is gone only while nothing is under way."""
         if self.has_ended or sock.fileno() < 0:
             return
-        pause_ms = SILENCE_MS // (LOOKS - 1)
-        if self._silence.lasts(sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, INFO_BYTES), pause_ms):
+        interval_ms = DEAD_PEER_TIMEOUT_MS // (DEAD_PEER_CHECKS - 1)
+        if self._dead_peer_detector.check_dead(
+            sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, TCP_INFO_BYTES), interval_ms
+        ):
             self.abort("its host acknowledges nothing any more")
             return
         loop = asyncio.get_running_loop()
-        self._next_look = loop.call_later(pause_ms / 1000, self._look_for_silence, sock)
+        self._dead_peer_timer = loop.call_later(interval_ms / 1000, self._check_dead_peer, sock)
 
     def data_received(self, data: bytes) -> None:
         """Hand bytes to the session, or collect messages during set-up."""
         if self._session is not None:
-            self._session.from_server(data)
+            self._session.on_server_data(data)
             return
         try:
-            buffer, frames = self._cutter.feed(data)
-        except ProtocolViolation as violation:
+            buffer, frames = self._parser.feed(data)
+        except ProtocolViolationError as violation:
             self.abort(str(violation))
             return
         self._frames.extend((kind, buffer[start + 5 : end]) for kind, start, end in frames)
@@ -166,24 +170,24 @@ class ServerConnection(Link, asyncio.Protocol):
 
     def connection_lost(self, exc: Exception | None) -> None:
         """Tell whoever uses it, and whoever counts it."""
-        self._gone(str(exc) if exc is not None else "the server closed the connection")
+        self._mark_lost(str(exc) if exc is not None else "the server closed the connection")
         self.has_ended = True
-        if self._next_look is not None:
-            self._next_look.cancel()
+        if self._dead_peer_timer is not None:
+            self._dead_peer_timer.cancel()
         if self.on_end is not None:
             self.on_end(self)
 
     def pause_writing(self) -> None:
         """The server reads slowly."""
-        self.is_full = True
+        self.is_write_buffer_full = True
         if self._session is not None:
-            self._session.server_busy(True)
+            self._session.on_server_backpressure(True)
 
     def resume_writing(self) -> None:
         """The server has caught up."""
-        self.is_full = False
+        self.is_write_buffer_full = False
         if self._session is not None:
-            self._session.server_busy(False)
+            self._session.on_server_backpressure(False)
 
     @property
     def transport(self) -> asyncio.Transport | None:
@@ -192,10 +196,10 @@ class ServerConnection(Link, asyncio.Protocol):
 
     # for the session
 
-    def distrust(self) -> None:
+    def mark_state_unverified(self) -> None:
         """Have the state of its session verified, and never give the connection to another client."""
-        self.is_distrusted, self.opened_s = True, -math.inf
-        if self._session is None or self._session is self.rest:
+        self.has_unverified_state, self.opened_s = True, -math.inf
+        if self._session is None or self._session is self.idle_handler:
             self.close()
         else:
             self.verify_session()
@@ -207,7 +211,7 @@ class ServerConnection(Link, asyncio.Protocol):
 
     def detach(self) -> None:
         """From now on nobody uses it: it may be told another session's state (`replay`)."""
-        self._leave()
+        self._detach_session()
 
     def write(self, data: bytes) -> None:
         """Send bytes."""
@@ -225,19 +229,19 @@ class ServerConnection(Link, asyncio.Protocol):
 
     def close(self) -> None:
         """End the session in good order: what was written still goes out."""
-        self._leave()
+        self._detach_session()
         if self._transport is not None and not self._transport.is_closing():
             self._transport.write(m.TERMINATE_MESSAGE)
             self._transport.close()
 
-    def say_goodbye(self) -> None:
+    def send_terminate(self) -> None:
         """Let the server end the session once it has done what was asked, and hear of that."""
         if self._transport is not None and not self._transport.is_closing():
             self._transport.write(m.TERMINATE_MESSAGE)
 
     def drop(self) -> None:
         """Close at once and tell nobody."""
-        self._leave()
+        self._detach_session()
         if self._transport is not None:
             self._transport.abort()
 
@@ -245,22 +249,22 @@ class ServerConnection(Link, asyncio.Protocol):
         """Close at once and tell the session now."""
         if self._transport is not None:
             self._transport.abort()
-        self._gone(reason)
+        self._mark_lost(reason)
 
-    def _gone(self, reason: str) -> None:
-        if self._lost is not None:
+    def _mark_lost(self, reason: str) -> None:
+        if self._lost_reason is not None:
             return
-        self._lost = reason
+        self._lost_reason = reason
         self._wake()
-        session: Session | None = self._session
-        self._leave()
+        session: ServerHandler | None = self._session
+        self._detach_session()
         if session is not None:
-            session.server_lost(self, reason)
+            session.on_server_lost(self, reason)
 
-    def _leave(self) -> None:
+    def _detach_session(self) -> None:
         self._session = None
-        if self.wire is not None:
-            self.wire.hearer, self.wire.received = None, self.data_received
+        if self.socket is not None:
+            self.socket.data_handler, self.socket.data_callback = None, self.data_received
 
     # set-up
 
@@ -268,12 +272,12 @@ class ServerConnection(Link, asyncio.Protocol):
         if self._waiter is not None and not self._waiter.done():
             self._waiter.set_result(None)
 
-    async def _next(self, *, keep_notices: bool = False) -> tuple[int, bytes]:
+    async def _read_message(self, *, keep_notices: bool = False) -> tuple[int, bytes]:
         """The next message that is no ParameterStatus, notice or notification; raises ServerUnavailable."""
         while True:
             while not self._frames:
-                if self._lost is not None:
-                    raise ServerUnavailable(self._lost)
+                if self._lost_reason is not None:
+                    raise ServerUnavailableError(self._lost_reason)
                 self._waiter = asyncio.get_running_loop().create_future()
                 await self._waiter
             kind, body = self._frames.popleft()
@@ -285,66 +289,72 @@ class ServerConnection(Link, asyncio.Protocol):
             elif kind not in (m.NOTICE, m.NOTIFICATION):
                 return kind, body
 
-    async def login(self, parameters: dict[str, str], users: Users) -> None:
+    async def login(self, parameters: dict[str, str], users: UserRegistry) -> None:
         """Log in; raises ServerUnavailable or ServerRefused."""
         self.write(m.startup_message(parameters))
-        scram = ScramClient(secrets.token_urlsafe(18), end_point(self._transport))
+        scram = ScramClient(secrets.token_urlsafe(18), get_channel_binding_data(self._transport))
         while True:
-            kind, body = await self._next(keep_notices=True)
+            kind, body = await self._read_message(keep_notices=True)
             if kind == m.READY_FOR_QUERY:
                 return
             if kind == m.ERROR:
-                report = m.read_report(body)
-                if report.sqlstate in TRANSIENT:
-                    raise ServerFull(report) if report.sqlstate == _TOO_MANY else ServerNotReady(report.text)
-                raise ServerRefused(report)
+                report = m.read_error_report(body)
+                if report.sqlstate in TRANSIENT_SQLSTATES:
+                    raise (
+                        ServerFullError(report)
+                        if report.sqlstate == _TOO_MANY_CONNECTIONS
+                        else ServerNotReadyError(report.text)
+                    )
+                raise ServerRefusedError(report)
             if kind == m.BACKEND_KEY_DATA and len(body) >= 8:
-                self.process_id, self.secret = int.from_bytes(body[:4], "big"), body[4:]
-                self.held.process_id = self.process_id
+                self.process_id, self.cancel_key = int.from_bytes(body[:4], "big"), body[4:]
+                self.backend_state.process_id = self.process_id
             elif kind == m.AUTHENTICATION and len(body) >= 4:
                 self._authenticate(body, scram, parameters["user"], users)
             else:
-                raise ProtocolViolation(f"a server sent {kind:#x} during its start-up")
+                raise ProtocolViolationError(f"a server sent {kind:#x} during its start-up")
 
-    def _authenticate(self, body: bytes, scram: ScramClient, user: str, users: Users) -> None:
+    def _authenticate(self, body: bytes, scram: ScramClient, user: str, users: UserRegistry) -> None:
         (code,) = struct.unpack_from("!I", body)
         try:
-            if code == m.AUTH_SASL and (mechanism := scram.choose(body[4:].decode("latin-1").split("\0"))):
-                self.write(m.sasl_initial_response(mechanism, scram.first()))
+            if code == m.AUTH_SASL and (mechanism := scram.choose_mechanism(body[4:].decode("latin-1").split("\0"))):
+                self.write(m.sasl_initial_response(mechanism, scram.build_client_first()))
             elif code == m.AUTH_SASL_CONTINUE:
-                salt, iterations = scram.challenge(body[4:])
-                self.write(m.message(m.PASSWORD, scram.prove(users.keys_of(user, salt, iterations))))
+                salt, iterations = scram.handle_server_first(body[4:])
+                self.write(m.message(m.PASSWORD, scram.build_client_final(users.get_keys(user, salt, iterations))))
             elif code == m.AUTH_SASL_FINAL:
-                scram.verify(body[4:])
+                scram.verify_server_final(body[4:])
             elif code != m.AUTH_OK:
-                raise ServerRefused(
+                raise ServerRefusedError(
                     m.fatal(
                         "28000",
                         f"server {self.target.node} asks for a way of logging in that is not supported",
                         hint="Use scram-sha-256 (or trust) for the proxy's address in the servers' pg_hba.conf.",
                     )
                 )
-        except KeysMissing as missing:
-            raise ServerRefused(m.fatal("28000", "cannot log in to the server", detail=str(missing))) from missing
-        except AuthenticationFailed as failed:
-            raise ServerRefused(m.fatal("28000", "the server did not prove that it knows the password")) from failed
+        except KeysMissingError as missing:
+            raise ServerRefusedError(m.fatal("28000", "cannot log in to the server", detail=str(missing))) from missing
+        except AuthenticationError as failed:
+            raise ServerRefusedError(
+                m.fatal("28000", "the server did not prove that it knows the password")
+            ) from failed
 
     async def check(self) -> None:
         """Refuse a server that is not what the register says; raises ServerNotReady, ServerUnavailable."""
-        rows, report = await self._ask(m.query(CHECK))
+        rows, report = await self._execute(m.query(ROLE_CHECK_SQL))
         if report is not None or len(rows) != 1 or len(rows[0]) != 4:
-            raise ServerNotReady(report.text if report is not None else "the server's check has no answer")
+            raise ServerNotReadyError(report.text if report is not None else "the server's check has no answer")
         in_recovery, wal_file, position, settings = rows[0]
         self.commit_flags = scan_settings(settings or b"")
         if in_recovery == b"t":
             if self.target.is_primary:
-                raise ServerNotReady(f"{self.target.node} is still a standby")
+                raise ServerNotReadyError(f"{self.target.node} is still a standby")
         elif not self.target.is_primary:
-            raise ServerNotReady(f"{self.target.node} is no standby")
+            raise ServerNotReadyError(f"{self.target.node} is no standby")
         elif wal_file is None or int(wal_file[:8], 16) != self.target.epoch:
-            raise ServerNotReady(f"{self.target.node} is a primary of another epoch than {self.target.epoch}")
+            raise ServerNotReadyError(f"{self.target.node} is a primary of another epoch than {self.target.epoch}")
         elif position is not None:
-            self.position = Lsn.parse(position.decode())
+            self.checked_lsn = Lsn.parse(position.decode())
 
     async def replay(self, steps: Sequence[ReplayStep]) -> set[bytes]:
         """Make this server's session another one; returns the stale statements, which get a placeholder.
@@ -362,15 +372,15 @@ class ServerConnection(Link, asyncio.Protocol):
         stale: set[bytes] = set()
         self.write(b"".join(step.message for step in steps))
         for step in steps:
-            _, report = await self._answer()
+            _, report = await self._read_result()
             if step.name is not None and step.shape and step.shape != self._shape:
                 stale.add(step.name)
             if report is None or step.may_fail:
                 continue
             if step.name is None:
-                raise ServerRefused(
+                raise ServerRefusedError(
                     m.fatal(
-                        SERVER_GONE,
+                        ADMIN_SHUTDOWN,
                         "the server connection was lost, and the session's settings cannot be restored on another",
                         detail=report.text,
                         hint="Connect again.",
@@ -379,24 +389,24 @@ class ServerConnection(Link, asyncio.Protocol):
             stale.add(step.name)
         return stale
 
-    async def ask(self, sql: str, *values: str) -> list[list[bytes | None]]:
+    async def query(self, sql: str, *values: str) -> list[list[bytes | None]]:
         """Ask a question of the proxy's own; returns the rows. Raises ServerUnavailable, also for an error."""
-        rows, report = await self._ask(m.query_with(sql, values) if values else m.query(sql))
+        rows, report = await self._execute(m.extended_query(sql, values) if values else m.query(sql))
         if report is not None:
-            raise ServerNotReady(report.text)
+            raise ServerNotReadyError(report.text)
         return rows
 
-    async def _ask(self, message: bytes) -> tuple[list[list[bytes | None]], m.Report | None]:
+    async def _execute(self, message: bytes) -> tuple[list[list[bytes | None]], m.ErrorReport | None]:
         """Send something that ends in one ReadyForQuery; returns the rows, and the error if there was one."""
         self.write(message)
-        return await self._answer()
+        return await self._read_result()
 
-    async def _answer(self) -> tuple[list[list[bytes | None]], m.Report | None]:
+    async def _read_result(self) -> tuple[list[list[bytes | None]], m.ErrorReport | None]:
         rows: list[list[bytes | None]] = []
-        report: m.Report | None = None
+        report: m.ErrorReport | None = None
         parameters = b""
         while True:
-            kind, body = await self._next()
+            kind, body = await self._read_message()
             if kind == m.READY_FOR_QUERY:
                 self.status = body[0]
                 return rows, report
@@ -407,21 +417,21 @@ class ServerConnection(Link, asyncio.Protocol):
             elif parameters and kind in (m.ROW_DESCRIPTION, m.NO_DATA):
                 self._shape = compute_shape(parameters, body)
             elif kind == m.ERROR:
-                report = m.read_report(body)
+                report = m.read_error_report(body)
                 if report.is_fatal:
                     self.drop()  # it closes the connection, too, maybe not in this moment
-                    raise ServerNotReady(report.text)
+                    raise ServerNotReadyError(report.text)
 
 
-async def _connect(reactor: Reactor, target: Target) -> socket.socket:
+async def _connect(reactor: Reactor, target: ServerTarget) -> socket.socket:
     """A connection to log in on, encrypted if that is wished; raises OSError."""
-    sock = await _reach(target)
+    sock = await _open_socket(target)
     if target.tls is None or sock.family == socket.AF_UNIX:
         return sock
-    return await ask_to_encrypt(reactor, sock, target.tls, target.host)
+    return await negotiate_server_tls(reactor, sock, target.tls, target.host)
 
 
-async def _reach(target: Target) -> socket.socket:
+async def _open_socket(target: ServerTarget) -> socket.socket:
     """By the server's Unix socket, if it is named and answers, else at its address; raises OSError."""
     if target.socket_dir:
         sock = connect_unix(f"{target.socket_dir}/.s.PGSQL.{target.port}")
@@ -431,46 +441,46 @@ async def _reach(target: Target) -> socket.socket:
 
 
 async def log_in(
-    reactor: Reactor, target: Target, parameters: dict[str, str], users: Users, connect_ms: int
+    reactor: Reactor, target: ServerTarget, parameters: dict[str, str], users: UserRegistry, connect_timeout_ms: int
 ) -> ServerConnection:
     """Connect and log in, and do not `check` yet; raises ServerUnavailable or ServerRefused."""
     connection = ServerConnection(target)
     connection.user = parameters["user"]
     connection.database = parameters.get("database") or connection.user
-    async with _dropped_on_failure(connection, connect_ms):
-        Stream(reactor, await _connect(reactor, target), connection, WRITE_BUFFER_BYTES)
+    async with _drop_on_failure(connection, connect_timeout_ms):
+        SocketTransport(reactor, await _connect(reactor, target), connection, WRITE_BUFFER_BYTES)
         await connection.login(parameters, users)
-        connection.held.application_name = parameters.get("application_name", "")
+        connection.backend_state.application_name = parameters.get("application_name", "")
     return connection
 
 
-async def checked(connection: ServerConnection, connect_ms: int) -> ServerConnection:
+async def check_connection(connection: ServerConnection, connect_timeout_ms: int) -> ServerConnection:
     """The connection, if its server is what the register says; raises ServerUnavailable."""
-    async with _dropped_on_failure(connection, connect_ms):
+    async with _drop_on_failure(connection, connect_timeout_ms):
         await connection.check()
     return connection
 
 
 @asynccontextmanager
-async def _dropped_on_failure(connection: ServerConnection, limit_ms: int) -> AsyncIterator[None]:
+async def _drop_on_failure(connection: ServerConnection, timeout_ms: int) -> AsyncIterator[None]:
     target = connection.target
     try:
-        async with asyncio.timeout(limit_ms / 1000):
+        async with asyncio.timeout(timeout_ms / 1000):
             yield
-    except (OSError, TimeoutError, ProtocolViolation) as error:
+    except (OSError, TimeoutError, ProtocolViolationError) as error:
         connection.drop()
-        reason = str(error) or f"no answer within {limit_ms} ms"
-        raise ServerUnavailable(f"{target.node} at {target.host}:{target.port}: {reason}") from error
+        reason = str(error) or f"no answer within {timeout_ms} ms"
+        raise ServerUnavailableError(f"{target.node} at {target.host}:{target.port}: {reason}") from error
     except BaseException:
         connection.drop()
         raise
 
 
-async def send_cancel(target: Target, process_id: int, secret: bytes, connect_ms: int) -> bool:
+async def send_cancel(target: ServerTarget, process_id: int, secret: bytes, connect_timeout_ms: int) -> bool:
     """Ask a server to cancel what one of its sessions runs; whether it is known to have been told."""
     try:
-        async with asyncio.timeout(connect_ms / 1000):
-            reader, writer = await asyncio.open_connection(sock=await _reach(target))
+        async with asyncio.timeout(connect_timeout_ms / 1000):
+            reader, writer = await asyncio.open_connection(sock=await _open_socket(target))
             try:
                 writer.write(m.cancel_request(process_id, secret))
                 await reader.read()

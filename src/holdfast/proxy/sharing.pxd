@@ -2,30 +2,30 @@
 
 cimport cython
 
-from holdfast.model.row cimport Row
-from holdfast.proxy.link cimport Link
+from holdfast.model.row cimport LinkedList
+from holdfast.proxy.link cimport ServerConnectionBase
 from holdfast.proxy.pool cimport Pool
-from holdfast.wire.held cimport Held, Kept
-from holdfast.wire.sharing cimport SharedNames
+from holdfast.wire.held cimport BackendState, SessionStateBase
+from holdfast.wire.sharing cimport PreparedStatementMap
 
 
 @cython.final
-cdef class Share:
+cdef class PoolHandle:
     cdef public Pool pool
-    cdef public SharedNames names
+    cdef public PreparedStatementMap names
     cdef str _application_name
 
-    @cython.locals(server=Link)
-    cpdef Link peek_at_once(self, Kept state, double now_s)
+    @cython.locals(server=ServerConnectionBase)
+    cpdef ServerConnectionBase peek_matching(self, SessionStateBase state, double now_s)
 
-    @cython.locals(server=Link, idle=Row)
-    cdef Link _another(self, Kept state, double now_s)
+    @cython.locals(server=ServerConnectionBase, idle=LinkedList)
+    cdef ServerConnectionBase _find_matching(self, SessionStateBase state, double now_s)
 
-    @cython.locals(held=Held)
-    cpdef bint is_there(self, Kept state, Link server) except -1
+    @cython.locals(backend_state=BackendState)
+    cpdef bint has_session_state(self, SessionStateBase state, ServerConnectionBase server) except -1
 
-    @cython.locals(held=Held)
-    cpdef give_back(self, Kept state, Link server, double now_s)
+    @cython.locals(backend_state=BackendState)
+    cpdef release(self, SessionStateBase state, ServerConnectionBase server, double now_s)
 
-    @cython.locals(held=Held)
-    cdef _note(self, Kept state, Link server)
+    @cython.locals(backend_state=BackendState)
+    cdef _record_backend_state(self, SessionStateBase state, ServerConnectionBase server)

@@ -11,7 +11,7 @@ from holdfast.metrics.exposition import HEADERS
 from holdfast.runtime.http import HttpServer, cache_under_load
 
 
-class Subject(Protocol):
+class ProxyStatusSource(Protocol):
     """What the endpoint tells about."""
 
     def is_serving(self) -> bool:
@@ -24,15 +24,15 @@ class Subject(Protocol):
         """As Prometheus reads it."""
 
 
-def create_status_server(subject: Subject) -> HttpServer:
+def create_status_server(source: ProxyStatusSource) -> HttpServer:
     """Create the server. ``/health`` is 200 while the proxy can serve writes, else 503; the others are always 200."""
 
     def health() -> web.Response:
-        is_serving = subject.is_serving()
+        is_serving = source.is_serving()
         return web.json_response({"serving": is_serving}, status=200 if is_serving else 503)
 
-    status = cache_under_load(lambda: json.dumps(subject.status()).encode())
-    metrics = cache_under_load(subject.metrics)
+    status = cache_under_load(lambda: json.dumps(source.status()).encode())
+    metrics = cache_under_load(source.metrics)
     return HttpServer(
         {
             "/health": health,

@@ -8,99 +8,101 @@ from collections import deque
 import structlog
 
 from holdfast.model.crash import CrashReport
-from holdfast.model.errors import RegisterError, StoreUnavailable
-from holdfast.model.keys import Keys
-from holdfast.model.suspect import Suspect
+from holdfast.model.errors import DcsUnavailableError, StoredStateError
+from holdfast.model.keys import DcsKeys
+from holdfast.model.suspect import QuarantinedQuery
 from holdfast.model.timeouts import Timeouts
-from holdfast.proxy.quarantine import Change, Quarantine
-from holdfast.store.contract import ABSENT, Deleted, Entry, Put, Resync, Store
-from holdfast.store.contract import Change as StoreChange
+from holdfast.proxy.quarantine import Quarantine, QuarantineChange
+from holdfast.store.contract import ABSENT_REVISION, Dcs, DcsEntry, KeyDeleted, KeyPut, WatchResync
+from holdfast.store.contract import WatchEvent as StoreChange
 
 log = structlog.get_logger(__name__)
 
 
-class SuspectRecords:
+class QuarantineRecords:
     """Brings changes to the store in the background, one after the other, and those of others to the quarantine."""
 
-    def __init__(self, store: Store, keys: Keys, timeouts: Timeouts) -> None:
-        self._store = store
-        self._prefix = keys.suspects
-        self._crashes = keys.crashes
+    def __init__(self, dcs: Dcs, keys: DcsKeys, timeouts: Timeouts) -> None:
+        self._dcs = dcs
+        self._prefix = keys.quarantined_queries
+        self._crashes_prefix = keys.crashes
         self._timeouts = timeouts
-        self._changes: deque[tuple[str, Change]] = deque()
-        self._something = asyncio.Event()
+        self._pending_changes: deque[tuple[str, QuarantineChange]] = deque()
+        self._has_changes = asyncio.Event()
 
-    def update(self, key: str, change: Change) -> None:
+    def update(self, key: str, change: QuarantineChange) -> None:
         """Change a record; returns at once."""
-        self._changes.append((key, change))
-        self._something.set()
+        self._pending_changes.append((key, change))
+        self._has_changes.set()
 
-    def hear(self, change: StoreChange, quarantine: Quarantine) -> None:
+    def apply_dcs_change(self, change: StoreChange, quarantine: Quarantine) -> None:
         """Pass on what the store says of suspects."""
         match change:
-            case Put(entry) if entry.key.startswith(self._prefix):
-                suspect = _read(entry)
-                if suspect is not None:
-                    quarantine.heard(self._with_ours(suspect.id, suspect) or suspect)
-            case Deleted(key) if key.startswith(self._prefix):
-                quarantine.forgotten(key.removeprefix(self._prefix))
-            case Resync(snapshot):
-                read = [_read(entry) for entry in snapshot.entries if entry.key.startswith(self._prefix)]
-                known = {suspect.id: suspect for suspect in read if suspect is not None}
-                keys = {*known, *(key for key, _ in self._changes)}
-                quarantine.are(s for key in keys if (s := self._with_ours(key, known.get(key))) is not None)
+            case KeyPut(entry) if entry.key.startswith(self._prefix):
+                query = _parse_record(entry)
+                if query is not None:
+                    quarantine.put_query(self._apply_pending_changes(query.id, query) or query)
+            case KeyDeleted(key) if key.startswith(self._prefix):
+                quarantine.remove_query(key.removeprefix(self._prefix))
+            case WatchResync(snapshot):
+                parsed = [_parse_record(entry) for entry in snapshot.entries if entry.key.startswith(self._prefix)]
+                stored = {query.id: query for query in parsed if query is not None}
+                keys = {*stored, *(key for key, _ in self._pending_changes)}
+                quarantine.replace_queries(
+                    s for key in keys if (s := self._apply_pending_changes(key, stored.get(key))) is not None
+                )
                 for entry in snapshot.entries:
                     self._forward_crash(entry, quarantine, is_recent=False)
-            case Put(entry):
+            case KeyPut(entry):
                 self._forward_crash(entry, quarantine, is_recent=True)
             case _:
                 pass
 
-    def _forward_crash(self, entry: Entry, quarantine: Quarantine, *, is_recent: bool) -> None:
-        if entry.key.startswith(self._crashes):
+    def _forward_crash(self, entry: DcsEntry, quarantine: Quarantine, *, is_recent: bool) -> None:
+        if entry.key.startswith(self._crashes_prefix):
             try:
-                quarantine.crashed(CrashReport.from_json(entry.value), is_recent=is_recent)
-            except RegisterError as error:
-                log.error("store.unreadable", key=entry.key, error=str(error))
+                quarantine.on_crash_report(CrashReport.from_json(entry.value), is_recent=is_recent)
+            except StoredStateError as error:
+                log.error("dcs.unreadable", key=entry.key, error=str(error))
 
-    def _with_ours(self, key: str, suspect: Suspect | None) -> Suspect | None:
+    def _apply_pending_changes(self, key: str, query: QuarantinedQuery | None) -> QuarantinedQuery | None:
         """A record with the changes that are not in the store yet."""
-        for changed, change in self._changes:
-            if changed == key:
-                suspect = change(suspect)
-        return suspect
+        for changed_key, change in self._pending_changes:
+            if changed_key == key:
+                query = change(query)
+        return query
 
     async def run(self) -> None:
         """Write changes to the DCS until cancelled, retrying while it is unavailable."""
         while True:
-            await self._something.wait()
-            self._something.clear()
-            while self._changes:
+            await self._has_changes.wait()
+            self._has_changes.clear()
+            while self._pending_changes:
                 try:
-                    await self._write(*self._changes[0])
-                except StoreUnavailable:
-                    await asyncio.sleep(self._timeouts.retry_min_ms / 1000)
+                    await self._write(*self._pending_changes[0])
+                except DcsUnavailableError:
+                    await asyncio.sleep(self._timeouts.min_retry_delay_ms / 1000)
                 else:
-                    self._changes.popleft()
+                    self._pending_changes.popleft()
 
-    async def _write(self, key: str, change: Change) -> None:
+    async def _write(self, key: str, change: QuarantineChange) -> None:
         name = f"{self._prefix}{key}"
         while True:
-            entry = await self._store.get(name)
-            before = _read(entry) if entry is not None else None
+            entry = await self._dcs.get(name)
+            before = _parse_record(entry) if entry is not None else None
             after = change(before)
             if after is None and entry is not None:
-                await self._store.delete(name)
+                await self._dcs.delete(name)
             if after is None or after == before:
                 return
-            revision = entry.revision if entry is not None else ABSENT
-            if await self._store.compare_and_swap(name, after.to_json(), revision) is not None:
+            revision = entry.revision if entry is not None else ABSENT_REVISION
+            if await self._dcs.compare_and_swap(name, after.to_json(), revision) is not None:
                 return
 
 
-def _read(entry: Entry) -> Suspect | None:
+def _parse_record(entry: DcsEntry) -> QuarantinedQuery | None:
     try:
-        return Suspect.from_json(entry.value)
-    except RegisterError as error:
-        log.error("store.unreadable", key=entry.key, error=str(error))
+        return QuarantinedQuery.from_json(entry.value)
+    except StoredStateError as error:
+        log.error("dcs.unreadable", key=entry.key, error=str(error))
         return None

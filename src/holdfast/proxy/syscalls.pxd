@@ -58,7 +58,7 @@ cdef inline int wait(object epoll, int descriptor, double wait_s) except -1:
     return count
 
 
-cdef inline (int, int) found(int index) noexcept:
+cdef inline (int, int) get_ready_event(int index) noexcept:
     return holdfast_found[index].data.fd, holdfast_found[index].events
 
 
@@ -72,8 +72,8 @@ cdef inline object receive(int descriptor):
     return error_of(errno)
 
 
-cdef inline bytes taken(bytearray space, Py_ssize_t count):
-    return PyBytes_FromStringAndSize(PyByteArray_AS_STRING(space), count)
+cdef inline bytes copy_prefix(bytearray buffer, Py_ssize_t count):
+    return PyBytes_FromStringAndSize(PyByteArray_AS_STRING(buffer), count)
 
 
 cdef inline object error_of(int number):

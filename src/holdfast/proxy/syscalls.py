@@ -8,24 +8,24 @@ import select
 from time import monotonic
 from typing import Final
 
-__all__ = ["READ_BYTES", "found", "monotonic", "receive", "send", "taken", "wait"]
+__all__ = ["READ_BYTES", "copy_prefix", "get_ready_event", "monotonic", "receive", "send", "wait"]
 
 READ_BYTES: Final = 64 * 1024
 """At most so much is read at once; the next socket has its turn then."""
 
 
-_found: Final[list[tuple[int, int]]] = []
-found = _found.__getitem__
+_ready_events: Final[list[tuple[int, int]]] = []
+get_ready_event = _ready_events.__getitem__
 """``found(index)``: a descriptor that was ready when `wait` last ended, and for what."""
 
 
 def wait(epoll: select.epoll, descriptor: int, wait_s: float) -> int:
-    """How many descriptors are ready within that time (-1: whenever one is); maybe none before it. See `found`.
+    """How many descriptors are ready within that time (-1: whenever one is); maybe none before it. See `get_ready_event`.
 
     ``descriptor`` is that of ``epoll``. Raises OSError.
     """
-    _found[:] = epoll.poll(wait_s)
-    return len(_found)
+    _ready_events[:] = epoll.poll(wait_s)
+    return len(_ready_events)
 
 
 def receive(descriptor: int) -> bytes | OSError | None:
@@ -38,9 +38,9 @@ def receive(descriptor: int) -> bytes | OSError | None:
         return error
 
 
-def taken(space: bytearray, count: int) -> bytes:
+def copy_prefix(buffer: bytearray, count: int) -> bytes:
     """The first ``count`` bytes of a buffer that is used again and again."""
-    return bytes(space[:count])
+    return bytes(buffer[:count])
 
 
 def send(descriptor: int, data: bytes | bytearray | memoryview) -> int:

@@ -4,26 +4,26 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from holdfast.model.keys import Keys
-from holdfast.model.report import ProxyOutcome, ProxySight
-from holdfast.proxy.routing import Target
+from holdfast.model.keys import DcsKeys
+from holdfast.model.report import ProxyContactResult, ProxyHealthReport
+from holdfast.proxy.routing import ServerTarget
 from holdfast.store.leased import LeasedRecord
 
 
-class Testimony:
+class HealthReporter:
     """Keeps one small record in the store under a lease; written only when what is seen changes."""
 
-    def __init__(self, name: str, keys: Keys, record: LeasedRecord, clients_waiting: Callable[[], int]) -> None:
+    def __init__(self, name: str, keys: DcsKeys, record: LeasedRecord, clients_waiting: Callable[[], int]) -> None:
         self._name = name
         self._key = keys.proxy(name)
         self._record = record
         self._clients_waiting = clients_waiting
-        self._last: tuple[str, int, ProxyOutcome] | None = None
+        self._last_reported: tuple[str, int, ProxyContactResult] | None = None
 
-    def saw(self, target: Target, outcome: ProxyOutcome) -> None:
+    def report_outcome(self, target: ServerTarget, outcome: ProxyContactResult) -> None:
         """A session met the primary; returns at once."""
-        if not target.is_primary or (target.node, target.epoch, outcome) == self._last:
+        if not target.is_primary or (target.node, target.epoch, outcome) == self._last_reported:
             return
-        self._last = target.node, target.epoch, outcome
-        sight = ProxySight(self._name, target.node, target.epoch, outcome, self._clients_waiting())
-        self._record.publish(self._key, sight.to_json())
+        self._last_reported = target.node, target.epoch, outcome
+        evidence = ProxyHealthReport(self._name, target.node, target.epoch, outcome, self._clients_waiting())
+        self._record.publish(self._key, evidence.to_json())

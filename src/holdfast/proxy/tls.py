@@ -13,28 +13,28 @@ from pathlib import Path
 
 from holdfast.model.errors import ConfigurationError
 from holdfast.model.settings import ListenerSettings
-from holdfast.model.settings import ServerTls as Mode
+from holdfast.model.settings import ServerTlsMode as Mode
 from holdfast.proxy.reactor import IN, OUT, Reactor
 from holdfast.proxy.syscalls import READ_BYTES
-from holdfast.wire.certificates import end_point_of
+from holdfast.wire.certificates import compute_end_point_hash
 from holdfast.wire.startup import TLS_REQUEST
 
 
-class ShownContext(ssl.SSLContext):
+class FrontendTlsContext(ssl.SSLContext):
     """For clients. It knows its certificate, also when another one has taken the place of its file."""
 
-    end_point: bytes | None = None
+    channel_binding_data: bytes | None = None
     """What logins can be bound to, if there is something."""
 
 
-def tls_context(proxy: ListenerSettings) -> ShownContext | None:
+def create_frontend_context(proxy: ListenerSettings) -> FrontendTlsContext | None:
     """For clients, of the certificate and its key; None: nobody can encrypt. Raises ConfigurationError."""
     if proxy.tls_mode == "disable":
         return None
     if proxy.tls_cert_file is None and proxy.tls_key_file is None:
-        if proxy.tls_by_name:
+        if proxy.tls_sni_certificates:
             raise ConfigurationError(
-                "setting proxy.tls_by_name: proxy.tls_cert_file and tls_key_file are needed for who gives no name"
+                "setting proxy.tls_sni_certificates: proxy.tls_cert_file and tls_key_file are needed for who gives no name"
             )
         if proxy.tls_mode != "allow":
             raise ConfigurationError(
@@ -43,48 +43,58 @@ def tls_context(proxy: ListenerSettings) -> ShownContext | None:
         return None
     if proxy.tls_cert_file is None or proxy.tls_key_file is None:
         raise ConfigurationError("settings proxy.tls_cert_file and proxy.tls_key_file belong together: set both")
-    named = "settings proxy.tls_cert_file and proxy.tls_key_file"
-    context = _showing(proxy, proxy.tls_cert_file, proxy.tls_key_file, named)
-    others = {
-        name.lower(): _showing(proxy, files.cert_file, files.key_file, f"setting proxy.tls_by_name.{name}")
-        for name, files in proxy.tls_by_name.items()
+    setting_names = "settings proxy.tls_cert_file and proxy.tls_key_file"
+    context = _create_certificate_context(proxy, proxy.tls_cert_file, proxy.tls_key_file, setting_names)
+    sni_contexts = {
+        name.lower(): _create_certificate_context(
+            proxy, files.cert_file, files.key_file, f"setting proxy.tls_sni_certificates.{name}"
+        )
+        for name, files in proxy.tls_sni_certificates.items()
     }
-    if others:
-        context.sni_callback = partial(_show_by_name, others)
+    if sni_contexts:
+        context.sni_callback = partial(_select_context_by_sni, sni_contexts)
     return context
 
 
-def _showing(proxy: ListenerSettings, certificate: Path, key: Path, named: str) -> ShownContext:
+def _create_certificate_context(
+    proxy: ListenerSettings, certificate: Path, key: Path, setting_names: str
+) -> FrontendTlsContext:
     """A context with this certificate; ``named``: the settings that an error tells of."""
-    context = ShownContext(ssl.PROTOCOL_TLS_SERVER)
+    context = FrontendTlsContext(ssl.PROTOCOL_TLS_SERVER)
     context.minimum_version = ssl.TLSVersion.TLSv1_2
     context.options |= ssl.OP_NO_RENEGOTIATION
     try:
         context.load_cert_chain(certificate, key)
-        context.end_point = end_point_of(_certificate_of(context))
+        context.channel_binding_data = compute_end_point_hash(_extract_certificate(context))
     except (OSError, ssl.SSLError) as error:
-        raise ConfigurationError(f"{named}: {certificate} and {key} cannot be used: {error}") from error
+        raise ConfigurationError(f"{setting_names}: {certificate} and {key} cannot be used: {error}") from error
     if proxy.tls_mode == "verify-ca":
-        _trust(context, "tls", proxy.tls_mode, proxy.tls_ca_file)
+        _require_ca(context, "tls", proxy.tls_mode, proxy.tls_ca_file)
     return context
 
 
-def _show_by_name(
-    others: Mapping[str, ShownContext], encrypted: ssl.SSLSocket | ssl.SSLObject, name: str | None, _: ssl.SSLContext
+def _select_context_by_sni(
+    sni_contexts: Mapping[str, FrontendTlsContext],
+    encrypted: ssl.SSLSocket | ssl.SSLObject,
+    name: str | None,
+    _: ssl.SSLContext,
 ) -> None:
     """Show a client the certificate for the name by which it calls (RFC 6066, 3), if there is one."""
-    called = (name or "").lower()
-    context = others.get(called) or others.get("*." + called.partition(".")[2])
+    server_name = (name or "").lower()
+    context = sni_contexts.get(server_name) or sni_contexts.get("*." + server_name.partition(".")[2])
     if context is not None:
         encrypted.context = context
 
 
-def _certificate_of(shown: ssl.SSLContext) -> bytes:
+def _extract_certificate(server_context: ssl.SSLContext) -> bytes:
     """The certificate (DER) that a context shows, as somebody sees it who connects; its file may be another by now."""
     to_client, to_server = ssl.MemoryBIO(), ssl.MemoryBIO()
-    looking = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-    looking.check_hostname, looking.verify_mode = False, ssl.CERT_NONE
-    client, server = looking.wrap_bio(to_client, to_server), shown.wrap_bio(to_server, to_client, server_side=True)
+    client_context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    client_context.check_hostname, client_context.verify_mode = False, ssl.CERT_NONE
+    client, server = (
+        client_context.wrap_bio(to_client, to_server),
+        server_context.wrap_bio(to_server, to_client, server_side=True),
+    )
     while True:
         with contextlib.suppress(ssl.SSLWantReadError):
             client.do_handshake()
@@ -93,14 +103,14 @@ def _certificate_of(shown: ssl.SSLContext) -> bytes:
             server.do_handshake()
 
 
-def end_point(transport: asyncio.BaseTransport | None) -> bytes | None:
+def get_channel_binding_data(transport: asyncio.BaseTransport | None) -> bytes | None:
     """What a login on this connection can be bound to; None: it is not encrypted, or its certificate does not do."""
     encrypted = transport.get_extra_info("ssl_object") if transport is not None else None
     if encrypted is None:
         return None
-    if isinstance(encrypted.context, ShownContext):
-        return encrypted.context.end_point
-    return end_point_of(encrypted.getpeercert(binary_form=True) or b"")
+    if isinstance(encrypted.context, FrontendTlsContext):
+        return encrypted.context.channel_binding_data
+    return compute_end_point_hash(encrypted.getpeercert(binary_form=True) or b"")
 
 
 @dataclass(frozen=True, slots=True)
@@ -112,7 +122,7 @@ class ServerTls:
     context: ssl.SSLContext = field(compare=False)
 
     @staticmethod
-    def of(proxy: ListenerSettings) -> ServerTls | None:
+    def from_settings(proxy: ListenerSettings) -> ServerTls | None:
         """As it is set; None: they are not asked. Raises ConfigurationError."""
         mode = proxy.server_tls_mode
         if mode == "disable":
@@ -121,32 +131,32 @@ class ServerTls:
         context.minimum_version = ssl.TLSVersion.TLSv1_2
         context.check_hostname = mode == "verify-full"
         if mode.startswith("verify"):
-            _trust(context, "server_tls", mode, proxy.server_tls_ca_file)
+            _require_ca(context, "server_tls", mode, proxy.server_tls_ca_file)
         else:
             context.verify_mode = ssl.CERT_NONE
         return ServerTls(mode, proxy.server_tls_ca_file, context)
 
 
-def _trust(context: ssl.SSLContext, prefix: str, mode: str, authority: Path | None) -> None:
+def _require_ca(context: ssl.SSLContext, prefix: str, mode: str, ca_file: Path | None) -> None:
     """The other side must show a certificate of this authority."""
-    if authority is None:
+    if ca_file is None:
         raise ConfigurationError(f"setting proxy.{prefix}_mode: {mode} needs proxy.{prefix}_ca_file")
     context.verify_mode = ssl.CERT_REQUIRED
     try:
-        context.load_verify_locations(authority)
+        context.load_verify_locations(ca_file)
     except (OSError, ssl.SSLError) as error:
-        raise ConfigurationError(f"setting proxy.{prefix}_ca_file: {authority} cannot be used: {error}") from error
+        raise ConfigurationError(f"setting proxy.{prefix}_ca_file: {ca_file} cannot be used: {error}") from error
 
 
-async def ask_to_encrypt(reactor: Reactor, sock: socket.socket, tls: ServerTls, host: str) -> socket.socket:
+async def negotiate_server_tls(reactor: Reactor, sock: socket.socket, tls: ServerTls, host: str) -> socket.socket:
     """A new connection to a server, encrypted if it is willing, in place of ``sock``; raises OSError if it must be."""
     loop = asyncio.get_running_loop()
     try:
         await loop.sock_sendall(sock, TLS_REQUEST)
-        answer = await loop.sock_recv(sock, 1)  # no more, or what came unencrypted would pass for encrypted
-        if answer == b"S":
-            return await shake_hands(reactor, sock, tls.context, host)
-        if answer != b"N" or tls.mode != "prefer":
+        response = await loop.sock_recv(sock, 1)  # no more, or what came unencrypted would pass for encrypted
+        if response == b"S":
+            return await perform_handshake(reactor, sock, tls.context, host)
+        if response != b"N" or tls.mode != "prefer":
             raise ConnectionRefusedError("it does not encrypt: set ssl = on there, or change proxy.server_tls_mode")
     except BaseException:
         sock.close()
@@ -154,12 +164,12 @@ async def ask_to_encrypt(reactor: Reactor, sock: socket.socket, tls: ServerTls, 
     return sock
 
 
-async def shake_hands(
+async def perform_handshake(
     reactor: Reactor,
     sock: socket.socket,
     context: ssl.SSLContext,
     server_name: str | None = None,
-    pace: Callable[[], Awaitable[None]] | None = None,
+    throttle: Callable[[], Awaitable[None]] | None = None,
 ) -> ssl.SSLSocket:
     """The connection, encrypted: it takes the place of ``sock``. Raises OSError (as are the errors of TLS).
 
@@ -174,13 +184,13 @@ async def shake_hands(
             try:
                 encrypted.do_handshake()
             except ssl.SSLWantReadError:
-                await _until(reactor, encrypted.fileno(), IN)
+                await _wait_ready(reactor, encrypted.fileno(), IN)
             except ssl.SSLWantWriteError:
-                await _until(reactor, encrypted.fileno(), OUT)
+                await _wait_ready(reactor, encrypted.fileno(), OUT)
             else:
                 return encrypted
-            if pace is not None:
-                await pace()
+            if throttle is not None:
+                await throttle()
     except BaseException:
         with contextlib.suppress(OSError):  # closed with something unread it is reset, and the alert is lost on the way
             socket.socket.recv(encrypted, READ_BYTES)
@@ -188,11 +198,11 @@ async def shake_hands(
         raise
 
 
-async def _until(reactor: Reactor, descriptor: int, mask: int) -> None:
+async def _wait_ready(reactor: Reactor, descriptor: int, mask: int) -> None:
     """Wait until a socket is ready."""
     is_ready = asyncio.Event()
-    reactor.wait(descriptor, mask, lambda _: is_ready.set())
+    reactor.watch_descriptor(descriptor, mask, lambda _: is_ready.set())
     try:
         await is_ready.wait()
     finally:
-        reactor.wait(descriptor, 0, lambda _: None)
+        reactor.watch_descriptor(descriptor, 0, lambda _: None)

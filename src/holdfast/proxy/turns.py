@@ -6,41 +6,41 @@ import asyncio
 from collections import deque
 from typing import Final
 
-LOGINS_AT_ONCE: Final = 1
+LOGIN_STEPS_PER_ITERATION: Final = 1
 """Steps of logins in one turn of the event loop; each takes up to a millisecond."""
 
 
-class Turns:
+class LoginThrottle:
     """So many go on in each turn of the event loop, in the order of coming; in between everybody else is served."""
 
-    def __init__(self, at_once: int = LOGINS_AT_ONCE) -> None:
-        self._at_once = at_once
+    def __init__(self, batch_size: int = LOGIN_STEPS_PER_ITERATION) -> None:
+        self._batch_size = batch_size
         self._waiting: deque[asyncio.Future[None]] = deque()
-        self._is_turning = False
+        self._is_scheduled = False
 
-    def wake(self, future: asyncio.Future[None]) -> None:
+    def enqueue(self, future: asyncio.Future[None]) -> None:
         """Whoever awaits the future goes on when it is his turn."""
         self._waiting.append(future)
-        self._turn_later()
+        self._schedule()
 
-    async def mine(self) -> None:
+    async def wait(self) -> None:
         """Until it is the caller's turn, after all who wait now."""
         future = asyncio.get_running_loop().create_future()
-        self.wake(future)
+        self.enqueue(future)
         await future
 
-    def _turn_later(self) -> None:
-        if not self._is_turning:
-            self._is_turning = True
-            asyncio.get_running_loop().call_soon(self._turn)
+    def _schedule(self) -> None:
+        if not self._is_scheduled:
+            self._is_scheduled = True
+            asyncio.get_running_loop().call_soon(self._release_batch)
 
-    def _turn(self) -> None:
-        self._is_turning = False
-        left = self._at_once
-        while left and self._waiting:
+    def _release_batch(self) -> None:
+        self._is_scheduled = False
+        remaining = self._batch_size
+        while remaining and self._waiting:
             future = self._waiting.popleft()
             if not future.done():  # else he has hung up
                 future.set_result(None)
-                left -= 1
+                remaining -= 1
         if self._waiting:
-            self._turn_later()
+            self._schedule()

@@ -2,42 +2,42 @@
 
 from __future__ import annotations
 
-from holdfast.model.errors import ProtocolViolation
+from holdfast.model.errors import ProtocolViolationError
 from holdfast.proxy.pools import PoolKey
-from holdfast.proxy.replicas import Replica
+from holdfast.proxy.replicas import ReadReplica
 from holdfast.proxy.server import ServerConnection
-from holdfast.wire.readback import Readback
+from holdfast.wire.readback import StandbyResponse
 
 
-class Unwanted:
+class ResponseDrain:
     """In the place of a session: the rest of an answer that nobody wants."""
 
-    def __init__(self, key: PoolKey, replica: Replica, server: ServerConnection, readback: Readback) -> None:
+    def __init__(self, key: PoolKey, replica: ReadReplica, server: ServerConnection, readback: StandbyResponse) -> None:
         self._key = key
         self._replica = replica
         self._server = server
         self._readback = readback
         server.attach(self)
-        self._look()
+        self._release_if_done()
 
-    def from_server(self, data: bytes) -> None:
+    def on_server_data(self, data: bytes) -> None:
         """More of it."""
         try:
-            self._readback.take(data)
-        except ProtocolViolation as violation:
+            self._readback.feed(data)
+        except ProtocolViolationError as violation:
             self._server.abort(str(violation))
             return
-        self._look()
+        self._release_if_done()
 
-    def _look(self) -> None:
+    def _release_if_done(self) -> None:
         readback, server = self._readback, self._server
-        if readback.is_unfit or readback.is_over:
-            is_unfit = readback.is_unfit or server.cancels or server.is_doubtful
-            self._replica.give_back(self._key, server, is_fit=not is_unfit)
+        if readback.is_connection_dirty or readback.is_complete:
+            must_close = readback.is_connection_dirty or server.pending_cancels or server.has_unconfirmed_cancel
+            self._replica.release(self._key, server, is_reusable=not must_close)
 
-    def server_lost(self, server: ServerConnection, reason: str) -> None:
+    def on_server_lost(self, server: ServerConnection, reason: str) -> None:
         """The connection is gone."""
-        self._replica.give_back(self._key, server, is_fit=False)
+        self._replica.release(self._key, server, is_reusable=False)
 
-    def server_busy(self, busy: bool) -> None:
+    def on_server_backpressure(self, is_backlogged: bool) -> None:
         """Nothing is sent."""

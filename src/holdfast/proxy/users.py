@@ -16,8 +16,8 @@ from weakref import WeakValueDictionary
 import structlog
 
 from holdfast.model.errors import ConfigurationError
-from holdfast.proxy.limits import FOUND_USERS_MAX, KEYS_OF_FOUND_MAX
-from holdfast.wire.scram import ITERATIONS, Keys, Secret, derive_keys
+from holdfast.proxy.limits import CACHED_USERS_MAX, KEYS_PER_CACHED_USER_MAX
+from holdfast.wire.scram import ITERATIONS, ScramKeys, ScramSecret, derive_keys
 
 log = structlog.get_logger(__name__)
 
@@ -25,43 +25,43 @@ _LINE = re.compile(r'\A(?P<user>"(?:[^"]|"")+"|[^\s"]+)\s+(?P<secret>"(?:[^"]|""
 _SALT_BYTES = 16
 
 
-class KeysMissing(Exception):
+class KeysMissingError(Exception):
     """Nothing known here lets us log in with that salt; the message names the setting and the fix."""
 
 
 @dataclass(slots=True, weakref_slot=True, eq=False)
-class User:
+class UserCredentials:
     """What is known of one."""
 
     password: str | None = field(default=None, repr=False)
-    secret: Secret | None = None
-    keys: dict[tuple[bytes, int], Keys] = field(default_factory=dict, repr=False)
+    secret: ScramSecret | None = None
+    keys: dict[tuple[bytes, int], ScramKeys] = field(default_factory=dict, repr=False)
     valid_until_s: float = math.inf
     """Nobody may log in with it later, in seconds since 1970."""
-    heard_s: float = 0.0
+    fetched_s: float = 0.0
     """When a server said so, by the monotonic clock."""
 
 
-class Users:
+class UserRegistry:
     """The users file: ``user password`` or ``user SCRAM-SHA-256$…`` a line; either may be in double quotes.
 
     With stored secrets only (copied from ``pg_authid.rolpassword``), the key towards the servers is learned when the
     user logs in here.
 
     Beside them are users that the servers were asked for (`lookup.Lookup`). They are kept for as long as their sessions
-    keep them (`User`), and those that logged in last for longer.
+    keep them (`UserCredentials`), and those that logged in last for longer.
     """
 
-    def __init__(self, users: dict[str, User]) -> None:
+    def __init__(self, users: dict[str, UserCredentials]) -> None:
         self._users = users
-        self._found: WeakValueDictionary[str, User] = WeakValueDictionary()
-        self._recent: dict[str, User] = {}
-        self._strangers_key = secrets.token_bytes(32)
+        self._queried_users: WeakValueDictionary[str, UserCredentials] = WeakValueDictionary()
+        self._cached_users: dict[str, UserCredentials] = {}
+        self._mock_auth_key = secrets.token_bytes(32)
 
     @classmethod
-    def parse(cls, text: str, origin: str = "users_file") -> Users:
+    def parse(cls, text: str, origin: str = "users_file") -> UserRegistry:
         """Read the file's text; raises ConfigurationError that names the line, never the secret."""
-        users: dict[str, User] = {}
+        users: dict[str, UserCredentials] = {}
         for number, raw in enumerate(text.splitlines(), 1):
             line = raw.strip()
             if not line or line[0] in "#;":
@@ -72,11 +72,11 @@ class Users:
             name, secret = _unquote(match["user"]), _unquote(match["secret"])
             if name in users:
                 raise ConfigurationError(f"{origin}, line {number}: user {name!r} is listed twice; keep one line")
-            users[name] = _read_user(secret, f"{origin}, line {number}")
+            users[name] = _parse_credentials(secret, f"{origin}, line {number}")
         return cls(users)
 
     @classmethod
-    def load(cls, path: Path) -> Users:
+    def load(cls, path: Path) -> UserRegistry:
         """Read the file; raises ConfigurationError. Warns if others than its owner may read it."""
         try:
             text = path.read_text(encoding="utf-8")
@@ -97,121 +97,121 @@ class Users:
     def __len__(self) -> int:
         return len(self._users)
 
-    def become(self, others: Users) -> None:
+    def replace_users(self, new_users: UserRegistry) -> None:
         """The file was read again: from now on these are the users. Keys that were learned stay with their secrets."""
-        for name, user in others._users.items():
-            known = self._users.get(name)
-            if known is None or known.password != user.password:
+        for name, user in new_users._users.items():
+            existing = self._users.get(name)
+            if existing is None or existing.password != user.password:
                 continue
-            if user.password is not None or known.secret == user.secret:
-                user.keys, user.secret = known.keys, known.secret
-        self._users = others._users
+            if user.password is not None or existing.secret == user.secret:
+                user.keys, user.secret = existing.keys, existing.secret
+        self._users = new_users._users
 
-    def who_may_log_in(self, name: str) -> User | None:
+    def find_valid_user(self, name: str) -> UserCredentials | None:
         """A user of the file, or one that a server has named. Whoever logs in keeps it for as long as he is there."""
-        user = self._users.get(name) or self._recent.get(name)
+        user = self._users.get(name) or self._cached_users.get(name)
         return user if user is not None and time.time() < user.valid_until_s else None
 
-    def secret_of(self, name: str) -> tuple[Secret, bool]:
+    def get_secret(self, name: str) -> tuple[ScramSecret, bool]:
         """What to check a client against, and whether it exists: strangers get one that never fits."""
-        user = self.who_may_log_in(name)
-        salt = hmac.digest(self._strangers_key, name.encode(), "sha256")[:_SALT_BYTES]
+        user = self.find_valid_user(name)
+        salt = hmac.digest(self._mock_auth_key, name.encode(), "sha256")[:_SALT_BYTES]
         if user is None:
-            nothing = hashlib.sha256(salt + self._strangers_key).digest()
-            return Secret(salt, ITERATIONS, nothing, nothing), False
+            mock_key = hashlib.sha256(salt + self._mock_auth_key).digest()
+            return ScramSecret(salt, ITERATIONS, mock_key, mock_key), False
         if user.secret is None:
-            user.secret = self._derive(user, salt, ITERATIONS).secret()
+            user.secret = self._derive(user, salt, ITERATIONS).to_secret()
         return user.secret, True
 
-    def disguise_by(self, name: str) -> None:
+    def seed_mock_auth(self, name: str) -> None:
         """Make what strangers get of this user's secret, if it has one: so it is the same after a restart, and at other
         proxies, as it is of those who exist.
         """
         user = self._users.get(name)
-        known = user and (user.password or (user.secret and user.secret.to_stored()))
-        if known:
-            self._strangers_key = hmac.digest(known.encode(), b"strangers", "sha256")
+        seed = user and (user.password or (user.secret and user.secret.to_stored()))
+        if seed:
+            self._mock_auth_key = hmac.digest(seed.encode(), b"strangers", "sha256")
 
-    def learn(self, name: str, keys: Keys) -> None:
+    def add_keys(self, name: str, keys: ScramKeys) -> None:
         """Keep what a client proved to have."""
-        user = self._users.get(name) or self._found.get(name)
+        user = self._users.get(name) or self._queried_users.get(name)
         if user is None:
             return
         user.keys.pop((keys.salt, keys.iterations), None)  # the newest come last
         user.keys[keys.salt, keys.iterations] = keys
-        if name not in self._users and len(user.keys) > KEYS_OF_FOUND_MAX:
+        if name not in self._users and len(user.keys) > KEYS_PER_CACHED_USER_MAX:
             del user.keys[next(iter(user.keys))]
 
-    def learned(self) -> Iterator[tuple[str, list[Keys]]]:
+    def iter_learned_keys(self) -> Iterator[tuple[str, list[ScramKeys]]]:
         """Users whose keys are known only because they have logged in here, and those keys."""
-        for name, user in {**self._found, **self._users}.items():
+        for name, user in {**self._queried_users, **self._users}.items():
             if user.keys and (user.password is None or name not in self._users):
                 yield name, list(user.keys.values())
 
-    def found(self, name: str, text: str | None, valid_until_s: float = math.inf) -> None:
+    def update_queried_user(self, name: str, text: str | None, valid_until_s: float = math.inf) -> None:
         """A server has said what it stores as a user's password; None: nothing, or there is no such user.
 
         Raises ConfigurationError if nobody can log in with that.
         """
-        user = self._found.get(name)
-        self._recent.pop(name, None)
+        user = self._queried_users.get(name)
+        self._cached_users.pop(name, None)
         if text is None:
             return
-        said = _read_user(text, f"user {name!r} as the servers know it")
+        fetched = _parse_credentials(text, f"user {name!r} as the servers know it")
         if user is None:
-            user = self._found[name] = said
-        elif said.password is None or said.password != user.password:  # else its secret was made of it
-            user.password, user.secret = said.password, said.secret
-        user.valid_until_s, user.heard_s = valid_until_s, time.monotonic()
-        self._keep(name, user)
+            user = self._queried_users[name] = fetched
+        elif fetched.password is None or fetched.password != user.password:  # else its secret was made of it
+            user.password, user.secret = fetched.password, fetched.secret
+        user.valid_until_s, user.fetched_s = valid_until_s, time.monotonic()
+        self._cache_user(name, user)
 
-    def inherit(self, name: str, keys: Keys) -> None:
+    def import_keys(self, name: str, keys: ScramKeys) -> None:
         """The proxy whose place this one takes had learned these keys."""
         if name not in self._users:
-            user = self._found.get(name) or User()
-            user.secret, user.heard_s = keys.secret(), time.monotonic()
-            self._found[name] = user
-            self._keep(name, user)
-        self.learn(name, keys)
+            user = self._queried_users.get(name) or UserCredentials()
+            user.secret, user.fetched_s = keys.to_secret(), time.monotonic()
+            self._queried_users[name] = user
+            self._cache_user(name, user)
+        self.add_keys(name, keys)
 
-    def _keep(self, name: str, user: User) -> None:
-        self._recent.pop(name, None)
-        self._recent[name] = user
-        if len(self._recent) > FOUND_USERS_MAX:
-            del self._recent[next(iter(self._recent))]
+    def _cache_user(self, name: str, user: UserCredentials) -> None:
+        self._cached_users.pop(name, None)
+        self._cached_users[name] = user
+        if len(self._cached_users) > CACHED_USERS_MAX:
+            del self._cached_users[next(iter(self._cached_users))]
 
-    def is_found(self, name: str) -> bool:
+    def is_from_auth_query(self, name: str) -> bool:
         """Whether a user is known from the servers, and only from there."""
-        return name not in self._users and name in self._found
+        return name not in self._users and name in self._queried_users
 
-    def found_s_ago(self, name: str) -> float:
+    def get_cache_age_s(self, name: str) -> float:
         """How long ago a server has named this user; infinite if none did, or it was forgotten."""
-        user = self._recent.get(name)
-        return time.monotonic() - user.heard_s if user is not None else math.inf
+        user = self._cached_users.get(name)
+        return time.monotonic() - user.fetched_s if user is not None else math.inf
 
-    def forget_found(self) -> None:
+    def clear_cache(self) -> None:
         """Only those of the file may log in from now on."""
-        self._recent.clear()
+        self._cached_users.clear()
 
-    def keys_of(self, name: str, salt: bytes, iterations: int) -> Keys:
+    def get_keys(self, name: str, salt: bytes, iterations: int) -> ScramKeys:
         """The keys for logging in to a server that stores the password with this salt; raises KeysMissing."""
-        user = self._users.get(name) or self._found.get(name)
+        user = self._users.get(name) or self._queried_users.get(name)
         if user is None:
-            raise KeysMissing(f"proxy.users_file has no user {name!r}: add a line for it")
-        known = user.keys.get((salt, iterations))
-        if known is not None:
-            return known
-        if user.password is None and self.is_found(name):
-            raise KeysMissing(f"user {name!r} has another password since it logged in: connect again")
+            raise KeysMissingError(f"proxy.users_file has no user {name!r}: add a line for it")
+        existing = user.keys.get((salt, iterations))
+        if existing is not None:
+            return existing
+        if user.password is None and self.is_from_auth_query(name):
+            raise KeysMissingError(f"user {name!r} has another password since it logged in: connect again")
         if user.password is None:
-            raise KeysMissing(
+            raise KeysMissingError(
                 f"proxy.users_file: the SCRAM secret of user {name!r} is not the one that the servers store: "
                 "copy it from pg_authid.rolpassword, or list the password"
             )
         return self._derive(user, salt, iterations)
 
     @staticmethod
-    def _derive(user: User, salt: bytes, iterations: int) -> Keys:
+    def _derive(user: UserCredentials, salt: bytes, iterations: int) -> ScramKeys:
         keys = derive_keys(user.password or "", salt, iterations)
         user.keys[salt, iterations] = keys
         return keys
@@ -221,14 +221,14 @@ def _unquote(text: str) -> str:
     return text[1:-1].replace('""', '"') if text.startswith('"') and text.endswith('"') and len(text) > 1 else text
 
 
-def _read_user(secret: str, where: str) -> User:
+def _parse_credentials(secret: str, origin: str) -> UserCredentials:
     if not secret:
-        raise ConfigurationError(f"{where}: the password is empty; PostgreSQL refuses such a login")
+        raise ConfigurationError(f"{origin}: the password is empty; PostgreSQL refuses such a login")
     if re.fullmatch(r"md5[0-9a-f]{32}", secret):
-        raise ConfigurationError(f"{where}: md5 secrets are not supported; set the password again as scram-sha-256")
+        raise ConfigurationError(f"{origin}: md5 secrets are not supported; set the password again as scram-sha-256")
     if not secret.startswith("SCRAM-SHA-256$"):
-        return User(password=secret)
+        return UserCredentials(password=secret)
     try:
-        return User(secret=Secret.parse(secret))
+        return UserCredentials(secret=ScramSecret.parse(secret))
     except ValueError as error:
-        raise ConfigurationError(f"{where}: {error}") from error
+        raise ConfigurationError(f"{origin}: {error}") from error

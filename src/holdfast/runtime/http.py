@@ -23,19 +23,19 @@ import structlog
 from aiohttp import web
 
 from holdfast.model.errors import ConfigurationError
-from holdfast.model.timeouts import HTTP_ACCEPT_RETRY_S, HTTP_ANONYMOUS_S, HTTP_DEFER_ACCEPT_S, HTTP_KEEPALIVE_S
-from holdfast.runtime.log_limit import LogLimit
+from holdfast.model.timeouts import HTTP_ACCEPT_RETRY_S, HTTP_ANONYMOUS_TIMEOUT_S, HTTP_DEFER_ACCEPT_S, HTTP_KEEPALIVE_S
+from holdfast.runtime.log_limit import LogRateLimiter
 from holdfast.runtime.pending import OUT_OF_RESOURCES, PendingConnections, read_file_limit
 
 log = structlog.get_logger(__name__)
 
-HEAD_BYTES_MAX: Final = 16 * 1024
+MAX_HEAD_BYTES: Final = 16 * 1024
 """Size of the request line and the headers together."""
-DISCARD_BYTES_MAX: Final = 256 * 1024
+MAX_DISCARD_BYTES: Final = 256 * 1024
 """Input discarded after the response. Closing with unread input resets the connection, which may lose the response."""
 ACCEPT_SLICE_S: Final = 0.001
 """Time spent on new connections per iteration of the event loop."""
-RENDER_SHARE: Final = 0.1
+MAX_RENDER_FRACTION: Final = 0.1
 """Share of the time that `cache_under_load` allows for a page."""
 
 _HEAD_END = re.compile(rb"\n\r?\n")
@@ -43,12 +43,12 @@ _REQUEST_LINE = re.compile(rb"([A-Z]{1,16}) (?:http://[^/ ]++)?(/[^ ?]*+)[^ ]*+ 
 _AUTHORIZATION = re.compile(rb"\nauthorization:([^\n]*)", re.IGNORECASE)
 
 Handler = Callable[[web.Request], Awaitable[web.StreamResponse]]
-Page = Callable[[], web.Response]
+PublicHandler = Callable[[], web.Response]
 """A public GET route. It cannot see the request or wait, and must be cheap or use `cache_under_load`."""
 
 
 @dataclass(frozen=True, slots=True)
-class Route:
+class HttpRoute:
     """A route that requires one of ``tokens`` as a bearer token (RFC 6750)."""
 
     method: str
@@ -75,17 +75,17 @@ def anonymous_capacity() -> int:
 
 
 def cache_under_load(render: Callable[[], bytes]) -> Callable[[], bytes]:
-    """Wrap ``render`` so that its last result is reused while it takes more than `RENDER_SHARE` of the time."""
-    body, paid_until_s = b"", -math.inf
+    """Wrap ``render`` so that its last result is reused while it takes more than `MAX_RENDER_FRACTION` of the time."""
+    body, cached_until_s = b"", -math.inf
 
     def cached() -> bytes:
-        nonlocal body, paid_until_s
+        nonlocal body, cached_until_s
         now_s = time.monotonic()
-        if now_s >= paid_until_s:
+        if now_s >= cached_until_s:
             cpu_s = time.thread_time()
             body = render()
             # Up to a second of unused allowance is kept, so that ordinary polling always gets current data.
-            paid_until_s = max(paid_until_s, now_s - 1) + (time.thread_time() - cpu_s) / RENDER_SHARE
+            cached_until_s = max(cached_until_s, now_s - 1) + (time.thread_time() - cpu_s) / MAX_RENDER_FRACTION
         return body
 
     return cached
@@ -95,7 +95,10 @@ class HttpServer:
     """Server of public ``pages`` (by path) and protected ``routes``; ``headers`` are added to every response."""
 
     def __init__(
-        self, pages: Mapping[str, Page], routes: Sequence[Route] = (), headers: Callable[[], Mapping[str, str]] = dict
+        self,
+        pages: Mapping[str, PublicHandler],
+        routes: Sequence[HttpRoute] = (),
+        headers: Callable[[], Mapping[str, str]] = dict,
     ) -> None:
         self.pages = pages
         self.routes = routes
@@ -105,7 +108,7 @@ class HttpServer:
         self._sockets: list[socket.socket] = []
         self._runner: web.AppRunner | None = None
         self._adopting: set[asyncio.Task[object]] = set()
-        self._log_limit = LogLimit(lines=1)
+        self._log_limit = LogRateLimiter(lines=1)
 
     async def start(self, sockets: Iterable[socket.socket]) -> None:
         """Serve on non-blocking listening sockets, which `stop` closes."""
@@ -159,8 +162,8 @@ class HttpServer:
             connection.read()
 
     def _is_authenticated(self, head: bytes) -> bool:
-        found = _AUTHORIZATION.search(head)
-        return found is not None and _matches(found[1].strip(), self._tokens)
+        match = _AUTHORIZATION.search(head)
+        return match is not None and _has_valid_token(match[1].strip(), self._tokens)
 
     def _adopt(self, sock: socket.socket, received: bytes) -> None:
         """Pass an authenticated connection to aiohttp, with the input that has been read from it."""
@@ -182,7 +185,7 @@ class HttpServer:
         return "\r\n".join(lines).encode() + (b"" if head.startswith(b"HEAD ") else body)
 
     def _route(self, head: bytes) -> web.Response:
-        if len(head) >= HEAD_BYTES_MAX:
+        if len(head) >= MAX_HEAD_BYTES:
             return web.Response(status=431)
         line = _REQUEST_LINE.match(head)
         if line is None:
@@ -205,7 +208,7 @@ class _AnonymousConnection:
         self._received = bytearray()
         self._unsent: memoryview | None = None
         self._discarded_bytes = 0
-        self._deadline = self._loop.call_later(HTTP_ANONYMOUS_S, self.evict)
+        self._deadline = self._loop.call_later(HTTP_ANONYMOUS_TIMEOUT_S, self.evict)
         self._loop.add_reader(sock.fileno(), self.read)
 
     def evict(self) -> None:
@@ -221,12 +224,12 @@ class _AnonymousConnection:
 
     def read(self) -> None:
         try:
-            data = self._sock.recv(HEAD_BYTES_MAX - len(self._received))
+            data = self._sock.recv(MAX_HEAD_BYTES - len(self._received))
         except BlockingIOError:
             return
         except OSError:
             data = b""
-        if not data or self._discarded_bytes > DISCARD_BYTES_MAX:
+        if not data or self._discarded_bytes > MAX_DISCARD_BYTES:
             self.evict()
         elif self._unsent is not None:
             self._discarded_bytes += len(data)
@@ -234,7 +237,7 @@ class _AnonymousConnection:
             searched = max(0, len(self._received) - 2)
             self._received += data
             end = _HEAD_END.search(self._received, searched)
-            if end is not None or len(self._received) >= HEAD_BYTES_MAX:
+            if end is not None or len(self._received) >= MAX_HEAD_BYTES:
                 self._dispatch(bytes(self._received[: end.end() if end else None]))
 
     def _dispatch(self, head: bytes) -> None:
@@ -272,16 +275,16 @@ class _AnonymousConnection:
             self._loop.add_reader(descriptor, self.read)
 
 
-async def _serve_page(page: Page, request: web.Request) -> web.StreamResponse:
+async def _serve_page(page: PublicHandler, request: web.Request) -> web.StreamResponse:
     return page()
 
 
-async def _serve_route(route: Route, request: web.Request) -> web.StreamResponse:
-    given = request.headers.get("Authorization", "").encode(errors="surrogateescape")
-    return await route.handler(request) if _matches(given, route.tokens) else _unauthorized()
+async def _serve_route(route: HttpRoute, request: web.Request) -> web.StreamResponse:
+    authorization = request.headers.get("Authorization", "").encode(errors="surrogateescape")
+    return await route.handler(request) if _has_valid_token(authorization, route.tokens) else _unauthorized()
 
 
-def _matches(authorization: bytes, tokens: Iterable[str]) -> bool:
+def _has_valid_token(authorization: bytes, tokens: Iterable[str]) -> bool:
     return any(hmac.compare_digest(authorization, f"Bearer {token}".encode()) for token in tokens)
 
 

@@ -9,10 +9,10 @@ from collections.abc import Callable
 from typing import Final
 
 WINDOW_S: Final = 10.0
-VALUE_LENGTH_MAX: Final = 300
+MAX_VALUE_LENGTH: Final = 300
 
 
-class LogLimit:
+class LogRateLimiter:
     """Writer of at most ``lines`` lines per event in `WINDOW_S`. The next line written counts those suppressed."""
 
     def __init__(self, lines: int = 20) -> None:
@@ -33,4 +33,4 @@ class LogLimit:
         self._written[event] += 1
         if event in self._suppressed:
             fields["suppressed"] = self._suppressed.pop(event)
-        method(event, **{k: v[:VALUE_LENGTH_MAX] if isinstance(v, str) else v for k, v in fields.items()})
+        method(event, **{k: v[:MAX_VALUE_LENGTH] if isinstance(v, str) else v for k, v in fields.items()})

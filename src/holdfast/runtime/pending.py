@@ -11,7 +11,7 @@ from typing import Final, Protocol
 
 import structlog
 
-from holdfast.runtime.log_limit import LogLimit
+from holdfast.runtime.log_limit import LogRateLimiter
 
 log = structlog.get_logger(__name__)
 
@@ -45,7 +45,7 @@ class PendingConnections:
         self._grace_s = grace_s
         self._new: OrderedDict[Evictable, float] = OrderedDict()
         self._advanced: OrderedDict[Evictable, float] = OrderedDict()
-        self._log_limit = LogLimit(lines=1)
+        self._log_limit = LogRateLimiter(lines=1)
         self.evicted = 0
 
     def __len__(self) -> int:
@@ -75,7 +75,7 @@ class PendingConnections:
         """Close the next connection to be replaced; return False if there is none or its grace period has not ended."""
         if not len(self) or self._grace_left_s():
             return False
-        connection, _ = self._crowded_stage().popitem(last=False)
+        connection, _ = self._get_larger_stage().popitem(last=False)
         connection.evict()
         self.evicted += 1
         self._log_limit.write(log.warning, "listener.evicting_unauthenticated", listener=self._name, total=self.evicted)
@@ -87,9 +87,9 @@ class PendingConnections:
             self.discard(connection)
             connection.evict()
 
-    def _crowded_stage(self) -> OrderedDict[Evictable, float]:
+    def _get_larger_stage(self) -> OrderedDict[Evictable, float]:
         return max(self._new, self._advanced, key=len)
 
     def _grace_left_s(self) -> float:
-        since_s = next(iter(self._crowded_stage().values()))
+        since_s = next(iter(self._get_larger_stage().values()))
         return max(0.0, since_s + self._grace_s() - time.monotonic())

@@ -19,7 +19,7 @@ log = structlog.get_logger(__name__)
 Service = Callable[[], Awaitable[object]]
 
 STABLE_PERIODS = 6
-"""A service has recovered when it has not failed for this many times ``retry_max_ms`` (one minute by default)."""
+"""A service has recovered when it has not failed for this many times ``max_retry_delay_ms`` (one minute by default)."""
 
 
 class OptionalServices:
@@ -44,15 +44,15 @@ class OptionalServices:
         The default ``name`` is that of the service's class or function.
         """
         name = name or str(getattr(service, "func", service).__qualname__).removesuffix(".run")
-        clock, delay_ms = asyncio.get_running_loop().time, self._timeouts.retry_min_ms
+        clock, delay_ms = asyncio.get_running_loop().time, self._timeouts.min_retry_delay_ms
         while True:
             started_s = clock()
             if await self.run_once(service, name):
                 return
             if clock() - started_s >= self._stable_s:
-                delay_ms = self._timeouts.retry_min_ms
+                delay_ms = self._timeouts.min_retry_delay_ms
             await asyncio.sleep(delay_ms / 1000)
-            delay_ms = min(2 * delay_ms, self._timeouts.retry_max_ms)
+            delay_ms = min(2 * delay_ms, self._timeouts.max_retry_delay_ms)
 
     async def run_once(self, service: Service, name: str) -> bool:
         """Run ``service`` and return whether it ended without an exception. Only cancellation is propagated."""
@@ -67,7 +67,7 @@ class OptionalServices:
 
     @property
     def _stable_s(self) -> float:
-        return STABLE_PERIODS * self._timeouts.retry_max_ms / 1000
+        return STABLE_PERIODS * self._timeouts.max_retry_delay_ms / 1000
 
     def _record_failure(self, name: str, error: BaseException) -> None:
         while isinstance(error, BaseExceptionGroup):

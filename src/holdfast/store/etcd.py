@@ -11,17 +11,33 @@ from typing import cast
 
 import structlog
 
-from holdfast.core.chain import head_of
-from holdfast.model.errors import ConfigurationError, EnvironmentFault, RegisterError, StoreUnavailable
-from holdfast.model.event import Event, Head
-from holdfast.model.keys import Keys
-from holdfast.model.settings import StoreSettings
+from holdfast.core.chain import get_head
+from holdfast.model.errors import ConfigurationError, DcsUnavailableError, HostEnvironmentError, StoredStateError
+from holdfast.model.event import ChainHead, Event
+from holdfast.model.keys import DcsKeys
+from holdfast.model.settings import DcsSettings
 from holdfast.model.timeouts import Timeouts
-from holdfast.store.appending import Appending, follow_clocks, head_from, last_links
-from holdfast.store.clock import Clock
-from holdfast.store.contract import ABSENT, JOURNAL_ENTRIES_MAX, TRIM_EVERY, Change, Entry, Lease, LeaseEnded, Snapshot
-from holdfast.store.etcd_gateway import NOT_FOUND, RESOURCE_EXHAUSTED, Answer, EtcdGateway, EtcdRefusal, JsonObject
-from holdfast.store.etcd_watch import EtcdWatch, encode, entries_of, key_range, read_prefix
+from holdfast.store.appending import PendingAppends, find_last_links, observe_clocks, parse_head
+from holdfast.store.clock import HybridClock
+from holdfast.store.contract import (
+    ABSENT_REVISION,
+    APPENDS_PER_TRIM,
+    MAX_EVENTS,
+    DcsEntry,
+    DcsLease,
+    DcsSnapshot,
+    LeaseExpiredError,
+    WatchEvent,
+)
+from holdfast.store.etcd_gateway import (
+    NOT_FOUND,
+    RESOURCE_EXHAUSTED,
+    EtcdGateway,
+    EtcdRejectedError,
+    EtcdResponse,
+    JsonObject,
+)
+from holdfast.store.etcd_watch import EtcdWatch, build_key_range, encode, parse_entries, read_prefix
 
 _TRIM_BATCH = 60
 """Deletions in one transaction; etcd accepts 128 requests, and each may be another source's last."""
@@ -29,7 +45,7 @@ _TRIM_BATCH = 60
 _log = structlog.get_logger(__name__)
 
 
-class EtcdStore:
+class EtcdDcs:
     """`Store` on etcd's JSON gateway.
 
     Every method raises StoreUnavailable as the contract says. Until the store has worked for the first time, a wrong
@@ -38,62 +54,64 @@ class EtcdStore:
 
     def __init__(
         self,
-        settings: StoreSettings,
+        settings: DcsSettings,
         cluster: str,
         timeouts: Timeouts,
         *,
-        journal_entries_max: int = JOURNAL_ENTRIES_MAX,
+        max_events: int = MAX_EVENTS,
         owner: str | None = None,
     ) -> None:
         """Connects with the first request. Raises ConfigurationError for files that cannot be used.
 
         ``owner`` names the process for the key that carries its clock; None: its writes carry none.
         """
-        self._journal_entries_max = journal_entries_max
+        self._max_events = max_events
         self._gateway = EtcdGateway(settings, timeouts)
         self._timeouts = timeouts
-        self._keys = Keys(cluster)
-        self._writer = secrets.token_hex(4)
-        self._appended = itertools.count(1)
-        self._appending = Appending()
-        self._append_one = asyncio.Lock()
-        self._heads: dict[str, tuple[Head | None, int]] = {}
+        self._keys = DcsKeys(cluster)
+        self._writer_id = secrets.token_hex(4)
+        self._append_counter = itertools.count(1)
+        self._pending_appends = PendingAppends()
+        self._append_lock = asyncio.Lock()
+        self._heads: dict[str, tuple[ChainHead | None, int]] = {}
         """Of each source that was appended to from here: the head, and its revision."""
         self._owner = owner
-        self.clock = Clock()
+        self.clock = HybridClock()
 
     async def server_version(self) -> str:
         """The version of the etcd in use, such as ``3.5.1``."""
-        answer = await self._call("/v3/kv/range", {"key": encode(self._keys.register), "count_only": True})
-        return self._gateway.version_of(answer.endpoint)
+        response = await self._call("/v3/kv/range", {"key": encode(self._keys.cluster_state), "count_only": True})
+        return self._gateway.get_version(response.endpoint)
 
-    async def get(self, key: str) -> Entry | None:
+    async def get(self, key: str) -> DcsEntry | None:
         """See `Store.get`."""
-        answer = await self._call("/v3/kv/range", {"key": encode(key)})
-        return next(iter(entries_of(answer.body)), None)
+        response = await self._call("/v3/kv/range", {"key": encode(key)})
+        return next(iter(parse_entries(response.body)), None)
 
-    async def list(self, prefix: str) -> Snapshot:
+    async def list(self, prefix: str) -> DcsSnapshot:
         """See `Store.list`."""
         try:
             return await read_prefix(self._gateway, prefix)
-        except EtcdRefusal as refusal:
-            raise _explained(refusal) from refusal
+        except EtcdRejectedError as error:
+            raise _translate_error(error) from error
 
-    async def put(self, key: str, value: bytes, lease: Lease | None = None) -> int:
+    async def put(self, key: str, value: bytes, lease: DcsLease | None = None) -> int:
         """See `Store.put`."""
         body = {"key": encode(key), "value": encode(value)}
         if lease is not None:
             body["lease"] = str(lease.id)
         if self._owner is None:
             return (await self._call("/v3/kv/put", body)).revision
-        requests = [*self._clock_too(), {"request_put": body}]
+        requests = [*self._build_clock_requests(), {"request_put": body}]
         return (await self._call("/v3/kv/txn", {"success": requests})).revision
 
     async def compare_and_swap(self, key: str, value: bytes, expected_revision: int) -> int | None:
-        """See `Store.compare_and_swap`. `ABSENT` needs no case of its own: etcd's mod-revision is 0 then, too."""
-        body = _put_if(_is_at(key, expected_revision), *self._clock_too(), _put(key, value))
-        answer = await self._call("/v3/kv/txn", body, repeatable=False)
-        return answer.revision if answer.body.get("succeeded") else None
+        """See `Store.compare_and_swap`. `ABSENT_REVISION` needs no case of its own: etcd's mod-revision is 0 then, too."""
+        body = _conditional_txn(
+            _compare_revision(key, expected_revision), *self._build_clock_requests(), _put_request(key, value)
+        )
+        response = await self._call("/v3/kv/txn", body, idempotent=False)
+        return response.revision if response.body.get("succeeded") else None
 
     async def delete(self, key: str) -> None:
         """See `Store.delete`."""
@@ -101,151 +119,160 @@ class EtcdStore:
 
     async def delete_prefix(self, prefix: str) -> None:
         """See `Store.delete_prefix`."""
-        await self._call("/v3/kv/deleterange", key_range(prefix))
+        await self._call("/v3/kv/deleterange", build_key_range(prefix))
 
-    async def grant_lease(self, ttl_s: int) -> Lease:
+    async def grant_lease(self, ttl_s: int) -> DcsLease:
         """See `Store.grant_lease`."""
-        answer = await self._call("/v3/lease/grant", {"TTL": str(ttl_s)})
-        return Lease(int(answer.body["ID"]), int(answer.body["TTL"]))
+        response = await self._call("/v3/lease/grant", {"TTL": str(ttl_s)})
+        return DcsLease(int(response.body["ID"]), int(response.body["TTL"]))
 
-    async def keep_alive(self, lease: Lease) -> bool:
+    async def keep_alive(self, lease: DcsLease) -> bool:
         """See `Store.keep_alive`."""
-        answer = await self._call("/v3/lease/keepalive", {"ID": str(lease.id)})
-        return int(answer.body.get("TTL", 0)) > 0
+        response = await self._call("/v3/lease/keepalive", {"ID": str(lease.id)})
+        return int(response.body.get("TTL", 0)) > 0
 
-    async def revoke_lease(self, lease: Lease) -> None:
+    async def revoke_lease(self, lease: DcsLease) -> None:
         """See `Store.revoke_lease`."""
         try:
             await self._gateway.call("/v3/lease/revoke", {"ID": str(lease.id)})
-        except EtcdRefusal as refusal:
-            if refusal.code != NOT_FOUND:
-                raise _explained(refusal) from refusal
+        except EtcdRejectedError as error:
+            if error.code != NOT_FOUND:
+                raise _translate_error(error) from error
 
-    def watch(self, prefix: str) -> AsyncIterator[Change]:
+    def watch(self, prefix: str) -> AsyncIterator[WatchEvent]:
         """See `Store.watch`."""
         return self._watch(prefix)
 
-    async def _watch(self, prefix: str) -> AsyncIterator[Change]:
-        changes = cast("AsyncGenerator[Change, None]", EtcdWatch(self._gateway, prefix, self._timeouts).changes())
+    async def _watch(self, prefix: str) -> AsyncIterator[WatchEvent]:
+        changes = cast("AsyncGenerator[WatchEvent, None]", EtcdWatch(self._gateway, prefix, self._timeouts).changes())
         async with contextlib.aclosing(changes):
             async for change in changes:
-                follow_clocks(self.clock, self._keys, change)
+                observe_clocks(self.clock, self._keys, change)
                 yield change
 
     async def append_event(self, event: Event) -> Event:
         """See `Store.append_event`. Entry and head are written together, if the head is still the one that is known."""
-        number = next(self._appended)
-        name = f"{event.at_ms:015.0f}-{event.source}-{self._writer}-{number:08d}"
-        async with self._append_one:
-            kept = await self._append(event, f"{self._keys.journal}{name}")
-        if number % TRIM_EVERY == 0:
-            await self._trim_journal()
-        return kept
+        number = next(self._append_counter)
+        name = f"{event.at_ms:015.0f}-{event.source}-{self._writer_id}-{number:08d}"
+        async with self._append_lock:
+            stored = await self._append(event, f"{self._keys.events}{name}")
+        if number % APPENDS_PER_TRIM == 0:
+            await self._trim_event_log()
+        return stored
 
     async def _append(self, event: Event, key: str) -> Event:
-        place = self._keys.head(event.source)
-        head, revision = self._heads.get(event.source, (None, ABSENT))
+        head_key = self._keys.event_head(event.source)
+        head, revision = self._heads.get(event.source, (None, ABSENT_REVISION))
         while True:
-            kept = self._appending.kept_already(event, head)
-            if kept is None:
-                kept = self._appending.seal(event, head)
-                new = head_of(kept)
-                body = _put_if(_is_at(place, revision), _put(key, kept.to_json()), _put(place, new.to_json()))
-                look = {"failure": [{"request_range": {"key": encode(place)}}]}
-                answer = await self._call("/v3/kv/txn", {**body, **look})
-                if not answer.body.get("succeeded"):  # another head, or ours already and the answer was lost
-                    found = _found(answer.body)
-                    head, revision = head_from(found), ABSENT if found is None else found.revision
+            stored = self._pending_appends.find_committed(event, head)
+            if stored is None:
+                stored = self._pending_appends.seal(event, head)
+                new = get_head(stored)
+                body = _conditional_txn(
+                    _compare_revision(head_key, revision),
+                    _put_request(key, stored.to_json()),
+                    _put_request(head_key, new.to_json()),
+                )
+                on_failure = {"failure": [{"request_range": {"key": encode(head_key)}}]}
+                response = await self._call("/v3/kv/txn", {**body, **on_failure})
+                if not response.body.get("succeeded"):  # another head, or ours already and the answer was lost
+                    current = _get_range_entry(response.body)
+                    head, revision = parse_head(current), ABSENT_REVISION if current is None else current.revision
                     continue
-                head, revision = new, answer.revision
+                head, revision = new, response.revision
             self._heads[event.source] = head, revision
-            self._appending.answered(event)
-            return kept
+            self._pending_appends.acknowledge(event)
+            return stored
 
     async def read_events(self, limit: int = 1000) -> tuple[Event, ...]:
         """See `Store.read_events`. Ordered by create-revision: clocks differ, revisions do not."""
         if limit <= 0:
             return ()  # to etcd a limit of 0 is none
-        body = {**key_range(self._keys.journal), **_sorted("DESCEND", limit)}
+        body = {**build_key_range(self._keys.events), **_sort_options("DESCEND", limit)}
         events = []
-        for entry in entries_of((await self._call("/v3/kv/range", body)).body):
+        for entry in parse_entries((await self._call("/v3/kv/range", body)).body):
             try:
                 events.append(Event.from_json(entry.value))
-            except RegisterError as error:
-                _log.warning("journal_entry_unreadable", key=entry.key, reason=str(error))
+            except StoredStateError as error:
+                _log.warning("event_log.entry_unreadable", key=entry.key, reason=str(error))
         return tuple(reversed(events))
 
     async def close(self) -> None:
         """See `Store.close`."""
         await self._gateway.close()
 
-    async def _trim_journal(self) -> None:
+    async def _trim_event_log(self) -> None:
         """Delete the oldest entries beyond the bound. The entry just written is safe whatever happens here."""
-        where = key_range(self._keys.journal)
+        key_filter = build_key_range(self._keys.events)
         try:
-            counted = await self._call("/v3/kv/range", {**where, "count_only": True})
-            excess = int(counted.body.get("count", 0)) - self._journal_entries_max
+            counted = await self._call("/v3/kv/range", {**key_filter, "count_only": True})
+            excess = int(counted.body.get("count", 0)) - self._max_events
             if excess <= 0:
                 return
-            oldest = entries_of((await self._call("/v3/kv/range", {**where, **_sorted("ASCEND", excess)})).body)
+            oldest = parse_entries(
+                (await self._call("/v3/kv/range", {**key_filter, **_sort_options("ASCEND", excess)})).body
+            )
             for batch in (oldest[i : i + _TRIM_BATCH] for i in range(0, len(oldest), _TRIM_BATCH)):
-                left = last_links((entry.key, entry.value) for entry in batch).items()
+                last_removed = find_last_links((entry.key, entry.value) for entry in batch).items()
                 # Only if nobody has dropped them meanwhile: what is kept of the chains' beginnings never goes back.
-                compare = [{"key": encode(key), **_IS_THERE} for _, (key, _) in left]
+                compare = [{"key": encode(key), **_KEY_EXISTS} for _, (key, _) in last_removed]
                 requests = [
                     *({"request_delete_range": {"key": encode(entry.key)}} for entry in batch),
-                    *(_put(self._keys.base(source), base.to_json()) for source, (_, base) in left),
+                    *(
+                        _put_request(self._keys.event_base(source), base.to_json())
+                        for source, (_, base) in last_removed
+                    ),
                 ]
                 await self._call("/v3/kv/txn", {"compare": compare, "success": requests})
-        except StoreUnavailable as error:
-            _log.info("journal_not_trimmed", reason=str(error))
+        except DcsUnavailableError as error:
+            _log.info("event_log.trim_failed", reason=str(error))
 
-    async def _call(self, path: str, body: JsonObject, *, repeatable: bool = True) -> Answer:
+    async def _call(self, path: str, body: JsonObject, *, idempotent: bool = True) -> EtcdResponse:
         try:
-            return await self._gateway.call(path, body, repeatable=repeatable)
-        except EtcdRefusal as refusal:
-            raise _explained(refusal) from refusal
+            return await self._gateway.call(path, body, idempotent=idempotent)
+        except EtcdRejectedError as error:
+            raise _translate_error(error) from error
 
-    def _clock_too(self) -> tuple[JsonObject, ...]:
+    def _build_clock_requests(self) -> tuple[JsonObject, ...]:
         if self._owner is None:
             return ()
-        return (_put(self._keys.clock(self._owner), str(self.clock.stamp()).encode()),)
+        return (_put_request(self._keys.clock(self._owner), str(self.clock.tick()).encode()),)
 
 
-_IS_THERE: JsonObject = {"target": "VERSION", "result": "GREATER", "version": "0"}
+_KEY_EXISTS: JsonObject = {"target": "VERSION", "result": "GREATER", "version": "0"}
 
 
-def _is_at(key: str, revision: int) -> JsonObject:
+def _compare_revision(key: str, revision: int) -> JsonObject:
     return {"key": encode(key), "target": "MOD", "result": "EQUAL", "mod_revision": str(revision)}
 
 
-def _put(key: str, value: bytes) -> JsonObject:
+def _put_request(key: str, value: bytes) -> JsonObject:
     return {"request_put": {"key": encode(key), "value": encode(value)}}
 
 
-def _put_if(compare: JsonObject, *requests: JsonObject) -> JsonObject:
+def _conditional_txn(compare: JsonObject, *requests: JsonObject) -> JsonObject:
     return {"compare": [compare], "success": list(requests)}
 
 
-def _found(answer: JsonObject) -> Entry | None:
+def _get_range_entry(response: JsonObject) -> DcsEntry | None:
     """What the range of a transaction found."""
-    responses = answer.get("responses", ())
-    return next((e for r in responses for e in entries_of(r.get("response_range", {}))), None)
+    responses = response.get("responses", ())
+    return next((e for r in responses for e in parse_entries(r.get("response_range", {}))), None)
 
 
-def _sorted(order: str, limit: int) -> JsonObject:
+def _sort_options(order: str, limit: int) -> JsonObject:
     return {"sort_target": "CREATE", "sort_order": order, "limit": str(limit)}
 
 
-def _explained(refusal: EtcdRefusal) -> StoreUnavailable | EnvironmentFault | ConfigurationError:
+def _translate_error(error: EtcdRejectedError) -> DcsUnavailableError | HostEnvironmentError | ConfigurationError:
     """What a refusal means to the caller. None of these has taken effect."""
-    if refusal.code == NOT_FOUND and "lease" in refusal.message:
-        return LeaseEnded("the lease has ended: grant a new one")
-    if "too large" in refusal.message or "larger than max" in refusal.message:
-        return EnvironmentFault(f"etcd refuses a value of this size (its --max-request-bytes): {refusal.message}")
-    if refusal.code == RESOURCE_EXHAUSTED:
-        return StoreUnavailable(
-            f"etcd refuses writes ({refusal.message}): if its space is used up, compact and defragment it, "
+    if error.code == NOT_FOUND and "lease" in error.message:
+        return LeaseExpiredError("the lease has ended: grant a new one")
+    if "too large" in error.message or "larger than max" in error.message:
+        return HostEnvironmentError(f"etcd refuses a value of this size (its --max-request-bytes): {error.message}")
+    if error.code == RESOURCE_EXHAUSTED:
+        return DcsUnavailableError(
+            f"etcd refuses writes ({error.message}): if its space is used up, compact and defragment it, "
             "raise --quota-backend-bytes, then `etcdctl alarm disarm`"
         )
-    return StoreUnavailable(f"etcd refuses: {refusal.message}")
+    return DcsUnavailableError(f"etcd refuses: {error.message}")

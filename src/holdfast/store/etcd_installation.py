@@ -11,13 +11,13 @@ import tempfile
 from dataclasses import dataclass
 from pathlib import Path
 
-from holdfast.model.errors import ConfigurationError, EnvironmentFault
-from holdfast.store.etcd_version import dotted, is_supported, parse_version, survives_kill
+from holdfast.model.errors import ConfigurationError, HostEnvironmentError
+from holdfast.store.etcd_version import format_version, is_supported, parse_version, survives_kill
 
 ENVIRONMENT_VARIABLE = "HOLDFAST_ETCD"
-FETCHED = Path(sys.prefix, "holdfast-programs", "etcd", "bin", "etcd")
+FETCHED_ETCD_PATH = Path(sys.prefix, "holdfast-programs", "etcd", "bin", "etcd")
 """Where ./holdfast puts one if the machine has none; nowhere for who installed Holdfast otherwise."""
-_FIX = (
+_INSTALL_HINT = (
     "install etcd 3.4.22, 3.5.6 or newer (Debian, Ubuntu: `apt install etcd-server`; Fedora: `dnf install etcd`; "
     f"macOS: `brew install etcd`), or set {ENVIRONMENT_VARIABLE} to the executable of one"
 )
@@ -51,83 +51,83 @@ def find_etcd(
     cannot run where it is (a private environment, no execute permission) is copied into ``copy_dir``. Raises
     ConfigurationError if what was named does not work, EnvironmentFault if nothing was named and nothing was found.
     """
-    named = _named(explicit)
-    if named is not None:
-        path, source = named
+    configured = _get_configured_path(explicit)
+    if configured is not None:
+        path, source = configured
         try:
-            return _tried(path, source, os_user, copy_dir)
-        except EnvironmentFault as error:
-            raise ConfigurationError(f"{source}: {error}; {_FIX}") from error
-    problems, weaker = [], []
-    for path, source in _candidates():
+            return _probe_executable(path, source, os_user, copy_dir)
+        except HostEnvironmentError as error:
+            raise ConfigurationError(f"{source}: {error}; {_INSTALL_HINT}") from error
+    problems, fallbacks = [], []
+    for path, source in _list_candidates():
         try:
-            found = _tried(path, source, os_user, copy_dir)
-        except EnvironmentFault as error:
+            result = _probe_executable(path, source, os_user, copy_dir)
+        except HostEnvironmentError as error:
             problems.append(str(error))
             continue
-        if found.survives_kill:
-            return found
-        weaker.append(found)
-    if weaker:
-        return weaker[0]
-    raise EnvironmentFault(f"no usable etcd ({'; '.join(problems) or 'none on PATH'}): {_FIX}")
+        if result.survives_kill:
+            return result
+        fallbacks.append(result)
+    if fallbacks:
+        return fallbacks[0]
+    raise HostEnvironmentError(f"no usable etcd ({'; '.join(problems) or 'none on PATH'}): {_INSTALL_HINT}")
 
 
-def _named(explicit: Path | None) -> tuple[Path, str] | None:
+def _get_configured_path(explicit: Path | None) -> tuple[Path, str] | None:
     if explicit is not None:
         return explicit, "as given"
     value = os.environ.get(ENVIRONMENT_VARIABLE)
     return (Path(value), ENVIRONMENT_VARIABLE) if value else None
 
 
-def _candidates() -> list[tuple[Path, str]]:
+def _list_candidates() -> list[tuple[Path, str]]:
     on_path = shutil.which("etcd")
-    found = [(Path(on_path).resolve(), "system")] if on_path else []
-    return [*found, (FETCHED.resolve(), "fetched")] if FETCHED.exists() else found
+    result = [(Path(on_path).resolve(), "system")] if on_path else []
+    return [*result, (FETCHED_ETCD_PATH.resolve(), "fetched")] if FETCHED_ETCD_PATH.exists() else result
 
 
-def _tried(path: Path, source: str, os_user: str | None, copy_dir: Path | None) -> EtcdInstallation:
+def _probe_executable(path: Path, source: str, os_user: str | None, copy_dir: Path | None) -> EtcdInstallation:
     if not path.exists():
-        raise EnvironmentFault(f"{path} does not exist")
+        raise HostEnvironmentError(f"{path} does not exist")
     if path.is_dir():
-        raise EnvironmentFault(f"{path} is a directory, not the etcd executable")
+        raise HostEnvironmentError(f"{path} is a directory, not the etcd executable")
     try:
-        output = _version_output(path, os_user)
+        output = _run_version(path, os_user)
     except PermissionError as error:
         if copy_dir is None:
-            raise EnvironmentFault(f"{path} cannot be executed{by_user(os_user)}") from error
+            raise HostEnvironmentError(f"{path} cannot be executed{format_user_suffix(os_user)}") from error
         _require_etcd(path)
-        path = _copied(path, copy_dir)
+        path = _copy_executable(path, copy_dir)
         try:
-            output = _version_output(path, os_user)
-        except PermissionError as again:
-            raise EnvironmentFault(
-                f"{path}, a copy for it, cannot be executed{by_user(os_user)} either: choose a data directory below "
+            output = _run_version(path, os_user)
+        except PermissionError as retry_error:
+            raise HostEnvironmentError(
+                f"{path}, a copy for it, cannot be executed{format_user_suffix(os_user)} either: choose a data directory below "
                 "one that everybody may enter, on a file system that is not mounted noexec"
-            ) from again
+            ) from retry_error
     version = parse_version(output) if output.startswith("etcd") else None
     if version is None:
-        raise EnvironmentFault(f"{path} is not etcd (its --version says {output[:60]!r})")
+        raise HostEnvironmentError(f"{path} is not etcd (its --version says {output[:60]!r})")
     if not is_supported(version):
-        raise EnvironmentFault(f"{path} is version {dotted(version)}, too old")
-    return EtcdInstallation(path.absolute(), dotted(version), source)
+        raise HostEnvironmentError(f"{path} is version {format_version(version)}, too old")
+    return EtcdInstallation(path.absolute(), format_version(version), source)
 
 
 def _require_etcd(path: Path) -> None:
     """Nothing is copied to where everybody can read it but an etcd."""
     if not os.access(path, os.X_OK):
-        raise EnvironmentFault(f"{path} cannot be executed")
+        raise HostEnvironmentError(f"{path} cannot be executed")
     try:
-        output = _version_output(path, None)
+        output = _run_version(path, None)
     except PermissionError as error:
-        raise EnvironmentFault(f"{path} cannot be executed") from error
+        raise HostEnvironmentError(f"{path} cannot be executed") from error
     if not output.startswith("etcd"):
-        raise EnvironmentFault(f"{path} is not etcd (its --version says {output[:60]!r})")
+        raise HostEnvironmentError(f"{path} is not etcd (its --version says {output[:60]!r})")
 
 
-def _version_output(path: Path, os_user: str | None) -> str:
+def _run_version(path: Path, os_user: str | None) -> str:
     """Raises PermissionError if this user may not execute it, EnvironmentFault for everything else."""
-    user = account(os_user)
+    user = resolve_os_user(os_user)
     try:
         done = subprocess.run(
             [path.absolute(), "--version"],
@@ -135,7 +135,7 @@ def _version_output(path: Path, os_user: str | None) -> str:
             group=user.pw_gid if user else None,
             extra_groups=[] if user else None,
             cwd="/",
-            env=environment(),
+            env=build_environment(),
             stdin=subprocess.DEVNULL,
             capture_output=True,
             text=True,
@@ -146,17 +146,17 @@ def _version_output(path: Path, os_user: str | None) -> str:
     except PermissionError:
         raise
     except (OSError, subprocess.SubprocessError) as error:
-        raise EnvironmentFault(f"{path} does not run: {error}") from error
+        raise HostEnvironmentError(f"{path} does not run: {error}") from error
     return done.stdout.strip()
 
 
-def _copied(path: Path, copy_dir: Path) -> Path:
+def _copy_executable(path: Path, copy_dir: Path) -> Path:
     """A copy that everybody may execute; made beside its name and renamed, so that it is never half there."""
     try:
         origin = path.stat()
         # One for each original: what another cluster runs from is never replaced.
         target = copy_dir / f"etcd-{origin.st_size:x}-{origin.st_mtime_ns:x}"
-        if target.exists() and _same(origin, target.stat()):
+        if target.exists() and _is_same_file(origin, target.stat()):
             return target
         copy_dir.mkdir(mode=0o755, parents=True, exist_ok=True)
         descriptor, scratch = tempfile.mkstemp(dir=copy_dir, prefix=".etcd-")
@@ -170,20 +170,20 @@ def _copied(path: Path, copy_dir: Path) -> Path:
             Path(scratch).unlink(missing_ok=True)
             raise
     except OSError as error:
-        raise EnvironmentFault(f"{path} cannot be copied into {copy_dir}: {error}") from error
+        raise HostEnvironmentError(f"{path} cannot be copied into {copy_dir}: {error}") from error
     return target
 
 
-def _same(origin: os.stat_result, copy: os.stat_result) -> bool:
+def _is_same_file(origin: os.stat_result, copy: os.stat_result) -> bool:
     return (origin.st_size, origin.st_mtime_ns) == (copy.st_size, copy.st_mtime_ns)
 
 
-def by_user(os_user: str | None) -> str:
+def format_user_suffix(os_user: str | None) -> str:
     """Who was meant to run it, for a message."""
     return f" by user {os_user!r}" if os_user is not None else ""
 
 
-def account(os_user: str | None) -> pwd.struct_passwd | None:
+def resolve_os_user(os_user: str | None) -> pwd.struct_passwd | None:
     """The user to become, None to stay who we are; raises ConfigurationError."""
     if os_user is None:
         return None
@@ -198,6 +198,6 @@ def account(os_user: str | None) -> pwd.struct_passwd | None:
     return entry
 
 
-def environment() -> dict[str, str]:
+def build_environment() -> dict[str, str]:
     """Ours without ETCD_*: etcd takes settings from there, and those of somebody's etcdctl are not ours."""
     return {name: value for name, value in os.environ.items() if not name.startswith("ETCD_")}

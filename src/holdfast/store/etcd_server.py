@@ -12,16 +12,16 @@ from pathlib import Path
 
 import aiohttp
 
-from holdfast.model.errors import EnvironmentFault
+from holdfast.model.errors import HostEnvironmentError
 from holdfast.model.timeouts import Timeouts
-from holdfast.store.etcd_installation import EtcdInstallation, account, by_user, environment
+from holdfast.store.etcd_installation import EtcdInstallation, build_environment, format_user_suffix, resolve_os_user
 
 _HEARTBEAT_MS = 50
 _ELECTION_MS = 250
 """A short election makes etcd grant leases of 1 s, and one member waits for nobody."""
 _COMPACT_KEEP_REVISIONS = 10_000
 _QUOTA_BYTES = 512 << 20
-_FREE_BYTES_MIN = 256 << 20
+_MIN_FREE_BYTES = 256 << 20
 """etcd reserves two log segments of 64 MB at once, and its snapshots and backend come on top."""
 
 
@@ -61,7 +61,7 @@ class PrivateEtcd:
         process = self._process
         return process.pid if process is not None and process.returncode is None else None
 
-    def command(self) -> list[str]:
+    def build_command(self) -> list[str]:
         """What to execute; for a supervisor, which calls `prepare` first and starts it as ``os_user``."""
         client, peer = self.endpoint, f"http://127.0.0.1:{self.peer_port}"
         options = {
@@ -90,7 +90,7 @@ class PrivateEtcd:
         """
         for name, port in (("client_port", self.client_port), ("peer_port", self.peer_port)):
             check_port_free(name, port)
-        user = account(self.os_user)
+        user = resolve_os_user(self.os_user)
         try:
             self.data_dir.mkdir(mode=0o700, parents=True, exist_ok=True)
             self.log_file.parent.mkdir(parents=True, exist_ok=True)
@@ -98,11 +98,11 @@ class PrivateEtcd:
                 os.chown(self.data_dir, user.pw_uid, user.pw_gid)
             free_bytes = shutil.disk_usage(self.data_dir).free
         except OSError as error:
-            raise EnvironmentFault(f"etcd's data directory {self.data_dir} cannot be used: {error}") from error
-        if free_bytes < _FREE_BYTES_MIN:
-            raise EnvironmentFault(
+            raise HostEnvironmentError(f"etcd's data directory {self.data_dir} cannot be used: {error}") from error
+        if free_bytes < _MIN_FREE_BYTES:
+            raise HostEnvironmentError(
                 f"no disk space for etcd: {self.data_dir} has {free_bytes >> 20} MB free and needs "
-                f"{_FREE_BYTES_MIN >> 20}: free some, or choose another data directory"
+                f"{_MIN_FREE_BYTES >> 20}: free some, or choose another data directory"
             )
 
     async def start(self) -> None:
@@ -110,16 +110,16 @@ class PrivateEtcd:
         if self.pid is not None:
             return
         self.prepare()
-        user = account(self.os_user)
+        user = resolve_os_user(self.os_user)
         try:
             with self.log_file.open("ab") as log:
                 self._process = await asyncio.create_subprocess_exec(
-                    *self.command(),
+                    *self.build_command(),
                     stdin=asyncio.subprocess.DEVNULL,
                     stdout=log,
                     stderr=log,
                     cwd="/",
-                    env=environment(),
+                    env=build_environment(),
                     start_new_session=True,
                     user=user.pw_uid if user else None,
                     group=user.pw_gid if user else None,
@@ -127,24 +127,24 @@ class PrivateEtcd:
                     umask=0o077,
                 )
         except OSError as error:
-            by = by_user(self.os_user)
-            raise EnvironmentFault(f"{self.installation.path} cannot be started{by}: {error}") from error
+            user_suffix = format_user_suffix(self.os_user)
+            raise HostEnvironmentError(f"{self.installation.path} cannot be started{user_suffix}: {error}") from error
 
     async def wait_until_ready(self) -> None:
         """Return once it answers requests; raises EnvironmentFault if it ends or does not answer in time."""
         try:
-            async with asyncio.timeout(self._timeouts.store_start_ms / 1000), aiohttp.ClientSession() as http:
+            async with asyncio.timeout(self._timeouts.etcd_start_timeout_ms / 1000), aiohttp.ClientSession() as http:
                 while not await self._is_healthy(http):
                     if self._process is not None and self._process.returncode is not None:
-                        raise EnvironmentFault(
-                            f"etcd ended with status {self._process.returncode}: {self._last_words()} (all of it: "
+                        raise HostEnvironmentError(
+                            f"etcd ended with status {self._process.returncode}: {self._read_log_tail()} (all of it: "
                             f"{self.log_file})"
                         )
-                    await asyncio.sleep(self._timeouts.store_poll_ms / 1000)
+                    await asyncio.sleep(self._timeouts.etcd_poll_interval_ms / 1000)
         except TimeoutError as error:
-            raise EnvironmentFault(
-                f"etcd does not answer at {self.endpoint} after {self._timeouts.store_start_ms} ms "
-                f"(timeouts.store_start_ms); its log is {self.log_file}"
+            raise HostEnvironmentError(
+                f"etcd does not answer at {self.endpoint} after {self._timeouts.etcd_start_timeout_ms} ms "
+                f"(timeouts.etcd_start_timeout_ms); its log is {self.log_file}"
             ) from error
 
     async def stop(self, *, kill: bool = False) -> None:
@@ -159,32 +159,32 @@ class PrivateEtcd:
         process.send_signal(signal.SIGTERM)
         process.send_signal(signal.SIGCONT)  # a frozen process takes no other signal
         try:
-            async with asyncio.timeout(self._timeouts.store_stop_ms / 1000):
+            async with asyncio.timeout(self._timeouts.etcd_stop_timeout_ms / 1000):
                 await process.wait()
         except TimeoutError as error:
             if not kill:
-                raise EnvironmentFault(
-                    f"etcd (process {process.pid}) does not end after {self._timeouts.store_stop_ms} ms "
-                    f"(timeouts.store_stop_ms); its log is {self.log_file}"
+                raise HostEnvironmentError(
+                    f"etcd (process {process.pid}) does not end after {self._timeouts.etcd_stop_timeout_ms} ms "
+                    f"(timeouts.etcd_stop_timeout_ms); its log is {self.log_file}"
                 ) from error
             process.kill()
             await process.wait()
 
     async def _is_healthy(self, http: aiohttp.ClientSession) -> bool:
-        timeout = aiohttp.ClientTimeout(total=self._timeouts.store_request_ms / 1000)
+        timeout = aiohttp.ClientTimeout(total=self._timeouts.dcs_request_timeout_ms / 1000)
         try:
             async with http.get(f"{self.endpoint}/health", timeout=timeout) as response:
                 return response.status == 200
         except (aiohttp.ClientError, OSError, TimeoutError):
             return False
 
-    def _last_words(self) -> str:
+    def _read_log_tail(self) -> str:
         try:
             lines = self.log_file.read_text(encoding="utf-8", errors="replace").splitlines()
         except OSError as error:
             return str(error)
-        grave = [line for line in lines if '"level":"fatal"' in line or '"level":"panic"' in line]
-        return (grave or lines or ["it said nothing"])[-1][:500]
+        fatal_lines = [line for line in lines if '"level":"fatal"' in line or '"level":"panic"' in line]
+        return (fatal_lines or lines or ["it said nothing"])[-1][:500]
 
 
 def check_port_free(name: str, port: int) -> None:
@@ -194,7 +194,7 @@ def check_port_free(name: str, port: int) -> None:
         try:
             probe.bind(("127.0.0.1", port))
         except OSError as error:
-            raise EnvironmentFault(
+            raise HostEnvironmentError(
                 f"{name} {port} on 127.0.0.1 cannot be used ({error.strerror}): "
                 "choose another, or stop what listens there"
             ) from error

@@ -10,16 +10,32 @@ from enum import Enum, auto
 
 import structlog
 
-from holdfast.model.errors import StoreUnavailable
+from holdfast.model.errors import DcsUnavailableError
 from holdfast.model.timeouts import Timeouts
-from holdfast.store.contract import Change, Connected, Deleted, Disconnected, Entry, Put, Resync, Snapshot
-from holdfast.store.etcd_gateway import OUT_OF_RANGE, EtcdGateway, EtcdRefusal, GatewayStream, JsonObject, StreamBroken
+from holdfast.store.contract import (
+    DcsEntry,
+    DcsSnapshot,
+    KeyDeleted,
+    KeyPut,
+    WatchConnected,
+    WatchDisconnected,
+    WatchEvent,
+    WatchResync,
+)
+from holdfast.store.etcd_gateway import (
+    OUT_OF_RANGE,
+    EtcdGateway,
+    EtcdRejectedError,
+    GatewayStream,
+    JsonObject,
+    StreamBrokenError,
+)
 
 _log = structlog.get_logger(__name__)
 
 
 @dataclass(frozen=True, slots=True)
-class Anchor:
+class WatchCheckpoint:
     """The last thing seen. If etcd does not remember it just so, its history is not the one that we have followed.
 
     That is how a store restored from a backup is noticed, also when it has been written to since: at ``revision``,
@@ -28,11 +44,11 @@ class Anchor:
 
     revision: int
     key: str | None
-    entry: Entry | None
+    entry: DcsEntry | None
 
 
 @dataclass(frozen=True, slots=True)
-class Goal:
+class CatchUpTarget:
     """How far a watch must have come to be live.
 
     Below 3.4.25 and 3.5.8 an answer about progress may overtake changes that are still to come (up to 0.1 s after the
@@ -41,11 +57,11 @@ class Goal:
     """
 
     revision: int
-    pending: bool = False
-    newest: int = 0
+    has_pending_changes: bool = False
+    newest_revision: int = 0
 
 
-class _State(Enum):
+class _WatchState(Enum):
     UNKNOWN = auto()
     LIVE = auto()
     DOWN = auto()
@@ -60,122 +76,122 @@ class EtcdWatch:
     def __init__(self, gateway: EtcdGateway, prefix: str, timeouts: Timeouts) -> None:
         self._gateway = gateway
         self._prefix = prefix
-        self._silence_s = timeouts.store_silence_ms / 1000
-        self._retry_s = timeouts.store_retry_ms / 1000
-        self._anchor: Anchor | None = None
-        self._goal = Goal(0)
-        self._state = _State.UNKNOWN
+        self._timeout_s = timeouts.dcs_watch_timeout_ms / 1000
+        self._retry_s = timeouts.dcs_retry_interval_ms / 1000
+        self._checkpoint: WatchCheckpoint | None = None
+        self._target = CatchUpTarget(0)
+        self._state = _WatchState.UNKNOWN
 
-    async def changes(self) -> AsyncIterator[Change]:
+    async def changes(self) -> AsyncIterator[WatchEvent]:
         """All changes, until the gateway is closed. See `Store.watch`.
 
         Raises ConfigurationError or EnvironmentFault if a setting or the server is wrong from the start.
         """
         while not self._gateway.closed:
             try:
-                snapshot = await self._begin()
+                snapshot = await self._resume_or_resync()
                 if snapshot is not None:
-                    yield Resync(snapshot)
-                async with self._gateway.stream("/v3/watch", self._request()) as stream:
+                    yield WatchResync(snapshot)
+                async with self._gateway.stream("/v3/watch", self._build_request()) as stream:
                     while (changes := await self._receive(stream)) is not None:
                         for change in changes:
                             yield change
-            except (StoreUnavailable, StreamBroken, EtcdRefusal) as problem:
+            except (DcsUnavailableError, StreamBrokenError, EtcdRejectedError) as error:
                 if self._gateway.closed:
                     return
-                was, self._state = self._state, _State.DOWN
-                if was is not _State.DOWN:
-                    _log.warning("store_watch_broken", prefix=self._prefix, reason=str(problem))
-                    yield Disconnected(str(problem))
-                if was is not _State.LIVE:
+                previous_state, self._state = self._state, _WatchState.DOWN
+                if previous_state is not _WatchState.DOWN:
+                    _log.warning("dcs.watch_broken", prefix=self._prefix, reason=str(error))
+                    yield WatchDisconnected(str(error))
+                if previous_state is not _WatchState.LIVE:
                     await asyncio.sleep(self._retry_s)
 
-    async def _begin(self) -> Snapshot | None:
+    async def _resume_or_resync(self) -> DcsSnapshot | None:
         """A fresh list, or None if what was seen so far can be continued. Linearizable: never from a member behind."""
-        if self._anchor is not None:
-            goal = await self._goal_if_same_history(self._anchor)
-            if goal is not None:
-                self._goal = goal
+        if self._checkpoint is not None:
+            target = await self._find_resume_target(self._checkpoint)
+            if target is not None:
+                self._target = target
                 return None
         snapshot = await read_prefix(self._gateway, self._prefix)
         newest = max(snapshot.entries, key=lambda entry: entry.revision, default=None)
-        self._anchor = Anchor(snapshot.revision, newest.key if newest else None, newest)
-        self._goal = Goal(snapshot.revision)
+        self._checkpoint = WatchCheckpoint(snapshot.revision, newest.key if newest else None, newest)
+        self._target = CatchUpTarget(snapshot.revision)
         return snapshot
 
-    async def _goal_if_same_history(self, anchor: Anchor) -> Goal | None:
+    async def _find_resume_target(self, checkpoint: WatchCheckpoint) -> CatchUpTarget | None:
         """What is to be caught up with; None if it is another history or the anchor has been compacted away."""
-        below = key_range(self._prefix)
-        then = {"revision": str(anchor.revision), "limit": "1"}
-        anchored = below if anchor.key is None else {"key": encode(anchor.key)}
+        prefix_range = build_key_range(self._prefix)
+        at_checkpoint = {"revision": str(checkpoint.revision), "limit": "1"}
+        checkpoint_range = prefix_range if checkpoint.key is None else {"key": encode(checkpoint.key)}
         try:
-            held = await self._gateway.call("/v3/kv/range", {**anchored, **then})
-            before = await self._gateway.call("/v3/kv/range", {**below, **then, "count_only": True})
-        except EtcdRefusal as refusal:
-            if refusal.code != OUT_OF_RANGE:  # compacted, or a revision that etcd has not reached (any more)
+            checkpoint_response = await self._gateway.call("/v3/kv/range", {**checkpoint_range, **at_checkpoint})
+            before = await self._gateway.call("/v3/kv/range", {**prefix_range, **at_checkpoint, "count_only": True})
+        except EtcdRejectedError as rejection:
+            if rejection.code != OUT_OF_RANGE:  # compacted, or a revision that etcd has not reached (any more)
                 raise
-            _log.warning("store_history_lost", prefix=self._prefix, reason=refusal.message)
+            _log.warning("dcs.history_lost", prefix=self._prefix, reason=rejection.message)
             return None
-        if next(iter(entries_of(held.body)), None) != anchor.entry:
-            _log.warning("store_history_lost", prefix=self._prefix, reason="another history: restored from a backup?")
+        if next(iter(parse_entries(checkpoint_response.body)), None) != checkpoint.entry:
+            _log.warning("dcs.history_lost", prefix=self._prefix, reason="another history: restored from a backup?")
             return None
-        now = await self._gateway.call("/v3/kv/range", {**below, **_NEWEST})
-        newest = max((entry.revision for entry in entries_of(now.body)), default=0)
-        pending = newest > anchor.revision or before.body.get("count") != now.body.get("count")
-        return Goal(now.revision, pending, newest)
+        current = await self._gateway.call("/v3/kv/range", {**prefix_range, **_NEWEST})
+        newest = max((entry.revision for entry in parse_entries(current.body)), default=0)
+        pending = newest > checkpoint.revision or before.body.get("count") != current.body.get("count")
+        return CatchUpTarget(current.revision, pending, newest)
 
-    def _request(self) -> JsonObject:
-        assert self._anchor is not None
-        start = str(self._anchor.revision + 1)
-        return {"create_request": {**key_range(self._prefix), "start_revision": start, "progress_notify": True}}
+    def _build_request(self) -> JsonObject:
+        assert self._checkpoint is not None
+        start = str(self._checkpoint.revision + 1)
+        return {"create_request": {**build_key_range(self._prefix), "start_revision": start, "progress_notify": True}}
 
-    async def _receive(self, stream: GatewayStream) -> list[Change] | None:
+    async def _receive(self, stream: GatewayStream) -> list[WatchEvent] | None:
         """The changes of the next message (often none); None when etcd cancelled the watch. Raises StreamBroken."""
-        deadline = asyncio.get_running_loop().time() + self._silence_s
+        deadline = asyncio.get_running_loop().time() + self._timeout_s
         while True:
-            pause_s = self._silence_s / 3 if self._state is _State.LIVE else self._retry_s
+            pause_s = self._timeout_s / 3 if self._state is _WatchState.LIVE else self._retry_s
             message = await stream.receive(pause_s)
             if message is not None:
                 break
             if asyncio.get_running_loop().time() >= deadline:
-                raise StreamBroken(f"{stream.endpoint}: silent for {self._silence_s * 1000:.0f} ms")
+                raise StreamBrokenError(f"{stream.endpoint}: silent for {self._timeout_s * 1000:.0f} ms")
             stream.send({"progress_request": {}})
         if message.get("canceled"):
             if int(message.get("compact_revision", 0)) == 0:
-                raise StreamBroken(f"{stream.endpoint}: {message.get('cancel_reason', 'watch cancelled')}")
-            self._anchor = None
+                raise StreamBrokenError(f"{stream.endpoint}: {message.get('cancel_reason', 'watch cancelled')}")
+            self._checkpoint = None
             return None
         if message.get("created"):
             stream.send({"progress_request": {}})
             return []
-        changes = [self._seen(event) for event in message.get("events", ())]
+        changes = [self._apply_event(event) for event in message.get("events", ())]
         revision = int(message.get("header", {}).get("revision", 0))
-        if self._state is not _State.LIVE and self._reached(revision, bool(changes)):
-            self._state = _State.LIVE
-            changes.append(Connected(revision))
+        if self._state is not _WatchState.LIVE and self._has_caught_up(revision, bool(changes)):
+            self._state = _WatchState.LIVE
+            changes.append(WatchConnected(revision))
         return changes
 
-    def _reached(self, revision: int, changed: bool) -> bool:
-        assert self._anchor is not None
-        goal = self._goal
-        if goal.pending and not (changed and self._anchor.revision >= goal.newest):
+    def _has_caught_up(self, revision: int, changed: bool) -> bool:
+        assert self._checkpoint is not None
+        target = self._target
+        if target.has_pending_changes and not (changed and self._checkpoint.revision >= target.newest_revision):
             return False
-        return revision >= goal.revision
+        return revision >= target.revision
 
-    def _seen(self, event: JsonObject) -> Change:
+    def _apply_event(self, event: JsonObject) -> WatchEvent:
         kv = event["kv"]
-        entry = entry_of(kv)
+        entry = parse_entry(kv)
         if event.get("type") == "DELETE":
-            self._anchor = Anchor(entry.revision, entry.key, None)
-            return Deleted(entry.key, entry.revision)
-        self._anchor = Anchor(entry.revision, entry.key, entry)
-        return Put(entry)
+            self._checkpoint = WatchCheckpoint(entry.revision, entry.key, None)
+            return KeyDeleted(entry.key, entry.revision)
+        self._checkpoint = WatchCheckpoint(entry.revision, entry.key, entry)
+        return KeyPut(entry)
 
 
-async def read_prefix(gateway: EtcdGateway, prefix: str) -> Snapshot:
+async def read_prefix(gateway: EtcdGateway, prefix: str) -> DcsSnapshot:
     """All below a prefix at one revision."""
-    answer = await gateway.call("/v3/kv/range", key_range(prefix))
-    return Snapshot(entries_of(answer.body), answer.revision)
+    response = await gateway.call("/v3/kv/range", build_key_range(prefix))
+    return DcsSnapshot(parse_entries(response.body), response.revision)
 
 
 def encode(text: str | bytes) -> str:
@@ -183,7 +199,7 @@ def encode(text: str | bytes) -> str:
     return b64encode(text.encode() if isinstance(text, str) else text).decode("ascii")
 
 
-def key_range(prefix: str) -> JsonObject:
+def build_key_range(prefix: str) -> JsonObject:
     """The keys below a prefix, as etcd says it; the empty prefix is everything."""
     raw = prefix.encode()
     if not raw:
@@ -192,12 +208,12 @@ def key_range(prefix: str) -> JsonObject:
     return {"key": encode(raw), "range_end": encode(raw[:-1] + bytes([raw[-1] + 1]))}
 
 
-def entry_of(kv: JsonObject) -> Entry:
+def parse_entry(kv: JsonObject) -> DcsEntry:
     """One key as the gateway shows it. Empty fields are left out there."""
     value = b64decode(kv.get("value", ""))
-    return Entry(b64decode(kv["key"]).decode(errors="surrogateescape"), value, int(kv.get("mod_revision", 0)))
+    return DcsEntry(b64decode(kv["key"]).decode(errors="surrogateescape"), value, int(kv.get("mod_revision", 0)))
 
 
-def entries_of(answer: JsonObject) -> tuple[Entry, ...]:
+def parse_entries(response: JsonObject) -> tuple[DcsEntry, ...]:
     """The keys in the answer to a range request."""
-    return tuple(entry_of(kv) for kv in answer.get("kvs", ()))
+    return tuple(parse_entry(kv) for kv in response.get("kvs", ()))

@@ -7,9 +7,9 @@ from collections.abc import Awaitable, Callable
 
 import structlog
 
-from holdfast.model.errors import StoreUnavailable
+from holdfast.model.errors import DcsUnavailableError
 from holdfast.model.timeouts import Timeouts
-from holdfast.store.contract import Lease, LeaseEnded, Store
+from holdfast.store.contract import Dcs, DcsLease, LeaseExpiredError
 
 log = structlog.get_logger(__name__)
 
@@ -18,22 +18,22 @@ class LeasedRecord:
     """Publishes the newest record and renews its lease; nobody waits for it."""
 
     def __init__(
-        self, store: Store, timeouts: Timeouts, first: Callable[[bool], Awaitable[None]] | None = None
+        self, dcs: Dcs, timeouts: Timeouts, before_write: Callable[[bool], Awaitable[None]] | None = None
     ) -> None:
         """``first`` is awaited before each write, and told whether the lease is a new one."""
-        self._first = first
-        self._store = store
+        self._before_write = before_write
+        self._dcs = dcs
         self._timeouts = timeouts
-        self._wanted: tuple[str, bytes] | None = None
+        self._desired: tuple[str, bytes] | None = None
         self._changed = asyncio.Event()
-        self._lease: Lease | None = None
+        self._lease: DcsLease | None = None
         self._renew_s = timeouts.node_lease_s / 3
         self._renew_at_s = 0.0
 
     def publish(self, key: str, value: bytes) -> None:
         """Say this from now on; returns at once."""
-        if (key, value) != self._wanted:
-            self._wanted = key, value
+        if (key, value) != self._desired:
+            self._desired = key, value
             self._changed.set()
 
     async def run(self) -> None:
@@ -45,40 +45,40 @@ class LeasedRecord:
             except TimeoutError:
                 pass
             try:
-                await self._once()
-            except StoreUnavailable as error:
-                log.debug("record.unpublished", error=str(error))
-                await asyncio.sleep(self._timeouts.retry_min_ms / 1000)
+                await self._sync()
+            except DcsUnavailableError as error:
+                log.debug("record.publish_failed", error=str(error))
+                await asyncio.sleep(self._timeouts.min_retry_delay_ms / 1000)
 
     async def withdraw(self) -> None:
         """Take the record back: for a clean stop."""
         if self._lease is not None:
             try:
-                await self._store.revoke_lease(self._lease)
-            except StoreUnavailable as error:
-                log.debug("record.left", error=str(error))
+                await self._dcs.revoke_lease(self._lease)
+            except DcsUnavailableError as error:
+                log.debug("record.withdraw_failed", error=str(error))
 
-    async def _once(self) -> None:
+    async def _sync(self) -> None:
         """Write what has changed, and renew the lease when that is due: not for each change, which come in crowds."""
         now_s = asyncio.get_running_loop().time()
         if now_s >= self._renew_at_s:
-            if self._lease is not None and not await self._store.keep_alive(self._lease):
+            if self._lease is not None and not await self._dcs.keep_alive(self._lease):
                 self._lease = None
             self._renew_at_s = now_s + self._renew_s
-        if self._wanted is None:
+        if self._desired is None:
             return
-        fresh = self._lease is None
-        if self._first is not None:
-            await self._first(fresh)
+        is_new_lease = self._lease is None
+        if self._before_write is not None:
+            await self._before_write(is_new_lease)
         if self._lease is None:
-            self._lease = await self._store.grant_lease(self._timeouts.node_lease_s)
-        if fresh or self._changed.is_set():
-            key, value = self._wanted
+            self._lease = await self._dcs.grant_lease(self._timeouts.node_lease_s)
+        if is_new_lease or self._changed.is_set():
+            key, value = self._desired
             self._changed.clear()
             try:
-                await self._store.put(key, value, self._lease)
-            except StoreUnavailable as error:
+                await self._dcs.put(key, value, self._lease)
+            except DcsUnavailableError as error:
                 self._changed.set()
-                if isinstance(error, LeaseEnded):
+                if isinstance(error, LeaseExpiredError):
                     self._lease = None
                 raise

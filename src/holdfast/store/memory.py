@@ -1,6 +1,6 @@
 """The store in memory: passes the same suite as etcd, and can be made to fail in every way that etcd can.
 
-Several `MemoryStore` share one `MemoryBackend`, as several processes share one etcd. Time comes from ``clock`` in
+Several `MemoryDcs` share one `MemoryBackend`, as several processes share one etcd. Time comes from ``clock`` in
 seconds; without one the running event loop's clock is used and leases end by themselves. With one, whoever moves the
 clock calls `MemoryBackend.expire_leases` afterwards.
 """
@@ -15,80 +15,80 @@ from collections.abc import AsyncIterator, Callable
 from dataclasses import dataclass, field
 from enum import Enum, auto
 
-from holdfast.core.chain import head_of
-from holdfast.model.errors import StoreUnavailable
+from holdfast.core.chain import get_head
+from holdfast.model.errors import DcsUnavailableError
 from holdfast.model.event import Event
-from holdfast.model.keys import Keys
+from holdfast.model.keys import DcsKeys
 from holdfast.model.timeouts import Timeouts
-from holdfast.store.appending import Appending, follow_clocks, head_from, last_links
-from holdfast.store.clock import Clock
+from holdfast.store.appending import PendingAppends, find_last_links, observe_clocks, parse_head
+from holdfast.store.clock import HybridClock
 from holdfast.store.contract import (
-    ABSENT,
-    JOURNAL_ENTRIES_MAX,
-    TRIM_EVERY,
-    Change,
-    Connected,
-    Deleted,
-    Disconnected,
-    Entry,
-    Lease,
-    LeaseEnded,
-    Put,
-    Resync,
-    Snapshot,
+    ABSENT_REVISION,
+    APPENDS_PER_TRIM,
+    MAX_EVENTS,
+    DcsEntry,
+    DcsLease,
+    DcsSnapshot,
+    KeyDeleted,
+    KeyPut,
+    LeaseExpiredError,
+    WatchConnected,
+    WatchDisconnected,
+    WatchEvent,
+    WatchResync,
 )
 
 
-class Fault(Enum):
+class DcsFault(Enum):
     """What a request meets."""
 
     NONE = auto()
     REFUSED = auto()
     """Fails at once and has no effect."""
-    SILENT = auto()
+    TIMEOUT = auto()
     """Fails after the deadline and has no effect."""
-    ANSWER_LOST = auto()
+    RESPONSE_LOST = auto()
     """Takes effect, but fails after the deadline."""
 
 
 @dataclass(slots=True)
-class _State:
+class _BackendState:
     """What a backup would hold."""
 
     revision: int = 1
-    entries: dict[str, Entry] = field(default_factory=dict)
+    entries: dict[str, DcsEntry] = field(default_factory=dict)
     created: dict[str, int] = field(default_factory=dict)
-    history: list[Put | Deleted] = field(default_factory=list)
+    history: list[KeyPut | KeyDeleted] = field(default_factory=list)
     compacted: int = 0
     """Changes up to this revision are no longer in ``history``."""
 
 
 @dataclass(slots=True)
-class _Granted:
+class _LeaseState:
     ttl_s: int
-    ends_at_s: float
+    expires_at_s: float
     keys: set[str] = field(default_factory=set)
 
 
 @dataclass(frozen=True, slots=True)
-class Backup:
+class DcsBackup:
     """A copy of all keys and leases, as `MemoryBackend.backup` made it."""
 
-    state: _State
-    leases: dict[int, _Granted]
+    state: _BackendState
+    leases: dict[int, _LeaseState]
 
 
 class MemoryBackend:
     """What several stores share."""
 
     def __init__(self, clock: Callable[[], float] | None = None) -> None:
-        self.fault = Fault.NONE
-        """Met by every store; a `MemoryStore` has one of its own besides."""
+        self.fault = DcsFault.NONE
+        """Met by every store; a `MemoryDcs` has one of its own besides."""
         self._clock = clock
-        self._state = _State()
-        self._leases: dict[int, _Granted] = {}
+        self._state = _BackendState()
+        self._leases: dict[int, _LeaseState] = {}
         self._lease_ids = itertools.count(1)
-        self._writers = itertools.count(1)
+        self._writer_ids = itertools.count(1)
         self._generation = 0
         self._changed = asyncio.Event()
         self._timer: asyncio.TimerHandle | None = None
@@ -98,7 +98,7 @@ class MemoryBackend:
         """The revision of the whole store."""
         return self._state.revision
 
-    def set_fault(self, fault: Fault) -> None:
+    def set_fault(self, fault: DcsFault) -> None:
         """Break or mend the store for everybody."""
         self.fault = fault
         self._wake()
@@ -108,57 +108,57 @@ class MemoryBackend:
         self._state.history.clear()
         self._state.compacted = self._state.revision
 
-    def backup(self) -> Backup:
+    def backup(self) -> DcsBackup:
         """A copy of all keys now."""
-        return Backup(copy.deepcopy(self._state), copy.deepcopy(self._leases))
+        return DcsBackup(copy.deepcopy(self._state), copy.deepcopy(self._leases))
 
-    def restore(self, backup: Backup) -> None:
+    def restore(self, backup: DcsBackup) -> None:
         """Put an older copy in place, as an operator would after a disaster; its leases begin anew, as in etcd."""
         self._state = copy.deepcopy(backup.state)
         self._leases = copy.deepcopy(backup.leases)
-        for granted in self._leases.values():
-            granted.ends_at_s = self._now() + granted.ttl_s
-        self._arm()
+        for lease_state in self._leases.values():
+            lease_state.expires_at_s = self._now() + lease_state.ttl_s
+        self._schedule_expiry()
         self._generation += 1
         self._wake()
 
     def expire_leases(self) -> None:
         """End every lease whose time is up, as of the clock now."""
         now = self._now()
-        for lease_id in [i for i, granted in self._leases.items() if granted.ends_at_s <= now]:
+        for lease_id in [i for i, lease_state in self._leases.items() if lease_state.expires_at_s <= now]:
             self._end_lease(lease_id)
-        self._arm()
+        self._schedule_expiry()
 
     # What stores do; called by MemoryStore only.
 
     def _now(self) -> float:
         return self._clock() if self._clock is not None else asyncio.get_running_loop().time()
 
-    def _write(self, key: str, value: bytes, lease: Lease | None) -> int:
+    def _write(self, key: str, value: bytes, lease: DcsLease | None) -> int:
         self.expire_leases()
         if lease is not None and lease.id not in self._leases:
-            raise LeaseEnded("the lease has ended: grant a new one")
-        for granted in self._leases.values():
-            granted.keys.discard(key)
+            raise LeaseExpiredError("the lease has ended: grant a new one")
+        for lease_state in self._leases.values():
+            lease_state.keys.discard(key)
         if lease is not None:
             self._leases[lease.id].keys.add(key)
         state = self._state
         state.revision += 1
-        state.entries[key] = entry = Entry(key, value, state.revision)
+        state.entries[key] = entry = DcsEntry(key, value, state.revision)
         state.created.setdefault(key, state.revision)
-        state.history.append(Put(entry))
+        state.history.append(KeyPut(entry))
         self._wake()
         return state.revision
 
     def _swap(self, key: str, value: bytes, expected_revision: int) -> int | None:
-        return self._write(key, value, None) if self._is_at(key, expected_revision) else None
+        return self._write(key, value, None) if self._has_revision(key, expected_revision) else None
 
-    def _is_at(self, key: str, revision: int) -> bool:
+    def _has_revision(self, key: str, revision: int) -> bool:
         self.expire_leases()
         entry = self._state.entries.get(key)
-        return (entry.revision if entry is not None else ABSENT) == revision
+        return (entry.revision if entry is not None else ABSENT_REVISION) == revision
 
-    def _erase(self, keys: list[str]) -> None:
+    def _delete_keys(self, keys: list[str]) -> None:
         state = self._state
         if not keys:
             return
@@ -166,46 +166,46 @@ class MemoryBackend:
         for key in sorted(keys):
             del state.entries[key]
             del state.created[key]
-            state.history.append(Deleted(key, state.revision))
-            for granted in self._leases.values():
-                granted.keys.discard(key)
+            state.history.append(KeyDeleted(key, state.revision))
+            for lease_state in self._leases.values():
+                lease_state.keys.discard(key)
         self._wake()
 
-    def _below(self, prefix: str) -> Snapshot:
+    def _list_prefix(self, prefix: str) -> DcsSnapshot:
         self.expire_leases()
-        found = sorted((e for k, e in self._state.entries.items() if k.startswith(prefix)), key=lambda e: e.key)
-        return Snapshot(tuple(found), self._state.revision)
+        result = sorted((e for k, e in self._state.entries.items() if k.startswith(prefix)), key=lambda e: e.key)
+        return DcsSnapshot(tuple(result), self._state.revision)
 
-    def _since(self, revision: int) -> list[Put | Deleted]:
+    def _changes_since(self, revision: int) -> list[KeyPut | KeyDeleted]:
         history = self._state.history
         return history[bisect_right(history, revision, key=_revision) :]
 
-    def _oldest(self, prefix: str) -> list[str]:
+    def _keys_by_creation(self, prefix: str) -> list[str]:
         """Keys below a prefix, in the order in which they were created."""
         created = self._state.created
         return sorted((key for key in created if key.startswith(prefix)), key=created.__getitem__)
 
-    def _grant(self, ttl_s: int) -> Lease:
-        lease = Lease(next(self._lease_ids), ttl_s)
-        self._leases[lease.id] = _Granted(ttl_s, self._now() + ttl_s)
-        self._arm()
+    def _grant(self, ttl_s: int) -> DcsLease:
+        lease = DcsLease(next(self._lease_ids), ttl_s)
+        self._leases[lease.id] = _LeaseState(ttl_s, self._now() + ttl_s)
+        self._schedule_expiry()
         return lease
 
-    def _renew(self, lease: Lease) -> bool:
+    def _renew(self, lease: DcsLease) -> bool:
         self.expire_leases()
-        granted = self._leases.get(lease.id)
-        if granted is None:
+        lease_state = self._leases.get(lease.id)
+        if lease_state is None:
             return False
-        granted.ends_at_s = self._now() + granted.ttl_s
-        self._arm()
+        lease_state.expires_at_s = self._now() + lease_state.ttl_s
+        self._schedule_expiry()
         return True
 
     def _end_lease(self, lease_id: int) -> None:
-        granted = self._leases.pop(lease_id, None)
-        if granted is not None:
-            self._erase([key for key in granted.keys if key in self._state.entries])
+        lease_state = self._leases.pop(lease_id, None)
+        if lease_state is not None:
+            self._delete_keys([key for key in lease_state.keys if key in self._state.entries])
 
-    def _arm(self) -> None:
+    def _schedule_expiry(self) -> None:
         """Without a clock of the caller's, the event loop ends leases."""
         if self._clock is not None:
             return
@@ -213,7 +213,7 @@ class MemoryBackend:
             self._timer.cancel()
             self._timer = None
         if self._leases:
-            soonest = min(granted.ends_at_s for granted in self._leases.values())
+            soonest = min(lease_state.expires_at_s for lease_state in self._leases.values())
             self._timer = asyncio.get_running_loop().call_at(soonest, self.expire_leases)
 
     def _wake(self) -> None:
@@ -221,10 +221,10 @@ class MemoryBackend:
         changed.set()
 
 
-class MemoryStore:
+class MemoryDcs:
     """`Store` in memory.
 
-    A silent request fails after ``timeouts.store_request_ms``, a silent watch says so after ``store_silence_ms``.
+    A silent request fails after ``timeouts.dcs_request_timeout_ms``, a silent watch says so after ``dcs_watch_timeout_ms``.
     """
 
     def __init__(
@@ -233,159 +233,163 @@ class MemoryStore:
         backend: MemoryBackend | None = None,
         timeouts: Timeouts | None = None,
         *,
-        journal_entries_max: int = JOURNAL_ENTRIES_MAX,
+        max_events: int = MAX_EVENTS,
         owner: str | None = None,
     ) -> None:
         """``owner`` names the process for the key that carries its clock; None: its writes carry none."""
         timeouts = timeouts if timeouts is not None else Timeouts()
         self.backend = backend if backend is not None else MemoryBackend()
-        self._journal_entries_max = journal_entries_max
-        self._keys = Keys(cluster)
-        self._deadline_s = timeouts.store_request_ms / 1000
-        self._silence_s = timeouts.store_silence_ms / 1000
-        self._fault = Fault.NONE
+        self._max_events = max_events
+        self._keys = DcsKeys(cluster)
+        self._request_timeout_s = timeouts.dcs_request_timeout_ms / 1000
+        self._watch_timeout_s = timeouts.dcs_watch_timeout_ms / 1000
+        self._fault = DcsFault.NONE
         self._closed = False
-        self._writer = next(self.backend._writers)
-        self._appended = itertools.count(1)
-        self._appending = Appending()
+        self._writer_id = next(self.backend._writer_ids)
+        self._append_counter = itertools.count(1)
+        self._pending_appends = PendingAppends()
         self._owner = owner
-        self.clock = Clock()
+        self.clock = HybridClock()
 
-    def set_fault(self, fault: Fault) -> None:
+    def set_fault(self, fault: DcsFault) -> None:
         """Cut this client off, or mend it."""
         self._fault = fault
         self.backend._wake()
 
-    async def get(self, key: str) -> Entry | None:
+    async def get(self, key: str) -> DcsEntry | None:
         """See `Store.get`."""
-        await self._reach()
+        await self._simulate_request()
         self.backend.expire_leases()
         entry = self.backend._state.entries.get(key)
-        await self._answer()
+        await self._simulate_response()
         return entry
 
-    async def list(self, prefix: str) -> Snapshot:
+    async def list(self, prefix: str) -> DcsSnapshot:
         """See `Store.list`."""
-        await self._reach()
-        snapshot = self.backend._below(prefix)
-        await self._answer()
+        await self._simulate_request()
+        snapshot = self.backend._list_prefix(prefix)
+        await self._simulate_response()
         return snapshot
 
-    async def put(self, key: str, value: bytes, lease: Lease | None = None) -> int:
+    async def put(self, key: str, value: bytes, lease: DcsLease | None = None) -> int:
         """See `Store.put`."""
-        await self._reach()
-        self._tell_clock()
+        await self._simulate_request()
+        self._publish_clock()
         revision = self.backend._write(key, value, lease)
-        await self._answer()
+        await self._simulate_response()
         return revision
 
     async def compare_and_swap(self, key: str, value: bytes, expected_revision: int) -> int | None:
         """See `Store.compare_and_swap`."""
-        await self._reach()
-        if self.backend._is_at(key, expected_revision):
-            self._tell_clock()
+        await self._simulate_request()
+        if self.backend._has_revision(key, expected_revision):
+            self._publish_clock()
         revision = self.backend._swap(key, value, expected_revision)
-        await self._answer()
+        await self._simulate_response()
         return revision
 
     async def delete(self, key: str) -> None:
         """See `Store.delete`."""
-        await self._reach()
-        self.backend._erase([key] if key in self.backend._state.entries else [])
-        await self._answer()
+        await self._simulate_request()
+        self.backend._delete_keys([key] if key in self.backend._state.entries else [])
+        await self._simulate_response()
 
     async def delete_prefix(self, prefix: str) -> None:
         """See `Store.delete_prefix`."""
-        await self._reach()
-        self.backend._erase([entry.key for entry in self.backend._below(prefix).entries])
-        await self._answer()
+        await self._simulate_request()
+        self.backend._delete_keys([entry.key for entry in self.backend._list_prefix(prefix).entries])
+        await self._simulate_response()
 
-    async def grant_lease(self, ttl_s: int) -> Lease:
+    async def grant_lease(self, ttl_s: int) -> DcsLease:
         """See `Store.grant_lease`."""
-        await self._reach()
+        await self._simulate_request()
         lease = self.backend._grant(ttl_s)
-        await self._answer()
+        await self._simulate_response()
         return lease
 
-    async def keep_alive(self, lease: Lease) -> bool:
+    async def keep_alive(self, lease: DcsLease) -> bool:
         """See `Store.keep_alive`."""
-        await self._reach()
+        await self._simulate_request()
         renewed = self.backend._renew(lease)
-        await self._answer()
+        await self._simulate_response()
         return renewed
 
-    async def revoke_lease(self, lease: Lease) -> None:
+    async def revoke_lease(self, lease: DcsLease) -> None:
         """See `Store.revoke_lease`."""
-        await self._reach()
+        await self._simulate_request()
         self.backend._end_lease(lease.id)
-        self.backend._arm()
-        await self._answer()
+        self.backend._schedule_expiry()
+        await self._simulate_response()
 
-    async def watch(self, prefix: str) -> AsyncIterator[Change]:
+    async def watch(self, prefix: str) -> AsyncIterator[WatchEvent]:
         """See `Store.watch`."""
         backend = self.backend
         seen = generation = -1
         live: bool | None = None
         while not self._closed:
             changed = backend._changed  # taken first, so that nothing that happens from here on is slept through
-            if self._effective_fault() is not Fault.NONE:
+            if self._effective_fault() is not DcsFault.NONE:
                 if live is not False:
-                    if live and self._effective_fault() is Fault.SILENT and await _set_within(changed, self._silence_s):
+                    if (
+                        live
+                        and self._effective_fault() is DcsFault.TIMEOUT
+                        and await _wait_for_event(changed, self._watch_timeout_s)
+                    ):
                         continue
                     live = False
-                    yield Disconnected("the store does not answer")
+                    yield WatchDisconnected("the store does not answer")
                     continue
             else:
                 if seen < backend._state.compacted or generation != backend._generation:
-                    snapshot = backend._below(prefix)
+                    snapshot = backend._list_prefix(prefix)
                     seen, generation = snapshot.revision, backend._generation
-                    follow_clocks(self.clock, self._keys, Resync(snapshot))
-                    yield Resync(snapshot)
+                    observe_clocks(self.clock, self._keys, WatchResync(snapshot))
+                    yield WatchResync(snapshot)
                     continue
-                batch = backend._since(seen)
+                batch = backend._changes_since(seen)
                 seen = backend._state.revision
                 for change in batch:
                     if _key(change).startswith(prefix):
-                        follow_clocks(self.clock, self._keys, change)
+                        observe_clocks(self.clock, self._keys, change)
                         yield change
                 if batch:
                     continue
                 if not live:
                     live = True
-                    yield Connected(seen)
+                    yield WatchConnected(seen)
                     continue
             await changed.wait()
 
     async def append_event(self, event: Event) -> Event:
         """See `Store.append_event`."""
-        await self._reach()
-        head = head_from(self.backend._state.entries.get(self._keys.head(event.source)))
-        kept = self._appending.kept_already(event, head)
-        if kept is None:
-            kept = self._appending.seal(event, head)
-            number = next(self._appended)
-            key = f"{self._keys.journal}{event.at_ms:015.0f}-{event.source}-{self._writer}-{number:08d}"
-            self.backend._write(key, kept.to_json(), None)
-            self.backend._write(self._keys.head(event.source), head_of(kept).to_json(), None)
-            if number % TRIM_EVERY == 0:
-                self._trim_journal()
-        await self._answer()
-        self._appending.answered(event)
-        return kept
+        await self._simulate_request()
+        head = parse_head(self.backend._state.entries.get(self._keys.event_head(event.source)))
+        stored = self._pending_appends.find_committed(event, head)
+        if stored is None:
+            stored = self._pending_appends.seal(event, head)
+            number = next(self._append_counter)
+            key = f"{self._keys.events}{event.at_ms:015.0f}-{event.source}-{self._writer_id}-{number:08d}"
+            self.backend._write(key, stored.to_json(), None)
+            self.backend._write(self._keys.event_head(event.source), get_head(stored).to_json(), None)
+            if number % APPENDS_PER_TRIM == 0:
+                self._trim_event_log()
+        await self._simulate_response()
+        self._pending_appends.acknowledge(event)
+        return stored
 
-    def _trim_journal(self) -> None:
-        keys = self.backend._oldest(self._keys.journal)[: -self._journal_entries_max]
-        left = last_links((key, self.backend._state.entries[key].value) for key in keys)
-        for source, (_, base) in left.items():
-            self.backend._write(self._keys.base(source), base.to_json(), None)
-        self.backend._erase(keys)
+    def _trim_event_log(self) -> None:
+        keys = self.backend._keys_by_creation(self._keys.events)[: -self._max_events]
+        last_removed = find_last_links((key, self.backend._state.entries[key].value) for key in keys)
+        for source, (_, base) in last_removed.items():
+            self.backend._write(self._keys.event_base(source), base.to_json(), None)
+        self.backend._delete_keys(keys)
 
     async def read_events(self, limit: int = 1000) -> tuple[Event, ...]:
         """See `Store.read_events`."""
-        await self._reach()
-        keys = self.backend._oldest(self._keys.journal)[-limit:] if limit > 0 else []
+        await self._simulate_request()
+        keys = self.backend._keys_by_creation(self._keys.events)[-limit:] if limit > 0 else []
         events = tuple(Event.from_json(self.backend._state.entries[key].value) for key in keys)
-        await self._answer()
+        await self._simulate_response()
         return events
 
     async def close(self) -> None:
@@ -393,33 +397,33 @@ class MemoryStore:
         self._closed = True
         self.backend._wake()
 
-    def _tell_clock(self) -> None:
+    def _publish_clock(self) -> None:
         if self._owner is not None:
-            self.backend._write(self._keys.clock(self._owner), str(self.clock.stamp()).encode(), None)
+            self.backend._write(self._keys.clock(self._owner), str(self.clock.tick()).encode(), None)
 
-    def _effective_fault(self) -> Fault:
-        return self._fault if self._fault is not Fault.NONE else self.backend.fault
+    def _effective_fault(self) -> DcsFault:
+        return self._fault if self._fault is not DcsFault.NONE else self.backend.fault
 
-    async def _reach(self) -> None:
+    async def _simulate_request(self) -> None:
         """The way there: one turn of the event loop, or the fault."""
         if self._closed:
-            raise StoreUnavailable("this store was closed by its owner")
+            raise DcsUnavailableError("this store was closed by its owner")
         await asyncio.sleep(0)
         fault = self._effective_fault()
-        if fault is Fault.SILENT:
-            await asyncio.sleep(self._deadline_s)
-        if fault in (Fault.REFUSED, Fault.SILENT):
-            raise StoreUnavailable("the store does not answer")
+        if fault is DcsFault.TIMEOUT:
+            await asyncio.sleep(self._request_timeout_s)
+        if fault in (DcsFault.REFUSED, DcsFault.TIMEOUT):
+            raise DcsUnavailableError("the store does not answer")
 
-    async def _answer(self) -> None:
+    async def _simulate_response(self) -> None:
         """The way back."""
-        if self._effective_fault() is Fault.ANSWER_LOST:
-            await asyncio.sleep(self._deadline_s)
-            raise StoreUnavailable("the store does not answer")
+        if self._effective_fault() is DcsFault.RESPONSE_LOST:
+            await asyncio.sleep(self._request_timeout_s)
+            raise DcsUnavailableError("the store does not answer")
         await asyncio.sleep(0)
 
 
-async def _set_within(event: asyncio.Event, seconds: float) -> bool:
+async def _wait_for_event(event: asyncio.Event, seconds: float) -> bool:
     try:
         async with asyncio.timeout(seconds):
             await event.wait()
@@ -428,9 +432,9 @@ async def _set_within(event: asyncio.Event, seconds: float) -> bool:
     return True
 
 
-def _revision(change: Put | Deleted) -> int:
-    return change.entry.revision if isinstance(change, Put) else change.revision
+def _revision(change: KeyPut | KeyDeleted) -> int:
+    return change.entry.revision if isinstance(change, KeyPut) else change.revision
 
 
-def _key(change: Put | Deleted) -> str:
-    return change.entry.key if isinstance(change, Put) else change.key
+def _key(change: KeyPut | KeyDeleted) -> str:
+    return change.entry.key if isinstance(change, KeyPut) else change.key

@@ -11,324 +11,327 @@ from dataclasses import replace
 from typing import Any
 
 from holdfast.core import choice, coordination, durability, giving_up, leadership, membership, quorum, rules
-from holdfast.core.forecast import Standing
-from holdfast.core.observation import Observation, RegisterTrouble
-from holdfast.model.lsn import Lsn, Position
-from holdfast.model.register import Member, Quorum, Register, RegisterAge
+from holdfast.core.forecast import ClusterSnapshot
+from holdfast.core.observation import ClusterStateProblem, Observation
+from holdfast.model.lsn import Lsn, WalPosition
+from holdfast.model.register import ClusterState, ClusterStateVersion, Member, Quorum
 from holdfast.model.report import NodeReport
 from holdfast.model.server import ServerView, Upstream
 from holdfast.model.timeouts import Timeouts
 from holdfast.node import observer
-from holdfast.node.promise import Names
+from holdfast.node.promise import IdGenerator
 from holdfast.testing import ending
-from holdfast.testing.directory import Directory, Record
-from holdfast.testing.host import CountedNames
-from holdfast.testing.names import NOBODY
-from holdfast.testing.postgres import Postgres
-from holdfast.testing.replication import Receiver, Sender
+from holdfast.testing.directory import SimulatedDataDirectory, SimulatedWalRecord
+from holdfast.testing.host import SequentialIdGenerator
+from holdfast.testing.names import NO_SYNC_STANDBYS
+from holdfast.testing.postgres import SimulatedPostgres
+from holdfast.testing.replication import SimulatedWalReceiver, SimulatedWalSender
 from holdfast.testing.server import SimulatedServer
-from holdfast.testing.wiring import Wiring
+from holdfast.testing.wiring import ComponentFactory
 from holdfast.testing.world import World
 
 
-class Broken(Wiring):
+class Mutant(ComponentFactory):
     """A variant: what it puts in the place of what. Subclasses say which rule they leave out."""
 
-    replacements: tuple[tuple[Any, str, Any], ...] = ()
+    patches: tuple[tuple[Any, str, Any], ...] = ()
 
     @contextmanager
-    def in_force(self) -> Iterator[None]:
-        """See `Wiring.in_force`."""
-        former = [(place, name, vars(place).get(name)) for place, name, _ in self.replacements]
-        for place, name, other in self.replacements:
-            setattr(place, name, other)
+    def apply_patches(self) -> Iterator[None]:
+        """See `ComponentFactory.apply_patches`."""
+        originals = [(target, name, vars(target).get(name)) for target, name, _ in self.patches]
+        for target, name, replacement in self.patches:
+            setattr(target, name, replacement)
         try:
             yield
         finally:
-            for place, name, real in former:
-                if real is None:
-                    delattr(place, name)  # a name of Python's own
+            for target, name, original in originals:
+                if original is None:
+                    delattr(target, name)  # a name of Python's own
                 else:
-                    setattr(place, name, real)
+                    setattr(target, name, original)
 
 
 # ---- safety ---------------------------------------------------------------------------------------------------
 
 
-class AnybodySuffices(Broken):
+class NoQuorumIntersection(Mutant):
     """Recruit anybody instead of the committed leader or |S| - k + 1 members."""
 
-    replacements = (
+    patches = (
         (choice, "standbys_suffice", lambda committed, recruits: bool(recruits)),
         (coordination, "recruits_suffice", lambda committed, recruits: True),
     )
 
 
-class GoesOnStreaming(Broken):
+class NoDetachBeforeElection(Mutant):
     """Report the position of a standby that still receives, and make it stop a moment later."""
 
-    def server(self, postgres: Postgres, timeouts: Timeouts) -> SimulatedServer:
-        """See `Wiring.server`."""
+    def create_server(self, postgres: SimulatedPostgres, timeouts: Timeouts) -> SimulatedServer:
+        """See `ComponentFactory.create_server`."""
         return _UndetachedServer(postgres, timeouts)
 
 
 class _UndetachedServer(SimulatedServer):
-    async def detach(self) -> Position:
+    async def stop_streaming(self) -> WalPosition:
         """The position, while log still comes in."""
-        directory = await self._statement()
+        directory = await self._simulate_statement()
         postgres = self.postgres
-        postgres.soon(postgres.random.uniform(100, 400), postgres.follow, None, "")
-        return directory.position()
+        postgres.schedule(postgres.random.uniform(100, 400), postgres.follow, None, "")
+        return directory.flushed_position()
 
 
-class AnyLog(Broken):
+class PromoteLeastWal(Mutant):
     """Promote the recruit with the least log instead of the most."""
 
-    replacements = ((choice, "max", min),)
+    patches = ((choice, "max", min),)
 
 
-def _whoever_it_is(o: Observation, successor: NodeReport) -> bool:
-    return successor.position is not None
+def _accept_any_target(o: Observation, target: NodeReport) -> bool:
+    return target.position is not None
 
 
-class AnySuccessor(Broken):
+class SwitchoverToLaggingStandby(Mutant):
     """Hand over to a standby that does not have all of the log yet."""
 
-    replacements = ((rules, "has_all_log", _whoever_it_is),)
+    patches = ((rules, "has_all_log", _accept_any_target),)
 
 
-def _always_covered(members: Quorum, flushed: object, lsn: Lsn) -> bool:
+def _always_replicated(members: Quorum, flushed: object, lsn: Lsn) -> bool:
     return True
 
 
-class NoBarrier(Broken):
+class NoBarrier(Mutant):
     """Commit the new configuration before its record is on k of its members."""
 
-    replacements = ((leadership, "covered", _always_covered),)
+    patches = ((leadership, "covered", _always_replicated),)
 
 
-class OpenAtOnce(Broken):
+class WritableOnPromotion(Mutant):
     """PostgreSQL acknowledges as soon as it is promoted."""
 
-    def server(self, postgres: Postgres, timeouts: Timeouts) -> SimulatedServer:
-        """See `Wiring.server`."""
-        return _OpenServer(postgres, timeouts)
+    def create_server(self, postgres: SimulatedPostgres, timeouts: Timeouts) -> SimulatedServer:
+        """See `ComponentFactory.create_server`."""
+        return _ImmediatelyWritableServer(postgres, timeouts)
 
 
-class _OpenServer(SimulatedServer):
+class _ImmediatelyWritableServer(SimulatedServer):
     async def promote(self, epoch: int) -> None:
         """What is shown is the barrier; what is in force is nothing."""
-        self.postgres.real_names = NOBODY
+        self.postgres.effective_sync_names = NO_SYNC_STANDBYS
         await super().promote(epoch)
 
 
-_trouble = observer._trouble
+_real_check_cluster_state = observer._check_cluster_state
 
 
-_OLD = (RegisterTrouble.OLDER_THAN_PROMISE, RegisterTrouble.OLDER_THAN_SEEN)
+_STALE_STATE_PROBLEMS = (ClusterStateProblem.OLDER_THAN_PROMISED_EPOCH, ClusterStateProblem.OLDER_THAN_SEEN)
 
 
-def _any_register(look: observer.Look, newest: RegisterAge) -> RegisterTrouble | None:
-    trouble = _trouble(look, newest)
-    return None if trouble in _OLD else trouble
+def _ignore_stale_state(poll: observer.PollResult, newest: ClusterStateVersion) -> ClusterStateProblem | None:
+    problem = _real_check_cluster_state(poll, newest)
+    return None if problem in _STALE_STATE_PROBLEMS else problem
 
 
-def _any_of_its_epoch(look: observer.Look, newest: RegisterAge) -> RegisterTrouble | None:
-    trouble = _trouble(look, newest)
-    return None if trouble is RegisterTrouble.OLDER_THAN_SEEN else trouble
+def _ignore_stale_generation(poll: observer.PollResult, newest: ClusterStateVersion) -> ClusterStateProblem | None:
+    problem = _real_check_cluster_state(poll, newest)
+    return None if problem is ClusterStateProblem.OLDER_THAN_SEEN else problem
 
 
-class NoPromise(Broken):
+class NoPromisedEpochCheck(Mutant):
     """Obey whatever the register says, also if it is older than what was promised."""
 
-    replacements = ((observer, "_trouble", _any_register),)
+    patches = ((observer, "_trouble", _ignore_stale_state),)
 
 
-class NoGeneration(Broken):
+class NoGenerationCheck(Mutant):
     """Obey a register that is older than one seen before, if its epoch is not."""
 
-    replacements = ((observer, "_trouble", _any_of_its_epoch),)
+    patches = ((observer, "_trouble", _ignore_stale_generation),)
 
 
-def _implies_anything(stronger: Quorum, weaker: Quorum) -> bool:
+def _always_implies(stronger: Quorum, weaker: Quorum) -> bool:
     return True
 
 
-class NotImplied(Broken):
+class NoQuorumImplicationCheck(Mutant):
     """PostgreSQL's setting need not imply the register's."""
 
-    replacements = ((quorum, "implies", _implies_anything),)
+    patches = ((quorum, "implies", _always_implies),)
 
 
-class NotCaughtUp(Broken):
+class NoCatchUpCheck(Mutant):
     """The register tightens before the log so far is on the members that it will name."""
 
-    replacements = ((quorum, "covered", _always_covered),)
+    patches = ((quorum, "covered", _always_replicated),)
 
 
-class TakenAtOnce(Broken):
+class NoReloadWait(Mutant):
     """The register tightens though the checkpointer may not have told anybody yet that there are names."""
 
-    def server(self, postgres: Postgres, timeouts: Timeouts) -> SimulatedServer:
-        """See `Wiring.server`."""
-        return _HastyServer(postgres, timeouts)
+    def create_server(self, postgres: SimulatedPostgres, timeouts: Timeouts) -> SimulatedServer:
+        """See `ComponentFactory.create_server`."""
+        return _InstantReloadServer(postgres, timeouts)
 
 
-class _HastyServer(SimulatedServer):
-    async def view(self) -> ServerView:
+class _InstantReloadServer(SimulatedServer):
+    async def poll(self) -> ServerView:
         """Names are in force as soon as they are there."""
-        return replace(await super().view(), names_taken=True)
+        return replace(await super().poll(), standby_names_applied=True)
 
 
-class NamesOnly(Broken):
+class NoIncarnations(Mutant):
     """A directory made anew is the former member: it streams under its name, also while it is half made."""
 
-    def names(self, world: World, node: str) -> Names:
-        """See `Wiring.names`."""
-        return _NodeNames(world, node)
+    def create_id_generator(self, world: World, node: str) -> IdGenerator:
+        """See `ComponentFactory.create_id_generator`."""
+        return _ConstantIdGenerator(world, node)
 
-    def server(self, postgres: Postgres, timeouts: Timeouts) -> SimulatedServer:
-        """See `Wiring.server`."""
+    def create_server(self, postgres: SimulatedPostgres, timeouts: Timeouts) -> SimulatedServer:
+        """See `ComponentFactory.create_server`."""
         return _SameNameServer(postgres, timeouts)
 
 
-class _NodeNames(CountedNames):
+class _ConstantIdGenerator(SequentialIdGenerator):
     def __init__(self, world: World, node: str) -> None:
         super().__init__(world)
         self._node = node
 
-    def incarnation(self) -> str:
+    def new_incarnation(self) -> str:
         """Always the same."""
         return f"{int(self._node[1:]):08x}"
 
 
 class _SameNameServer(SimulatedServer):
-    async def _copy(self, found: Directory, source: Upstream, member: Member) -> None:
+    async def _copy(self, source_directory: SimulatedDataDirectory, source: Upstream, member: Member) -> None:
         """While the files travel, the log is streamed under the member's name, and what is flushed is reported."""
         upstream = self.postgres.servers[source.node]
         receiver = _CopyingReceiver(self.postgres, upstream, member.application_name)
-        receiver.begin(found)
+        receiver.start(source_directory)
         try:
-            await super()._copy(found, source, member)
+            await super()._copy(source_directory, source, member)
         finally:
             receiver.close()
 
 
-class _CopyingReceiver(Receiver):
+class _CopyingReceiver(SimulatedWalReceiver):
     """Takes log into a directory that is no directory yet."""
 
-    def begin(self, found: Directory) -> None:
+    def start(self, source_directory: SimulatedDataDirectory) -> None:
         """Stream from what is there now."""
-        self.streams = True
-        self.sender = sender = Sender(self.upstream, self, self.name, found.flushed)
-        self.upstream.senders.append(sender)
+        self.streaming = True
+        self.sender = sender = SimulatedWalSender(self.upstream, self, self.name, source_directory.flushed_count)
+        self.upstream.walsenders.append(sender)
 
-    def _write(self, sender: Sender, records: list[Record]) -> None:
+    def _write(self, sender: SimulatedWalSender, records: list[SimulatedWalRecord]) -> None:
         if self.is_open:
-            sender.up.send(self._reported, sender, records[-1].end)
+            sender.to_upstream.send(self._deliver_feedback, sender, records[-1].end)
 
 
-def _whoever_leads(o: Observation, register: Register) -> bool:
-    return register.candidate is not None and giving_up.leads_now(o, register, register.candidate) is not None
+def _discard_for_any_candidate(o: Observation, cluster_state: ClusterState) -> bool:
+    return (
+        cluster_state.candidate is not None
+        and giving_up.get_promoted_report(o, cluster_state, cluster_state.candidate) is not None
+    )
 
 
-class GivesUpForAnybody(Broken):
+class DiscardWalForAnyCandidate(Mutant):
     """Give a log that does not fit up as soon as a candidate is promoted, whoever it is."""
 
-    replacements = ((leadership, "gives_up", _whoever_leads),)
+    patches = ((leadership, "gives_up", _discard_for_any_candidate),)
 
 
-class AnyConnection(Broken):
+class NoSlotExclusion(Mutant):
     """Members stream through no slot of their own: one that has connected again is counted twice."""
 
-    replacements = ((Postgres, "lets_in", lambda server, host: True),)
+    patches = ((SimulatedPostgres, "lets_in", lambda server, host: True),)
 
 
-class NoLeaseWait(Broken):
+class NoLeaseWait(Mutant):
     """Promote without a leader whose commits were local as soon as its lease is revoked, not when it is over."""
 
-    replacements = ((durability, "lease_is_over", durability.is_revoked),)
+    patches = ((durability, "lease_is_over", durability.is_lease_revoked),)
 
 
-def _holds_anyway(o: Observation) -> bool:
+def _always_holds_lease(o: Observation) -> bool:
     return True
 
 
-class NoLease(Broken):
+class NoLease(Mutant):
     """Turn to local commits, and stay there, without the lease."""
 
-    replacements = ((membership, "holds_lease", _holds_anyway), (leadership, "holds_lease", _holds_anyway))
+    patches = ((membership, "holds_lease", _always_holds_lease), (leadership, "holds_lease", _always_holds_lease))
 
 
 # ---- liveness -------------------------------------------------------------------------------------------------
 
 
-class NoPreVote(Broken):
+class NoPreVote(Mutant):
     """Open an epoch without asking who could join it."""
 
-    replacements = ((coordination, "prevote_passes", lambda o, register, willing: True),)
+    patches = ((coordination, "prevote_passes", lambda o, cluster_state, willing: True),)
 
 
-def _same_timeout_ms(o: Observation, register: Register) -> int:
-    return o.timeouts.recruit_phase_ms
+def _constant_timeout_ms(o: Observation, cluster_state: ClusterState) -> int:
+    return o.timeouts.election_timeout_ms
 
 
-class NoBackOff(Broken):
+class NoBackoff(Mutant):
     """Each phase has the same time-out, however many epochs were replaced."""
 
-    replacements = ((coordination, "phase_timeout_ms", _same_timeout_ms),)
+    patches = ((coordination, "phase_timeout_ms", _constant_timeout_ms),)
 
 
-def _only_replaced(o: Observation, member: Member) -> bool:
-    return membership._superseded(o, member) or not o.policy.promotable(member.node)
+def _leaves_only_if_superseded(o: Observation, member: Member) -> bool:
+    return membership._is_superseded(o, member) or not o.policy.is_promotable(member.node)
 
 
-class KeepsTheSilent(Broken):
+class KeepUnresponsiveStandbys(Mutant):
     """A member that does not stream stays in S for ever."""
 
-    replacements = ((membership, "_is_leaving", _only_replaced),)
+    patches = ((membership, "_is_leaving", _leaves_only_if_superseded),)
 
 
-class NeverGivesUp(Broken):
+class NeverDiscardWal(Mutant):
     """Keep a log that does not fit until somebody serves, also if that is the last who could confirm it."""
 
-    replacements = ((leadership, "gives_up", lambda o, register: False),)
+    patches = ((leadership, "gives_up", lambda o, cluster_state: False),)
 
 
-def _nothing_to_say(now: Standing) -> None:
+def _report_no_blocker(now: ClusterSnapshot) -> None:
     return None
 
 
-class SaysNothing(Broken):
+class NoBlockerReport(Mutant):
     """Status does not say why writes wait."""
 
-    replacements = ((ending, "impasse", _nothing_to_say),)
+    patches = ((ending, "impasse", _report_no_blocker),)
 
 
-VARIANTS: dict[str, Callable[[], Broken]] = {
-    "intersect": AnybodySuffices,
-    "revoke-first": GoesOnStreaming,
-    "best-log": AnyLog,
-    "successor": AnySuccessor,
+MUTANTS: dict[str, Callable[[], Mutant]] = {
+    "intersect": NoQuorumIntersection,
+    "revoke-first": NoDetachBeforeElection,
+    "best-log": PromoteLeastWal,
+    "successor": SwitchoverToLaggingStandby,
     "barrier": NoBarrier,
-    "closed-until-serving": OpenAtOnce,
-    "promise": NoPromise,
-    "generation": NoGeneration,
-    "implied": NotImplied,
-    "caught-up": NotCaughtUp,
-    "names-taken": TakenAtOnce,
-    "incarnation": NamesOnly,
-    "log-kept": GivesUpForAnybody,
-    "slot": AnyConnection,
+    "closed-until-serving": WritableOnPromotion,
+    "promise": NoPromisedEpochCheck,
+    "generation": NoGenerationCheck,
+    "implied": NoQuorumImplicationCheck,
+    "caught-up": NoCatchUpCheck,
+    "names-taken": NoReloadWait,
+    "incarnation": NoIncarnations,
+    "log-kept": DiscardWalForAnyCandidate,
+    "slot": NoSlotExclusion,
     "lease": NoLeaseWait,
     "lease-first": NoLease,
     "pre-vote": NoPreVote,
-    "back-off": NoBackOff,
-    "drop-silent": KeepsTheSilent,
-    "give-up": NeverGivesUp,
-    "say-why": SaysNothing,
+    "back-off": NoBackoff,
+    "drop-silent": KeepUnresponsiveStandbys,
+    "give-up": NeverDiscardWal,
+    "say-why": NoBlockerReport,
 }
 """What can be left out, by name; the safety rules have the names that the protocol's model gives them."""
 
-RULES = {name: (variant.__doc__ or "") for name, variant in VARIANTS.items()}
+MUTANT_DESCRIPTIONS = {name: (variant.__doc__ or "") for name, variant in MUTANTS.items()}
 """What each variant does instead."""

@@ -12,25 +12,25 @@ from functools import partial
 
 import structlog
 
-from holdfast.testing.breaks import VARIANTS
-from holdfast.testing.plan import plan_of
-from holdfast.testing.run import Result, run
-from holdfast.testing.wiring import Wiring
+from holdfast.testing.breaks import MUTANTS
+from holdfast.testing.plan import generate_plan
+from holdfast.testing.run import SimulationResult, run_simulation
+from holdfast.testing.wiring import ComponentFactory
 
-_CHUNK = 20
+_SEEDS_PER_CHUNK = 20
 
 
 @dataclass(frozen=True, slots=True)
-class Found:
+class SeedViolation:
     """A violation: which seed, which property, in which words."""
 
     seed: int
     kind: str
-    words: str
+    message: str
 
 
 @dataclass(slots=True)
-class Tally:
+class CampaignStats:
     """What many runs came to."""
 
     seeds: int = 0
@@ -40,15 +40,15 @@ class Tally:
     acknowledged: int = 0
     recovered: int = 0
     simulated_s: float = 0.0
-    seconds: float = 0.0
-    violations: list[Found] = field(default_factory=list)
+    elapsed_s: float = 0.0
+    violations: list[SeedViolation] = field(default_factory=list)
 
     @property
     def seeds_per_s(self) -> float:
         """How many runs in a second of real time."""
-        return self.seeds / self.seconds if self.seconds else 0.0
+        return self.seeds / self.elapsed_s if self.elapsed_s else 0.0
 
-    def add(self, other: Tally) -> None:
+    def merge(self, other: CampaignStats) -> None:
         """Count the runs of another."""
         self.seeds += other.seeds
         self.steps += other.steps
@@ -59,7 +59,7 @@ class Tally:
         self.simulated_s += other.simulated_s
         self.violations.extend(other.violations)
 
-    def count(self, result: Result) -> None:
+    def add_result(self, result: SimulationResult) -> None:
         """Count one run."""
         self.seeds += 1
         self.steps += result.steps
@@ -69,56 +69,60 @@ class Tally:
         self.recovered += result.recovered
         self.simulated_s += result.simulated_ms / 1000
         if result.violation is not None:
-            self.violations.append(Found(result.plan.seed, result.violation.kind, result.violation.words))
+            self.violations.append(SeedViolation(result.plan.seed, result.violation.kind, result.violation.message))
 
 
-def wiring_of(left_out: str | None) -> Wiring:
+def create_factory(mutant: str | None) -> ComponentFactory:
     """The product as it is, or without one rule; raises KeyError for a rule that is not known."""
-    return Wiring() if left_out is None else VARIANTS[left_out]()
+    return ComponentFactory() if mutant is None else MUTANTS[mutant]()
 
 
-def hush() -> None:
+def silence_logs() -> None:
     """Nobody reads the logs of simulated agents; the timeline says it better."""
     structlog.configure(wrapper_class=structlog.make_filtering_bound_logger("critical"), cache_logger_on_first_use=True)
 
 
-def run_seeds(first: int, count: int, left_out: str | None = None) -> Tally:
+def run_seeds(first: int, count: int, mutant: str | None = None) -> CampaignStats:
     """Run some seeds in this process."""
-    tally = Tally()
+    stats = CampaignStats()
     for seed in range(first, first + count):
-        tally.count(run(plan_of(seed), wiring_of(left_out)))
-    return tally
+        stats.add_result(run_simulation(generate_plan(seed), create_factory(mutant)))
+    return stats
 
 
-def campaign(first: int, count: int, *, left_out: str | None = None, jobs: int | None = None) -> Iterator[Tally]:
+def run_campaign(
+    first: int, count: int, *, mutant: str | None = None, jobs: int | None = None
+) -> Iterator[CampaignStats]:
     """Run many seeds; yields the tally so far, again and again, and at last the whole.
 
     ``jobs`` defaults to the number of processors that this process may use.
     """
-    began_s = time.monotonic()
-    total = Tally()
+    started_s = time.monotonic()
+    total = CampaignStats()
     jobs = jobs if jobs is not None else len(os.sched_getaffinity(0))
-    chunks = [(at, min(_CHUNK, first + count - at)) for at in range(first, first + count, _CHUNK)]
-    work = partial(_run_chunk, left_out=left_out)
+    chunks = [
+        (start, min(_SEEDS_PER_CHUNK, first + count - start)) for start in range(first, first + count, _SEEDS_PER_CHUNK)
+    ]
+    work = partial(_run_chunk, mutant=mutant)
     # Forked, so that nothing is imported twice; nothing here has threads.
-    with multiprocessing.get_context("fork").Pool(min(jobs, len(chunks)), _begin_worker) as pool:
-        for part in pool.imap_unordered(work, chunks):
-            total.add(part)
-            total.seconds = time.monotonic() - began_s
+    with multiprocessing.get_context("fork").Pool(min(jobs, len(chunks)), _init_worker) as pool:
+        for chunk_stats in pool.imap_unordered(work, chunks):
+            total.merge(chunk_stats)
+            total.elapsed_s = time.monotonic() - started_s
             yield total
-    total.violations.sort(key=lambda found: found.seed)
+    total.violations.sort(key=lambda violation: violation.seed)
 
 
-def _begin_worker() -> None:
-    hush()
+def _init_worker() -> None:
+    silence_logs()
     if hasattr(gc, "freeze"):  # not in PyPy
         gc.freeze()
 
 
-def _run_chunk(chunk: tuple[int, int], left_out: str | None) -> Tally:
+def _run_chunk(chunk: tuple[int, int], mutant: str | None) -> CampaignStats:
     gc.disable()  # runs leave cycles behind; one collection for several of them is enough
     try:
-        return run_seeds(*chunk, left_out=left_out)
+        return run_seeds(*chunk, mutant=mutant)
     finally:
         gc.enable()
         gc.collect()

@@ -2,88 +2,98 @@
 
 from __future__ import annotations
 
-from holdfast.model.lsn import History, Lsn, Position, TimelineSwitch
+from holdfast.model.lsn import Lsn, TimelineHistory, TimelineSwitch, WalPosition
 
 
-class Record:
+class SimulatedWalRecord:
     """One record of the log; the same object wherever the log was copied to, so that logs can be compared."""
 
-    __slots__ = ("begun_s", "end", "start", "timeline", "write")
+    __slots__ = ("end", "start", "started_s", "timeline", "write_id")
 
-    def __init__(self, start: Lsn, end: Lsn, timeline: int, write: int, begun_s: float) -> None:
+    def __init__(self, start: Lsn, end: Lsn, timeline: int, write_id: int, started_s: float) -> None:
         self.start = start
         self.end = end
         self.timeline = timeline
-        self.write = write
+        self.write_id = write_id
         """The number of a client's write that this commits; 0 for anything else."""
-        self.begun_s = begun_s
+        self.started_s = started_s
 
     def __str__(self) -> str:
-        return f"write {self.write}" if self.write else f"the record at {self.start}"
+        return f"write {self.write_id}" if self.write_id else f"the record at {self.start}"
 
 
-class Directory:
+class SimulatedDataDirectory:
     """What a disk holds of one PostgreSQL. A directory made anew is another object."""
 
-    __slots__ = ("complete", "flushed", "history", "identifier", "incarnation", "log", "slots", "timeline", "writes")
+    __slots__ = (
+        "complete",
+        "flushed_count",
+        "history",
+        "incarnation",
+        "slots",
+        "system_identifier",
+        "timeline",
+        "wal",
+        "writes",
+    )
 
-    def __init__(self, identifier: str, log: list[Record], incarnation: str | None) -> None:
-        self.identifier = identifier
+    def __init__(self, system_identifier: str, wal: list[SimulatedWalRecord], incarnation: str | None) -> None:
+        self.system_identifier = system_identifier
         self.incarnation = incarnation
         self.complete = True
         """False while a rewind has it half done."""
-        self.log: list[Record] = []
-        self.flushed = 0
+        self.wal: list[SimulatedWalRecord] = []
+        self.flushed_count = 0
         """How many records survive a loss of power."""
         self.slots: set[str] = set()
         """The nodes that have a slot here; a copy has none, nor has what was rewound."""
-        self.timeline = log[0].timeline
-        self.history: History = ()
+        self.timeline = wal[0].timeline
+        self.history: TimelineHistory = ()
         self.writes: dict[int, int] = {}
         """Which clients' writes the log holds, and how long it is up to each."""
-        for record in log:
+        for record in wal:
             self.append(record)
-        self.flushed = len(log)
+        self.flushed_count = len(wal)
 
-    def append(self, record: Record) -> None:
+    def append(self, record: SimulatedWalRecord) -> None:
         """Add a record at the end."""
         if record.timeline != self.timeline:
             self.history = (*self.history, TimelineSwitch(self.timeline, record.start))
             self.timeline = record.timeline
-        self.log.append(record)
-        if record.write:
-            self.writes[record.write] = len(self.log)
+        self.wal.append(record)
+        if record.write_id:
+            self.writes[record.write_id] = len(self.wal)
 
     def truncate(self, count: int) -> None:
         """Keep the first ``count`` records."""
-        if count == len(self.log):
+        if count == len(self.wal):
             return
-        kept = self.log[:count]
-        self.log, self.history, self.timeline, self.writes = [], (), kept[0].timeline, {}
+        kept = self.wal[:count]
+        self.wal, self.history, self.timeline, self.writes = [], (), kept[0].timeline, {}
         for record in kept:
             self.append(record)
-        self.flushed = min(self.flushed, count)
+        self.flushed_count = min(self.flushed_count, count)
 
-    def durable(self) -> set[int]:
+    def durable_writes(self) -> set[int]:
         """The clients' writes that survive a loss of power."""
-        return {write for write, count in self.writes.items() if count <= self.flushed}
+        return {write_id for write_id, count in self.writes.items() if count <= self.flushed_count}
 
-    def end(self) -> Lsn:
+    def end_lsn(self) -> Lsn:
         """Where the written log ends."""
-        return self.log[-1].end
+        return self.wal[-1].end
 
-    def position(self) -> Position:
+    def flushed_position(self) -> WalPosition:
         """Where the flushed log ends."""
-        last = self.log[self.flushed - 1]
-        return Position(last.timeline, last.end)
+        last = self.wal[self.flushed_count - 1]
+        return WalPosition(last.timeline, last.end)
 
-    def history_before(self, timeline: int) -> History:
+    def history_before(self, timeline: int) -> TimelineHistory:
         """The timelines before one that this log has come through."""
         return self.history if timeline == self.timeline else tuple(s for s in self.history if s.timeline < timeline)
 
-    def shared_with(self, other: Directory) -> int:
+    def common_prefix_length(self, other: SimulatedDataDirectory) -> int:
         """How many records both logs begin with."""
-        count = min(len(self.log), len(other.log))
-        while count and self.log[count - 1] is not other.log[count - 1]:
+        count = min(len(self.wal), len(other.wal))
+        while count and self.wal[count - 1] is not other.wal[count - 1]:
             count -= 1
         return count

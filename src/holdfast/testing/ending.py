@@ -4,35 +4,35 @@ from __future__ import annotations
 
 from collections.abc import Collection
 
-from holdfast.core.forecast import Standing
-from holdfast.core.impasse import impasse, uncreated
-from holdfast.core.obstacle import Obstacle
-from holdfast.core.quorum import recruits_suffice
-from holdfast.model.register import Member, Register
+from holdfast.core.forecast import ClusterSnapshot
+from holdfast.core.impasse import find_bootstrap_blocker, find_cluster_blocker
+from holdfast.core.obstacle import FailoverBlocker
+from holdfast.core.quorum import has_enough_participants
+from holdfast.model.register import ClusterState, Member
 from holdfast.model.server import ServerStatus
 from holdfast.testing.world import World
 
 
-class Ending:
+class RecoveryChecker:
     """What the world itself knows, to be held against what the cluster does and says."""
 
-    def __init__(self, world: World, *, from_nothing: bool) -> None:
+    def __init__(self, world: World, *, bootstrap: bool) -> None:
         self._world = world
-        self._from_nothing = from_nothing
+        self._bootstrap = bootstrap
 
-    def missing(self) -> str | None:
+    def find_unmet_condition(self) -> str | None:
         """What is missing until everything is as it should be; None if nothing is."""
         world = self._world
-        register = world.store.register()
-        if register is None or register.leader is None:
+        cluster_state = world.dcs.read_cluster_state()
+        if cluster_state is None or cluster_state.leader is None:
             return "no primary serves"
-        if world.checks.newest_begun_s < (world.quiet_since_s or 0.0):
+        if world.checks.last_acknowledged_start_s < (world.quiet_since_s or 0.0):
             return "no write was acknowledged"
-        leader = world.servers[register.leader.node]
-        members = {m.node: m for m in sorted(register.committed.quorum.members)}  # the newest directory of each
-        streaming = {s.name for s in leader.senders if s.caught_up}
+        leader = world.servers[cluster_state.leader.node]
+        members = {m.node: m for m in sorted(cluster_state.committed.quorum.members)}  # the newest directory of each
+        streaming = {s.name for s in leader.walsenders if s.caught_up}
         for name, host in world.hosts.items():
-            if host.lost or name == register.leader.node:
+            if host.destroyed or name == cluster_state.leader.node:
                 continue
             member = members.get(name)
             if member is None:
@@ -43,78 +43,82 @@ class Ending:
             return "the leader is no primary"
         return None
 
-    def is_tolerable(self, back: Collection[str] = ()) -> bool:
+    def is_recoverable(self, returning: Collection[str] = ()) -> bool:
         """Whether what is left suffices: enough of those who may hold acknowledged writes, and two nodes at all; one,
         if policy lets it acknowledge alone.
 
         ``back``: the nodes that are supposed to be back with what they had.
         """
         world = self._world
-        register: Register | None = world.checks.register
-        alive = {name: host for name, host in world.hosts.items() if not host.lost or name in back}
-        voters = [name for name, machine in world.machines.items() if not machine.lost or name in back]
-        least = 1 if world.store.policy().local_commits_allowed else 2
-        if register is None:
-            return self._from_nothing and "n1" in alive and len(alive) >= least
+        cluster_state: ClusterState | None = world.checks.cluster_state
+        alive = {name: host for name, host in world.hosts.items() if not host.destroyed or name in returning}
+        voters = [name for name, machine in world.machines.items() if not machine.destroyed or name in returning]
+        min_nodes = 1 if world.dcs.read_policy().allows_async_commit else 2
+        if cluster_state is None:
+            return self._bootstrap and "n1" in alive and len(alive) >= min_nodes
         if world.checks.restored:
             return False
-        counted_on = register.committed.quorum.members | {register.committed.leader}
-        there = {member for host in alive.values() if (member := host.member()) is not None}
-        there |= {m for m in counted_on if m.node in back}
-        if register.epoch == 1 and register.candidate is not None:
-            return (register.candidate in there or register.candidate.node in back) and len(alive) >= least
-        fit = there & counted_on
-        again = register.candidate if register.candidate == register.committed.leader else None
-        if register.leader in fit or again in fit:
-            return len(alive) >= least  # it has everything, and whoever is left can be made over to follow it
-        if len(voters) <= len(register.voters) // 2:
+        required = cluster_state.committed.quorum.members | {cluster_state.committed.leader}
+        present = {member for host in alive.values() if (member := host.member()) is not None}
+        present |= {m for m in required if m.node in returning}
+        if cluster_state.epoch == 1 and cluster_state.candidate is not None:
+            return (cluster_state.candidate in present or cluster_state.candidate.node in returning) and len(
+                alive
+            ) >= min_nodes
+        eligible = present & required
+        reelected = cluster_state.candidate if cluster_state.candidate == cluster_state.committed.leader else None
+        if cluster_state.leader in eligible or reelected in eligible:
+            return len(alive) >= min_nodes  # it has everything, and whoever is left can be made over to follow it
+        if len(voters) <= len(cluster_state.voters) // 2:
             return False  # no majority can find that the leader is lost
-        return recruits_suffice(register.committed, fit) and len(fit) >= least
+        return has_enough_participants(cluster_state.committed, eligible) and len(eligible) >= min_nodes
 
-    def unsaid(self) -> str | None:
+    def check_status_report(self) -> str | None:
         """What is wrong with what people are told of a cluster that cannot go on; None if it is the truth.
 
         It is what ``holdfast status`` prints: an alarm, or why writes wait, which nodes are missing for that, and what
         to do. If those nodes came back, the cluster would go on; and they are missing indeed.
         """
         world = self._world
-        if all(report is None for report in world.reports().values()):
+        if all(report is None for report in world.collect_reports().values()):
             return None  # nobody is left who could say anything
-        found = self._found()
+        blocker = self._find_blocker()
         if world.checks.restored:
-            return None if self.why() else "the store was restored, and nobody raises an alarm"
-        if found is None:
+            return None if self.format_status() else "the store was restored, and nobody raises an alarm"
+        if blocker is None:
             return "nobody says why"
-        well = [name for name in found.away if not self._is_away(name)]
-        if well:
-            return f"{' and '.join(well)} said to be missing, and not so: {found}"
-        if not self.is_tolerable(found.away):
-            return f"more is missing than is said: {found}"
+        available = [name for name in blocker.missing_nodes if not self._is_unavailable(name)]
+        if available:
+            return f"{' and '.join(available)} said to be missing, and not so: {blocker}"
+        if not self.is_recoverable(blocker.missing_nodes):
+            return f"more is missing than is said: {blocker}"
         return None
 
-    def why(self) -> str:
+    def format_status(self) -> str:
         """What people are told: as ``holdfast status`` does."""
         alarms: dict[str, list[str]] = {}
-        for report in self._world.reports().values():
+        for report in self._world.collect_reports().values():
             if report is not None and report.alarm is not None:
                 alarms.setdefault(report.alarm, []).append(report.node)
-        found = self._found()
-        said = [f"ALARM {', '.join(nodes)}: {alarm}" for alarm, nodes in alarms.items()]
-        return "; ".join((*said, *((str(found),) if found is not None else ())))
+        blocker = self._find_blocker()
+        messages = [f"ALARM {', '.join(nodes)}: {alarm}" for alarm, nodes in alarms.items()]
+        return "; ".join((*messages, *((str(blocker),) if blocker is not None else ())))
 
-    def _found(self) -> Obstacle | None:
+    def _find_blocker(self) -> FailoverBlocker | None:
         world = self._world
-        register, reports = world.store.register(), world.reports()
-        if register is None:
-            return uncreated(reports)
-        return impasse(Standing(register, reports, world.store.policy(), lease=world.store.lease()))
+        cluster_state, reports = world.dcs.read_cluster_state(), world.collect_reports()
+        if cluster_state is None:
+            return find_bootstrap_blocker(reports)
+        return find_cluster_blocker(
+            ClusterSnapshot(cluster_state, reports, world.dcs.read_policy(), lease=world.dcs.read_lease())
+        )
 
-    def _is_away(self, name: str) -> bool:
-        register: Register | None = self._world.checks.register
+    def _is_unavailable(self, name: str) -> bool:
+        cluster_state: ClusterState | None = self._world.checks.cluster_state
         host = self._world.hosts.get(name)
         if host is None:
             return self._world.machines[name].voter is None
-        if host.lost or host.agent is None or register is None:
+        if host.destroyed or host.agent is None or cluster_state is None:
             return True
-        counted_on: set[Member] = {*register.committed.quorum.members, register.committed.leader}
-        return host.member() not in counted_on
+        required: set[Member] = {*cluster_state.committed.quorum.members, cluster_state.committed.leader}
+        return host.member() not in required

@@ -10,105 +10,105 @@ from typing import TYPE_CHECKING, Any
 
 from pydantic import JsonValue
 
-from holdfast.model.event import Stamp
+from holdfast.model.event import HlcTimestamp
 from holdfast.model.register import Member, NodeRecord
 from holdfast.model.report import NodeReport
 from holdfast.model.server import ServerStatus
 from holdfast.model.settings import (
     ApiSettings,
     ClusterSettings,
+    DcsSettings,
     NodeIdentity,
     NodeSettings,
     PostgresSettings,
-    StoreSettings,
     WitnessIdentity,
     WitnessSettings,
 )
 from holdfast.model.timeouts import Timeouts
 from holdfast.node.agent import Agent
-from holdfast.node.parts import Parts
-from holdfast.node.promise import Names, Promise, PromiseKeeper
+from holdfast.node.parts import AgentDependencies
+from holdfast.node.promise import IdGenerator, PersistentState, PersistentStateStore
 from holdfast.node.witness import Witness
-from holdfast.store.journal import Journal
-from holdfast.testing.loop import within
-from holdfast.testing.machine import Machine, Voter
-from holdfast.testing.postgres import Postgres
-from holdfast.testing.store import DistantStore
+from holdfast.store.journal import EventLog
+from holdfast.testing.loop import wait_with_timeout
+from holdfast.testing.machine import SimulatedMachine, VoterProcess
+from holdfast.testing.postgres import SimulatedPostgres
+from holdfast.testing.store import SimulatedDcsClient
 
 if TYPE_CHECKING:
     from holdfast.testing.world import World
 
 CLUSTER = "main"
-_NOWHERE = Path("/nonexistent")
+_UNUSED_PATH = Path("/nonexistent")
 
 
 @cache
-def settings_of(node: str, nodes: tuple[str, ...], timeouts: Timeouts) -> NodeSettings:
+def build_node_settings(node: str, nodes: tuple[str, ...], timeouts: Timeouts) -> NodeSettings:
     """The configuration of a node; nothing of it is ever read from a disk."""
     return NodeSettings(
         cluster=ClusterSettings(name=CLUSTER, nodes=nodes),
-        node=NodeIdentity(name=node, state_dir=_NOWHERE),
+        node=NodeIdentity(name=node, state_dir=_UNUSED_PATH),
         postgres=PostgresSettings(
-            data_dir=_NOWHERE,
+            data_dir=_UNUSED_PATH,
             host=node,
             port=5432,
-            socket_dir=_NOWHERE,
-            superuser_password_file=_NOWHERE,
-            replication_password_file=_NOWHERE,
+            socket_dir=_UNUSED_PATH,
+            superuser_password_file=_UNUSED_PATH,
+            replication_password_file=_UNUSED_PATH,
         ),
-        api=ApiSettings(host=node, port=8008, token_file=_NOWHERE),
-        store=StoreSettings(endpoints=("http://store:2379",)),
+        api=ApiSettings(host=node, port=8008, token_file=_UNUSED_PATH),
+        dcs=DcsSettings(endpoints=("http://store:2379",)),
         timeouts=timeouts,
     )
 
 
 @cache
-def witness_settings_of(name: str, timeouts: Timeouts) -> WitnessSettings:
+def build_witness_settings(name: str, timeouts: Timeouts) -> WitnessSettings:
     """The configuration of a witness."""
     return WitnessSettings(
         cluster=ClusterSettings(name=CLUSTER),
-        witness=WitnessIdentity(name=name, replication_password_file=_NOWHERE),
-        api=ApiSettings(host=name, port=8008, token_file=_NOWHERE),
-        store=StoreSettings(endpoints=("http://store:2379",)),
+        witness=WitnessIdentity(name=name, replication_password_file=_UNUSED_PATH),
+        api=ApiSettings(host=name, port=8008, token_file=_UNUSED_PATH),
+        dcs=DcsSettings(endpoints=("http://store:2379",)),
         timeouts=timeouts,
     )
 
 
-class Host(Machine):
+class SimulatedHost(SimulatedMachine):
     """The machine of one node, with a PostgreSQL. What it promised is on its disk."""
 
     def __init__(self, name: str, nodes: tuple[str, ...], world: World, timeouts: Timeouts) -> None:
         super().__init__(name, world)
-        self.settings = settings_of(name, nodes, timeouts)
-        self.postgres = Postgres(name, world.loop, world.network, world.random, world.checks)
-        self.promise: Promise | None = None
+        self.settings = build_node_settings(name, nodes, timeouts)
+        self.postgres = SimulatedPostgres(name, world.loop, world.network, world.random, world.checks)
+        self.persistent_state: PersistentState | None = None
         self.agent: Agent | None = None
 
     @property
-    def voter(self) -> Voter | None:
-        """See `Machine.voter`."""
+    def voter(self) -> VoterProcess | None:
+        """See `SimulatedMachine.voter`."""
         return self.agent
 
-    def _begin(self, store: DistantStore, *, bootstrap: bool) -> Coroutine[Any, Any, None]:
+    def _create_voter(self, dcs: SimulatedDcsClient, *, bootstrap: bool) -> Coroutine[Any, Any, None]:
         world, timeouts = self.world, self.settings.timeouts
-        parts = Parts(
-            server=world.wiring.server(self.postgres, timeouts),
-            store=store,
-            peers=PeersAtDistance(self, timeouts),
-            sessions=SessionsAtDistance(self),
-            promise=world.wiring.promise_keeper(self),
-            journal=Recorder(self, store, timeouts),
-            names=world.wiring.names(world, self.name),
+        dependencies = AgentDependencies(
+            server=world.factory.create_server(self.postgres, timeouts),
+            dcs=dcs,
+            peer_client=SimulatedPeerClient(self, timeouts),
+            sql_probe=SimulatedSqlProbe(self),
+            state_store=world.factory.create_state_store(self),
+            event_log=TraceEventLog(self, dcs, timeouts),
+            id_generator=world.factory.create_id_generator(world, self.name),
         )
-        self.agent = agent = Agent(self.settings, parts, bootstrap=bootstrap)
+        self.agent = agent = Agent(self.settings, dependencies, bootstrap=bootstrap)
         agent.services.propagates = True
-        return self._live(agent)
+        return self._run_agent(agent)
 
-    async def _live(self, agent: Agent) -> None:
+    async def _run_agent(self, agent: Agent) -> None:
         await agent.prepare()
         await agent.run()
 
-    def _forget(self) -> None:
+    def _clear_voter(self) -> None:
         self.agent = None
 
     def member(self) -> Member | None:
@@ -121,91 +121,97 @@ class Host(Machine):
     def power_off(self) -> None:
         """Everything stops; what was not flushed is gone."""
         self.kill_agent()
-        self.postgres.end(power=True)
+        self.postgres.terminate(power_loss=True)
         self.up = False
 
     def lose_disk(self) -> None:
         """An empty disk takes the place of the former one."""
         self.power_off()
-        self.promise = None
-        self.world.checks.lost_directory(self.name, self.postgres.directory)
+        self.persistent_state = None
+        self.world.checks.on_directory_lost(self.name, self.postgres.directory)
         self.postgres.directory = None
-        self.world.checks.lost_disk(self.name)
+        self.world.checks.on_disk_lost(self.name)
 
     def lose_data(self) -> None:
         """The data directory is removed; the promise is elsewhere."""
-        self.postgres.end()
-        self.world.checks.lost_directory(self.name, self.postgres.directory)
+        self.postgres.terminate()
+        self.world.checks.on_directory_lost(self.name, self.postgres.directory)
         self.postgres.directory = None
 
 
-class WitnessHost(Machine):
+class SimulatedWitnessHost(SimulatedMachine):
     """The machine of a witness: a voter with nothing on its disk."""
 
     def __init__(self, name: str, world: World, timeouts: Timeouts) -> None:
         super().__init__(name, world)
-        self.settings = witness_settings_of(name, timeouts)
+        self.settings = build_witness_settings(name, timeouts)
         self.witness: Witness | None = None
 
     @property
-    def voter(self) -> Voter | None:
-        """See `Machine.voter`."""
+    def voter(self) -> VoterProcess | None:
+        """See `SimulatedMachine.voter`."""
         return self.witness
 
-    def _begin(self, store: DistantStore, *, bootstrap: bool) -> Coroutine[Any, Any, None]:
+    def _create_voter(self, dcs: SimulatedDcsClient, *, bootstrap: bool) -> Coroutine[Any, Any, None]:
         timeouts = self.settings.timeouts
-        peers, sessions = PeersAtDistance(self, timeouts), SessionsAtDistance(self)
-        self.witness = Witness(self.settings, store, peers, sessions, Recorder(self, store, timeouts))
+        peers, sql_probe = SimulatedPeerClient(self, timeouts), SimulatedSqlProbe(self)
+        self.witness = Witness(self.settings, dcs, peers, sql_probe, TraceEventLog(self, dcs, timeouts))
         return self.witness.run()
 
-    def _forget(self) -> None:
+    def _clear_voter(self) -> None:
         self.witness = None
 
 
-class PromiseOnDisk(PromiseKeeper):
+class SimulatedStateStore(PersistentStateStore):
     """The promise on a simulated disk: durable at once."""
 
-    def __init__(self, host: Host) -> None:
+    def __init__(self, host: SimulatedHost) -> None:
         self._host = host
 
     def load(self, cluster: str) -> None:
-        """See `PromiseKeeper.load`."""
-        self.current = self._host.promise
+        """See `PersistentStateStore.load`."""
+        self.current = self._host.persistent_state
 
-    async def save(self, promise: Promise) -> None:
-        """See `PromiseKeeper.save`."""
-        self._host.world.checks.promised(self._host.name, promise.epoch)
-        self._host.promise = self.current = promise
+    async def save(self, state: PersistentState) -> None:
+        """See `PersistentStateStore.save`."""
+        self._host.world.checks.on_epoch_promised(self._host.name, state.epoch)
+        self._host.persistent_state = self.current = state
 
 
-class CountedNames(Names):
+class SequentialIdGenerator(IdGenerator):
     """Names that a seed reproduces."""
 
     def __init__(self, world: World) -> None:
         self._world = world
 
-    def incarnation(self) -> str:
-        """See `Names.incarnation`."""
-        self._world.names_made += 1
-        return f"{self._world.names_made:08x}"
+    def new_incarnation(self) -> str:
+        """See `IdGenerator.new_incarnation`."""
+        self._world.incarnation_count += 1
+        return f"{self._world.incarnation_count:08x}"
 
-    def cluster_id(self) -> str:
-        """See `Names.cluster_id`."""
+    def new_cluster_id(self) -> str:
+        """See `IdGenerator.new_cluster_id`."""
         return "the-cluster"
 
 
-class Recorder(Journal):
+class TraceEventLog(EventLog):
     """A journal that goes to the timeline of the run."""
 
-    def __init__(self, host: Machine, store: DistantStore, timeouts: Timeouts) -> None:
-        super().__init__(store, host.name, timeouts)
+    def __init__(self, host: SimulatedMachine, dcs: SimulatedDcsClient, timeouts: Timeouts) -> None:
+        super().__init__(dcs, host.name, timeouts)
         self._host = host
 
     def record(
-        self, kind: str, epoch: int, rule: str | None = None, *, stamp: Stamp | None = None, **detail: JsonValue
+        self,
+        kind: str,
+        epoch: int,
+        rule: str | None = None,
+        *,
+        timestamp: HlcTimestamp | None = None,
+        **detail: JsonValue,
     ) -> None:
-        """See `Journal.record`."""
-        self._host.world.recorded(self._host.name, kind, epoch, rule, detail)
+        """See `EventLog.record`."""
+        self._host.world.on_event(self._host.name, kind, epoch, rule, detail)
 
     async def run(self) -> None:
         """There is nothing to write."""
@@ -215,114 +221,121 @@ class Recorder(Journal):
         """There is nothing to write."""
 
 
-class PeersAtDistance:
+class SimulatedPeerClient:
     """`PeerReach` over the simulated network."""
 
-    def __init__(self, host: Machine, timeouts: Timeouts) -> None:
+    def __init__(self, host: SimulatedMachine, timeouts: Timeouts) -> None:
         self._host = host
-        self._deadline_s = timeouts.peer_timeout_ms / 1000
-        self._lease_ms = timeouts.lease_ms
+        self._timeout_s = timeouts.peer_timeout_ms / 1000
+        self._lease_ms = timeouts.leader_lease_ms
 
-    async def ask(self, api_url: str) -> NodeReport:
+    async def fetch_report(self, api_url: str) -> NodeReport:
         """See `PeerReach.ask`."""
         world = self._host.world
         target = world.machines[api_url.removeprefix("http://").partition(":")[0]]
-        answer: asyncio.Future[NodeReport] = world.loop.create_future()
-        world.network.request(self._host.name, target.name, self._arrived, target, answer)
-        return await within(answer, self._deadline_s)
+        future: asyncio.Future[NodeReport] = world.loop.create_future()
+        world.network.request(self._host.name, target.name, self._on_request, target, future)
+        return await wait_with_timeout(future, self._timeout_s)
 
-    def _arrived(self, target: Machine, answer: asyncio.Future[NodeReport]) -> None:
+    def _on_request(self, target: SimulatedMachine, future: asyncio.Future[NodeReport]) -> None:
         if not target.up:
             return
         process, voter = target.process, target.voter
         if process is None or voter is None:
             refusal = ConnectionRefusedError("nobody listens")
-            self._host.world.network.send(target.name, self._host.name, _fail, answer, refusal)
+            self._host.world.network.send(target.name, self._host.name, _reject, future, refusal)
         elif process.frozen:
-            self._host.world.when_thawed(process, self._arrived, target, answer)
-        elif voter.has_looked():
-            self._host.world.network.send(target.name, self._host.name, _settle, answer, voter.report())
+            self._host.world.call_when_thawed(process, self._on_request, target, future)
+        elif voter.has_polled():
+            self._host.world.network.send(target.name, self._host.name, _resolve, future, voter.build_report())
         else:
-            early = OSError("the agent has not looked at its server yet")
-            self._host.world.network.send(target.name, self._host.name, _fail, answer, early)
+            not_ready = OSError("the agent has not looked at its server yet")
+            self._host.world.network.send(target.name, self._host.name, _reject, future, not_ready)
 
-    async def pledge(self, api_url: str, leader: Member, epoch: int) -> bool:
+    async def request_lease_grant(self, api_url: str, leader: Member, epoch: int) -> bool:
         """See `PeerReach.pledge`."""
         world = self._host.world
         target = world.machines[api_url.removeprefix("http://").partition(":")[0]]
-        answer: asyncio.Future[bool] = world.loop.create_future()
-        world.network.request(self._host.name, target.name, self._pledge_asked, target, leader, epoch, answer)
+        future: asyncio.Future[bool] = world.loop.create_future()
+        world.network.request(self._host.name, target.name, self._on_lease_grant_request, target, leader, epoch, future)
         try:
-            return await within(answer, self._deadline_s)
+            return await wait_with_timeout(future, self._timeout_s)
         except TimeoutError:
             return False
 
-    def _pledge_asked(self, target: Machine, leader: Member, epoch: int, answer: asyncio.Future[bool]) -> None:
+    def _on_lease_grant_request(
+        self, target: SimulatedMachine, leader: Member, epoch: int, future: asyncio.Future[bool]
+    ) -> None:
         process, voter = target.process, target.voter
         if not target.up or process is None or voter is None:
             return
         if process.frozen:
-            self._host.world.when_thawed(process, self._pledge_asked, target, leader, epoch, answer)
+            self._host.world.call_when_thawed(process, self._on_lease_grant_request, target, leader, epoch, future)
         else:
             # The agent reads its clock as it answers: in its own time.
-            self._host.world.loop.call_soon(self._pledge, target, voter, leader, epoch, answer)
+            self._host.world.loop.call_soon(self._grant_lease, target, voter, leader, epoch, future)
 
-    def _pledge(self, target: Machine, voter: Voter, leader: Member, epoch: int, answer: asyncio.Future[bool]) -> None:
-        given = voter.pledge(leader, epoch, self._lease_ms)
-        self._host.world.network.send(target.name, self._host.name, _settle, answer, given)
+    def _grant_lease(
+        self, target: SimulatedMachine, voter: VoterProcess, leader: Member, epoch: int, future: asyncio.Future[bool]
+    ) -> None:
+        granted = voter.grant_lease(leader, epoch, self._lease_ms)
+        self._host.world.network.send(target.name, self._host.name, _resolve, future, granted)
 
     async def close(self) -> None:
         """See `PeerReach.close`."""
 
 
-class SessionsAtDistance:
+class SimulatedSqlProbe:
     """`SessionReach` over the simulated network."""
 
-    def __init__(self, host: Machine) -> None:
+    def __init__(self, host: SimulatedMachine) -> None:
         self._host = host
-        self._held: tuple[str, int] | None = None
+        self._kept_connection: tuple[str, int] | None = None
         """Where an earlier session was opened, and in which life of the server there."""
 
-    async def answers(self, record: NodeRecord) -> bool:
+    async def check_new_connection(self, record: NodeRecord) -> bool:
         """See `SessionReach.answers`."""
         world = self._host.world
         target = world.hosts[record.postgres_host]
-        answer: asyncio.Future[bool] = world.loop.create_future()
-        world.network.send(self._host.name, target.name, self._arrived, target, answer)
-        return await answer
+        future: asyncio.Future[bool] = world.loop.create_future()
+        world.network.send(self._host.name, target.name, self._on_request, target, future)
+        return await future
 
-    async def still_answers(self, record: NodeRecord) -> bool:
+    async def check_existing_connection(self, record: NodeRecord) -> bool:
         """See `SessionReach.still_answers`."""
-        held, self._held = self._held, (record.member.node, self._host.world.servers[record.postgres_host].life)
-        return held == self._held and await self.answers(record)
+        previous, self._kept_connection = (
+            self._kept_connection,
+            (record.member.node, self._host.world.servers[record.postgres_host].process_generation),
+        )
+        return previous == self._kept_connection and await self.check_new_connection(record)
 
     async def close(self) -> None:
         """See `SessionReach.close`."""
-        self._held = None
+        self._kept_connection = None
 
-    def _arrived(self, target: Host, answer: asyncio.Future[bool]) -> None:
+    def _on_request(self, target: SimulatedHost, future: asyncio.Future[bool]) -> None:
         postgres, network = target.postgres, self._host.world.network
         if not target.up:
             return
         if not postgres.running:
             refusal = ConnectionRefusedError("nobody listens")
-            network.send(target.name, self._host.name, _fail, answer, refusal)
+            network.send(target.name, self._host.name, _reject, future, refusal)
         else:
-            postgres.soon(0, self._served, target, answer)
+            postgres.schedule(0, self._respond, target, future)
 
-    def _served(self, target: Host, answer: asyncio.Future[bool]) -> None:
+    def _respond(self, target: SimulatedHost, future: asyncio.Future[bool]) -> None:
         ready = target.postgres.status in (ServerStatus.PRIMARY, ServerStatus.STANDBY)
-        self._host.world.network.send(target.name, self._host.name, _settle, answer, ready)
+        self._host.world.network.send(target.name, self._host.name, _resolve, future, ready)
 
 
-def _settle(answer: asyncio.Future[object], result: object) -> None:
-    if not answer.done():
-        answer.set_result(result)
+def _resolve(future: asyncio.Future[object], result: object) -> None:
+    if not future.done():
+        future.set_result(result)
 
 
-def _fail(answer: asyncio.Future[object], error: Exception) -> None:
-    if not answer.done():
-        answer.set_exception(error)
+def _reject(future: asyncio.Future[object], error: Exception) -> None:
+    if not future.done():
+        future.set_exception(error)
 
 
-Hosts = Mapping[str, Host]
+Hosts = Mapping[str, SimulatedHost]

@@ -13,7 +13,7 @@ from typing import Any, TypeVar
 T = TypeVar("T")
 
 
-class Process:
+class SimulatedProcess:
     """Tasks that are frozen and killed together, as those of one process of an operating system are."""
 
     __slots__ = ("alive", "backlog", "frozen", "name")
@@ -22,14 +22,14 @@ class Process:
         self.name = name
         self.alive = True
         self.frozen = False
-        self.backlog: list[Call] = []
+        self.backlog: list[ScheduledCall] = []
 
 
-PROCESS: ContextVar[Process | None] = ContextVar("process", default=None)
+CURRENT_PROCESS: ContextVar[SimulatedProcess | None] = ContextVar("process", default=None)
 """The process that the running code belongs to; None for the world itself, which nobody freezes."""
 
 
-class Call:
+class ScheduledCall:
     """Something to be called once. What asyncio expects of a handle, and no more."""
 
     __slots__ = ("_when", "args", "callback", "context", "is_cancelled")
@@ -56,33 +56,33 @@ class Call:
         return self._when
 
 
-class _Numbered(asyncio.Task[T]):
+class _NumberedTask(asyncio.Task[T]):
     """A task that has its place in a set by its number: by its address, who is cancelled first would be chance."""
 
-    def __init__(self, number: int, coro: Coroutine[Any, Any, T], **named: Any) -> None:
+    def __init__(self, number: int, coro: Coroutine[Any, Any, T], **kwargs: Any) -> None:
         self._number = number
-        super().__init__(coro, **named)
+        super().__init__(coro, **kwargs)
 
     def __hash__(self) -> int:
         return self._number
 
 
-class Spinning(Exception):
+class LivelockError(Exception):
     """Time no longer passes."""
 
 
-async def within(answer: asyncio.Future[T], limit_s: float) -> T:
+async def wait_with_timeout(future: asyncio.Future[T], timeout_s: float) -> T:
     """The answer, or TimeoutError: `asyncio.timeout` for one future, at a fraction of what that costs."""
-    timer = answer.get_loop().call_later(limit_s, _expire, answer)
+    timer = future.get_loop().call_later(timeout_s, _expire, future)
     try:
-        return await answer
+        return await future
     finally:
         timer.cancel()
 
 
-def _expire(answer: asyncio.Future[Any]) -> None:
-    if not answer.done():
-        answer.set_exception(TimeoutError())
+def _expire(future: asyncio.Future[Any]) -> None:
+    if not future.done():
+        future.set_exception(TimeoutError())
 
 
 class SimulatedLoop(asyncio.AbstractEventLoop):
@@ -90,41 +90,41 @@ class SimulatedLoop(asyncio.AbstractEventLoop):
 
     def __init__(self) -> None:
         self._now = 0.0
-        self._ready: deque[Call] = deque()
-        self._timers: list[tuple[float, int, Call]] = []
-        self._numbers = 0
+        self._ready: deque[ScheduledCall] = deque()
+        self._timers: list[tuple[float, int, ScheduledCall]] = []
+        self._sequence = 0
         self._tasks: list[asyncio.Task[Any]] = []
         self.steps = 0
-        self.steps_max = 150_000
+        self.max_steps = 150_000
         """More than any run needs; beyond it something goes round in circles without time passing."""
         self.stopping = False
 
     # ---- what the world uses ----------------------------------------------------------------------------------
 
-    def after(self, delay_ms: float, callback: Callable[..., object], *args: object) -> Call:
+    def schedule(self, delay_ms: float, callback: Callable[..., object], *args: object) -> ScheduledCall:
         """Let the world itself do something later; no process's death prevents it."""
         when = self._now + delay_ms / 1000
-        call = Call(callback, args, None, when)
-        self._numbers += 1
-        heapq.heappush(self._timers, (when, self._numbers, call))
+        call = ScheduledCall(callback, args, None, when)
+        self._sequence += 1
+        heapq.heappush(self._timers, (when, self._sequence, call))
         return call
 
-    def spawn(self, process: Process, coroutine: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
+    def spawn(self, process: SimulatedProcess, coroutine: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
         """Start the first task of a process; the tasks that it starts belong to the process as well."""
         context = copy_context()
-        context.run(PROCESS.set, process)
+        context.run(CURRENT_PROCESS.set, process)
         return self.create_task(coroutine, context=context)
 
-    def kill(self, process: Process) -> None:
+    def kill(self, process: SimulatedProcess) -> None:
         """Nothing of the process runs any more, not even what would clean up."""
         process.alive = False
         process.backlog.clear()
 
-    def freeze(self, process: Process) -> None:
+    def freeze(self, process: SimulatedProcess) -> None:
         """Stop the process between two steps."""
         process.frozen = True
 
-    def thaw(self, process: Process) -> None:
+    def thaw(self, process: SimulatedProcess) -> None:
         """Let the process go on where it was."""
         if process.frozen:
             process.frozen = False
@@ -135,7 +135,7 @@ class SimulatedLoop(asyncio.AbstractEventLoop):
         """Do everything that is due until then, or until ``stopping``; what a callback of the world raises ends it."""
         events._set_running_loop(self)
         ready, timers = self._ready, self._timers
-        get = PROCESS
+        process_var = CURRENT_PROCESS
         try:
             while not self.stopping:
                 if ready:
@@ -154,13 +154,13 @@ class SimulatedLoop(asyncio.AbstractEventLoop):
                 if call.is_cancelled:
                     continue
                 self.steps += 1
-                if self.steps > self.steps_max:
-                    raise Spinning(f"more than {self.steps_max} steps")
+                if self.steps > self.max_steps:
+                    raise LivelockError(f"more than {self.max_steps} steps")
                 context = call.context
                 if context is None:
                     call.callback(*call.args)
                     continue
-                process = context.get(get)
+                process = context.get(process_var)
                 if process is not None and (process.frozen or not process.alive):
                     if process.alive:
                         process.backlog.append(call)
@@ -171,7 +171,7 @@ class SimulatedLoop(asyncio.AbstractEventLoop):
         finally:
             events._set_running_loop(None)
 
-    def end(self) -> None:
+    def shut_down(self) -> None:
         """Throw away every task that is left, without a word."""
         self.stopping = True
         pending = [task for task in self._tasks if not task.done()]
@@ -192,24 +192,24 @@ class SimulatedLoop(asyncio.AbstractEventLoop):
         """Simulated seconds since the world began."""
         return self._now
 
-    def call_soon(self, callback: Callable[..., object], *args: Any, context: Context | None = None) -> Call:  # type: ignore[override]
+    def call_soon(self, callback: Callable[..., object], *args: Any, context: Context | None = None) -> ScheduledCall:  # type: ignore[override]
         """See `asyncio.AbstractEventLoop.call_soon`."""
-        call = Call(callback, args, copy_context() if context is None else context, self._now)
+        call = ScheduledCall(callback, args, copy_context() if context is None else context, self._now)
         self._ready.append(call)
         return call
 
     def call_at(  # type: ignore[override]
         self, when: float, callback: Callable[..., object], *args: Any, context: Context | None = None
-    ) -> Call:
+    ) -> ScheduledCall:
         """See `asyncio.AbstractEventLoop.call_at`."""
-        call = Call(callback, args, copy_context() if context is None else context, when)
-        self._numbers += 1
-        heapq.heappush(self._timers, (when, self._numbers, call))
+        call = ScheduledCall(callback, args, copy_context() if context is None else context, when)
+        self._sequence += 1
+        heapq.heappush(self._timers, (when, self._sequence, call))
         return call
 
     def call_later(  # type: ignore[override]
         self, delay: float, callback: Callable[..., object], *args: Any, context: Context | None = None
-    ) -> Call:
+    ) -> ScheduledCall:
         """See `asyncio.AbstractEventLoop.call_later`."""
         return self.call_at(self._now + delay, callback, *args, context=context)
 
@@ -221,7 +221,7 @@ class SimulatedLoop(asyncio.AbstractEventLoop):
         self, coro: Coroutine[Any, Any, T], *, name: str | None = None, context: Context | None = None
     ) -> asyncio.Task[T]:
         """See `asyncio.AbstractEventLoop.create_task`."""
-        task = _Numbered(len(self._tasks), coro, loop=self, name=name, context=context)
+        task = _NumberedTask(len(self._tasks), coro, loop=self, name=name, context=context)
         self._tasks.append(task)
         return task
 

@@ -4,18 +4,22 @@ from __future__ import annotations
 
 from holdfast.model.register import BARRIER_NAME, Quorum
 
-Names = tuple[int, frozenset[str]]
-BARRIER: Names = (1, frozenset({BARRIER_NAME}))
-NOBODY: Names = (0, frozenset())
+SyncStandbyNames = tuple[int, frozenset[str]]
+BARRIER: SyncStandbyNames = (1, frozenset({BARRIER_NAME}))
+NO_SYNC_STANDBYS: SyncStandbyNames = (0, frozenset())
 
 
-def names_of(quorum: Quorum | None) -> Names:
+def quorum_to_names(quorum: Quorum | None) -> SyncStandbyNames:
     """What ``synchronous_standby_names`` is set to for a quorum; None is the barrier."""
     if quorum is None:
         return BARRIER
-    return (quorum.k, frozenset(m.application_name for m in quorum.members)) if quorum.k else NOBODY
+    return (
+        (quorum.num_sync, frozenset(m.application_name for m in quorum.members))
+        if quorum.num_sync
+        else NO_SYNC_STANDBYS
+    )
 
 
-def spelt(names: Names) -> str:
+def format_names(names: SyncStandbyNames) -> str:
     """The setting as text."""
     return f"ANY {names[0]} ({', '.join(sorted(names[1]))})" if names[0] else ""

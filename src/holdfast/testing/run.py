@@ -6,34 +6,34 @@ import hashlib
 from dataclasses import dataclass
 
 from holdfast.model.timeouts import Timeouts
-from holdfast.testing.checks import LIVENESS, SILENT, SPINS, Violation
-from holdfast.testing.clients import DirectClient, Proxy
-from holdfast.testing.ending import Ending
-from holdfast.testing.faults import KINDS, Fault, Undo
-from holdfast.testing.loop import Spinning
-from holdfast.testing.plan import Plan
-from holdfast.testing.timeouts import SIMULATED
-from holdfast.testing.wiring import Wiring
-from holdfast.testing.world import Note, World
+from holdfast.testing.checks import BLOCKER_NOT_REPORTED, LIVELOCK, LIVENESS, InvariantViolation
+from holdfast.testing.clients import DirectClient, SimulatedProxy
+from holdfast.testing.ending import RecoveryChecker
+from holdfast.testing.faults import FAULT_KINDS, Fault, Undo
+from holdfast.testing.loop import LivelockError
+from holdfast.testing.plan import FaultPlan
+from holdfast.testing.timeouts import SIMULATED_TIMEOUTS
+from holdfast.testing.wiring import ComponentFactory
+from holdfast.testing.world import TraceEntry, World
 
 LIVENESS_BOUND_MS = 90_000
 """How long after the last fault everybody must be back: several replaced epochs with doubled time-outs fit in it."""
 
-SAYING_BOUND_MS = 30_000
+BLOCKER_REPORT_BOUND_MS = 30_000
 """How long after the last fault a cluster that cannot go on must say why: longer than any phase lasts."""
 
-_HOPELESS_MS = 4000
+_UNRECOVERABLE_WATCH_MS = 4000
 """How long a cluster that has lost too much is watched: it must do no harm either."""
 
-_LOOK_MS = 250
-_SAMPLE_MS = 200
+_POLL_INTERVAL_MS = 250
+_SAMPLE_INTERVAL_MS = 200
 
 
 @dataclass(frozen=True, slots=True)
-class Result:
+class SimulationResult:
     """What came of a run."""
 
-    plan: Plan
+    plan: FaultPlan
     steps: int
     simulated_ms: float
     failovers: int
@@ -41,52 +41,56 @@ class Result:
     acknowledged: int
     recovered: bool
     """Whether it serves again; otherwise too much was lost, or a property was violated."""
-    violation: Violation | None
-    timeline: tuple[Note, ...]
+    violation: InvariantViolation | None
+    trace: tuple[TraceEntry, ...]
 
     @property
     def digest(self) -> str:
         """A hash of everything that happened."""
-        return hashlib.sha256("\n".join(map(str, self.timeline)).encode()).hexdigest()[:16]
+        return hashlib.sha256("\n".join(map(str, self.trace)).encode()).hexdigest()[:16]
 
 
-def run(plan: Plan, wiring: Wiring | None = None, timeouts: Timeouts = SIMULATED) -> Result:
+def run_simulation(
+    plan: FaultPlan, factory: ComponentFactory | None = None, timeouts: Timeouts = SIMULATED_TIMEOUTS
+) -> SimulationResult:
     """Carry a plan out; deterministic."""
-    wiring = wiring if wiring is not None else Wiring()
-    with wiring.in_force():
-        return _Run(plan, wiring, timeouts).carry_out()
+    factory = factory if factory is not None else ComponentFactory()
+    with factory.apply_patches():
+        return _Simulation(plan, factory, timeouts).execute()
 
 
-class _Run:
-    def __init__(self, plan: Plan, wiring: Wiring, timeouts: Timeouts) -> None:
+class _Simulation:
+    def __init__(self, plan: FaultPlan, factory: ComponentFactory, timeouts: Timeouts) -> None:
         self._plan = plan
-        self._world = world = World(plan.seed, plan.nodes, timeouts, wiring, plan.witnesses)
-        world.checks.able_now = world.able_now
-        world.checks.kept_now = world.kept_now
-        world.checks.local_allowed = lambda: world.store.policy().local_commits_allowed
-        world.proxies["p1"] = Proxy("p1", world)
-        self._ending = Ending(world, from_nothing=plan.from_nothing)
+        self._world = world = World(plan.seed, plan.nodes, timeouts, factory, plan.witnesses)
+        world.checks.eligible_members = world.eligible_members
+        world.checks.existing_members = world.existing_members
+        world.checks.async_allowed = lambda: world.dcs.read_policy().allows_async_commit
+        world.proxies["p1"] = SimulatedProxy("p1", world)
+        self._recovery_checker = RecoveryChecker(world, bootstrap=plan.bootstrap)
         self._recovered = False
-        self._violation: Violation | None = None
+        self._violation: InvariantViolation | None = None
 
-    def carry_out(self) -> Result:
+    def execute(self) -> SimulationResult:
         world, plan = self._world, self._plan
         loop = world.loop
-        loop.after(0, self._begin)
-        loop.after(_SAMPLE_MS, self._sample)
+        loop.schedule(0, self._start)
+        loop.schedule(_SAMPLE_INTERVAL_MS, self._sample)
         for fault in plan.faults:
-            loop.after(fault.at_ms, self._strike, fault)
-        ends_ms = [fault.at_ms + (fault.for_ms or 0) for fault in plan.faults]
-        loop.after(max(ends_ms, default=0) + 1, self._calm)
+            loop.schedule(fault.at_ms, self._inject_fault, fault)
+        ends_ms = [fault.at_ms + (fault.duration_ms or 0) for fault in plan.faults]
+        loop.schedule(max(ends_ms, default=0) + 1, self._on_faults_ended)
         try:
             loop.run_until(3600.0)
-        except (Violation, Spinning) as found:
-            self._violation = found if isinstance(found, Violation) else Violation(SPINS, str(found))
-            world.note("checks", str(self._violation))
+        except (InvariantViolation, LivelockError) as error:
+            self._violation = (
+                error if isinstance(error, InvariantViolation) else InvariantViolation(LIVELOCK, str(error))
+            )
+            world.add_trace("checks", str(self._violation))
         finally:
-            loop.end()
+            loop.shut_down()
         checks = world.checks
-        return Result(
+        return SimulationResult(
             plan=plan,
             steps=loop.steps,
             simulated_ms=loop.time() * 1000,
@@ -95,13 +99,13 @@ class _Run:
             acknowledged=len(checks.acknowledged_writes),
             recovered=self._recovered,
             violation=self._violation,
-            timeline=tuple(world.timeline),
+            trace=tuple(world.trace),
         )
 
-    def _begin(self) -> None:
+    def _start(self) -> None:
         world = self._world
-        if self._plan.from_nothing:
-            world.begin_from_nothing()
+        if self._plan.bootstrap:
+            world.bootstrap()
         else:
             world.populate()
         for proxy in world.proxies.values():
@@ -110,44 +114,50 @@ class _Run:
 
     def _sample(self) -> None:
         self._world.checks.sample()
-        self._world.loop.after(_SAMPLE_MS, self._sample)
+        self._world.loop.schedule(_SAMPLE_INTERVAL_MS, self._sample)
 
-    def _strike(self, fault: Fault) -> None:
+    def _inject_fault(self, fault: Fault) -> None:
         world = self._world
-        world.note("fault", " ".join((fault.kind, *fault.args)), {"for_ms": fault.for_ms})
-        undo = KINDS[fault.kind](world, fault.args)
-        if undo is not None and fault.for_ms is not None:
-            world.loop.after(fault.for_ms, self._end, fault, undo)
+        world.add_trace("fault", " ".join((fault.kind, *fault.args)), {"duration_ms": fault.duration_ms})
+        undo = FAULT_KINDS[fault.kind](world, fault.args)
+        if undo is not None and fault.duration_ms is not None:
+            world.loop.schedule(fault.duration_ms, self._undo_fault, fault, undo)
 
-    def _end(self, fault: Fault, undo: Undo) -> None:
-        self._world.note("fault", " ".join(("over:", fault.kind, *fault.args)))
+    def _undo_fault(self, fault: Fault, undo: Undo) -> None:
+        self._world.add_trace("fault", " ".join(("over:", fault.kind, *fault.args)))
         undo()
 
-    def _calm(self) -> None:
+    def _on_faults_ended(self) -> None:
         """No fault is in force from here on but those that are for good."""
         world = self._world
         world.quiet_since_s = world.loop.time()
-        world.note("fault", "no more")
-        self._look()
+        world.add_trace("fault", "no more")
+        self._poll_recovery()
 
-    def _look(self) -> None:
+    def _poll_recovery(self) -> None:
         world = self._world
         assert world.quiet_since_s is not None
         quiet_ms = (world.loop.time() - world.quiet_since_s) * 1000
-        missing = self._ending.missing()
+        missing = self._recovery_checker.find_unmet_condition()
         if missing is None:
             self._recovered = True
-            world.note("checks", "everybody is back")
+            world.add_trace("checks", "everybody is back")
             world.loop.stopping = True
-        elif not self._ending.is_tolerable():
-            unsaid = self._ending.unsaid() if quiet_ms >= _HOPELESS_MS else "it is too early to say"
-            if unsaid is None:
-                world.note("checks", "too much was lost to go on, and nothing was harmed", {"missing": missing})
-                world.note("status", self._ending.why() or "nothing: nobody is left to ask")
+        elif not self._recovery_checker.is_recoverable():
+            report_problem = (
+                self._recovery_checker.check_status_report()
+                if quiet_ms >= _UNRECOVERABLE_WATCH_MS
+                else "it is too early to say"
+            )
+            if report_problem is None:
+                world.add_trace("checks", "too much was lost to go on, and nothing was harmed", {"missing": missing})
+                world.add_trace("status", self._recovery_checker.format_status() or "nothing: nobody is left to ask")
                 world.loop.stopping = True
-            elif quiet_ms >= SAYING_BOUND_MS:
-                raise Violation(SILENT, f"{unsaid}, {SAYING_BOUND_MS // 1000} s after the last fault")
+            elif quiet_ms >= BLOCKER_REPORT_BOUND_MS:
+                raise InvariantViolation(
+                    BLOCKER_NOT_REPORTED, f"{report_problem}, {BLOCKER_REPORT_BOUND_MS // 1000} s after the last fault"
+                )
         elif quiet_ms >= LIVENESS_BOUND_MS:
-            raise Violation(LIVENESS, f"{missing}, {LIVENESS_BOUND_MS // 1000} s after the last fault")
+            raise InvariantViolation(LIVENESS, f"{missing}, {LIVENESS_BOUND_MS // 1000} s after the last fault")
         if not world.loop.stopping:
-            world.loop.after(_LOOK_MS, self._look)
+            world.loop.schedule(_POLL_INTERVAL_MS, self._poll_recovery)

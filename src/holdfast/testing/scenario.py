@@ -12,61 +12,63 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from holdfast.testing.faults import Fault
-from holdfast.testing.plan import Plan
-from holdfast.testing.run import Result, run
+from holdfast.testing.plan import FaultPlan
+from holdfast.testing.run import SimulationResult, run_simulation
 
-_RULE = "-" * 20
-_NOISE = frozenset({"position", "end", "evidence", "reason", "again_in_ms", "error", "because"})
-_UNTOLD = frozenset({"verdict.changed", "verdict", "action.failed"})
+_SEPARATOR = "-" * 20
+_IGNORED_DETAIL_KEYS = frozenset({"position", "end", "evidence", "reason", "retry_in_ms", "error", "because"})
+_IGNORED_EVENT_KINDS = frozenset({"health_status.changed", "verdict", "action.failed"})
 
 
 @dataclass(frozen=True, slots=True)
-class Scenario:
+class SimulationScenario:
     """One file."""
 
     title: tuple[str, ...]
-    plan: Plan
+    plan: FaultPlan
     expected: tuple[str, ...]
 
     @classmethod
-    def read(cls, path: Path) -> Scenario:
+    def read(cls, path: Path) -> SimulationScenario:
         """Read a file; raises ValueError for a line that means nothing."""
-        text, _, expected = path.read_text().partition(_RULE + "\n")
+        text, _, expected = path.read_text().partition(_SEPARATOR + "\n")
         title: list[str] = []
         faults: list[Fault] = []
         numbers = {"nodes": 3, "witnesses": 0, "seed": 1}
         for line in text.splitlines():
-            word, _, rest = line.partition(" ")
+            keyword, _, rest = line.partition(" ")
             if line.startswith("#"):
                 title.append(line)
-            elif word in numbers:
-                numbers[word] = int(rest)
+            elif keyword in numbers:
+                numbers[keyword] = int(rest)
             elif line.strip():
                 faults.append(Fault.parse(line))
-        plan = Plan(numbers["seed"], numbers["nodes"], tuple(faults), witnesses=numbers["witnesses"])
+        plan = FaultPlan(numbers["seed"], numbers["nodes"], tuple(faults), witnesses=numbers["witnesses"])
         return cls(tuple(title), plan, tuple(expected.splitlines()))
 
-    def write(self, path: Path, happened: tuple[str, ...]) -> None:
+    def write(self, path: Path, actual: tuple[str, ...]) -> None:
         """Write the file anew, with what happened as what is expected."""
         witnesses = [f"witnesses {self.plan.witnesses}"] if self.plan.witnesses else []
         script = [f"nodes {self.plan.nodes}", *witnesses, f"seed {self.plan.seed}", *map(str, self.plan.faults)]
-        path.write_text("\n".join((*self.title, "", *script, _RULE, *happened)) + "\n")
+        path.write_text("\n".join((*self.title, "", *script, _SEPARATOR, *actual)) + "\n")
 
-    def play(self) -> tuple[Result, tuple[str, ...]]:
+    def run(self) -> tuple[SimulationResult, tuple[str, ...]]:
         """Run it; the result, and what happened in words."""
-        result = run(self.plan)
-        return result, tuple(told(result))
+        result = run_simulation(self.plan)
+        return result, tuple(format_trace(result))
 
 
-def told(result: Result) -> list[str]:
+def format_trace(result: SimulationResult) -> list[str]:
     """The timeline without times, positions and reasons; what is said twice in a row is said once."""
     lines: list[str] = []
-    for note in result.timeline:
-        kind = note.what.split(" ", 1)[0]
-        if kind in _UNTOLD:
+    for entry in result.trace:
+        kind = entry.message.split(" ", 1)[0]
+        if kind in _IGNORED_EVENT_KINDS:
             continue
-        detail = " ".join(f"{k}={v}" for k, v in note.detail.items() if v is not None and k not in _NOISE)
-        line = re.sub(r"\s+$", "", f"{note.source:6}  {note.what}  {detail}")
+        detail = " ".join(
+            f"{k}={v}" for k, v in entry.detail.items() if v is not None and k not in _IGNORED_DETAIL_KEYS
+        )
+        line = re.sub(r"\s+$", "", f"{entry.source:6}  {entry.message}  {detail}")
         if not lines or lines[-1] != line:
             lines.append(line)
     return lines

@@ -9,16 +9,16 @@ from typing import Literal
 
 from pydantic import JsonValue
 
-from holdfast.model.capture import Capture, CaptureOrder
+from holdfast.model.capture import CaptureManifest, CaptureRequest
 from holdfast.model.errors import PostgresError
-from holdfast.model.lsn import History, Lsn, Position, is_on_history
+from holdfast.model.lsn import Lsn, TimelineHistory, WalPosition, is_on_history
 from holdfast.model.register import Member, Quorum
 from holdfast.model.server import ABSENT_SERVER, ServerStatus, ServerView, Upstream, WalSender
 from holdfast.model.timeouts import Timeouts
-from holdfast.model.vitals import Room, Survey
-from holdfast.testing.directory import Directory, Record
-from holdfast.testing.names import BARRIER, names_of
-from holdfast.testing.postgres import Outcome, Postgres
+from holdfast.model.vitals import ActivityStats, HostResources
+from holdfast.testing.directory import SimulatedDataDirectory, SimulatedWalRecord
+from holdfast.testing.names import BARRIER, quorum_to_names
+from holdfast.testing.postgres import SimulatedCommitResult, SimulatedPostgres
 
 POLL_MS = 20.0
 _COPY_MS = (150.0, 800.0)
@@ -28,16 +28,16 @@ _REWIND_MS = (80.0, 300.0)
 class SimulatedServer:
     """What one agent holds of its server: the calls that take time, and the errors that they raise."""
 
-    def __init__(self, postgres: Postgres, timeouts: Timeouts) -> None:
+    def __init__(self, postgres: SimulatedPostgres, timeouts: Timeouts) -> None:
         self.postgres = postgres
         self._timeouts = timeouts
         self._exited = asyncio.Event()
         if not postgres.running:
             self._exited.set()
-        self._heard_ms: int | None = None
-        self._promoting_in: int | None = None
+        self._last_receive_ms: int | None = None
+        self._promoting_generation: int | None = None
         """In which life of the process this agent told it to promote."""
-        postgres.listeners[:] = [self._exited.set]
+        postgres.exit_listeners[:] = [self._exited.set]
 
     @property
     def exited(self) -> asyncio.Event:
@@ -46,7 +46,7 @@ class SimulatedServer:
 
     # ---- the data directory -----------------------------------------------------------------------------------
 
-    def incarnation(self) -> str | None:
+    def read_incarnation(self) -> str | None:
         """See `Server.incarnation`."""
         directory = self.postgres.directory
         return directory.incarnation if directory is not None else None
@@ -56,29 +56,29 @@ class SimulatedServer:
         if self.postgres.directory is not None:
             self.postgres.directory.incarnation = incarnation
 
-    def system_identifier(self) -> str | None:
+    def get_system_identifier(self) -> str | None:
         """See `Server.system_identifier`."""
         directory = self.postgres.directory
-        return directory.identifier if directory is not None and directory.complete else None
+        return directory.system_identifier if directory is not None and directory.complete else None
 
     async def initialize(self) -> None:
         """See `Server.initialize`."""
-        await self._pause(200, 400)
-        self.postgres.directory = first_directory(f"system-{self.postgres.host}")
+        await self._sleep(200, 400)
+        self.postgres.directory = create_initial_directory(f"system-{self.postgres.host}")
 
     # ---- the process ------------------------------------------------------------------------------------------
 
     async def start(self, *, standby: bool) -> None:
         """See `Server.start`."""
         postgres = self.postgres
-        await self._pause(5, 30)
+        await self._sleep(5, 30)
         if postgres.running:
             raise PostgresError("the server runs already")
         if postgres.directory is None or not postgres.directory.complete:
             raise PostgresError("there is no complete data directory")
         self._exited.clear()
-        postgres.begin(standby=standby)
-        await self._pause(1, 10)
+        postgres.start(standby=standby)
+        await self._sleep(1, 10)
 
     async def adopt(self) -> bool:
         """See `Server.adopt`."""
@@ -94,93 +94,93 @@ class SimulatedServer:
         """See `Server.stop`."""
         postgres = self.postgres
         if mode == "fast" and postgres.running:
-            give_up_s = postgres.loop.time() + deadline_ms / 1000
-            await self._stop_fast(give_up_s)
+            deadline_s = postgres.loop.time() + deadline_ms / 1000
+            await self._stop_fast(deadline_s)
         await self.kill()
 
-    async def _stop_fast(self, give_up_s: float) -> None:
+    async def _stop_fast(self, deadline_s: float) -> None:
         """Sessions end, a last checkpoint is written, and every walsender gets its log across."""
-        postgres, life = self.postgres, self.postgres.life
-        postgres.end_sessions()
+        postgres, process_generation = self.postgres, self.postgres.process_generation
+        postgres.terminate_sessions()
         if postgres.status is ServerStatus.PRIMARY and not postgres.frozen:
             postgres.insert(0)
-        while postgres.life == life and postgres.loop.time() < give_up_s:
+        while postgres.process_generation == process_generation and postgres.loop.time() < deadline_s:
             directory = postgres.directory
-            done = directory is not None and directory.flushed == len(directory.log)
+            done = directory is not None and directory.flushed_count == len(directory.wal)
             if done and directory is not None and not postgres.frozen:
-                ends = directory.position().lsn
-                if all(s.flushed >= ends for s in postgres.senders if s.caught_up):
-                    postgres.end(clean=True)
+                end_lsn = directory.flushed_position().lsn
+                if all(s.flushed_lsn >= end_lsn for s in postgres.walsenders if s.caught_up):
+                    postgres.terminate(clean=True)
                     return
-            await self._pause(POLL_MS, POLL_MS)
+            await self._sleep(POLL_MS, POLL_MS)
 
     async def kill(self) -> None:
         """See `Server.kill`."""
         if self.postgres.running:
-            await self._pause(1, 10)
-            self.postgres.end()
+            await self._sleep(1, 10)
+            self.postgres.terminate()
 
     async def close(self) -> None:
         """See `Server.close`."""
 
     # ---- the guard, a process of its own ----------------------------------------------------------------------
 
-    async def hold_until(self, deadline_ms: int, about: str) -> None:
+    async def arm_watchdog(self, deadline_ms: int, lease_id: str) -> None:
         """See `Server.hold_until`."""
-        await self._pause(0.5, 3)
+        await self._sleep(0.5, 3)
         if not self.postgres.running:
             raise PostgresError("there is no server to guard")
-        self.postgres.guard_until(deadline_ms, about)
+        self.postgres.arm_lease_watchdog(deadline_ms, lease_id)
 
-    async def held_until(self) -> tuple[int, str] | None:
+    async def read_watchdog_deadline(self) -> tuple[int, str] | None:
         """See `Server.held_until`."""
-        return self.postgres.guarded if self.postgres.running else None
+        return self.postgres.lease_deadline if self.postgres.running else None
 
-    async def release(self) -> None:
+    async def disarm_watchdog(self) -> None:
         """See `Server.release`."""
-        self.postgres.guarded = None
+        self.postgres.lease_deadline = None
 
     # ---- looking ----------------------------------------------------------------------------------------------
 
-    async def view(self) -> ServerView:
+    async def poll(self) -> ServerView:
         """See `Server.view`."""
         postgres = self.postgres
         if not postgres.frozen:
             if postgres.running and postgres.random.random() < 0.25:
-                await self._pause(0.5, 4)
+                await self._sleep(0.5, 4)
             if not postgres.frozen:
                 return postgres.view()
-        life = postgres.life
-        if await self._thawed(1000.0):
+        process_generation = postgres.process_generation
+        if await self._wait_until_thawed(1000.0):
             return postgres.view()
-        if postgres.life != life or not postgres.running:
+        if postgres.process_generation != process_generation or not postgres.running:
             return postgres.view()
         if postgres.directory is None:
             return ABSENT_SERVER
         starting = postgres.status is ServerStatus.STARTING
         return ServerView(ServerStatus.STARTING if starting else ServerStatus.UNRESPONSIVE)
 
-    async def end_of_log(self) -> Position:
+    async def find_end_of_wal(self) -> WalPosition:
         """See `Server.end_of_log`."""
-        await self._pause(10, 60)
+        await self._sleep(10, 60)
         postgres, directory = self.postgres, self.postgres.directory
         if postgres.running or directory is None or not directory.complete:
             raise PostgresError("the end of the log cannot be told")
-        directory.flushed = len(directory.log)
-        return directory.position()
+        directory.flushed_count = len(directory.wal)
+        return directory.flushed_position()
 
-    async def flushed_lsn(self) -> Lsn:
+    async def read_flush_lsn(self) -> Lsn:
         """See `Server.flushed_lsn`."""
-        directory = await self._statement()
-        self._require(ServerStatus.PRIMARY)
-        return directory.position().lsn
+        directory = await self._simulate_statement()
+        self._require_status(ServerStatus.PRIMARY)
+        return directory.flushed_position().lsn
 
-    async def active_transactions(self) -> int:
+    async def count_active_transactions(self) -> int:
         """See `Server.active_transactions`."""
-        await self._statement()
-        return len(self.postgres.waiting) + len(self.postgres.commits)
+        await self._simulate_statement()
+        return len(self.postgres.waiting_commits) + len(self.postgres.unflushed_commits)
 
-    async def history_of(self, timeline: int) -> History:
+    async def read_timeline_history(self, timeline: int) -> TimelineHistory:
         """See `Server.history_of`."""
         directory = self.postgres.directory
         if directory is None:
@@ -189,202 +189,210 @@ class SimulatedServer:
 
     # ---- leading and following --------------------------------------------------------------------------------
 
-    async def detach(self) -> Position:
+    async def stop_streaming(self) -> WalPosition:
         """See `Server.detach`."""
         postgres = self.postgres
-        await self._statement()
-        self._require(ServerStatus.STANDBY)
-        if self._promoting_in == postgres.life:
+        await self._simulate_statement()
+        self._require_status(ServerStatus.STANDBY)
+        if self._promoting_generation == postgres.process_generation:
             await self.kill()
             raise PostgresError("a standby that was told to promote cannot be told otherwise: it was stopped")
         postgres.follow(None, "")
-        await self._statement()
+        await self._simulate_statement()
         postgres.resume_replay()
-        began_s = postgres.loop.time()
-        while postgres.receiver is not None:
-            waited_ms = (postgres.loop.time() - began_s) * 1000
-            if waited_ms > self._timeouts.walreceiver_exit_ms + self._timeouts.statement_ms:
+        started_s = postgres.loop.time()
+        while postgres.walreceiver is not None:
+            waited_ms = (postgres.loop.time() - started_s) * 1000
+            if waited_ms > self._timeouts.walreceiver_exit_timeout_ms + self._timeouts.agent_statement_timeout_ms:
                 raise PostgresError("a walreceiver goes on after SIGTERM: not detached")
-            if waited_ms > self._timeouts.walreceiver_exit_ms and not postgres.frozen:
-                postgres.end_receiver()
-            await self._statement()
-            self._require(ServerStatus.STANDBY)
-        directory = await self._end_known(began_s)
-        if postgres.receiver is not None:
+            if waited_ms > self._timeouts.walreceiver_exit_timeout_ms and not postgres.frozen:
+                postgres.stop_walreceiver()
+            await self._simulate_statement()
+            self._require_status(ServerStatus.STANDBY)
+        directory = await self._wait_for_local_replay(started_s)
+        if postgres.walreceiver is not None:
             raise PostgresError("a walreceiver came back while the standby was being detached")
-        directory.flushed = len(directory.log)
-        self._heard_ms = int(postgres.heard_s * 1000)
-        return directory.position()
+        directory.flushed_count = len(directory.wal)
+        self._last_receive_ms = int(postgres.last_receive_s * 1000)
+        return directory.flushed_position()
 
-    async def _end_known(self, began_s: float) -> Directory:
+    async def _wait_for_local_replay(self, started_s: float) -> SimulatedDataDirectory:
         """Until the startup process has come to the end of its own log."""
         postgres = self.postgres
         while True:
-            directory = await self._statement()
-            self._require(ServerStatus.STANDBY)
-            if postgres.knows_its_end:
+            directory = await self._simulate_statement()
+            self._require_status(ServerStatus.STANDBY)
+            if postgres.has_replayed_local_wal:
                 return directory
-            if (postgres.loop.time() - began_s) * 1000 > self._timeouts.recruit_phase_ms:
+            if (postgres.loop.time() - started_s) * 1000 > self._timeouts.election_timeout_ms:
                 raise PostgresError("the standby still replays its own log, so that its end is not known yet")
 
     @property
-    def heard_ms(self) -> int | None:
+    def last_receive_ms(self) -> int | None:
         """See `Server.heard_ms`."""
-        return self._heard_ms
+        return self._last_receive_ms
 
     async def follow(self, upstream: Upstream, member: Member) -> None:
         """See `Server.follow`."""
-        await self._statement()
-        self._require(ServerStatus.STANDBY)
+        await self._simulate_statement()
+        self._require_status(ServerStatus.STANDBY)
         self.postgres.follow(upstream, member.application_name)
-        await self._statement()
+        await self._simulate_statement()
 
     async def promote(self, epoch: int) -> None:
         """See `Server.promote`."""
-        directory = await self._statement()
+        directory = await self._simulate_statement()
         postgres = self.postgres
         if postgres.status is ServerStatus.PRIMARY and directory.timeline == epoch:
             return
-        self._require(ServerStatus.STANDBY)
+        self._require_status(ServerStatus.STANDBY)
         if directory.timeline >= epoch:
             raise PostgresError(f"cannot promote to epoch {epoch}: timeline {directory.timeline} exists already")
-        if postgres.names != BARRIER:
+        if postgres.sync_names != BARRIER:
             raise PostgresError("cannot promote: synchronous_standby_names is not the barrier")
-        self._promoting_in = postgres.life
+        self._promoting_generation = postgres.process_generation
         postgres.promote(epoch)
 
     async def set_quorum(self, quorum: Quorum | None) -> None:
         """See `Server.set_quorum`."""
-        await self._statement()
-        self.postgres.reload(names_of(quorum))
-        await self._pause(2, 12)
-        await self._statement()
+        await self._simulate_statement()
+        self.postgres.reload(quorum_to_names(quorum))
+        await self._sleep(2, 12)
+        await self._simulate_statement()
 
     async def write_epoch_record(self, epoch: int) -> Lsn:
         """See `Server.write_epoch_record`."""
         return await self._commit_locally()
 
-    async def heartbeat(self, epoch: int, deadline_ms: int | None = None) -> None:
+    async def write_heartbeat(self, epoch: int, deadline_ms: int | None = None) -> None:
         """See `Server.heartbeat`."""
-        await self._commit_locally(patient=deadline_ms is None)
+        await self._commit_locally(no_timeout=deadline_ms is None)
 
-    async def confirm(self, epoch: int) -> None:
+    async def write_quorum_heartbeat(self, epoch: int) -> None:
         """See `Server.confirm`."""
-        await self._statement(patient=True)
-        self._require(ServerStatus.PRIMARY)
-        answer: asyncio.Future[Outcome] = self.postgres.loop.create_future()
+        await self._simulate_statement(no_timeout=True)
+        self._require_status(ServerStatus.PRIMARY)
+        future: asyncio.Future[SimulatedCommitResult] = self.postgres.loop.create_future()
 
-        def done(outcome: Outcome) -> None:
-            if not answer.done():
-                answer.set_result(outcome)
+        def done(outcome: SimulatedCommitResult) -> None:
+            if not future.done():
+                future.set_result(outcome)
 
-        self.postgres.insert(0, waits=True, done=done)
-        if await answer is not Outcome.ACKNOWLEDGED:
+        self.postgres.insert(0, synchronous=True, on_done=done)
+        if await future is not SimulatedCommitResult.ACKNOWLEDGED:
             raise PostgresError("the connection was lost")
 
-    async def survey(self) -> Survey:
+    async def sample_activity(self) -> ActivityStats:
         """See `Server.survey`."""
-        await self._statement()
+        await self._simulate_statement()
         postgres = self.postgres
         standby = postgres.status is ServerStatus.STANDBY
-        age_ms = int((postgres.loop.time() - postgres.heard_s) * 1000) if standby and postgres.receiver else None
-        row = str(postgres.replayed)
-        return Survey(4, 1, 100, 0, upstream_age_ms=age_ms, heartbeats=(row, row))
+        age_ms = (
+            int((postgres.loop.time() - postgres.last_receive_s) * 1000) if standby and postgres.walreceiver else None
+        )
+        row = str(postgres.replayed_count)
+        return ActivityStats(4, 1, 100, 0, last_receive_age_ms=age_ms, heartbeats=(row, row))
 
-    def disk_writes(self) -> int | None:
+    def read_completed_writes(self) -> int | None:
         """See `Server.disk_writes`: nothing is known of the device."""
         return None
 
-    def processor_turns(self) -> dict[int, int] | None:
+    def read_timeslice_counts(self) -> dict[int, int] | None:
         """See `Server.processor_turns`."""
         postgres = self.postgres
         if not postgres.running:
             return None
         return {1: 0 if postgres.frozen else int(postgres.loop.time() * 1000)}
 
-    async def touch_storage(self) -> None:
+    async def probe_storage(self) -> None:
         """See `Server.touch_storage`."""
 
-    def postmaster_runnable_ms(self) -> float | None:
+    def read_postmaster_runnable_ms(self) -> float | None:
         """See `Server.postmaster_runnable_ms`: nobody knocks here in crowds."""
         return None
 
-    async def room(self) -> Room:
+    async def sample_resources(self) -> HostResources:
         """See `Server.room`."""
-        return Room()
+        return HostResources()
 
-    async def _commit_locally(self, *, patient: bool = False) -> Lsn:
-        await self._statement(patient=patient)
-        self._require(ServerStatus.PRIMARY)
+    async def _commit_locally(self, *, no_timeout: bool = False) -> Lsn:
+        await self._simulate_statement(no_timeout=no_timeout)
+        self._require_status(ServerStatus.PRIMARY)
         record = self.postgres.insert(0).record
-        await self._pause(2, 4)
-        while (directory := await self._statement(patient=patient)).position().lsn < record.end:
+        await self._sleep(2, 4)
+        while (directory := await self._simulate_statement(no_timeout=no_timeout)).flushed_position().lsn < record.end:
             continue
-        return directory.position().lsn
+        return directory.flushed_position().lsn
 
     async def checkpoint(self) -> None:
         """See `Server.checkpoint`."""
-        await self._statement()
-        await self._pause(20, 100)
+        await self._simulate_statement()
+        await self._sleep(20, 100)
 
     async def ensure_slots(self, nodes: Collection[str]) -> None:
         """See `Server.ensure_slots`."""
-        directory = await self._statement()
+        directory = await self._simulate_statement()
         directory.slots = {node for node in nodes if node != self.postgres.host}
 
     async def advance_slots(self, flushed: Mapping[str, Lsn]) -> None:
         """See `Server.advance_slots`."""
 
-    async def walsenders(self) -> dict[str, WalSender]:
+    async def list_walsenders(self) -> dict[str, WalSender]:
         """See `Server.walsenders`."""
-        await self._statement()
-        return {s.receiver.server.host: WalSender(s.pid, str(s.replies)) for s in self.postgres.senders}
+        await self._simulate_statement()
+        return {s.receiver.server.host: WalSender(s.pid, str(s.reply_count)) for s in self.postgres.walsenders}
 
     async def kill_walsender(self, sender: WalSender) -> None:
         """See `Server.kill_walsender`: here each ends when it is told."""
 
-    async def end_walsender(self, node: str, sender: WalSender) -> None:
+    async def terminate_walsender(self, node: str, sender: WalSender) -> None:
         """See `Server.end_walsender`."""
-        await self._statement()
-        for held in list(self.postgres.senders):
-            if held.pid == sender.pid:
-                held.close()
+        await self._simulate_statement()
+        for candidate in list(self.postgres.walsenders):
+            if candidate.pid == sender.pid:
+                candidate.close()
 
     # ---- evidence ---------------------------------------------------------------------------------------------
 
-    async def note_moment(self, why: str) -> Mapping[str, JsonValue]:
+    async def record_diagnostic_snapshot(self, reason: str) -> Mapping[str, JsonValue]:
         """See `Server.note_moment`: there is nothing to be seen."""
         return {}
 
-    async def has_failed(self) -> bool:
+    async def is_crashed_primary(self) -> bool:
         """See `Server.has_failed`: nothing is captured here before a start."""
         return False
 
-    async def capture(self, order: CaptureOrder, progress: Callable[[str, float | None], None]) -> Capture | None:
+    async def capture(
+        self, request: CaptureRequest, progress: Callable[[str, float | None], None]
+    ) -> CaptureManifest | None:
         """See `Server.capture`: there are no files here that anybody would look at."""
         return None
 
     # ---- rejoin -----------------------------------------------------------------------------------------------
 
-    async def rewind(self, source: Upstream, own_end: Position, progress: Callable[[str, float | None], None]) -> None:
+    async def rewind(
+        self, source: Upstream, local_end: WalPosition, progress: Callable[[str, float | None], None]
+    ) -> None:
         """See `Server.rewind`."""
         postgres, directory = self.postgres, self.postgres.directory
         if postgres.running or directory is None or not directory.complete:
             raise PostgresError("only a complete and stopped directory can be rewound")
-        found = await self._primary(source)
-        theirs = found.position()
-        if own_end.timeline == theirs.timeline and own_end.lsn > theirs.lsn:
+        source_directory = await self._get_source_directory(source)
+        source_position = source_directory.flushed_position()
+        if local_end.timeline == source_position.timeline and local_end.lsn > source_position.lsn:
             raise PostgresError("the log ends beyond the source's: a clone is needed")
-        if is_on_history(own_end, theirs.timeline, found.history_before(theirs.timeline)):
+        if is_on_history(
+            local_end, source_position.timeline, source_directory.history_before(source_position.timeline)
+        ):
             return
-        postgres.checks.gives_up(postgres.host, directory)
+        postgres.checks.on_wal_discarded(postgres.host, directory)
         directory.complete = False
-        await self._pause(*_REWIND_MS)
-        found = await self._primary(source)
-        directory.truncate(directory.shared_with(found))
-        for record in found.log[len(directory.log) : found.flushed]:
+        await self._sleep(*_REWIND_MS)
+        source_directory = await self._get_source_directory(source)
+        directory.truncate(directory.common_prefix_length(source_directory))
+        for record in source_directory.wal[len(directory.wal) : source_directory.flushed_count]:
             directory.append(record)
-        directory.flushed = len(directory.log)
+        directory.flushed_count = len(directory.wal)
         directory.slots = set()
         directory.incarnation = None
         directory.complete = True
@@ -393,63 +401,71 @@ class SimulatedServer:
         """See `Server.clone`."""
         if self.postgres.running:
             raise PostgresError("the server runs: stop it before it is cloned")
-        found = await self._primary(source)
-        await self._copy(found, source, member)
-        found = await self._primary(source, same=found)
-        self.postgres.checks.gives_up(self.postgres.host, self.postgres.directory)
-        self.postgres.directory = Directory(found.identifier, found.log[: found.flushed], member.incarnation)
+        source_directory = await self._get_source_directory(source)
+        await self._copy(source_directory, source, member)
+        source_directory = await self._get_source_directory(source, expected=source_directory)
+        self.postgres.checks.on_wal_discarded(self.postgres.host, self.postgres.directory)
+        self.postgres.directory = SimulatedDataDirectory(
+            source_directory.system_identifier,
+            source_directory.wal[: source_directory.flushed_count],
+            member.incarnation,
+        )
 
-    async def _copy(self, found: Directory, source: Upstream, member: Member) -> None:
+    async def _copy(self, source_directory: SimulatedDataDirectory, source: Upstream, member: Member) -> None:
         """While the files travel, the log is streamed too, under a name that is nobody's."""
-        await self._pause(*_COPY_MS)
+        await self._sleep(*_COPY_MS)
 
-    async def _primary(self, source: Upstream, same: Directory | None = None) -> Directory:
+    async def _get_source_directory(
+        self, source: Upstream, expected: SimulatedDataDirectory | None = None
+    ) -> SimulatedDataDirectory:
         """The directory of the running primary to copy from; raises PostgresError if it cannot be reached."""
         postgres = self.postgres
         upstream = postgres.servers[source.node]
-        await self._pause(1, 5)
+        await self._sleep(1, 5)
         directory = upstream.directory
-        reachable = not postgres.network.is_apart(postgres.host, upstream.host) and not upstream.frozen
+        reachable = not postgres.network.is_partitioned(postgres.host, upstream.host) and not upstream.frozen
         if directory is None or not reachable or upstream.status is not ServerStatus.PRIMARY:
             raise PostgresError(f"{source.node} cannot be asked")
-        if same is not None and directory is not same:
+        if expected is not None and directory is not expected:
             raise PostgresError(f"{source.node} is another directory now")
         return directory
 
     # ---- statements -------------------------------------------------------------------------------------------
 
-    async def _pause(self, least_ms: float, most_ms: float) -> None:
+    async def _sleep(self, min_ms: float, max_ms: float) -> None:
         postgres = self.postgres
-        await asyncio.sleep(postgres.random.uniform(least_ms, most_ms) * postgres.slowness / 1000)
+        await asyncio.sleep(postgres.random.uniform(min_ms, max_ms) * postgres.slowdown_factor / 1000)
 
-    async def _thawed(self, deadline_ms: float) -> bool:
+    async def _wait_until_thawed(self, deadline_ms: float) -> bool:
         """Wait for a frozen server to go on."""
-        postgres, life = self.postgres, self.postgres.life
-        give_up_s = postgres.loop.time() + deadline_ms / 1000
-        while postgres.frozen and postgres.life == life:
-            if postgres.loop.time() >= give_up_s:
+        postgres, process_generation = self.postgres, self.postgres.process_generation
+        deadline_s = postgres.loop.time() + deadline_ms / 1000
+        while postgres.frozen and postgres.process_generation == process_generation:
+            if postgres.loop.time() >= deadline_s:
                 return False
             await asyncio.sleep(POLL_MS * 5 / 1000)
-        return postgres.life == life
+        return postgres.process_generation == process_generation
 
-    async def _statement(self, *, patient: bool = False) -> Directory:
+    async def _simulate_statement(self, *, no_timeout: bool = False) -> SimulatedDataDirectory:
         """One statement on a held session: its time, and every way in which it fails; ``patient`` has no deadline."""
-        postgres, life = self.postgres, self.postgres.life
+        postgres, process_generation = self.postgres, self.postgres.process_generation
         if not postgres.running or postgres.status is ServerStatus.STARTING:
             raise PostgresError("the server does not accept sessions")
-        await self._pause(0.5, 3)
-        deadline_ms = math.inf if patient else self._timeouts.statement_ms
-        if postgres.frozen and not await self._thawed(deadline_ms):
+        await self._sleep(0.5, 3)
+        deadline_ms = math.inf if no_timeout else self._timeouts.agent_statement_timeout_ms
+        if postgres.frozen and not await self._wait_until_thawed(deadline_ms):
             raise PostgresError("the server does not answer in time")
-        if postgres.life != life or postgres.directory is None:
+        if postgres.process_generation != process_generation or postgres.directory is None:
             raise PostgresError("the connection was lost")
         return postgres.directory
 
-    def _require(self, status: ServerStatus) -> None:
+    def _require_status(self, status: ServerStatus) -> None:
         if self.postgres.status is not status:
             raise PostgresError(f"the server is {self.postgres.status.value}, not {status.value}")
 
 
-def first_directory(identifier: str, incarnation: str | None = None) -> Directory:
+def create_initial_directory(system_identifier: str, incarnation: str | None = None) -> SimulatedDataDirectory:
     """What initdb makes."""
-    return Directory(identifier, [Record(Lsn(0), Lsn(0x1000000), 1, 0, 0.0)], incarnation)
+    return SimulatedDataDirectory(
+        system_identifier, [SimulatedWalRecord(Lsn(0), Lsn(0x1000000), 1, 0, 0.0)], incarnation
+    )

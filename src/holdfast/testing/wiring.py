@@ -6,34 +6,34 @@ from contextlib import AbstractContextManager, nullcontext
 from typing import TYPE_CHECKING
 
 from holdfast.model.timeouts import Timeouts
-from holdfast.node.promise import Names, PromiseKeeper
-from holdfast.testing.postgres import Postgres
+from holdfast.node.promise import IdGenerator, PersistentStateStore
+from holdfast.testing.postgres import SimulatedPostgres
 from holdfast.testing.server import SimulatedServer
 
 if TYPE_CHECKING:
-    from holdfast.testing.host import Host
+    from holdfast.testing.host import SimulatedHost
     from holdfast.testing.world import World
 
 
-class Wiring:
+class ComponentFactory:
     """The product as it is."""
 
-    def server(self, postgres: Postgres, timeouts: Timeouts) -> SimulatedServer:
+    def create_server(self, postgres: SimulatedPostgres, timeouts: Timeouts) -> SimulatedServer:
         """The face of a node's PostgreSQL."""
         return SimulatedServer(postgres, timeouts)
 
-    def promise_keeper(self, host: Host) -> PromiseKeeper:
+    def create_state_store(self, host: SimulatedHost) -> PersistentStateStore:
         """Where a node's promise is kept."""
-        from holdfast.testing.host import PromiseOnDisk
+        from holdfast.testing.host import SimulatedStateStore
 
-        return PromiseOnDisk(host)
+        return SimulatedStateStore(host)
 
-    def names(self, world: World, node: str) -> Names:
+    def create_id_generator(self, world: World, node: str) -> IdGenerator:
         """How directories are named."""
-        from holdfast.testing.host import CountedNames
+        from holdfast.testing.host import SequentialIdGenerator
 
-        return CountedNames(world)
+        return SequentialIdGenerator(world)
 
-    def in_force(self) -> AbstractContextManager[None]:
+    def apply_patches(self) -> AbstractContextManager[None]:
         """What else must be different while a world runs."""
         return nullcontext()

@@ -11,7 +11,7 @@ import math
 from typing import Final
 
 from holdfast.wire import heads
-from holdfast.wire.hazards import NO_HAZARDS, Hazards, Usage
+from holdfast.wire.hazards import NO_HAZARDS, Hazards, ObjectUsage
 
 CHECKS_PER_S: Final = 20
 CHECKS_BURST: Final = 200
@@ -25,7 +25,7 @@ _FREQUENT = 50
 _TEXTS_BYTES_MAX = 16384
 
 
-class Schedule:
+class CatalogCheckSchedule:
     """The part of a database's `proxy.catalog.Catalog` that every transaction consults."""
 
     def __init__(self, interval_s: float) -> None:
@@ -33,13 +33,13 @@ class Schedule:
         self.has_hazards = False
         self.due_s = -math.inf
         """Time from which any transaction is followed by a check."""
-        self.affordable_s = -math.inf
+        self.budget_available_s = -math.inf
         """Time from which the budget allows a check after an infrequent statement."""
-        self.counts = bytearray(heads.SHAPES)
+        self.counts = bytearray(heads.SHAPE_BUCKETS)
         """Recent executions by `heads.hash_shape`."""
         self.samples: dict[int, bytes] = {}
         """One text of each shape that has been frequent."""
-        self.missed_s = -math.inf
+        self.last_skipped_s = -math.inf
         """Time of the last infrequent statement for which the budget allowed no check."""
         self.cost = 1.0
         self._interval_s = interval_s
@@ -48,23 +48,23 @@ class Schedule:
     def charge(self, now_s: float) -> None:
         """Account for a check that begins now."""
         self.due_s = now_s + self._interval_s * self.cost
-        spent_s = max(self.affordable_s, now_s - CHECKS_BURST / CHECKS_PER_S)
-        self.affordable_s = min(spent_s, now_s) + self.cost / CHECKS_PER_S
+        spent_s = max(self.budget_available_s, now_s - CHECKS_BURST / CHECKS_PER_S)
+        self.budget_available_s = min(spent_s, now_s) + self.cost / CHECKS_PER_S
         if now_s - self._halved_s >= _HALF_LIFE_S:
             self.counts = self.counts.translate(_HALVED)
             self._halved_s = now_s
 
 
-class Activity:
+class UnverifiedStatements:
     """The statements that a session has sent since its state was last known."""
 
     __slots__ = ("_bytes", "_schedule", "is_infrequent", "needs_review", "texts", "usage")
 
-    def __init__(self, schedule: Schedule) -> None:
+    def __init__(self, schedule: CatalogCheckSchedule) -> None:
         self._schedule = schedule
         self._bytes = 0
         self.texts: list[bytes] = []
-        self.usage: Usage | None = None
+        self.usage: ObjectUsage | None = None
         """The summary of earlier texts of a long transaction."""
         self.is_infrequent = False
         self.needs_review = False
@@ -89,24 +89,28 @@ class Activity:
 
     def is_check_due(self, now_s: float) -> bool:
         """Return whether the catalog version is to be read after this transaction."""
-        return now_s >= self._schedule.due_s or (self.is_infrequent and now_s >= self._schedule.affordable_s)
+        return now_s >= self._schedule.due_s or (self.is_infrequent and now_s >= self._schedule.budget_available_s)
 
-    def dismiss(self, now_s: float) -> bool:
+    def try_discard(self, now_s: float) -> bool:
         """Forget a finished transaction of the fast path; return False instead if it may need verification."""
         schedule = self._schedule
-        if self.needs_review or now_s >= schedule.due_s or (self.is_infrequent and now_s >= schedule.affordable_s):
+        if (
+            self.needs_review
+            or now_s >= schedule.due_s
+            or (self.is_infrequent and now_s >= schedule.budget_available_s)
+        ):
             return False
         if schedule.has_hazards and any(map(schedule.hazards.is_named_in, self.texts)):
             return False
         if self.is_infrequent:
-            schedule.missed_s = now_s
+            schedule.last_skipped_s = now_s
         del self.texts[:]
         self._bytes, self.is_infrequent = 0, False
         return True
 
-    def summarize(self) -> Usage:
+    def summarize(self) -> ObjectUsage:
         """Rate the recorded texts against the catalog as it is known now."""
-        usage = self.usage or Usage()
+        usage = self.usage or ObjectUsage()
         for text in set(self.texts):
             usage.add(text, self._schedule.hazards)
         return usage

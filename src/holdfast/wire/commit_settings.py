@@ -46,7 +46,7 @@ def scan_settings(text: bytes, values: Sequence[bytes | None] = ()) -> int:
     """
     if values:
         literals = {b"$%d" % number: b"'%b'" % value for number, value in enumerate(values, 1) if value is not None}
-        text = _PARAMETER.sub(lambda found: literals.get(found[0], found[0]), text)
+        text = _PARAMETER.sub(lambda match: literals.get(match[0], match[0]), text)
     text = text.lower()
     if b"_messages" not in text and b"synchronous_commit" not in text:
         return 0

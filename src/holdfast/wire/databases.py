@@ -4,19 +4,19 @@ from __future__ import annotations
 
 from typing import Final
 
-from holdfast.wire.sql import LONG_BYTES, Kind, Statement, split_statements
+from holdfast.wire.sql import LONG_SQL_BYTES, Statement, TokenKind, split_statements
 
-_WORD: Final = b"database"
+_KEYWORD: Final = b"database"
 
 
-def database_to_leave(sql: bytes) -> str | None:
+def find_exclusive_database(sql: bytes) -> str | None:
     """The database that nobody may be connected to when ``sql`` begins; None for nearly all statements."""
-    if len(sql) > LONG_BYTES or _WORD not in sql.lower():
+    if len(sql) > LONG_SQL_BYTES or _KEYWORD not in sql.lower():
         return None
-    return next((name for statement in split_statements(sql) if (name := _left_for(statement))), None)
+    return next((name for statement in split_statements(sql) if (name := _get_exclusive_database(statement))), None)
 
 
-def _left_for(statement: Statement) -> str:
+def _get_exclusive_database(statement: Statement) -> str:
     if statement.word(1) != "database":
         return ""
     match statement.word(0):
@@ -25,8 +25,10 @@ def _left_for(statement: Statement) -> str:
         case "alter" if statement.word(3) == "rename" or statement.has_word("tablespace"):
             return statement.name(2)
         case "create":
-            words = [token.text if token.kind is Kind.WORD else "" for token in statement.tokens]
+            words = [token.text if token.kind is TokenKind.WORD else "" for token in statement.tokens]
             if "template" in words[3:]:
-                place = words.index("template", 3) + 1
-                return statement.name(place + (place < len(words) and statement.tokens[place] == (Kind.SIGN, "=")))
+                index = words.index("template", 3) + 1
+                return statement.name(
+                    index + (index < len(words) and statement.tokens[index] == (TokenKind.SYMBOL, "="))
+                )
     return ""

@@ -8,11 +8,11 @@ from dataclasses import dataclass, replace
 from enum import StrEnum
 from typing import Final
 
-from holdfast.wire.script import code_of
-from holdfast.wire.sql import LONG_BYTES, Kind, Statement, Token
+from holdfast.wire.script import extract_code
+from holdfast.wire.sql import LONG_SQL_BYTES, SqlToken, Statement, TokenKind
 
 
-class Pin(StrEnum):
+class PinReason(StrEnum):
     """What a session can hold that cannot be moved to another server; the value is what its owner is told."""
 
     LISTEN = "it listens for notifications (LISTEN)"
@@ -26,7 +26,7 @@ class Pin(StrEnum):
     UNVERIFIED = "it ran code that may have changed its role, settings or locks, and the server could not be asked"
 
 
-class Verb(StrEnum):
+class EffectKind(StrEnum):
     """What happens to the session's state."""
 
     SET = "set"
@@ -40,23 +40,25 @@ class Verb(StrEnum):
     DISCARD_ALL = "discard all"
 
 
-TRANSACTIONAL: Final = frozenset((Verb.SET, Verb.RESET, Verb.RESET_ALL, Verb.PIN, Verb.UNPIN))
+TRANSACTIONAL: Final = frozenset(
+    (EffectKind.SET, EffectKind.RESET, EffectKind.RESET_ALL, EffectKind.PIN, EffectKind.UNPIN)
+)
 """Undone by a rollback. (Advisory locks and prepared statements are not.)"""
 
 
 @dataclass(frozen=True, slots=True)
-class Effect:
+class SessionEffect:
     """One change. ``key`` is a setting's, statement's or cursor's name, ``sql`` what brings it about again."""
 
-    verb: Verb
+    kind: EffectKind
     key: str = ""
     sql: str = ""
-    pin: Pin | None = None
+    pin: PinReason | None = None
 
     @property
     def is_transactional(self) -> bool:
         """Whether a rollback undoes it."""
-        return self.verb in TRANSACTIONAL and self.pin is not Pin.ADVISORY_LOCK
+        return self.kind in TRANSACTIONAL and self.pin is not PinReason.ADVISORY_LOCK
 
 
 _KEYS: Final = {
@@ -79,7 +81,7 @@ _TRANSACTION_MODES: Final = {
 }
 
 
-def _set(statement: Statement) -> list[Effect]:
+def _analyze_set(statement: Statement) -> list[SessionEffect]:
     first = 2 if _get_keyword(statement, 1) == "session" else 1
     word = _get_keyword(statement, first)
     if word in ("local", "transaction", "constraints"):
@@ -89,14 +91,21 @@ def _set(statement: Statement) -> list[Effect]:
     if word == "session" and statement.word(first + 1) == "authorization":
         word = "authorization"
     special = {"authorization": "session authorization", "schema": "search_path", "names": "client_encoding"}
-    key = special.get(word) or _KEYS_BY_KEYWORD.get((word, statement.word(first + 1))) or _dotted_name(statement, first)
+    key = (
+        special.get(word)
+        or _KEYS_BY_KEYWORD.get((word, statement.word(first + 1)))
+        or _read_dotted_name(statement, first)
+    )
     if key == "seed":  # to replay it would restart the sequence of random numbers
-        return [Effect(Verb.PIN, pin=Pin.UNNAMED_SETTING)]
+        return [SessionEffect(EffectKind.PIN, pin=PinReason.UNNAMED_SETTING)]
     if statement.has_word("from") or _depends_on_settings(key, statement.text):
         # The pin makes the proxy ask the server for the value.
-        return [Effect(Verb.SET, key, statement.text), Effect(Verb.PIN, pin=Pin.SETTING)]
+        return [
+            SessionEffect(EffectKind.SET, key, statement.text),
+            SessionEffect(EffectKind.PIN, pin=PinReason.SETTING),
+        ]
     is_default = statement.word(len(statement.tokens) - 1) == "default" and word not in ("role", "authorization")
-    return [Effect(Verb.RESET, key) if is_default else Effect(Verb.SET, key, statement.text)]
+    return [SessionEffect(EffectKind.RESET, key) if is_default else SessionEffect(EffectKind.SET, key, statement.text)]
 
 
 def _depends_on_settings(key: str, text: str) -> bool:
@@ -108,7 +117,7 @@ def _depends_on_settings(key: str, text: str) -> bool:
     return key == "datestyle" or "\\" in text or not text.isascii()
 
 
-def _set_characteristics(statement: Statement) -> Iterator[Effect]:
+def _set_characteristics(statement: Statement) -> Iterator[SessionEffect]:
     """Translate SET SESSION CHARACTERISTICS to the parameters that it sets, so that RESET finds them."""
     for index in range(1, len(statement.tokens)):
         before, word = statement.word(index - 1), statement.word(index)
@@ -116,63 +125,63 @@ def _set_characteristics(statement: Statement) -> Iterator[Effect]:
         if word == "deferrable":
             mode = ("default_transaction_deferrable", "off" if before == "not" else "on")
         if mode is not None:
-            yield Effect(Verb.SET, mode[0], f"SET {mode[0]} = '{mode[1]}'")
+            yield SessionEffect(EffectKind.SET, mode[0], f"SET {mode[0]} = '{mode[1]}'")
 
 
 def _get_keyword(statement: Statement, index: int) -> str:
     """Return the word at ``index``, or an empty string if it is the prefix of a name such as ``session.user_id``."""
-    is_prefix = index + 1 < len(statement.tokens) and statement.tokens[index + 1] == (Kind.SIGN, ".")
+    is_prefix = index + 1 < len(statement.tokens) and statement.tokens[index + 1] == (TokenKind.SYMBOL, ".")
     return "" if is_prefix else statement.word(index)
 
 
-def _dotted_name(statement: Statement, index: int) -> str:
+def _read_dotted_name(statement: Statement, index: int) -> str:
     name = statement.name(index).lower()
-    while index + 1 < len(statement.tokens) and statement.tokens[index + 1] == (Kind.SIGN, "."):
+    while index + 1 < len(statement.tokens) and statement.tokens[index + 1] == (TokenKind.SYMBOL, "."):
         index += 2
         name += "." + statement.name(index).lower()
     return _KEYS.get(name, name)
 
 
-def _reset(statement: Statement) -> list[Effect]:
+def _analyze_reset(statement: Statement) -> list[SessionEffect]:
     word = _get_keyword(statement, 1)
     if word == "all":
-        return [Effect(Verb.RESET_ALL)]
+        return [SessionEffect(EffectKind.RESET_ALL)]
     if word == "session":
-        return [Effect(Verb.RESET, "session authorization"), Effect(Verb.RESET, "role")]
-    return [Effect(Verb.RESET, "timezone" if word == "time" else _dotted_name(statement, 1))]
+        return [SessionEffect(EffectKind.RESET, "session authorization"), SessionEffect(EffectKind.RESET, "role")]
+    return [SessionEffect(EffectKind.RESET, "timezone" if word == "time" else _read_dotted_name(statement, 1))]
 
 
-def _listen(statement: Statement) -> list[Effect]:
-    return [Effect(Verb.PIN, pin=Pin.LISTEN)]
+def _analyze_listen(statement: Statement) -> list[SessionEffect]:
+    return [SessionEffect(EffectKind.PIN, pin=PinReason.LISTEN)]
 
 
-def _unlisten(statement: Statement) -> list[Effect]:
-    everything = statement.tokens[-1] == (Kind.SIGN, "*")
-    return [Effect(Verb.UNPIN, pin=Pin.LISTEN)] if everything else []
+def _analyze_unlisten(statement: Statement) -> list[SessionEffect]:
+    is_all = statement.tokens[-1] == (TokenKind.SYMBOL, "*")
+    return [SessionEffect(EffectKind.UNPIN, pin=PinReason.LISTEN)] if is_all else []
 
 
-def _create(statement: Statement) -> list[Effect]:
+def _analyze_create(statement: Statement) -> list[SessionEffect]:
     words = [statement.word(i) for i in range(1, 6)]
-    temporary = "temp" in words or "temporary" in words or any(map(_names_temporary, statement.tokens))
-    ends = [token.text for token in statement.tokens if token.kind is Kind.WORD]
-    dropped = any(ends[i : i + 3] == ["on", "commit", "drop"] for i in range(len(ends)))
-    return [Effect(Verb.PIN, pin=Pin.TEMPORARY)] if temporary and not dropped else []
+    temporary = "temp" in words or "temporary" in words or any(map(_is_temp_schema, statement.tokens))
+    keywords = [token.text for token in statement.tokens if token.kind is TokenKind.WORD]
+    drops_on_commit = any(keywords[i : i + 3] == ["on", "commit", "drop"] for i in range(len(keywords)))
+    return [SessionEffect(EffectKind.PIN, pin=PinReason.TEMPORARY)] if temporary and not drops_on_commit else []
 
 
-def _names_temporary(token: Token) -> bool:
-    return token.kind in (Kind.WORD, Kind.QUOTED) and token.text.startswith("pg_temp")
+def _is_temp_schema(token: SqlToken) -> bool:
+    return token.kind in (TokenKind.WORD, TokenKind.QUOTED) and token.text.startswith("pg_temp")
 
 
-def _makes_temporary(into: Sequence[Token]) -> bool:
+def _creates_temp_table(into: Sequence[SqlToken]) -> bool:
     """Whether what follows INTO or CREATE is a temporary table to be made: ``LOCAL TEMP TABLE t``, ``pg_temp.t``."""
-    words = [token.text for token in into[:3] if token.kind is Kind.WORD]
-    return "temp" in words[:2] or "temporary" in words[:2] or any(map(_names_temporary, into[:3]))
+    words = [token.text for token in into[:3] if token.kind is TokenKind.WORD]
+    return "temp" in words[:2] or "temporary" in words[:2] or any(map(_is_temp_schema, into[:3]))
 
 
 _TEMPORARY: Final = re.compile(rb"(?<![a-z0-9_$])temp(?:orary)?(?![a-z0-9_$])|pg_temp")
 
 
-def names_temporary(lowered: bytes) -> bool:
+def mentions_temp(lowered: bytes) -> bool:
     """Whether a text in lower case has the word TEMP or TEMPORARY in it, or the schema of temporary things."""
     return b"temp" in lowered and _TEMPORARY.search(lowered) is not None
 
@@ -180,145 +189,152 @@ def names_temporary(lowered: bytes) -> bool:
 _EXECUTE: Final = re.compile(rb"(?<![a-z0-9_$])execute(?![a-z0-9_$])")
 
 
-def executes(lowered: bytes) -> bool:
+def mentions_execute(lowered: bytes) -> bool:
     """Whether a text in lower case has the word EXECUTE in it: what it does is not there to be read."""
     return b"execute" in lowered and _EXECUTE.search(lowered) is not None
 
 
 _SESSION_LOCK: Final = re.compile(r"pg_(?:try_)?advisory_lock", re.IGNORECASE)
 
-_SETS: Final = re.compile(
+_SET_COMMAND: Final = re.compile(
     r"(?:\A|[;']|\b(?:begin|then|else|loop)\b)\s*set\s(?!\s*(?:local|transaction|constraints)\b)|set_config",
     re.IGNORECASE,
 )
 """A SET where a statement begins, also one that is executed as a text: that of an UPDATE is elsewhere."""
 
 
-def _do(statement: Statement) -> list[Effect]:
+def _analyze_do(statement: Statement) -> list[SessionEffect]:
     """What the text of the block shows; what functions do that it calls is not seen."""
-    texts = [token.text for token in statement.tokens if token.kind is Kind.STRING]
-    effects: list[Effect] = []
+    texts = [token.text for token in statement.tokens if token.kind is TokenKind.STRING]
+    effects: list[SessionEffect] = []
     if any(_SESSION_LOCK.search(text) for text in texts):
-        effects.append(Effect(Verb.PIN, pin=Pin.ADVISORY_LOCK))
-    if any(names_temporary(text.lower().encode("latin-1")) for text in texts):
-        effects.append(Effect(Verb.PIN, pin=Pin.TEMPORARY))
-    if any(_SETS.search(text) for text in texts):
-        effects.append(Effect(Verb.PIN, pin=Pin.SETTING))
+        effects.append(SessionEffect(EffectKind.PIN, pin=PinReason.ADVISORY_LOCK))
+    if any(mentions_temp(text.lower().encode("latin-1")) for text in texts):
+        effects.append(SessionEffect(EffectKind.PIN, pin=PinReason.TEMPORARY))
+    if any(_SET_COMMAND.search(text) for text in texts):
+        effects.append(SessionEffect(EffectKind.PIN, pin=PinReason.SETTING))
     return effects
 
 
-def _select(statement: Statement, values: Sequence[bytes | None] = ()) -> list[Effect]:
-    effects: list[Effect] = []
-    explains = statement.word(0) == "explain" and statement.has_word("analyze", "analyse")
+def _analyze_select(statement: Statement, values: Sequence[bytes | None] = ()) -> list[SessionEffect]:
+    effects: list[SessionEffect] = []
+    is_explain_analyze = statement.word(0) == "explain" and statement.has_word("analyze", "analyse")
     for index, token in enumerate(statement.tokens[:-1]):
-        if token.kind not in (Kind.WORD, Kind.QUOTED) or statement.tokens[index + 1] != (Kind.SIGN, "("):
-            is_made = token == (Kind.WORD, "into") or (token == (Kind.WORD, "create") and explains)
-            if is_made and _makes_temporary(statement.tokens[index + 1 : index + 4]):
-                effects.append(Effect(Verb.PIN, pin=Pin.TEMPORARY))
+        if token.kind not in (TokenKind.WORD, TokenKind.QUOTED) or statement.tokens[index + 1] != (
+            TokenKind.SYMBOL,
+            "(",
+        ):
+            creates_table = token == (TokenKind.WORD, "into") or (
+                token == (TokenKind.WORD, "create") and is_explain_analyze
+            )
+            if creates_table and _creates_temp_table(statement.tokens[index + 1 : index + 4]):
+                effects.append(SessionEffect(EffectKind.PIN, pin=PinReason.TEMPORARY))
             continue
         if token.text == "set_config":
-            effects.append(_set_config(statement.tokens[index + 2 :], values))
+            effects.append(_analyze_set_config(statement.tokens[index + 2 :], values))
             if not effects[-1].sql.isascii():  # the replayed value would depend on client_encoding
-                effects.append(Effect(Verb.PIN, pin=Pin.SETTING))
+                effects.append(SessionEffect(EffectKind.PIN, pin=PinReason.SETTING))
         elif token.text == "pg_advisory_unlock_all":
-            effects.append(Effect(Verb.UNPIN, pin=Pin.ADVISORY_LOCK))
+            effects.append(SessionEffect(EffectKind.UNPIN, pin=PinReason.ADVISORY_LOCK))
         elif token.text.startswith(("pg_advisory_lock", "pg_try_advisory_lock")):
-            effects.append(Effect(Verb.PIN, pin=Pin.ADVISORY_LOCK))
+            effects.append(SessionEffect(EffectKind.PIN, pin=PinReason.ADVISORY_LOCK))
     return [effect for effect in effects if effect.key or effect.pin]
 
 
-def _set_config(tokens: Sequence[Token], values: Sequence[bytes | None]) -> Effect:
+def _analyze_set_config(tokens: Sequence[SqlToken], values: Sequence[bytes | None]) -> SessionEffect:
     """``set_config('name', 'value' or $n, false)``; anything less plain cannot be replayed."""
-    arguments: list[list[Token]] = [[]]
+    arguments: list[list[SqlToken]] = [[]]
     for token in tokens:
-        if token == (Kind.SIGN, ")"):
+        if token == (TokenKind.SYMBOL, ")"):
             break
-        if token == (Kind.SIGN, ","):
+        if token == (TokenKind.SYMBOL, ","):
             arguments.append([])
         else:
             arguments[-1].append(token)
-    unknown = Effect(Verb.PIN, pin=Pin.SETTING)
+    unknown = SessionEffect(EffectKind.PIN, pin=PinReason.SETTING)
     if len(arguments) != 3:
         return unknown
     is_local = arguments[2][0].text if len(arguments[2]) == 1 else "?"
     if is_local in ("true", "t", "on", "1"):
-        return Effect(Verb.RESET)
-    name, value = (_literal(argument, values) for argument in arguments[:2])
+        return SessionEffect(EffectKind.RESET)
+    name, value = (_read_literal(argument, values) for argument in arguments[:2])
     if name is None or value is None or is_local not in ("false", "f", "off", "0"):
         return unknown
     quoted = [part.replace("\\", "\\\\").replace("'", "''") for part in (name, value)]
     text = f"select pg_catalog.set_config(E'{quoted[0]}', E'{quoted[1]}', false)"
-    return Effect(Verb.SET, _KEYS.get(name.lower(), name.lower()), text)
+    return SessionEffect(EffectKind.SET, _KEYS.get(name.lower(), name.lower()), text)
 
 
-def _literal(argument: Sequence[Token], values: Sequence[bytes | None]) -> str | None:
-    plain = [token for token in argument if token.kind in (Kind.STRING, Kind.PARAMETER)]
-    casts = {token.text for token in argument if token not in plain}
-    if len(plain) != 1 or not casts <= {":", "text"}:
+def _read_literal(argument: Sequence[SqlToken], values: Sequence[bytes | None]) -> str | None:
+    literals = [token for token in argument if token.kind in (TokenKind.STRING, TokenKind.PARAMETER)]
+    casts = {token.text for token in argument if token not in literals}
+    if len(literals) != 1 or not casts <= {":", "text"}:
         return None
-    if plain[0].kind is Kind.STRING:
-        return plain[0].text
-    index = int(plain[0].text[1:]) - 1
+    if literals[0].kind is TokenKind.STRING:
+        return literals[0].text
+    index = int(literals[0].text[1:]) - 1
     value = values[index] if 0 <= index < len(values) else None
     return None if value is None else value.decode("latin-1")
 
 
-def _declare(statement: Statement) -> list[Effect]:
-    words = [token.text for token in statement.tokens if token.kind is Kind.WORD]
-    held = any(words[i : i + 2] == ["with", "hold"] for i in range(len(words)))
-    return [Effect(Verb.PIN, statement.name(1), pin=Pin.CURSOR)] if held else []
+def _analyze_declare(statement: Statement) -> list[SessionEffect]:
+    words = [token.text for token in statement.tokens if token.kind is TokenKind.WORD]
+    is_holdable = any(words[i : i + 2] == ["with", "hold"] for i in range(len(words)))
+    return [SessionEffect(EffectKind.PIN, statement.name(1), pin=PinReason.CURSOR)] if is_holdable else []
 
 
-def _close(statement: Statement) -> list[Effect]:
-    everything = statement.word(1) == "all"
-    return [Effect(Verb.UNPIN, "" if everything else statement.name(1), pin=Pin.CURSOR)]
+def _analyze_close(statement: Statement) -> list[SessionEffect]:
+    is_all = statement.word(1) == "all"
+    return [SessionEffect(EffectKind.UNPIN, "" if is_all else statement.name(1), pin=PinReason.CURSOR)]
 
 
-def _prepare(statement: Statement) -> list[Effect]:
+def _analyze_prepare(statement: Statement) -> list[SessionEffect]:
     if statement.word(1) == "transaction":
         return []
-    return [Effect(Verb.PREPARE, statement.name(1), statement.text)]
+    return [SessionEffect(EffectKind.PREPARE, statement.name(1), statement.text)]
 
 
-def body_of(statement: Statement) -> Statement:
+def get_prepared_body(statement: Statement) -> Statement:
     """What a PREPARE prepares; any other statement is itself."""
     if statement.word(0) != "prepare":
         return statement
-    begin = next((i for i, token in enumerate(statement.tokens) if token == (Kind.WORD, "as")), len(statement.tokens))
+    begin = next(
+        (i for i, token in enumerate(statement.tokens) if token == (TokenKind.WORD, "as")), len(statement.tokens)
+    )
     return replace(statement, tokens=statement.tokens[begin + 1 :])
 
 
-def _deallocate(statement: Statement) -> list[Effect]:
+def _analyze_deallocate(statement: Statement) -> list[SessionEffect]:
     index = 2 if statement.word(1) == "prepare" else 1
     if statement.word(index) == "all":
-        return [Effect(Verb.DEALLOCATE_ALL)]
-    return [Effect(Verb.DEALLOCATE, statement.name(index))]
+        return [SessionEffect(EffectKind.DEALLOCATE_ALL)]
+    return [SessionEffect(EffectKind.DEALLOCATE, statement.name(index))]
 
 
-def _discard(statement: Statement) -> list[Effect]:
+def _analyze_discard(statement: Statement) -> list[SessionEffect]:
     word = statement.word(1)
     if word == "all":
-        return [Effect(Verb.DISCARD_ALL)]
-    return [Effect(Verb.UNPIN, pin=Pin.TEMPORARY)] if word in ("temp", "temporary") else []
+        return [SessionEffect(EffectKind.DISCARD_ALL)]
+    return [SessionEffect(EffectKind.UNPIN, pin=PinReason.TEMPORARY)] if word in ("temp", "temporary") else []
 
 
-def _load(statement: Statement) -> list[Effect]:
-    return [Effect(Verb.SET, statement.text, statement.text)]
+def _analyze_load(statement: Statement) -> list[SessionEffect]:
+    return [SessionEffect(EffectKind.SET, statement.text, statement.text)]
 
 
-_RULES: Final[dict[str, Callable[[Statement], list[Effect]]]] = {
-    "set": _set,
-    "reset": _reset,
-    "listen": _listen,
-    "unlisten": _unlisten,
-    "create": _create,
-    "declare": _declare,
-    "close": _close,
-    "prepare": _prepare,
-    "deallocate": _deallocate,
-    "discard": _discard,
-    "do": _do,
-    "load": _load,
+_ANALYZERS: Final[dict[str, Callable[[Statement], list[SessionEffect]]]] = {
+    "set": _analyze_set,
+    "reset": _analyze_reset,
+    "listen": _analyze_listen,
+    "unlisten": _analyze_unlisten,
+    "create": _analyze_create,
+    "declare": _analyze_declare,
+    "close": _analyze_close,
+    "prepare": _analyze_prepare,
+    "deallocate": _analyze_deallocate,
+    "discard": _analyze_discard,
+    "do": _analyze_do,
+    "load": _analyze_load,
 }
 PLAIN_TAGS: Final = (b"SELECT", b"INSERT", b"UPDATE", b"DELETE", b"MERGE", b"COPY", b"BEGIN", b"EXPLAIN", b"CALL")
 
@@ -327,14 +343,14 @@ def may_have_effect(tag: bytes, sql: bytes) -> bool:
     """A quick look at a CommandComplete's tag and the statement's text that rules out nearly everything."""
     if not tag.startswith(PLAIN_TAGS):
         return True
-    return _may_leave_something(sql.lower()) and (len(sql) <= LONG_BYTES or _may_leave_something(code_of(sql)))
+    return _may_change_session(sql.lower()) and (len(sql) <= LONG_SQL_BYTES or _may_change_session(extract_code(sql)))
 
 
-def _may_leave_something(lowered: bytes) -> bool:
-    return b"set_config" in lowered or b"advisory" in lowered or executes(lowered) or names_temporary(lowered)
+def _may_change_session(lowered: bytes) -> bool:
+    return b"set_config" in lowered or b"advisory" in lowered or mentions_execute(lowered) or mentions_temp(lowered)
 
 
-def effects_of(statement: Statement, values: Sequence[bytes | None] = ()) -> list[Effect]:
+def find_effects(statement: Statement, values: Sequence[bytes | None] = ()) -> list[SessionEffect]:
     """What the statement, completed, leaves behind; ``values`` are the parameters that were bound to it."""
-    rule = _RULES.get(statement.word(0))
-    return rule(statement) if rule is not None else _select(statement, values)
+    analyzer = _ANALYZERS.get(statement.word(0))
+    return analyzer(statement) if analyzer is not None else _analyze_select(statement, values)

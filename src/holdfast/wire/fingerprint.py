@@ -14,14 +14,14 @@ from functools import lru_cache
 from typing import Final, NamedTuple
 
 from holdfast.model.suspect import FINGERPRINT_DIGITS
-from holdfast.wire.sql import Control, Kind, Token, control_of, split_statements
+from holdfast.wire.sql import SqlToken, TokenKind, TransactionControl, classify_control, split_statements
 
 READ_BYTES_MAX: Final = 4096
 """No more of a statement is looked at: what is longer and differs only after that has one fingerprint."""
-TEXT_MAX: Final = 200
+TEXT_LENGTH_MAX: Final = 200
 """Longer texts are cut; their ids still differ."""
 
-_LITERALS: Final = (Kind.STRING, Kind.NUMBER, Kind.PARAMETER)
+_LITERALS: Final = (TokenKind.STRING, TokenKind.NUMBER, TokenKind.PARAMETER)
 _WORD_LITERALS: Final = ("true", "false", "null", "default")
 _BEFORE_LITERAL: Final = ("", "(", ",", "[")
 _BEFORE_SIGN: Final = frozenset(
@@ -35,8 +35,8 @@ _BEFORE_SIGN: Final = frozenset(
 _MANTISSA: Final = re.compile(r"[\d._]+e\Z")
 _LIST: Final = re.compile(r"\?(?: , \?)+")
 _ROWS: Final = re.compile(r"\( \? \)(?: , \( \? \))+")
-_CUT_LIST: Final = re.compile(r"(?: ,)?(?: \((?: \?)?)?(?: ,)?\Z")
-_TIGHT: Final = re.compile(r" (?=[,);.\]])|(?<=[(.\[]) |(?<=:) (?=:)|(?<=[^:]) (?=: :)|(?<=: :) ")
+_TRUNCATED_LIST: Final = re.compile(r"(?: ,)?(?: \((?: \?)?)?(?: ,)?\Z")
+_REDUNDANT_SPACE: Final = re.compile(r" (?=[,);.\]])|(?<=[(.\[]) |(?<=:) (?=:)|(?<=[^:]) (?=: :)|(?<=: :) ")
 
 
 class Fingerprint(NamedTuple):
@@ -49,56 +49,58 @@ class Fingerprint(NamedTuple):
 @lru_cache(maxsize=512)
 def fingerprint(sql: bytes) -> Fingerprint:
     """The fingerprint of a statement, or of several that are sent as one."""
-    normal = _normal(sql)
-    text = _TIGHT.sub("", normal)
-    if len(text) > TEXT_MAX:
-        text = text[: TEXT_MAX - 1] + "…"
-    return Fingerprint(hashlib.sha256(normal.encode("latin-1")).hexdigest()[:FINGERPRINT_DIGITS], text)
+    normalized = _normalize(sql)
+    text = _REDUNDANT_SPACE.sub("", normalized)
+    if len(text) > TEXT_LENGTH_MAX:
+        text = text[: TEXT_LENGTH_MAX - 1] + "…"
+    return Fingerprint(hashlib.sha256(normalized.encode("latin-1")).hexdigest()[:FINGERPRINT_DIGITS], text)
 
 
 @lru_cache(maxsize=512)
-def does_work(sql: bytes) -> bool:
+def has_data_statement(sql: bytes) -> bool:
     """Whether any of the statements does more than to begin or end a transaction, or to set something."""
-    found = split_statements(sql[:READ_BYTES_MAX])
-    return any(control_of(s) is Control.OTHER and s.word(0) not in ("commit", "rollback") for s in found)
-
-
-def _normal(sql: bytes) -> str:
-    is_cut = len(sql) > READ_BYTES_MAX
     statements = split_statements(sql[:READ_BYTES_MAX])
-    words = [word for statement in statements for word in (*_words(statement.tokens), ";")][:-1]
-    if is_cut:
+    return any(
+        classify_control(s) is TransactionControl.OTHER and s.word(0) not in ("commit", "rollback") for s in statements
+    )
+
+
+def _normalize(sql: bytes) -> str:
+    is_truncated = len(sql) > READ_BYTES_MAX
+    statements = split_statements(sql[:READ_BYTES_MAX])
+    words = [word for statement in statements for word in (*_normalize_tokens(statement.tokens), ";")][:-1]
+    if is_truncated:
         words = words[:-1]  # it may have been cut in the middle
     joined = _ROWS.sub("( ? )", _LIST.sub("?", " ".join(words)))
-    return _CUT_LIST.sub("", joined) if is_cut else joined
+    return _TRUNCATED_LIST.sub("", joined) if is_truncated else joined
 
 
-def _words(tokens: tuple[Token, ...]) -> Iterator[str]:
+def _normalize_tokens(tokens: tuple[SqlToken, ...]) -> Iterator[str]:
     """Each token as it counts; a sign waits for what comes after it."""
-    before, sign, before_sign = "", "", ""
+    previous, sign, before_sign = "", "", ""
     in_exponent = False
     for token in tokens:
         word = token.text
         if in_exponent:
-            in_exponent = token.kind is Kind.SIGN and word in "+-"
-            if in_exponent or token.kind is Kind.NUMBER:
+            in_exponent = token.kind is TokenKind.SYMBOL and word in "+-"
+            if in_exponent or token.kind is TokenKind.NUMBER:
                 continue
         is_literal = token.kind in _LITERALS or (
-            token.kind is Kind.WORD and word in _WORD_LITERALS and before in _BEFORE_LITERAL
+            token.kind is TokenKind.WORD and word in _WORD_LITERALS and previous in _BEFORE_LITERAL
         )
         if sign:
             if not is_literal or before_sign not in _BEFORE_SIGN:
                 yield sign
             sign = ""
         if is_literal:
-            in_exponent = token.kind is Kind.NUMBER and _MANTISSA.match(word) is not None
+            in_exponent = token.kind is TokenKind.NUMBER and _MANTISSA.match(word) is not None
             word = "?"
-        elif token.kind is Kind.QUOTED:
+        elif token.kind is TokenKind.QUOTED:
             word = f'"{word}"'
-        elif token.kind is Kind.SIGN and word in "+-":
-            sign, before_sign, before = word, before, word
+        elif token.kind is TokenKind.SYMBOL and word in "+-":
+            sign, before_sign, previous = word, previous, word
             continue
         yield word
-        before = word
+        previous = word
     if sign:
         yield sign

@@ -5,7 +5,7 @@ cimport cython
 from holdfast.wire cimport heads
 
 
-cdef bytes _STEPS
+cdef bytes _TRANSITION_TABLE
 cdef bytes _SIMPLE
 cdef bytes _SELECT
 cdef int _QUERY
@@ -15,14 +15,14 @@ cdef int _IDLE
 cdef int _IN_TRANSACTION
 cdef Py_ssize_t _HEADER_BYTES
 cdef Py_ssize_t _BATCH_BYTES_MAX
-cdef int _NOT_ORDINARY
-cdef int _STAYS
+cdef int _UNSUPPORTED
+cdef int _STAY
 cdef int _NEXT
 cdef int _COMPLETE
 cdef int _COMPLETE_NEXT
 cdef int _READY
 cdef bytes _RANKS
-cdef tuple _KINDS
+cdef tuple _REQUEST_STATES
 cdef int _SYNC_RANK
 cdef int _PARSE
 cdef int _BIND
@@ -34,53 +34,53 @@ cpdef bint is_plain(bytes text) except -1
 
 
 @cython.final
-cdef class Flight:
+cdef class FastBatch:
     cdef public bytes data
     cdef public bint is_done
     cdef public int status
-    cdef public bint keeps_uncommitted
+    cdef public bint has_uncommitted_effects
     cdef public bint is_simple
     cdef public Py_ssize_t parse_end
-    cdef public Py_ssize_t bind_at
+    cdef public Py_ssize_t bind_start
     cdef public Py_ssize_t bind_end
     cdef public bytes name
     cdef public bytes portal
     cdef public bytes parse
-    cdef public bint is_noted
-    cdef public bytes shared
+    cdef public bint is_parse_recorded
+    cdef public bytes shared_name
     cdef public bytes sql
-    cdef bytes _kinds
+    cdef bytes _request_states
     cdef bytes _parsed_name
     cdef bytes _parsed_sql
     cdef bytes _bound_name
     cdef bytes _plain_sql
-    cdef Py_ssize_t _at
-    cdef list _seen
-    cdef bytes _rest
+    cdef Py_ssize_t _request_index
+    cdef list _forwarded
+    cdef bytes _partial_message
 
     @cython.locals(size=Py_ssize_t, kind=int, length="long long")
-    cpdef bint begin(self, bytes data, dict texts) except -1
+    cpdef bint try_begin(self, bytes data, dict texts) except -1
 
-    @cython.locals(position=Py_ssize_t, end=Py_ssize_t, rank=int, before=int, seen=int, kind=int, length="long long")
-    cdef bint _begin_extended(self, bytes data, Py_ssize_t size, dict texts) except -1
+    @cython.locals(position=Py_ssize_t, end=Py_ssize_t, rank=int, previous_rank=int, rank_mask=int, kind=int, length="long long")
+    cdef bint _try_begin_extended(self, bytes data, Py_ssize_t size, dict texts) except -1
 
-    @cython.locals(body=Py_ssize_t, named=Py_ssize_t, told=Py_ssize_t, ported=Py_ssize_t, name=bytes, sql=bytes)
-    cdef bint _is_ordinary(self, int kind, bytes data, Py_ssize_t start, Py_ssize_t end, dict texts) except -1
+    @cython.locals(body=Py_ssize_t, name_end=Py_ssize_t, sql_end=Py_ssize_t, portal_end=Py_ssize_t, name=bytes, sql=bytes)
+    cdef bint _accept_message(self, int kind, bytes data, Py_ssize_t start, Py_ssize_t end, dict texts) except -1
 
-    cpdef forget(self)
+    cpdef reset(self)
 
     @cython.locals(
-        size=Py_ssize_t, at=Py_ssize_t, position=Py_ssize_t, end=Py_ssize_t, others=Py_ssize_t, body=Py_ssize_t,
-        kind=int, length="long long", step=int, kinds=bytes, state=Py_ssize_t,
+        size=Py_ssize_t, index=Py_ssize_t, position=Py_ssize_t, end=Py_ssize_t, non_row_count=Py_ssize_t, body=Py_ssize_t,
+        kind=int, length="long long", step=int, states=bytes, state=Py_ssize_t,
     )
-    cpdef bytes answer(self, bytes data)
+    cpdef bytes process_response(self, bytes data)
 
-    cdef bint _is_plain_end(self, bytes data, Py_ssize_t body, Py_ssize_t end) except -1
+    cdef bint _is_plain_completion(self, bytes data, Py_ssize_t body, Py_ssize_t end) except -1
 
     cdef bint _only_ends_transaction(self, bytes tag) except -1
 
     @cython.locals(status=int)
-    cdef bytes _ready(self, bytes data, Py_ssize_t position, Py_ssize_t size)
+    cdef bytes _handle_ready(self, bytes data, Py_ssize_t position, Py_ssize_t size)
 
     @cython.locals(start=Py_ssize_t, end=Py_ssize_t, kind=int, length="long long")
-    cdef _keep(self, bytes data, Py_ssize_t position, Py_ssize_t others)
+    cdef _save_progress(self, bytes data, Py_ssize_t position, Py_ssize_t non_row_count)

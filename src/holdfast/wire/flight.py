@@ -16,22 +16,22 @@ from typing import Final
 
 from holdfast.wire import heads
 from holdfast.wire import messages as m
-from holdfast.wire.effects import PLAIN_TAGS, executes, names_temporary
-from holdfast.wire.frames import FRAME_BYTES_MAX, HEADER_BYTES, WHOLE_BYTES_MAX
-from holdfast.wire.own import MARK
+from holdfast.wire.effects import PLAIN_TAGS, mentions_execute, mentions_temp
+from holdfast.wire.frames import BUFFERED_BYTES_MAX, FRAME_BYTES_MAX, HEADER_BYTES
+from holdfast.wire.own import SETTING_PREFIX_BYTES
 
 BATCH_BYTES_MAX: Final = 16 * 1024
 """A batch that is larger costs so much elsewhere that the full way is not felt."""
 
 _END_TAGS: Final = (b"COMMIT\0", b"ROLLBACK\0")
-_END_WORDS: Final = (b"commit", b"end", b"rollback", b"abort")
+_END_KEYWORDS: Final = (b"commit", b"end", b"rollback", b"abort")
 
 _WORD_BYTES: Final = 8
 _CHAIN_BYTES_MIN: Final = len("end and chain")
 
 _NEVER_PLAIN: Final = re.compile(
     rb"advisory|set_config|deallocate|database|holdfast:\s*class|holdfast_class|snapshot\s*+(?:e?'|[$/-])|"
-    rb"setseed|currval|lastval|" + re.escape(MARK)
+    rb"setseed|currval|lastval|" + re.escape(SETTING_PREFIX_BYTES)
 )
 
 # Constants of C where this is compiled, so without annotations.
@@ -42,26 +42,26 @@ _IDLE = m.IDLE
 _IN_TRANSACTION = m.IN_TRANSACTION
 _HEADER_BYTES = HEADER_BYTES
 _BATCH_BYTES_MAX = BATCH_BYTES_MAX
-_NOT_ORDINARY = 255
-_STAYS = 0
+_UNSUPPORTED = 255
+_STAY = 0
 _NEXT = 1
 _COMPLETE = 2
 _COMPLETE_NEXT = 3
 _READY = 4
 
-_MOVES: Final[Mapping[int, Mapping[int, int]]] = {
+_TRANSITIONS: Final[Mapping[int, Mapping[int, int]]] = {
     m.QUERY: {
-        m.DATA_ROW: _STAYS,
-        m.ROW_DESCRIPTION: _STAYS,
-        m.EMPTY_QUERY: _STAYS,
+        m.DATA_ROW: _STAY,
+        m.ROW_DESCRIPTION: _STAY,
+        m.EMPTY_QUERY: _STAY,
         m.COMMAND_COMPLETE: _COMPLETE,
         m.READY_FOR_QUERY: _READY,
     },
     m.PARSE: {m.PARSE_COMPLETE: _NEXT},
     m.BIND: {m.BIND_COMPLETE: _NEXT},
-    m.DESCRIBE: {m.PARAMETER_DESCRIPTION: _STAYS, m.ROW_DESCRIPTION: _NEXT, m.NO_DATA: _NEXT},
+    m.DESCRIBE: {m.PARAMETER_DESCRIPTION: _STAY, m.ROW_DESCRIPTION: _NEXT, m.NO_DATA: _NEXT},
     m.EXECUTE: {
-        m.DATA_ROW: _STAYS,
+        m.DATA_ROW: _STAY,
         m.EMPTY_QUERY: _NEXT,
         m.PORTAL_SUSPENDED: _NEXT,
         m.COMMAND_COMPLETE: _COMPLETE_NEXT,
@@ -70,18 +70,22 @@ _MOVES: Final[Mapping[int, Mapping[int, int]]] = {
 }
 """What is being answered → what the server may say → how it goes on; the ordinary part of `owed.TABLE`."""
 
-_STATES: Final = {kind: number << 8 for number, kind in enumerate(_MOVES)}
-_STEPS = bytes(moves.get(kind, _NOT_ORDINARY) for moves in _MOVES.values() for kind in range(256))
+_STATES: Final = {kind: number << 8 for number, kind in enumerate(_TRANSITIONS)}
+_TRANSITION_TABLE = bytes(
+    transitions.get(kind, _UNSUPPORTED) for transitions in _TRANSITIONS.values() for kind in range(256)
+)
 """The same at one look: what is being answered (`_STATES`) plus what the server says → how it goes on."""
 
-_HEAD_ONLY: Final = frozenset((m.DATA_ROW, m.ROW_DESCRIPTION, m.PARAMETER_DESCRIPTION))
+_HEADER_ONLY: Final = frozenset((m.DATA_ROW, m.ROW_DESCRIPTION, m.PARAMETER_DESCRIPTION))
 """Nobody looks into these, so that of those that were passed on only the head is remembered."""
 _ROW: Final = m.message(m.DATA_ROW)
 _ORDER: Final = (m.PARSE, m.BIND, m.DESCRIBE, m.EXECUTE, m.SYNC)
 _RANKS = bytes(_ORDER.index(kind) + 1 if kind in _ORDER else 0 for kind in range(256))
 """Type of a message → its place in a batch, from 1 on; 0: in none of a common kind."""
 _SYNC_RANK = 5
-_KINDS = tuple(bytes(_STATES[k] >> 8 for i, k in enumerate(_ORDER) if seen >> i + 1 & 1) for seen in range(64))
+_REQUEST_STATES = tuple(
+    bytes(_STATES[k] >> 8 for i, k in enumerate(_ORDER) if rank_mask >> i + 1 & 1) for rank_mask in range(64)
+)
 """Places in a batch that are taken (bits) → what is to be answered, one after the other."""
 _PARSE = m.PARSE
 _BIND = m.BIND
@@ -98,42 +102,42 @@ def is_plain(text: bytes) -> bool:
     And it needs no translation on a shared connection (`sharing`), is not meant for the proxy (`own`), and wants no
     database for itself (`databases`), nor a class of traffic (`named`), nor one server (`prerequisites`).
     """
-    if not heads.may_have_word(text):
+    if not heads.may_contain_keyword(text):
         return True
     lowered = text.lower()
     if _NEVER_PLAIN.search(lowered) is not None:
         return False
-    return not (executes(lowered) or names_temporary(lowered))
+    return not (mentions_execute(lowered) or mentions_temp(lowered))
 
 
-_is_plain_again = lru_cache(maxsize=512)(is_plain)
+_is_plain_cached = lru_cache(maxsize=512)(is_plain)
 """Of prepared statements, whose texts come again and again."""
 
 
-class Flight:
+class FastBatch:
     """One session's batch under way, if there is one, and how far its answer has come."""
 
     __slots__ = (
-        "_at",
         "_bound_name",
-        "_kinds",
+        "_forwarded",
         "_parsed_name",
         "_parsed_sql",
+        "_partial_message",
         "_plain_sql",
-        "_rest",
-        "_seen",
-        "bind_at",
+        "_request_index",
+        "_request_states",
         "bind_end",
+        "bind_start",
         "data",
+        "has_uncommitted_effects",
         "is_done",
-        "is_noted",
+        "is_parse_recorded",
         "is_simple",
-        "keeps_uncommitted",
         "name",
         "parse",
         "parse_end",
         "portal",
-        "shared",
+        "shared_name",
         "sql",
         "status",
     )
@@ -145,13 +149,13 @@ class Flight:
         """The answer is complete."""
         self.status = m.IDLE
         """Of the ReadyForQuery that completed it."""
-        self.keeps_uncommitted = False
+        self.has_uncommitted_effects = False
         """The open transaction changed something of the session: its end is not for us."""
         self.is_simple = False
         """The batch is a Query."""
         self.parse_end = 0
         """The batch begins with a Parse that ends here; 0: it does not."""
-        self.bind_at = 0
+        self.bind_start = 0
         self.bind_end = 0
         """Where the Bind is; ``bind_end`` is 0 if there is none."""
         self.name = b""
@@ -160,68 +164,68 @@ class Flight:
         """The portal that is bound."""
         self.parse = b""
         """The last Parse that a batch of a common kind began with; while ``parse_end`` is not 0, it is this batch's."""
-        self.is_noted = False
+        self.is_parse_recorded = False
         """The session has the statement of ``parse`` by that very message already; said when the answer is complete."""
         self._parsed_name = self._parsed_sql = b""
         self._bound_name = self._plain_sql = b""
-        self.shared = b""
+        self.shared_name = b""
         """What the statement that is bound is called on a shared connection."""
         self.sql = b""
         """The text of the statement that is parsed or bound."""
-        self._kinds = b""
-        self._at = 0
-        self._seen: list[bytes] = []
-        self._rest = b""
+        self._request_states = b""
+        self._request_index = 0
+        self._forwarded: list[bytes] = []
+        self._partial_message = b""
 
-    def begin(self, data: bytes, texts: dict[bytes, bytes]) -> bool:
+    def try_begin(self, data: bytes, texts: dict[bytes, bytes]) -> bool:
         """Whether ``data`` is one whole batch of a common kind; ``texts`` are those of prepared statements."""
         size = len(data)
         if size <= _HEADER_BYTES or size > _BATCH_BYTES_MAX:
             return False
-        kind, length = heads.header(data, 0)
+        kind, length = heads.read_header(data, 0)
         self.is_simple = kind == _QUERY
         if self.is_simple:
             if length != size - 1 or not is_plain(data):
                 return False
-            self._kinds = _SIMPLE
+            self._request_states = _SIMPLE
             self.parse_end = self.bind_end = 0
-        elif not self._begin_extended(data, size, texts):
+        elif not self._try_begin_extended(data, size, texts):
             return False
         self.data = data
         self.is_done = False
-        self._at = 0
+        self._request_index = 0
         return True
 
-    def _begin_extended(self, data: bytes, size: int, texts: dict[bytes, bytes]) -> bool:
-        self.bind_at = self.bind_end = self.parse_end = position = rank = seen = 0
+    def _try_begin_extended(self, data: bytes, size: int, texts: dict[bytes, bytes]) -> bool:
+        self.bind_start = self.bind_end = self.parse_end = position = rank = rank_mask = 0
         if self.parse and data.startswith(self.parse):  # most clients say the same again
             self.name, self.sql, self.parse_end = self._parsed_name, self._parsed_sql, len(self.parse)
-            position, rank, seen = self.parse_end, 1, 2
+            position, rank, rank_mask = self.parse_end, 1, 2
         while rank != _SYNC_RANK:
             if size - position < _HEADER_BYTES:
                 return False
-            kind, length = heads.header(data, position)
+            kind, length = heads.read_header(data, position)
             end = position + 1 + length
-            before, rank = rank, _RANKS[kind]
-            if end > size or length < 4 or rank <= before:
+            previous_rank, rank = rank, _RANKS[kind]
+            if end > size or length < 4 or rank <= previous_rank:
                 return False
-            if rank != _SYNC_RANK and not self._is_ordinary(kind, data, position, end, texts):
+            if rank != _SYNC_RANK and not self._accept_message(kind, data, position, end, texts):
                 return False
-            seen |= 1 << rank
+            rank_mask |= 1 << rank
             position = end
-        self._kinds = _KINDS[seen]
-        return position == size and len(self._kinds) > 1
+        self._request_states = _REQUEST_STATES[rank_mask]
+        return position == size and len(self._request_states) > 1
 
-    def _is_ordinary(self, kind: int, data: bytes, start: int, end: int, texts: dict[bytes, bytes]) -> bool:
+    def _accept_message(self, kind: int, data: bytes, start: int, end: int, texts: dict[bytes, bytes]) -> bool:
         """One message before the Sync; what it names is kept."""
         body = start + _HEADER_BYTES
         if kind == _BIND:
-            ported = heads.find(data, b"\0", body, end)
-            named = heads.find(data, b"\0", ported + 1, end)
-            if ported < 0 or named < 0:
+            portal_end = heads.find(data, b"\0", body, end)
+            name_end = heads.find(data, b"\0", portal_end + 1, end)
+            if portal_end < 0 or name_end < 0:
                 return False
-            name = heads.cut(data, ported + 1, named)
-            self.portal, self.bind_at, self.bind_end = heads.cut(data, body, ported), start, end
+            name = heads.slice_bytes(data, portal_end + 1, name_end)
+            self.portal, self.bind_start, self.bind_end = heads.slice_bytes(data, body, portal_end), start, end
             if self.parse_end:
                 return name == self.name
             if name == self._bound_name:
@@ -232,17 +236,17 @@ class Flight:
             self.name = self._bound_name = name
             self.sql = sql
             if sql is not self._plain_sql:
-                if not _is_plain_again(sql):
+                if not _is_plain_cached(sql):
                     return False
                 self._plain_sql = sql
             return True
         if kind == _PARSE:
-            named = heads.find(data, b"\0", body, end)
-            told = heads.find(data, b"\0", named + 1, end)
-            if named < 0 or told < 0:
+            name_end = heads.find(data, b"\0", body, end)
+            sql_end = heads.find(data, b"\0", name_end + 1, end)
+            if name_end < 0 or sql_end < 0:
                 return False
-            self.name, self.sql, self.parse_end = data[body:named], data[named + 1 : told], end
-            if not _is_plain_again(self.sql):
+            self.name, self.sql, self.parse_end = data[body:name_end], data[name_end + 1 : sql_end], end
+            if not _is_plain_cached(self.sql):
                 return False
             self.parse, self._parsed_name, self._parsed_sql = data[start:end], self.name, self.sql
             return True
@@ -258,66 +262,66 @@ class Flight:
         return self.data[_HEADER_BYTES:-1] if self.is_simple else self.sql
 
     @property
-    def has_told_nothing(self) -> bool:
+    def is_response_unsent(self) -> bool:
         """Whether the client has got nothing of the answer."""
-        return self._at == 0 and not self._seen
+        return self._request_index == 0 and not self._forwarded
 
-    def forget(self) -> None:
+    def reset(self) -> None:
         """Nothing is under way any more."""
         self.data = b""
-        if self._seen:
-            self._seen = []
-        self._rest = b""
+        if self._forwarded:
+            self._forwarded = []
+        self._partial_message = b""
 
-    def answer(self, data: bytes) -> bytes | None:
+    def process_response(self, data: bytes) -> bytes | None:
         """What the client gets of these bytes of the server: whole messages.
 
         None: they are not ordinary, and nothing was taken of them; what was before is in `told`.
         """
-        if self._rest:
-            data = self._rest + data
+        if self._partial_message:
+            data = self._partial_message + data
         size = len(data)
-        kinds, at = self._kinds, self._at
-        state = kinds[at] << 8
-        position = others = 0
+        states, index = self._request_states, self._request_index
+        state = states[index] << 8
+        position = non_row_count = 0
         while size - position >= _HEADER_BYTES:
-            kind, length = heads.header(data, position)
+            kind, length = heads.read_header(data, position)
             end = position + 1 + length
             if end > size:
-                if length > WHOLE_BYTES_MAX or length > FRAME_BYTES_MAX:
+                if length > BUFFERED_BYTES_MAX or length > FRAME_BYTES_MAX:
                     return None
                 break
-            step = _STEPS[state + kind]
-            if step == _NOT_ORDINARY or length < 4:
+            step = _TRANSITION_TABLE[state + kind]
+            if step == _UNSUPPORTED or length < 4:
                 return None
             if kind != _DATA_ROW:
-                others += 1
+                non_row_count += 1
                 if step >= _COMPLETE:
                     if step == _READY:
-                        return self._ready(data, position, size)
+                        return self._handle_ready(data, position, size)
                     body = position + _HEADER_BYTES
-                    if not (heads.has(data, _SELECT, body) or self._is_plain_end(data, body, end)):
+                    if not (heads.has_prefix_at(data, _SELECT, body) or self._is_plain_completion(data, body, end)):
                         return None
                 if step & _NEXT:
-                    at += 1
-                    state = kinds[at] << 8
+                    index += 1
+                    state = states[index] << 8
             position = end
-        self._keep(data, position, others)
-        self._at = at
+        self._save_progress(data, position, non_row_count)
+        self._request_index = index
         return data[:position]
 
-    def _is_plain_end(self, data: bytes, body: int, end: int) -> bool:
+    def _is_plain_completion(self, data: bytes, body: int, end: int) -> bool:
         return data.startswith(PLAIN_TAGS, body) or self._only_ends_transaction(data[body:end])
 
     def _only_ends_transaction(self, tag: bytes) -> bool:
         """Whether a tag is that of a lone COMMIT or ROLLBACK which decides about nothing that the session keeps."""
         text = self.text
-        is_end = tag in _END_TAGS and text[:_WORD_BYTES].lower().startswith(_END_WORDS)
+        is_end = tag in _END_TAGS and text[:_WORD_BYTES].lower().startswith(_END_KEYWORDS)
         if len(text) >= _CHAIN_BYTES_MIN and b"chain" in text.lower():
             return False  # the status would not show that a transaction has ended
-        return is_end and not self.keeps_uncommitted and text.find(b";", 0, -1) < 0
+        return is_end and not self.has_uncommitted_effects and text.find(b";", 0, -1) < 0
 
-    def _ready(self, data: bytes, position: int, size: int) -> bytes | None:
+    def _handle_ready(self, data: bytes, position: int, size: int) -> bytes | None:
         if size != position + _HEADER_BYTES + 1:
             return None
         status = data[position + _HEADER_BYTES]
@@ -327,35 +331,35 @@ class Flight:
         self.is_done = True
         return data
 
-    def _keep(self, data: bytes, position: int, others: int) -> None:
+    def _save_progress(self, data: bytes, position: int, non_row_count: int) -> None:
         """The answer goes on: remember what was passed on, and what cannot be passed on yet."""
-        self._rest = data[position:]
-        if not others:
-            if position and (not self._seen or self._seen[-1] is not _ROW):
-                self._seen.append(_ROW)
+        self._partial_message = data[position:]
+        if not non_row_count:
+            if position and (not self._forwarded or self._forwarded[-1] is not _ROW):
+                self._forwarded.append(_ROW)
             return
         start = 0
         while start < position:
-            kind, length = heads.header(data, start)
+            kind, length = heads.read_header(data, start)
             end = start + 1 + length
             if kind == _DATA_ROW:
-                if not self._seen or self._seen[-1] is not _ROW:
-                    self._seen.append(_ROW)
+                if not self._forwarded or self._forwarded[-1] is not _ROW:
+                    self._forwarded.append(_ROW)
             else:
-                self._seen.append(m.message(kind) if kind in _HEAD_ONLY else data[start:end])
+                self._forwarded.append(m.message(kind) if kind in _HEADER_ONLY else data[start:end])
             start = end
 
-    def told(self) -> tuple[Iterator[tuple[int, int, int]], bytes, bytes]:
+    def export_progress(self) -> tuple[Iterator[tuple[int, int, int]], bytes, bytes]:
         """For the full way: the batch's messages (type, start, end), what was seen of the answer (messages that
         nobody looks into without their bodies), and the beginning of a message that was not passed on.
         """
-        return messages_of(self.data), b"".join(self._seen), self._rest
+        return iter_messages(self.data), b"".join(self._forwarded), self._partial_message
 
 
-def messages_of(data: bytes) -> Iterator[tuple[int, int, int]]:
+def iter_messages(data: bytes) -> Iterator[tuple[int, int, int]]:
     """Type, start and end of one after the other, where only the last may be cut."""
     start = 0
     while start < len(data):
-        kind, length = heads.header(data, start)
+        kind, length = heads.read_header(data, start)
         yield kind, start, start + 1 + length
         start += 1 + length

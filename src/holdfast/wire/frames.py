@@ -5,7 +5,7 @@ from __future__ import annotations
 import struct
 from typing import Final
 
-from holdfast.model.errors import ProtocolViolation
+from holdfast.model.errors import ProtocolViolationError
 
 Frame = tuple[int, int, int]
 """Type byte, start and end of one message in the buffer it was cut from; the body begins at ``start + 5``."""
@@ -14,7 +14,7 @@ HEADER_BYTES: Final = 5
 CONTINUED: Final = 0
 """The type of a piece that continues a message whose head was handed out before."""
 
-WHOLE_BYTES_MAX: Final = 256 * 1024
+BUFFERED_BYTES_MAX: Final = 256 * 1024
 """A message up to this size is handed out whole, so that what is forwarded never ends inside of one."""
 
 FRAME_BYTES_MAX: Final = 0x3FFFFFFF
@@ -23,95 +23,97 @@ FRAME_BYTES_MAX: Final = 0x3FFFFFFF
 _HEADER = struct.Struct("!BI")
 
 
-class FrameCutter:
+class FrameDecoder:
     """Cuts one direction of a connection into messages.
 
     Types in ``passable`` that are larger than ``WHOLE_BYTES_MAX`` are handed out in pieces (the first with its type,
     the others as ``CONTINUED``); everything else only once it is complete.
     """
 
-    __slots__ = ("_needed", "_passable", "_remaining", "_rest", "_size_max")
+    __slots__ = ("_buffer", "_needed_bytes", "_remaining_bytes", "_size_max", "_streamable")
 
-    def __init__(self, passable: frozenset[int] = frozenset(), size_max: int = FRAME_BYTES_MAX) -> None:
-        self._passable = passable
+    def __init__(self, streamable: frozenset[int] = frozenset(), size_max: int = FRAME_BYTES_MAX) -> None:
+        self._streamable = streamable
         self._size_max = size_max
-        self._rest = bytearray()
-        self._needed = 0
-        self._remaining = 0
+        self._buffer = bytearray()
+        self._needed_bytes = 0
+        self._remaining_bytes = 0
 
     @property
     def inside_frame(self) -> bool:
         """Whether a message was handed out whose end has not come yet."""
-        return self._remaining > 0
+        return self._remaining_bytes > 0
 
     @property
     def is_empty(self) -> bool:
         """Whether nothing is kept and no message is half handed out."""
-        return not (self._rest or self._remaining)
+        return not (self._buffer or self._remaining_bytes)
 
     @property
-    def waiting_bytes(self) -> int:
+    def buffered_bytes(self) -> int:
         """How many bytes wait for more, or to be handed out again."""
-        return len(self._rest)
+        return len(self._buffer)
 
     def feed(self, data: bytes) -> tuple[bytes, list[Frame]]:
         """Take more bytes; returns a buffer and the messages in it. Raises ProtocolViolation on an absurd length."""
-        if self._rest:
-            self._rest += data
-            if len(self._rest) < self._needed:
+        if self._buffer:
+            self._buffer += data
+            if len(self._buffer) < self._needed_bytes:
                 return b"", []
-            data = bytes(self._rest)
-            self._rest = bytearray()
+            data = bytes(self._buffer)
+            self._buffer = bytearray()
         frames: list[Frame] = []
         position = 0
         size = len(data)
-        if self._remaining and size:
-            position = min(self._remaining, size)
-            self._remaining -= position
+        if self._remaining_bytes and size:
+            position = min(self._remaining_bytes, size)
+            self._remaining_bytes -= position
             frames.append((CONTINUED, 0, position))
         unpack = _HEADER.unpack_from
         while size - position >= HEADER_BYTES:
             kind, length = unpack(data, position)
             if not 4 <= length <= self._size_max:
-                raise ProtocolViolation(f"a message of type {describe(kind)} claims a length of {length} bytes")
+                raise ProtocolViolationError(
+                    f"a message of type {format_message_type(kind)} claims a length of {length} bytes"
+                )
             end = position + 1 + length
             if end > size:
-                if length > WHOLE_BYTES_MAX and kind in self._passable:
+                if length > BUFFERED_BYTES_MAX and kind in self._streamable:
                     frames.append((kind, position, size))
-                    self._remaining = end - size
+                    self._remaining_bytes = end - size
                     return data, frames
-                self._keep(data, position, end - position)
+                self._buffer_partial(data, position, end - position)
                 return data, frames
             frames.append((kind, position, end))
             position = end
         if position < size:
-            self._keep(data, position, HEADER_BYTES)
+            self._buffer_partial(data, position, HEADER_BYTES)
         return data, frames
 
     def peek(self, data: bytes) -> tuple[bytes, list[Frame]]:
         """Return what `feed` would return, without consuming anything."""
-        if len(self._rest) + len(data) < self._needed and self._rest:
+        if len(self._buffer) + len(data) < self._needed_bytes and self._buffer:
             return b"", []
-        copy = FrameCutter(self._passable, self._size_max)
-        copy._remaining = self._remaining
-        return copy.feed(bytes(self._rest) + data)
+        copy = FrameDecoder(self._streamable, self._size_max)
+        copy._remaining_bytes = self._remaining_bytes
+        return copy.feed(bytes(self._buffer) + data)
 
-    def _keep(self, data: bytes, position: int, needed: int) -> None:
-        self._rest += data[position:]
-        self._needed = needed
+    def _buffer_partial(self, data: bytes, position: int, needed: int) -> None:
+        self._buffer += data[position:]
+        self._needed_bytes = needed
 
     def push_back(self, data: bytes) -> None:
         """Take back what the last `feed` handed out from some message on, up to the end of the last one."""
-        self._rest[:0] = data
-        self._needed = 0
-        self._remaining = 0
+        self._buffer[:0] = data
+        self._needed_bytes = 0
+        self._remaining_bytes = 0
 
-    def hold(self, data: bytes) -> None:
+    def append(self, data: bytes) -> None:
         """Take more bytes without cutting them; a later ``feed(b"")`` does."""
-        self._rest += data
-        self._needed = 0
+        self._buffer += data
+        self._needed_bytes = 0
 
 
-def describe(kind: int) -> str:
+def format_message_type(kind: int) -> str:
     """A type byte for a human."""
     return repr(chr(kind)) if 32 < kind < 127 else f"0x{kind:02x}"

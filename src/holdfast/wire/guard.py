@@ -15,10 +15,10 @@ from typing import Final
 
 from holdfast.model.lsn import Lsn
 from holdfast.wire import messages as m
-from holdfast.wire.owed import Owed, Reply
-from holdfast.wire.sql import Control, Kind, Statement, control_of, split_statements
+from holdfast.wire.owed import PendingResponse, ResponseState
+from holdfast.wire.sql import Statement, TokenKind, TransactionControl, classify_control, split_statements
 
-GUARD_SQL: Final = (
+EMIT_TOKEN_SQL: Final = (
     b"SELECT CASE WHEN pg_catalog.pg_current_xact_id_if_assigned() IS NOT NULL "
     b"THEN pg_catalog.pg_logical_emit_message(true, 'holdfast', $1) END"
 )
@@ -26,35 +26,35 @@ GUARD_SQL: Final = (
 TEXT_BYTES_MAX: Final = 16 * 1024
 """Longer statements are not looked into: that costs time."""
 
-_GUARD: Final = b"holdfast_guard"
-_PLAIN: Final = b"holdfast_plain"
+_TOKEN_STATEMENT: Final = b"holdfast_guard"
+_CONVERTED_STATEMENT: Final = b"holdfast_plain"
 """A statement of the simple protocol, sent by the extended one."""
-_READ_ONLY: Final = b"holdfast_read_only"
+_READ_ONLY_STATEMENT: Final = b"holdfast_read_only"
 _TEXT_OID: Final = b"\0\0\0\x19"
 _COMMIT_BYTES_MAX: Final = 256
-_BEGINNINGS: Final = (b"commit", b"end", b"insert", b"update", b"delete", b"merge", b"with", b"--", b"/*")
+_TRACKED_PREFIXES: Final = (b"commit", b"end", b"insert", b"update", b"delete", b"merge", b"with", b"--", b"/*")
 _WRITES: Final = ("insert", "update", "delete", "merge")
 _READS: Final = ("select", "with", "values", "table")
 _COMMITS: Final = frozenset(
-    tuple(f"{verb} {what} {chain}".split())
+    tuple(f"{verb} {noise_word} {chain}".split())
     for verb in ("commit", "end")
-    for what in ("", "work", "transaction")
+    for noise_word in ("", "work", "transaction")
     for chain in ("", "and no chain")
 )
-_COMMITTED: Final = m.message(m.COMMAND_COMPLETE, b"COMMIT\0")
+_COMMIT_COMPLETE: Final = m.message(m.COMMAND_COMPLETE, b"COMMIT\0")
 
 
 @dataclass(frozen=True, slots=True)
-class Token:
+class CommitToken:
     """Of one transaction: sent when the primary of ``epoch`` had its log up to ``after``, to server process ``pid``."""
 
     text: str
     epoch: int
-    after: Lsn
+    after_lsn: Lsn
     pid: int
 
 
-class Sort(Enum):
+class StatementKind(Enum):
     """What a statement is to the guard."""
 
     COMMIT = auto()
@@ -66,33 +66,35 @@ class Sort(Enum):
     OTHER = auto()
 
 
-def may_need_guard(text: bytes) -> bool:
+def may_need_commit_token(text: bytes) -> bool:
     """A quick look that rules out most statements that need none."""
-    return text[:_COMMIT_BYTES_MAX].lstrip()[:6].lower().startswith(_BEGINNINGS)
+    return text[:_COMMIT_BYTES_MAX].lstrip()[:6].lower().startswith(_TRACKED_PREFIXES)
 
 
-def sort_of(text: bytes) -> Sort:
+def classify_statement(text: bytes) -> StatementKind:
     """What a text is, whichever protocol it came by."""
     if len(text) > TEXT_BYTES_MAX or not text:
-        return Sort.OTHER
-    return _sort_of(text)
+        return StatementKind.OTHER
+    return _classify_cached(text)
 
 
 @lru_cache(maxsize=512)
-def _sort_of(text: bytes) -> Sort:
+def _classify_cached(text: bytes) -> StatementKind:
     statements = split_statements(text)
     if len(statements) != 1:
-        return Sort.OTHER
+        return StatementKind.OTHER
     statement = statements[0]
-    if control_of(statement) is Control.COMMIT:
-        words = tuple(token.text for token in statement.tokens if token.kind is Kind.WORD)
-        is_lone = len(text) <= _COMMIT_BYTES_MAX and len(words) == len(statement.tokens) and words in _COMMITS
-        return Sort.COMMIT if is_lone else Sort.OTHER
+    if classify_control(statement) is TransactionControl.COMMIT:
+        words = tuple(token.text for token in statement.tokens if token.kind is TokenKind.WORD)
+        is_bare_commit = len(text) <= _COMMIT_BYTES_MAX and len(words) == len(statement.tokens) and words in _COMMITS
+        return StatementKind.COMMIT if is_bare_commit else StatementKind.OTHER
     first = statement.word(0)
     if first in _WRITES or (first == "with" and statement.has_word(*_WRITES)):
-        return Sort.WRITE
+        return StatementKind.WRITE
     return (
-        Sort.READ if first in ("select", "with", "values", "table") and not statement.has_word("into") else Sort.OTHER
+        StatementKind.READ
+        if first in ("select", "with", "values", "table") and not statement.has_word("into")
+        else StatementKind.OTHER
     )
 
 
@@ -102,101 +104,122 @@ def has_parameters(text: bytes) -> bool:
 
 
 def _has_parameter(statement: Statement) -> bool:
-    return any(token.kind is Kind.PARAMETER for token in statement.tokens)
+    return any(token.kind is TokenKind.PARAMETER for token in statement.tokens)
 
 
-Told = list[tuple[bytes, Owed | None]]
+OutgoingMessages = list[tuple[bytes, PendingResponse | None]]
 """Messages in order, each with what answers it."""
 
 
-def guard_messages(mark: str) -> Told:
+def build_token_messages(token_text: str) -> OutgoingMessages:
     """What writes the mark.
 
     Its statement is made anew each time: a function of the application may have taken away all that was prepared, and
     to find it gone would fail the transaction.
     """
-    content = mark.encode()
+    content = token_text.encode()
     value = len(content).to_bytes(4, "big") + content
-    bind = m.message(m.BIND, _GUARD + b"\0" + _GUARD + b"\0" + b"\0\0" + b"\0\1" + value + b"\0\0")
+    bind = m.message(m.BIND, _TOKEN_STATEMENT + b"\0" + _TOKEN_STATEMENT + b"\0" + b"\0\0" + b"\0\1" + value + b"\0\0")
     return [
-        *_made(_GUARD, GUARD_SQL, b"\0\1" + _TEXT_OID, is_guard=True),
-        (bind, Owed(Reply.BIND, is_hidden=True, is_guard=True)),
-        (m.message(m.EXECUTE, _GUARD + b"\0\0\0\0\0"), Owed(Reply.EXECUTE, is_hidden=True, is_guard=True)),
+        *_build_prepare(_TOKEN_STATEMENT, EMIT_TOKEN_SQL, b"\0\1" + _TEXT_OID, is_token_statement=True),
+        (bind, PendingResponse(ResponseState.BIND, is_hidden=True, is_token_statement=True)),
+        (
+            m.message(m.EXECUTE, _TOKEN_STATEMENT + b"\0\0\0\0\0"),
+            PendingResponse(ResponseState.EXECUTE, is_hidden=True, is_token_statement=True),
+        ),
     ]
 
 
-def plain_messages(text: bytes) -> Told:
+def build_extended_query(text: bytes) -> OutgoingMessages:
     """A statement of the simple protocol, up to where its guard follows: its answer is the same."""
-    execute = Owed(Reply.EXECUTE, text)
-    execute.is_kept = True
+    execute = PendingResponse(ResponseState.EXECUTE, text)
+    execute.is_withheld = True
     return [
-        (m.message(m.CLOSE, b"S\0"), Owed(Reply.CLOSE, is_hidden=True)),  # as the simple protocol does
-        *_made(_PLAIN, text, b"\0\0"),
-        (m.message(m.BIND, b"\0" + _PLAIN + b"\0" + bytes(6)), Owed(Reply.BIND, is_hidden=True)),
-        (m.message(m.DESCRIBE, b"P\0"), Owed(Reply.DESCRIBE, is_plain=True)),
+        (
+            m.message(m.CLOSE, b"S\0"),
+            PendingResponse(ResponseState.CLOSE, is_hidden=True),
+        ),  # as the simple protocol does
+        *_build_prepare(_CONVERTED_STATEMENT, text, b"\0\0"),
+        (
+            m.message(m.BIND, b"\0" + _CONVERTED_STATEMENT + b"\0" + bytes(6)),
+            PendingResponse(ResponseState.BIND, is_hidden=True),
+        ),
+        (m.message(m.DESCRIBE, b"P\0"), PendingResponse(ResponseState.DESCRIBE, is_converted_query=True)),
         (m.message(m.EXECUTE, b"\0" + bytes(4)), execute),
     ]
 
 
-def read_only_messages() -> Told:
+def build_read_only_messages() -> OutgoingMessages:
     """What makes the transaction of the batch that they stand before READ ONLY.
 
     ``SET TRANSACTION`` would warn that it is not in a transaction block.
     """
     return [
-        *_made(_READ_ONLY, b"SET transaction_read_only = on", b"\0\0"),
-        (m.message(m.BIND, b"\0" + _READ_ONLY + b"\0" + bytes(6)), Owed(Reply.BIND, is_hidden=True)),
-        (m.message(m.EXECUTE, b"\0" + bytes(4)), Owed(Reply.EXECUTE, is_hidden=True)),
+        *_build_prepare(_READ_ONLY_STATEMENT, b"SET transaction_read_only = on", b"\0\0"),
+        (
+            m.message(m.BIND, b"\0" + _READ_ONLY_STATEMENT + b"\0" + bytes(6)),
+            PendingResponse(ResponseState.BIND, is_hidden=True),
+        ),
+        (m.message(m.EXECUTE, b"\0" + bytes(4)), PendingResponse(ResponseState.EXECUTE, is_hidden=True)),
     ]
 
 
-def build_discard_sequences() -> Told:
+def build_discard_sequences() -> OutgoingMessages:
     """Return the messages that make ``currval()`` and ``lastval()`` undefined. The unnamed statement is kept."""
     return [
-        *_made(_PLAIN, b"DISCARD SEQUENCES", b"\0\0"),
-        (m.message(m.BIND, _PLAIN + b"\0" + _PLAIN + b"\0" + bytes(6)), Owed(Reply.BIND, is_hidden=True)),
-        (m.message(m.EXECUTE, _PLAIN + b"\0" + bytes(4)), Owed(Reply.EXECUTE, is_hidden=True)),
-        (m.message(m.CLOSE, b"P" + _PLAIN + b"\0"), Owed(Reply.CLOSE, is_hidden=True)),
-        (m.SYNC_MESSAGE, Owed(Reply.SYNC, is_hidden=True)),
+        *_build_prepare(_CONVERTED_STATEMENT, b"DISCARD SEQUENCES", b"\0\0"),
+        (
+            m.message(m.BIND, _CONVERTED_STATEMENT + b"\0" + _CONVERTED_STATEMENT + b"\0" + bytes(6)),
+            PendingResponse(ResponseState.BIND, is_hidden=True),
+        ),
+        (
+            m.message(m.EXECUTE, _CONVERTED_STATEMENT + b"\0" + bytes(4)),
+            PendingResponse(ResponseState.EXECUTE, is_hidden=True),
+        ),
+        (m.message(m.CLOSE, b"P" + _CONVERTED_STATEMENT + b"\0"), PendingResponse(ResponseState.CLOSE, is_hidden=True)),
+        (m.SYNC_MESSAGE, PendingResponse(ResponseState.SYNC, is_hidden=True)),
     ]
 
 
-def _made(name: bytes, sql: bytes, types: bytes, *, is_guard: bool = False) -> Told:
+def _build_prepare(name: bytes, sql: bytes, types: bytes, *, is_token_statement: bool = False) -> OutgoingMessages:
     return [
-        (m.message(m.CLOSE, b"S" + name + b"\0"), Owed(Reply.CLOSE, is_hidden=True)),
-        (m.message(m.PARSE, name + b"\0" + sql + b"\0" + types), Owed(Reply.PARSE, is_hidden=True, is_guard=is_guard)),
+        (m.message(m.CLOSE, b"S" + name + b"\0"), PendingResponse(ResponseState.CLOSE, is_hidden=True)),
+        (
+            m.message(m.PARSE, name + b"\0" + sql + b"\0" + types),
+            PendingResponse(ResponseState.PARSE, is_hidden=True, is_token_statement=is_token_statement),
+        ),
     ]
 
 
-def token_of(pending: Iterable[Owed]) -> Token | None:
+def find_commit_token(pending: Iterable[PendingResponse]) -> CommitToken | None:
     """The one token of what is owed; None if there is none, or more than one."""
-    tokens = [owed.token for owed in pending if owed.token is not None]
+    tokens = [response.token for response in pending if response.token is not None]
     return tokens[0] if len(tokens) == 1 else None
 
 
-def answer_if_committed(pending: Sequence[Owed], kept: bytes) -> bytes | None:
+def build_committed_response(pending: Sequence[PendingResponse], withheld: bytes) -> bytes | None:
     """What the client still gets of a transaction that was committed, up to ReadyForQuery (which it gets if it sent
     its Sync); None if nobody knows: rows, or how many there were.
 
     ``kept`` is what the server said already, and the client was not told.
     """
-    out = [kept]
-    for owed in pending:
-        if owed.is_hidden:
+    out = [withheld]
+    for response in pending:
+        if response.is_hidden:
             continue
-        is_commit = owed.sql is not None and sort_of(owed.sql) is Sort.COMMIT
-        match owed.reply:
-            case Reply.PARSE:
+        is_commit = response.sql is not None and classify_statement(response.sql) is StatementKind.COMMIT
+        match response.state:
+            case ResponseState.PARSE:
                 out.append(m.message(m.PARSE_COMPLETE))
-            case Reply.BIND:
+            case ResponseState.BIND:
                 out.append(m.message(m.BIND_COMPLETE))
-            case Reply.DESCRIBE if owed.is_plain is False and owed.body == b"P":
+            case ResponseState.DESCRIBE if response.is_converted_query is False and response.body == b"P":
                 out.append(m.message(m.NO_DATA))
-            case Reply.EXECUTE if is_commit:
-                out.append(_COMMITTED)
-            case Reply.QUERY if is_commit:
-                out += [*([] if owed.completed else [_COMMITTED]), m.ready_for_query(m.IDLE)]
-            case Reply.SYNC:
+            case ResponseState.EXECUTE if is_commit:
+                out.append(_COMMIT_COMPLETE)
+            case ResponseState.QUERY if is_commit:
+                out += [*([] if response.completed_count else [_COMMIT_COMPLETE]), m.ready_for_query(m.IDLE)]
+            case ResponseState.SYNC:
                 out.append(m.ready_for_query(m.IDLE))
             case _:
                 return None

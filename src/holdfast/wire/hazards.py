@@ -17,11 +17,11 @@ from functools import lru_cache
 from typing import Final
 
 from holdfast.wire.commit_settings import HIDES_WARNINGS, scan_settings
-from holdfast.wire.script import code_of, texts_of
-from holdfast.wire.sql import LONG_BYTES, Kind, end_of_comment, split_statements
+from holdfast.wire.script import extract_code, split_statement_texts
+from holdfast.wire.sql import LONG_SQL_BYTES, TokenKind, find_comment_end, split_statements
 
 
-class Risk(IntEnum):
+class StateChangeRisk(IntEnum):
     """The effect that a piece of code may have on session state."""
 
     NONE = 0
@@ -56,7 +56,9 @@ _COMMAND: Final = re.compile(
     rb"(?P<verb>set|reset|listen|unlisten|prepare|deallocate|discard)\b\s*+(?>(?:session\s++)?)"
     rb"""(?=(?P<name>(?>(?:[\w"\x80-\xff]++|\s*+\.\s*+)*))(?P<next>.?))"""
 )
-_LASTING: Final = re.compile(rb"pg_(?:try_)?advisory_(?:un)?lock|\bwith\s++hold\b|\bupdate\s[\s\w.\"]{0,20}pg_settings")
+_SESSION_LEVEL_EFFECT: Final = re.compile(
+    rb"pg_(?:try_)?advisory_(?:un)?lock|\bwith\s++hold\b|\bupdate\s[\s\w.\"]{0,20}pg_settings"
+)
 _TEMPORARY: Final = re.compile(rb"\b(?:create|replace|local|global|into)\s++temp(?:orary)?\s|\bpg_temp\"?\s*+\.")
 _QUERY_FUNCTIONS: Final = (
     b"ts_rewrite",
@@ -69,7 +71,7 @@ _SET_CONFIG: Final = re.compile(rb'\bset_config"?\s*+\(')
 _SET_LISTED: Final = re.compile(  # as pg_dump does; the server can list these parameters
     rb"\s*+name\s*+,\s*+'[^']*+'\s*+,\s*+false\s*+\)\s*+from\s++(?:pg_catalog\.)?pg_settings\s++where\s"
 )
-_ARGUMENT_EDGE: Final = re.compile(rb"'[^']*+'|[][(),]")
+_ARGUMENT_DELIMITER: Final = re.compile(rb"'[^']*+'|[][(),]")
 _NAME: Final = re.compile(rb"\s*+e?'++([\w.$]++)'++(?:\s*+:\s*+:\s*+\w++)?\s*+")
 _TRUE: Final = re.compile(rb"\s*+'*+(?:true|t|on|1)'*+(?:\s*+:\s*+:\s*+bool\w*+)?\s*+")
 _READ_SETTING: Final = re.compile(rb"current_setting\s*+\(\s*+'++(\w++\.[\w.]++)'")
@@ -77,7 +79,7 @@ _PLAIN_SET_CONFIG: Final = re.compile(
     rb"select (?:pg_catalog\.)?set_config \( '[\w.]++' , '[\w.]*+' , false \)(?: as \w++)?"
 )
 _SHORT_STRING: Final = re.compile(r"[\w.$]{1,200}", re.ASCII)
-_NOTABLE: Final = frozenset(
+_RISKY_WORDS: Final = frozenset(
     (
         *(b"do", b"set_config", b"pg_settings", b"query_to_xml", b"query_to_xml_and_xmlschema", b"ts_stat"),
         *(b"pg_advisory_lock", b"pg_try_advisory_lock", b"pg_advisory_lock_shared", b"pg_try_advisory_lock_shared"),
@@ -113,23 +115,23 @@ def _normalize_key(key: bytes) -> bytes:
 
 def _split_arguments(code: bytes, start: int) -> Iterator[bytes]:
     depth = 0
-    for edge in _ARGUMENT_EDGE.finditer(code, start, start + LONG_BYTES):
-        sign = edge.group()
-        if not depth and sign in (b",", b")"):
+    for edge in _ARGUMENT_DELIMITER.finditer(code, start, start + LONG_SQL_BYTES):
+        symbol = edge.group()
+        if not depth and symbol in (b",", b")"):
             yield code[start : edge.start()]
-            if sign == b")":
+            if symbol == b")":
                 return
             start = edge.end()
-        depth += (sign in (b"(", b"[")) - (sign in (b")", b"]"))
+        depth += (symbol in (b"(", b"[")) - (symbol in (b")", b"]"))
 
 
-def _scan_calls(code: bytes, settings: set[bytes]) -> Risk:
+def _scan_calls(code: bytes, settings: set[bytes]) -> StateChangeRisk:
     """Rate the use of built-in functions in lower-case code, and add the parameters it sets to ``settings``."""
     if _SETS_SEED.search(code):
-        return Risk.OPAQUE
-    risk = Risk.POSSIBLE if _RUNS_QUERY.search(code) else Risk.NONE
-    if _LASTING.search(code):
-        risk = Risk.LIKELY
+        return StateChangeRisk.OPAQUE
+    risk = StateChangeRisk.POSSIBLE if _RUNS_QUERY.search(code) else StateChangeRisk.NONE
+    if _SESSION_LEVEL_EFFECT.search(code):
+        risk = StateChangeRisk.LIKELY
     for call in _SET_CONFIG.finditer(code):
         arguments = list(_split_arguments(code, call.end()))
         if len(arguments) == 3 and _TRUE.fullmatch(arguments[2]):
@@ -138,33 +140,33 @@ def _scan_calls(code: bytes, settings: set[bytes]) -> Risk:
         if name is not None:
             settings.add(name[1])
         elif not _SET_LISTED.match(code, call.end()):
-            return Risk.OPAQUE
-        risk = Risk.LIKELY
+            return StateChangeRisk.OPAQUE
+        risk = StateChangeRisk.LIKELY
     return risk
 
 
-def _scan_body(code: bytes, settings: set[bytes]) -> Risk:
+def _scan_body(code: bytes, settings: set[bytes]) -> StateChangeRisk:
     """Rate the lower-case body of a routine, and add the parameters it names to ``settings``."""
     risks = [_scan_calls(code, settings)]
     settings.update(_READ_SETTING.findall(code))
     is_dynamic = _DYNAMIC.search(code) is not None
     if is_dynamic:  # without a command in a string, the caller decides what runs
         is_known = _QUOTED_COMMAND.search(code) or not _DYNAMIC.search(_STRING.sub(b" ", code))
-        risks.append(Risk.POSSIBLE if is_known and not _executes_argument(code) else Risk.OPAQUE)
+        risks.append(StateChangeRisk.POSSIBLE if is_known and not _executes_argument(code) else StateChangeRisk.OPAQUE)
     if _TEMPORARY.search(code):
-        risks.append(Risk.POSSIBLE if b"on commit drop" in code else Risk.LIKELY)
+        risks.append(StateChangeRisk.POSSIBLE if b"on commit drop" in code else StateChangeRisk.LIKELY)
     has_set_clause = b"update" in code or b"alter" in code
     for command in _COMMAND.finditer(code):
         name = command["name"].translate(None, b'" \t\n\r')
         if command["quoted"] and (not is_dynamic or (command["joined"] and has_set_clause)):
             continue
         if command["verb"] != b"set":
-            risks.append(Risk.LIKELY)
+            risks.append(StateChangeRisk.LIKELY)
         elif name in (b"", b"seed") or not name.isascii() or command["next"] in (b"'", b"%", b"$", b"{"):
-            risks.append(Risk.OPAQUE)
+            risks.append(StateChangeRisk.OPAQUE)
         elif name not in (b"local", b"transaction", b"constraints"):
             settings.add(name)
-            risks.append(Risk.LIKELY)
+            risks.append(StateChangeRisk.LIKELY)
     return max(risks)
 
 
@@ -175,16 +177,16 @@ def _strip_comments(body: bytes) -> bytes:
 def _split_at_comments(text: str, depth: int) -> Iterator[str]:
     """Yield the text with a space for each comment. A dollar-quoted string may be code; its comments end with it."""
     position = 0
-    while (found := _COMMENT_OR_QUOTE.search(text, position)) is not None:
-        yield text[position : found.start()]
-        mark, position = found.group(), found.end()
-        if mark == "/*":
-            position = end_of_comment(text, position)
-        yield " " if mark.startswith(("--", "/*")) else mark
-        if mark.startswith("$") and depth < _QUOTE_DEPTH_MAX and (end := text.find(mark, position)) >= 0:
+    while (match := _COMMENT_OR_QUOTE.search(text, position)) is not None:
+        yield text[position : match.start()]
+        delimiter, position = match.group(), match.end()
+        if delimiter == "/*":
+            position = find_comment_end(text, position)
+        yield " " if delimiter.startswith(("--", "/*")) else delimiter
+        if delimiter.startswith("$") and depth < _QUOTE_DEPTH_MAX and (end := text.find(delimiter, position)) >= 0:
             yield from _split_at_comments(text[position:end], depth + 1)
-            yield mark
-            position = end + len(mark)
+            yield delimiter
+            position = end + len(delimiter)
     yield text[position:]
 
 
@@ -196,33 +198,35 @@ def _executes_argument(code: bytes) -> bool:
 
 
 @dataclass(slots=True)
-class Usage:
+class ObjectUsage:
     """The objects that a client's statements name, and the risk of the statements themselves."""
 
-    risk: Risk = Risk.NONE
+    risk: StateChangeRisk = StateChangeRisk.NONE
     words: set[bytes] = field(default_factory=set)
     settings: set[bytes] = field(default_factory=set)
 
     def add(self, sql: bytes, hazards: Hazards) -> None:
         """Add the statements of one text."""
-        words = set(split_words(sql if len(sql) <= LONG_BYTES else code_of(sql)))
+        words = set(split_words(sql if len(sql) <= LONG_SQL_BYTES else extract_code(sql)))
         if b"conflict" in words and sql[:7].lower() == b"insert " and b";" not in sql[:-1]:
             words.discard(b"do")
         if b"u" in words and _UNICODE_NAME.search(sql):
-            self.risk = max(self.risk, Risk.POSSIBLE)
-        if _NOTABLE.isdisjoint(words) and not hazards.is_named_in(sql, words):
+            self.risk = max(self.risk, StateChangeRisk.POSSIBLE)
+        if _RISKY_WORDS.isdisjoint(words) and not hazards.is_named_in(sql, words):
             if len(self.words) < _WORDS_MAX:  # the catalog may be read again before the transaction is rated
                 self.words |= words
             return
-        for text in texts_of(sql):
-            risk, settings = (_rate_cached if len(text) <= LONG_BYTES else _rate_statement)(text, hazards)
+        for text in split_statement_texts(sql):
+            risk, settings = (_rate_cached if len(text) <= LONG_SQL_BYTES else _rate_statement)(text, hazards)
             self.risk = max(self.risk, risk)
             self.settings |= settings
 
-    def rate(self, hazards: Hazards) -> Risk:
+    def rate(self, hazards: Hazards) -> StateChangeRisk:
         """Return the highest risk; ``hazards`` may be newer than those that the statements were added with."""
         named = self.words & hazards.words
-        return max((self.risk, *(hazards.risks.get(word + end, Risk.NONE) for word in named for end in (b"", b"("))))
+        return max(
+            (self.risk, *(hazards.risks.get(word + end, StateChangeRisk.NONE) for word in named for end in (b"", b"(")))
+        )
 
 
 def _shorten(literal: str) -> str:
@@ -230,34 +234,34 @@ def _shorten(literal: str) -> str:
     return f"'{literal}'" if _SHORT_STRING.fullmatch(literal) else "''"
 
 
-def _rate_statement(text: bytes, hazards: Hazards) -> tuple[Risk, set[bytes]]:
+def _rate_statement(text: bytes, hazards: Hazards) -> tuple[StateChangeRisk, set[bytes]]:
     settings: set[bytes] = set()
-    code = code_of(text)
-    if len(text) > LONG_BYTES and b"set_config" not in code and not code.lstrip().startswith((b"do", b"create")):
+    code = extract_code(text)
+    if len(text) > LONG_SQL_BYTES and b"set_config" not in code and not code.lstrip().startswith((b"do", b"create")):
         return max(_scan_calls(code, settings), hazards.rate(code, text)), settings  # mostly data: not tokenized
-    risk = Risk.NONE
+    risk = StateChangeRisk.NONE
     for statement in split_statements(text):
-        strings = [token.text for token in statement.tokens if token.kind is Kind.STRING]
+        strings = [token.text for token in statement.tokens if token.kind is TokenKind.STRING]
         body = _strip_comments(";".join(strings).encode("latin-1"))
-        parts = (_shorten(token.text) if token.kind is Kind.STRING else token.text for token in statement.tokens)
+        parts = (_shorten(token.text) if token.kind is TokenKind.STRING else token.text for token in statement.tokens)
         code = " ".join(parts).replace(" . ", ".").encode("latin-1").lower()
         if _PLAIN_SET_CONFIG.fullmatch(code):  # `effects` knows all of it
             continue
-        own = _scan_calls(code, settings)
+        call_risk = _scan_calls(code, settings)
         risk = hazards.rate(_STRING.sub(b"", code), text)
-        if own:  # `effects` pins the session for these calls
-            risk = max(risk, own if own is Risk.OPAQUE else Risk.POSSIBLE)
+        if call_risk:  # `effects` pins the session for these calls
+            risk = max(risk, call_risk if call_risk is StateChangeRisk.OPAQUE else StateChangeRisk.POSSIBLE)
         # A routine that is created, called and dropped in one transaction never appears in the catalog.
         if statement.word(0) == "create" and statement.has_word("function", "procedure"):
-            risk = max(risk, min(Risk.POSSIBLE, _scan_body(body, settings)))
+            risk = max(risk, min(StateChangeRisk.POSSIBLE, _scan_body(body, settings)))
         if statement.word(0) == "do" or b"query_to_xml" in code or b"ts_stat" in code:
-            risk = max(risk, Risk.POSSIBLE, _scan_body(body, settings), hazards.rate(body, body))
+            risk = max(risk, StateChangeRisk.POSSIBLE, _scan_body(body, settings), hazards.rate(body, body))
         elif risk:  # an argument may become part of dynamic SQL
             _scan_body(body, settings)
         head = {statement.word(index) for index in range(1, 4)}
         runs_query = not head.isdisjoint(("table", "materialized")) and statement.has_word("select")
         if statement.word(0) in _DEFINITIONS and not (statement.word(0) == "create" and runs_query):
-            risk = min(risk, Risk.POSSIBLE)
+            risk = min(risk, StateChangeRisk.POSSIBLE)
     return risk, settings
 
 
@@ -267,9 +271,14 @@ _rate_cached = lru_cache(maxsize=1024)(_rate_statement)
 class Hazards:
     """The objects of one database that may change session state, directly or through other objects."""
 
-    def __init__(self, risks: dict[bytes, Risk], settings: Iterable[bytes] = (), quiet: Hazards | None = None) -> None:
+    def __init__(
+        self,
+        risks: dict[bytes, StateChangeRisk],
+        settings: Iterable[bytes] = (),
+        warning_suppressors: Hazards | None = None,
+    ) -> None:
         self.risks = risks
-        self.quiet = quiet
+        self.warning_suppressors = warning_suppressors
         """The subset that may suppress the warning about a cancelled commit; None if it is empty."""
         self.settings = frozenset(settings)
         """Names of the parameters that routines set or read."""
@@ -286,10 +295,10 @@ class Hazards:
             return True
         return bool(self._symbols) and any(symbol in sql for symbol, _ in self._symbols)
 
-    def rate(self, code: bytes, text: bytes) -> Risk:
+    def rate(self, code: bytes, text: bytes) -> StateChangeRisk:
         """Return the highest risk of the names in lower-case ``code`` and the operators in ``text``."""
         named = (self.risks[key] for key in _find_keys(code) & self.risks.keys())
-        return max((Risk.NONE, *named, *(risk for symbol, risk in self._symbols if symbol in text)))
+        return max((StateChangeRisk.NONE, *named, *(risk for symbol, risk in self._symbols if symbol in text)))
 
 
 NO_HAZARDS: Final = Hazards({})
@@ -299,35 +308,37 @@ class HazardsBuilder:
     """The analysis of `inspection.DEFINITIONS_SQL`, row by row so that a large catalog does not stall the proxy."""
 
     def __init__(self) -> None:
-        self._pending: list[tuple[bytes, Risk]] = []
-        self._users: dict[bytes, list[bytes]] = {}
+        self._pending: list[tuple[bytes, StateChangeRisk]] = []
+        self._dependents: dict[bytes, list[bytes]] = {}
         self._bodies: list[tuple[bytes, bytes]] = []
         self._settings: set[bytes] = set()
-        self._quiet: list[tuple[bytes, Risk]] = []
+        self._warning_suppressors: list[tuple[bytes, StateChangeRisk]] = []
 
     def add(self, row: Sequence[bytes]) -> None:
         """Add an object's key with the key of an object that it uses, or with its source text."""
         key, used, body = _normalize_key(row[0]), row[1], _strip_comments(row[2])
-        for each in (_normalize_key(used),) if used else _find_keys(body):
-            self._users.setdefault(each, []).append(key)
+        for dependency in (_normalize_key(used),) if used else _find_keys(body):
+            self._dependents.setdefault(dependency, []).append(key)
         if body:
             self._bodies.append((key, body))
             self._pending.append((key, _scan_body(body, self._settings)))
             if scan_settings(body) & HIDES_WARNINGS:
-                self._quiet.append((key, Risk.POSSIBLE))
+                self._warning_suppressors.append((key, StateChangeRisk.POSSIBLE))
 
     def build(self) -> Hazards:
         """Propagate each risk to the objects that use its source."""
-        quiet = Hazards(self._propagate([*self._quiet])) if self._quiet else None
-        return Hazards(self._propagate(self._pending + self._quiet), self._settings, quiet)
+        warning_suppressors = (
+            Hazards(self._propagate([*self._warning_suppressors])) if self._warning_suppressors else None
+        )
+        return Hazards(self._propagate(self._pending + self._warning_suppressors), self._settings, warning_suppressors)
 
-    def _propagate(self, pending: list[tuple[bytes, Risk]]) -> dict[bytes, Risk]:
-        risks: dict[bytes, Risk] = {}
+    def _propagate(self, pending: list[tuple[bytes, StateChangeRisk]]) -> dict[bytes, StateChangeRisk]:
+        risks: dict[bytes, StateChangeRisk] = {}
         while pending:
             key, risk = pending.pop()
-            if risk > risks.get(key, Risk.NONE):
+            if risk > risks.get(key, StateChangeRisk.NONE):
                 risks[key] = risk
-                pending += ((user, risk) for user in self._users.get(key, ()))
+                pending += ((dependent, risk) for dependent in self._dependents.get(key, ()))
                 if key.startswith(b" "):
-                    pending += ((user, risk) for user, body in self._bodies if key[1:] in body)
+                    pending += ((dependent, risk) for dependent, body in self._bodies if key[1:] in body)
         return risks

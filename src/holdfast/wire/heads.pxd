@@ -5,7 +5,7 @@ from libc.string cimport memchr, memcmp, memcpy
 
 
 # The caller knows that five bytes are there.
-cdef inline (int, long long) header(bytes data, Py_ssize_t position) noexcept:
+cdef inline (int, long long) read_header(bytes data, Py_ssize_t position) noexcept:
     cdef const unsigned char* at = <const unsigned char*><const char*>data + position
     return at[0], (<long long>at[1] << 24) | (<long long>at[2] << 16) | (at[3] << 8) | at[4]
 
@@ -18,20 +18,20 @@ cdef inline Py_ssize_t find(bytes data, bytes byte, Py_ssize_t start, Py_ssize_t
     return -1 if found == NULL else found - begin
 
 
-cdef inline bytes cut(bytes data, Py_ssize_t start, Py_ssize_t end):
+cdef inline bytes slice_bytes(bytes data, Py_ssize_t start, Py_ssize_t end):
     return PyBytes_FromStringAndSize(PyBytes_AS_STRING(data) + start, end - start)
 
 
-cdef inline bint has(bytes data, bytes word, Py_ssize_t start) noexcept:
+cdef inline bint has_prefix_at(bytes data, bytes word, Py_ssize_t start) noexcept:
     cdef Py_ssize_t size = PyBytes_GET_SIZE(word)
     return start + size <= PyBytes_GET_SIZE(data) and not memcmp(
         PyBytes_AS_STRING(data) + start, PyBytes_AS_STRING(word), size
     )
 
 
-cdef inline bytes renamed(bytes data, Py_ssize_t message_at, Py_ssize_t name_at, Py_ssize_t name_end, bytes name):
+cdef inline bytes replace_name(bytes data, Py_ssize_t message_start, Py_ssize_t name_start, Py_ssize_t name_end, bytes name):
     cdef Py_ssize_t size = PyBytes_GET_SIZE(data), more = PyBytes_GET_SIZE(name)
-    cdef long long length = header(data, message_at)[1] + more - (name_end - name_at)
+    cdef long long length = read_header(data, message_at)[1] + more - (name_end - name_at)
     cdef const char* old = PyBytes_AS_STRING(data)
     cdef bytes made = PyBytes_FromStringAndSize(NULL, size + more - (name_end - name_at))
     cdef char* new = PyBytes_AS_STRING(made)
@@ -58,7 +58,7 @@ cdef extern from *:
 
 
 # adVIsory, set_coNFig, deaLLocate, dataBASe, holDFast, eXEcute, teMP, snaPSHot, setsEED, cuRRVal, lasTVal
-cdef inline bint may_have_word(bytes text) noexcept:
+cdef inline bint may_contain_keyword(bytes text) noexcept:
     cdef const unsigned char* at = <const unsigned char*>PyBytes_AS_STRING(text)
     cdef const unsigned char* end = at + PyBytes_GET_SIZE(text)
     while at < end:  # a zero byte ends it

@@ -4,7 +4,7 @@ cimport cython
 
 
 @cython.final
-cdef class Held:
+cdef class BackendState:
     cdef public object application_name
     cdef public object process_id
     cdef public dict settings
@@ -12,21 +12,21 @@ cdef class Held:
     cdef public double unchecked_s
 
 
-cdef class Kept:
+cdef class SessionStateBase:
     cdef public dict settings
     cdef public dict prepared
     cdef public dict shapes
     cdef public frozenset stale
-    cdef public bytes noted
+    cdef public bytes last_parse
     cdef public frozenset pins
     cdef public frozenset prepared_by_sql
-    cdef public bint has_reset_name
+    cdef public bint has_reset_application_name
     cdef public list _uncommitted
-    cdef public bytes _settings_mark
-    cdef public bytes _taint
+    cdef public bytes _settings_key_cache
+    cdef public bytes _transaction_key
 
-    cdef bytes mark_now(self)
+    cdef bytes get_settings_key(self)
 
-    cdef bint has_all_on(self, Held held) except -1
+    cdef bint has_same_settings(self, BackendState backend) except -1
 
-    cdef _forget_shape(self, bytes name)
+    cdef _remove_shape(self, bytes name)

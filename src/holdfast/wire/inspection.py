@@ -12,7 +12,7 @@ from functools import lru_cache
 from typing import Final
 
 from holdfast.wire import messages as m
-from holdfast.wire.frames import HEADER_BYTES, FrameCutter
+from holdfast.wire.frames import HEADER_BYTES, FrameDecoder
 
 SET_CONFIG_OID: Final = 2078
 _NAME: Final = b"holdfast_inspection\0"
@@ -146,10 +146,10 @@ _INITIAL_ROLE_SQL: Final = (
     "pg_catalog.convert_to(pg_catalog.set_config('role', NULL, true), pg_catalog.getdatabaseencoding())"
 )
 
-Row = Sequence[bytes]
-Request = tuple[bytes, Callable[[Row], None]]
+InspectionRow = Sequence[bytes]
+InspectionRequest = tuple[bytes, Callable[[InspectionRow], None]]
 """Messages up to a Sync, and the receiver of the rows."""
-Steps = Generator[Request, m.Report | None, None]
+InspectionSteps = Generator[InspectionRequest, m.ErrorReport | None, None]
 """A sequence of requests; the generator is sent the error of each, or None."""
 
 
@@ -171,17 +171,17 @@ def build_state_query(settings: Iterable[str]) -> bytes:
 
 
 class Inspection:
-    """The exchange of `Steps` with a server that owes its client nothing."""
+    """The exchange of `InspectionSteps` with a server that owes its client nothing."""
 
-    def __init__(self, steps: Steps, write: Callable[[bytes], None]) -> None:
+    def __init__(self, steps: InspectionSteps, write: Callable[[bytes], None]) -> None:
         self.is_done = False
-        self.fatal: m.Report | None = None
+        self.fatal: m.ErrorReport | None = None
         """The error with which the server ended the session."""
-        self.unrelated = bytearray()
+        self.client_data = bytearray()
         """Bytes that are meant for the client, such as notifications."""
         self._steps, self._write = steps, write
-        self._buffer = FrameCutter()
-        self._error: m.Report | None = None
+        self._buffer = FrameDecoder()
+        self._error: m.ErrorReport | None = None
         self._advance()
 
     def _advance(self) -> None:
@@ -193,16 +193,16 @@ class Inspection:
         else:
             self._write(data)
 
-    def take(self, data: bytes) -> None:
+    def feed(self, data: bytes) -> None:
         """Process bytes from the server. Raises ProtocolViolation."""
         buffer, frames = self._buffer.feed(data)
         for kind, start, end in frames:
             if self.is_done or kind in (m.NOTIFICATION, m.PARAMETER_STATUS):
-                self.unrelated += buffer[start:end]
+                self.client_data += buffer[start:end]
             elif kind == m.DATA_ROW:
                 self._receive([value or b"" for value in m.read_data_row(buffer[start + HEADER_BYTES : end])])
             elif kind == m.ERROR:
-                self._error = m.read_report(buffer[start + HEADER_BYTES : end])
+                self._error = m.read_error_report(buffer[start + HEADER_BYTES : end])
                 if self._error.is_fatal:
                     self.fatal = self._error
                     return
@@ -212,12 +212,12 @@ class Inspection:
                 else:
                     self._write(_build_batch("ROLLBACK"))
         if self.is_done and frames:
-            self.unrelated += buffer[frames[-1][2] :]
+            self.client_data += buffer[frames[-1][2] :]
 
 
-def fetch_rows(data: bytes) -> Generator[Request, m.Report | None, list[Row] | m.Report]:
+def fetch_rows(data: bytes) -> Generator[InspectionRequest, m.ErrorReport | None, list[InspectionRow] | m.ErrorReport]:
     """Return the rows of a request, or its error. Retry once if a late cancel request of the client hits it."""
-    rows: list[Row] = []
+    rows: list[InspectionRow] = []
     error = yield data, rows.append
     if error is not None and error.sqlstate == _CANCELED:
         rows.clear()

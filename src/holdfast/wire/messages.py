@@ -7,7 +7,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Final
 
-from holdfast.model.errors import ProtocolViolation
+from holdfast.model.errors import ProtocolViolationError
 
 # From the client.
 QUERY: Final = ord("Q")
@@ -89,13 +89,13 @@ def close_statement(name: bytes) -> bytes:
 SYNC_MESSAGE: Final = message(SYNC)
 
 
-def query_with(sql: str, values: Sequence[str]) -> bytes:
+def extended_query(sql: str, values: Sequence[str]) -> bytes:
     """A question with values for ``$1`` and so on, all of it up to Sync."""
-    sent = b"".join(_LENGTH.pack(len(value)) + value for value in (text.encode() for text in values))
+    encoded = b"".join(_LENGTH.pack(len(value)) + value for value in (text.encode() for text in values))
     return b"".join(
         (
             message(PARSE, b"\0" + sql.encode() + b"\0\0\0"),
-            message(BIND, b"\0\0\0\0" + struct.pack("!H", len(values)) + sent + b"\0\0"),
+            message(BIND, b"\0\0\0\0" + struct.pack("!H", len(values)) + encoded + b"\0\0"),
             message(EXECUTE, b"\0\0\0\0\0"),
             SYNC_MESSAGE,
         )
@@ -153,7 +153,7 @@ def cancel_request(process_id: int, secret: bytes) -> bytes:
 
 
 @dataclass(frozen=True, slots=True)
-class Report:
+class ErrorReport:
     """An ErrorResponse or NoticeResponse: the fields that Holdfast uses."""
 
     severity: str
@@ -179,17 +179,17 @@ class Report:
         return message(kind, b"".join(k.encode() + v.encode() + b"\0" for k, v in fields) + b"\0")
 
 
-def error(sqlstate: str, text: str, *, detail: str | None = None, hint: str | None = None) -> Report:
+def error(sqlstate: str, text: str, *, detail: str | None = None, hint: str | None = None) -> ErrorReport:
     """An ERROR: the session goes on."""
-    return Report("ERROR", sqlstate, text, detail, hint)
+    return ErrorReport("ERROR", sqlstate, text, detail, hint)
 
 
-def fatal(sqlstate: str, text: str, *, detail: str | None = None, hint: str | None = None) -> Report:
+def fatal(sqlstate: str, text: str, *, detail: str | None = None, hint: str | None = None) -> ErrorReport:
     """A FATAL: the connection is closed after it."""
-    return Report("FATAL", sqlstate, text, detail, hint)
+    return ErrorReport("FATAL", sqlstate, text, detail, hint)
 
 
-def read_report(body: bytes) -> Report:
+def read_error_report(body: bytes) -> ErrorReport:
     """Read the body of an ErrorResponse or NoticeResponse; unknown fields are ignored, as the manual asks."""
     fields: dict[str, str] = {}
     for part in body.split(b"\0"):
@@ -197,7 +197,7 @@ def read_report(body: bytes) -> Report:
             fields[chr(part[0])] = part[1:].decode(errors="replace")
     severity = fields.get("V", fields.get("S", ""))
     detail, hint, routine = map(fields.get, "DHR")
-    return Report(severity, fields.get("C", "XX000"), fields.get("M", ""), detail, hint, routine, body)
+    return ErrorReport(severity, fields.get("C", "XX000"), fields.get("M", ""), detail, hint, routine, body)
 
 
 def read_strings(body: bytes, count: int, offset: int = 0) -> tuple[list[bytes], int]:
@@ -206,7 +206,7 @@ def read_strings(body: bytes, count: int, offset: int = 0) -> tuple[list[bytes],
     for _ in range(count):
         end = body.find(b"\0", offset)
         if end < 0:
-            raise ProtocolViolation("a string in a message has no end")
+            raise ProtocolViolationError("a string in a message has no end")
         strings.append(body[offset:end])
         offset = end + 1
     return strings, offset
@@ -229,15 +229,15 @@ def read_data_row(body: bytes) -> list[bytes | None]:
             offset += 4
             columns.append(None if size < 0 else body[offset : offset + size])
             offset += max(size, 0)
-    except struct.error as cut:
-        raise ProtocolViolation("a row in a message has no end") from cut
+    except struct.error as exc:
+        raise ProtocolViolationError("a row in a message has no end") from exc
     if offset > len(body):
-        raise ProtocolViolation("a row in a message has no end")
+        raise ProtocolViolationError("a row in a message has no end")
     return columns
 
 
 @dataclass(frozen=True, slots=True)
-class Bound:
+class BindMessage:
     """The head of a Bind: portal, statement and the values of its parameters."""
 
     portal: bytes
@@ -245,12 +245,12 @@ class Bound:
     values: tuple[bytes | None, ...]
 
 
-def read_bind(body: bytes) -> Bound:
+def read_bind(body: bytes) -> BindMessage:
     """Read a Bind; raises ProtocolViolation."""
     (portal, statement), offset = read_strings(body, 2)
     try:
         (formats,) = struct.unpack_from("!H", body, offset)
         offset += 2 + 2 * formats
-        return Bound(portal, statement, tuple(read_data_row(body[offset:])))
-    except struct.error as cut:
-        raise ProtocolViolation("a Bind message has no end") from cut
+        return BindMessage(portal, statement, tuple(read_data_row(body[offset:])))
+    except struct.error as exc:
+        raise ProtocolViolationError("a Bind message has no end") from exc

@@ -12,10 +12,10 @@ from typing import Final
 TEXT_BYTES_MAX: Final = 64 * 1024
 """Longer statements are not looked into."""
 
-_NAMED: Final = re.compile(rb"holdfast:\s*class\s*=\s*([a-z0-9_-]{1,63})\b|holdfast_class='([a-z0-9_-]{1,63})'")
+_CLASS_COMMENT: Final = re.compile(rb"holdfast:\s*class\s*=\s*([a-z0-9_-]{1,63})\b|holdfast_class='([a-z0-9_-]{1,63})'")
 
 
-def class_in(text: bytes) -> str:
+def parse_traffic_class(text: bytes) -> str:
     """The name of the class; empty: it names none."""
     if len(text) > TEXT_BYTES_MAX or b"holdfast" not in text:
         return ""
@@ -26,7 +26,7 @@ def class_in(text: bytes) -> str:
     if text.endswith(b"*/"):
         comments.append(text[text.rfind(b"/*") :])
     for comment in comments:
-        found = _NAMED.search(comment)
-        if found is not None:
-            return (found[1] or found[2]).decode()
+        match = _CLASS_COMMENT.search(comment)
+        if match is not None:
+            return (match[1] or match[2]).decode()
     return ""

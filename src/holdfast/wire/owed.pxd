@@ -4,13 +4,13 @@ cimport cython
 
 
 @cython.final
-cdef class Ledger:
+cdef class ResponseQueue:
     cdef public object _queue
     cdef public bint _copying
-    cdef public Py_ssize_t _swallowed_syncs
+    cdef public Py_ssize_t _ignored_syncs
     cdef public int status
-    cdef public bint skipping
+    cdef public bint is_skipping
     cdef public bint in_batch
-    cdef public bint executed
+    cdef public bint has_executed
     cdef public bint batch_failed
     cdef public bint is_status_outdated

@@ -15,15 +15,15 @@ from typing import Final
 from holdfast.model.lsn import Lsn
 from holdfast.wire import messages as m
 from holdfast.wire.frames import HEADER_BYTES, Frame
-from holdfast.wire.sql import Kind, Statement, split_statements
+from holdfast.wire.sql import Statement, TokenKind, split_statements
 
-PREFIX: Final = "holdfast."
+SETTING_PREFIX: Final = "holdfast."
 ROUTE: Final = "holdfast.route"
 WAIT_FOR: Final = "holdfast.wait_for"
-CLASS: Final = "holdfast.class"
+TRAFFIC_CLASS: Final = "holdfast.class"
 AUTO: Final = "auto"
 ROUTES: Final = ("primary", AUTO)
-MARK: Final = PREFIX.encode()
+SETTING_PREFIX_BYTES: Final = SETTING_PREFIX.encode()
 """Is in every text that may be meant for the proxy, in whatever case."""
 
 LSN_SQL: Final = (
@@ -34,37 +34,37 @@ LSN_SQL: Final = (
 """The epoch, which is the timeline, and how far the log is."""
 _TEXT_BYTES_MAX: Final = 256
 _MESSAGE_BYTES_MAX: Final = 2 * _TEXT_BYTES_MAX
-_TEXTS: Final = frozenset((m.QUERY, m.PARSE))
+_SQL_MESSAGES: Final = frozenset((m.QUERY, m.PARSE))
 _LSN: Final = "lsn"
 
 
-def in_place_of(sql: bytes) -> bytes | None:
+def rewrite_sql(sql: bytes) -> bytes | None:
     """What goes to the server in place of a text that is meant for the proxy; None: the text itself."""
-    if len(sql) > _TEXT_BYTES_MAX or MARK not in sql.lower():
+    if len(sql) > _TEXT_BYTES_MAX or SETTING_PREFIX_BYTES not in sql.lower():
         return None
-    return _in_place_of(sql)
+    return _rewrite_cached(sql)
 
 
 @lru_cache(maxsize=256)
-def _in_place_of(sql: bytes) -> bytes | None:
+def _rewrite_cached(sql: bytes) -> bytes | None:
     statements = split_statements(sql)
     if len(statements) != 1:
         return None
     statement = statements[0]
     first = statement.word(0)
-    if first == "show" and _name(statement, 1) == PREFIX + _LSN and len(statement.tokens) == 4:
+    if first == "show" and _read_setting_name(statement, 1) == SETTING_PREFIX + _LSN and len(statement.tokens) == 4:
         return LSN_SQL
     if first != "set":
         return None
-    is_local, at = statement.word(1) == "local", 2 if statement.word(1) in ("local", "session") else 1
-    name = _name(statement, at)
-    if not name.startswith(PREFIX):
+    is_local, position = statement.word(1) == "local", 2 if statement.word(1) in ("local", "session") else 1
+    name = _read_setting_name(statement, position)
+    if not name.startswith(SETTING_PREFIX):
         return None
-    wrong = _wrong(name, value_of(statement), is_local=is_local)
-    return _refusal(*wrong) if wrong is not None else None
+    problem = _validate_setting(name, parse_setting_value(statement), is_local=is_local)
+    return _build_error_statement(*problem) if problem is not None else None
 
 
-def is_mere_setting(data: bytes) -> bool:
+def is_setting_command(data: bytes) -> bool:
     """Whether the bytes are one simple Query that only sets, resets or shows a setting, the proxy's or another."""
     if not data.startswith(b"Q") or len(data) > _MESSAGE_BYTES_MAX or int.from_bytes(data[1:5], "big") != len(data) - 1:
         return False
@@ -72,14 +72,14 @@ def is_mere_setting(data: bytes) -> bool:
     return len(statements) == 1 and statements[0].word(0) in ("set", "reset", "show")
 
 
-def _name(statement: Statement, at: int) -> str:
-    is_dotted = at + 1 < len(statement.tokens) and statement.tokens[at + 1] == (Kind.SIGN, ".")
-    return f"{statement.name(at)}.{statement.name(at + 2)}".lower() if is_dotted else ""
+def _read_setting_name(statement: Statement, position: int) -> str:
+    is_dotted = position + 1 < len(statement.tokens) and statement.tokens[position + 1] == (TokenKind.SYMBOL, ".")
+    return f"{statement.name(position)}.{statement.name(position + 2)}".lower() if is_dotted else ""
 
 
-def _wrong(name: str, value: str | None, *, is_local: bool) -> tuple[str, str] | None:
+def _validate_setting(name: str, value: str | None, *, is_local: bool) -> tuple[str, str] | None:
     """What is wrong with a SET, and how it is right."""
-    if name == CLASS:
+    if name == TRAFFIC_CLASS:
         return f"{name} cannot be set after connection start", f"Connect with options='-c {name}=NAME'."
     if name not in (ROUTE, WAIT_FOR):
         return f'unrecognized configuration parameter "{name}"', f"There are {ROUTE} and {WAIT_FOR}."
@@ -89,37 +89,37 @@ def _wrong(name: str, value: str | None, *, is_local: bool) -> tuple[str, str] |
         return None
     if name == ROUTE and value not in ROUTES:
         return f'invalid value for parameter "{name}": "{value}"', f"It may be {' or '.join(ROUTES)}."
-    if name == WAIT_FOR and value and token_of(value) is None:
+    if name == WAIT_FOR and value and parse_lsn_token(value) is None:
         return f'invalid value for parameter "{name}": "{value}"', "It is what SHOW holdfast.lsn says, or empty."
     return None
 
 
-def _refusal(text: str, hint: str) -> bytes:
+def _build_error_statement(text: str, hint: str) -> bytes:
     """A statement that fails with these words: invalid_parameter_value."""
-    words = [part.replace("'", "''").replace("$", "") for part in (text, hint)]
-    said = f"ERRCODE = '22023', MESSAGE = '{words[0]}', HINT = '{words[1]}'"
-    return f"DO $holdfast$ BEGIN RAISE EXCEPTION USING {said}; END $holdfast$".encode("latin-1")
+    escaped = [part.replace("'", "''").replace("$", "") for part in (text, hint)]
+    options = f"ERRCODE = '22023', MESSAGE = '{escaped[0]}', HINT = '{escaped[1]}'"
+    return f"DO $holdfast$ BEGIN RAISE EXCEPTION USING {options}; END $holdfast$".encode("latin-1")
 
 
-def value_of(statement: Statement) -> str | None:
+def parse_setting_value(statement: Statement) -> str | None:
     """What a setting is set to, by SET or by ``set_config`` with plain arguments; None for DEFAULT."""
     if statement.word(0) == "select":
-        texts = [token.text for token in statement.tokens if token.kind is Kind.STRING]
+        texts = [token.text for token in statement.tokens if token.kind is TokenKind.STRING]
         return texts[1] if len(texts) > 1 else None
     last = statement.tokens[-1]
-    return None if last == (Kind.WORD, "default") else last.text
+    return None if last == (TokenKind.WORD, "default") else last.text
 
 
-def setting_of(own: Mapping[str, str], name: str) -> str:
+def get_proxy_setting(proxy_settings: Mapping[str, str], name: str) -> str:
     """The value of one of the session's settings for the proxy (`SessionState.own`); empty if it has none."""
-    sql = own.get(name)
+    sql = proxy_settings.get(name)
     if sql is None:
         return ""
     statements = split_statements(sql.encode("latin-1"))
-    return (value_of(statements[0]) or "").strip() if statements else ""
+    return (parse_setting_value(statements[0]) or "").strip() if statements else ""
 
 
-def token_of(text: str) -> tuple[int, Lsn] | None:
+def parse_lsn_token(text: str) -> tuple[int, Lsn] | None:
     """The epoch and the position in what ``SHOW holdfast.lsn`` said; None if it did not say that."""
     epoch, _, lsn = text.strip().partition(":")
     if not (epoch.isascii() and epoch.isdigit()):
@@ -130,51 +130,59 @@ def token_of(text: str) -> tuple[int, Lsn] | None:
         return None
 
 
-def get_token(own: Mapping[str, str], parameters: Mapping[str, str]) -> tuple[int, Lsn] | None:
+def get_wait_for_token(proxy_settings: Mapping[str, str], parameters: Mapping[str, str]) -> tuple[int, Lsn] | None:
     """Return the epoch and LSN of a session's ``holdfast.wait_for``, from SET or else from its startup parameters."""
-    if WAIT_FOR in own:
-        return token_of(setting_of(own, WAIT_FOR))
-    return token_of(said_at_login(parameters, WAIT_FOR)) if "options" in parameters or WAIT_FOR in parameters else None
+    if WAIT_FOR in proxy_settings:
+        return parse_lsn_token(get_proxy_setting(proxy_settings, WAIT_FOR))
+    return (
+        parse_lsn_token(get_startup_setting(parameters, WAIT_FOR))
+        if "options" in parameters or WAIT_FOR in parameters
+        else None
+    )
 
 
-def with_own(buffer: bytes, frames: list[Frame]) -> tuple[bytes, list[Frame]]:
+def rewrite_messages(buffer: bytes, frames: list[Frame]) -> tuple[bytes, list[Frame]]:
     """The client's messages, with those in place that go to the server instead of what is meant for the proxy."""
-    if not any(kind in _TEXTS and end - start <= _MESSAGE_BYTES_MAX for kind, start, end in frames):
+    if not any(kind in _SQL_MESSAGES and end - start <= _MESSAGE_BYTES_MAX for kind, start, end in frames):
         return buffer, frames
-    if MARK not in buffer.lower():
+    if SETTING_PREFIX_BYTES not in buffer.lower():
         return buffer, frames
     parts: list[bytes] = []
-    made: list[Frame] = []
-    at = 0
+    new_frames: list[Frame] = []
+    position = 0
     for kind, start, end in frames:
         part = buffer[start:end]
         if kind == m.QUERY:
-            instead = in_place_of(part[HEADER_BYTES:-1])
-            part = part if instead is None else m.query(instead)
+            replacement = rewrite_sql(part[HEADER_BYTES:-1])
+            part = part if replacement is None else m.query(replacement)
         elif kind == m.PARSE and part.count(b"\0", HEADER_BYTES) >= 2:
             (name, sql), rest = m.read_strings(part, 2, HEADER_BYTES)
-            instead = in_place_of(sql)
-            part = part if instead is None else m.message(kind, name + b"\0" + instead + b"\0" + part[rest:])
+            replacement = rewrite_sql(sql)
+            part = part if replacement is None else m.message(kind, name + b"\0" + replacement + b"\0" + part[rest:])
         parts.append(part)
-        made.append((kind, at, at + len(part)))
-        at += len(part)
-    return b"".join(parts), made
+        new_frames.append((kind, position, position + len(part)))
+        position += len(part)
+    return b"".join(parts), new_frames
 
 
-def route_at_login(parameters: Mapping[str, str]) -> str:
+def get_startup_route(parameters: Mapping[str, str]) -> str:
     """What a start-up message says of the route; empty if it says nothing of use."""
-    said = said_at_login(parameters, ROUTE)
-    return said if said in ROUTES else ""
+    route = get_startup_setting(parameters, ROUTE)
+    return route if route in ROUTES else ""
 
 
-def said_at_login(parameters: Mapping[str, str], wanted: str) -> str:
+def get_startup_setting(parameters: Mapping[str, str], setting_name: str) -> str:
     """The value that a start-up message gives a setting, as a parameter or in ``options``; empty if it gives none."""
-    said = parameters.get(wanted, "")
-    words = parameters.get("options", "").replace("\\ ", "_").split()
-    for index, word in enumerate(words):
+    result = parameters.get(setting_name, "")
+    arguments = parameters.get("options", "").replace("\\ ", "_").split()
+    for index, argument in enumerate(arguments):
         for flag in ("-c", "--"):
-            setting = words[index + 1] if word == flag == "-c" and index + 1 < len(words) else word.removeprefix(flag)
+            setting = (
+                arguments[index + 1]
+                if argument == flag == "-c" and index + 1 < len(arguments)
+                else argument.removeprefix(flag)
+            )
             name, equals, value = setting.partition("=")
-            if word.startswith(flag) and equals and name.lower().replace("-", "_") == wanted:
-                said = value
-    return said
+            if argument.startswith(flag) and equals and name.lower().replace("-", "_") == setting_name:
+                result = value
+    return result

@@ -1,7 +1,7 @@
 # Types for compiling parameters.py with Cython (tools/compile.py); the module itself is plain Python.
 
 
-cdef class Parameters(dict):
-    cdef public object stamp
+cdef class ServerParameters(dict):
+    cdef public object equality_key
 
-    cpdef bint are_those(self, Parameters other) except -1
+    cpdef bint equals(self, ServerParameters other) except -1

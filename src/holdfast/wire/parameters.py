@@ -11,49 +11,49 @@ from functools import lru_cache
 from typing import Any
 
 
-class Parameters(dict):  # type: ignore[type-arg]
+class ServerParameters(dict):  # type: ignore[type-arg]
     """Names and values. They change by item, by ``update`` and by ``|=``, and in no other way."""
 
-    __slots__ = ("stamp",)
+    __slots__ = ("equality_key",)
 
-    def __init__(self, known: Mapping[str, str] | Iterable[tuple[str, str]] = ()) -> None:
-        super().__init__(known)
-        self.stamp: object | None = None
+    def __init__(self, values: Mapping[str, str] | Iterable[tuple[str, str]] = ()) -> None:
+        super().__init__(values)
+        self.equality_key: object | None = None
         """One for all that are equal, once they were compared and until they change."""
 
     def __setitem__(self, name: str, value: str) -> None:
-        self.stamp = None
+        self.equality_key = None
         super().__setitem__(name, value)
 
-    def update(self, *known: Any, **named: str) -> None:
+    def update(self, *values: Any, **kwargs: str) -> None:
         """As of any dictionary."""
-        self.stamp = None
-        super().update(*known, **named)
+        self.equality_key = None
+        super().update(*values, **kwargs)
 
-    def __ior__(self, known: Any) -> Parameters:  # type: ignore[misc]
-        self.update(known)
+    def __ior__(self, values: Any) -> ServerParameters:  # type: ignore[misc]
+        self.update(values)
         return self
 
-    def are_those(self, other: Parameters) -> bool:
+    def equals(self, other: ServerParameters) -> bool:
         """Whether the two are equal; where the stamps are, nobody needs to ask."""
-        if self.stamp is None:
-            self.stamp = _stamp_of(frozenset(self.items()))
-        if other.stamp is None:
-            other.stamp = _stamp_of(frozenset(other.items()))
-        return self.stamp is other.stamp or self == other
+        if self.equality_key is None:
+            self.equality_key = _get_equality_key(frozenset(self.items()))
+        if other.equality_key is None:
+            other.equality_key = _get_equality_key(frozenset(other.items()))
+        return self.equality_key is other.equality_key or self == other
 
 
-def shared(known: Mapping[str, str]) -> Parameters:
+def intern_parameters(values: Mapping[str, str]) -> ServerParameters:
     """One object for all that know the same, so that many sessions take little room; nobody may change it."""
-    return _shared(frozenset(known.items()))
+    return _intern_cached(frozenset(values.items()))
 
 
 @lru_cache(maxsize=256)
-def _shared(items: frozenset[tuple[str, str]]) -> Parameters:
-    return Parameters(items)
+def _intern_cached(items: frozenset[tuple[str, str]]) -> ServerParameters:
+    return ServerParameters(items)
 
 
 @lru_cache(maxsize=256)
-def _stamp_of(items: frozenset[tuple[str, str]]) -> object:
+def _get_equality_key(items: frozenset[tuple[str, str]]) -> object:
     """One for all that are equal, as long as it is remembered."""
     return object()

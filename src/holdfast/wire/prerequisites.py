@@ -10,9 +10,9 @@ from holdfast.model.lsn import Lsn
 from holdfast.wire import heads
 from holdfast.wire import messages as m
 from holdfast.wire.frames import HEADER_BYTES
-from holdfast.wire.own import WAIT_FOR, token_of
-from holdfast.wire.script import controls_of
-from holdfast.wire.sql import LONG_BYTES, Control, Kind, split_statements
+from holdfast.wire.own import WAIT_FOR, parse_lsn_token
+from holdfast.wire.script import classify_controls
+from holdfast.wire.sql import LONG_SQL_BYTES, TokenKind, TransactionControl, split_statements
 
 BEGIN_FOR_IMPORT: Final = b"BEGIN ISOLATION LEVEL REPEATABLE READ, READ ONLY"
 """The only kind of transaction in which a standby imports a snapshot."""
@@ -35,7 +35,7 @@ class Prerequisites(NamedTuple):
     may_read: bool
 
 
-def read_prerequisites(buffer: bytes, start: int, texts: Mapping[bytes, bytes], *, whole_batch: bool) -> Prerequisites:
+def read_prerequisites(buffer: bytes, start: int, texts: Mapping[bytes, bytes], *, entire_batch: bool) -> Prerequisites:
     """Examine the message at ``start``, or the part of its batch that has arrived. Raises ProtocolViolation.
 
     ``texts`` are those of the session's prepared statements, by name.
@@ -55,18 +55,18 @@ def read_prerequisites(buffer: bytes, start: int, texts: Mapping[bytes, bytes], 
             sql = parsed.get(name) or texts.get(name, b"")
         lowered = sql.lower()
         if _WAIT_FOR in lowered or (b"set_config" in lowered and _WAIT_FOR in body):
-            tokens += (token_of(found.decode()) for found in _TOKEN.findall(sql + b"\0" + body))
+            tokens += (parse_lsn_token(match.decode()) for match in _TOKEN.findall(sql + b"\0" + body))
         if b"snapshot" in lowered and not snapshot:
             snapshot = _find_import(sql)
-        may_read = may_read or (not _begins_with(sql, _NOT_READING) if sql else kind in (m.BIND, m.FUNCTION_CALL))
-        if not whole_batch:
+        may_read = may_read or (not _all_begin_with(sql, _NOT_READING) if sql else kind in (m.BIND, m.FUNCTION_CALL))
+        if not entire_batch:
             break
     return Prerequisites(max(filter(None, tokens), default=None), snapshot, may_read)
 
 
 def _split_batch(buffer: bytes, start: int) -> Iterator[tuple[int, bytes]]:
     while start + HEADER_BYTES <= len(buffer):
-        kind, length = heads.header(buffer, start)
+        kind, length = heads.read_header(buffer, start)
         end = start + 1 + length
         if length < 4 or end > len(buffer):
             return
@@ -77,29 +77,29 @@ def _split_batch(buffer: bytes, start: int) -> Iterator[tuple[int, bytes]]:
 
 
 def _find_import(sql: bytes) -> bytes:
-    for statement in split_statements(sql[:LONG_BYTES]):
+    for statement in split_statements(sql[:LONG_SQL_BYTES]):
         last = statement.tokens[-1]
-        is_import = statement.word(0) == "set" and statement.has_word("snapshot") and last.kind is Kind.STRING
+        is_import = statement.word(0) == "set" and statement.has_word("snapshot") and last.kind is TokenKind.STRING
         if is_import and _SNAPSHOT_ID.fullmatch(last.text):
             return last.text.encode()
     return b""
 
 
-def _begins_with(sql: bytes, words: frozenset[str]) -> bool:
+def _all_begin_with(sql: bytes, keywords: frozenset[str]) -> bool:
     """Return whether every statement of the text begins with one of the words."""
-    if len(sql) > LONG_BYTES or sql[:6].lower() == b"select":
+    if len(sql) > LONG_SQL_BYTES or sql[:6].lower() == b"select":
         return False
-    return all(statement.word(0) in words for statement in split_statements(sql))
+    return all(statement.word(0) in keywords for statement in split_statements(sql))
 
 
 def is_preamble(sql: bytes) -> bool:
     """Return whether a text only begins or configures a transaction, so that it can be repeated on another server."""
-    return _begins_with(sql, _PREAMBLE) and not _find_import(sql)
+    return _all_begin_with(sql, _PREAMBLE) and not _find_import(sql)
 
 
-def begins(sql: bytes) -> bool:
+def begins_transaction(sql: bytes) -> bool:
     """Return whether the first statement of a text begins a transaction."""
-    return controls_of(sql)[:1] == [Control.BEGIN]
+    return classify_controls(sql)[:1] == [TransactionControl.BEGIN]
 
 
 def build_import_probe(snapshot: bytes) -> str:

@@ -2,7 +2,7 @@
 
 It is judged by the text alone, and by what is allowed rather than by what is forbidden: one SELECT, VALUES, TABLE or
 WITH, no word in it that could be part of anything else, and every name before a parenthesis known as a function of
-PostgreSQL that is immutable or stable (`READING`), as a type, or as a word of the grammar. What a text does not show is
+PostgreSQL that is immutable or stable (`READ_ONLY_FUNCTIONS`), as a type, or as a word of the grammar. What a text does not show is
 not seen: a view, an operator, a cast or a row policy may call a function. A standby refuses all that writes, whoever
 calls it; then the primary is asked.
 """
@@ -13,21 +13,21 @@ from collections.abc import Sequence
 from functools import lru_cache
 from typing import Final
 
-from holdfast.wire.sql import Kind, Token, split_statements
+from holdfast.wire.sql import SqlToken, TokenKind, split_statements
 
 TEXT_BYTES_MAX: Final = 16 * 1024
 """Longer statements are not looked into: that costs time."""
 
-_BEGINNINGS: Final = frozenset(("select", "with", "values", "table"))
+_READ_COMMANDS: Final = frozenset(("select", "with", "values", "table"))
 
 
-def _words(text: str) -> frozenset[str]:
+def _parse_word_list(text: str) -> frozenset[str]:
     """The words of a list; lines that begin with ``#`` say what follows."""
     lines = (line.strip() for line in text.splitlines())
     return frozenset(word for line in lines if not line.startswith("#") for word in line.split())
 
 
-_FORBIDDEN: Final = _words(
+_FORBIDDEN: Final = _parse_word_list(
     """
     into insert update delete merge for lock share nextval setval currval lastval notify listen execute call copy
     create alter drop truncate grant do declare fetch move prepare operator xmltable json_table cursor uescape
@@ -35,9 +35,9 @@ _FORBIDDEN: Final = _words(
 )
 """Words that begin another kind of statement, take locks, name sequences, or hide a function or a name behind them. A
 column of such a name is read from the primary."""
-_OF_A_SEQUENCE: Final = frozenset(("last_value", "log_cnt", "is_called"))
+_SEQUENCE_COLUMNS: Final = frozenset(("last_value", "log_cnt", "is_called"))
 """Columns of sequences, of which the log tells 32 values ahead: a standby shows others than the primary."""
-GRAMMAR: Final = _words(
+KEYWORDS: Final = _parse_word_list(
     """
     all and any array as between case coalesce distinct else except exists extract from greatest group grouping having
     in intersect lateral least limit not normalize nullif offset on or overlay position row select some substring
@@ -46,22 +46,22 @@ GRAMMAR: Final = _words(
 )
 """What may stand before a parenthesis and is no function: words of the grammar, or functions that it knows by heart.
 Nobody can call a function of his own so (PostgreSQL manual, appendix C: reserved, or "cannot be function or type")."""
-TYPES: Final = _words(
+TYPES: Final = _parse_word_list(
     "bit char character dec decimal float int integer interval numeric precision time timestamp varchar"
 )
 """Types that have something in parentheses, of which that is so as well."""
-_AFTER: Final = {
-    "by": _words("group order partition"),
+_CONTEXTUAL_KEYWORDS: Final = {
+    "by": _parse_word_list("group order partition"),
     "cube": frozenset(("group by",)),
     "rollup": frozenset(("group by",)),
-    "sets": _words("grouping"),
-    "materialized": _words("as not"),
-    "join": _words("left right full inner outer cross natural"),
+    "sets": _parse_word_list("grouping"),
+    "materialized": _parse_word_list("as not"),
+    "join": _parse_word_list("left right full inner outer cross natural"),
     "filter": frozenset(")"),
     "over": frozenset(")"),
 }
 """Other words of the grammar, which are that after these only: elsewhere they are functions of somebody's."""
-READING: Final = _words(
+READ_ONLY_FUNCTIONS: Final = _parse_word_list(
     """
     # aggregates and windows
     array_agg avg bit_and bit_or bit_xor bool_and bool_or corr count covar_pop covar_samp cume_dist dense_rank every
@@ -108,9 +108,9 @@ READING: Final = _words(
 _CATALOG: Final = "pg_catalog"
 _UNICODE_NAME: Final = b'u&"'
 """Begins a name whose letters may be written as numbers: it is not looked into."""
-_NAMES: Final = tuple(Token(Kind.WORD, word) for word in ("as", "with", "recursive"))
+_ALIAS_KEYWORDS: Final = tuple(SqlToken(TokenKind.WORD, word) for word in ("as", "with", "recursive"))
 """After these a name before a parenthesis is no function."""
-_BY: Final = Token(Kind.WORD, "by")
+_BY: Final = SqlToken(TokenKind.WORD, "by")
 
 
 def is_read_only(sql: bytes) -> bool:
@@ -125,53 +125,55 @@ def _is_read_only(sql: bytes) -> bool:
     if _UNICODE_NAME in sql.lower():
         return False
     statements = split_statements(sql)
-    if len(statements) != 1 or statements[0].word(0) not in _BEGINNINGS:
+    if len(statements) != 1 or statements[0].word(0) not in _READ_COMMANDS:
         return False
     tokens = statements[0].tokens
-    return all(_only_reads(tokens, index, token) for index, token in enumerate(tokens))
+    return all(_is_read_only_token(tokens, index, token) for index, token in enumerate(tokens))
 
 
-def _only_reads(tokens: Sequence[Token], index: int, token: Token) -> bool:
-    if token.kind is Kind.SIGN:
+def _is_read_only_token(tokens: Sequence[SqlToken], index: int, token: SqlToken) -> bool:
+    if token.kind is TokenKind.SYMBOL:
         return True
-    if token.kind is Kind.WORD or token.kind is Kind.QUOTED:
+    if token.kind is TokenKind.WORD or token.kind is TokenKind.QUOTED:
         text = token.text
         if text.startswith("pg_") and text != _CATALOG:
             return False  # statistics, locks, settings: each server has its own
-        if token.kind is Kind.WORD and text in _FORBIDDEN:
+        if token.kind is TokenKind.WORD and text in _FORBIDDEN:
             return False
-        if text in _OF_A_SEQUENCE and not _is_before_parenthesis(tokens, index):
+        if text in _SEQUENCE_COLUMNS and not _is_before_parenthesis(tokens, index):
             return False
-        return not _is_before_parenthesis(tokens, index) or _may_take_arguments(tokens, index, token)
+        return not _is_before_parenthesis(tokens, index) or _is_allowed_call(tokens, index, token)
     return True
 
 
-def _is_before_parenthesis(tokens: Sequence[Token], index: int) -> bool:
-    return index + 1 < len(tokens) and tokens[index + 1] == (Kind.SIGN, "(")
+def _is_before_parenthesis(tokens: Sequence[SqlToken], index: int) -> bool:
+    return index + 1 < len(tokens) and tokens[index + 1] == (TokenKind.SYMBOL, "(")
 
 
-def _may_take_arguments(tokens: Sequence[Token], index: int, token: Token) -> bool:
+def _is_allowed_call(tokens: Sequence[SqlToken], index: int, token: SqlToken) -> bool:
     """Whether a name before a parenthesis is a function that only reads, a type, or a word of the grammar.
 
     Or one that has names of columns there: after AS, and at the beginning of a WITH.
     """
-    if index > 0 and tokens[index - 1] in _NAMES:
+    if index > 0 and tokens[index - 1] in _ALIAS_KEYWORDS:
         return True
-    if index > 0 and tokens[index - 1] == (Kind.SIGN, "."):
+    if index > 0 and tokens[index - 1] == (TokenKind.SYMBOL, "."):
         schema = tokens[index - 2] if index > 1 else None
-        is_first = index < 3 or tokens[index - 3] != (Kind.SIGN, ".")
-        is_catalog = schema is not None and schema.kind in (Kind.WORD, Kind.QUOTED) and schema.text == _CATALOG
-        return is_catalog and is_first and (token.text in READING or token.text in TYPES)
-    if token.kind is Kind.QUOTED:
-        return token.text in READING
-    if token.text in _AFTER:
-        return index > 0 and _before(tokens, index) in _AFTER[token.text]
-    return token.text in READING or token.text in GRAMMAR or token.text in TYPES
+        is_first = index < 3 or tokens[index - 3] != (TokenKind.SYMBOL, ".")
+        is_catalog = (
+            schema is not None and schema.kind in (TokenKind.WORD, TokenKind.QUOTED) and schema.text == _CATALOG
+        )
+        return is_catalog and is_first and (token.text in READ_ONLY_FUNCTIONS or token.text in TYPES)
+    if token.kind is TokenKind.QUOTED:
+        return token.text in READ_ONLY_FUNCTIONS
+    if token.text in _CONTEXTUAL_KEYWORDS:
+        return index > 0 and _get_previous_text(tokens, index) in _CONTEXTUAL_KEYWORDS[token.text]
+    return token.text in READ_ONLY_FUNCTIONS or token.text in KEYWORDS or token.text in TYPES
 
 
-def _before(tokens: Sequence[Token], index: int) -> str:
+def _get_previous_text(tokens: Sequence[SqlToken], index: int) -> str:
     """The word or sign before a token; with what BY belongs to."""
-    before = tokens[index - 1]
-    if before.kind is Kind.QUOTED:
+    previous = tokens[index - 1]
+    if previous.kind is TokenKind.QUOTED:
         return ""
-    return f"{tokens[index - 2].text} by" if before == _BY and index > 1 else before.text
+    return f"{tokens[index - 2].text} by" if previous == _BY and index > 1 else previous.text

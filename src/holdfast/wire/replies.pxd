@@ -2,32 +2,32 @@
 
 cimport cython
 
-from holdfast.wire.held cimport Held, Kept
-from holdfast.wire.owed cimport Ledger
-from holdfast.wire.parameters cimport Parameters
-from holdfast.wire.requests cimport Requests
-from holdfast.wire.sharing cimport SharedNames
+from holdfast.wire.held cimport BackendState, SessionStateBase
+from holdfast.wire.owed cimport ResponseQueue
+from holdfast.wire.parameters cimport ServerParameters
+from holdfast.wire.requests cimport RequestTracker
+from holdfast.wire.sharing cimport PreparedStatementMap
 
 
 @cython.final
-cdef class Replies:
-    cdef public Ledger ledger
-    cdef public Parameters reported
-    cdef public object given_up
+cdef class ResponseTracker:
+    cdef public ResponseQueue queue
+    cdef public ServerParameters reported_parameters
+    cdef public object abandon_reason
     cdef public object fatal
-    cdef public bint is_unconfirmed
-    cdef public bint is_over
-    cdef public Py_ssize_t ended
+    cdef public bint is_commit_unconfirmed
+    cdef public bint became_idle
+    cdef public Py_ssize_t completed_count
     cdef public bint has_failed
-    cdef Requests _requests
-    cdef Kept _state
-    cdef SharedNames _names
-    cdef public object _cutter
-    cdef Parameters _parameters
-    cdef Held _held
-    cdef list _kept_parts
-    cdef public object guard_row
+    cdef RequestTracker _requests
+    cdef SessionStateBase _state
+    cdef PreparedStatementMap _names
+    cdef public object _decoder
+    cdef ServerParameters _parameters
+    cdef BackendState _backend
+    cdef list _withheld_parts
+    cdef public object token_row
     cdef public object process_id
 
-    @cython.locals(reported=Parameters)
-    cpdef bint begin_at_once(self, Parameters parameters, Held held) except -1
+    @cython.locals(reported=ServerParameters)
+    cpdef bint try_attach_fast(self, ServerParameters parameters, BackendState backend) except -1

@@ -4,9 +4,9 @@ cimport cython
 
 
 @cython.final
-cdef class Requests:
+cdef class RequestTracker:
     cdef public int commit_flags
     cdef public dict texts
     cdef public dict portals
 
-    cpdef ended(self)
+    cpdef clear_portals(self)

@@ -25,12 +25,12 @@ def prepare_password(password: str) -> bytes:
         return password.encode()
     mapped = "".join(" " if stringprep.in_table_c12(c) else c for c in password if not stringprep.in_table_b1(c))
     prepared = unicodedata.ucd_3_2_0.normalize("NFKC", mapped)
-    if not prepared or any(check(c) for c in prepared for check in _PROHIBITED) or not _is_bidirectional(prepared):
+    if not prepared or any(check(c) for c in prepared for check in _PROHIBITED) or not _passes_bidi_check(prepared):
         return password.encode()
     return prepared.encode()
 
 
-def _is_bidirectional(text: str) -> bool:
+def _passes_bidi_check(text: str) -> bool:
     """RFC 3454, section 6: right-to-left text neither mixes with left-to-right nor ends in anything else."""
     if not any(stringprep.in_table_d1(c) for c in text):
         return True

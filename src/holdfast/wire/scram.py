@@ -18,11 +18,11 @@ from collections.abc import Collection
 from dataclasses import dataclass, field
 from typing import Final
 
-from holdfast.model.errors import ProtocolViolation
+from holdfast.model.errors import ProtocolViolationError
 from holdfast.wire.saslprep import prepare_password
 
 MECHANISM: Final = "SCRAM-SHA-256"
-BOUND_MECHANISM: Final = "SCRAM-SHA-256-PLUS"
+PLUS_MECHANISM: Final = "SCRAM-SHA-256-PLUS"
 ITERATIONS: Final = 4096
 """What PostgreSQL uses by default (scram_iterations)."""
 
@@ -32,16 +32,16 @@ ITERATIONS_MAX: Final = 1_000_000
 _SECRET = re.compile(r"\ASCRAM-SHA-256\$(\d{1,9}):([A-Za-z0-9+/=]+)\$([A-Za-z0-9+/=]+):([A-Za-z0-9+/=]+)\Z")
 
 
-class AuthenticationFailed(Exception):
+class AuthenticationError(Exception):
     """The other side did not prove that it knows the password."""
 
 
-class BindingFailed(Exception):
+class ChannelBindingError(Exception):
     """The other side sees another certificate, or other mechanisms on offer, than this one has shown."""
 
 
 @dataclass(frozen=True, slots=True)
-class Secret:
+class ScramSecret:
     """What a server stores instead of a password."""
 
     salt: bytes
@@ -50,7 +50,7 @@ class Secret:
     server_key: bytes = field(repr=False)
 
     @classmethod
-    def parse(cls, text: str) -> Secret:
+    def parse(cls, text: str) -> ScramSecret:
         """Read ``SCRAM-SHA-256$<iterations>:<salt>$<stored key>:<server key>``; raises ValueError."""
         match = _SECRET.match(text)
         if match is None:
@@ -70,7 +70,7 @@ class Secret:
 
 
 @dataclass(frozen=True, slots=True)
-class Keys:
+class ScramKeys:
     """What a client needs to prove itself for one salt and iteration count."""
 
     salt: bytes
@@ -78,15 +78,15 @@ class Keys:
     client_key: bytes = field(repr=False)
     server_key: bytes = field(repr=False)
 
-    def secret(self) -> Secret:
+    def to_secret(self) -> ScramSecret:
         """What a server would store for them."""
-        return Secret(self.salt, self.iterations, _hash(self.client_key), self.server_key)
+        return ScramSecret(self.salt, self.iterations, _hash(self.client_key), self.server_key)
 
 
-def derive_keys(password: str, salt: bytes, iterations: int) -> Keys:
+def derive_keys(password: str, salt: bytes, iterations: int) -> ScramKeys:
     """The keys of a password. Slow on purpose: 1 to 2 ms for 4096 iterations."""
     salted = hashlib.pbkdf2_hmac("sha256", prepare_password(password), salt, iterations)
-    return Keys(salt, iterations, _hmac(salted, b"Client Key"), _hmac(salted, b"Server Key"))
+    return ScramKeys(salt, iterations, _hmac(salted, b"Client Key"), _hmac(salted, b"Server Key"))
 
 
 def _hmac(key: bytes, data: bytes) -> bytes:
@@ -101,31 +101,31 @@ def _xor(a: bytes, b: bytes) -> bytes:
     return bytes(x ^ y for x, y in zip(a, b, strict=True))
 
 
-def _attributes(message: str, *expected: str) -> list[str]:
+def _parse_attributes(message: str, *expected: str) -> list[str]:
     """The values of the attributes that must come first, in this order; raises ProtocolViolation."""
     parts = message.split(",")
     if len(parts) < len(expected):
-        raise ProtocolViolation("a SCRAM message lacks an attribute")
+        raise ProtocolViolationError("a SCRAM message lacks an attribute")
     values = []
     for part, name in zip(parts, expected, strict=False):
         if not part.startswith(name + "="):
-            raise ProtocolViolation(f"a SCRAM message has {part[:2]!r} where {name}= belongs")
+            raise ProtocolViolationError(f"a SCRAM message has {part[:2]!r} where {name}= belongs")
         values.append(part[2:])
     return values
 
 
-def _decode(text: str) -> bytes:
+def _decode_base64(text: str) -> bytes:
     try:
         return base64.b64decode(text, validate=True)
-    except (binascii.Error, ValueError) as wrong:
-        raise ProtocolViolation("a SCRAM message has broken base64") from wrong
+    except (binascii.Error, ValueError) as error:
+        raise ProtocolViolationError("a SCRAM message has broken base64") from error
 
 
-def _text(data: bytes) -> str:
+def _decode_utf8(data: bytes) -> str:
     try:
         return data.decode()
-    except UnicodeDecodeError as wrong:
-        raise ProtocolViolation("a SCRAM message is not UTF-8") from wrong
+    except UnicodeDecodeError as error:
+        raise ProtocolViolationError("a SCRAM message is not UTF-8") from error
 
 
 _END_POINT: Final = "p=tls-server-end-point"
@@ -138,69 +138,71 @@ class ScramServer:
     exchange with a made-up secret and always refuses, so that a stranger cannot learn which users exist.
     """
 
-    def __init__(self, secret: Secret, nonce: str, *, end_point: bytes | None = None, known: bool = True) -> None:
+    def __init__(
+        self, secret: ScramSecret, nonce: str, *, end_point: bytes | None = None, user_exists: bool = True
+    ) -> None:
         self._secret = secret
         self._nonce = nonce
-        self._known = known
+        self._user_exists = user_exists
         self._end_point = end_point
         self._binding = b""
-        self._first = ""
+        self._auth_prefix = ""
         self.client_key: bytes | None = None
 
     @property
     def mechanisms(self) -> list[str]:
         """Those on offer."""
-        return [MECHANISM] if self._end_point is None else [BOUND_MECHANISM, MECHANISM]
+        return [MECHANISM] if self._end_point is None else [PLUS_MECHANISM, MECHANISM]
 
-    def first(self, data: bytes, mechanism: str = MECHANISM) -> bytes:
+    def handle_client_first(self, data: bytes, mechanism: str = MECHANISM) -> bytes:
         """Answer the client's first message; raises BindingFailed or ProtocolViolation."""
         if mechanism not in self.mechanisms:
-            raise ProtocolViolation("the client chose a SASL mechanism that was not offered")
-        message = _text(data)
+            raise ProtocolViolationError("the client chose a SASL mechanism that was not offered")
+        message = _decode_utf8(data)
         parts = message.split(",", 2)
-        if len(parts) != 3 or parts[0] not in ([_END_POINT] if mechanism == BOUND_MECHANISM else ["n", "y"]):
-            raise ProtocolViolation(f"a SCRAM message does not begin as one of {mechanism}")
+        if len(parts) != 3 or parts[0] not in ([_END_POINT] if mechanism == PLUS_MECHANISM else ["n", "y"]):
+            raise ProtocolViolationError(f"a SCRAM message does not begin as one of {mechanism}")
         if parts[0] == "y" and self._end_point is not None:
-            raise BindingFailed("the client was not told that channel binding is on offer")
+            raise ChannelBindingError("the client was not told that channel binding is on offer")
         if parts[1] and not parts[1].startswith("a="):
-            raise ProtocolViolation("a SCRAM message has a broken header")
+            raise ProtocolViolationError("a SCRAM message has a broken header")
         self._binding = f"{parts[0]},{parts[1]},".encode()
-        if mechanism == BOUND_MECHANISM:
+        if mechanism == PLUS_MECHANISM:
             self._binding += self._end_point or b""
-        _, client_nonce = _attributes(parts[2], "n", "r")
+        _, client_nonce = _parse_attributes(parts[2], "n", "r")
         if not client_nonce:
-            raise ProtocolViolation("a SCRAM message has an empty nonce")
+            raise ProtocolViolationError("a SCRAM message has an empty nonce")
         self._nonce = client_nonce + self._nonce
         salt = base64.b64encode(self._secret.salt).decode()
-        answer = f"r={self._nonce},s={salt},i={self._secret.iterations}"
-        self._first = f"{parts[2]},{answer}"
-        return answer.encode()
+        response = f"r={self._nonce},s={salt},i={self._secret.iterations}"
+        self._auth_prefix = f"{parts[2]},{response}"
+        return response.encode()
 
-    def final(self, data: bytes) -> bytes:
+    def handle_client_final(self, data: bytes) -> bytes:
         """Check the client's proof and return ours; raises AuthenticationFailed, BindingFailed or ProtocolViolation."""
-        message = _text(data)
+        message = _decode_utf8(data)
         without_proof, _, proof_text = message.rpartition(",p=")
-        binding, nonce = _attributes(without_proof, "c", "r")
+        binding, nonce = _parse_attributes(without_proof, "c", "r")
         is_bound = self._binding.startswith(_END_POINT.encode())
-        if is_bound and _decode(binding) != self._binding:
-            raise BindingFailed("the client sees another certificate than it was shown here")
-        if _decode(binding) != self._binding or nonce != self._nonce:
-            raise ProtocolViolation("a SCRAM message does not continue the one before")
-        proof = _decode(proof_text)
+        if is_bound and _decode_base64(binding) != self._binding:
+            raise ChannelBindingError("the client sees another certificate than it was shown here")
+        if _decode_base64(binding) != self._binding or nonce != self._nonce:
+            raise ProtocolViolationError("a SCRAM message does not continue the one before")
+        proof = _decode_base64(proof_text)
         if len(proof) != 32:
-            raise ProtocolViolation("a SCRAM proof has the wrong length")
-        auth_message = f"{self._first},{without_proof}".encode()
+            raise ProtocolViolationError("a SCRAM proof has the wrong length")
+        auth_message = f"{self._auth_prefix},{without_proof}".encode()
         client_key = _xor(proof, _hmac(self._secret.stored_key, auth_message))
-        if not (hmac.compare_digest(_hash(client_key), self._secret.stored_key) and self._known):
-            raise AuthenticationFailed
+        if not (hmac.compare_digest(_hash(client_key), self._secret.stored_key) and self._user_exists):
+            raise AuthenticationError
         self.client_key = client_key
         return b"v=" + base64.b64encode(_hmac(self._secret.server_key, auth_message))
 
-    def keys(self) -> Keys:
+    def get_keys(self) -> ScramKeys:
         """What the client proved to have, for logging in elsewhere as that user."""
         if self.client_key is None:
-            raise AuthenticationFailed
-        return Keys(self._secret.salt, self._secret.iterations, self.client_key, self._secret.server_key)
+            raise AuthenticationError
+        return ScramKeys(self._secret.salt, self._secret.iterations, self.client_key, self._secret.server_key)
 
 
 class ScramClient:
@@ -213,46 +215,46 @@ class ScramClient:
         self._end_point = end_point
         self._header = "n,,"
         self._binding = b"n,,"
-        self._first = f"n=,r={nonce}"
+        self._client_first_bare = f"n=,r={nonce}"
         self._nonce = nonce
         self._server_first = ""
         self._server_nonce = ""
         self._signature = b""
 
-    def choose(self, offered: Collection[str]) -> str | None:
+    def choose_mechanism(self, offered: Collection[str]) -> str | None:
         """The mechanism to use; None: there is none that is known here."""
-        if self._end_point is not None and BOUND_MECHANISM in offered:
+        if self._end_point is not None and PLUS_MECHANISM in offered:
             self._header = f"{_END_POINT},,"
             self._binding = self._header.encode() + self._end_point
-            return BOUND_MECHANISM
+            return PLUS_MECHANISM
         if self._end_point is not None:  # a server that has offered it after all knows then that somebody took it out
             self._header, self._binding = "y,,", b"y,,"
         return MECHANISM if MECHANISM in offered else None
 
-    def first(self) -> bytes:
+    def build_client_first(self) -> bytes:
         """The first message. PostgreSQL takes the user's name from the start-up message and ignores this one."""
-        return f"{self._header}{self._first}".encode()
+        return f"{self._header}{self._client_first_bare}".encode()
 
-    def challenge(self, data: bytes) -> tuple[bytes, int]:
+    def handle_server_first(self, data: bytes) -> tuple[bytes, int]:
         """Read the server's first message: salt and iterations. Raises ProtocolViolation."""
-        self._server_first = _text(data)
-        self._server_nonce, salt, iterations = _attributes(self._server_first, "r", "s", "i")
+        self._server_first = _decode_utf8(data)
+        self._server_nonce, salt, iterations = _parse_attributes(self._server_first, "r", "s", "i")
         if not self._server_nonce.startswith(self._nonce) or len(self._server_nonce) == len(self._nonce):
-            raise ProtocolViolation("the server's SCRAM nonce does not continue ours")
+            raise ProtocolViolationError("the server's SCRAM nonce does not continue ours")
         if not iterations.isdecimal() or not 1 <= int(iterations) <= ITERATIONS_MAX:
-            raise ProtocolViolation("the server asks for an impossible number of SCRAM iterations")
-        return _decode(salt), int(iterations)
+            raise ProtocolViolationError("the server asks for an impossible number of SCRAM iterations")
+        return _decode_base64(salt), int(iterations)
 
-    def prove(self, keys: Keys) -> bytes:
+    def build_client_final(self, keys: ScramKeys) -> bytes:
         """The final message."""
         without_proof = f"c={base64.b64encode(self._binding).decode()},r={self._server_nonce}"
-        auth_message = f"{self._first},{self._server_first},{without_proof}".encode()
+        auth_message = f"{self._client_first_bare},{self._server_first},{without_proof}".encode()
         self._signature = _hmac(keys.server_key, auth_message)
         proof = _xor(keys.client_key, _hmac(_hash(keys.client_key), auth_message))
         return f"{without_proof},p={base64.b64encode(proof).decode()}".encode()
 
-    def verify(self, data: bytes) -> None:
+    def verify_server_final(self, data: bytes) -> None:
         """Check that the server knows the secret too; raises AuthenticationFailed or ProtocolViolation."""
-        (signature,) = _attributes(_text(data), "v")
-        if not self._signature or not hmac.compare_digest(_decode(signature), self._signature):
-            raise AuthenticationFailed
+        (signature,) = _parse_attributes(_decode_utf8(data), "v")
+        if not self._signature or not hmac.compare_digest(_decode_base64(signature), self._signature):
+            raise AuthenticationError

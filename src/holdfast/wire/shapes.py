@@ -17,7 +17,7 @@ from typing import Final
 
 from holdfast.wire import messages as m
 from holdfast.wire.frames import HEADER_BYTES
-from holdfast.wire.sql import text_after
+from holdfast.wire.sql import get_text_after
 
 _DIGEST_BYTES: Final = 16
 _NO_PARAMETERS: Final = b"\0\0"
@@ -35,7 +35,7 @@ PLACEHOLDER: Final = b"SELECT '" + CHANGED_MARKER + b"'::pg_catalog.text::pg_cat
 """Definition that reserves the name of a stale statement, and fails when it is planned."""
 
 
-def is_changed(report: m.Report) -> bool:
+def is_result_type_changed(report: m.ErrorReport) -> bool:
     """Tell whether an error is "cached plan must not change result type", in any language."""
     return (report.sqlstate, report.routine) == ("0A000", "RevalidateCachedQuery")
 
@@ -67,7 +67,7 @@ def build_definition(message: bytes, shape: bytes) -> bytes:
     The types are those of ``shape``: the client encodes its values for the types that were inferred originally.
     """
     if message[0] == m.QUERY:
-        sql, types = text_after(message[HEADER_BYTES:-1], "as"), _NO_PARAMETERS
+        sql, types = get_text_after(message[HEADER_BYTES:-1], "as"), _NO_PARAMETERS
     else:
         _, sql, types = message[HEADER_BYTES:].split(b"\0", 2)
     return sql + b"\0" + (shape[:-_DIGEST_BYTES] or types)

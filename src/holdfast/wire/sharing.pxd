@@ -3,34 +3,34 @@
 cimport cython
 
 from holdfast.wire cimport heads
-from holdfast.wire.flight cimport Flight
-from holdfast.wire.held cimport Held
+from holdfast.wire.flight cimport FastBatch
+from holdfast.wire.held cimport BackendState
 
 
-cdef _note_use(Held held, bytes shared)
+cdef _touch(BackendState backend, bytes shared_name)
 
 
 @cython.final
-cdef class SharedNames:
-    cdef public dict _made
-    cdef public dict _told
-    cdef public bint _unnamed_is_there
-    cdef public bint is_supposed
-    cdef public bint has_made
-    cdef public bint is_unsure
-    cdef bytes _mark
-    cdef bytes _last_tail
-    cdef bytes _last_mark
-    cdef bytes _last_shared
-    cdef bytes _changing
+cdef class PreparedStatementMap:
+    cdef public dict _definitions
+    cdef public dict _pending_parses
+    cdef public bint _has_unnamed
+    cdef public bint has_unconfirmed_changes
+    cdef public bint has_prepared
+    cdef public bint may_have_stale_names
+    cdef bytes _settings_key
+    cdef bytes _last_definition
+    cdef bytes _last_settings_key
+    cdef bytes _last_shared_name
+    cdef bytes _pending_settings_key
 
-    cpdef attached(self)
+    cpdef on_attach(self)
 
-    cpdef settled(self, dict prepared)
+    cpdef reconcile(self, dict prepared)
 
-    @cython.locals(name_at=Py_ssize_t, tail=bytes, shared=bytes)
-    cpdef bytes translate_at_once(self, Flight flight, Held held, bytes mark, dict shapes)
+    @cython.locals(name_start=Py_ssize_t, definition=bytes, shared_name=bytes)
+    cpdef bytes translate_fast(self, FastBatch batch, BackendState backend, bytes settings_key, dict shapes)
 
-    cpdef sent_at_once(self, Flight flight, Held held, bytes mark, bint is_new)
+    cpdef record_fast_batch(self, FastBatch batch, BackendState backend, bytes settings_key, bint is_new)
 
-    cpdef sent_query_at_once(self)
+    cpdef record_fast_query(self)

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from functools import lru_cache
 from typing import Final
 
-from holdfast.model.errors import ProtocolViolation
+from holdfast.model.errors import ProtocolViolationError
 
 STARTUP_BYTES_MAX: Final = 10_000
 """PostgreSQL's own limit of a start-up packet (MAX_STARTUP_PACKET_LENGTH)."""
@@ -21,14 +21,14 @@ LOGIN_BYTES_MAX: Final = 65_535
 SASL_BYTES_MAX: Final = 4096
 """The longest SCRAM message of a client. PostgreSQL accepts 1024 bytes (PG_MAX_SASL_MESSAGE_LENGTH)."""
 
-NEWEST_MINOR: Final = 2
+MAX_MINOR_VERSION: Final = 2
 """The newest minor version of protocol 3 that is spoken."""
 
 _CANCEL: Final = (1234 << 16) | 5678
 _TLS: Final = (1234 << 16) | 5679
 _GSS: Final = (1234 << 16) | 5680
-_HEAD = struct.Struct("!II")
-TLS_REQUEST: Final = _HEAD.pack(8, _TLS)
+_HEADER = struct.Struct("!II")
+TLS_REQUEST: Final = _HEADER.pack(8, _TLS)
 """SSLRequest: a server answers with one byte, ``S`` or ``N``."""
 
 
@@ -59,7 +59,7 @@ class UnsupportedVersion:
 
 
 @dataclass(frozen=True, slots=True)
-class Login:
+class StartupMessage:
     """StartupMessage: the minor version asked for, the parameters, and protocol options nobody here knows."""
 
     minor: int
@@ -79,19 +79,19 @@ class Login:
     @property
     def needs_negotiation(self) -> bool:
         """Whether NegotiateProtocolVersion must be the first answer."""
-        return self.minor > NEWEST_MINOR or bool(self.unknown_options)
+        return self.minor > MAX_MINOR_VERSION or bool(self.unknown_options)
 
 
-Packet = TlsRequest | GssRequest | CancelRequest | UnsupportedVersion | Login
+StartupPacket = TlsRequest | GssRequest | CancelRequest | UnsupportedVersion | StartupMessage
 
 
-def cut_packet(buffer: bytearray) -> Packet | None:
+def pop_startup_packet(buffer: bytearray) -> StartupPacket | None:
     """Take the first start-up packet off ``buffer``; None while it is incomplete. Raises ProtocolViolation."""
     if len(buffer) < 4:
         return None
     (length,) = struct.unpack_from("!I", buffer)
     if not 8 <= length <= STARTUP_BYTES_MAX:
-        raise ProtocolViolation(f"a start-up packet claims a length of {length} bytes")
+        raise ProtocolViolationError(f"a start-up packet claims a length of {length} bytes")
     if len(buffer) < length:
         return None
     packet = bytes(buffer[:length])
@@ -99,7 +99,7 @@ def cut_packet(buffer: bytearray) -> Packet | None:
     return _read_packet(packet)
 
 
-def cut_sasl_message(buffer: bytearray) -> tuple[int, bytes] | None:
+def pop_sasl_message(buffer: bytearray) -> tuple[int, bytes] | None:
     """Remove the first message from ``buffer`` and return its type and body; None while it is incomplete.
 
     Raises ProtocolViolation for an invalid length.
@@ -108,7 +108,7 @@ def cut_sasl_message(buffer: bytearray) -> tuple[int, bytes] | None:
         return None
     kind, length = struct.unpack_from("!BI", buffer)
     if not 4 <= length <= SASL_BYTES_MAX:
-        raise ProtocolViolation(f"an authentication message claims a length of {length} bytes")
+        raise ProtocolViolationError(f"an authentication message claims a length of {length} bytes")
     if len(buffer) <= length:
         return None
     body = bytes(buffer[5 : length + 1])
@@ -116,38 +116,38 @@ def cut_sasl_message(buffer: bytearray) -> tuple[int, bytes] | None:
     return kind, body
 
 
-def _read_packet(packet: bytes) -> Packet:
-    _, code = _HEAD.unpack_from(packet)
+def _read_packet(packet: bytes) -> StartupPacket:
+    _, code = _HEADER.unpack_from(packet)
     body = packet[8:]
     if code in (_TLS, _GSS):
         if body:
-            raise ProtocolViolation("an encryption request has a body")
+            raise ProtocolViolationError("an encryption request has a body")
         return TlsRequest() if code == _TLS else GssRequest()
     if code == _CANCEL:
         if not 5 <= len(body) <= 4 + CANCEL_KEY_BYTES_MAX:
-            raise ProtocolViolation("a cancel request has a key of impossible length")
+            raise ProtocolViolationError("a cancel request has a key of impossible length")
         return CancelRequest(int.from_bytes(body[:4], "big"), body[4:])
     major, minor = code >> 16, code & 0xFFFF
     if major != 3:
         return UnsupportedVersion(major, minor)
-    return _read_login(minor, body)
+    return _read_startup_message(minor, body)
 
 
 @lru_cache(maxsize=256)
-def _read_login(minor: int, body: bytes) -> Login:
+def _read_startup_message(minor: int, body: bytes) -> StartupMessage:
     """One object for all clients that are alike: there may be very many."""
     if not body.endswith(b"\0"):
-        raise ProtocolViolation("a start-up message has no end")
+        raise ProtocolViolationError("a start-up message has no end")
     try:
         parts = [part.decode() for part in body[:-1].split(b"\0")]
-    except UnicodeDecodeError as wrong:
-        raise ProtocolViolation("a start-up parameter is not UTF-8") from wrong
+    except UnicodeDecodeError as error:
+        raise ProtocolViolationError("a start-up parameter is not UTF-8") from error
     if parts.pop() != "" or len(parts) % 2:
-        raise ProtocolViolation("a start-up parameter has no value")
-    given = dict(zip(parts[::2], parts[1::2], strict=True))
-    if "" in given:
-        raise ProtocolViolation("a start-up parameter has no name")
-    if not given.get("user"):
-        raise ProtocolViolation("no user name in the start-up message")
-    options = tuple(name for name in given if name.startswith("_pq_."))
-    return Login(minor, {k: v for k, v in given.items() if k not in options}, options)
+        raise ProtocolViolationError("a start-up parameter has no value")
+    parameters = dict(zip(parts[::2], parts[1::2], strict=True))
+    if "" in parameters:
+        raise ProtocolViolationError("a start-up parameter has no name")
+    if not parameters.get("user"):
+        raise ProtocolViolationError("no user name in the start-up message")
+    options = tuple(name for name in parameters if name.startswith("_pq_."))
+    return StartupMessage(minor, {k: v for k, v in parameters.items() if k not in options}, options)

@@ -10,7 +10,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from holdfast.core.match.values import canonical
+from holdfast.core.match.values import canonicalize
 
 ZONED, UNZONED = "timestamp with time zone", "timestamp without time zone"
 
@@ -55,8 +55,8 @@ ZONED, UNZONED = "timestamp with time zone", "timestamp without time zone"
     ],
 )
 def test_one_value_has_one_text(type_name: str, same: list[str]) -> None:
-    assert len({canonical(text, type_name) for text in same}) == 1
-    assert canonical(same[0], type_name) is not None
+    assert len({canonicalize(text, type_name) for text in same}) == 1
+    assert canonicalize(same[0], type_name) is not None
 
 
 @pytest.mark.parametrize(
@@ -71,17 +71,17 @@ def test_one_value_has_one_text(type_name: str, same: list[str]) -> None:
     ],
 )  # fmt: skip
 def test_what_is_no_value_of_a_type(type_name: str, text: str) -> None:
-    assert canonical(text, type_name) is None
+    assert canonicalize(text, type_name) is None
 
 
 def test_texts_and_what_is_not_known_stand_for_themselves() -> None:
     for type_name in ("text", "character varying", "jsonb", "app.mood"):
-        assert canonical(" A ", type_name) == " A "
+        assert canonicalize(" A ", type_name) == " A "
 
 
 @given(st.decimals(allow_nan=False, allow_infinity=False, places=6), st.decimals(allow_nan=False, allow_infinity=False))
 def test_numbers_are_the_same_if_they_are_equal(one: Decimal, other: Decimal) -> None:
-    texts = canonical(str(one), "numeric"), canonical(str(other), "numeric")
+    texts = canonicalize(str(one), "numeric"), canonicalize(str(other), "numeric")
     if texts[0] is not None and texts[1] is not None:
         assert (texts[0] == texts[1]) is (one == other)
         assert Decimal(texts[0]) == one
@@ -94,24 +94,24 @@ moments = st.datetimes(datetime(1, 1, 3), datetime(9999, 12, 29))
 @given(moments, zones, zones)
 def test_an_instant_is_the_same_in_every_zone(moment: datetime, here: timezone, there: timezone) -> None:
     instant = moment.replace(tzinfo=here)
-    text = canonical(instant.isoformat(), ZONED)
-    assert text == canonical(instant.astimezone(there).isoformat(" "), ZONED)
+    text = canonicalize(instant.isoformat(), ZONED)
+    assert text == canonicalize(instant.astimezone(there).isoformat(" "), ZONED)
     assert text is not None
     assert datetime.fromisoformat(text) == instant.astimezone(UTC)
 
 
 @given(st.dates())
 def test_every_day_is_its_own(day: date) -> None:
-    assert canonical(day.isoformat(), "date") == day.isoformat()
+    assert canonicalize(day.isoformat(), "date") == day.isoformat()
 
 
 @given(st.uuids(), st.booleans())
 def test_a_uuid_has_no_case(value: UUID, upper: bool) -> None:
-    assert canonical(str(value).upper() if upper else value.hex, "uuid") == str(value)
+    assert canonicalize(str(value).upper() if upper else value.hex, "uuid") == str(value)
 
 
 @given(st.text(), st.sampled_from(["numeric", "integer", "real", "uuid", "boolean", "date", ZONED, UNZONED, "text"]))
 def test_the_text_that_stands_for_a_value_stands_for_itself(text: str, type_name: str) -> None:
-    once = canonical(text, type_name)
+    once = canonicalize(text, type_name)
     if once is not None:
-        assert canonical(once, type_name) == once
+        assert canonicalize(once, type_name) == once

@@ -6,70 +6,70 @@ from collections import OrderedDict
 from collections.abc import Hashable
 from typing import Final, NamedTuple
 
-LARGEST_PART: Final = 8
+ENTRY_SIZE_DIVISOR: Final = 8
 """No answer takes more than this part (one of so many) of the room for all."""
-ENTRY_BYTES: Final = 400
+ENTRY_OVERHEAD_BYTES: Final = 400
 """What an answer takes beside its bytes and its question's: measured, about."""
 
 
-class Found(NamedTuple):
+class CachedResult(NamedTuple):
     """An answer, and how old it is."""
 
     data: bytes
     age_s: float
 
 
-class _Kept(NamedTuple):
+class _CacheEntry(NamedTuple):
     data: bytes
-    at_s: float
+    stored_s: float
     size_bytes: int
 
 
-class Answers:
+class ResultCache:
     """Answers by question; ``bytes_max`` of 0 keeps none."""
 
     def __init__(self, bytes_max: int = 0) -> None:
         self.bytes_max = bytes_max
         self.size_bytes = 0
-        self._kept: OrderedDict[Hashable, _Kept] = OrderedDict()
+        self._entries: OrderedDict[Hashable, _CacheEntry] = OrderedDict()
 
     def __len__(self) -> int:
-        return len(self._kept)
+        return len(self._entries)
 
     @property
-    def largest_bytes(self) -> int:
+    def max_entry_bytes(self) -> int:
         """The largest answer that is kept."""
-        return self.bytes_max // LARGEST_PART
+        return self.bytes_max // ENTRY_SIZE_DIVISOR
 
-    def bound(self, bytes_max: int) -> None:
+    def resize(self, bytes_max: int) -> None:
         """Another bound is in force."""
         self.bytes_max = bytes_max
-        self._make_room()
+        self._evict()
 
-    def keep(self, question: Hashable, question_bytes: int, data: bytes, now_s: float) -> None:
+    def put(self, key: Hashable, key_bytes: int, data: bytes, now_s: float) -> None:
         """Keep an answer in place of an older one to the same question."""
-        self.forget(question)
-        size_bytes = len(data) + question_bytes + ENTRY_BYTES
-        if size_bytes <= self.largest_bytes:
-            self._kept[question] = _Kept(data, now_s, size_bytes)
+        self.remove(key)
+        size_bytes = len(data) + key_bytes + ENTRY_OVERHEAD_BYTES
+        if size_bytes <= self.max_entry_bytes:
+            self._entries[key] = _CacheEntry(data, now_s, size_bytes)
             self.size_bytes += size_bytes
-            self._make_room()
+            self._evict()
 
-    def find(self, question: Hashable, now_s: float, tolerance_s: float) -> Found | None:
+    def get(self, key: Hashable, now_s: float, max_age_s: float) -> CachedResult | None:
         """The answer, if it is not older than is tolerated."""
-        kept = self._kept.get(question)
-        if kept is None or now_s - kept.at_s > tolerance_s:
+        entry = self._entries.get(key)
+        if entry is None or now_s - entry.stored_s > max_age_s:
             return None
-        self._kept.move_to_end(question)
-        return Found(kept.data, max(0.0, now_s - kept.at_s))
+        self._entries.move_to_end(key)
+        return CachedResult(entry.data, max(0.0, now_s - entry.stored_s))
 
-    def forget(self, question: Hashable) -> None:
+    def remove(self, key: Hashable) -> None:
         """There is no answer any more."""
-        kept = self._kept.pop(question, None)
-        if kept is not None:
-            self.size_bytes -= kept.size_bytes
+        entry = self._entries.pop(key, None)
+        if entry is not None:
+            self.size_bytes -= entry.size_bytes
 
-    def _make_room(self) -> None:
+    def _evict(self) -> None:
         while self.size_bytes > self.bytes_max:
-            _, kept = self._kept.popitem(last=False)
-            self.size_bytes -= kept.size_bytes
+            _, entry = self._entries.popitem(last=False)
+            self.size_bytes -= entry.size_bytes

@@ -53,7 +53,7 @@ def find_crashed_backend(log: str, postmaster_pid: int) -> BackendEvidence | Non
         statement = match["statement"] if match["worker"] else None
         return BackendEvidence(
             int(match["pid"]),
-            "suspect.crashed",
+            "quarantine.crashed",
             f"{'parallel worker' if match['worker'] else 'backend'} {match['pid']} {match['how']}",
             fingerprint(statement.encode()).id if statement else None,
         )
@@ -61,7 +61,7 @@ def find_crashed_backend(log: str, postmaster_pid: int) -> BackendEvidence | Non
 
 
 @dataclass(slots=True)
-class _Usage:
+class _MemoryUsage:
     size_bytes: int
     grew_ms: float
     released_ms: float | None = None
@@ -71,7 +71,7 @@ class MemoryHistory:
     """Private memory of the large backends of one postmaster."""
 
     def __init__(self) -> None:
-        self._large: dict[int, _Usage] = {}
+        self._large: dict[int, _MemoryUsage] = {}
         self._survived_bytes = 0
         """The most that a backend has used and released without a crash."""
 
@@ -84,9 +84,9 @@ class MemoryHistory:
             elif not is_small or now_ms - usage.released_ms > EXIT_WINDOW_MS:
                 self._survived_bytes = max(self._survived_bytes, self._large.pop(pid).size_bytes)
         for pid, size_bytes in sizes_bytes.items():
-            known = self._large.get(pid)
-            if size_bytes >= (LARGE_BYTES if known is None else known.size_bytes + GROWTH_BYTES):
-                self._large[pid] = _Usage(size_bytes, now_ms)
+            previous = self._large.get(pid)
+            if size_bytes >= (LARGE_BYTES if previous is None else previous.size_bytes + GROWTH_BYTES):
+                self._large[pid] = _MemoryUsage(size_bytes, now_ms)
 
     def find_responsible(self, crashed_ms: float, *, out_of_memory: bool) -> BackendEvidence | None:
         """Return the largest backend if its memory use explains a crash at ``crashed_ms``.
@@ -107,4 +107,4 @@ class MemoryHistory:
             return None
         context = "when memory ran out" if out_of_memory else "and was still growing"
         detail = f"backend {pid} used {usage.size_bytes // MIB} MiB of private memory {context}"
-        return BackendEvidence(pid, "suspect.memory", detail)
+        return BackendEvidence(pid, "quarantine.memory", detail)

@@ -28,7 +28,7 @@ class BreakerState(StrEnum):
     HALF_OPEN = "half-open"
 
 
-class Outcome(StrEnum):
+class AttemptOutcome(StrEnum):
     """What a trial says of the server."""
 
     ALIVE = "alive"
@@ -50,15 +50,15 @@ class BreakerLimits:
 
 
 @dataclass(slots=True, eq=False)
-class Trial:
+class BreakerAttempt:
     """Leave to try a server, to be settled in any case."""
 
     generation: int
-    lapses_ms: float | None = None
+    expires_ms: float | None = None
     """Of a probe."""
 
 
-class Breaker:
+class CircuitBreaker:
     """The breaker of one server."""
 
     def __init__(self, limits: BreakerLimits) -> None:
@@ -66,69 +66,73 @@ class Breaker:
         self.state = BreakerState.CLOSED
         self.failures = 0
         """In a row, while it is closed; then those that opened it and the probes that failed."""
-        self.since_ms = 0.0
+        self.opened_ms = 0.0
         """When it was opened, unless it is closed."""
-        self._due_ms = 0.0
-        self._pauses = 0
-        self._probe: Trial | None = None
+        self._next_probe_ms = 0.0
+        self._backoff_exponent = 0
+        self._probe: BreakerAttempt | None = None
         self._generation = 0
 
-    def admits(self, now_ms: float) -> bool:
+    def allows_attempt(self, now_ms: float) -> bool:
         """Whether `ask` would say yes."""
         if self.state is BreakerState.CLOSED:
             return True
         probe = self._probe
         if probe is not None:
-            return probe.lapses_ms is not None and now_ms >= probe.lapses_ms
-        return now_ms >= self._due_ms
+            return probe.expires_ms is not None and now_ms >= probe.expires_ms
+        return now_ms >= self._next_probe_ms
 
-    def ask(self, now_ms: float) -> Trial | None:
+    def try_acquire(self, now_ms: float) -> BreakerAttempt | None:
         """Leave to try the server now; None: not now."""
-        if not self.admits(now_ms):
+        if not self.allows_attempt(now_ms):
             return None
         if self.state is BreakerState.CLOSED:
-            return Trial(self._generation)
+            return BreakerAttempt(self._generation)
         self.state = BreakerState.HALF_OPEN
-        self._probe = Trial(self._generation, now_ms + self.limits.probe_ms)
+        self._probe = BreakerAttempt(self._generation, now_ms + self.limits.probe_ms)
         return self._probe
 
-    def settle(self, trial: Trial, outcome: Outcome, now_ms: float) -> None:
+    def record_outcome(self, attempt: BreakerAttempt, outcome: AttemptOutcome, now_ms: float) -> None:
         """What became of a trial. A failure counts if nothing has been learnt since the trial began."""
-        if outcome is Outcome.ALIVE:
+        if outcome is AttemptOutcome.ALIVE:
             self._close()
-        elif trial is self._probe:
+        elif attempt is self._probe:
             self._probe, self.state = None, BreakerState.OPEN
-            if outcome is Outcome.FAILED:
+            if outcome is AttemptOutcome.FAILED:
                 self.failures += 1
-                self._pause(now_ms)
+                self._back_off(now_ms)
             else:
-                self._due_ms = now_ms
-        elif outcome is Outcome.FAILED and self.state is BreakerState.CLOSED and trial.generation == self._generation:
+                self._next_probe_ms = now_ms
+        elif (
+            outcome is AttemptOutcome.FAILED
+            and self.state is BreakerState.CLOSED
+            and attempt.generation == self._generation
+        ):
             self.failures += 1
             if 0 < self.limits.failures_max <= self.failures:
                 self._open(now_ms)
 
-    def hurry(self, now_ms: float) -> None:
+    def allow_probe(self, now_ms: float) -> None:
         """Something was heard of the server: the next one who asks may probe."""
-        self._due_ms = min(self._due_ms, now_ms)
+        self._next_probe_ms = min(self._next_probe_ms, now_ms)
 
-    def limits_are(self, limits: BreakerLimits) -> None:
+    def set_limits(self, limits: BreakerLimits) -> None:
         """Other limits are in force."""
         self.limits = limits
         if limits.failures_max == 0 and self.state is not BreakerState.CLOSED:
             self._close()
 
     def _open(self, now_ms: float) -> None:
-        self.state, self.since_ms = BreakerState.OPEN, now_ms
+        self.state, self.opened_ms = BreakerState.OPEN, now_ms
         self._generation += 1
-        self._pause(now_ms)
+        self._back_off(now_ms)
 
-    def _pause(self, now_ms: float) -> None:
-        self._due_ms = now_ms + self.limits.open_ms * (1 << self._pauses)
-        self._pauses = min(self._pauses + 1, DOUBLINGS_MAX)
+    def _back_off(self, now_ms: float) -> None:
+        self._next_probe_ms = now_ms + self.limits.open_ms * (1 << self._backoff_exponent)
+        self._backoff_exponent = min(self._backoff_exponent + 1, DOUBLINGS_MAX)
 
     def _close(self) -> None:
-        self.failures = self._pauses = 0
+        self.failures = self._backoff_exponent = 0
         if self.state is not BreakerState.CLOSED:
             self.state, self._probe = BreakerState.CLOSED, None
             self._generation += 1

@@ -11,15 +11,15 @@ from dataclasses import dataclass
 from holdfast.model.timeouts import Timeouts
 from holdfast.model.traffic import TrafficClass
 
-AGENT_LOOKS = 4
+AGENT_POLLS = 4
 """One to cancel, one to end the session, and as many to spare."""
 
 
 @dataclass(frozen=True, slots=True)
-class Wait:
+class SessionWait:
     """What a session that has a server waits for: an answer, or its client's next statement."""
 
-    mark: object
+    identity: object
     """Stays equal for as long as it is the same wait."""
     statements: int
     """So many may have to run before the server says anything; 0: it is the client's turn, in an open transaction."""
@@ -28,22 +28,24 @@ class Wait:
 
 
 @dataclass(frozen=True, slots=True)
-class Overdue:
+class DeadlineViolation:
     """A wait has lasted too long, by this rule of `overruns.RULES`."""
 
     rule: str
     setting: str
     limit_ms: int
-    spent_ms: int
+    elapsed_ms: int
 
 
-def overdue(wait: Wait, spent_ms: float, limits: TrafficClass, timeouts: Timeouts) -> Overdue | None:
+def check_deadline(
+    wait: SessionWait, elapsed_ms: float, limits: TrafficClass, timeouts: Timeouts
+) -> DeadlineViolation | None:
     """Whether a wait is to be ended now; the agent has had its time before, since it can do with less than that."""
     if wait.statements:
-        rule, setting, limit_ms = "limit.unanswered", "statement_max_ms", limits.statement_max_ms
+        rule, setting, limit_ms = "limit.no-response", "statement_timeout_ms", limits.statement_timeout_ms
     else:
-        rule, setting, limit_ms = "limit.idle", "idle_in_transaction_max_ms", limits.idle_in_transaction_max_ms
-    agent_ms = timeouts.cancel_grace_ms + AGENT_LOOKS * timeouts.limits_interval_ms
-    if limit_ms is None or spent_ms <= limit_ms * max(1, wait.statements) + agent_ms:
+        rule, setting, limit_ms = "limit.idle", "idle_in_transaction_timeout_ms", limits.idle_in_transaction_timeout_ms
+    agent_ms = timeouts.cancel_grace_ms + AGENT_POLLS * timeouts.limit_check_interval_ms
+    if limit_ms is None or elapsed_ms <= limit_ms * max(1, wait.statements) + agent_ms:
         return None
-    return Overdue(rule, setting, limit_ms, round(spent_ms))
+    return DeadlineViolation(rule, setting, limit_ms, round(elapsed_ms))

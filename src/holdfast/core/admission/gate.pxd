@@ -2,55 +2,55 @@
 
 cimport cython
 
-from holdfast.model.row cimport Placed, Row
+from holdfast.model.row cimport ListNode, LinkedList
 
 
 @cython.final
-cdef class Tally:
+cdef class DatabaseStats:
     cdef public long long transactions
-    cdef public long long inner
-    cdef public double inside_ms
-    cdef public double rest_ms
-    cdef public double waited_ms
+    cdef public long long inner_statements
+    cdef public double transaction_ms
+    cdef public double idle_in_transaction_ms
+    cdef public double wait_ms
     cdef public long long received_bytes
     cdef public long long sent_bytes
 
 
-cdef class Line
+cdef class ClassQueue
 
 
 @cython.final
-cdef class Permit(Placed):
+cdef class Permit(ListNode):
     cdef public object traffic_class
-    cdef public Line line
-    cdef public bint is_in
+    cdef public ClassQueue queue
+    cdef public bint is_admitted
     cdef public double since_ms
     cdef public object holder
     cdef public str tenant
-    cdef public object counted
-    cdef public Tally tally
-    cdef public double rest_ms
-    cdef public double rests_since_ms
+    cdef public object charged_tenant
+    cdef public DatabaseStats stats
+    cdef public double idle_ms
+    cdef public double idle_since_ms
 
 
 @cython.final
-cdef class Line:
+cdef class ClassQueue:
     cdef public object settings
     cdef public dict waiting
-    cdef public Row short
-    cdef public bint is_gone
-    cdef public set long
-    cdef public double turns
-    cdef public Py_ssize_t refused
+    cdef public LinkedList short_running
+    cdef public bint is_removed
+    cdef public set long_running
+    cdef public double virtual_time
+    cdef public Py_ssize_t rejected
     cdef public object quota
     cdef public dict tenants
-    cdef public Py_ssize_t most_percent
-    cdef public double yield_max_ms
-    cdef public double let_in_ms
+    cdef public Py_ssize_t max_concurrency_percent
+    cdef public double max_yield_ms
+    cdef public double last_admitted_ms
 
 
 @cython.final
-cdef class Durations:
+cdef class DurationBuffer:
     cdef double[::1] _ring
     cdef Py_ssize_t _next
     cdef Py_ssize_t _count
@@ -59,30 +59,30 @@ cdef class Durations:
 
 
 @cython.final
-cdef class Gate:
-    cdef public double long_ms
+cdef class ConcurrencyLimiter:
+    cdef public double long_running_ms
     cdef public object limit
-    cdef public Py_ssize_t waited
+    cdef public Py_ssize_t queued_total
     cdef public Py_ssize_t peak
-    cdef public Durations durations_ms
-    cdef Py_ssize_t _short
-    cdef Py_ssize_t _long
-    cdef public Py_ssize_t done
-    cdef public double left_ms
-    cdef double _since_ms
-    cdef Py_ssize_t _done_then
-    cdef double _turns
-    cdef public dict lines
+    cdef public DurationBuffer durations_ms
+    cdef Py_ssize_t _short_running
+    cdef Py_ssize_t _long_running
+    cdef public Py_ssize_t completed
+    cdef public double last_completed_ms
+    cdef double _queueing_since_ms
+    cdef Py_ssize_t _completed_before_queueing
+    cdef double _virtual_time
+    cdef public dict queues
 
-    @cython.locals(line=Line, limit=Py_ssize_t)
-    cpdef bint enter_freely(self, Permit permit, double now_ms) except -1
+    @cython.locals(queue=ClassQueue, limit=Py_ssize_t)
+    cpdef bint try_admit_fast(self, Permit permit, double now_ms) except -1
 
-    @cython.locals(row=Row, tally=Tally, inside_ms=double)
-    cpdef leave(self, Permit permit, double now_ms)
+    @cython.locals(linked_list=LinkedList, stats=DatabaseStats, duration_ms=double)
+    cpdef complete(self, Permit permit, double now_ms)
 
-    cpdef give_back(self, Permit permit)
+    cpdef release(self, Permit permit)
 
-    @cython.locals(line=Line)
-    cdef Line _line(self, Permit permit)
+    @cython.locals(queue=ClassQueue)
+    cdef ClassQueue _resolve_queue(self, Permit permit)
 
-    cdef _let_in(self, Permit permit, Line line, double now_ms, bint must)
+    cdef _admit(self, Permit permit, ClassQueue queue, double now_ms, bint force)

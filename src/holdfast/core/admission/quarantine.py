@@ -12,50 +12,50 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Final
 
-from holdfast.core.admission.ramp import FLOOR, SLACK_MS, WORSE_FACTOR
+from holdfast.core.admission.ramp import DEGRADED_FACTOR, MIN_CONCURRENCY, SLACK_MS
 
 STEP_MIN_MS: Final = 500
 """A step lasts so long at least: the harm may show a little after the statement's end."""
 
 
 @dataclass(slots=True)
-class Trial:
+class Probation:
     """One suspect at one proxy."""
 
     sessions: int
     """In which it was in flight when the primary was lost."""
-    since_ms: float
+    step_started_ms: float
     """When this step began."""
     limit: int = 1
-    inside: int = 0
-    done: int = 0
+    in_flight: int = 0
+    completed: int = 0
     """Ran to their ends in this step, with no harm."""
-    alone_ms: float | None = None
+    solo_duration_ms: float | None = None
     """How long the quickest of those took that ran alone."""
 
     @property
-    def has_room(self) -> bool:
+    def has_capacity(self) -> bool:
         """Whether one more may go in."""
-        return self.inside < self.limit
+        return self.in_flight < self.limit
 
-    def enter(self) -> None:
+    def admit(self) -> None:
         """One goes in."""
-        self.inside += 1
+        self.in_flight += 1
 
-    def left(self) -> None:
+    def release(self) -> None:
         """One is out that proves nothing: it failed, was cancelled, or its server was lost."""
-        self.inside -= 1
+        self.in_flight -= 1
 
-    def ended(self, took_ms: float, now_ms: float) -> bool:
+    def complete(self, duration_ms: float, now_ms: float) -> bool:
         """One ran to its end; whether the suspect is harmless by that."""
-        self.inside -= 1
-        if self.limit == 1 and (self.alone_ms is None or took_ms < self.alone_ms):
-            self.alone_ms = took_ms
-        if self.alone_ms is not None and took_ms > WORSE_FACTOR * (self.alone_ms + SLACK_MS):
-            self.done = 0
+        self.in_flight -= 1
+        if self.limit == 1 and (self.solo_duration_ms is None or duration_ms < self.solo_duration_ms):
+            self.solo_duration_ms = duration_ms
+        if self.solo_duration_ms is not None and duration_ms > DEGRADED_FACTOR * (self.solo_duration_ms + SLACK_MS):
+            self.completed = 0
             return False
-        self.done += 1
-        if self.done < self.limit or now_ms - self.since_ms < STEP_MIN_MS:
+        self.completed += 1
+        if self.completed < self.limit or now_ms - self.step_started_ms < STEP_MIN_MS:
             return False
-        self.limit, self.done, self.since_ms = 2 * self.limit, 0, now_ms
-        return self.limit > max(FLOOR, self.sessions)
+        self.limit, self.completed, self.step_started_ms = 2 * self.limit, 0, now_ms
+        return self.limit > max(MIN_CONCURRENCY, self.sessions)

@@ -9,7 +9,7 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Final
 
-from holdfast.model.traffic import Each, TrafficClass
+from holdfast.model.traffic import QuotaScope, TrafficClass
 
 if TYPE_CHECKING:
     from holdfast.core.admission.gate import Permit
@@ -22,21 +22,21 @@ _ALMOST_ONE: Final = 1 - 1e-6
 class Quota:
     """The bounds of a class; None: no bound."""
 
-    each: Each
-    statements_max: int | None
-    statements_per_s: float | None
+    scope: QuotaScope
+    max_concurrent_statements: int | None
+    max_statements_per_s: float | None
 
     @classmethod
-    def of(cls, settings: TrafficClass) -> Quota | None:
+    def from_class(cls, settings: TrafficClass) -> Quota | None:
         """That of a class, if it has one."""
-        if settings.statements_max is None and settings.statements_per_s is None:
+        if settings.max_concurrent_statements is None and settings.max_statements_per_s is None:
             return None
-        return cls(settings.each, settings.statements_max, settings.statements_per_s)
+        return cls(settings.quota_scope, settings.max_concurrent_statements, settings.max_statements_per_s)
 
     @property
     def capacity(self) -> float:
         """Statements that may begin at once after a pause."""
-        return max(1.0, self.statements_per_s or 1.0)
+        return max(1.0, self.max_statements_per_s or 1.0)
 
 
 @dataclass(slots=True)
@@ -45,48 +45,52 @@ class Tenant:
 
     name: str
     tokens: float
-    at_ms: float
+    refilled_ms: float
     """When there were so many."""
-    inside: int = 0
+    in_flight: int = 0
     waiting: dict[Permit, None] = field(default_factory=dict)
     """In the order in which they came."""
 
-    def lacks(self, quota: Quota, now_ms: float) -> str | None:
+    def find_exceeded_quota(self, quota: Quota, now_ms: float) -> str | None:
         """What of its quota is used up, in words; None if it may begin a statement."""
-        if quota.statements_max is not None and self.inside >= quota.statements_max:
-            return f"{quota.statements_max} at once"
-        if quota.statements_per_s is not None and self._tokens(quota, now_ms) < _ALMOST_ONE:
-            return f"{quota.statements_per_s:g} a second"
+        if quota.max_concurrent_statements is not None and self.in_flight >= quota.max_concurrent_statements:
+            return f"{quota.max_concurrent_statements} at once"
+        if quota.max_statements_per_s is not None and self._get_available_tokens(quota, now_ms) < _ALMOST_ONE:
+            return f"{quota.max_statements_per_s:g} a second"
         return None
 
-    def begin(self, quota: Quota, now_ms: float, *, must: bool = False) -> None:
+    def charge(self, quota: Quota, now_ms: float, *, force: bool = False) -> None:
         """A statement of it begins. One that ``must``, whether or not it may, takes no token that others wait for."""
-        self.inside += 1
-        if quota.statements_per_s is None:
+        self.in_flight += 1
+        if quota.max_statements_per_s is None:
             return
-        self.tokens, self.at_ms = self._tokens(quota, now_ms), now_ms
-        if not must or (self.tokens >= _ALMOST_ONE and not self.waiting):
+        self.tokens, self.refilled_ms = self._get_available_tokens(quota, now_ms), now_ms
+        if not force or (self.tokens >= _ALMOST_ONE and not self.waiting):
             self.tokens -= 1
 
     def refund(self) -> None:
         """A statement of it has not begun after all. The bucket holds no more for that than it ever does."""
         self.tokens += 1
 
-    def token_in_ms(self, quota: Quota, now_ms: float) -> float | None:
+    def get_token_delay_ms(self, quota: Quota, now_ms: float) -> float | None:
         """When its next statement may begin as far as the rate goes; None if that is not what it waits for."""
-        if quota.statements_per_s is None:
+        if quota.max_statements_per_s is None:
             return None
-        if quota.statements_max is not None and self.inside >= quota.statements_max:
+        if quota.max_concurrent_statements is not None and self.in_flight >= quota.max_concurrent_statements:
             return None
-        tokens = self._tokens(quota, now_ms)
-        return None if tokens >= _ALMOST_ONE else (1 - tokens) * 1000 / quota.statements_per_s
+        tokens = self._get_available_tokens(quota, now_ms)
+        return None if tokens >= _ALMOST_ONE else (1 - tokens) * 1000 / quota.max_statements_per_s
 
     def is_idle(self, quota: Quota | None, now_ms: float) -> bool:
         """Whether nothing needs to be remembered of it."""
-        if self.inside or self.waiting:
+        if self.in_flight or self.waiting:
             return False
-        return quota is None or quota.statements_per_s is None or self._tokens(quota, now_ms) >= quota.capacity
+        return (
+            quota is None
+            or quota.max_statements_per_s is None
+            or self._get_available_tokens(quota, now_ms) >= quota.capacity
+        )
 
-    def _tokens(self, quota: Quota, now_ms: float) -> float:
-        per_s = quota.statements_per_s or 0.0
-        return min(quota.capacity, self.tokens + (now_ms - self.at_ms) * per_s / 1000)
+    def _get_available_tokens(self, quota: Quota, now_ms: float) -> float:
+        per_s = quota.max_statements_per_s or 0.0
+        return min(quota.capacity, self.tokens + (now_ms - self.refilled_ms) * per_s / 1000)

@@ -5,38 +5,40 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Final
 
-AGAIN: Final = 2
+STOPS_MIN: Final = 2
 """Stopped once may have been bad luck."""
-FORGOTTEN_MS: Final = 86_400_000
+RETENTION_MS: Final = 86_400_000
 """Since it was last stopped."""
-LOOKED_MS: Final = 3_600_000
+EXPLAIN_INTERVAL_MS: Final = 3_600_000
 """Between two looks at one plan: it changes with the statistics."""
 STATEMENTS_MAX: Final = 500
 
 
 @dataclass(slots=True)
-class _Offender:
+class _StopRecord:
     stops: int
-    at_ms: int
-    looked_ms: int | None = None
+    last_stopped_ms: int
+    last_explained_ms: int | None = None
 
 
-class Offenders:
+class StoppedStatementTracker:
     """What one primary has stopped lately. Times are milliseconds of the caller's clock."""
 
     def __init__(self) -> None:
-        self._known: dict[str, _Offender] = {}
+        self._records: dict[str, _StopRecord] = {}
 
-    def stopped(self, key: str, now_ms: int) -> int | None:
+    def record_stop(self, key: str, now_ms: int) -> int | None:
         """A statement of this fingerprint was stopped: how often by now, if its plan is to be looked at, else None."""
-        found = self._known.pop(key, None)
-        if found is None or now_ms - found.at_ms > FORGOTTEN_MS:
-            found = _Offender(0, now_ms)
-        found.stops, found.at_ms = found.stops + 1, now_ms
-        self._known[key] = found
-        if len(self._known) > STATEMENTS_MAX:
-            del self._known[next(iter(self._known))]
-        if found.stops < AGAIN or (found.looked_ms is not None and now_ms - found.looked_ms < LOOKED_MS):
+        record = self._records.pop(key, None)
+        if record is None or now_ms - record.last_stopped_ms > RETENTION_MS:
+            record = _StopRecord(0, now_ms)
+        record.stops, record.last_stopped_ms = record.stops + 1, now_ms
+        self._records[key] = record
+        if len(self._records) > STATEMENTS_MAX:
+            del self._records[next(iter(self._records))]
+        if record.stops < STOPS_MIN or (
+            record.last_explained_ms is not None and now_ms - record.last_explained_ms < EXPLAIN_INTERVAL_MS
+        ):
             return None
-        found.looked_ms = now_ms
-        return found.stops
+        record.last_explained_ms = now_ms
+        return record.stops

@@ -7,12 +7,21 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
-from holdfast.core.match.rules import Image, Key, LostChange, Values, Verdict, judge_entry, judge_lost, verdict_of
-from holdfast.core.match.values import canonical
-from holdfast.model.rows import Row
+from holdfast.core.match.rules import (
+    ComparedValues,
+    LostChange,
+    ReconcileAction,
+    RowImage,
+    RowKey,
+    classify_entry,
+    classify_lost_changes,
+    get_action,
+)
+from holdfast.core.match.values import canonicalize
+from holdfast.model.rows import RowValues
 
 
-class Pair(NamedTuple):
+class ColumnPair(NamedTuple):
     """A column of the table, and that of the ledger which it is held against."""
 
     column: str
@@ -20,56 +29,58 @@ class Pair(NamedTuple):
 
 
 @dataclass(frozen=True, slots=True)
-class Terms:
+class ReconcileSpec:
     """What is held against what. ``types`` are those of the table's columns."""
 
-    keys: tuple[Pair, ...]
-    compared: tuple[Pair, ...]
+    keys: tuple[ColumnPair, ...]
+    compared: tuple[ColumnPair, ...]
     types: Mapping[str, str]
 
-    def key_of_entry(self, entry: Row) -> Key | str:
+    def get_entry_key(self, entry: RowValues) -> RowKey | str:
         """The key of a ledger entry, or the rule that says why it has none."""
-        return self._key({pair.column: entry[pair.ledger_column] for pair in self.keys})
+        return self._build_key({pair.column: entry[pair.ledger_column] for pair in self.keys})
 
-    def key_of_row(self, row: Row) -> Key | str:
+    def get_row_key(self, row: RowValues) -> RowKey | str:
         """The key of a row of the table, or the rule that says why it has none."""
         if any(pair.column not in row for pair in self.keys):
-            return "look.unread"
-        return self._key(row)
+            return "review.unknown-key"
+        return self._build_key(row)
 
-    def values_of_entry(self, entry: Row) -> Values:
+    def get_entry_values(self, entry: RowValues) -> ComparedValues:
         """What is compared; a value that cannot be read stands for itself."""
-        return tuple(self._value(pair.column, entry[pair.ledger_column]) for pair in self.compared)
+        return tuple(self._normalize_value(pair.column, entry[pair.ledger_column]) for pair in self.compared)
 
-    def values_of_row(self, row: Row) -> Values:
+    def get_row_values(self, row: RowValues) -> ComparedValues:
         """What is compared; a column that the row does not have is NULL."""
-        return tuple(self._value(pair.column, row.get(pair.column)) for pair in self.compared)
+        return tuple(self._normalize_value(pair.column, row.get(pair.column)) for pair in self.compared)
 
-    def _value(self, column: str, value: str | None) -> str | None:
-        read = None if value is None else canonical(value, self.types[column])
-        return value if read is None else read
+    def _normalize_value(self, column: str, value: str | None) -> str | None:
+        normalized = None if value is None else canonicalize(value, self.types[column])
+        return value if normalized is None else normalized
 
-    def _key(self, row: Row) -> Key | str:
+    def _build_key(self, row: RowValues) -> RowKey | str:
         values = [row[pair.column] for pair in self.keys]
         if None in values:
-            return "look.no-key"
-        read = [canonical(value or "", self.types[pair.column]) for value, pair in zip(values, self.keys, strict=True)]
-        return "look.unreadable" if None in read else tuple(value or "" for value in read)
+            return "review.null-key"
+        normalized = [
+            canonicalize(value or "", self.types[pair.column]) for value, pair in zip(values, self.keys, strict=True)
+        ]
+        return "review.invalid-key" if None in normalized else tuple(value or "" for value in normalized)
 
 
-class Entry(NamedTuple):
+class LedgerEntry(NamedTuple):
     """One entry of the ledger; ``position`` says where it stands, for people (``line 7``)."""
 
     position: str
-    values: Row
+    values: RowValues
 
 
-class Asked(NamedTuple):
+class PendingLookup(NamedTuple):
     """An entry whose key nobody has lost: the database decides."""
 
-    entry: Entry
-    key: Key
-    values: Values
+    entry: LedgerEntry
+    key: RowKey
+    values: ComparedValues
 
 
 @dataclass(frozen=True, slots=True)
@@ -77,88 +88,94 @@ class LostRow:
     """A row of the table that was lost. ``key``: or the rule that says why it cannot be matched."""
 
     change: LostChange
-    key: Key | str
+    key: RowKey | str
 
 
-class Judged(NamedTuple):
+class Classification(NamedTuple):
     """What became of one entry, or of one lost row (by its place in what was given)."""
 
     rule: str
-    key: Key | None
-    entry: Entry | None
-    lost: int | None
+    key: RowKey | None
+    entry: LedgerEntry | None
+    lost_index: int | None
 
 
 @dataclass(slots=True)
-class _OfKey:
+class _KeyGroup:
     """What is known of the key of a lost row."""
 
-    lost: list[int] = field(default_factory=list)
-    entries: list[tuple[Entry, Values]] = field(default_factory=list)
+    lost_indexes: list[int] = field(default_factory=list)
+    entries: list[tuple[LedgerEntry, ComparedValues]] = field(default_factory=list)
 
 
-class Matcher:
+class Reconciler:
     """Use: `take` every entry; those that it returns go through `decide` with what the database has; then `finish`."""
 
-    def __init__(self, terms: Terms, lost: Sequence[LostRow], *, is_unique: bool, is_whole: bool) -> None:
-        self._terms = terms
+    def __init__(self, spec: ReconcileSpec, lost: Sequence[LostRow], *, is_unique: bool, is_complete: bool) -> None:
+        self._spec = spec
         self._lost = lost
         self._is_unique = is_unique
-        self._is_whole = is_whole
-        self._keys: dict[Key, _OfKey] = defaultdict(_OfKey)
-        self._unmatched: list[Judged] = []
-        for number, row in enumerate(lost):
+        self._is_complete = is_complete
+        self._keys: dict[RowKey, _KeyGroup] = defaultdict(_KeyGroup)
+        self._unmatched: list[Classification] = []
+        for index, row in enumerate(lost):
             if isinstance(row.key, str):
-                self._unmatched.append(Judged(row.key, None, None, number))
+                self._unmatched.append(Classification(row.key, None, None, index))
             else:
-                self._keys[row.key].lost.append(number)
+                self._keys[row.key].lost_indexes.append(index)
 
     @property
-    def lost_keys(self) -> tuple[Key, ...]:
+    def lost_keys(self) -> tuple[RowKey, ...]:
         """The keys that `finish` must be given the rows of."""
         return tuple(self._keys)
 
     @property
-    def twice_lost(self) -> tuple[Key, ...]:
+    def duplicate_lost_keys(self) -> tuple[RowKey, ...]:
         """Keys under which more than one lost row was inserted, and not the same one again after it was deleted."""
-        return tuple(key for key, known in self._keys.items() if self._is_twice([self._lost[n] for n in known.lost]))
+        return tuple(
+            key
+            for key, group in self._keys.items()
+            if self._has_duplicate_inserts([self._lost[n] for n in group.lost_indexes])
+        )
 
-    def take(self, entry: Entry, key: Key | str) -> Asked | Judged | None:
+    def add_entry(self, entry: LedgerEntry, key: RowKey | str) -> PendingLookup | Classification | None:
         """Look at an entry with its key: the database must be asked, or it is judged, or it waits for `finish`."""
         if isinstance(key, str):
-            return Judged(key, None, entry, None)
-        values = self._terms.values_of_entry(entry.values)
+            return Classification(key, None, entry, None)
+        values = self._spec.get_entry_values(entry.values)
         if key not in self._keys:
-            return Asked(entry, key, values)
+            return PendingLookup(entry, key, values)
         self._keys[key].entries.append((entry, values))
         return None
 
-    def decide(self, asked: Asked, there: Sequence[Image]) -> Judged:
+    def resolve_lookup(self, lookup: PendingLookup, current_rows: Sequence[RowImage]) -> Classification:
         """Judge an entry whose key nobody has lost."""
-        return Judged(self._judge(asked.values, (), there), asked.key, asked.entry, None)
+        return Classification(self._classify(lookup.values, (), current_rows), lookup.key, lookup.entry, None)
 
-    def finish(self, there: Mapping[Key, Sequence[Image]]) -> Iterator[Judged]:
+    def finish(self, current_rows: Mapping[RowKey, Sequence[RowImage]]) -> Iterator[Classification]:
         """Judge what is lost, and the entries of it; ``there`` is what the database has under their keys."""
         yield from self._unmatched
-        for key, known in self._keys.items():
-            lost, here = [self._lost[n].change for n in known.lost], there.get(key, ())
-            for entry, values in known.entries:
-                yield Judged(self._judge(values, lost, here), key, entry, None)
-            told = judge_lost({values for _, values in known.entries}, lost, here, is_unique=self._is_unique)
-            for rule, number in zip(told, known.lost, strict=True):
-                yield Judged(rule, key, None, number)
+        for key, group in self._keys.items():
+            lost, key_rows = [self._lost[n].change for n in group.lost_indexes], current_rows.get(key, ())
+            for entry, values in group.entries:
+                yield Classification(self._classify(values, lost, key_rows), key, entry, None)
+            rules = classify_lost_changes(
+                {values for _, values in group.entries}, lost, key_rows, is_unique=self._is_unique
+            )
+            for rule, index in zip(rules, group.lost_indexes, strict=True):
+                yield Classification(rule, key, None, index)
 
-    def _judge(self, values: Values, lost: Sequence[LostChange], there: Sequence[Image]) -> str:
-        return judge_entry(values, lost, there, is_unique=self._is_unique, is_whole=self._is_whole)
+    def _classify(self, values: ComparedValues, lost: Sequence[LostChange], current_rows: Sequence[RowImage]) -> str:
+        return classify_entry(values, lost, current_rows, is_unique=self._is_unique, is_complete=self._is_complete)
 
-    def _is_twice(self, lost: Sequence[LostRow]) -> bool:
-        made = sum(row.change.before is None for row in lost)
-        return made - sum(row.change.after is None for row in lost) > 1
+    def _has_duplicate_inserts(self, lost: Sequence[LostRow]) -> bool:
+        inserts = sum(row.change.before is None for row in lost)
+        return inserts - sum(row.change.after is None for row in lost) > 1
 
 
-def counted(rules: Mapping[str, int]) -> dict[Verdict, int]:
+def count_by_action(rules: Mapping[str, int]) -> dict[ReconcileAction, int]:
     """How many fall under each verdict, given how many fall under each rule."""
-    counts: Counter[Verdict] = Counter()
+    counts: Counter[ReconcileAction] = Counter()
     for rule, count in rules.items():
-        counts[verdict_of(rule)] += count
-    return {verdict: counts[verdict] for verdict in Verdict}
+        counts[get_action(rule)] += count
+    return {action: counts[action] for action in ReconcileAction}

@@ -6,11 +6,11 @@ from collections import Counter, defaultdict
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 
-from holdfast.core.match.rules import Verdict, verdict_of
+from holdfast.core.match.rules import ReconcileAction, get_action
 
 
 @dataclass(frozen=True, slots=True)
-class Selection:
+class ReapplySelection:
     """The transactions to bring back, by their number. A transaction comes back whole, or not at all.
 
     ``mixed``: what else they hold of the table, by verdict. ``needs``: lost transactions that are not to be brought
@@ -18,50 +18,50 @@ class Selection:
     """
 
     transactions: frozenset[int]
-    mixed: Mapping[int, Mapping[Verdict, int]] = field(default_factory=dict)
-    needs: Mapping[int, tuple[int, ...]] = field(default_factory=dict)
+    other_actions: Mapping[int, Mapping[ReconcileAction, int]] = field(default_factory=dict)
+    dependencies: Mapping[int, tuple[int, ...]] = field(default_factory=dict)
 
 
-def select(rules: Iterable[tuple[int, str]]) -> Selection:
+def select_transactions(rules: Iterable[tuple[int, str]]) -> ReapplySelection:
     """Every transaction of which a row is to be re-applied; ``rules`` has the transaction and the rule of each row."""
-    told: dict[int, Counter[Verdict]] = defaultdict(Counter)
+    action_counts: dict[int, Counter[ReconcileAction]] = defaultdict(Counter)
     for transaction, rule in rules:
-        told[transaction][verdict_of(rule)] += 1
-    chosen = {t: counts for t, counts in told.items() if counts[Verdict.REAPPLY]}
-    others: dict[int, Mapping[Verdict, int]] = {}
+        action_counts[transaction][get_action(rule)] += 1
+    chosen = {t: counts for t, counts in action_counts.items() if counts[ReconcileAction.REAPPLY]}
+    others: dict[int, Mapping[ReconcileAction, int]] = {}
     for transaction, counts in sorted(chosen.items()):
-        del counts[Verdict.REAPPLY]
+        del counts[ReconcileAction.REAPPLY]
         if counts:
             others[transaction] = dict(counts)
-    return Selection(frozenset(chosen), others)
+    return ReapplySelection(frozenset(chosen), others)
 
 
 @dataclass(slots=True)
-class Needs:
+class DependencyTracker:
     """Finds who changed further what somebody else had lost. Show it the rows in the order of their commits."""
 
     selected: frozenset[int]
-    _left: dict[bytes, int] = field(default_factory=dict)
-    _found: dict[int, set[int]] = field(default_factory=lambda: defaultdict(set))
+    _last_writer: dict[bytes, int] = field(default_factory=dict)
+    _direct: dict[int, set[int]] = field(default_factory=lambda: defaultdict(set))
 
-    def see(self, transaction: int, before: bytes | None, after: bytes | None) -> None:
+    def add_change(self, transaction: int, before: bytes | None, after: bytes | None) -> None:
         """One changed row of any table: digests of table and row as it was and as it became."""
-        writer = None if before is None else self._left.pop(before, None)
+        writer = None if before is None else self._last_writer.pop(before, None)
         if writer is not None and writer != transaction:
-            self._found[transaction].add(writer)
+            self._direct[transaction].add(writer)
         if after is not None:
-            self._left[after] = transaction
+            self._last_writer[after] = transaction
 
     @property
-    def found(self) -> dict[int, tuple[int, ...]]:
+    def dependencies(self) -> dict[int, tuple[int, ...]]:
         """What each selected transaction needs that is not selected, directly or by way of others."""
-        return {t: needed for t in sorted(self.selected) if (needed := self._of(t))}
+        return {t: needed for t in sorted(self.selected) if (needed := self._find_unselected(t))}
 
-    def _of(self, transaction: int) -> tuple[int, ...]:
-        known: set[int] = set()
+    def _find_unselected(self, transaction: int) -> tuple[int, ...]:
+        visited: set[int] = set()
         pending = [transaction]
         while pending:
-            new = self._found.get(pending.pop(), set()) - known
-            known |= new
+            new = self._direct.get(pending.pop(), set()) - visited
+            visited |= new
             pending += new
-        return tuple(sorted(known - self.selected - {transaction}))
+        return tuple(sorted(visited - self.selected - {transaction}))

@@ -45,19 +45,19 @@ class PgBouncerIni:
         unknown = [name for name in parser.sections() if name not in SECTIONS]
         if unknown:
             raise ValueError(f"unknown section [{unknown[0]}]: there are {', '.join(f'[{name}]' for name in SECTIONS)}")
-        found = {name: dict(parser[name]) if name in parser else {} for name in SECTIONS}
-        settings = {name.lower(): value for name, value in found.pop("pgbouncer").items()}
-        entries = {section: dict(_entries(section, lines)) for section, lines in found.items()}
+        sections = {name: dict(parser[name]) if name in parser else {} for name in SECTIONS}
+        settings = {name.lower(): value for name, value in sections.pop("pgbouncer").items()}
+        entries = {section: dict(_parse_entries(section, lines)) for section, lines in sections.items()}
         return cls(settings, **entries)
 
 
-def included(line: str) -> str | None:
+def parse_include(line: str) -> str | None:
     """The file whose text takes the place of a line."""
     match = _INCLUDE.fullmatch(line.strip())
     return None if match is None else match["path"].strip()
 
 
-def _entries(section: str, lines: Mapping[str, str]) -> Iterator[tuple[str, dict[str, str]]]:
+def _parse_entries(section: str, lines: Mapping[str, str]) -> Iterator[tuple[str, dict[str, str]]]:
     for quoted, text in lines.items():
         name = quoted[1:-1].replace('""', '"') if quoted.startswith('"') and quoted.endswith('"') else quoted
         pairs, end = dict[str, str](), 0

@@ -9,106 +9,108 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 from enum import StrEnum
 
-from holdfast.drill.hosts import Frozen
-from holdfast.drill.probes import must_be, must_be_stopped, until
-from holdfast.drill.scenario import Action, NotInjected, Role, Scene
-from holdfast.local.processes import Process, descendants_of
-from holdfast.model.errors import StoreUnavailable
-from holdfast.model.register import Phase
-from holdfast.postgres.process import child_titles
+from holdfast.drill.hosts import FrozenProcesses
+from holdfast.drill.probes import expect_connection_result, expect_stopped, wait_until
+from holdfast.drill.scenario import DrillAction, DrillContext, FaultInjectionError, FaultTarget
+from holdfast.local.processes import ProcessHandle, find_descendants
+from holdfast.model.errors import DcsUnavailableError
+from holdfast.model.register import EpochPhase
+from holdfast.postgres.process import read_child_titles
 
 
-def _postgres_at(scene: Scene, node: str) -> tuple[str, int]:
-    file = scene.hosted.file
+def _postgres_address(context: DrillContext, node: str) -> tuple[str, int]:
+    file = context.namespace_cluster.file
     return file.address(node), file.ports.nodes[node].postgres
 
 
 @dataclass(frozen=True, slots=True)
-class KillHost(Action):
+class KillHost(DrillAction):
     """SIGKILL of every process of a host: its kernel lives, and resets connections."""
 
-    role: Role
+    role: FaultTarget
 
     @property
-    def words(self) -> str:
-        """See `Action`."""
+    def description(self) -> str:
+        """See `DrillAction`."""
         return f"SIGKILL of every process on the host of {self.role}"
 
-    async def perform(self, scene: Scene) -> None:
-        """See `Action`."""
-        node = await scene.node(self.role)
-        scene.keep("host", node)
-        if not await asyncio.to_thread(scene.hosted.kill_host, node):
-            raise NotInjected(f"no process ran on {node}")
+    async def perform(self, context: DrillContext) -> None:
+        """See `DrillAction`."""
+        node = await context.resolve_node(self.role)
+        context.save("host", node)
+        if not await asyncio.to_thread(context.namespace_cluster.kill_host, node):
+            raise FaultInjectionError(f"no process ran on {node}")
 
-    async def proof(self, scene: Scene) -> str:
-        """See `Action`."""
-        node = str(scene.kept["host"])
-        left = len(scene.hosted.hosts[node].processes())
-        if left:
-            raise NotInjected(f"{left} processes still run on {node}")
-        return f"{node}: no process; " + await must_be("refused", *_postgres_at(scene, node))
+    async def verify(self, context: DrillContext) -> str:
+        """See `DrillAction`."""
+        node = str(context.saved["host"])
+        remaining = len(context.namespace_cluster.hosts[node].list_processes())
+        if remaining:
+            raise FaultInjectionError(f"{remaining} processes still run on {node}")
+        return f"{node}: no process; " + await expect_connection_result("refused", *_postgres_address(context, node))
 
 
 @dataclass(frozen=True, slots=True)
-class PowerOff(Action):
+class PowerOff(DrillAction):
     """The host is gone from one packet to the next: no reset, no farewell."""
 
-    role: Role
+    role: FaultTarget
 
     @property
-    def words(self) -> str:
-        """See `Action`."""
+    def description(self) -> str:
+        """See `DrillAction`."""
         return f"power loss of the host of {self.role}"
 
-    async def perform(self, scene: Scene) -> None:
-        """See `Action`."""
-        node = await scene.node(self.role)
-        scene.keep("host", node)
-        if not await asyncio.to_thread(scene.hosted.power_off, node):
-            raise NotInjected(f"no process ran on {node}")
-        scene.keep("powered_off_at_ms", scene.now_ms())
+    async def perform(self, context: DrillContext) -> None:
+        """See `DrillAction`."""
+        node = await context.resolve_node(self.role)
+        context.save("host", node)
+        if not await asyncio.to_thread(context.namespace_cluster.power_off, node):
+            raise FaultInjectionError(f"no process ran on {node}")
+        context.save("powered_off_at_ms", context.now_ms())
 
-    async def proof(self, scene: Scene) -> str:
-        """See `Action`."""
-        return await must_be("silence", *_postgres_at(scene, str(scene.kept["host"])))
+    async def verify(self, context: DrillContext) -> str:
+        """See `DrillAction`."""
+        return await expect_connection_result("silence", *_postgres_address(context, str(context.saved["host"])))
 
 
 @dataclass(frozen=True, slots=True)
-class PowerOn(Action):
+class PowerOn(DrillAction):
     """Power for the host that was lost last; it boots as it is set up to."""
 
     @property
-    def words(self) -> str:
-        """See `Action`."""
+    def description(self) -> str:
+        """See `DrillAction`."""
         return "the lost host boots again"
 
-    async def perform(self, scene: Scene) -> None:
-        """See `Action`."""
-        await asyncio.to_thread(scene.hosted.power_on, str(scene.kept["host"]))
+    async def perform(self, context: DrillContext) -> None:
+        """See `DrillAction`."""
+        await asyncio.to_thread(context.namespace_cluster.power_on, str(context.saved["host"]))
 
 
 @dataclass(frozen=True, slots=True)
-class FreezeHost(Action):
+class FreezeHost(DrillAction):
     """SIGSTOP of every process: the kernel goes on acknowledging packets, nobody answers."""
 
-    role: Role
+    role: FaultTarget
 
     @property
-    def words(self) -> str:
-        """See `Action`."""
+    def description(self) -> str:
+        """See `DrillAction`."""
         return f"SIGSTOP of every process on the host of {self.role}"
 
-    async def perform(self, scene: Scene) -> None:
-        """See `Action`."""
-        await _freeze(scene, await asyncio.to_thread(scene.hosted.freeze, await scene.node(self.role)))
+    async def perform(self, context: DrillContext) -> None:
+        """See `DrillAction`."""
+        await _freeze(
+            context, await asyncio.to_thread(context.namespace_cluster.freeze, await context.resolve_node(self.role))
+        )
 
-    async def proof(self, scene: Scene) -> str:
-        """See `Action`."""
-        return await must_be_stopped(_frozen(scene))
+    async def verify(self, context: DrillContext) -> str:
+        """See `DrillAction`."""
+        return await expect_stopped(_get_frozen(context))
 
 
-class Part(StrEnum):
+class FreezeScope(StrEnum):
     """What of a PostgreSQL is frozen."""
 
     ALL = "the whole PostgreSQL"
@@ -117,254 +119,256 @@ class Part(StrEnum):
 
 
 @dataclass(frozen=True, slots=True)
-class FreezeDatabase(Action):
+class FreezeDatabase(DrillAction):
     """SIGSTOP of a node's PostgreSQL, or of a part of it; its agent lives."""
 
-    role: Role
-    part: Part
+    role: FaultTarget
+    scope: FreezeScope
 
     @property
-    def words(self) -> str:
-        """See `Action`."""
-        return f"SIGSTOP of {self.part} of {self.role}"
+    def description(self) -> str:
+        """See `DrillAction`."""
+        return f"SIGSTOP of {self.scope} of {self.role}"
 
-    async def perform(self, scene: Scene) -> None:
-        """See `Action`."""
-        postmaster = scene.hosted.postmaster(await scene.node(self.role))
+    async def perform(self, context: DrillContext) -> None:
+        """See `DrillAction`."""
+        postmaster = context.namespace_cluster.postmaster(await context.resolve_node(self.role))
         if postmaster is None:
-            raise NotInjected("no postmaster runs there")
-        if self.part is Part.WALSENDERS:
-            titles = await asyncio.to_thread(child_titles, postmaster.pid)
-            stopped = _stopped(pid for pid, title in titles.items() if "walsender" in title)
+            raise FaultInjectionError("no postmaster runs there")
+        if self.scope is FreezeScope.WALSENDERS:
+            titles = await asyncio.to_thread(read_child_titles, postmaster.pid)
+            stopped = _stop_processes(pid for pid, title in titles.items() if "walsender" in title)
         else:
-            stopped = _stopped([postmaster.pid])
-        if self.part is Part.ALL:
-            stopped += _stopped(await asyncio.to_thread(descendants_of, postmaster.pid))
-        await _freeze(scene, Frozen(tuple(stopped)))
+            stopped = _stop_processes([postmaster.pid])
+        if self.scope is FreezeScope.ALL:
+            stopped += _stop_processes(await asyncio.to_thread(find_descendants, postmaster.pid))
+        await _freeze(context, FrozenProcesses(tuple(stopped)))
 
-    async def proof(self, scene: Scene) -> str:
-        """See `Action`."""
-        return await must_be_stopped(_frozen(scene))
-
-
-def _stopped(pids: Iterable[int]) -> list[Process]:
-    return [p for p in map(Process.of, pids) if p is not None and p.send(signal.SIGSTOP)]
+    async def verify(self, context: DrillContext) -> str:
+        """See `DrillAction`."""
+        return await expect_stopped(_get_frozen(context))
 
 
-async def _freeze(scene: Scene, frozen: Frozen) -> None:
-    scene.keep("frozen", Frozen(_frozen(scene) + frozen.processes))
+def _stop_processes(pids: Iterable[int]) -> list[ProcessHandle]:
+    return [p for p in map(ProcessHandle.from_pid, pids) if p is not None and p.send_signal(signal.SIGSTOP)]
+
+
+async def _freeze(context: DrillContext, frozen: FrozenProcesses) -> None:
+    context.save("frozen", FrozenProcesses(_get_frozen(context) + frozen.processes))
 
     async def thaw() -> None:
         frozen.thaw()
 
-    scene.undo.append(thaw)
+    context.cleanups.append(thaw)
 
 
-def _frozen(scene: Scene) -> tuple[Process, ...]:
-    frozen = scene.kept.get("frozen")
-    return frozen.processes if isinstance(frozen, Frozen) else ()
+def _get_frozen(context: DrillContext) -> tuple[ProcessHandle, ...]:
+    frozen = context.saved.get("frozen")
+    return frozen.processes if isinstance(frozen, FrozenProcesses) else ()
 
 
 @dataclass(frozen=True, slots=True)
-class Thaw(Action):
+class ResumeProcesses(DrillAction):
     """SIGCONT of everything that was frozen."""
 
     @property
-    def words(self) -> str:
-        """See `Action`."""
+    def description(self) -> str:
+        """See `DrillAction`."""
         return "SIGCONT of all that was frozen"
 
-    async def perform(self, scene: Scene) -> None:
-        """See `Action`."""
-        for process in _frozen(scene):
-            process.send(signal.SIGCONT)
+    async def perform(self, context: DrillContext) -> None:
+        """See `DrillAction`."""
+        for process in _get_frozen(context):
+            process.send_signal(signal.SIGCONT)
 
-    async def proof(self, scene: Scene) -> str:
-        """See `Action`."""
-        frozen = _frozen(scene)
+    async def verify(self, context: DrillContext) -> str:
+        """See `DrillAction`."""
+        frozen = _get_frozen(context)
         return f"{sum(process.is_alive() for process in frozen)} of {len(frozen)} frozen processes were still there"
 
 
-class Which(StrEnum):
+class ProcessKind(StrEnum):
     """A supervised process."""
 
     AGENT = "the agent"
-    STORE = "the store member"
+    DCS = "the store member"
     PROXY = "the proxy"
 
 
 @dataclass(frozen=True, slots=True)
-class KillProcess(Action):
+class KillProcess(DrillAction):
     """SIGKILL of one supervised process, which its supervisor starts again."""
 
-    which: Which
-    role: Role = Role.PRIMARY
+    kind: ProcessKind
+    role: FaultTarget = FaultTarget.PRIMARY
 
     @property
-    def words(self) -> str:
-        """See `Action`."""
-        if self.which is Which.PROXY:
+    def description(self) -> str:
+        """See `DrillAction`."""
+        if self.kind is ProcessKind.PROXY:
             return "SIGKILL of one of two proxies"
-        return f"SIGKILL of {self.which} of {self.role}"
+        return f"SIGKILL of {self.kind} of {self.role}"
 
-    async def perform(self, scene: Scene) -> None:
-        """See `Action`."""
-        process = await _supervised(scene, self.which, self.role)
-        if not process.send(signal.SIGKILL):
-            raise NotInjected(f"{self.which} did not run")
-        scene.keep("killed", process)
+    async def perform(self, context: DrillContext) -> None:
+        """See `DrillAction`."""
+        process = await _find_supervised_process(context, self.kind, self.role)
+        if not process.send_signal(signal.SIGKILL):
+            raise FaultInjectionError(f"{self.kind} did not run")
+        context.save("killed", process)
 
-    async def proof(self, scene: Scene) -> str:
-        """See `Action`."""
-        killed = scene.kept["killed"]
-        if not isinstance(killed, Process) or not await asyncio.to_thread(killed.wait, 2.0):
-            raise NotInjected("the process lives")
+    async def verify(self, context: DrillContext) -> str:
+        """See `DrillAction`."""
+        killed = context.saved["killed"]
+        if not isinstance(killed, ProcessHandle) or not await asyncio.to_thread(killed.wait, 2.0):
+            raise FaultInjectionError("the process lives")
         return f"process {killed.pid} is gone"
 
 
 @dataclass(frozen=True, slots=True)
-class FreezeProcess(Action):
+class FreezeProcess(DrillAction):
     """SIGSTOP of one supervised process: it is there, takes connections, and answers nothing."""
 
-    which: Which
-    role: Role = Role.PRIMARY
+    kind: ProcessKind
+    role: FaultTarget = FaultTarget.PRIMARY
 
     @property
-    def words(self) -> str:
-        """See `Action`."""
-        if self.which is Which.PROXY:
+    def description(self) -> str:
+        """See `DrillAction`."""
+        if self.kind is ProcessKind.PROXY:
             return "SIGSTOP of one of two proxies"
-        return f"SIGSTOP of {self.which} of {self.role}"
+        return f"SIGSTOP of {self.kind} of {self.role}"
 
-    async def perform(self, scene: Scene) -> None:
-        """See `Action`."""
-        process = await _supervised(scene, self.which, self.role)
-        if not process.send(signal.SIGSTOP):
-            raise NotInjected(f"{self.which} did not run")
-        await _freeze(scene, Frozen((process,)))
+    async def perform(self, context: DrillContext) -> None:
+        """See `DrillAction`."""
+        process = await _find_supervised_process(context, self.kind, self.role)
+        if not process.send_signal(signal.SIGSTOP):
+            raise FaultInjectionError(f"{self.kind} did not run")
+        await _freeze(context, FrozenProcesses((process,)))
 
-    async def proof(self, scene: Scene) -> str:
-        """See `Action`."""
-        return await must_be_stopped(_frozen(scene))
+    async def verify(self, context: DrillContext) -> str:
+        """See `DrillAction`."""
+        return await expect_stopped(_get_frozen(context))
 
 
-async def _supervised(scene: Scene, which: Which, role: Role) -> Process:
-    cluster = scene.hosted
-    if which is Which.PROXY:
+async def _find_supervised_process(context: DrillContext, kind: ProcessKind, role: FaultTarget) -> ProcessHandle:
+    cluster = context.namespace_cluster
+    if kind is ProcessKind.PROXY:
         process = cluster.proxy(cluster.file.proxies[0])
     else:
-        node = await scene.node(role)
-        process = cluster.agent(node) if which is Which.AGENT else cluster.store_member(node)
+        node = await context.resolve_node(role)
+        process = cluster.agent(node) if kind is ProcessKind.AGENT else cluster.dcs_member(node)
     if process is None:
-        raise NotInjected(f"{which} did not run")
+        raise FaultInjectionError(f"{kind} did not run")
     return process
 
 
 @dataclass(frozen=True, slots=True)
-class KillCandidate(Action):
+class KillCandidate(DrillAction):
     """Waits until a candidate promotes, and takes the power of its host in that moment."""
 
-    within_s: float = 20.0
+    timeout_s: float = 20.0
 
     @property
-    def words(self) -> str:
-        """See `Action`."""
+    def description(self) -> str:
+        """See `DrillAction`."""
         return "power loss of the candidate's host while it promotes"
 
-    async def perform(self, scene: Scene) -> None:
-        """See `Action`."""
-        give_up_at = time.monotonic() + self.within_s
-        while time.monotonic() < give_up_at:
+    async def perform(self, context: DrillContext) -> None:
+        """See `DrillAction`."""
+        deadline = time.monotonic() + self.timeout_s
+        while time.monotonic() < deadline:
             try:
-                register = await scene.register()
-            except StoreUnavailable:
+                cluster_state = await context.read_cluster_state()
+            except DcsUnavailableError:
                 continue
-            if register.phase is Phase.PROMOTING and register.candidate is not None:
-                node = register.candidate.node
-                scene.hosted.hosts[node].cut()
-                await asyncio.to_thread(scene.hosted.kill_host, node)
-                scene.keep("second host", node)
+            if cluster_state.phase is EpochPhase.PROMOTING and cluster_state.candidate is not None:
+                node = cluster_state.candidate.node
+                context.namespace_cluster.hosts[node].disconnect()
+                await asyncio.to_thread(context.namespace_cluster.kill_host, node)
+                context.save("second host", node)
                 return
-            if register.epoch > scene.epoch_before and register.phase is Phase.SERVING:
+            if cluster_state.epoch > context.epoch_before and cluster_state.phase is EpochPhase.SERVING:
                 break
             await asyncio.sleep(0)
-        raise NotInjected("the candidate had promoted before it could be killed")
+        raise FaultInjectionError("the candidate had promoted before it could be killed")
 
-    async def proof(self, scene: Scene) -> str:
-        """See `Action`."""
-        return await must_be("silence", *_postgres_at(scene, str(scene.kept["second host"])))
+    async def verify(self, context: DrillContext) -> str:
+        """See `DrillAction`."""
+        return await expect_connection_result("silence", *_postgres_address(context, str(context.saved["second host"])))
 
 
 @dataclass(frozen=True, slots=True)
-class Boot(Action):
+class BootHost(DrillAction):
     """Power for the host of a role."""
 
-    role: Role
+    role: FaultTarget
 
     @property
-    def words(self) -> str:
-        """See `Action`."""
+    def description(self) -> str:
+        """See `DrillAction`."""
         return f"the host of {self.role} boots again"
 
-    async def perform(self, scene: Scene) -> None:
-        """See `Action`."""
-        await asyncio.to_thread(scene.hosted.power_on, await scene.node(self.role))
+    async def perform(self, context: DrillContext) -> None:
+        """See `DrillAction`."""
+        await asyncio.to_thread(context.namespace_cluster.power_on, await context.resolve_node(self.role))
 
 
 @dataclass(frozen=True, slots=True)
-class BootAll(Action):
+class BootAllHosts(DrillAction):
     """Every host that is down boots."""
 
     @property
-    def words(self) -> str:
-        """See `Action`."""
+    def description(self) -> str:
+        """See `DrillAction`."""
         return "every lost host boots again"
 
-    async def perform(self, scene: Scene) -> None:
-        """See `Action`."""
-        for node, host in scene.hosted.hosts.items():
-            if not host.processes():
-                await asyncio.to_thread(host.mend)
-                await asyncio.to_thread(scene.hosted.power_on, node)
+    async def perform(self, context: DrillContext) -> None:
+        """See `DrillAction`."""
+        for node, host in context.namespace_cluster.hosts.items():
+            if not host.list_processes():
+                await asyncio.to_thread(host.restore_network)
+                await asyncio.to_thread(context.namespace_cluster.power_on, node)
 
 
 @dataclass(frozen=True, slots=True)
-class WaitUntilWhole(Action):
+class WaitUntilHealthy(DrillAction):
     """Waits until the cluster is whole, for drills of several parts."""
 
-    within_s: float = 60.0
+    timeout_s: float = 60.0
 
     @property
-    def words(self) -> str:
-        """See `Action`."""
+    def description(self) -> str:
+        """See `DrillAction`."""
         return "wait until the cluster is whole"
 
-    async def perform(self, scene: Scene) -> None:
-        """See `Action`."""
-        if not await scene.cluster.wait_until_whole(self.within_s):
-            raise NotInjected(f"the cluster was not whole within {self.within_s:g} s between two parts of the drill")
+    async def perform(self, context: DrillContext) -> None:
+        """See `DrillAction`."""
+        if not await context.cluster.wait_until_healthy(self.timeout_s):
+            raise FaultInjectionError(
+                f"the cluster was not whole within {self.timeout_s:g} s between two parts of the drill"
+            )
 
 
 @dataclass(frozen=True, slots=True)
-class WaitUntilMembersAre(Action):
+class WaitForQuorumSize(DrillAction):
     """Waits until the committed quorum has so many members."""
 
     count: int
-    within_s: float = 30.0
+    timeout_s: float = 30.0
 
     @property
-    def words(self) -> str:
-        """See `Action`."""
+    def description(self) -> str:
+        """See `DrillAction`."""
         return f"wait until the quorum is down to {self.count}"
 
-    async def perform(self, scene: Scene) -> None:
-        """See `Action`."""
+    async def perform(self, context: DrillContext) -> None:
+        """See `DrillAction`."""
 
         async def reached() -> bool:
             try:
-                return len((await scene.register()).committed.quorum.members) == self.count
-            except StoreUnavailable:
+                return len((await context.read_cluster_state()).committed.quorum.members) == self.count
+            except DcsUnavailableError:
                 return False
 
-        if not await until(reached, self.within_s, every_s=0.1):
-            raise NotInjected(f"the quorum did not come to {self.count} members within {self.within_s:g} s")
+        if not await wait_until(reached, self.timeout_s, interval_s=0.1):
+            raise FaultInjectionError(f"the quorum did not come to {self.count} members within {self.timeout_s:g} s")

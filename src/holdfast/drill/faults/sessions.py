@@ -8,242 +8,251 @@ from dataclasses import dataclass
 
 import psycopg
 
-from holdfast.drill.hardship import Hardship
-from holdfast.drill.probes import ask
-from holdfast.drill.scenario import DIRECT_WRITER, LOWERED_WRITER, Action, NotInjected, Role, Scene
+from holdfast.drill.hardship import Stressor
+from holdfast.drill.probes import query_value
+from holdfast.drill.scenario import (
+    FIRST_ASYNC_WRITER,
+    FIRST_DIRECT_WRITER,
+    DrillAction,
+    DrillContext,
+    FaultInjectionError,
+    FaultTarget,
+)
 from holdfast.local.layout import APP_DATABASE, APP_USER
-from holdfast.local.processes import Process, descendants_of
+from holdfast.local.processes import ProcessHandle, find_descendants
 from holdfast.model.timeouts import DrillTimeouts
 
 
 @dataclass(frozen=True, slots=True)
-class PauseReplay(Action):
+class PauseReplay(DrillAction):
     """``pg_wal_replay_pause()`` on every standby."""
 
     @property
-    def words(self) -> str:
-        """See `Action`."""
+    def description(self) -> str:
+        """See `DrillAction`."""
         return "replay is paused on every standby"
 
-    async def perform(self, scene: Scene) -> None:
-        """See `Action`."""
-        for node in scene.standbys:
-            await ask(await scene.cluster.direct_dsn(node), "SELECT pg_wal_replay_pause()")
+    async def perform(self, context: DrillContext) -> None:
+        """See `DrillAction`."""
+        for node in context.standbys:
+            await query_value(await context.cluster.direct_dsn(node), "SELECT pg_wal_replay_pause()")
 
-    async def proof(self, scene: Scene) -> str:
-        """See `Action`."""
+    async def verify(self, context: DrillContext) -> str:
+        """See `DrillAction`."""
         await asyncio.sleep(0.5)
-        for node in scene.standbys:
-            state = await ask(await scene.cluster.direct_dsn(node), "SELECT pg_get_wal_replay_pause_state()")
+        for node in context.standbys:
+            state = await query_value(await context.cluster.direct_dsn(node), "SELECT pg_get_wal_replay_pause_state()")
             if state != "paused":
-                raise NotInjected(f"replay on {node} is {state}")
-        return f"pg_get_wal_replay_pause_state() says paused on {', '.join(scene.standbys)}"
+                raise FaultInjectionError(f"replay on {node} is {state}")
+        return f"pg_get_wal_replay_pause_state() says paused on {', '.join(context.standbys)}"
 
 
 @dataclass(frozen=True, slots=True)
-class ReadForLong(Action):
+class StartLongReaders(DrillAction):
     """A reader on each standby whose snapshot replay conflicts with, and the conflict itself."""
 
     @property
-    def words(self) -> str:
-        """See `Action`."""
+    def description(self) -> str:
+        """See `DrillAction`."""
         return "a long reader on each standby is in the way of replay"
 
-    async def perform(self, scene: Scene) -> None:
-        """See `Action`."""
-        hardship = Hardship(scene.workload.schema, DrillTimeouts())
-        scene.undo.append(hardship.close)
-        await hardship.load(scene.cluster.write_dsn, large=False, progress=lambda text: None)
+    async def perform(self, context: DrillContext) -> None:
+        """See `DrillAction`."""
+        stressor = Stressor(context.workload.schema, DrillTimeouts())
+        context.cleanups.append(stressor.close)
+        await stressor.load_ballast(context.cluster.write_dsn, large=False, progress=lambda text: None)
         await asyncio.sleep(0.5)
-        await hardship.read_for_long({node: await scene.cluster.reader_dsn(node) for node in scene.standbys})
+        await stressor.start_long_readers({node: await context.cluster.reader_dsn(node) for node in context.standbys})
         # Versions that the load's own long transactions may still see are not removed the first time.
-        await hardship.obstruct_replay(scene.cluster.write_dsn)
+        await stressor.cause_recovery_conflict(context.cluster.write_dsn)
         await asyncio.sleep(2.0)
-        await hardship.obstruct_replay(scene.cluster.write_dsn)
+        await stressor.cause_recovery_conflict(context.cluster.write_dsn)
 
-    async def proof(self, scene: Scene) -> str:
-        """See `Action`."""
+    async def verify(self, context: DrillContext) -> str:
+        """See `DrillAction`."""
         await asyncio.sleep(1.0)
         query = "SELECT pg_wal_lsn_diff(pg_last_wal_receive_lsn(), pg_last_wal_replay_lsn())::bigint"
-        behind = {node: await ask(await scene.cluster.direct_dsn(node), query) for node in scene.standbys}
-        if not any(isinstance(lag, int) and lag > 0 for lag in behind.values()):
-            raise NotInjected("replay is not held up by the readers")
-        return "bytes received and not replayed: " + ", ".join(f"{node} {lag}" for node, lag in behind.items())
+        lag_bytes = {
+            node: await query_value(await context.cluster.direct_dsn(node), query) for node in context.standbys
+        }
+        if not any(isinstance(lag, int) and lag > 0 for lag in lag_bytes.values()):
+            raise FaultInjectionError("replay is not held up by the readers")
+        return "bytes received and not replayed: " + ", ".join(f"{node} {lag}" for node, lag in lag_bytes.items())
 
 
 @dataclass(frozen=True, slots=True)
-class WriteDirectly(Action):
+class StartDirectWriters(DrillAction):
     """Sessions of the application on each standby, past the proxy, that try to write all the time."""
 
     @property
-    def words(self) -> str:
-        """See `Action`."""
+    def description(self) -> str:
+        """See `DrillAction`."""
         return "sessions past the proxy try to write on each standby"
 
-    async def perform(self, scene: Scene) -> None:
-        """See `Action`."""
-        cluster = scene.hosted
-        for node in scene.standbys:
+    async def perform(self, context: DrillContext) -> None:
+        """See `DrillAction`."""
+        cluster = context.namespace_cluster
+        for node in context.standbys:
             port, address = cluster.file.ports.nodes[node].postgres, cluster.file.address(node)
-            scene.workload.join(cluster.dsn(port, APP_USER, "app", APP_DATABASE, address), DIRECT_WRITER)
+            context.workload.add_writer(cluster.dsn(port, APP_USER, "app", APP_DATABASE, address), FIRST_DIRECT_WRITER)
 
-    async def proof(self, scene: Scene) -> str:
-        """See `Action`."""
+    async def verify(self, context: DrillContext) -> str:
+        """See `DrillAction`."""
         await asyncio.sleep(1.0)
-        refused = scene.workload.history.sqlstates().get("25006", 0)
+        refused = context.workload.history.count_sqlstates().get("25006", 0)
         if not refused:
-            raise NotInjected("no session met a read-only standby")
+            raise FaultInjectionError("no session met a read-only standby")
         return f"{refused} writes met a read-only standby (SQLSTATE 25006)"
 
 
 @dataclass(frozen=True, slots=True)
-class LowerDurability(Action):
+class StartAsyncWriters(DrillAction):
     """Sessions that set ``synchronous_commit = local`` for themselves."""
 
     count: int = 2
 
     @property
-    def words(self) -> str:
-        """See `Action`."""
+    def description(self) -> str:
+        """See `DrillAction`."""
         return f"{self.count} sessions set synchronous_commit = local"
 
-    async def perform(self, scene: Scene) -> None:
-        """See `Action`."""
-        dsn = scene.cluster.write_dsn + "?options=-csynchronous_commit%3Dlocal"
+    async def perform(self, context: DrillContext) -> None:
+        """See `DrillAction`."""
+        dsn = context.cluster.write_dsn + "?options=-csynchronous_commit%3Dlocal"
         for _ in range(self.count):
-            scene.workload.join(dsn, LOWERED_WRITER, interval_ms=5.0)
+            context.workload.add_writer(dsn, FIRST_ASYNC_WRITER, interval_ms=5.0)
 
 
 @dataclass(frozen=True, slots=True)
-class StopConfirming(Action):
+class SuspendWalReceivers(DrillAction):
     """SIGSTOP of the walreceivers of all standbys: every commit waits for its quorum from now on."""
 
     @property
-    def words(self) -> str:
-        """See `Action`."""
+    def description(self) -> str:
+        """See `DrillAction`."""
         return "no standby confirms anything (SIGSTOP of their walreceivers)"
 
-    async def perform(self, scene: Scene) -> None:
-        """See `Action`."""
-        stopped: list[Process] = []
-        for node in scene.standbys:
-            pid = await ask(await scene.cluster.direct_dsn(node), "SELECT pid FROM pg_stat_wal_receiver")
-            process = Process.of(pid) if isinstance(pid, int) else None
-            if process is None or not process.send(signal.SIGSTOP):
-                raise NotInjected(f"no walreceiver runs on {node}")
+    async def perform(self, context: DrillContext) -> None:
+        """See `DrillAction`."""
+        stopped: list[ProcessHandle] = []
+        for node in context.standbys:
+            pid = await query_value(await context.cluster.direct_dsn(node), "SELECT pid FROM pg_stat_wal_receiver")
+            process = ProcessHandle.from_pid(pid) if isinstance(pid, int) else None
+            if process is None or not process.send_signal(signal.SIGSTOP):
+                raise FaultInjectionError(f"no walreceiver runs on {node}")
             stopped.append(process)
-        scene.keep("walreceivers", stopped)
+        context.save("walreceivers", stopped)
 
         async def go_on() -> None:
             for process in stopped:
-                process.send(signal.SIGCONT)
+                process.send_signal(signal.SIGCONT)
 
-        scene.undo.append(go_on)
+        context.cleanups.append(go_on)
 
-    async def proof(self, scene: Scene) -> str:
-        """See `Action`."""
+    async def verify(self, context: DrillContext) -> str:
+        """See `DrillAction`."""
         await asyncio.sleep(0.1)
-        before = scene.workload.history.acknowledged_at_ms(before_writer=LOWERED_WRITER)
+        before = context.workload.history.acknowledged_at_ms(before_writer=FIRST_ASYNC_WRITER)
         await asyncio.sleep(0.3)
-        after = scene.workload.history.acknowledged_at_ms(before_writer=LOWERED_WRITER)
+        after = context.workload.history.acknowledged_at_ms(before_writer=FIRST_ASYNC_WRITER)
         if len(after) - len(before) > 2:
-            raise NotInjected("writes go on being acknowledged")
+            raise FaultInjectionError("writes go on being acknowledged")
         return "no write is acknowledged any more"
 
 
 @dataclass(frozen=True, slots=True)
-class ConfirmAgain(Action):
+class ResumeWalReceivers(DrillAction):
     """SIGCONT of the walreceivers."""
 
     @property
-    def words(self) -> str:
-        """See `Action`."""
+    def description(self) -> str:
+        """See `DrillAction`."""
         return "the standbys confirm again"
 
-    async def perform(self, scene: Scene) -> None:
-        """See `Action`."""
-        stopped = scene.kept["walreceivers"]
+    async def perform(self, context: DrillContext) -> None:
+        """See `DrillAction`."""
+        stopped = context.saved["walreceiver_pids"]
         assert isinstance(stopped, list)
         for process in stopped:
             process.send(signal.SIGCONT)
 
 
 @dataclass(frozen=True, slots=True)
-class ChangePasswords(Action):
+class ChangePasswords(DrillAction):
     """Somebody gives Holdfast's own roles another password, as one does when an auditor asks for it."""
 
     @property
-    def words(self) -> str:
-        """See `Action`."""
+    def description(self) -> str:
+        """See `DrillAction`."""
         return "somebody changes the passwords of Holdfast's own roles"
 
-    async def perform(self, scene: Scene) -> None:
-        """See `Action`."""
+    async def perform(self, context: DrillContext) -> None:
+        """See `DrillAction`."""
         async with await psycopg.AsyncConnection.connect(
-            await scene.cluster.direct_dsn(scene.primary), autocommit=True
+            await context.cluster.direct_dsn(context.primary), autocommit=True
         ) as connection:
             await connection.execute("ALTER ROLE holdfast_replication PASSWORD 'another one'")
             await connection.execute("ALTER ROLE postgres PASSWORD 'another one'")
 
 
 @dataclass(frozen=True, slots=True)
-class CancelStorm(Action):
+class CancelStorm(DrillAction):
     """Every writer's statement is cancelled, over and over, while its commit waits."""
 
-    for_s: float = 1.0
+    duration_s: float = 1.0
 
     @property
-    def words(self) -> str:
-        """See `Action`."""
-        return f"every writer is cancelled again and again for {self.for_s:g} s"
+    def description(self) -> str:
+        """See `DrillAction`."""
+        return f"every writer is cancelled again and again for {self.duration_s:g} s"
 
-    async def perform(self, scene: Scene) -> None:
-        """See `Action`."""
+    async def perform(self, context: DrillContext) -> None:
+        """See `DrillAction`."""
         loop = asyncio.get_running_loop()
-        until_s, sent = loop.time() + self.for_s, 0
-        while loop.time() < until_s:
+        deadline_s, sent = loop.time() + self.duration_s, 0
+        while loop.time() < deadline_s:
             try:
-                sent += await scene.workload.cancel_writers()
+                sent += await context.workload.cancel_writers()
             except psycopg.Error as error:
-                scene.note(f"a cancel request failed: {str(error).strip()}")
+                context.record_evidence(f"a cancel request failed: {str(error).strip()}")
             await asyncio.sleep(0.05)
-        scene.keep("cancels", sent)
+        context.save("cancels", sent)
 
-    async def proof(self, scene: Scene) -> str:
-        """See `Action`."""
-        if not scene.kept["cancels"]:
-            raise NotInjected("no cancel request was sent")
-        return f"{scene.kept['cancels']} cancel requests were sent through the proxies"
+    async def verify(self, context: DrillContext) -> str:
+        """See `DrillAction`."""
+        if not context.saved["cancels"]:
+            raise FaultInjectionError("no cancel request was sent")
+        return f"{context.saved['cancels']} cancel requests were sent through the proxies"
 
 
 @dataclass(frozen=True, slots=True)
-class CrashBackend(Action):
+class CrashBackend(DrillAction):
     """SIGKILL of one backend of a node: PostgreSQL throws all others out and ends."""
 
-    role: Role
+    role: FaultTarget
 
     @property
-    def words(self) -> str:
-        """See `Action`."""
+    def description(self) -> str:
+        """See `DrillAction`."""
         return f"SIGKILL of one backend of {self.role}"
 
-    async def perform(self, scene: Scene) -> None:
-        """See `Action`."""
-        node = await scene.node(self.role)
+    async def perform(self, context: DrillContext) -> None:
+        """See `DrillAction`."""
+        node = await context.resolve_node(self.role)
         query = "SELECT pid FROM pg_stat_activity WHERE backend_type = 'client backend' AND usename = 'app' LIMIT 1"
-        pid = await ask(await scene.cluster.direct_dsn(node), query)
-        postmaster = scene.hosted.postmaster(node)
-        if not isinstance(pid, int) or postmaster is None or pid not in descendants_of(postmaster.pid):
-            raise NotInjected("the application has no session there")
-        backend = Process.of(pid)
-        scene.keep("fault_at_ms", scene.now_ms())
-        if backend is None or not backend.send(signal.SIGKILL):
-            raise NotInjected("the session had ended")
-        scene.keep("backend", backend)
+        pid = await query_value(await context.cluster.direct_dsn(node), query)
+        postmaster = context.namespace_cluster.postmaster(node)
+        if not isinstance(pid, int) or postmaster is None or pid not in find_descendants(postmaster.pid):
+            raise FaultInjectionError("the application has no session there")
+        backend = ProcessHandle.from_pid(pid)
+        context.save("fault_at_ms", context.now_ms())
+        if backend is None or not backend.send_signal(signal.SIGKILL):
+            raise FaultInjectionError("the session had ended")
+        context.save("backend", backend)
 
-    async def proof(self, scene: Scene) -> str:
-        """See `Action`."""
-        backend = scene.kept["backend"]
-        if not isinstance(backend, Process) or not await asyncio.to_thread(backend.wait, 2.0):
-            raise NotInjected("the backend lives")
+    async def verify(self, context: DrillContext) -> str:
+        """See `DrillAction`."""
+        backend = context.saved["backend"]
+        if not isinstance(backend, ProcessHandle) or not await asyncio.to_thread(backend.wait, 2.0):
+            raise FaultInjectionError("the backend lives")
         return f"backend {backend.pid} is gone"

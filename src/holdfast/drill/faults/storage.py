@@ -7,129 +7,133 @@ import shutil
 from dataclasses import dataclass
 from pathlib import Path
 
-from holdfast.drill.scenario import Action, NotInjected, Role, Scene
-from holdfast.drill.volumes import FrozenVolume, fill, free, is_full
+from holdfast.drill.scenario import DrillAction, DrillContext, FaultInjectionError, FaultTarget
+from holdfast.drill.volumes import FrozenVolume, fill_volume, is_full, remove_ballast
 from holdfast.local import layout as rooms
 from holdfast.local import machine
 
 
 @dataclass(frozen=True, slots=True)
-class StallStorage(Action):
+class StallStorage(DrillAction):
     """The file system of a node takes no write; whoever tries hangs in the kernel."""
 
-    role: Role
+    role: FaultTarget
 
     @property
-    def words(self) -> str:
-        """See `Action`."""
+    def description(self) -> str:
+        """See `DrillAction`."""
         return f"the file system of {self.role} takes no write any more"
 
-    async def perform(self, scene: Scene) -> None:
-        """See `Action`."""
-        place = scene.hosted.layout.node(await scene.node(self.role))
-        frozen = await asyncio.to_thread(FrozenVolume, place)
-        scene.keep("volume", frozen)
-        scene.keep("place", place)
+    async def perform(self, context: DrillContext) -> None:
+        """See `DrillAction`."""
+        mount_point = context.namespace_cluster.layout.node(await context.resolve_node(self.role))
+        frozen = await asyncio.to_thread(FrozenVolume, mount_point)
+        context.save("volume", frozen)
+        context.save("place", mount_point)
 
         async def thaw() -> None:
             await asyncio.to_thread(frozen.thaw)
 
-        scene.undo.append(thaw)
+        context.cleanups.append(thaw)
 
-    async def proof(self, scene: Scene) -> str:
-        """See `Action`."""
-        writer = await asyncio.create_subprocess_exec("touch", str(Path(str(scene.kept["place"])) / "probe"))
+    async def verify(self, context: DrillContext) -> str:
+        """See `DrillAction`."""
+        writer = await asyncio.create_subprocess_exec("touch", str(Path(str(context.saved["place"])) / "probe"))
         try:
             async with asyncio.timeout(0.5):
                 await writer.wait()
         except TimeoutError:
             return "a process that touches a file there does not come back"
-        raise NotInjected("a write on the frozen file system came back")
+        raise FaultInjectionError("a write on the frozen file system came back")
 
 
 @dataclass(frozen=True, slots=True)
-class ThawStorage(Action):
+class ThawStorage(DrillAction):
     """It takes writes again."""
 
     @property
-    def words(self) -> str:
-        """See `Action`."""
+    def description(self) -> str:
+        """See `DrillAction`."""
         return "the file system takes writes again"
 
-    async def perform(self, scene: Scene) -> None:
-        """See `Action`."""
-        volume = scene.kept["volume"]
+    async def perform(self, context: DrillContext) -> None:
+        """See `DrillAction`."""
+        volume = context.saved["volume"]
         assert isinstance(volume, FrozenVolume)
         await asyncio.to_thread(volume.thaw)
 
 
 @dataclass(frozen=True, slots=True)
-class FillDisk(Action):
+class FillDisk(DrillAction):
     """Not a byte is free any more on the file systems of these nodes."""
 
-    roles: tuple[Role, ...]
+    roles: tuple[FaultTarget, ...]
 
     @property
-    def words(self) -> str:
-        """See `Action`."""
+    def description(self) -> str:
+        """See `DrillAction`."""
         return f"the disk of {' and of '.join(self.roles)} is full"
 
-    async def perform(self, scene: Scene) -> None:
-        """See `Action`."""
-        places = [scene.hosted.layout.node(await scene.node(role)) for role in self.roles]
-        scene.keep("places", places)
-        for place in places:
-            await asyncio.to_thread(fill, place)
+    async def perform(self, context: DrillContext) -> None:
+        """See `DrillAction`."""
+        mount_points = [context.namespace_cluster.layout.node(await context.resolve_node(role)) for role in self.roles]
+        context.save("places", mount_points)
+        for mount_point in mount_points:
+            await asyncio.to_thread(fill_volume, mount_point)
 
-    async def proof(self, scene: Scene) -> str:
-        """See `Action`."""
-        places = _places(scene)
+    async def verify(self, context: DrillContext) -> str:
+        """See `DrillAction`."""
+        mount_points = _get_mount_points(context)
         # What PostgreSQL frees is taken by it again: one page is all that is asked for.
-        full = [place.name for place in places if await asyncio.to_thread(is_full, place)]
+        full = [mount_point.name for mount_point in mount_points if await asyncio.to_thread(is_full, mount_point)]
         if not full:
-            raise NotInjected(f"there is room on {', '.join(place.name for place in places)}")
+            raise FaultInjectionError(f"there is room on {', '.join(mount_point.name for mount_point in mount_points)}")
         return f"a page more does not fit on {', '.join(full)}"
 
 
 @dataclass(frozen=True, slots=True)
-class FreeDisk(Action):
+class FreeDisk(DrillAction):
     """Somebody makes room."""
 
     @property
-    def words(self) -> str:
-        """See `Action`."""
+    def description(self) -> str:
+        """See `DrillAction`."""
         return "somebody makes room"
 
-    async def perform(self, scene: Scene) -> None:
-        """See `Action`."""
-        for place in _places(scene):
-            await asyncio.to_thread(free, place)
+    async def perform(self, context: DrillContext) -> None:
+        """See `DrillAction`."""
+        for mount_point in _get_mount_points(context):
+            await asyncio.to_thread(remove_ballast, mount_point)
 
 
-def _places(scene: Scene) -> list[Path]:
-    places = scene.kept.get("places")
-    return [place for place in places if isinstance(place, Path)] if isinstance(places, list) else []
+def _get_mount_points(context: DrillContext) -> list[Path]:
+    mount_points = context.saved.get("places")
+    return (
+        [mount_point for mount_point in mount_points if isinstance(mount_point, Path)]
+        if isinstance(mount_points, list)
+        else []
+    )
 
 
 @dataclass(frozen=True, slots=True)
-class LoseDisk(Action):
+class WipeDisk(DrillAction):
     """The lost host gets a new, empty disk: data directory and promise are gone."""
 
     @property
-    def words(self) -> str:
-        """See `Action`."""
+    def description(self) -> str:
+        """See `DrillAction`."""
         return "the lost host gets an empty disk"
 
-    async def perform(self, scene: Scene) -> None:
-        """See `Action`."""
-        cluster, node = scene.hosted, str(scene.kept["host"])
-        place = cluster.layout.node(node)
-        await asyncio.to_thread(shutil.rmtree, place)
-        owner = machine.owner_ids(cluster.file.os_user)
+    async def perform(self, context: DrillContext) -> None:
+        """See `DrillAction`."""
+        cluster, node = context.namespace_cluster, str(context.saved["host"])
+        mount_point = cluster.layout.node(node)
+        await asyncio.to_thread(shutil.rmtree, mount_point)
+        owner = machine.get_owner_ids(cluster.file.os_user)
         rooms.make_node_directories(cluster.layout, cluster.file, node, owner)
 
-    async def proof(self, scene: Scene) -> str:
-        """See `Action`."""
-        if scene.hosted.layout.data_dir(str(scene.kept["host"])).exists():
-            raise NotInjected("the data directory is still there")
+    async def verify(self, context: DrillContext) -> str:
+        """See `DrillAction`."""
+        if context.namespace_cluster.layout.data_dir(str(context.saved["host"])).exists():
+            raise FaultInjectionError("the data directory is still there")
         return "no data directory is there"

@@ -9,47 +9,49 @@ from pathlib import Path
 
 import psycopg
 
-from holdfast.drill.scenario import NotInjected, Scene
+from holdfast.drill.scenario import DrillContext, FaultInjectionError
 from holdfast.model.errors import HoldfastError
 
-BACK_S = 60.0
-LOOK_S = 0.2
+RESTART_TIMEOUT_S = 60.0
+POLL_INTERVAL_S = 0.2
 
 
-async def chill_standbys(scene: Scene) -> None:
+async def clear_standby_caches(context: DrillContext) -> None:
     """Have each started anew, after a restartpoint so that little is replayed again; raises NotInjected."""
-    cluster, leader = scene.cluster, (await scene.register()).committed.leader.node
-    scene.tell("standbys are started anew, to have cold caches")
+    cluster, leader = context.cluster, (await context.read_cluster_state()).committed.leader.node
+    context.report_progress("standbys are started anew, to have cold caches")
     try:
-        async with asyncio.timeout(BACK_S):
-            await _until(scene, leader, "CHECKPOINT")
-            lsn = await _until(scene, leader, "SELECT pg_current_wal_flush_lsn()::text")
+        async with asyncio.timeout(RESTART_TIMEOUT_S):
+            await _poll_until_true(context, leader, "CHECKPOINT")
+            lsn = await _poll_until_true(context, leader, "SELECT pg_current_wal_flush_lsn()::text")
             for node in (node for node in cluster.nodes if node != leader):
-                await _until(scene, node, "SELECT pg_last_wal_replay_lsn() >= %s::pg_lsn", lsn)
-                await _until(scene, node, "CHECKPOINT")
+                await _poll_until_true(context, node, "SELECT pg_last_wal_replay_lsn() >= %s::pg_lsn", lsn)
+                await _poll_until_true(context, node, "CHECKPOINT")
                 await cluster.kill_postgres(node)
-                await _until(scene, node, "SELECT count(*) FROM pg_stat_wal_receiver WHERE status = 'streaming'")
-                await asyncio.to_thread(_evict, scene.hosted.layout.data_dir(node) / "base")
-                await cluster.wait_until_whole(BACK_S)
-                scene.note(f"{node} was started anew: its caches are cold")
+                await _poll_until_true(
+                    context, node, "SELECT count(*) FROM pg_stat_wal_receiver WHERE status = 'streaming'"
+                )
+                await asyncio.to_thread(_evict_page_cache, context.namespace_cluster.layout.data_dir(node) / "base")
+                await cluster.wait_until_healthy(RESTART_TIMEOUT_S)
+                context.record_evidence(f"{node} was started anew: its caches are cold")
     except TimeoutError:
-        raise NotInjected(f"the standbys were not started anew within {BACK_S:g} s") from None
+        raise FaultInjectionError(f"the standbys were not started anew within {RESTART_TIMEOUT_S:g} s") from None
 
 
-async def _until(scene: Scene, node: str, statement: str, *values: object) -> object:
+async def _poll_until_true(context: DrillContext, node: str, statement: str, *values: object) -> object:
     """Ask a server until it is done, with a value that is true if it has any."""
     while True:
         with suppress(psycopg.OperationalError, HoldfastError):
-            dsn = await scene.cluster.direct_dsn(node)
+            dsn = await context.cluster.direct_dsn(node)
             async with await psycopg.AsyncConnection.connect(dsn, autocommit=True) as session:
                 cursor = await session.execute(statement.encode(), values)
                 ((value,),) = await cursor.fetchall() if cursor.description else [(True,)]
                 if value:
                     return value
-        await asyncio.sleep(LOOK_S)
+        await asyncio.sleep(POLL_INTERVAL_S)
 
 
-def _evict(directory: Path) -> None:
+def _evict_page_cache(directory: Path) -> None:
     """Take files out of the kernel's cache, too (posix_fadvise(2)); a file system in memory keeps them."""
     for path in directory.glob("*/*"):
         with suppress(OSError), path.open("rb") as file:

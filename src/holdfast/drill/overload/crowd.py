@@ -7,11 +7,11 @@ from collections.abc import Mapping, Sequence
 from dataclasses import asdict, dataclass
 from typing import Any, NamedTuple
 
-GAVE_UP = "gave up"
+CLIENT_TIMEOUT = "gave up"
 """In place of an SQLSTATE: the client had no answer within its patience."""
-CUT_OFF = "cut off"
+CONNECTION_LOST = "cut off"
 """In place of an SQLSTATE: the connection was lost, or could not be made."""
-SHED = frozenset({"53300", "53400", "57P03", GAVE_UP})
+REJECTION_CODES = frozenset({"53300", "53400", "57P03", CLIENT_TIMEOUT})
 """Refused by who protects the server, or never served. Anything else is a connection that was lost, or an error."""
 UNFINISHED = "unfinished"
 """In place of an SQLSTATE: the load ended first."""
@@ -21,7 +21,7 @@ STALE = "stale"
 
 
 @dataclass(frozen=True, slots=True)
-class Crowd:
+class ClientGroup:
     """Clients with one ``application_name``, by which the policy knows their class."""
 
     name: str
@@ -31,11 +31,11 @@ class Crowd:
     """Connections, each with one statement at a time."""
     rate_per_s: float = 0.0
     """Statements that become due in a second, whether or not earlier ones are answered; 0: as soon as one is."""
-    capacities: float = 0.0
+    capacity_multiple: float = 0.0
     """The same as a multiple of what the server was measured to do."""
-    patience_s: float = 30.0
+    timeout_s: float = 30.0
     """A client that has waited for so long gives up, and asks again at once."""
-    newcomers: bool = False
+    login_storm: bool = False
     """Whether each one logs in when it is due, asks one thing, never gives up and stays; so many ``clients`` come."""
 
     def to_dict(self) -> dict[str, Any]:
@@ -43,31 +43,31 @@ class Crowd:
         return asdict(self)
 
 
-class Answer(NamedTuple):
-    """What became of one statement. Unix milliseconds; ``took_ms`` counts from when it was due."""
+class StatementResult(NamedTuple):
+    """What became of one statement. Unix milliseconds; ``duration_ms`` counts from when it was due."""
 
     at_ms: float
-    took_ms: float
+    duration_ms: float
     error: str
     """An SQLSTATE, or what stands in its place; empty if it was done."""
 
 
 @dataclass(frozen=True, slots=True)
-class Report:
+class GeneratorReport:
     """What a generator says at its end."""
 
-    answers: Mapping[str, Sequence[Answer]]
+    results: Mapping[str, Sequence[StatementResult]]
     """By the name of the crowd."""
-    late_ms: float
+    loop_lag_ms: float
     """By how much the generator's own clock was late, at the 99th percentile."""
-    cpu_share: float
+    cpu_fraction: float
     """Of one core, what the generator used."""
 
     @classmethod
-    def from_dict(cls, raw: Mapping[str, Any]) -> Report:
+    def from_dict(cls, raw: Mapping[str, Any]) -> GeneratorReport:
         """Read what the generator's process wrote."""
-        answers = {name: [Answer(*each) for each in found] for name, found in raw["answers"].items()}
-        return cls(answers, raw["late_ms"], raw["cpu_share"])
+        results = {name: [StatementResult(*fields) for fields in entries] for name, entries in raw["results"].items()}
+        return cls(results, raw["loop_lag_ms"], raw["cpu_fraction"])
 
     def to_dict(self) -> dict[str, Any]:
         """A form for JSON."""
@@ -75,7 +75,7 @@ class Report:
 
 
 @dataclass(frozen=True, slots=True)
-class Felt:
+class ClientStats:
     """What one crowd met within a window of time."""
 
     tps: float
@@ -90,19 +90,19 @@ class Felt:
     """Reads that showed less than their client had written."""
 
     @classmethod
-    def of(cls, answers: Sequence[Answer], from_ms: float, to_ms: float) -> Felt:
+    def from_results(cls, results: Sequence[StatementResult], from_ms: float, to_ms: float) -> ClientStats:
         """From what became of statements in that window; if nothing did, a wait as long as the window is assumed."""
-        there = [answer for answer in answers if from_ms <= answer.at_ms < to_ms]
-        done = sum(not answer.error for answer in there)
-        refused = sum(answer.error in SHED for answer in there)
-        stale = sum(answer.error == STALE for answer in there)
-        failed = len(there) - refused - stale - sum(answer.error in ("", UNFINISHED) for answer in there)
-        took_ms = sorted(answer.took_ms for answer in there if answer.error in ("", UNFINISHED, STALE))
-        took_ms = took_ms or [to_ms - from_ms]
+        in_window = [result for result in results if from_ms <= result.at_ms < to_ms]
+        done = sum(not result.error for result in in_window)
+        refused = sum(result.error in REJECTION_CODES for result in in_window)
+        stale = sum(result.error == STALE for result in in_window)
+        failed = len(in_window) - refused - stale - sum(result.error in ("", UNFINISHED) for result in in_window)
+        duration_ms = sorted(result.duration_ms for result in in_window if result.error in ("", UNFINISHED, STALE))
+        duration_ms = duration_ms or [to_ms - from_ms]
         tps = 1000 * done / (to_ms - from_ms)
-        return cls(tps, percentile(took_ms, 0.5), percentile(took_ms, 0.99), refused, failed, stale)
+        return cls(tps, percentile(duration_ms, 0.5), percentile(duration_ms, 0.99), refused, failed, stale)
 
 
-def percentile(ordered: Sequence[float], share: float) -> float:
+def percentile(ordered: Sequence[float], fraction: float) -> float:
     """The value that a ``share`` of an ordered, non-empty sequence does not exceed."""
-    return ordered[max(0, math.ceil(share * len(ordered)) - 1)]
+    return ordered[max(0, math.ceil(fraction * len(ordered)) - 1)]

@@ -13,209 +13,242 @@ from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass, field
 from typing import Final
 
-from holdfast.drill.faults.reads import CatchUp, FallBehind
+from holdfast.drill.faults.reads import PauseStandbyReplay, ResumeStandbyReplay
 from holdfast.drill.overload.compare import (
-    BEFORE_S,
-    COMPARISON,
-    FIRST_S,
-    JUDGED_S,
-    NORMAL_S,
-    SETTLED_S,
-    Comparison,
-    Half,
-    Trouble,
-    without,
+    BASELINE_S,
+    COMPARISON_KEY,
+    LEAD_IN_S,
+    MEASURE_S,
+    SETTLE_S,
+    WARM_UP_S,
+    OverloadComparison,
+    OverloadScenario,
+    OverloadTrial,
+    build_policy_reset,
 )
-from holdfast.drill.overload.crowd import Felt
-from holdfast.drill.pairs import Count, Pairs
-from holdfast.drill.scenario import Action, Drill, Expectation, Load, NotInjected, Role, Scene, Step
-from holdfast.local.orders import order
-from holdfast.local.ramp import read_proxy
+from holdfast.drill.overload.crowd import ClientStats
+from holdfast.drill.pairs import PairCounters, ReadYourWritesChecker
+from holdfast.drill.scenario import (
+    Drill,
+    DrillAction,
+    DrillContext,
+    DrillStep,
+    Expectation,
+    FaultInjectionError,
+    FaultTarget,
+    WorkloadSpec,
+)
+from holdfast.local.orders import send_request
+from holdfast.local.ramp import read_proxy_status
 from holdfast.model.errors import HoldfastError
 
-LAG_MAX_MS, BACK_MS = 1000, 2000
-LATE_MS = 3000
+MAX_LAG_MS, READMIT_DELAY_MS = 1000, 2000
+TOLERANCE_MS = 3000
 """A proxy looks four times a second; on a busy machine it is later."""
-NORMAL_MAX_MS = 2000
-BACK_WITHIN_S = 30.0
-LOOK_S = 0.1
+MAX_BASELINE_P99_MS = 2000
+READMIT_TIMEOUT_S = 30.0
+POLL_INTERVAL_S = 0.1
 CLIENTS = 8
 THINK_MS = 100.0
 """Up to so long passes between a write and its read."""
 
-BEHIND: Final = Trouble(
+LAG_SCENARIO: Final = OverloadScenario(
     "a standby replays nothing any more, while clients read what they have just written",
     (),
-    {"read_lag_max_ms": LAG_MAX_MS, "read_back_ms": BACK_MS},
-    unprotected={"read_lag_max_ms": 600_000},
+    {"max_read_lag_ms": MAX_LAG_MS, "standby_readmit_delay_ms": READMIT_DELAY_MS},
+    unprotected_policy={"max_read_lag_ms": 600_000},
     unit="right answers",
 )
 
 
 @dataclass(frozen=True, slots=True)
-class Look:
+class ReadRoutingSample:
     """What a proxy said of one standby, and when (Unix milliseconds)."""
 
     at_ms: float
-    is_read_from: bool
-    left: int
+    serves_reads: bool
+    exclusions: int
     """How often it had left."""
 
 
 @dataclass(slots=True)
-class Membership:
+class ReadRoutingHistory:
     """Whether a standby left those that are read from when it fell behind, and when it came back."""
 
-    looks: list[Look] = field(default_factory=list)
+    samples: list[ReadRoutingSample] = field(default_factory=list)
     paused_ms: float = 0.0
     resumed_ms: float = 0.0
 
     @property
-    def left_after_ms(self) -> float | None:
+    def excluded_after_ms(self) -> float | None:
         """Since it replayed nothing any more."""
         return next(
-            (k.at_ms - self.paused_ms for k in self.looks if not k.is_read_from and k.at_ms >= self.paused_ms), None
+            (k.at_ms - self.paused_ms for k in self.samples if not k.serves_reads and k.at_ms >= self.paused_ms), None
         )
 
     @property
-    def back_after_ms(self) -> float | None:
+    def readmitted_after_ms(self) -> float | None:
         """Since it replayed again."""
         return next(
-            (k.at_ms - self.resumed_ms for k in self.looks if k.is_read_from and k.at_ms >= self.resumed_ms), None
+            (k.at_ms - self.resumed_ms for k in self.samples if k.serves_reads and k.at_ms >= self.resumed_ms), None
         )
 
-    def problems(self) -> list[str]:
+    def find_problems(self) -> list[str]:
         """What is wrong with that."""
-        left_ms, back_ms = self.left_after_ms, self.back_after_ms
-        if left_ms is None:
+        excluded_ms, readmitted_ms = self.excluded_after_ms, self.readmitted_after_ms
+        if excluded_ms is None:
             return ["the standby that replayed nothing was read from all the time"]
-        found = []
-        if not LAG_MAX_MS <= left_ms <= LAG_MAX_MS + LATE_MS:
-            found.append(f"the standby left {left_ms:.0f} ms after it had replayed last; the bound is {LAG_MAX_MS} ms")
-        if back_ms is None:
-            found.append(f"the standby replayed again, and was not read from within {BACK_WITHIN_S:g} s")
-        elif back_ms < BACK_MS:
-            found.append(f"the standby was read from after {back_ms:.0f} ms, before it had kept up for {BACK_MS} ms")
-        if (times := self.looks[-1].left - self.looks[0].left) > 1:
-            found.append(f"the standby came and went: it left {times} times")
-        return found
+        problems = []
+        if not MAX_LAG_MS <= excluded_ms <= MAX_LAG_MS + TOLERANCE_MS:
+            problems.append(
+                f"the standby left {excluded_ms:.0f} ms after it had replayed last; the bound is {MAX_LAG_MS} ms"
+            )
+        if readmitted_ms is None:
+            problems.append(f"the standby replayed again, and was not read from within {READMIT_TIMEOUT_S:g} s")
+        elif readmitted_ms < READMIT_DELAY_MS:
+            problems.append(
+                f"the standby was read from after {readmitted_ms:.0f} ms, before it had kept up for {READMIT_DELAY_MS} ms"
+            )
+        if (times := self.samples[-1].exclusions - self.samples[0].exclusions) > 1:
+            problems.append(f"the standby came and went: it left {times} times")
+        return problems
 
 
 @dataclass(frozen=True, slots=True)
-class CompareReads(Action):
+class CompareReads(DrillAction):
     """Measure what is normal, then the same standby falls behind with protection off and on."""
 
     @property
-    def words(self) -> str:
-        """See `Action`."""
-        return BEHIND.words
+    def description(self) -> str:
+        """See `DrillAction`."""
+        return LAG_SCENARIO.description
 
-    async def perform(self, scene: Scene) -> None:
-        """See `Action`."""
+    async def perform(self, context: DrillContext) -> None:
+        """See `DrillAction`."""
 
         async def reset() -> None:
-            await order(scene.hosted, "/policy", without({**BEHIND.protection, **BEHIND.unprotected}))
+            await send_request(
+                context.namespace_cluster,
+                "/policy",
+                build_policy_reset({**LAG_SCENARIO.protected_policy, **LAG_SCENARIO.unprotected_policy}),
+            )
 
-        scene.undo.append(reset)
-        scene.undo.append(lambda: CatchUp(Role.STANDBY).perform(scene))
-        scene.tell("nothing yet: what is normal?")
-        async with _reading(scene, protected=True) as pairs:
-            await asyncio.sleep(NORMAL_S)
+        context.cleanups.append(reset)
+        context.cleanups.append(lambda: ResumeStandbyReplay(FaultTarget.STANDBY).perform(context))
+        context.report_progress("nothing yet: what is normal?")
+        async with _run_read_checks(context, protected=True) as checker:
+            await asyncio.sleep(BASELINE_S)
             now_ms = time.time() * 1000
-            normal = Felt.of(pairs.answers, now_ms - 1000 * (NORMAL_S - FIRST_S), now_ms)
-        scene.note(f"normal: {normal.tps:.0f} right answers a second, 99th percentile {normal.p99_ms:.1f} ms")
-        if normal.p99_ms > NORMAL_MAX_MS:
-            raise NotInjected(
-                f"one client in a hundred waits for {normal.p99_ms:.0f} ms before anything happens: this machine has "
+            baseline = ClientStats.from_results(checker.results, now_ms - 1000 * (BASELINE_S - WARM_UP_S), now_ms)
+        context.record_evidence(
+            f"normal: {baseline.tps:.0f} right answers a second, 99th percentile {baseline.p99_ms:.1f} ms"
+        )
+        if baseline.p99_ms > MAX_BASELINE_P99_MS:
+            raise FaultInjectionError(
+                f"one client in a hundred waits for {baseline.p99_ms:.0f} ms before anything happens: this machine has "
                 "too much other work to compare anything"
             )
-        unprotected = await self._half(scene, normal, protected=False)
-        protected = await self._half(scene, normal, protected=True)
-        found = Comparison(BEHIND, None, unprotected, protected)
-        scene.keep(COMPARISON, found)
-        for problem in found.problems():
-            scene.problem(problem)
+        unprotected = await self._run_trial(context, baseline, protected=False)
+        protected = await self._run_trial(context, baseline, protected=True)
+        comparison = OverloadComparison(LAG_SCENARIO, None, unprotected, protected)
+        context.save(COMPARISON_KEY, comparison)
+        for problem in comparison.find_problems():
+            context.record_problem(problem)
 
-    async def _half(self, scene: Scene, normal: Felt, *, protected: bool) -> Half:
-        scene.tell(f"{BEHIND.words}, with protection {'on' if protected else 'off'}")
-        await order(scene.hosted, "/policy", dict(BEHIND.protection if protected else BEHIND.unprotected))
-        node, epoch = await scene.node(Role.STANDBY), (await scene.register()).epoch
-        await _until_read_from(scene, node)
-        membership = Membership()
-        async with _reading(scene, protected=protected) as pairs, _watched(scene, node, membership):
-            await asyncio.sleep(BEFORE_S)
-            began_ms = membership.paused_ms = time.time() * 1000
-            fault = FallBehind(Role.STANDBY)
-            await fault.perform(scene)
-            scene.note(await fault.proof(scene))
-            await asyncio.sleep(SETTLED_S + JUDGED_S - (time.time() * 1000 - began_ms) / 1000)
-            judged_ms = began_ms + 1000 * SETTLED_S
-            ends_ms = judged_ms + 1000 * JUDGED_S
-            membership.resumed_ms = time.time() * 1000
-            await CatchUp(Role.STANDBY).perform(scene)
-            if protected:
-                await _until_back(membership)
-            await pairs.stop()
-        if protected:
-            await _judge(scene, pairs, membership)
-        felt, whole = Felt.of(pairs.answers, judged_ms, ends_ms), Felt.of(pairs.answers, began_ms, ends_ms)
-        scene.note(
-            f"protection {'on' if protected else 'off'}: {felt.tps:.0f} right answers a second, 99th percentile "
-            f"{felt.p99_ms:.1f} ms, {whole.stale} stale, {whole.failed} failed"
+    async def _run_trial(self, context: DrillContext, baseline: ClientStats, *, protected: bool) -> OverloadTrial:
+        context.report_progress(f"{LAG_SCENARIO.description}, with protection {'on' if protected else 'off'}")
+        await send_request(
+            context.namespace_cluster,
+            "/policy",
+            dict(LAG_SCENARIO.protected_policy if protected else LAG_SCENARIO.unprotected_policy),
         )
-        return Half(felt, whole, (await scene.register()).epoch - epoch, began_ms, pairs.answers, normal)
+        node, epoch = await context.resolve_node(FaultTarget.STANDBY), (await context.read_cluster_state()).epoch
+        await _wait_until_serving_reads(context, node)
+        history = ReadRoutingHistory()
+        async with _run_read_checks(context, protected=protected) as checker, _monitor_standby(context, node, history):
+            await asyncio.sleep(LEAD_IN_S)
+            started_ms = history.paused_ms = time.time() * 1000
+            fault = PauseStandbyReplay(FaultTarget.STANDBY)
+            await fault.perform(context)
+            context.record_evidence(await fault.verify(context))
+            await asyncio.sleep(SETTLE_S + MEASURE_S - (time.time() * 1000 - started_ms) / 1000)
+            measure_from_ms = started_ms + 1000 * SETTLE_S
+            ends_ms = measure_from_ms + 1000 * MEASURE_S
+            history.resumed_ms = time.time() * 1000
+            await ResumeStandbyReplay(FaultTarget.STANDBY).perform(context)
+            if protected:
+                await _wait_until_readmitted(history)
+            await checker.stop()
+        if protected:
+            await _evaluate(context, checker, history)
+        stats, overall = (
+            ClientStats.from_results(checker.results, measure_from_ms, ends_ms),
+            ClientStats.from_results(checker.results, started_ms, ends_ms),
+        )
+        context.record_evidence(
+            f"protection {'on' if protected else 'off'}: {stats.tps:.0f} right answers a second, 99th percentile "
+            f"{stats.p99_ms:.1f} ms, {overall.stale} stale, {overall.failed} failed"
+        )
+        return OverloadTrial(
+            stats, overall, (await context.read_cluster_state()).epoch - epoch, started_ms, checker.results, baseline
+        )
 
 
 @asynccontextmanager
-async def _reading(scene: Scene, *, protected: bool) -> AsyncIterator[Pairs]:
+async def _run_read_checks(context: DrillContext, *, protected: bool) -> AsyncIterator[ReadYourWritesChecker]:
     """Clients that write and read, through both proxies: a token of one is read through the other."""
-    hosted = scene.hosted
-    pairs = Pairs(
-        (hosted.write_dsn, hosted.write_dsn_turned),
+    cluster = context.namespace_cluster
+    checker = ReadYourWritesChecker(
+        (cluster.write_dsn, cluster.alternate_write_dsn),
         clients=CLIENTS,
-        schema=f"{scene.workload.schema}_pairs",
+        schema=f"{context.workload.schema}_pairs",
         think_ms=THINK_MS,
-        read_dsn=None if protected else hosted.read_dsn,
+        read_dsn=None if protected else cluster.read_dsn,
     )
-    await pairs.setup()
-    pairs.start()
+    await checker.setup()
+    checker.start()
     try:
-        yield pairs
+        yield checker
     finally:
-        await pairs.close()
+        await checker.close()
 
 
-async def _look(scene: Scene, node: str) -> tuple[Look, float | None] | None:
+async def _poll_standby(context: DrillContext, node: str) -> tuple[ReadRoutingSample, float | None] | None:
     """What the first proxy says of a standby, and how far it is behind; None if it knows nothing of it."""
-    said = (await read_proxy(scene.hosted))["reads"]["standbys"]
-    for standby in said:
+    standbys = (await read_proxy_status(context.namespace_cluster))["reads"]["standbys"]
+    for standby in standbys:
         if standby["node"] == node:
-            return Look(time.time() * 1000, standby["read_from"], standby["left"]), standby["lag_ms"]
+            return ReadRoutingSample(time.time() * 1000, standby["read_from"], standby["left"]), standby["lag_ms"]
     return None
 
 
-async def _until_read_from(scene: Scene, node: str) -> None:
+async def _wait_until_serving_reads(context: DrillContext, node: str) -> None:
     """The standby has caught up and is read from; raises NotInjected."""
     with suppress(TimeoutError):
-        async with asyncio.timeout(BACK_WITHIN_S):
+        async with asyncio.timeout(READMIT_TIMEOUT_S):
             while True:
-                seen = await _look(scene, node)
-                if seen is not None and seen[0].is_read_from and seen[1] is not None and seen[1] < LAG_MAX_MS / 2:
+                sample = await _poll_standby(context, node)
+                if (
+                    sample is not None
+                    and sample[0].serves_reads
+                    and sample[1] is not None
+                    and sample[1] < MAX_LAG_MS / 2
+                ):
                     return
-                await asyncio.sleep(LOOK_S)
-    raise NotInjected(f"{node} is not read from before anything happens to it: it cannot be seen to leave")
+                await asyncio.sleep(POLL_INTERVAL_S)
+    raise FaultInjectionError(f"{node} is not read from before anything happens to it: it cannot be seen to leave")
 
 
 @asynccontextmanager
-async def _watched(scene: Scene, node: str, membership: Membership) -> AsyncIterator[None]:
+async def _monitor_standby(context: DrillContext, node: str, history: ReadRoutingHistory) -> AsyncIterator[None]:
     """Note what the proxy says of the standby until the block ends."""
 
     async def watch() -> None:
         while True:
             with suppress(HoldfastError):  # one answer that is late
-                if (seen := await _look(scene, node)) is not None:
-                    membership.looks.append(seen[0])
-            await asyncio.sleep(LOOK_S)
+                if (sample := await _poll_standby(context, node)) is not None:
+                    history.samples.append(sample[0])
+            await asyncio.sleep(POLL_INTERVAL_S)
 
     task = asyncio.create_task(watch())
     try:
@@ -225,46 +258,48 @@ async def _watched(scene: Scene, node: str, membership: Membership) -> AsyncIter
         await asyncio.wait([task])
 
 
-async def _until_back(membership: Membership) -> None:
+async def _wait_until_readmitted(history: ReadRoutingHistory) -> None:
     with suppress(TimeoutError):
-        async with asyncio.timeout(BACK_WITHIN_S):
-            while membership.back_after_ms is None:  # noqa: ASYNC110 - the proxy is asked, not watched
-                await asyncio.sleep(LOOK_S)
+        async with asyncio.timeout(READMIT_TIMEOUT_S):
+            while history.readmitted_after_ms is None:  # noqa: ASYNC110 - the proxy is asked, not watched
+                await asyncio.sleep(POLL_INTERVAL_S)
 
 
-async def _judge(scene: Scene, pairs: Pairs, membership: Membership) -> None:
+async def _evaluate(context: DrillContext, checker: ReadYourWritesChecker, history: ReadRoutingHistory) -> None:
     """With protection on: nobody was shown less than what he had written, and standbys answered."""
-    for name, count in (("in the session that wrote", pairs.session), ("by token", pairs.token)):
-        _judge_count(scene, name, count)
-    on_standbys = await pairs.read_on([await scene.cluster.direct_dsn(node) for node in scene.standbys])
-    share = 100 * on_standbys / pairs.made if pairs.made else 0.0
-    scene.note(f"{pairs.made} pairs of a write and a read; standbys answered {on_standbys} reads ({share:.0f} %)")
+    for name, count in (("in the session that wrote", checker.session), ("by token", checker.token)):
+        _evaluate_counters(context, name, count)
+    on_standbys = await checker.count_reads_on([await context.cluster.direct_dsn(node) for node in context.standbys])
+    share = 100 * on_standbys / checker.completed if checker.completed else 0.0
+    context.record_evidence(
+        f"{checker.completed} pairs of a write and a read; standbys answered {on_standbys} reads ({share:.0f} %)"
+    )
     if not on_standbys:
-        scene.problem("no standby answered a read, although one was up to date all the time")
-    if membership.left_after_ms is not None and membership.back_after_ms is not None:
-        scene.note(
-            f"the standby was not read from any more {membership.left_after_ms:.0f} ms after it had replayed last, and "
-            f"again {membership.back_after_ms:.0f} ms after it went on"
+        context.record_problem("no standby answered a read, although one was up to date all the time")
+    if history.excluded_after_ms is not None and history.readmitted_after_ms is not None:
+        context.record_evidence(
+            f"the standby was not read from any more {history.excluded_after_ms:.0f} ms after it had replayed last, and "
+            f"again {history.readmitted_after_ms:.0f} ms after it went on"
         )
-    for problem in membership.problems():
-        scene.problem(problem)
+    for problem in history.find_problems():
+        context.record_problem(problem)
 
 
-def _judge_count(scene: Scene, name: str, count: Count) -> None:
-    scene.note(f"{name}: {count.pairs} pairs, {count.stale} stale, {count.errors} errors")
+def _evaluate_counters(context: DrillContext, name: str, count: PairCounters) -> None:
+    context.record_evidence(f"{name}: {count.pairs} pairs, {count.stale} stale, {count.errors} errors")
     if not count.pairs:
-        scene.problem(f"{name}: no pair was made")
+        context.record_problem(f"{name}: no pair was made")
     if count.stale or count.errors:
-        scene.problem(f"{name}: {count.stale} stale reads, {count.errors} errors: {'; '.join(count.examples)}")
+        context.record_problem(f"{name}: {count.stale} stale reads, {count.errors} errors: {'; '.join(count.examples)}")
 
 
 REPLICA_LAG = Drill(
     "replica-lag",
     "A standby falls behind while clients read what they have just written",
     "nobody is shown less than what he has written; the standby is left out until it has kept up for a while",
-    steps=(Step(CompareReads()),),
-    expect=Expectation(failover=False, stall_ms=1000, worst_stall_ms=1000),
-    load=Load(writers=4, readers=2, fresh_readers=1, long_writers=0, idle=10, rate_per_s=40),
-    watch_s=0.0,
+    steps=(DrillStep(CompareReads()),),
+    expect=Expectation(failover=False, target_stall_ms=1000, max_stall_ms=1000),
+    load=WorkloadSpec(writers=4, readers=2, primary_readers=1, long_writers=0, idle=10, rate_per_s=40),
+    observe_s=0.0,
     scenarios=("B4",),
 )

@@ -18,95 +18,99 @@ from functools import cache, partial
 
 from psycopg.conninfo import conninfo_to_dict
 
-from holdfast.drill.overload.crowd import CUT_OFF, UNFINISHED
+from holdfast.drill.overload.crowd import CONNECTION_LOST, UNFINISHED
 from holdfast.wire import messages as m
-from holdfast.wire.frames import FrameCutter
+from holdfast.wire.frames import FrameDecoder
 from holdfast.wire.scram import MECHANISM, ScramClient, derive_keys
 
 _READ_BYTES = 4096
-_QUESTION = m.query("SELECT 1")
+_QUERY = m.query("SELECT 1")
 _RESET_AT_CLOSE = struct.pack("ii", 1, 0)
 """Else the kernel goes on knocking for those who never got in, all at once, while the next half is measured."""
 
 
 @dataclass(slots=True)
-class _Newcomer:
+class _PendingLogin:
     sock: socket.socket
     due_s: float
     scram: ScramClient
-    cutter: FrameCutter = field(default_factory=FrameCutter)
-    has_asked: bool = False
+    decoder: FrameDecoder = field(default_factory=FrameDecoder)
+    query_sent: bool = False
 
 
-class Newcomers:
+class LoginStorm:
     """Connections of one user, that stay open until `close`. Made and used in a running event loop."""
 
-    def __init__(self, dsn: str, name: str, ended: Callable[[float, str], None]) -> None:
+    def __init__(self, dsn: str, name: str, on_finished: Callable[[float, str], None]) -> None:
         """``ended`` is told once of each: when he was due, and what went wrong, as in an `Answer`."""
-        to = {key: str(value) for key, value in conninfo_to_dict(dsn).items()}
-        self._address = to["host"].split(",")[0], int(to["port"].split(",")[0])
-        self._greeting = m.startup_message({"user": to["user"], "database": to["dbname"], "application_name": name})
-        self._keys = cache(partial(derive_keys, to["password"]))
-        self._ended = ended
-        self._open: list[socket.socket] = []
-        self._coming: dict[int, _Newcomer] = {}
+        params = {key: str(value) for key, value in conninfo_to_dict(dsn).items()}
+        self._address = params["host"].split(",")[0], int(params["port"].split(",")[0])
+        self._startup_message = m.startup_message(
+            {"user": params["user"], "database": params["dbname"], "application_name": name}
+        )
+        self._keys = cache(partial(derive_keys, params["password"]))
+        self._on_finished = on_finished
+        self._sockets: list[socket.socket] = []
+        self._pending: dict[int, _PendingLogin] = {}
         self._epoll = select.epoll()
-        asyncio.get_running_loop().add_reader(self._epoll.fileno(), self._turn)
+        asyncio.get_running_loop().add_reader(self._epoll.fileno(), self._poll)
 
-    def come(self, due_s: float) -> None:
+    def start_login(self, due_s: float) -> None:
         """One more; raises OSError if this process may have no more sockets."""
         sock = socket.socket(type=socket.SOCK_STREAM | socket.SOCK_NONBLOCK)
-        self._open.append(sock)
+        self._sockets.append(sock)
         sock.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, _RESET_AT_CLOSE)
         sock.connect_ex(self._address)  # a failure shows when he sends
-        self._coming[sock.fileno()] = _Newcomer(sock, due_s, ScramClient(secrets.token_hex(12)))
+        self._pending[sock.fileno()] = _PendingLogin(sock, due_s, ScramClient(secrets.token_hex(12)))
         self._epoll.register(sock, select.EPOLLOUT)
 
     def close(self) -> None:
         """All of them go."""
-        for newcomer in list(self._coming.values()):
-            self._end(newcomer, UNFINISHED)
+        for login in list(self._pending.values()):
+            self._finish(login, UNFINISHED)
         asyncio.get_running_loop().remove_reader(self._epoll.fileno())
         self._epoll.close()
-        for sock in self._open:
+        for sock in self._sockets:
             sock.close()
 
-    def _turn(self) -> None:
+    def _poll(self) -> None:
         for descriptor, mask in self._epoll.poll(0):
-            newcomer = self._coming[descriptor]
+            login = self._pending[descriptor]
             try:
                 if mask & select.EPOLLOUT:
-                    newcomer.sock.sendall(self._greeting)
+                    login.sock.sendall(self._startup_message)
                     self._epoll.modify(descriptor, select.EPOLLIN)
-                elif (error := self._hear(newcomer)) is not None:
-                    self._end(newcomer, error)
+                elif (error := self._receive(login)) is not None:
+                    self._finish(login, error)
             except OSError:
-                self._end(newcomer, CUT_OFF)
+                self._finish(login, CONNECTION_LOST)
 
-    def _hear(self, newcomer: _Newcomer) -> str | None:
+    def _receive(self, login: _PendingLogin) -> str | None:
         """Answer what came; returns what went wrong, or None while it goes on. Raises OSError."""
-        data = newcomer.sock.recv(_READ_BYTES)
-        buffer, frames = newcomer.cutter.feed(data)
+        data = login.sock.recv(_READ_BYTES)
+        buffer, frames = login.decoder.feed(data)
         for kind, start, end in frames:
             if kind == m.ERROR:
-                return m.read_report(buffer[start + 5 : end]).sqlstate
+                return m.read_error_report(buffer[start + 5 : end]).sqlstate
             if kind == m.AUTHENTICATION:
-                self._authenticate(newcomer, buffer[start + 5 : end])
+                self._authenticate(login, buffer[start + 5 : end])
             elif kind == m.READY_FOR_QUERY:
-                if newcomer.has_asked:
+                if login.query_sent:
                     return ""
-                newcomer.has_asked = True
-                newcomer.sock.sendall(_QUESTION)
-        return None if data else CUT_OFF
+                login.query_sent = True
+                login.sock.sendall(_QUERY)
+        return None if data else CONNECTION_LOST
 
-    def _authenticate(self, newcomer: _Newcomer, body: bytes) -> None:
-        (code,), scram = struct.unpack_from("!I", body), newcomer.scram
+    def _authenticate(self, login: _PendingLogin, body: bytes) -> None:
+        (code,), scram = struct.unpack_from("!I", body), login.scram
         if code == m.AUTH_SASL:
-            newcomer.sock.sendall(m.sasl_initial_response(MECHANISM, scram.first()))
+            login.sock.sendall(m.sasl_initial_response(MECHANISM, scram.build_client_first()))
         elif code == m.AUTH_SASL_CONTINUE:
-            newcomer.sock.sendall(m.message(m.PASSWORD, scram.prove(self._keys(*scram.challenge(body[4:])))))
+            login.sock.sendall(
+                m.message(m.PASSWORD, scram.build_client_final(self._keys(*scram.handle_server_first(body[4:]))))
+            )
 
-    def _end(self, newcomer: _Newcomer, error: str) -> None:
-        self._epoll.unregister(newcomer.sock)
-        del self._coming[newcomer.sock.fileno()]
-        self._ended(newcomer.due_s, error)
+    def _finish(self, login: _PendingLogin, error: str) -> None:
+        self._epoll.unregister(login.sock)
+        del self._pending[login.sock.fileno()]
+        self._on_finished(login.due_s, error)

@@ -10,65 +10,73 @@ from typing import NamedTuple
 
 import psycopg
 
-from holdfast.core.admission.gate import LONG_MS
-from holdfast.drill.result import ServerCount
-from holdfast.drill.scenario import Scene
+from holdfast.core.admission.gate import LONG_RUNNING_MS
+from holdfast.drill.result import PeakServerLoad
+from holdfast.drill.scenario import DrillContext
 from holdfast.model.errors import HoldfastError
-from holdfast.proxy.server import CHECK
+from holdfast.proxy.server import ROLE_CHECK_SQL
 
-LOOK_S = 0.2
-CONNECT_S = 2
-_COUNT = f"""
-SELECT count(*) FILTER (WHERE runs), count(*) FILTER (WHERE runs AND query_start < now() - interval '{LONG_MS} ms'),
+POLL_INTERVAL_S = 0.2
+CONNECT_TIMEOUT_S = 2
+_ACTIVITY_QUERY = f"""
+SELECT count(*) FILTER (WHERE runs), count(*) FILTER (WHERE runs AND query_start < now() - interval '{LONG_RUNNING_MS} ms'),
        count(*), current_setting('max_connections')::int - current_setting('superuser_reserved_connections')::int
   FROM pg_stat_activity, LATERAL (SELECT state = 'active' AND application_name = ANY(%s) AND query <> %s AS runs) AS r
  WHERE backend_type = 'client backend'
 """
 
 
-class Look(NamedTuple):
+class ServerLoadSample(NamedTuple):
     """What one server said at one moment (Unix milliseconds)."""
 
     at_ms: float
     node: str
     active: int
     """Statements of the crowds that ran,"""
-    long: int
+    long_running: int
     """and those of them that a gate counts apart by now."""
     connections: int
-    connections_max: int
+    max_connections: int
     """So many there may be, but for superusers."""
 
 
-def most_of(looks: Sequence[Look]) -> ServerCount:
+def compute_peak_load(samples: Sequence[ServerLoadSample]) -> PeakServerLoad:
     """The most that any server had at once."""
-    return ServerCount(
-        active=max((look.active for look in looks), default=0),
-        connections=max((look.connections for look in looks), default=0),
-        connections_max=min((look.connections_max for look in looks), default=0),
+    return PeakServerLoad(
+        active=max((sample.active for sample in samples), default=0),
+        connections=max((sample.connections for sample in samples), default=0),
+        max_connections=min((sample.max_connections for sample in samples), default=0),
     )
 
 
 @asynccontextmanager
-async def counted(scene: Scene, crowds: Sequence[str], every_s: float = LOOK_S) -> AsyncIterator[list[Look]]:
+async def sample_server_load(
+    context: DrillContext, application_names: Sequence[str], interval_s: float = POLL_INTERVAL_S
+) -> AsyncIterator[list[ServerLoadSample]]:
     """Ask every server until the block ends, standbys too: the first moment of a new primary is not missed."""
-    looks: list[Look] = []
+    samples: list[ServerLoadSample] = []
 
     async def ask(node: str) -> None:
         while True:
             with suppress(psycopg.Error, HoldfastError):  # it is lost, or on its way back
-                dsn = await scene.cluster.direct_dsn(node)
-                own = await psycopg.AsyncConnection.connect(dsn, autocommit=True, connect_timeout=CONNECT_S)
-                async with own:
+                dsn = await context.cluster.direct_dsn(node)
+                connection = await psycopg.AsyncConnection.connect(
+                    dsn, autocommit=True, connect_timeout=CONNECT_TIMEOUT_S
+                )
+                async with connection:
                     while True:
-                        rows = await (await own.execute(_COUNT, (list(crowds), CHECK), prepare=True)).fetchall()
-                        looks.append(Look(time.time() * 1000, node, *rows[0]))
-                        await asyncio.sleep(every_s)
-            await asyncio.sleep(LOOK_S)
+                        rows = await (
+                            await connection.execute(
+                                _ACTIVITY_QUERY, (list(application_names), ROLE_CHECK_SQL), prepare=True
+                            )
+                        ).fetchall()
+                        samples.append(ServerLoadSample(time.time() * 1000, node, *rows[0]))
+                        await asyncio.sleep(interval_s)
+            await asyncio.sleep(POLL_INTERVAL_S)
 
-    tasks = [asyncio.create_task(ask(node)) for node in scene.cluster.nodes]
+    tasks = [asyncio.create_task(ask(node)) for node in context.cluster.nodes]
     try:
-        yield looks
+        yield samples
     finally:
         for task in tasks:
             task.cancel()

@@ -9,34 +9,34 @@ import sys
 from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager
 
-from holdfast.drill.overload.crowd import Crowd, Report
+from holdfast.drill.overload.crowd import ClientGroup, GeneratorReport
 from holdfast.drill.overload.generator import READY
-from holdfast.drill.scenario import NotInjected
+from holdfast.drill.scenario import FaultInjectionError
 
-REPORT_MAX_BYTES = 1 << 28
-LATE_S = 30.0
+MAX_REPORT_BYTES = 1 << 28
+REPORT_TIMEOUT_S = 30.0
 """A generator that says nothing for so long after its time is broken."""
 
 
-class Source:
+class GeneratorProcess:
     """A generator whose clients are connected."""
 
     def __init__(self, process: asyncio.subprocess.Process) -> None:
         self._process = process
-        self._lasts_s = 0.0
+        self._duration_s = 0.0
 
-    def go(self, lasts_s: float) -> None:
+    def start(self, duration_s: float) -> None:
         """Let the clients work for so long, from now on."""
-        self._lasts_s = lasts_s
-        self._write(f"{lasts_s}\n".encode())
+        self._duration_s = duration_s
+        self._write(f"{duration_s}\n".encode())
 
-    async def report(self) -> Report:
+    async def read_report(self) -> GeneratorReport:
         """What became of it, when it is over; raises NotInjected if the generator broke."""
         try:
-            async with asyncio.timeout(self._lasts_s + LATE_S):
-                return Report.from_dict(json.loads(await self._read()))
+            async with asyncio.timeout(self._duration_s + REPORT_TIMEOUT_S):
+                return GeneratorReport.from_dict(json.loads(await self._read()))
         except TimeoutError:
-            raise NotInjected("the load generator did not end") from None
+            raise FaultInjectionError("the load generator did not end") from None
 
     def _write(self, line: bytes) -> None:
         assert self._process.stdin is not None
@@ -46,12 +46,14 @@ class Source:
         assert self._process.stdout is not None
         line = await self._process.stdout.readline()
         if not line:
-            raise NotInjected("the load generator failed: its message is above")
+            raise FaultInjectionError("the load generator failed: its message is above")
         return line
 
 
 @asynccontextmanager
-async def source(dsn: str, crowds: Sequence[Crowd], seed: int, *, gives_way: bool = False) -> AsyncIterator[Source]:
+async def spawn_generator(
+    dsn: str, groups: Sequence[ClientGroup], seed: int, *, idle_priority: bool = False
+) -> AsyncIterator[GeneratorProcess]:
     """A generator with these crowds, connected and waiting; it is gone after the block. Raises NotInjected.
 
     One that ``gives_way`` runs only while nobody else wants the processor (sched(7), SCHED_IDLE), since its clients
@@ -59,16 +61,16 @@ async def source(dsn: str, crowds: Sequence[Crowd], seed: int, *, gives_way: boo
     """
     command = (sys.executable, "-m", "holdfast.drill.overload.generator")
     pipe = asyncio.subprocess.PIPE
-    process = await asyncio.create_subprocess_exec(*command, stdin=pipe, stdout=pipe, limit=REPORT_MAX_BYTES)
-    made = Source(process)
+    process = await asyncio.create_subprocess_exec(*command, stdin=pipe, stdout=pipe, limit=MAX_REPORT_BYTES)
+    generator = GeneratorProcess(process)
     try:
-        if gives_way:
+        if idle_priority:
             os.sched_setscheduler(process.pid, os.SCHED_IDLE, os.sched_param(0))
-        wanted = {"dsn": dsn, "seed": seed, "crowds": [crowd.to_dict() for crowd in crowds]}
-        made._write(json.dumps(wanted).encode() + b"\n")
-        if (await made._read()).decode().strip() != READY:
-            raise NotInjected("the load generator did not become ready")
-        yield made
+        request = {"dsn": dsn, "seed": seed, "client_groups": [group.to_dict() for group in groups]}
+        generator._write(json.dumps(request).encode() + b"\n")
+        if (await generator._read()).decode().strip() != READY:
+            raise FaultInjectionError("the load generator did not become ready")
+        yield generator
     finally:
         if process.returncode is None:
             process.kill()

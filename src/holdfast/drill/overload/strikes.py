@@ -8,83 +8,83 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
-from holdfast.drill.overload.cores import available
-from holdfast.drill.scenario import Action, NotInjected, Scene
-from holdfast.local.processes import descendants_of
+from holdfast.drill.overload.cores import get_available_cpus
+from holdfast.drill.scenario import DrillAction, DrillContext, FaultInjectionError
+from holdfast.local.processes import find_descendants
 from holdfast.model.errors import HoldfastError
 
-WARDEN: Final = "warden"
-LOOK_S = 0.05
+OOM_KILLER_KEY: Final = "warden"
+POLL_INTERVAL_S = 0.05
 
 
 @dataclass(frozen=True, slots=True)
-class BoundMemory(Action):
+class LimitMemory(DrillAction):
     """A backend that takes more memory costs the whole PostgreSQL, as in a control group with ``memory.oom.group``."""
 
-    most_mib: int
+    max_mib: int
 
     @property
-    def words(self) -> str:
-        """See `Action`."""
-        return f"whoever takes more than {self.most_mib} MiB ends the whole server"
+    def description(self) -> str:
+        """See `DrillAction`."""
+        return f"whoever takes more than {self.max_mib} MiB ends the whole server"
 
-    async def perform(self, scene: Scene) -> None:
-        """See `Action`."""
-        if WARDEN in scene.kept:
+    async def perform(self, context: DrillContext) -> None:
+        """See `DrillAction`."""
+        if OOM_KILLER_KEY in context.saved:
             return  # since the first half
         killed: list[str] = []
-        task = asyncio.create_task(self._watch(scene, killed))
-        scene.keep(WARDEN, killed)
+        task = asyncio.create_task(self._watch(context, killed))
+        context.save(OOM_KILLER_KEY, killed)
 
         async def stop() -> None:
             task.cancel()
             await asyncio.wait([task])
 
-        scene.undo.append(stop)
+        context.cleanups.append(stop)
 
-    async def _watch(self, scene: Scene, killed: list[str]) -> None:
+    async def _watch(self, context: DrillContext, killed: list[str]) -> None:
         while True:
-            await asyncio.sleep(LOOK_S)
-            for node in scene.cluster.nodes:
-                postmaster = scene.hosted.postmaster(node)
+            await asyncio.sleep(POLL_INTERVAL_S)
+            for node in context.cluster.nodes:
+                postmaster = context.namespace_cluster.postmaster(node)
                 if postmaster is None:
                     continue
-                if any(_anonymous_mib(pid) > self.most_mib for pid in descendants_of(postmaster.pid)):
+                if any(_read_anon_rss_mib(pid) > self.max_mib for pid in find_descendants(postmaster.pid)):
                     try:
-                        await scene.cluster.kill_postgres(node)
+                        await context.cluster.kill_postgres(node)
                     except HoldfastError:  # it has ended meanwhile
                         continue
                     killed.append(node)
-                    scene.note(f"{node} ran out of memory: SIGKILL of its whole PostgreSQL")
+                    context.record_evidence(f"{node} ran out of memory: SIGKILL of its whole PostgreSQL")
 
 
-def _anonymous_mib(pid: int) -> float:
+def _read_anon_rss_mib(pid: int) -> float:
     try:
         status = Path(f"/proc/{pid}/status").read_text()
     except OSError:
         return 0.0
-    found = [line for line in status.splitlines() if line.startswith("RssAnon:")]
-    return int(found[0].split()[1]) / 1024 if found else 0.0
+    lines = [line for line in status.splitlines() if line.startswith("RssAnon:")]
+    return int(lines[0].split()[1]) / 1024 if lines else 0.0
 
 
 @dataclass(frozen=True, slots=True)
-class SlowServer(Action):
+class ContendForCpu(DrillAction):
     """Others take most of the server's core for a while, as cold caches and recovery do after a start."""
 
-    for_s: float
-    others: int = 4
+    duration_s: float
+    busy_processes: int = 4
 
     @property
-    def words(self) -> str:
-        """See `Action`."""
-        return f"the server has a part of its core only for {self.for_s:g} s"
+    def description(self) -> str:
+        """See `DrillAction`."""
+        return f"the server has a part of its core only for {self.duration_s:g} s"
 
-    async def perform(self, scene: Scene) -> None:
-        """See `Action`."""
-        core = min(available())
-        code = f"import os, time\nos.sched_setaffinity(0, [{core}])\nend = time.time() + {self.for_s}\n"
+    async def perform(self, context: DrillContext) -> None:
+        """See `DrillAction`."""
+        core = min(get_available_cpus())
+        code = f"import os, time\nos.sched_setaffinity(0, [{core}])\nend = time.time() + {self.duration_s}\n"
         code += "while time.time() < end: pass\n"
-        busy = [await asyncio.create_subprocess_exec(sys.executable, "-c", code) for _ in range(self.others)]
+        busy = [await asyncio.create_subprocess_exec(sys.executable, "-c", code) for _ in range(self.busy_processes)]
 
         async def stop() -> None:
             for process in busy:
@@ -92,13 +92,13 @@ class SlowServer(Action):
                     process.kill()
                 await process.wait()
 
-        scene.undo.append(stop)
-        scene.keep("busy", busy)
+        context.cleanups.append(stop)
+        context.save("busy", busy)
 
-    async def proof(self, scene: Scene) -> str:
-        """See `Action`."""
-        busy = scene.kept["busy"]
+    async def verify(self, context: DrillContext) -> str:
+        """See `DrillAction`."""
+        busy = context.saved["busy"]
         assert isinstance(busy, list)
         if not busy or any(process.returncode is not None for process in busy):
-            raise NotInjected("nothing takes the server's core")
-        return f"{len(busy)} processes take turns with it on core {min(available())}"
+            raise FaultInjectionError("nothing takes the server's core")
+        return f"{len(busy)} processes take turns with it on core {min(get_available_cpus())}"

@@ -9,17 +9,17 @@ import psycopg
 from psycopg import pq, sql
 from psycopg.conninfo import conninfo_to_dict, make_conninfo
 
-from holdfast.core.match.matcher import Entry
-from holdfast.local.match.files import Progress
+from holdfast.core.match.matcher import LedgerEntry
+from holdfast.local.match.files import ReadProgressCallback
 from holdfast.model.errors import ConfigurationError
 
-ROWS_AT_ONCE = 2000
-_SETTINGS = (
+FETCH_SIZE = 2000
+_SESSION_SETUP_SQL = (
     "SET datestyle = 'ISO, MDY'; SET intervalstyle = 'postgres'; SET timezone = 'UTC'; SET extra_float_digits = 1; "
     "SET bytea_output = 'hex'; SET client_encoding = 'UTF8'"
 )
-_DEFAULTS = {"application_name": "holdfast_match", "connect_timeout": "10"}
-_HOW = "give it in PGPASSFILE (or ~/.pgpass), PGPASSWORD, or a service file, never in --ledger"
+_DEFAULTS = {"application_name": "holdfast_reconcile", "connect_timeout": "10"}
+_PASSWORD_HINT = "give it in PGPASSFILE (or ~/.pgpass), PGPASSWORD, or a service file, never in --ledger"
 
 
 def is_dsn(ledger: str) -> bool:
@@ -44,56 +44,60 @@ class QueryLedger:
                 "(postgresql://user@host/database, or service=NAME)"
             ) from error
         if settings.get("password"):
-            raise ConfigurationError(f"--ledger: a password on the command line is seen by everybody: {_HOW}")
+            raise ConfigurationError(f"--ledger: a password on the command line is seen by everybody: {_PASSWORD_HINT}")
         self._conninfo = make_conninfo(dsn, **{k: v for k, v in _DEFAULTS.items() if k not in settings})
 
-    def entries(self, columns: Sequence[str], optional: Sequence[str], progress: Progress) -> Iterator[Entry]:
+    def read_entries(
+        self, columns: Sequence[str], optional: Sequence[str], progress: ReadProgressCallback
+    ) -> Iterator[LedgerEntry]:
         """Every row with its values in these columns; raises ConfigurationError."""
         try:
             connection = psycopg.connect(self._conninfo, autocommit=True)
         except psycopg.Error as error:
-            where = f" If it is the password: {_HOW}." if "password" in str(error) else ""
-            raise ConfigurationError(f"--ledger: no connection: {str(error).strip()}.{where}") from error
+            hint = f" If it is the password: {_PASSWORD_HINT}." if "password" in str(error) else ""
+            raise ConfigurationError(f"--ledger: no connection: {str(error).strip()}.{hint}") from error
         with connection:
             try:
-                connection.execute(_SETTINGS)
+                connection.execute(_SESSION_SETUP_SQL)
                 connection.execute("BEGIN TRANSACTION ISOLATION LEVEL REPEATABLE READ READ ONLY")
                 query = sql.SQL("DECLARE holdfast_ledger NO SCROLL CURSOR FOR {}").format(
                     sql.SQL(self._query.strip().rstrip(";"))
                 )
                 connection.execute(query)
-                yield from self._fetched(connection, [*columns, *optional], progress)
+                yield from self._fetch_entries(connection, [*columns, *optional], progress)
             except psycopg.Error as error:
                 raise ConfigurationError(f"--query: {str(error).strip()}") from error
 
-    def _fetched(
-        self, connection: psycopg.Connection[tuple[object, ...]], columns: Sequence[str], progress: Progress
-    ) -> Iterator[Entry]:
-        places: dict[str, int] = {}
-        done = 0
+    def _fetch_entries(
+        self, connection: psycopg.Connection[tuple[object, ...]], columns: Sequence[str], progress: ReadProgressCallback
+    ) -> Iterator[LedgerEntry]:
+        indexes: dict[str, int] = {}
+        row_count = 0
         while True:
-            result = connection.execute(f"FETCH {ROWS_AT_ONCE} FROM holdfast_ledger".encode()).pgresult
+            result = connection.execute(f"FETCH {FETCH_SIZE} FROM holdfast_ledger".encode()).pgresult
             assert result is not None
-            places = places or self._places(result, columns)
+            indexes = indexes or self._find_column_indexes(result, columns)
             for row in range(result.ntuples):
-                done += 1
+                row_count += 1
                 try:
-                    values = {c: _text(result.get_value(row, at)) for c, at in places.items()}
+                    values = {c: _decode(result.get_value(row, index)) for c, index in indexes.items()}
                 except UnicodeDecodeError as error:
-                    raise ConfigurationError(f"--query, row {done}: its text is no UTF-8: {error.reason}") from error
-                yield Entry(f"row {done}", values)
+                    raise ConfigurationError(
+                        f"--query, row {row_count}: its text is no UTF-8: {error.reason}"
+                    ) from error
+                yield LedgerEntry(f"row {row_count}", values)
             progress(None)
-            if result.ntuples < ROWS_AT_ONCE:
+            if result.ntuples < FETCH_SIZE:
                 return
 
-    def _places(self, result: pq.abc.PGresult, columns: Sequence[str]) -> dict[str, int]:
-        names = [(result.fname(at) or b"").decode("utf-8", "replace") for at in range(result.nfields)]
+    def _find_column_indexes(self, result: pq.abc.PGresult, columns: Sequence[str]) -> dict[str, int]:
+        names = [(result.fname(index) or b"").decode("utf-8", "replace") for index in range(result.nfields)]
         for column in columns:
             if names.count(column) != 1:
-                what = "more than one column is named" if column in names else "it has no column"
-                raise ConfigurationError(f"--query: {what} {column!r}; there are {', '.join(map(repr, names))}")
+                problem = "more than one column is named" if column in names else "it has no column"
+                raise ConfigurationError(f"--query: {problem} {column!r}; there are {', '.join(map(repr, names))}")
         return {column: names.index(column) for column in columns}
 
 
-def _text(raw: bytes | None) -> str | None:
+def _decode(raw: bytes | None) -> str | None:
     return None if raw is None else raw.decode("utf-8")

@@ -12,64 +12,64 @@ from collections.abc import Iterator
 from dataclasses import dataclass, replace
 from pathlib import Path
 
-from holdfast.core.capture import to_remove
-from holdfast.model.capture import Capture, CapturedFile, State, file_from_json
-from holdfast.model.errors import ConfigurationError, EnvironmentFault, RegisterError
+from holdfast.core.capture import select_expired
+from holdfast.model.capture import CapturedFile, CaptureManifest, CaptureState, file_from_json
+from holdfast.model.errors import ConfigurationError, HostEnvironmentError, StoredStateError
 from holdfast.model.settings import CaptureSettings
-from holdfast.postgres.capture.copying import CHUNK_BYTES, make_private
-from holdfast.postgres.capture.sealing import SUFFIX, Opener
+from holdfast.postgres.capture.copying import CHUNK_BYTES, make_private_directory
+from holdfast.postgres.capture.sealing import ENCRYPTED_SUFFIX, Decryptor
 from holdfast.postgres.files import make_directory, sync_directory, write_durably
 
-MANIFEST = "manifest.json"
-FILES = "files"
-PROGRESS = "files.jsonl"
+MANIFEST_FILE = "manifest.json"
+FILES_DIR = "files"
+PROGRESS_FILE = "files.jsonl"
 """The list of what is taken so far; locked while somebody is at work, gone when the capture has ended."""
-SENT = "sent.jsonl"
+UPLOAD_LOG_FILE = "sent.jsonl"
 """What has arrived where captures are sent: a line for each file, the manifest's last."""
-MOMENTS = "moments"
-MOMENTS_KEPT = 20
+SNAPSHOTS_DIR = "moments"
+MAX_KEPT_SNAPSHOTS = 20
 
 
-def base_of(settings: CaptureSettings, state_dir: Path) -> Path:
+def get_captures_dir(settings: CaptureSettings, state_dir: Path) -> Path:
     """The directory of captures."""
     return settings.directory or state_dir / "captures"
 
 
 @dataclass(frozen=True, slots=True)
-class Problem:
-    """What `verify` found wrong with one file."""
+class VerificationProblem:
+    """What `verify_capture` found wrong with one file."""
 
     path: str
-    words: str
+    message: str
 
 
-def read_capture(directory: Path) -> Capture:
+def read_capture(directory: Path) -> CaptureManifest:
     """The manifest of one capture, with what is taken so far; raises EnvironmentFault, RegisterError."""
     try:
-        capture = Capture.from_json((directory / MANIFEST).read_bytes())
+        capture = CaptureManifest.from_json((directory / MANIFEST_FILE).read_bytes())
     except OSError as error:
-        raise EnvironmentFault(f"{directory / MANIFEST} cannot be read: {error.strerror}") from error
-    if capture.is_ended:
-        return replace(capture, directory=str(directory), sent_to=_sent_to(directory))
-    state = State.UNDERWAY if is_locked(directory) else State.INTERRUPTED
-    return replace(capture, state=state, directory=str(directory), files=tuple(taken_so_far(directory)))
+        raise HostEnvironmentError(f"{directory / MANIFEST_FILE} cannot be read: {error.strerror}") from error
+    if capture.is_finished:
+        return replace(capture, directory=str(directory), sent_to=_find_upload_destination(directory))
+    state = CaptureState.RUNNING if is_locked(directory) else CaptureState.INTERRUPTED
+    return replace(capture, state=state, directory=str(directory), files=tuple(read_captured_files(directory)))
 
 
-def read_captures(base: Path, node: str | None = None) -> list[Capture]:
+def read_captures(captures_dir: Path, node: str | None = None) -> list[CaptureManifest]:
     """All captures below a directory, or those of one node, oldest first; what is none is passed over."""
-    found = []
-    for path in base.glob(f"epoch-*/{MANIFEST}"):
-        with contextlib.suppress(EnvironmentFault, RegisterError):
+    captures = []
+    for path in captures_dir.glob(f"epoch-*/{MANIFEST_FILE}"):
+        with contextlib.suppress(HostEnvironmentError, StoredStateError):
             capture = read_capture(path.parent)
             if node in (None, capture.node):
-                found.append(capture)
-    return sorted(found, key=lambda c: (c.begun_at_ms, c.node))
+                captures.append(capture)
+    return sorted(captures, key=lambda c: (c.started_at_ms, c.node))
 
 
-def taken_so_far(directory: Path) -> Iterator[CapturedFile]:
+def read_captured_files(directory: Path) -> Iterator[CapturedFile]:
     """What the list of an interrupted capture names and is there, with its size."""
     try:
-        lines = (directory / PROGRESS).read_bytes().splitlines()
+        lines = (directory / PROGRESS_FILE).read_bytes().splitlines()
     except OSError:
         return
     for line in lines:
@@ -77,40 +77,42 @@ def taken_so_far(directory: Path) -> Iterator[CapturedFile]:
         if file is None:
             continue
         with contextlib.suppress(OSError):
-            if (directory / FILES / file.stored).stat().st_size == file.stored_bytes:
+            if (directory / FILES_DIR / file.stored_name).stat().st_size == file.stored_bytes:
                 yield file
 
 
-def note_sent(directory: Path, to: str, name: str) -> None:
+def record_upload(directory: Path, destination: str, name: str) -> None:
     """A file of a capture has arrived; raises OSError."""
-    with (directory / SENT).open("a") as file:
-        file.write(json.dumps({"to": to, "name": name}) + "\n")
+    with (directory / UPLOAD_LOG_FILE).open("a") as file:
+        file.write(json.dumps({"target": destination, "name": name}) + "\n")
 
 
-def sent_of(directory: Path, to: str) -> set[str]:
+def list_uploaded_files(directory: Path, destination: str) -> set[str]:
     """The files of a capture that have arrived at one place."""
-    return {name for place, name in _sent(directory) if place == to}
+    return {name for uploaded_to, name in _read_upload_log(directory) if uploaded_to == destination}
 
 
-def _sent_to(directory: Path) -> str | None:
+def _find_upload_destination(directory: Path) -> str | None:
     """Where the manifest arrived last: it is sent after everything else."""
-    return next((to for to, name in reversed(_sent(directory)) if name == MANIFEST), None)
+    return next(
+        (destination for destination, name in reversed(_read_upload_log(directory)) if name == MANIFEST_FILE), None
+    )
 
 
-def _sent(directory: Path) -> list[tuple[str, str]]:
-    found: list[tuple[str, str]] = []
+def _read_upload_log(directory: Path) -> list[tuple[str, str]]:
+    entries: list[tuple[str, str]] = []
     with contextlib.suppress(OSError):
-        for line in (directory / SENT).read_text().splitlines():
+        for line in (directory / UPLOAD_LOG_FILE).read_text().splitlines():
             with contextlib.suppress(ValueError, KeyError, TypeError):  # the last line may have been cut off
                 entry = json.loads(line)
-                found.append((str(entry["to"]), str(entry["name"])))
-    return found
+                entries.append((str(entry["target"]), str(entry["name"])))
+    return entries
 
 
 def is_locked(directory: Path) -> bool:
     """Whether somebody is at work on a capture."""
     try:
-        with (directory / PROGRESS).open("rb") as file:
+        with (directory / PROGRESS_FILE).open("rb") as file:
             fcntl.flock(file, fcntl.LOCK_SH | fcntl.LOCK_NB)
     except BlockingIOError:
         return True
@@ -119,57 +121,57 @@ def is_locked(directory: Path) -> bool:
     return False
 
 
-def end_capture(directory: Path, capture: Capture) -> None:
+def finalize_capture(directory: Path, capture: CaptureManifest) -> None:
     """Write the manifest for good; raises OSError."""
-    for path in sorted({(directory / FILES / file.stored).parent for file in capture.files}):
+    for path in sorted({(directory / FILES_DIR / file.stored_name).parent for file in capture.files}):
         sync_directory(path)
-    write_durably(directory / MANIFEST, capture.to_json(), None)
-    (directory / PROGRESS).unlink(missing_ok=True)
+    write_durably(directory / MANIFEST_FILE, capture.to_json(), None)
+    (directory / PROGRESS_FILE).unlink(missing_ok=True)
     sync_directory(directory)
 
 
-def remove_old(base: Path, node: str, keep: int, keep_bytes: int) -> list[str]:
+def prune_captures(captures_dir: Path, node: str, keep: int, retention_bytes: int) -> list[str]:
     """Remove what is kept no longer; returns the names."""
-    found = read_captures(base, node)
-    kept = [(c.directory, c.size_bytes, c.is_ended) for c in found if c.state is not State.UNDERWAY]
-    gone = to_remove(kept, keep, keep_bytes)
-    for directory in gone:
+    captures = read_captures(captures_dir, node)
+    kept = [(c.directory, c.size_bytes, c.is_finished) for c in captures if c.state is not CaptureState.RUNNING]
+    expired = select_expired(kept, keep, retention_bytes)
+    for directory in expired:
         shutil.rmtree(directory, ignore_errors=True)
-    return [Path(directory).name for directory in gone]
+    return [Path(directory).name for directory in expired]
 
 
-def moments_of(base: Path, node: str) -> list[Path]:
+def list_pending_snapshots(captures_dir: Path, node: str) -> list[Path]:
     """The volatile evidence that no capture has yet, oldest first."""
-    return sorted((base / MOMENTS).glob(f"{node}-*.json*"))
+    return sorted((captures_dir / SNAPSHOTS_DIR).glob(f"{node}-*.json*"))
 
 
-def moments_place(base: Path, node: str) -> Path:
+def prepare_snapshots_dir(captures_dir: Path, node: str) -> Path:
     """Where volatile evidence waits for a capture; all but the newest is removed. Raises OSError."""
-    make_directory(base, None)
-    make_directory(base / MOMENTS, None)
-    for old in moments_of(base, node)[: -MOMENTS_KEPT + 1]:
+    make_directory(captures_dir, None)
+    make_directory(captures_dir / SNAPSHOTS_DIR, None)
+    for old in list_pending_snapshots(captures_dir, node)[: -MAX_KEPT_SNAPSHOTS + 1]:
         old.unlink(missing_ok=True)
-    return base / MOMENTS
+    return captures_dir / SNAPSHOTS_DIR
 
 
-def verify(directory: Path) -> tuple[Capture, list[Problem]]:
+def verify_capture(directory: Path) -> tuple[CaptureManifest, list[VerificationProblem]]:
     """Compare every file with the manifest; raises EnvironmentFault, RegisterError if that cannot be read."""
     capture = read_capture(directory)
     problems = []
     known = set()
     for file in capture.files:
-        known.add(file.stored)
-        words = _compare(directory / FILES / file.stored, file)
-        if words:
-            problems.append(Problem(file.path, words))
-    for path in sorted((directory / FILES).rglob("*")):
-        name = str(path.relative_to(directory / FILES))
-        if path.is_file() and name not in known and capture.is_ended:
-            problems.append(Problem(name, "it is not in the manifest"))
+        known.add(file.stored_name)
+        message = _verify_file(directory / FILES_DIR / file.stored_name, file)
+        if message:
+            problems.append(VerificationProblem(file.path, message))
+    for path in sorted((directory / FILES_DIR).rglob("*")):
+        name = str(path.relative_to(directory / FILES_DIR))
+        if path.is_file() and name not in known and capture.is_finished:
+            problems.append(VerificationProblem(name, "it is not in the manifest"))
     return capture, problems
 
 
-def _compare(path: Path, file: CapturedFile) -> str:
+def _verify_file(path: Path, file: CapturedFile) -> str:
     try:
         with path.open("rb") as stored:
             digest, size_bytes = hashlib.sha256(), 0
@@ -185,30 +187,33 @@ def _compare(path: Path, file: CapturedFile) -> str:
     return "" if digest.hexdigest() == file.sha256 else "its checksum is another one"
 
 
-def decrypt(directory: Path, identity_file: Path, target: Path) -> list[Path]:
+def decrypt_capture(directory: Path, identity_file: Path, target: Path) -> list[Path]:
     """Write every file of a capture, decrypted, below ``target``, which is made; returns what was written.
 
     Raises ConfigurationError for a wrong argument, EnvironmentFault where a key does not fit or there is no room.
     """
-    opener, capture = Opener(identity_file), read_capture(directory)
+    decryptor, capture = Decryptor(identity_file), read_capture(directory)
     try:
         target.mkdir(mode=0o700, parents=True)
     except OSError as error:
         raise ConfigurationError(f"--to {target} cannot be made ({error.strerror}): name a new directory") from error
     written = []
     for file in capture.files:
-        stored, plain = directory / FILES / file.stored, target / file.stored.removesuffix(SUFFIX)
+        stored, plain = (
+            directory / FILES_DIR / file.stored_name,
+            target / file.stored_name.removesuffix(ENCRYPTED_SUFFIX),
+        )
         if not plain.resolve().is_relative_to(target.resolve()):
-            raise EnvironmentFault(f"the manifest names {file.stored!r}, which is outside of the capture")
+            raise HostEnvironmentError(f"the manifest names {file.stored_name!r}, which is outside of the capture")
         try:
-            make_private(plain.parent)
+            make_private_directory(plain.parent)
             descriptor = os.open(plain, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_NOFOLLOW, 0o600)
             with stored.open("rb") as source, os.fdopen(descriptor, "wb") as out:
-                if file.stored.endswith(SUFFIX):
-                    opener.open(source, out, file.path)
+                if file.stored_name.endswith(ENCRYPTED_SUFFIX):
+                    decryptor.decrypt(source, out, file.path)
                 else:
                     shutil.copyfileobj(source, out, CHUNK_BYTES)
         except OSError as error:
-            raise EnvironmentFault(f"{file.path} cannot be written below {target}: {error}") from error
+            raise HostEnvironmentError(f"{file.path} cannot be written below {target}: {error}") from error
         written.append(plain)
     return written

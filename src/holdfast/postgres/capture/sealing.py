@@ -8,9 +8,9 @@ from pathlib import Path
 from types import ModuleType
 from typing import BinaryIO, Protocol
 
-from holdfast.model.errors import ConfigurationError, EnvironmentFault
+from holdfast.model.errors import ConfigurationError, HostEnvironmentError
 
-SUFFIX = ".age"
+ENCRYPTED_SUFFIX = ".age"
 
 
 class Readable(Protocol):
@@ -27,13 +27,13 @@ class Writable(Protocol):
     def flush(self) -> None: ...  # noqa: D102
 
 
-class Sealer:
+class Encryptor:
     """Encrypts streams to the recipients of the configuration."""
 
     def __init__(self, recipients: Sequence[str]) -> None:
         """Raises ConfigurationError for what is no public key."""
         self.recipients = tuple(recipients)
-        self._age = pyrage = _library("capture.recipients")
+        self._age = pyrage = _import_pyrage("capture.recipients")
         self._keys = []
         for key in recipients:
             try:
@@ -43,12 +43,12 @@ class Sealer:
                     f"capture.recipients: {key!r} is no public key of age ({error}): see `age-keygen -y`"
                 ) from error
 
-    def seal(self, reader: Readable, writer: Writable) -> None:
+    def encrypt(self, reader: Readable, writer: Writable) -> None:
         """Encrypt what ``reader`` has; raises what it or ``writer`` raised as EncryptError of the library."""
         self._age.encrypt_io(reader, writer, self._keys)
 
 
-class Opener:
+class Decryptor:
     """Decrypts with the private keys of a file, as ``age-keygen`` writes it."""
 
     def __init__(self, identity_file: Path) -> None:
@@ -58,7 +58,7 @@ class Opener:
         except (OSError, UnicodeDecodeError) as error:
             reason = error.strerror if isinstance(error, OSError) else "it is not text"
             raise ConfigurationError(f"--identity {identity_file}: {reason}") from error
-        self._age = pyrage = _library("--identity")
+        self._age = pyrage = _import_pyrage("--identity")
         self._keys = []
         for number, line in enumerate((line.strip() for line in lines), 1):
             if not line or line.startswith("#"):
@@ -72,19 +72,19 @@ class Opener:
         if not self._keys:
             raise ConfigurationError(f"--identity {identity_file} has no private key: `age-keygen` makes one")
 
-    def open(self, source: BinaryIO, target: BinaryIO, name: str) -> None:
+    def decrypt(self, source: BinaryIO, target: BinaryIO, name: str) -> None:
         """Decrypt; raises EnvironmentFault if no key fits, or if what is there was changed."""
         try:
             self._age.decrypt_io(source, target, self._keys)
         except self._age.DecryptError as error:
-            raise EnvironmentFault(f"{name} cannot be decrypted: {error}; is it the right --identity?") from error
+            raise HostEnvironmentError(f"{name} cannot be decrypted: {error}; is it the right --identity?") from error
 
 
-def _library(asked_by: str) -> ModuleType:
+def _import_pyrage(required_by: str) -> ModuleType:
     """Imported when it is needed: it is an extra."""
     try:
         return importlib.import_module("pyrage")
     except ImportError as error:
         raise ConfigurationError(
-            f"{asked_by} needs the Python package pyrage, which is not there: pip install 'holdfast[encryption]'"
+            f"{required_by} needs the Python package pyrage, which is not there: pip install 'holdfast[encryption]'"
         ) from error

@@ -19,67 +19,81 @@ from pathlib import Path
 
 import structlog
 
-from holdfast.core.capture import Bounds, Candidate, Item, fits_in_time, gathered, plan
+from holdfast.core.capture import (
+    CaptureCandidate,
+    CaptureItem,
+    CaptureLimits,
+    fits_in_time,
+    group_omissions,
+    plan_capture,
+)
 from holdfast.model.capture import (
-    Capture,
     CapturedFile,
-    CaptureOrder,
-    Kind,
-    LeftOut,
-    Reason,
-    Snapshot,
-    State,
+    CaptureFileKind,
+    CaptureManifest,
+    CaptureRequest,
+    CaptureState,
+    OmissionReason,
+    OmittedItem,
+    VolumeSnapshotResult,
     file_to_json,
 )
 from holdfast.model.errors import PostgresError
 from holdfast.model.settings import CaptureSettings
-from holdfast.postgres.capture.collect import Found, LogRange, collect
-from holdfast.postgres.capture.copying import GivenUp, NotTaken, Place, TargetFailed, take, yield_disk
-from holdfast.postgres.capture.keep import (
-    FILES,
-    MANIFEST,
-    PROGRESS,
-    end_capture,
-    moments_of,
-    read_captures,
-    remove_old,
-    taken_so_far,
+from holdfast.postgres.capture.collect import CaptureSource, CaptureWalRange, collect_sources
+from holdfast.postgres.capture.copying import (
+    CaptureCancelledError,
+    CaptureTarget,
+    CaptureWriteError,
+    FileSkippedError,
+    capture_file,
+    lower_io_priority,
 )
-from holdfast.postgres.capture.sealing import SUFFIX, Sealer
+from holdfast.postgres.capture.keep import (
+    FILES_DIR,
+    MANIFEST_FILE,
+    PROGRESS_FILE,
+    finalize_capture,
+    list_pending_snapshots,
+    prune_captures,
+    read_captured_files,
+    read_captures,
+)
+from holdfast.postgres.capture.sealing import ENCRYPTED_SUFFIX, Encryptor
 from holdfast.postgres.files import make_directory, write_durably
-from holdfast.postgres.layout import Layout, free_bytes
-from holdfast.postgres.salvage.trees import can_share_blocks
+from holdfast.postgres.layout import InstanceLayout, get_free_bytes
+from holdfast.postgres.salvage.trees import supports_reflink
 
 _log = structlog.get_logger(__name__)
-ROOM_LEFT_BYTES = 256 * 1024 * 1024
+RESERVED_SPACE_BYTES = 256 * 1024 * 1024
 """What a capture leaves on its file system: the node wants to come back."""
-_FULL = (errno.ENOSPC, errno.EDQUOT, errno.EFBIG)
+_DISK_FULL_ERRNOS = (errno.ENOSPC, errno.EDQUOT, errno.EFBIG)
 _SYNC_INTERVAL_S = 1.0
 _DIGEST_CHARACTERS = 16
 
-Progress = Callable[[str, float | None], None]
+ProgressCallback = Callable[[str, float | None], None]
 
 
 @dataclass(frozen=True, slots=True)
-class Task:
+class CaptureJob:
     """Everything that one capture needs to know."""
 
     node: str
     incarnation: str
     identity: str
-    order: CaptureOrder
-    layout: Layout
-    base: Path
+    request: CaptureRequest
+    layout: InstanceLayout
+    captures_dir: Path
     settings: CaptureSettings
-    sealer: Sealer | None
-    log: LogRange | None
-    moment: bytes
-    tools: dict[str, str]
-    snapshot: Snapshot | None = None
-    room_left_bytes: int = ROOM_LEFT_BYTES
+    encryptor: Encryptor | None
+    wal_range: CaptureWalRange | None
+    diagnostics: bytes
+    versions: dict[str, str]
+    snapshot: VolumeSnapshotResult | None = None
+    reserved_space_bytes: int = RESERVED_SPACE_BYTES
 
 
-def identity_of(data_dir: Path, incarnation: str) -> str:
+def compute_directory_identity(data_dir: Path, incarnation: str) -> str:
     """What changes whenever somebody starts, rewinds or replaces a directory."""
     try:
         raw = (data_dir / "global" / "pg_control").read_bytes()
@@ -88,52 +102,52 @@ def identity_of(data_dir: Path, incarnation: str) -> str:
     return hashlib.sha256(raw).hexdigest()[:_DIGEST_CHARACTERS]
 
 
-def former_capture(base: Path, node: str, identity: str) -> Capture | None:
+def find_existing_capture(captures_dir: Path, node: str, identity: str) -> CaptureManifest | None:
     """What was taken of the directory as it is now, or is half taken."""
-    same = [c for c in read_captures(base, node) if c.identity == identity]
-    return same[-1] if same else None
+    matching = [c for c in read_captures(captures_dir, node) if c.control_file_digest == identity]
+    return matching[-1] if matching else None
 
 
-class Work:
+class CaptureWorker:
     """Takes one capture; `run` on a thread of its own."""
 
-    def __init__(self, task: Task, given_up: threading.Event, progress: Progress) -> None:
-        self._task = task
-        self._given_up = given_up
+    def __init__(self, job: CaptureJob, cancelled: threading.Event, progress: ProgressCallback) -> None:
+        self._job = job
+        self._cancelled = cancelled
         self._progress = progress
-        self._began_s = time.monotonic()
-        self._taken: list[CapturedFile] = []
-        self._left_out: list[LeftOut] = []
+        self._started_s = time.monotonic()
+        self._captured: list[CapturedFile] = []
+        self._omitted: list[OmittedItem] = []
         self._read_bytes = 0
 
-    def run(self) -> Capture:
+    def run(self) -> CaptureManifest:
         """Returns the manifest, ended. Raises TargetFailed, GivenUp; PostgresError if somebody else is at work."""
-        yield_disk()
-        task = self._task
+        lower_io_priority()
+        job = self._job
         try:
-            make_directory(task.base, None)
-            former = former_capture(task.base, task.node, task.identity)
-            if former is not None and former.is_ended:
-                return former
-            directory = Path(former.directory) if former is not None else self._new_directory()
-            with (directory / PROGRESS).open("ab") as list_file:
-                self._lock(list_file.fileno())
-                capture = self._begin(directory, former)
-                self._begin_list(list_file.fileno())
-                self._take_all(directory, list_file.fileno())
-                capture = self._ended(capture)
-                self._sweep(directory / FILES)
-                end_capture(directory, capture)
-            self._tidy()
+            make_directory(job.captures_dir, None)
+            existing = find_existing_capture(job.captures_dir, job.node, job.identity)
+            if existing is not None and existing.is_finished:
+                return existing
+            directory = Path(existing.directory) if existing is not None else self._create_directory()
+            with (directory / PROGRESS_FILE).open("ab") as progress_file:
+                self._lock(progress_file.fileno())
+                capture = self._write_initial_manifest(directory, existing)
+                self._rewrite_progress_file(progress_file.fileno())
+                self._capture_all(directory, progress_file.fileno())
+                capture = self._build_final_manifest(capture)
+                self._remove_unlisted_files(directory / FILES_DIR)
+                finalize_capture(directory, capture)
+            self._prune()
         except OSError as error:
-            raise TargetFailed(error) from error
+            raise CaptureWriteError(error) from error
         return capture
 
-    def _new_directory(self) -> Path:
-        task = self._task
-        directory = task.base / f"epoch-{task.order.epoch}-{task.node}-{task.identity}"
+    def _create_directory(self) -> Path:
+        job = self._job
+        directory = job.captures_dir / f"epoch-{job.request.epoch}-{job.node}-{job.identity}"
         make_directory(directory, None)
-        make_directory(directory / FILES, None)
+        make_directory(directory / FILES_DIR, None)
         return directory
 
     def _lock(self, descriptor: int) -> None:
@@ -142,128 +156,149 @@ class Work:
         except BlockingIOError as error:
             raise PostgresError("a former attempt at this capture has not ended yet") from error
 
-    def _begin(self, directory: Path, former: Capture | None) -> Capture:
-        task, order = self._task, self._task.order
-        capture = former or Capture(
-            node=task.node,
-            incarnation=task.incarnation,
-            epoch=order.epoch,
-            identity=task.identity,
-            occasion=order.occasion,
-            state=State.UNDERWAY,
-            begun_at_ms=round(time.time() * 1000),
+    def _write_initial_manifest(self, directory: Path, existing: CaptureManifest | None) -> CaptureManifest:
+        job, request = self._job, self._job.request
+        capture = existing or CaptureManifest(
+            node=job.node,
+            incarnation=job.incarnation,
+            epoch=request.epoch,
+            control_file_digest=job.identity,
+            trigger=request.trigger,
+            state=CaptureState.RUNNING,
+            started_at_ms=round(time.time() * 1000),
             directory=str(directory),
-            end=order.end,
-            fork_lsn=None if task.log is None else task.log.fork,
-            encrypted_to=() if task.sealer is None else task.sealer.recipients,
+            end_of_wal=request.end_of_wal,
+            divergence_lsn=None if job.wal_range is None else job.wal_range.divergence_lsn,
+            encrypted_to=() if job.encryptor is None else job.encryptor.recipients,
         )
-        if former is not None:
-            self._taken = list(taken_so_far(directory))
-            note = f"resumed after {len(self._taken)} files"
-            capture = replace(capture, attempts=former.attempts + 1, notes=(*former.notes, note), files=())
-        capture = replace(capture, state=State.UNDERWAY, tools=task.tools, snapshot=task.snapshot or capture.snapshot)
-        write_durably(directory / MANIFEST, capture.to_json(), None)
+        if existing is not None:
+            self._captured = list(read_captured_files(directory))
+            note = f"resumed after {len(self._captured)} files"
+            capture = replace(capture, attempts=existing.attempts + 1, notes=(*existing.notes, note), files=())
+        capture = replace(
+            capture, state=CaptureState.RUNNING, tool_versions=job.versions, snapshot=job.snapshot or capture.snapshot
+        )
+        write_durably(directory / MANIFEST_FILE, capture.to_json(), None)
         return capture
 
-    def _begin_list(self, list_file: int) -> None:
+    def _rewrite_progress_file(self, progress_file: int) -> None:
         """Anew: its last line may have been cut off."""
-        os.ftruncate(list_file, 0)
-        for file in self._taken:
-            os.write(list_file, file_to_json(file) + b"\n")
+        os.ftruncate(progress_file, 0)
+        for file in self._captured:
+            os.write(progress_file, file_to_json(file) + b"\n")
 
-    def _take_all(self, directory: Path, list_file: int) -> None:
-        task = self._task
-        found = {f.candidate.path: f for f in (*self._moments(), *collect(task.layout, task.settings, task.log))}
-        self._taken = [f for f in self._taken if f.path in found or f.kind is Kind.MOMENT]
-        known = {file.path for file in self._taken}
-        planned = plan(
-            (f.candidate for path, f in found.items() if path not in known),
-            self._bounds(directory),
-            essentials=task.order.essentials,
+    def _capture_all(self, directory: Path, progress_file: int) -> None:
+        job = self._job
+        sources = {
+            f.candidate.path: f
+            for f in (*self._collect_snapshots(), *collect_sources(job.layout, job.settings, job.wal_range))
+        }
+        self._captured = [f for f in self._captured if f.path in sources or f.kind is CaptureFileKind.DIAGNOSTICS]
+        known = {file.path for file in self._captured}
+        planned = plan_capture(
+            (f.candidate for path, f in sources.items() if path not in known),
+            self._compute_limits(directory),
+            essentials_only=job.request.essentials_only,
         )
-        self._left_out += planned.left_out
-        place = Place(directory / FILES, task.sealer, self._given_up)
+        self._omitted += planned.omitted
+        destination = CaptureTarget(directory / FILES_DIR, job.encryptor, self._cancelled)
         synced_s = time.monotonic()
         for item in planned.items:
             self._progress("capturing", min(1.0, self._read_bytes / max(1, planned.size_bytes)))
-            if self._take(item, found[item.path], place, list_file) and time.monotonic() - synced_s > _SYNC_INTERVAL_S:
-                os.fsync(list_file)
+            if (
+                self._capture_item(item, sources[item.path], destination, progress_file)
+                and time.monotonic() - synced_s > _SYNC_INTERVAL_S
+            ):
+                os.fsync(progress_file)
                 synced_s = time.monotonic()
 
-    def _take(self, item: Item, found: Found, place: Place, list_file: int) -> bool:
-        elapsed_s = time.monotonic() - self._began_s
-        if not fits_in_time(item, elapsed_s, self._read_bytes, self._task.order.seconds):
-            self._leave_out(item, Reason.TIME)
+    def _capture_item(
+        self, item: CaptureItem, source: CaptureSource, destination: CaptureTarget, progress_file: int
+    ) -> bool:
+        elapsed_s = time.monotonic() - self._started_s
+        if not fits_in_time(item, elapsed_s, self._read_bytes, self._job.request.timeout_s):
+            self._omit(item, OmissionReason.TIMEOUT)
             return False
-        if item.kind is Kind.MOMENT and item.path.endswith(SUFFIX):
-            place = replace(place, sealer=None)  # it was encrypted when it was written
+        if item.kind is CaptureFileKind.DIAGNOSTICS and item.path.endswith(ENCRYPTED_SUFFIX):
+            destination = replace(destination, encryptor=None)  # it was encrypted when it was written
         try:
-            file = take(found.source, item, place, redact=found.redact)
-        except NotTaken as refusal:
-            self._leave_out(item, refusal.reason, refusal.detail)
+            file = capture_file(source.source, item, destination, redact=source.redact)
+        except FileSkippedError as skipped:
+            self._omit(item, skipped.reason, skipped.detail)
             return False
-        except TargetFailed as failure:
-            if failure.cause.errno not in _FULL:
+        except CaptureWriteError as failure:
+            if failure.cause.errno not in _DISK_FULL_ERRNOS:
                 raise
-            self._leave_out(item, Reason.ROOM, failure.cause.strerror or "")
+            self._omit(item, OmissionReason.NO_SPACE, failure.cause.strerror or "")
             return False
-        if self._given_up.is_set():
-            raise GivenUp("the capture was given up")
-        os.write(list_file, file_to_json(file) + b"\n")
-        self._taken.append(file)
+        if self._cancelled.is_set():
+            raise CaptureCancelledError("the capture was given up")
+        os.write(progress_file, file_to_json(file) + b"\n")
+        self._captured.append(file)
         self._read_bytes += file.size_bytes
         return True
 
-    def _leave_out(self, item: Item, reason: Reason, detail: str = "") -> None:
-        self._left_out.append(LeftOut(item.path, item.kind, reason, 1, item.size_bytes, detail))
+    def _omit(self, item: CaptureItem, reason: OmissionReason, detail: str = "") -> None:
+        self._omitted.append(OmittedItem(item.path, item.kind, reason, 1, item.size_bytes, detail))
 
-    def _moments(self) -> list[Found]:
+    def _collect_snapshots(self) -> list[CaptureSource]:
         """What was noted when the trouble began, and now."""
-        task = self._task
-        stamp = time.strftime("%Y%m%dT%H%M%SZ", time.gmtime())
-        now = Candidate(f"moments/{task.node}-{stamp}-capture.json", Kind.MOMENT, len(task.moment), place=0)
-        found = [Found(now, task.moment)] if task.moment else []
-        for path in moments_of(task.base, task.node):
+        job = self._job
+        timestamp = time.strftime("%Y%m%dT%H%M%SZ", time.gmtime())
+        current = CaptureCandidate(
+            f"moments/{job.node}-{timestamp}-capture.json", CaptureFileKind.DIAGNOSTICS, len(job.diagnostics), rank=0
+        )
+        sources = [CaptureSource(current, job.diagnostics)] if job.diagnostics else []
+        for path in list_pending_snapshots(job.captures_dir, job.node):
             with contextlib.suppress(OSError):
                 size_bytes = path.stat().st_size
-                found.append(Found(Candidate(f"moments/{path.name}", Kind.MOMENT, size_bytes, place=1), path))
-        return found
+                sources.append(
+                    CaptureSource(
+                        CaptureCandidate(f"moments/{path.name}", CaptureFileKind.DIAGNOSTICS, size_bytes, rank=1), path
+                    )
+                )
+        return sources
 
-    def _bounds(self, directory: Path) -> Bounds:
+    def _compute_limits(self, directory: Path) -> CaptureLimits:
         """What is left of them: some may be there already."""
-        task, settings = self._task, self._task.settings
-        had_bytes = sum(file.size_bytes for file in self._taken)
-        had_log_bytes = sum(file.size_bytes for file in self._taken if file.kind is Kind.SERVER_LOG)
-        control = task.layout.data_dir / "global" / "pg_control"
-        shares = task.sealer is None and can_share_blocks(control, directory / "probe")
-        room_bytes = max(0, free_bytes(directory) - task.room_left_bytes)
-        return Bounds(settings.bytes_max - had_bytes, room_bytes, settings.server_log_bytes - had_log_bytes, shares)
-
-    def _ended(self, capture: Capture) -> Capture:
-        left_out = gathered(self._left_out)
-        whole = not any(one.reason.is_lack for one in left_out)
-        return replace(
-            capture,
-            state=State.COMPLETE if whole else State.PARTIAL,
-            ended_at_ms=round(time.time() * 1000),
-            files=tuple(self._taken),
-            left_out=left_out,
+        job, settings = self._job, self._job.settings
+        captured_bytes = sum(file.size_bytes for file in self._captured)
+        captured_log_bytes = sum(file.size_bytes for file in self._captured if file.kind is CaptureFileKind.SERVER_LOG)
+        control = job.layout.data_dir / "global" / "pg_control"
+        can_reflink = job.encryptor is None and supports_reflink(control, directory / "probe")
+        available_bytes = max(0, get_free_bytes(directory) - job.reserved_space_bytes)
+        return CaptureLimits(
+            settings.max_bytes - captured_bytes,
+            available_bytes,
+            settings.server_log_bytes - captured_log_bytes,
+            can_reflink,
         )
 
-    def _sweep(self, files_dir: Path) -> None:
+    def _build_final_manifest(self, capture: CaptureManifest) -> CaptureManifest:
+        omitted = group_omissions(self._omitted)
+        is_complete = not any(entry.reason.is_unintended for entry in omitted)
+        return replace(
+            capture,
+            state=CaptureState.COMPLETE if is_complete else CaptureState.PARTIAL,
+            ended_at_ms=round(time.time() * 1000),
+            files=tuple(self._captured),
+            omitted=omitted,
+        )
+
+    def _remove_unlisted_files(self, files_dir: Path) -> None:
         """Take away what a former attempt had begun and this one did not end."""
-        stored = {file.stored for file in self._taken}
+        stored = {file.stored_name for file in self._captured}
         for path in files_dir.rglob("*"):
             if path.is_file() and str(path.relative_to(files_dir)) not in stored:
                 path.unlink(missing_ok=True)
 
-    def _tidy(self) -> None:
+    def _prune(self) -> None:
         """The moments are in the capture now; old captures go."""
-        task = self._task
-        kept = {Path(file.path).name for file in self._taken if file.kind is Kind.MOMENT}
-        for path in moments_of(task.base, task.node):
+        job = self._job
+        kept = {Path(file.path).name for file in self._captured if file.kind is CaptureFileKind.DIAGNOSTICS}
+        for path in list_pending_snapshots(job.captures_dir, job.node):
             if path.name in kept:
                 path.unlink(missing_ok=True)
-        removed = remove_old(task.base, task.node, task.settings.keep, task.settings.keep_bytes)
+        removed = prune_captures(job.captures_dir, job.node, job.settings.retention_count, job.settings.retention_bytes)
         if removed:
-            _log.info("old captures removed", node=task.node, captures=removed)
+            _log.info("old captures removed", node=job.node, captures=removed)

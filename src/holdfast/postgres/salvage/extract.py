@@ -10,30 +10,30 @@ from collections.abc import Iterable, Iterator, Mapping
 
 from holdfast.postgres.salvage.preamble import CONNECT
 
-_HEAD = re.compile(r"-- transaction (?P<xid>[0-9]+),")
+_TRANSACTION_HEADER = re.compile(r"-- transaction (?P<xid>[0-9]+),")
 
 
-def only(lines: Iterable[str], chosen: Mapping[int, Iterable[str]]) -> Iterator[str]:
+def extract_transactions(lines: Iterable[str], selected: Mapping[int, Iterable[str]]) -> Iterator[str]:
     """The lines of a script that belong to its ``chosen`` transactions, with the databases that they are for.
 
     What is said of a transaction there goes in front of it, as comments. Lines keep their ends.
     """
-    takes = is_connecting = False
-    database: list[str] = []
+    is_selected = in_preamble = False
+    preamble: list[str] = []
     for line in lines:
-        head = _HEAD.match(line)
-        if head is not None:
-            takes, is_connecting = int(head["xid"]) in chosen, False
-            if takes:
-                yield from database
-                database = []
+        header = _TRANSACTION_HEADER.match(line)
+        if header is not None:
+            is_selected, in_preamble = int(header["xid"]) in selected, False
+            if is_selected:
+                yield from preamble
+                preamble = []
                 yield "\n"
                 yield line
-                yield from (f"-- {note}\n" for note in chosen[int(head["xid"])])
+                yield from (f"-- {note}\n" for note in selected[int(header["xid"])])
                 continue
         elif line.startswith(CONNECT):
-            takes, is_connecting, database = False, True, ["\n"]
-        if is_connecting and line.strip():
-            database.append(line)
-        elif takes and line.strip():
+            is_selected, in_preamble, preamble = False, True, ["\n"]
+        if in_preamble and line.strip():
+            preamble.append(line)
+        elif is_selected and line.strip():
             yield line

@@ -12,31 +12,31 @@ from dataclasses import dataclass, field
 
 from holdfast.model.lost import LostTransaction
 from holdfast.model.lsn import Lsn
-from holdfast.postgres.rowwrites import ANYWHERE, Place, RowWrite
+from holdfast.postgres.rowwrites import UNKNOWN_OFFSET, RowWrite, TupleLocation
 
-STEP_CHANGES_MAX = 5000
+MAX_STEP_CHANGES = 5000
 """Rows that are held in memory at a time."""
 
 
 @dataclass(slots=True)
-class Change:
+class TupleChange:
     """A row that a transaction changed: inserted (no ``before``), deleted (no ``after``), or updated.
 
     ``is_vague``: the log does not tell whether the transaction itself had inserted the row that it replaced.
     """
 
     xid: int
-    before: Place | None
-    after: Place | None
-    is_vague: bool = False
+    before: TupleLocation | None
+    after: TupleLocation | None
+    is_ambiguous: bool = False
 
 
 @dataclass(frozen=True, slots=True)
-class Changes:
+class TransactionChanges:
     """What one transaction changed, in order."""
 
     transaction: LostTransaction
-    changes: tuple[Change, ...]
+    changes: tuple[TupleChange, ...]
 
     @property
     def writes_catalog(self) -> bool:
@@ -45,12 +45,12 @@ class Changes:
 
 
 @dataclass(slots=True)
-class Step:
+class SalvageStep:
     """Transactions that are read together; the log is shown up to ``limit``."""
 
     limit: Lsn
-    transactions: list[Changes] = field(default_factory=list)
-    has_before: bool = True
+    transactions: list[TransactionChanges] = field(default_factory=list)
+    has_before_images: bool = True
     """Whether the copy can be stopped before them."""
 
     @property
@@ -59,57 +59,63 @@ class Step:
         return self.transactions[-1].transaction.lsn
 
 
-def net_changes(transaction: LostTransaction, writes: Iterable[RowWrite]) -> Changes:
+def compute_net_changes(transaction: LostTransaction, writes: Iterable[RowWrite]) -> TransactionChanges:
     """What is left of a transaction's writes: a row that it inserted and updated was inserted."""
-    made: dict[Place, Change] = {}
-    somewhere: set[tuple[str, int]] = set()
-    changes: list[Change] = []
+    created: dict[TupleLocation, TupleChange] = {}
+    unknown_offset_blocks: set[tuple[str, int]] = set()
+    changes: list[TupleChange] = []
     for write in writes:
         if write.old is None:
-            change = Change(write.xid, None, write.new)
+            change = TupleChange(write.xid, None, write.new)
             changes.append(change)
         else:
-            known = made.pop(write.old, None)
-            change = known or Change(write.xid, write.old, None)
+            known = created.pop(write.old, None)
+            change = known or TupleChange(write.xid, write.old, None)
             if known is None:
-                change.is_vague = (write.old.relation, write.old.block) in somewhere
+                change.is_ambiguous = (write.old.relation, write.old.block) in unknown_offset_blocks
                 changes.append(change)
             change.xid, change.after = write.xid, write.new
-        if write.new is not None and write.new.offset == ANYWHERE:
-            somewhere.add((write.new.relation, write.new.block))
+        if write.new is not None and write.new.offset == UNKNOWN_OFFSET:
+            unknown_offset_blocks.add((write.new.relation, write.new.block))
         elif write.new is not None:
-            made[write.new] = change
-    return Changes(transaction, tuple(c for c in changes if c.before is not None or c.after is not None))
+            created[write.new] = change
+    return TransactionChanges(transaction, tuple(c for c in changes if c.before is not None or c.after is not None))
 
 
-def steps_of(
-    lost: Iterable[Changes], next_record: Mapping[Lsn, Lsn], first: Lsn, end: Lsn, locks: Sequence[Lsn] = ()
-) -> Iterator[Step]:
+def plan_salvage_steps(
+    transactions: Iterable[TransactionChanges],
+    next_record: Mapping[Lsn, Lsn],
+    first: Lsn,
+    end: Lsn,
+    locks: Sequence[Lsn] = (),
+) -> Iterator[SalvageStep]:
     """Steps for committed transactions, given in the order of their commits; no more of them are taken than one needs.
 
     The copy can be stopped at ``first`` at the earliest; the log ends at ``end``. What was written before one of the
     ``locks`` is read before it: whoever took it may have kept it to the end.
     """
-    step: Step | None = None
-    made: set[Place] = set()
-    count, is_alone, locked = 0, False, 0
-    for each in lost:
-        limit = next_record.get(each.transaction.lsn, end)
-        has_before = limit > first
-        olds = [c.before for c in each.changes if c.before is not None]
-        clashes = any(old in made or old._replace(offset=ANYWHERE) in made for old in olds)
-        full = count + len(each.changes) > STEP_CHANGES_MAX
-        locked_before, locked = locked, bisect(locks, each.transaction.lsn)
-        parts = has_before and (clashes or is_alone or each.writes_catalog or locked != locked_before)
-        if step is None or full or parts or step.has_before is not has_before:
+    step: SalvageStep | None = None
+    created: set[TupleLocation] = set()
+    count, previous_wrote_catalog, locked = 0, False, 0
+    for entry in transactions:
+        limit = next_record.get(entry.transaction.lsn, end)
+        has_before_images = limit > first
+        old_locations = [c.before for c in entry.changes if c.before is not None]
+        conflicts = any(old in created or old._replace(offset=UNKNOWN_OFFSET) in created for old in old_locations)
+        is_full = count + len(entry.changes) > MAX_STEP_CHANGES
+        locked_before, locked = locked, bisect(locks, entry.transaction.lsn)
+        needs_split = has_before_images and (
+            conflicts or previous_wrote_catalog or entry.writes_catalog or locked != locked_before
+        )
+        if step is None or is_full or needs_split or step.has_before_images is not has_before_images:
             if step is not None:
                 yield step
-            step = Step(limit, has_before=has_before)
-            made, count = set(), 0
-        step.transactions.append(each)
+            step = SalvageStep(limit, has_before_images=has_before_images)
+            created, count = set(), 0
+        step.transactions.append(entry)
         step.limit = max(limit, first)
-        made.update(c.after for c in each.changes if c.after is not None)
-        count += len(each.changes)
-        is_alone = each.writes_catalog
+        created.update(c.after for c in entry.changes if c.after is not None)
+        count += len(entry.changes)
+        previous_wrote_catalog = entry.writes_catalog
     if step is not None:
         yield step

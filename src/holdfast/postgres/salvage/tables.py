@@ -13,15 +13,15 @@ from psycopg.errors import LockNotAvailable
 
 from holdfast.model.errors import PostgresError
 from holdfast.model.quoting import format_name, quote_identifier
-from holdfast.model.rows import Column, Row, Table
-from holdfast.postgres.rowwrites import ANYWHERE, Place
+from holdfast.model.rows import RowValues, TableColumn, TableDefinition
+from holdfast.postgres.rowwrites import UNKNOWN_OFFSET, TupleLocation
 from holdfast.postgres.salvage.copy import Connection, IsolatedCopy
-from holdfast.postgres.session import message_of
+from holdfast.postgres.session import format_error
 
-_ROWS_AT_ONCE = 200
+_BATCH_ROWS = 200
 """Values may be large: so many rows are asked for at a time."""
-_DATABASES = "SELECT oid::text, datname FROM pg_catalog.pg_database WHERE datallowconn"
-_TABLE = """
+_DATABASES_QUERY = "SELECT oid::text, datname FROM pg_catalog.pg_database WHERE datallowconn"
+_TABLE_QUERY = """
 SELECT c.oid::bigint, n.nspname, c.relname, coalesce(rn.nspname, n.nspname), coalesce(r.relname, c.relname),
        c.relkind = 'r' AND n.nspname NOT IN ('pg_catalog', 'pg_toast', 'information_schema')
   FROM pg_catalog.pg_class c
@@ -30,7 +30,7 @@ SELECT c.oid::bigint, n.nspname, c.relname, coalesce(rn.nspname, n.nspname), coa
   LEFT JOIN pg_catalog.pg_namespace rn ON rn.oid = r.relnamespace
  WHERE c.oid = pg_catalog.pg_filenode_relation(%s, %s)
 """
-_COLUMNS = """
+_COLUMNS_QUERY = """
 SELECT a.attname, pg_catalog.format_type(a.atttypid, a.atttypmod), a.attgenerated <> '', a.attidentity = 'a',
        k.typcategory IN ('S', 'N', 'B', 'D', 'T', 'I', 'R') OR EXISTS (
          SELECT FROM pg_catalog.pg_operator o
@@ -42,7 +42,7 @@ SELECT a.attname, pg_catalog.format_type(a.atttypid, a.atttypmod), a.attgenerate
  WHERE a.attrelid = %s AND a.attnum > 0 AND NOT a.attisdropped
  ORDER BY a.attnum
 """
-_KEY = """
+_KEY_QUERY = """
 SELECT a.attname
   FROM pg_catalog.pg_index i, unnest(i.indkey) WITH ORDINALITY AS k (attnum, place)
   JOIN pg_catalog.pg_attribute a ON a.attnum = k.attnum
@@ -54,7 +54,7 @@ SELECT a.attname
 """
 # The planner evaluates parts of index and statistics expressions. The copy is a standby, where no function can be
 # created to contain that code (`holdfast.postgres.as_owner`), but it trusts every local login.
-_ACCESS = """
+_USER_CODE_QUERY = """
 SELECT n.nspname, c.relname, EXISTS (
     SELECT FROM (SELECT 'pg_class'::regclass, indexrelid FROM pg_index WHERE indrelid = c.oid
                  UNION ALL SELECT tableoid, oid FROM pg_statistic_ext WHERE stxrelid = c.oid) AS planned (class, id)
@@ -67,7 +67,7 @@ SELECT n.nspname, c.relname, EXISTS (
  WHERE c.oid = pg_filenode_relation(%s, %s) AND c.relkind = 'r'
 """
 """A table's current name, and whether planning a query on it can run code of a role that is not a superuser."""
-_LOGIN = """
+_LOGIN_ROLE_QUERY = """
 SELECT r.rolname FROM pg_roles r, pg_class c
  WHERE c.oid = pg_filenode_relation(%s, %s) AND r.rolcanlogin AND r.rolconnlimit <> 0
    AND has_database_privilege(r.oid, current_database(), 'CONNECT')
@@ -80,13 +80,13 @@ SELECT r.rolname FROM pg_roles r, pg_class c
 """A role that can read a table, but cannot reach the host from the copy; the owner if possible."""
 
 
-class Tuple(NamedTuple):
+class VisibleTuple(NamedTuple):
     """A tuple that is visible now; ``xmin`` is who wrote it."""
 
-    place: Place
+    location: TupleLocation
     xmin: int
-    table: Table
-    row: Row
+    table: TableDefinition
+    row: RowValues
 
 
 @dataclass(frozen=True, slots=True)
@@ -94,135 +94,144 @@ class _Relation:
     """What a filenode is now: ``table`` is None for what has no rows of users (catalog, TOAST)."""
 
     name: str
-    table: Table | None
+    table: TableDefinition | None
 
 
 @dataclass(slots=True)
-class Reader:
+class TupleReader:
     """Reads what is visible in the copy at the moment. ``names`` remembers what the relations were called."""
 
     copy: IsolatedCopy
     names: dict[str, str] = field(default_factory=dict)
-    unreadable: set[str] = field(default_factory=set)
+    unreadable_databases: set[str] = field(default_factory=set)
     """Databases that take no sessions."""
-    refused: dict[str, str] = field(default_factory=dict)
+    skipped_tables: dict[str, str] = field(default_factory=dict)
     """Tables that could not be read without running their owner's code as the superuser, with the reason."""
     catalogs: dict[str, str] = field(default_factory=dict)
     """Names of the system catalogs among the relations, without the database."""
     _databases: dict[str, str] = field(default_factory=dict)
     _relations: dict[str, _Relation] = field(default_factory=dict)
 
-    def forget(self) -> None:
+    def clear_cache(self) -> None:
         """The catalog has changed: what was learnt of tables may be wrong."""
         self._databases.clear()
         self._relations.clear()
 
-    async def read(self, places: Iterable[Place]) -> list[Tuple]:
+    async def read(self, locations: Iterable[TupleLocation]) -> list[VisibleTuple]:
         """Every visible tuple at these places, except of tables that are locked; raises PostgresError."""
-        by_relation: dict[str, list[Place]] = defaultdict(list)
-        for place in dict.fromkeys(places):
-            by_relation[place.relation].append(place)
-        found: list[Tuple] = []
+        by_relation: dict[str, list[TupleLocation]] = defaultdict(list)
+        for location in dict.fromkeys(locations):
+            by_relation[location.relation].append(location)
+        tuples: list[VisibleTuple] = []
         try:
-            for wanted in by_relation.values():
-                relation = await self._relation(wanted[0])
+            for relation_locations in by_relation.values():
+                relation = await self._get_relation(relation_locations[0])
                 if relation is not None and relation.table is not None:
                     with suppress(LockNotAvailable):  # by a transaction that ends only when more of the log is shown
-                        found += await self._read_table(relation.name, relation.table, wanted)
+                        tuples += await self._read_table(relation.name, relation.table, relation_locations)
         except psycopg.Error as error:
             raise PostgresError(f"the copy for the salvage cannot be read: {str(error).strip()}") from error
-        return found
+        return tuples
 
-    async def _read_table(self, full_name: str, table: Table, places: list[Place]) -> list[Tuple]:
+    async def _read_table(
+        self, full_name: str, table: TableDefinition, locations: list[TupleLocation]
+    ) -> list[VisibleTuple]:
         session = await self.copy.connect(table.database)
-        space, _, node = places[0].relation.split("/")
-        access = await (await session.execute(_ACCESS, (int(space), int(node)))).fetchone()
+        tablespace, _, filenode = locations[0].relation.split("/")
+        access = await (await session.execute(_USER_CODE_QUERY, (int(tablespace), int(filenode)))).fetchone()
         if access is None:
             return []
         *name, runs_user_code = access
         if not runs_user_code:
-            return [t async for t in _read(session, quote_identifier(*name), table, places)]
-        login = await (await session.execute(_LOGIN, (int(space), int(node)))).fetchone()
+            return [t async for t in _read_tuples(session, quote_identifier(*name), table, locations)]
+        login = await (await session.execute(_LOGIN_ROLE_QUERY, (int(tablespace), int(filenode)))).fetchone()
         if login is None:
-            self.refused[full_name] = "an index calls a user's function, and no unprivileged login role can read them"
+            self.skipped_tables[full_name] = (
+                "an index calls a user's function, and no unprivileged login role can read them"
+            )
             return []
         try:
             session = await self.copy.connect(table.database, login[0])
             async with session.transaction(force_rollback=True):
-                return [t async for t in _read(session, quote_identifier(*name), table, places)]
+                return [t async for t in _read_tuples(session, quote_identifier(*name), table, locations)]
         except LockNotAvailable:
             raise
         except psycopg.Error as error:  # user code must not end the salvage of other tables
-            self.refused[full_name] = f"as role {format_name(login[0])}: {message_of(error)}"
+            self.skipped_tables[full_name] = f"as role {format_name(login[0])}: {format_error(error)}"
             return []
 
-    async def table(self, place: Place) -> Table | None:
+    async def find_table(self, location: TupleLocation) -> TableDefinition | None:
         """The table that a place lies in; None if it is none of the users', or not there now."""
         try:
-            relation = await self._relation(place)
+            relation = await self._get_relation(location)
         except psycopg.Error as error:
             raise PostgresError(f"the copy for the salvage cannot be read: {str(error).strip()}") from error
         return None if relation is None else relation.table
 
-    async def _relation(self, place: Place) -> _Relation | None:
-        known = self._relations.get(place.relation)
-        if known is None:
-            known = await self._look_up(place)
-            if known is not None:
-                self._relations[place.relation] = known
-                self.names[place.relation] = known.name
-        return known
+    async def _get_relation(self, location: TupleLocation) -> _Relation | None:
+        relation = self._relations.get(location.relation)
+        if relation is None:
+            relation = await self._look_up(location)
+            if relation is not None:
+                self._relations[location.relation] = relation
+                self.names[location.relation] = relation.name
+        return relation
 
-    async def _look_up(self, place: Place) -> _Relation | None:
+    async def _look_up(self, location: TupleLocation) -> _Relation | None:
         if not self._databases:
             session = await self.copy.connect("postgres")
-            self._databases = dict(await (await session.execute(_DATABASES)).fetchall())
-        space, _, node = place.relation.split("/")
-        database = self._databases.get(place.database)
+            self._databases = dict(await (await session.execute(_DATABASES_QUERY)).fetchall())
+        tablespace, _, filenode = location.relation.split("/")
+        database = self._databases.get(location.database)
         if database is None:
-            if place.database != "0":
-                self.unreadable.add(place.database)
+            if location.database != "0":
+                self.unreadable_databases.add(location.database)
             return None
         session = await self.copy.connect(database)
-        row = await (await session.execute(_TABLE, (int(space), int(node)))).fetchone()
+        row = await (await session.execute(_TABLE_QUERY, (int(tablespace), int(filenode)))).fetchone()
         if row is None:
             return None
-        oid, schema, name, root_schema, root, is_users = row
+        oid, schema, name, root_schema, root, is_user_table = row
         full_name = format_name(database, schema, name)
-        if not is_users:
+        if not is_user_table:
             if schema == "pg_catalog":
-                self.catalogs[place.relation] = format_name(schema, name)
+                self.catalogs[location.relation] = format_name(schema, name)
             return _Relation(full_name, None)
-        columns = [Column(*found) for found in await (await session.execute(_COLUMNS, (oid,))).fetchall()]
-        key = [found[0] for found in await (await session.execute(_KEY, (oid,))).fetchall()]
+        columns = [TableColumn(*record) for record in await (await session.execute(_COLUMNS_QUERY, (oid,))).fetchall()]
+        key = [record[0] for record in await (await session.execute(_KEY_QUERY, (oid,))).fetchall()]
         is_partition = (root_schema, root) != (schema, name)
         partition = format_name(schema, name) if is_partition else None
-        return _Relation(full_name, Table(database, root_schema, root, tuple(columns), tuple(key), partition))
+        return _Relation(full_name, TableDefinition(database, root_schema, root, tuple(columns), tuple(key), partition))
 
 
-async def _read(session: Connection, name: str, table: Table, places: list[Place]) -> AsyncIterator[Tuple]:
+async def _read_tuples(
+    session: Connection, name: str, table: TableDefinition, locations: list[TupleLocation]
+) -> AsyncIterator[VisibleTuple]:
     values = ", ".join(["ctid", "xmin", *(quote_identifier(column.name) for column in table.columns)])
-    exact = [f'"({p.block},{p.offset})"' for p in places if p.offset != ANYWHERE]
+    exact = [f'"({p.block},{p.offset})"' for p in locations if p.offset != UNKNOWN_OFFSET]
     conditions = [
-        f"ctid = ANY ('{{{','.join(exact[at : at + _ROWS_AT_ONCE])}}}')" for at in range(0, len(exact), _ROWS_AT_ONCE)
+        f"ctid = ANY ('{{{','.join(exact[start : start + _BATCH_ROWS])}}}')"
+        for start in range(0, len(exact), _BATCH_ROWS)
     ]
-    conditions += [f"ctid >= '({p.block},0)' AND ctid < '({p.block + 1},0)'" for p in places if p.offset == ANYWHERE]
+    conditions += [
+        f"ctid >= '({p.block},0)' AND ctid < '({p.block + 1},0)'" for p in locations if p.offset == UNKNOWN_OFFSET
+    ]
     for condition in conditions:
         cursor = await session.execute(f"SELECT {values} FROM ONLY {name} WHERE {condition}".encode())
-        for found in _tuples(cursor, places[0].relation, table):
-            yield found
+        for visible in _parse_tuples(cursor, locations[0].relation, table):
+            yield visible
 
 
-def _tuples(cursor: psycopg.AsyncCursor[Any], relation: str, table: Table) -> Iterator[Tuple]:
+def _parse_tuples(cursor: psycopg.AsyncCursor[Any], relation: str, table: TableDefinition) -> Iterator[VisibleTuple]:
     """The values as they came over the wire: what the types' output functions print."""
     result = cursor.pgresult
     assert result is not None
     for number in range(result.ntuples):
-        place, xmin, *values = (_text(result.get_value(number, i)) for i in range(result.nfields))
-        block, offset = str(place).strip("()").split(",")
+        ctid, xmin, *values = (_decode(result.get_value(number, i)) for i in range(result.nfields))
+        block, offset = str(ctid).strip("()").split(",")
         row = {column.name: value for column, value in zip(table.columns, values, strict=True)}
-        yield Tuple(Place(relation, int(block), int(offset)), int(str(xmin)), table, row)
+        yield VisibleTuple(TupleLocation(relation, int(block), int(offset)), int(str(xmin)), table, row)
 
 
-def _text(raw: bytes | None) -> str | None:
+def _decode(raw: bytes | None) -> str | None:
     return None if raw is None else raw.decode("utf-8", "surrogateescape")

@@ -7,14 +7,14 @@ import time
 from collections.abc import Iterable
 from typing import Final, NamedTuple
 
-from holdfast.core.admission.gate import Tally
-from holdfast.proxy.databases import Databases
+from holdfast.core.admission.gate import DatabaseStats
+from holdfast.proxy.databases import DatabaseRegistry
 
 PERIOD_S: Final = 60.0
 """Averages are those of a period that has ended (PgBouncer's stats_period)."""
 
 
-class Figures(NamedTuple):
+class StatsCounters(NamedTuple):
     """In PgBouncer's order; times in microseconds."""
 
     transactions: int = 0
@@ -24,66 +24,69 @@ class Figures(NamedTuple):
     transactions_us: int = 0
     statements_us: int = 0
     """Without what passed between the statements of a transaction."""
-    waited_us: int = 0
+    wait_us: int = 0
 
     @classmethod
-    def of(cls, tally: Tally) -> Figures:
+    def from_stats(cls, stats: DatabaseStats) -> StatsCounters:
         """Everything since the start."""
         return cls(
-            tally.transactions,
-            tally.transactions + tally.inner,
-            tally.received_bytes,
-            tally.sent_bytes,
-            round(tally.inside_ms * 1000),
-            round((tally.inside_ms - tally.rest_ms) * 1000),
-            round(tally.waited_ms * 1000),
+            stats.transactions,
+            stats.transactions + stats.inner_statements,
+            stats.received_bytes,
+            stats.sent_bytes,
+            round(stats.transaction_ms * 1000),
+            round((stats.transaction_ms - stats.idle_in_transaction_ms) * 1000),
+            round(stats.wait_ms * 1000),
         )
 
-    def averages(self, before: Figures, took_s: float) -> Figures:
+    def compute_averages(self, before: StatsCounters, elapsed_s: float) -> StatsCounters:
         """Of what has come on top: counts, bytes and waits per second, the other times per transaction or statement."""
-        new = Figures(*(now - then for now, then in zip(self, before, strict=True)))
-        return Figures(
-            round(new.transactions / took_s),
-            round(new.statements / took_s),
-            round(new.received_bytes / took_s),
-            round(new.sent_bytes / took_s),
-            new.transactions_us // new.transactions if new.transactions else 0,
-            new.statements_us // new.statements if new.statements else 0,
-            round(new.waited_us / took_s),
+        delta = StatsCounters(*(current - previous for current, previous in zip(self, before, strict=True)))
+        return StatsCounters(
+            round(delta.transactions / elapsed_s),
+            round(delta.statements / elapsed_s),
+            round(delta.received_bytes / elapsed_s),
+            round(delta.sent_bytes / elapsed_s),
+            delta.transactions_us // delta.transactions if delta.transactions else 0,
+            delta.statements_us // delta.statements if delta.statements else 0,
+            round(delta.wait_us / elapsed_s),
         )
 
 
-def total(figures: Iterable[Figures]) -> Figures:
+def sum_counters(counters: Iterable[StatsCounters]) -> StatsCounters:
     """Of all databases."""
-    return Figures(*map(sum, zip(Figures(), *figures, strict=True)))
+    return StatsCounters(*map(sum, zip(StatsCounters(), *counters, strict=True)))
 
 
-class Averages:
+class StatsAverager:
     """Looks at the counts once in a period."""
 
-    def __init__(self, databases: Databases) -> None:
+    def __init__(self, databases: DatabaseRegistry) -> None:
         self._databases = databases
-        self._then: dict[str, Figures] = {}
-        self._then_s = time.monotonic()
-        self._last: dict[str, Figures] = {}
-        self.of_all = Figures()
+        self._previous: dict[str, StatsCounters] = {}
+        self._previous_s = time.monotonic()
+        self._averages: dict[str, StatsCounters] = {}
+        self.overall = StatsCounters()
         """What all databases together had in the last period."""
 
     async def run(self) -> None:
         """For ever."""
         while True:
             await asyncio.sleep(PERIOD_S)
-            self.look()
+            self.sample()
 
-    def look(self) -> None:
+    def sample(self) -> None:
         """A period has ended."""
         now_s = time.monotonic()
-        now = {database.name: Figures.of(database.tally) for database in self._databases}
-        took_s = max(now_s - self._then_s, 0.001)
-        self._last = {name: figures.averages(self._then.get(name, Figures()), took_s) for name, figures in now.items()}
-        self.of_all = total(now.values()).averages(total(self._then.values()), took_s)
-        self._then, self._then_s = now, now_s
+        current = {database.name: StatsCounters.from_stats(database.stats) for database in self._databases}
+        elapsed_s = max(now_s - self._previous_s, 0.001)
+        self._averages = {
+            name: counters.compute_averages(self._previous.get(name, StatsCounters()), elapsed_s)
+            for name, counters in current.items()
+        }
+        self.overall = sum_counters(current.values()).compute_averages(sum_counters(self._previous.values()), elapsed_s)
+        self._previous, self._previous_s = current, now_s
 
-    def of(self, name: str) -> Figures:
+    def get(self, name: str) -> StatsCounters:
         """What a database had in the last period; nothing in the first."""
-        return self._last.get(name, Figures())
+        return self._averages.get(name, StatsCounters())

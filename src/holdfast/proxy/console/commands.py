@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from holdfast.wire import messages as m
-from holdfast.wire.sql import Control, Statement, control_of, split_statements
+from holdfast.wire.sql import Statement, TransactionControl, classify_control, split_statements
 
 HELP: Final = """
 	SHOW HELP|CONFIG|DATABASES|POOLS|CLIENTS|SERVERS|USERS|VERSION
@@ -24,11 +24,11 @@ HELP: Final = """
 	KILL <db>
 	WAIT_CLOSE [<db>]"""
 
-_FOR_ALL: Final = frozenset(("pause", "resume", "reconnect", "wait_close"))
+_DATABASE_OPTIONAL: Final = frozenset(("pause", "resume", "reconnect", "wait_close"))
 """Commands that mean every database if none is named."""
-_FOR_ONE: Final = frozenset(("disable", "enable", "kill"))
+_DATABASE_REQUIRED: Final = frozenset(("disable", "enable", "kill"))
 
-_INSTEAD: Final = {
+_UNSUPPORTED_HINTS: Final = {
     "suspend": "PAUSE holds new statements. To replace the proxy, start another one and stop this one: clients connect "
     "again.",
     "shutdown": "Stop the process, `holdfast proxy`, with SIGTERM or by the service manager that keeps it.",
@@ -36,14 +36,14 @@ _INSTEAD: Final = {
 """What PgBouncer has and a Holdfast proxy does not, and what to do instead."""
 
 _SPACE = r"(?:\s|--[^\n]*(?:\n|\Z)|/\*.*?\*/)"
-_WORDS = re.compile(rf"{_SPACE}*(?P<verb>\w+)(?P<rest>.*?){_SPACE}*\Z", re.DOTALL)
+_COMMAND = re.compile(rf"{_SPACE}*(?P<verb>\w+)(?P<rest>.*?){_SPACE}*\Z", re.DOTALL)
 _NAME = re.compile(rf"""{_SPACE}+(?:"(?P<quoted>(?:[^"]|"")+)"|'(?P<text>[^']+)'|(?P<bare>[^\s"';]+))\Z""", re.DOTALL)
 _SETTING = re.compile(
     rf"{_SPACE}+(?P<key>[\w.]+)(?:\s*=\s*|\s+to\s+)(?P<value>'(?:[^']|'')*'|.*)\Z", re.DOTALL | re.IGNORECASE
 )
 
 
-class Refused(Exception):
+class ConsoleError(Exception):
     """The command is not carried out; the report says why, and what to do."""
 
     def __init__(self, sqlstate: str, text: str, hint: str | None = None) -> None:
@@ -52,7 +52,7 @@ class Refused(Exception):
 
 
 @dataclass(frozen=True, slots=True)
-class Command:
+class ConsoleCommand:
     """One command: ``verb`` in lower case, and what it is about."""
 
     verb: str
@@ -66,43 +66,47 @@ class Command:
         return f"SET {self.name}={self.value}" if self.verb == "set" else self.verb.upper()
 
 
-def read_commands(sql: bytes) -> list[Command]:
+def parse_commands(sql: bytes) -> list[ConsoleCommand]:
     """All commands of one message; raises Refused for one that is none."""
-    return [_read(statement) for statement in split_statements(sql)]
+    return [_parse_command(statement) for statement in split_statements(sql)]
 
 
-def _read(statement: Statement) -> Command:
-    control = control_of(statement)
-    if control in (Control.BEGIN, Control.COMMIT, Control.ROLLBACK):
-        return Command(control.value)
+def _parse_command(statement: Statement) -> ConsoleCommand:
+    control = classify_control(statement)
+    if control in (TransactionControl.BEGIN, TransactionControl.COMMIT, TransactionControl.ROLLBACK):
+        return ConsoleCommand(control.value)
     try:
         text = statement.text.encode("latin-1").decode()
     except UnicodeDecodeError:
-        raise Refused("22021", "the command is not UTF-8") from None
-    words = _WORDS.match(text)
-    verb = words["verb"].lower() if words is not None else ""
-    if words is None or not verb:
-        raise _invalid(text)
-    if verb in _INSTEAD:
-        raise Refused("0A000", f"this console has no {verb.upper()}", _INSTEAD[verb])
-    rest = words["rest"]
+        raise ConsoleError("22021", "the command is not UTF-8") from None
+    match = _COMMAND.match(text)
+    verb = match["verb"].lower() if match is not None else ""
+    if match is None or not verb:
+        raise _build_syntax_error(text)
+    if verb in _UNSUPPORTED_HINTS:
+        raise ConsoleError("0A000", f"this console has no {verb.upper()}", _UNSUPPORTED_HINTS[verb])
+    rest = match["rest"]
     if verb == "set" and (setting := _SETTING.match(rest)) is not None:
         value = setting["value"]
         is_quoted = len(value) > 1 and value.startswith("'") and value.endswith("'")
-        return Command(verb, setting["key"], value[1:-1].replace("''", "'") if is_quoted else value)
+        return ConsoleCommand(verb, setting["key"], value[1:-1].replace("''", "'") if is_quoted else value)
     if verb == "reload" and not rest:
-        return Command(verb)
-    if verb in _FOR_ALL and not rest:
-        return Command(verb)
-    named = _NAME.match(rest)
-    if named is not None and (verb == "show" or verb in _FOR_ALL or verb in _FOR_ONE):
-        name = named["quoted"].replace('""', '"') if named["quoted"] else named["text"] or named["bare"]
-        return Command(verb, name.lower() if verb == "show" else name)
-    if verb in _FOR_ONE and not rest:
-        raise Refused("42601", "a database is required", f"{verb.upper()} <db>")
-    raise _invalid(text)
+        return ConsoleCommand(verb)
+    if verb in _DATABASE_OPTIONAL and not rest:
+        return ConsoleCommand(verb)
+    name_match = _NAME.match(rest)
+    if name_match is not None and (verb == "show" or verb in _DATABASE_OPTIONAL or verb in _DATABASE_REQUIRED):
+        name = (
+            name_match["quoted"].replace('""', '"')
+            if name_match["quoted"]
+            else name_match["text"] or name_match["bare"]
+        )
+        return ConsoleCommand(verb, name.lower() if verb == "show" else name)
+    if verb in _DATABASE_REQUIRED and not rest:
+        raise ConsoleError("42601", "a database is required", f"{verb.upper()} <db>")
+    raise _build_syntax_error(text)
 
 
-def _invalid(text: str) -> Refused:
+def _build_syntax_error(text: str) -> ConsoleError:
     hint = "This is the console of the proxy: it has no SQL. Connect to a database of the cluster for that."
-    return Refused("42601", f"invalid command '{text.strip()[:200]}', use SHOW HELP;", hint)
+    return ConsoleError("42601", f"invalid command '{text.strip()[:200]}', use SHOW HELP;", hint)

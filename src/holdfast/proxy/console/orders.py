@@ -11,25 +11,25 @@ import math
 from collections.abc import Callable
 
 from holdfast.model.timeouts import ProxyTimeouts
-from holdfast.proxy.console.commands import Refused
-from holdfast.proxy.console.house import House
-from holdfast.proxy.console.shows import CONSOLE
+from holdfast.proxy.console.commands import ConsoleError
+from holdfast.proxy.console.house import ProxyView
+from holdfast.proxy.console.shows import CONSOLE_DATABASE
 from holdfast.proxy.server import ServerConnection
 from holdfast.wire import messages as m
 
 _KILLED = m.fatal("57P01", "the connection was ended by KILL in the console", hint="Connect again.")
 
-_Meant = Callable[[ServerConnection], bool]
+_ServerFilter = Callable[[ServerConnection], bool]
 
 
-class Orders:
+class AdminCommands:
     """Carries them out. A database without a name means all of them."""
 
-    def __init__(self, house: House) -> None:
-        self._house = house
-        self._databases = house.databases
-        self._begun = asyncio.Event()
-        self._looked = asyncio.Event()
+    def __init__(self, proxy: ProxyView) -> None:
+        self._proxy = proxy
+        self._databases = proxy.databases
+        self._work_pending = asyncio.Event()
+        self._polled = asyncio.Event()
 
     async def run(self) -> None:
         """For ever: while something is paused or outdated, sessions give up servers as they end what they had begun.
@@ -37,45 +37,45 @@ class Orders:
         Also those that were being opened when it was paused.
         """
         while True:
-            await self._begun.wait()
-            if self._is_under_way():
-                self._busy(self._must_go)
+            await self._work_pending.wait()
+            if self._is_draining():
+                self._drain_servers(self._should_close)
             else:
-                self._begun.clear()
-            looked, self._looked = self._looked, asyncio.Event()
-            looked.set()
-            await asyncio.sleep(ProxyTimeouts().vacate_ms / 1000)
+                self._work_pending.clear()
+            polled, self._polled = self._polled, asyncio.Event()
+            polled.set()
+            await asyncio.sleep(ProxyTimeouts().pause_poll_interval_ms / 1000)
 
-    def _is_under_way(self) -> bool:
+    def _is_draining(self) -> bool:
         is_paused = self._databases.is_paused or any(database.is_paused for database in self._databases)
-        return is_paused or any(server.is_outdated for server in self._servers())
+        return is_paused or any(server.is_outdated for server in self._get_servers())
 
-    def _servers(self) -> set[ServerConnection]:
+    def _get_servers(self) -> set[ServerConnection]:
         """Also those that are on their way to a session."""
-        standing = {server for server in self._databases.connections if server.is_open}
-        return standing.union(seen.server for seen in self._house.servers())
+        open_servers = {server for server in self._databases.connections if server.is_open}
+        return open_servers.union(usage.server for usage in self._proxy.servers())
 
-    def _must_go(self, server: ServerConnection) -> bool:
-        return server.is_outdated or self._databases.holds(server.database)
+    def _should_close(self, server: ServerConnection) -> bool:
+        return server.is_outdated or self._databases.is_database_paused(server.database)
 
-    def _busy(self, is_meant: _Meant) -> int:
+    def _drain_servers(self, matches: _ServerFilter) -> int:
         """How many servers still work; the others are given up, but for those with what cannot be moved."""
-        house = self._house
+        proxy = self._proxy
         busy = 0
-        for relay in list(house.relays.values()):
-            if relay.current is not None and is_meant(relay.current):
-                busy += not relay.vacate()
-        for lane in house.lanes:
-            busy += sum(map(is_meant, lane.orphans.servers()))
-            for pool in lane.pools:
-                pool.close_idle(is_meant)
-        house.replicas.close_idle(is_meant)
-        return busy + sum(is_meant(server) for server, is_idle in house.replicas.servers() if not is_idle)
+        for session in list(proxy.sessions.values()):
+            if session.server is not None and matches(session.server):
+                busy += not session.release_idle_server()
+        for endpoint in proxy.endpoints:
+            busy += sum(map(matches, endpoint.orphans.list_servers()))
+            for pool in endpoint.pools:
+                pool.close_idle(matches)
+        proxy.replicas.close_idle(matches)
+        return busy + sum(matches(server) for server, is_idle in proxy.replicas.iter_connections() if not is_idle)
 
     async def _wait_until(self, condition: Callable[[], bool]) -> None:
-        self._begun.set()
+        self._work_pending.set()
         while not condition():
-            await self._looked.wait()
+            await self._polled.wait()
 
     # pauses
 
@@ -83,44 +83,44 @@ class Orders:
         """Let nothing begin, and wait until nothing is under way; returns what the person should know."""
         if name is None:
             if self._databases.is_paused:
-                raise Refused("55000", "already suspended/paused")
+                raise ConsoleError("55000", "already suspended/paused")
             self._databases.is_paused = True
         else:
-            self._check(name, "pause")
-        said = self._unknown(name)
+            self._reject_admin_database(name, "pause")
+        notices = self._warn_if_unknown(name)
         if name is not None:
             self._databases.get(name).is_paused = True
-        self._house.look_again()
-        await self._wait_until(lambda: not (self._is_paused(name) and self._busy(self._of(name))))
+        self._proxy.notify_availability_changed()
+        await self._wait_until(lambda: not (self._is_paused(name) and self._drain_servers(self._build_filter(name))))
         if not self._is_paused(name):
-            return [*said, "somebody has ended the pause meanwhile"]
-        kept = sum(self._of(name)(seen.server) for seen in self._house.servers())
-        if kept:
-            said.append(
-                f"{kept} idle sessions keep their server connections, because they hold what cannot be moved (LISTEN, "
+            return [*notices, "somebody has ended the pause meanwhile"]
+        pinned = sum(self._build_filter(name)(usage.server) for usage in self._proxy.servers())
+        if pinned:
+            notices.append(
+                f"{pinned} idle sessions keep their server connections, because they hold what cannot be moved (LISTEN, "
                 "temporary tables, …). SHOW SERVERS lists them, KILL ends them."
             )
-        return said
+        return notices
 
     def resume(self, name: str | None) -> None:
         """End a pause: that of all databases, or that of one."""
         if name is None:
             if not self._databases.is_paused:
-                raise Refused("55000", "pooler is not paused/suspended", self._paused_ones())
+                raise ConsoleError("55000", "pooler is not paused/suspended", self._format_paused_hint())
             self._databases.is_paused = False
         else:
-            self._check(name, "resume")
+            self._reject_admin_database(name, "resume")
             if not self._databases.get(name).is_paused:
                 hint = "All databases are paused: RESUME without a name." if self._databases.is_paused else None
-                raise Refused("55000", f"database {name} is not paused", hint or self._paused_ones())
+                raise ConsoleError("55000", f"database {name} is not paused", hint or self._format_paused_hint())
             self._databases.get(name).is_paused = False
-        self._databases.resumed()
-        self._house.look_again()
+        self._databases.notify_resumed()
+        self._proxy.notify_availability_changed()
 
     def _is_paused(self, name: str | None) -> bool:
         return self._databases.is_paused if name is None else self._databases.get(name).is_paused
 
-    def _paused_ones(self) -> str | None:
+    def _format_paused_hint(self) -> str | None:
         names = ", ".join(database.name for database in self._databases if database.is_paused)
         return f"Paused by name: {names}." if names else None
 
@@ -128,51 +128,53 @@ class Orders:
 
     def reconnect(self, name: str | None) -> None:
         """Use no server connection any more that is there now, once its session has ended what it had begun."""
-        for server in filter(self._of(name), self._servers()):
+        for server in filter(self._build_filter(name), self._get_servers()):
             server.is_outdated = True
             server.opened_s = -math.inf  # its pool closes it when it is given back
-        self._busy(lambda server: server.is_outdated)
-        self._begun.set()
+        self._drain_servers(lambda server: server.is_outdated)
+        self._work_pending.set()
 
     async def wait_close(self, name: str | None) -> None:
         """Until those are closed."""
-        is_meant = self._of(name)
-        await self._wait_until(lambda: not any(server.is_outdated and is_meant(server) for server in self._servers()))
+        matches = self._build_filter(name)
+        await self._wait_until(
+            lambda: not any(server.is_outdated and matches(server) for server in self._get_servers())
+        )
 
     def kill(self, name: str) -> list[str]:
         """End all sessions of a database at once, and let nobody in before RESUME."""
-        self._check(name, "kill")
-        said = self._unknown(name)
+        self._reject_admin_database(name, "kill")
+        notices = self._warn_if_unknown(name)
         self._databases.get(name).is_paused = True
-        self._begun.set()
-        self._house.look_again()
-        for relay in list(self._house.relays.values()):
-            if relay.login.database == name:
-                relay.end(_KILLED)
-        for lane in self._house.lanes:
-            lane.orphans.kill(name)
-        self._busy(self._of(name))
-        return said
+        self._work_pending.set()
+        self._proxy.notify_availability_changed()
+        for session in list(self._proxy.sessions.values()):
+            if session.login.database == name:
+                session.terminate(_KILLED)
+        for endpoint in self._proxy.endpoints:
+            endpoint.orphans.kill(name)
+        self._drain_servers(self._build_filter(name))
+        return notices
 
     # logins
 
     def disable(self, name: str, *, is_disabled: bool) -> list[str]:
         """Let nobody new in, or let them in again."""
-        self._check(name, "disable" if is_disabled else "enable")
-        said = self._unknown(name) if is_disabled else []
+        self._reject_admin_database(name, "disable" if is_disabled else "enable")
+        notices = self._warn_if_unknown(name) if is_disabled else []
         self._databases.get(name).is_disabled = is_disabled
-        return said
+        return notices
 
     @staticmethod
-    def _of(name: str | None) -> _Meant:
+    def _build_filter(name: str | None) -> _ServerFilter:
         return lambda server: name is None or server.database == name
 
     @staticmethod
-    def _check(name: str, verb: str) -> None:
-        if name == CONSOLE:
-            raise Refused("55000", f"cannot {verb} admin db: {CONSOLE}")
+    def _reject_admin_database(name: str, verb: str) -> None:
+        if name == CONSOLE_DATABASE:
+            raise ConsoleError("55000", f"cannot {verb} admin db: {CONSOLE_DATABASE}")
 
-    def _unknown(self, name: str | None) -> list[str]:
+    def _warn_if_unknown(self, name: str | None) -> list[str]:
         """A proxy knows no list of databases: a name that was mistyped must be noticed all the same."""
         if name is None or any(database.name == name for database in self._databases):
             return []

@@ -8,7 +8,7 @@ from typing import Final, NamedTuple
 
 from holdfast.wire import messages as m
 
-Row = Sequence[object]
+ConsoleRow = Sequence[object]
 
 _TYPES: Final = {"": (25, -1), "i": (23, 4), "l": (20, 8), "n": (1700, -1), "b": (17, -1)}
 """Object id and size (PostgreSQL's pg_type) of text, int4, int8, numeric and bytea."""
@@ -48,7 +48,7 @@ _COLUMNS: Final = {
 }
 
 
-class Column(NamedTuple):
+class ConsoleColumn(NamedTuple):
     """One column, as a RowDescription tells it."""
 
     name: str
@@ -57,51 +57,53 @@ class Column(NamedTuple):
 
 
 TABLES: Final = {
-    table: tuple(Column(name, *_TYPES[kind]) for name, _, kind in (word.partition(":") for word in words.split()))
-    for table, words in _COLUMNS.items()
+    table: tuple(
+        ConsoleColumn(name, *_TYPES[kind]) for name, _, kind in (spec.partition(":") for spec in specs.split())
+    )
+    for table, specs in _COLUMNS.items()
 }
 """By the word after SHOW."""
 
 _NUMERIC_BASE: Final = 10_000
 
 
-def row_description(columns: Sequence[Column], formats: Sequence[int] = ()) -> bytes:
+def row_description(columns: Sequence[ConsoleColumn], formats: Sequence[int] = ()) -> bytes:
     """RowDescription; ``formats`` as a Bind asked for them."""
     parts = [struct.pack("!H", len(columns))]
     for index, column in enumerate(columns):
-        tail = struct.pack("!IHIhih", 0, 0, column.type_id, column.size, -1, _format(formats, index))
+        tail = struct.pack("!IHIhih", 0, 0, column.type_id, column.size, -1, _get_format(formats, index))
         parts.append(column.name.encode() + b"\0" + tail)
     return m.message(m.ROW_DESCRIPTION, b"".join(parts))
 
 
-def data_rows(columns: Sequence[Column], rows: Iterable[Row], formats: Sequence[int] = ()) -> bytes:
+def data_rows(columns: Sequence[ConsoleColumn], rows: Iterable[ConsoleRow], formats: Sequence[int] = ()) -> bytes:
     """DataRows."""
     return b"".join(_data_row(columns, row, formats) for row in rows)
 
 
-def _format(formats: Sequence[int], index: int) -> int:
+def _get_format(formats: Sequence[int], index: int) -> int:
     """Of one column: none named is text, one is for all (PostgreSQL manual, "Bind")."""
     return 0 if not formats else formats[0] if len(formats) == 1 else formats[index]
 
 
-def _data_row(columns: Sequence[Column], row: Row, formats: Sequence[int]) -> bytes:
+def _data_row(columns: Sequence[ConsoleColumn], row: ConsoleRow, formats: Sequence[int]) -> bytes:
     parts = [struct.pack("!H", len(row))]
     for index, value in enumerate(row):
         if value is None:
             parts.append(struct.pack("!i", -1))
             continue
-        shown = _binary(columns[index], value) if _format(formats, index) else str(value).encode()
-        parts.append(struct.pack("!i", len(shown)) + shown)
+        encoded = _encode_binary(columns[index], value) if _get_format(formats, index) else str(value).encode()
+        parts.append(struct.pack("!i", len(encoded)) + encoded)
     return m.message(m.DATA_ROW, b"".join(parts))
 
 
-def _binary(column: Column, value: object) -> bytes:
+def _encode_binary(column: ConsoleColumn, value: object) -> bytes:
     if column.size > 0:
         return int(str(value)).to_bytes(column.size, "big", signed=True)
-    return _numeric(int(str(value))) if column.type_id == _TYPES["n"][0] else str(value).encode()
+    return _encode_numeric(int(str(value))) if column.type_id == _TYPES["n"][0] else str(value).encode()
 
 
-def _numeric(value: int) -> bytes:
+def _encode_numeric(value: int) -> bytes:
     """A whole number that is not negative, as numeric_send writes it: groups of four digits, the highest first."""
     digits: list[int] = []
     while value:

@@ -1,0 +1,222 @@
+"""What guarded commits cost, and whether their clients are told the truth.
+
+    python bench/commit_tracking.py [--rounds 5] [--seconds 5] [--clients 8] [--json FILE]
+    python bench/commit_tracking.py --crashes 200 [--clients 8] [--json FILE]
+
+Makes a cluster of its own. The first form measures the throughput of writing transactions through the proxy, with
+``commit_tracking`` off and on in each round (in turn, which is first), in three ways of writing, and prints the medians
+and their ratio. The second kills the primary again and again under load, and compares what each client was told of
+its row with the rows that are there: `lies` and `unknown` must be 0. Exit status 1 if they are not.
+"""
+
+from __future__ import annotations
+
+import argparse
+import asyncio
+import json
+import statistics
+import sys
+import time
+from pathlib import Path
+from typing import Any
+
+import psycopg
+from rich.console import Console
+from rich.table import Table
+
+from holdfast.drill.truths import CommitOutcomeChecker, ReportedOutcome
+from holdfast.local.bringup import temporary_cluster
+from holdfast.local.cluster import LocalCluster
+from holdfast.local.orders import send_request
+from holdfast.model.register import EpochPhase
+
+WRITE_MODES = ("block", "row", "plain")
+HEALTHY_TIMEOUT_S = 300.0
+
+
+async def read_tracking_status(cluster: LocalCluster) -> dict[str, Any]:
+    """What the proxy says of its guard."""
+    async with cluster.http().get(f"{cluster.proxy_url}/status") as response:
+        results: dict[str, Any] = json.loads(await response.read())["commit_tracking"]
+        return results
+
+
+async def set_commit_tracking(cluster: LocalCluster, on: bool) -> None:
+    """Set the policy, and wait until the proxy obeys it.
+
+    Nothing is quarantined: a statement that every client runs is in flight whenever a primary is killed, and would be
+    refused after the second.
+    """
+    await send_request(cluster, "/policy", {"commit_tracking": on, "capture_timeout_s": 0, "quarantine": "off"})
+    while (await read_tracking_status(cluster))["on"] is not on:  # noqa: ASYNC110 - the proxy is asked, it does not call
+        await asyncio.sleep(0.02)
+
+
+# -- throughput -------------------------------------------------------------------------------------------------------
+
+
+async def run_transaction(connection: psycopg.AsyncConnection, mode: str, number: int) -> None:
+    """One transaction that writes one row."""
+    if mode == "row":
+        await connection.execute("INSERT INTO guarded (n) VALUES (%s) RETURNING n", (number,))
+        return
+    if mode == "plain":
+        await connection.execute("INSERT INTO guarded (n) VALUES (1)")
+        return
+    await connection.execute("BEGIN")
+    await connection.execute("INSERT INTO guarded (n) VALUES (1)")
+    await connection.execute("COMMIT")
+
+
+async def measure_throughput(connections: list[psycopg.AsyncConnection], mode: str, seconds: float) -> float:
+    """Transactions per second."""
+    done, until = 0, time.monotonic() + seconds
+
+    async def client(connection: psycopg.AsyncConnection) -> None:
+        nonlocal done
+        while time.monotonic() < until:
+            await run_transaction(connection, mode, done)
+            done += 1
+
+    started = time.monotonic()
+    await asyncio.gather(*(client(connection) for connection in connections))
+    return done / (time.monotonic() - started)
+
+
+async def measure(cluster: LocalCluster, rounds: int, seconds: float, clients: int, console: Console) -> dict[str, Any]:
+    """Every way of writing, with and without, in every round."""
+    connections = [
+        await psycopg.AsyncConnection.connect(cluster.write_dsn, autocommit=True, prepare_threshold=None)
+        for _ in range(clients)
+    ]
+    try:
+        await connections[0].execute("CREATE TABLE guarded (n int)")
+        results: dict[str, dict[str, list[float]]] = {mode: {"off": [], "on": []} for mode in WRITE_MODES}
+        for number in range(rounds):
+            for mode in WRITE_MODES:
+                for on in (False, True) if number % 2 == 0 else (True, False):
+                    await set_commit_tracking(cluster, on)
+                    await measure_throughput(connections, mode, 0.3)
+                    tps = await measure_throughput(connections, mode, seconds)
+                    results[mode]["on" if on else "off"].append(tps)
+            console.print(f"round {number + 1} of {rounds}", style="dim")
+    finally:
+        for connection in connections:
+            await connection.close()
+    return {mode: _compare_tps(runs["off"], runs["on"]) for mode, runs in results.items()}
+
+
+def _compare_tps(off: list[float], on: list[float]) -> dict[str, Any]:
+    ratios = [b / a for a, b in zip(off, on, strict=True)]
+    return {
+        "off_tps": round(statistics.median(off), 1),
+        "on_tps": round(statistics.median(on), 1),
+        "ratio": round(statistics.median(ratios), 3),
+        "ratios": [round(ratio, 3) for ratio in ratios],
+    }
+
+
+# -- crashes ----------------------------------------------------------------------------------------------------------
+
+
+async def crash_primary(cluster: LocalCluster, checker: CommitOutcomeChecker) -> None:
+    """Kill the primary while every client writes, and wait until the cluster is whole again."""
+    rows = len(checker.outcomes)
+    while len(checker.outcomes) < rows + 5 * checker.writers:  # noqa: ASYNC110 - until all are at work
+        await asyncio.sleep(0.02)
+    cluster_state = await cluster.read_cluster_state()
+    assert cluster_state is not None
+    assert cluster_state.leader is not None
+    await cluster.kill_postgres(cluster_state.leader.node)
+    while True:
+        now = await cluster.read_cluster_state()
+        if now is not None and now.phase is EpochPhase.SERVING and now.epoch > cluster_state.epoch:
+            break
+        await asyncio.sleep(0.02)
+    if not await cluster.wait_until_healthy(HEALTHY_TIMEOUT_S):
+        raise RuntimeError(
+            f"the cluster is not whole {HEALTHY_TIMEOUT_S:.0f} s after a crash: {cluster.format_log_hint()}"
+        )
+
+
+async def run_crashes(
+    cluster: LocalCluster, count: int, clients: int, limit_s: float, console: Console
+) -> dict[str, Any]:
+    """How many clients were told what, and whether it was true."""
+    await set_commit_tracking(cluster, True)
+    checker = CommitOutcomeChecker(cluster.write_dsn, clients)
+    await checker.start()
+    started, done = time.monotonic(), 0
+    while done < count and time.monotonic() - started < limit_s:
+        await crash_primary(cluster, checker)
+        done += 1
+        console.print(
+            f"crash {done} of {count}, {time.monotonic() - started:.0f} s: {len(checker.outcomes)} rows", style="dim"
+        )
+    await checker.stop()
+    check_result = await checker.check()
+    tracking = await read_tracking_status(cluster)
+    in_doubt = tracking["resolved_committed"] + tracking["resolved_aborted"] + check_result.unknown
+    told = sum(check_result.outcomes.values())
+    return {
+        "crashes": done,
+        "rows": told,
+        "told": {told.name.lower(): check_result.outcomes[told] for told in ReportedOutcome},
+        "mismatches": list(check_result.mismatches),
+        "unknown": check_result.unknown,
+        "resolved_committed": tracking["resolved_committed"],
+        "resolved_aborted": tracking["resolved_aborted"],
+        "answered_percent": round(100 * (in_doubt - check_result.unknown) / in_doubt, 2) if in_doubt else None,
+        "guarded_commits": tracking["commits"],
+        "seconds": round(time.monotonic() - started, 1),
+    }
+
+
+def _print_throughput(results: dict[str, Any], console: Console) -> None:
+    table = Table("way of writing", "off, tps", "on, tps", "on/off", "of each round")
+    for mode, figures in results.items():
+        rounds = " ".join(f"{ratio:.2f}" for ratio in figures["ratios"])
+        table.add_row(mode, str(figures["off_tps"]), str(figures["on_tps"]), str(figures["ratio"]), rounds)
+    console.print(table)
+
+
+def _print_crashes(results: dict[str, Any], console: Console) -> None:
+    for name, value in results.items():
+        console.print(f"{name}: {value}")
+
+
+async def run(arguments: argparse.Namespace, console: Console) -> dict[str, Any]:
+    """Measure, and tell."""
+
+    def progress(step: str) -> None:
+        console.print(step, style="dim")
+
+    async with temporary_cluster(nodes=3, progress=progress) as cluster:
+        if arguments.crashes:
+            results = await run_crashes(cluster, arguments.crashes, arguments.clients, arguments.limit, console)
+            _print_crashes(results, console)
+        else:
+            results = await measure(cluster, arguments.rounds, arguments.seconds, arguments.clients, console)
+            _print_throughput(results, console)
+    return results
+
+
+def main() -> int:
+    """Parse and run."""
+    parser = argparse.ArgumentParser(description="What guarded commits cost, and whether they tell the truth.")
+    parser.add_argument("--rounds", type=int, default=5)
+    parser.add_argument("--seconds", type=float, default=5.0, help="for each way of writing, with and without")
+    parser.add_argument("--clients", type=int, default=8)
+    parser.add_argument("--crashes", type=int, default=0, help="kill the primary so often instead")
+    parser.add_argument("--limit", type=float, default=86_400.0, help="seconds after which no other crash begins")
+    parser.add_argument("--json", type=Path, help="write the figures there, too")
+    arguments = parser.parse_args()
+    console = Console(stderr=True)
+    results = asyncio.run(run(arguments, console))
+    if arguments.json is not None:
+        arguments.json.write_text(json.dumps(results, indent=2) + "\n")
+    return 1 if results.get("mismatches") or results.get("unknown") else 0
+
+
+if __name__ == "__main__":
+    sys.exit(main())
