@@ -36,8 +36,8 @@ from rich.console import Console
 from rich.progress import track
 from rich.table import Table
 
-from holdfast.local.bringup import temporary_cluster
-from holdfast.local.orders import send_request
+from holdfast.api.requests import send_request
+from holdfast.sandbox.startup import temporary_cluster
 
 BASELINE = "off"
 DEFAULT: dict[str, Any] = {"admission": None, "max_concurrent_statements": None, "classes": {"normal": None}}

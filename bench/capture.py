@@ -30,13 +30,13 @@ import psycopg
 from rich.console import Console
 from rich.table import Table
 
-from holdfast.local.bringup import temporary_cluster
-from holdfast.local.cluster import LocalCluster
-from holdfast.local.orders import send_request
-from holdfast.local.processes import find_postmaster
+from holdfast.api.requests import send_request
+from holdfast.forensics.capture.repository import read_captures
 from holdfast.model.capture import CaptureFileKind, CaptureManifest, CaptureState
-from holdfast.model.register import ClusterState, EpochPhase
-from holdfast.postgres.capture.keep import read_captures
+from holdfast.model.cluster_state import ClusterState, EpochPhase
+from holdfast.sandbox.cluster import LocalCluster
+from holdfast.sandbox.processes import find_postmaster
+from holdfast.sandbox.startup import temporary_cluster
 
 MAX_ADDED_STALL_MS = 50
 MAX_MEMORY_BYTES = 150_000_000

@@ -30,9 +30,9 @@ from rich.table import Table
 from suite import ClientSuite, SuitePaths, SuiteTarget
 from suites import SUITES
 
-from holdfast.local.bringup import temporary_cluster
-from holdfast.local.cluster import LocalCluster
-from holdfast.local.layout import LOOPBACK
+from holdfast.sandbox.cluster import LocalCluster
+from holdfast.sandbox.layout import LOOPBACK
+from holdfast.sandbox.startup import temporary_cluster
 
 ROLE = "suite"
 PARAMETERS = {"max_connections": "300", "max_prepared_transactions": "20"}

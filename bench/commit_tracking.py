@@ -24,11 +24,11 @@ import psycopg
 from rich.console import Console
 from rich.table import Table
 
-from holdfast.drill.truths import CommitOutcomeChecker, ReportedOutcome
-from holdfast.local.bringup import temporary_cluster
-from holdfast.local.cluster import LocalCluster
-from holdfast.local.orders import send_request
-from holdfast.model.register import EpochPhase
+from holdfast.api.requests import send_request
+from holdfast.drill.checks.commit_outcomes import CommitOutcomeChecker, ReportedOutcome
+from holdfast.model.cluster_state import EpochPhase
+from holdfast.sandbox.cluster import LocalCluster
+from holdfast.sandbox.startup import temporary_cluster
 
 WRITE_MODES = ("block", "row", "plain")
 HEALTHY_TIMEOUT_S = 300.0

@@ -27,13 +27,13 @@ from rich.console import Console
 from rich.table import Table
 from throng import ClientResponse, ClientSwarm, raise_file_limit
 
-from holdfast.local.bringup import temporary_cluster
-from holdfast.local.cluster import LocalCluster
-from holdfast.local.layout import APP_DATABASE, APP_USER, LOOPBACK
+from holdfast.dcs.interface import KeyPut
+from holdfast.model.cluster_state import ClusterState, EpochPhase
+from holdfast.model.dcs_keys import DcsKeys
 from holdfast.model.errors import StoredStateError
-from holdfast.model.keys import DcsKeys
-from holdfast.model.register import ClusterState, EpochPhase
-from holdfast.store.contract import KeyPut
+from holdfast.sandbox.cluster import LocalCluster
+from holdfast.sandbox.layout import APP_DATABASE, APP_USER, LOOPBACK
+from holdfast.sandbox.startup import temporary_cluster
 
 FAILOVER, SWITCHOVER = "failover", "switchover"
 WARM_CLIENTS = 50

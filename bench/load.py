@@ -16,7 +16,7 @@ from cells import BenchCase, BenchSample, parse_pgbench_log, percentile
 from pgbench import Pgbench
 from poolers import Pooler, PoolerEnvironment
 
-from holdfast.local.layout import APP_DATABASE, APP_USER, LOOPBACK
+from holdfast.sandbox.layout import APP_DATABASE, APP_USER, LOOPBACK
 
 SCRIPTS = {"select-only": ("-S",), "tpcb": ()}
 """Names of pgbench's own scripts, and what chooses them."""

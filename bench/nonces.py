@@ -23,9 +23,9 @@ from dataclasses import dataclass, field
 
 from throng import ScramLogin
 
-from holdfast.local.layout import APP_DATABASE, APP_USER
-from holdfast.wire import messages as m
-from holdfast.wire.frames import FrameDecoder
+from holdfast.pgwire import messages as m
+from holdfast.pgwire.frames import FrameDecoder
+from holdfast.sandbox.layout import APP_DATABASE, APP_USER
 
 BATCH_SIZES = (1, 1, 1, 20, 100, 200)
 """How many statements are sent before an answer is read; one of these at random."""

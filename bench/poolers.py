@@ -17,11 +17,11 @@ import psutil
 from cells import COMPILED, HAPROXY, INTERPRETED, PGBOUNCER, RELAY, RELAY_URING
 from peers import PeerProgram
 
-from holdfast.local import machine
-from holdfast.local.cluster import LocalCluster
-from holdfast.local.configs import build_proxy_settings, to_toml
-from holdfast.local.layout import APP_DATABASE, APP_USER, LOOPBACK
-from holdfast.local.ports import iter_free_ports
+from holdfast.sandbox import prerequisites
+from holdfast.sandbox.cluster import LocalCluster
+from holdfast.sandbox.configs import build_proxy_settings, to_toml
+from holdfast.sandbox.layout import APP_DATABASE, APP_USER, LOOPBACK
+from holdfast.sandbox.ports import iter_free_ports
 
 SOURCES = Path(__file__).resolve().parents[1] / "src"
 COMPILE = Path(__file__).resolve().parents[1] / "tools" / "compile.py"
@@ -159,7 +159,7 @@ class PoolerLauncher:
             )
             command = configure(directory, pooling, port)
             environ |= self._programs[name].environment
-        owner = machine.get_owner_ids(machine.find_server_user()) if name == PGBOUNCER else None
+        owner = prerequisites.get_owner_ids(prerequisites.find_server_user()) if name == PGBOUNCER else None
         if owner is not None:
             for path in (directory, *directory.iterdir()):
                 os.chown(path, *owner)
@@ -217,7 +217,7 @@ class PoolerLauncher:
             f"pool_mode = {pooling}\ndefault_pool_size = {self._pool_size(pooling)}\nmax_client_conn = {pooler_env.client_limit}\n"
             f"log_connections = 0\nlog_disconnections = 0\nserver_tls_sslmode = disable\n{tls}"
         )
-        user = machine.find_server_user()  # it refuses to run as root
+        user = prerequisites.find_server_user()  # it refuses to run as root
         return [str(self._programs[PGBOUNCER].path), *(("-u", user) if user is not None else ()), str(config)]
 
     def _configure_haproxy(self, directory: Path, pooling: str, port: int) -> list[str]:

@@ -53,7 +53,7 @@ from poolers import PoolerEnvironment, PoolerLauncher, compile_relay, copy_sourc
 from rich.console import Console
 from rich.table import Table
 
-from holdfast.local.bringup import temporary_cluster
+from holdfast.sandbox.startup import temporary_cluster
 
 MODES = ("simple", "extended", "prepared")
 DEFAULT_POOLERS = (PGBOUNCER, COMPILED, INTERPRETED, HAPROXY)

@@ -24,10 +24,10 @@ from typing import Any
 import psycopg
 from rich.console import Console
 
-from holdfast.drill.pairs import ReadYourWritesChecker
-from holdfast.local.bringup import temporary_cluster
-from holdfast.local.cluster import LocalCluster
-from holdfast.local.ramp import read_proxy_status
+from holdfast.api.proxy_status import read_proxy_status
+from holdfast.drill.load.read_your_writes import ReadYourWritesChecker
+from holdfast.sandbox.cluster import LocalCluster
+from holdfast.sandbox.startup import temporary_cluster
 
 APPLY_DELAY = "30ms"
 MAX_PAUSE_S = 2.0

@@ -28,16 +28,16 @@ from pathlib import Path
 import psutil
 from rich.console import Console
 
-from holdfast.drill.checker import HistoryCheckResult
-from holdfast.drill.judge import check_workload
-from holdfast.drill.workload import Workload
-from holdfast.local.bringup import temporary_cluster
-from holdfast.local.cluster import LocalCluster
-from holdfast.local.parity import DutyCycle, compare_standbys
-from holdfast.local.processes import find_postmaster, open_postgres_processes
+from holdfast.drill.checks.history_checker import HistoryCheckResult
+from holdfast.drill.evaluator import check_workload
+from holdfast.drill.load.workload import Workload
+from holdfast.forensics.consistency.operations import DutyCycle, compare_standbys
+from holdfast.model.cluster_state import ClusterState, EpochPhase
 from holdfast.model.event import Event
-from holdfast.model.register import ClusterState, EpochPhase
-from holdfast.postgres.files import remove_durably
+from holdfast.sandbox.cluster import LocalCluster
+from holdfast.sandbox.processes import find_postmaster, open_postgres_processes
+from holdfast.sandbox.startup import temporary_cluster
+from holdfast.system.files import remove_durably
 
 CORRUPTED_FILE = "pg_ident.conf"
 """pg_rewind refuses a directory where the source has a file; the server needs it for nothing here."""
@@ -300,7 +300,7 @@ async def main() -> int:
 
 
 if __name__ == "__main__":
-    from holdfast.cli.logs import configure_quiet_logs
+    from holdfast.system.logging_setup import configure_quiet_logs
 
     configure_quiet_logs()
     sys.exit(asyncio.run(main()))

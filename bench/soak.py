@@ -32,16 +32,16 @@ from dataclasses import asdict, dataclass, field
 from pathlib import Path
 from typing import Any
 
-from holdfast.drill import hosts
+from holdfast.config.settings import PoolMode
 from holdfast.drill.catalogue import CATALOGUE
-from holdfast.drill.checker import HistoryCheckResult
-from holdfast.drill.hosted import NamespaceCluster, namespace_cluster
-from holdfast.drill.judge import check_workload
+from holdfast.drill.checks.history_checker import HistoryCheckResult
+from holdfast.drill.evaluator import check_workload
+from holdfast.drill.hosts import namespaces
+from holdfast.drill.hosts.cluster import NamespaceCluster, namespace_cluster
+from holdfast.drill.load.workload import Workload
 from holdfast.drill.overload.drills import OVERLOAD_DRILLS
 from holdfast.drill.scenario import Drill, DrillContext
-from holdfast.drill.workload import Workload
 from holdfast.model.errors import DcsUnavailableError, HoldfastError
-from holdfast.model.settings import PoolMode
 
 NONCES = Path(__file__).with_name("nonces.py")
 EXCLUDED_DRILLS = frozenset(
@@ -454,8 +454,8 @@ async def run_soak(options: argparse.Namespace) -> int:
 def main() -> int:
     """Returns the exit status."""
     options = parse_args()
-    hosts.enter_namespace([sys.executable, *sys.argv])
-    from holdfast.cli.logs import configure_quiet_logs
+    namespaces.enter_namespace([sys.executable, *sys.argv])
+    from holdfast.system.logging_setup import configure_quiet_logs
 
     configure_quiet_logs()
     return asyncio.run(run_soak(options))

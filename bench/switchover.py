@@ -31,11 +31,11 @@ import psycopg
 from rich.console import Console
 from rich.table import Table
 
-from holdfast.local.bringup import temporary_cluster
-from holdfast.local.cluster import LocalCluster
-from holdfast.local.ports import iter_free_ports
 from holdfast.model.event import Event
-from holdfast.postgres.account import resolve_os_user
+from holdfast.sandbox.cluster import LocalCluster
+from holdfast.sandbox.ports import iter_free_ports
+from holdfast.sandbox.startup import temporary_cluster
+from holdfast.system.account import resolve_os_user
 
 PHASE_END_EVENTS = {
     "drain and stop": "postgres.stopped",

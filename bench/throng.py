@@ -12,9 +12,9 @@ import time
 from collections.abc import Callable
 from dataclasses import dataclass
 
-from holdfast.wire import messages as m
-from holdfast.wire.frames import FrameDecoder
-from holdfast.wire.scram import MECHANISM, ScramClient, ScramKeys, derive_keys
+from holdfast.pgwire import messages as m
+from holdfast.pgwire.frames import FrameDecoder
+from holdfast.pgwire.scram import MECHANISM, ScramClient, ScramKeys, derive_keys
 
 SPARE_FILES = 200
 """Open files of a process besides its clients' connections."""

@@ -21,10 +21,10 @@ from typing import Any
 import psycopg
 from rich.console import Console
 
-from holdfast.local.bringup import temporary_cluster
-from holdfast.local.cluster import LocalCluster
-from holdfast.local.orders import send_request
-from holdfast.local.switchover import switch_over
+from holdfast.api.requests import send_request
+from holdfast.ops.switchover import switch_over
+from holdfast.sandbox.cluster import LocalCluster
+from holdfast.sandbox.startup import temporary_cluster
 
 HEALTHY_TIMEOUT_S = 300.0
 READ_QUERY = "SELECT sum(length(filler)) FROM used"

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
-import tests.ports as _ports  # the slot of ports is claimed before anything draws one
+import tests.support.ports as _ports  # the slot of ports is claimed before anything draws one
 
 if TYPE_CHECKING:
     from xdist.scheduler import LoadScopeScheduling

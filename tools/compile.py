@@ -25,27 +25,27 @@ from functools import partial
 from pathlib import Path
 
 MODULES = (
-    "holdfast/core/admission/gate",
-    "holdfast/model/row",
-    "holdfast/wire/activity",
-    "holdfast/wire/flight",
-    "holdfast/wire/held",
-    "holdfast/wire/owed",
-    "holdfast/wire/parameters",
-    "holdfast/wire/replies",
-    "holdfast/wire/requests",
-    "holdfast/wire/sharing",
-    "holdfast/proxy/door",
-    "holdfast/proxy/fast",
-    "holdfast/proxy/footing",
-    "holdfast/proxy/link",
-    "holdfast/proxy/pool",
-    "holdfast/proxy/reactor",
-    "holdfast/proxy/sharing",
+    "holdfast/admission/limiter",
+    "holdfast/admission/linked_list",
+    "holdfast/proxy/protocol/activity",
+    "holdfast/proxy/protocol/fast_batch",
+    "holdfast/proxy/protocol/state_base",
+    "holdfast/proxy/protocol/response_queue",
+    "holdfast/pgwire/parameters",
+    "holdfast/proxy/protocol/responses",
+    "holdfast/proxy/protocol/requests",
+    "holdfast/proxy/protocol/shared_statements",
+    "holdfast/proxy/throttle/admission_base",
+    "holdfast/proxy/session/fast_path",
+    "holdfast/proxy/routing/route_cache",
+    "holdfast/proxy/pool/server_connection_base",
+    "holdfast/proxy/pool/pool",
+    "holdfast/proxy/net/reactor",
+    "holdfast/proxy/pool/handle",
 )
 INSTRUMENTED_PACKAGES = ("core/admission", "wire", "proxy")
 """Rooms whose modules are compiled to be counted."""
-INLINE_MODULES = ("holdfast/proxy/syscalls", "holdfast/wire/heads")
+INLINE_MODULES = ("holdfast/proxy/net/syscalls", "holdfast/pgwire/headers")
 """These have their bodies in C in their .pxd files, and are no modules of their own."""
 _SUFFIX = str(sysconfig.get_config_var("EXT_SUFFIX"))  # asked for once: the first answer is not safe among threads
 COVERAGE_FLAGS = ("-O1", "-fsanitize-coverage=trace-pc", "-include", str(Path(__file__).with_name("counters.h")))

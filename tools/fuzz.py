@@ -41,11 +41,11 @@ sys.path[:0] = [str(ROOT / "src"), str(ROOT)]
 ctypes.CDLL(str(Path(atheris.path()) / "ubsan_with_fuzzer.so"), ctypes.RTLD_GLOBAL)
 
 with atheris.instrument_imports(include=["holdfast.wire", "holdfast.proxy"]):
+    from holdfast.admission.linked_list import LinkedList
     from holdfast.model.errors import ProtocolViolationError
-    from holdfast.model.row import LinkedList
-    from holdfast.wire import messages as m
-    from holdfast.wire.startup import pop_startup_packet
-    from tests.proxy.sinks import World
+    from holdfast.pgwire import messages as m
+    from holdfast.pgwire.startup import pop_startup_packet
+    from tests.support.proxy.session_harness import World
 
 MAX_INPUT_BYTES = 400
 MAX_MEMORY_GROWTH = 1.2

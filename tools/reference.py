@@ -23,13 +23,13 @@ from pydantic import BaseModel
 from pydantic.fields import FieldInfo
 from pydantic_core import PydanticUndefined
 
-from holdfast.metrics.node import NODE_METRICS
-from holdfast.metrics.policy import POLICY_METRICS
-from holdfast.metrics.proxy import PROXY_METRICS
-from holdfast.model.policy import NodeTags, Policy
-from holdfast.model.settings import NodeSettings, ProxySettings, WitnessSettings
-from holdfast.model.timeouts import Timeouts
-from holdfast.model.traffic import BUILT_IN_CLASSES, TrafficClass
+from holdfast.config.policy import NodeTags, Policy
+from holdfast.config.settings import NodeSettings, ProxySettings, WitnessSettings
+from holdfast.config.timeouts import Timeouts
+from holdfast.config.traffic_classes import BUILT_IN_CLASSES, TrafficClass
+from holdfast.monitoring.agent_metrics import NODE_METRICS
+from holdfast.monitoring.policy_metrics import POLICY_METRICS
+from holdfast.monitoring.proxy_metrics import PROXY_METRICS
 
 ROOT = Path(__file__).resolve().parents[1]
 NOTICE = "<!-- Written by tools/reference.py; change the code it describes and run that. -->"

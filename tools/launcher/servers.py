@@ -56,8 +56,8 @@ def provide_servers(env: str) -> None:
 
 
 def read_inventory(env: str) -> "dict[str, dict[str, str]]":
-    """What Holdfast itself finds: for each server ``path`` and ``lacks`` (see holdfast.local.inventory)."""
-    output = capture_output([python_path(env), "-P", "-m", "holdfast.local.inventory"])
+    """What Holdfast itself finds: for each server ``path`` and ``lacks`` (see holdfast.sandbox.inventory)."""
+    output = capture_output([python_path(env), "-P", "-m", "holdfast.sandbox.inventory"])
     # Without an answer nothing is fetched: the command will tell what is wrong.
     return dict(json.loads(output)) if output else {name: {"path": "", "lacks": ""} for name in SERVERS}
 

@@ -14,7 +14,7 @@ import importlib
 import click
 
 from holdfast import __version__
-from holdfast.cli.failures import report_errors
+from holdfast.cli.exit_status import report_errors
 
 _COMMANDS = {
     "approve": "holdfast.cli.policy:approve",
@@ -22,23 +22,23 @@ _COMMANDS = {
     "demo": "holdfast.cli.demo:demo",
     "down": "holdfast.cli.up:down",
     "drill": "holdfast.cli.drill:drill",
-    "explain": "holdfast.cli.explain:explain",
-    "forecast": "holdfast.cli.forecast:forecast",
-    "history": "holdfast.cli.history:history",
-    "import": "holdfast.cli.importing:import_",
+    "explain": "holdfast.cli.rules:explain",
+    "forecast": "holdfast.cli.check_failover:forecast",
+    "history": "holdfast.cli.events:history",
+    "import": "holdfast.cli.import_pgbouncer:import_",
     "incident": "holdfast.cli.incident:incident",
     "index": "holdfast.cli.index:index",
     "lost": "holdfast.cli.lost:lost",
     "node": "holdfast.cli.processes:node",
     "outcome": "holdfast.cli.outcome:outcome",
-    "parity": "holdfast.cli.parity:parity",
+    "parity": "holdfast.cli.check_consistency:parity",
     "pause": "holdfast.cli.policy:pause",
     "policy": "holdfast.cli.policy:policy",
     "proxy": "holdfast.cli.processes:proxy",
     "quarantine": "holdfast.cli.quarantine:quarantine",
     "ramp": "holdfast.cli.ramp:ramp",
     "resume": "holdfast.cli.policy:resume",
-    "recover": "holdfast.cli.recover:recover",
+    "recover": "holdfast.cli.dcs:recover",
     "sim": "holdfast.cli.sim:sim",
     "status": "holdfast.cli.status:status",
     "supervise": "holdfast.cli.processes:supervise",

@@ -8,10 +8,10 @@ from typing import TYPE_CHECKING
 
 import click
 
-from holdfast.cli.clusters import run_with_cluster
-from holdfast.cli.failures import EXIT_FAILED
+from holdfast.cli.connection import run_with_cluster
+from holdfast.cli.exit_status import EXIT_FAILED
 from holdfast.cli.output import directory_option, echo, json_option, print_json
-from holdfast.core.words import format_count, format_duration, pluralize
+from holdfast.model.formatting import format_count, format_duration, pluralize
 
 if TYPE_CHECKING:
     from holdfast.model.capture import CaptureManifest
@@ -36,7 +36,7 @@ def capture() -> None:
 @click.pass_context
 def list_captures(ctx: click.Context, directory: Path, as_json: bool) -> None:
     """List every capture, oldest first. Exit status 1 if a node does not answer: its own are missing."""
-    from holdfast.local.captures import read_captures
+    from holdfast.forensics.capture.operations import read_captures
 
     captures, unreachable = run_with_cluster(directory, read_captures)
     if as_json:
@@ -89,7 +89,7 @@ def verify(
     """
     from dataclasses import asdict
 
-    from holdfast.postgres.capture.keep import verify_capture as compare
+    from holdfast.forensics.capture.repository import verify_capture as compare
 
     manifest, problems = compare(path or Path(_select_capture(directory, node, epoch, None).directory))
     if as_json:
@@ -132,7 +132,7 @@ def decrypt(
     as_json: bool,
 ) -> None:
     """Write the files of an encrypted capture in plain, below a new directory. `age -d` reads each of them as well."""
-    from holdfast.postgres.capture.keep import decrypt_capture as open_all
+    from holdfast.forensics.capture.repository import decrypt_capture as open_all
 
     source = path or Path(_select_capture(directory, node, epoch, None).directory)
     written = open_all(source, identity, target)
@@ -143,8 +143,8 @@ def decrypt(
 
 
 def _select_capture(directory: Path, node: str | None, epoch: int | None, path: Path | None) -> CaptureManifest:
-    from holdfast.local.captures import read_captures, select_capture
-    from holdfast.postgres.capture.keep import read_capture
+    from holdfast.forensics.capture.operations import read_captures, select_capture
+    from holdfast.forensics.capture.repository import read_capture
 
     if path is not None:
         return read_capture(path)

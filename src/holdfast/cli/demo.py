@@ -6,8 +6,8 @@ from pathlib import Path
 
 import click
 
-from holdfast.cli.failures import EXIT_FAILED, run_async
-from holdfast.cli.trial import DrillArguments, drill_options, run_on_temporary_cluster
+from holdfast.cli.drill_options import DrillArguments, drill_options, run_on_temporary_cluster
+from holdfast.cli.exit_status import EXIT_FAILED, run_async
 
 
 @click.command()

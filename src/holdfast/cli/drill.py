@@ -9,9 +9,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from holdfast.cli.failures import EXIT_FAILED, run_async
-from holdfast.cli.output import StepPrinter, expand_commands, json_option, print_json
-from holdfast.cli.trial import (
+from holdfast.cli.drill_options import (
     STANDARD_OUTPUT,
     DrillArguments,
     check_output_paths,
@@ -19,9 +17,11 @@ from holdfast.cli.trial import (
     run_on_existing_cluster,
     run_on_temporary_cluster,
 )
+from holdfast.cli.exit_status import EXIT_FAILED, run_async
+from holdfast.cli.output import StepPrinter, expand_commands, json_option, print_json
 
 if TYPE_CHECKING:
-    from holdfast.drill.archive import ArchiveEntry
+    from holdfast.drill.results.archive import ArchiveEntry
     from holdfast.drill.scenario import Drill
 
 ALL = "all"
@@ -122,11 +122,11 @@ def run_drill(
 
 def _run_on_hosts(name: str, drill_args: DrillArguments, runs: int | None, afresh: bool) -> int:
     """Go to a network of our own, run, print the table; returns the exit status."""
-    from holdfast.cli.logs import configure_quiet_logs
-    from holdfast.drill import hosts
+    from holdfast.drill.hosts import namespaces
+    from holdfast.system.logging_setup import configure_quiet_logs
 
     check_output_paths(drill_args)
-    hosts.enter_namespace([sys.executable, "-m", "holdfast.cli", *sys.argv[1:]])
+    namespaces.enter_namespace([sys.executable, "-m", "holdfast.cli", *sys.argv[1:]])
     configure_quiet_logs()
     entries, remaining = run_async(_run_campaign(name, drill_args, runs, afresh))
     _write_json(drill_args, entries, single_run=runs is None and name != ALL)
@@ -136,9 +136,9 @@ def _run_on_hosts(name: str, drill_args: DrillArguments, runs: int | None, afres
 async def _run_campaign(
     name: str, drill_args: DrillArguments, runs: int | None, afresh: bool
 ) -> tuple[list[ArchiveEntry], int]:
-    from holdfast.drill.archive import DrillArchive, format_phase_table, format_table, summarize
     from holdfast.drill.campaign import Campaign, PlannedRun, plan_runs, run_campaign
-    from holdfast.drill.progress import make_observer
+    from holdfast.drill.results.archive import DrillArchive, format_phase_table, format_table, summarize
+    from holdfast.drill.results.progress import make_observer
     from holdfast.drill.runner import DrillOptions
 
     to_stderr = drill_args.json_file == STANDARD_OUTPUT
@@ -190,8 +190,8 @@ def _write_json(drill_args: DrillArguments, entries: list[ArchiveEntry], *, sing
 @click.option("--table", "as_table", is_flag=True, help="One line for each drill and settings instead of each run.")
 def history(as_json: bool, report_dir: Path, as_table: bool) -> None:
     """Say what earlier drills on hosts found; runs may be compared only if their settings' hash is the same."""
-    from holdfast.core.words import format_duration
-    from holdfast.drill.archive import DrillArchive, format_phase_table, format_table, summarize
+    from holdfast.drill.results.archive import DrillArchive, format_phase_table, format_table, summarize
+    from holdfast.model.formatting import format_duration
 
     entries = DrillArchive(report_dir / HISTORY_FILE).read_entries()
     if as_json:

@@ -12,17 +12,17 @@ from typing import TYPE_CHECKING
 
 import click
 
-from holdfast.cli.clusters import run_with_cluster
-from holdfast.cli.failures import EXIT_FAILED
+from holdfast.cli.connection import run_with_cluster
+from holdfast.cli.exit_status import EXIT_FAILED
 from holdfast.cli.lost import print_clients
 from holdfast.cli.output import directory_option, echo, expand_commands, json_option, print_json
 
 if TYPE_CHECKING:
-    from holdfast.core.chain import ChainReport
-    from holdfast.core.cost import ServiceObjectives
-    from holdfast.core.incident import Incident
-    from holdfast.local.cluster import LocalCluster
-    from holdfast.local.incidents import IncidentLog
+    from holdfast.dcs.hash_chain import ChainReport
+    from holdfast.incident.analysis import Incident
+    from holdfast.incident.operations import IncidentLog
+    from holdfast.incident.slo_impact import ServiceObjectives
+    from holdfast.sandbox.cluster import LocalCluster
 
 _UNITS_MS = {"ms": 1, "s": 1000, "min": 60_000}
 
@@ -151,8 +151,8 @@ def report(
 
     Without NUMBER it is of the last one; without --html and --markdown the page goes to incident-NUMBER.html.
     """
-    from holdfast.pages.incident import render_incident_html, render_incident_markdown
-    from holdfast.pages.page import write_report_file
+    from holdfast.incident.report import render_incident_html, render_incident_markdown
+    from holdfast.report.page import write_report_file
 
     incident_log = _read_incidents(directory)
     selected, objectives = (
@@ -218,7 +218,7 @@ def verify(ctx: click.Context, path: Path | None, directory: Path, as_json: bool
     What is in the store is also held against what its writers remember. Of a file only what lies between its first
     and last entries can be checked. Exit status 1 if a chain is broken.
     """
-    from holdfast.local.evidence import verify_cluster, verify_file
+    from holdfast.incident.event_export import verify_cluster, verify_file
 
     verification = verify_file(path) if path is not None else run_with_cluster(directory, verify_cluster)
     if as_json:
@@ -250,15 +250,15 @@ def _print_chain(chain: ChainReport) -> None:
 
 
 async def _record_report(cluster: LocalCluster, number: int, files: list[str]) -> None:
-    from holdfast.local.orders import record_audit_event
+    from holdfast.api.requests import record_audit_event
 
     await record_audit_event(cluster, "incident.reported", incident=number, files=[*files])
 
 
 async def _follow(cluster: LocalCluster, number: int | None) -> None:
     """Draw the steps whenever the journal grows, and each second while one runs; a report may be written later."""
-    from holdfast.local.evidence import wait_for_events
-    from holdfast.local.incidents import read_incident_log
+    from holdfast.incident.event_export import wait_for_events
+    from holdfast.incident.operations import read_incident_log
 
     async for _ in wait_for_events(cluster, max_interval_s=1.0):
         incident_log = await read_incident_log(cluster)
@@ -278,7 +278,7 @@ def _print_steps(selected: Incident) -> None:
 
 
 def _read_incidents(directory: Path) -> IncidentLog:
-    from holdfast.local.incidents import read_incident_log
+    from holdfast.incident.operations import read_incident_log
 
     return run_with_cluster(directory, read_incident_log)
 
@@ -322,7 +322,7 @@ def _summarize_incident(selected: Incident) -> dict[str, object]:
 
 
 def _serialize_incident(selected: Incident, objectives: ServiceObjectives) -> dict[str, object]:
-    from holdfast.core.incident import compute_incident_slo_impact, describe_against_objectives
+    from holdfast.incident.analysis import compute_incident_slo_impact, describe_against_objectives
 
     cost = asdict(compute_incident_slo_impact(objectives, selected))
     return {
@@ -334,9 +334,9 @@ def _serialize_incident(selected: Incident, objectives: ServiceObjectives) -> di
 
 
 def _print_incident(selected: Incident, objectives: ServiceObjectives) -> None:
-    from holdfast.cli.explain import print_timeline
-    from holdfast.core.incident import describe_against_objectives
-    from holdfast.core.words import format_duration
+    from holdfast.cli.rules import print_timeline
+    from holdfast.incident.analysis import describe_against_objectives
+    from holdfast.model.formatting import format_duration
 
     echo(f"Incident {selected.number}, {_get_start_time(selected):%Y-%m-%d %H:%M:%S} UTC\n")
     for line in (*selected.summary, *describe_against_objectives(objectives, selected)):
@@ -379,8 +379,8 @@ def _print_incident(selected: Incident, objectives: ServiceObjectives) -> None:
 
 
 def _print_classes(selected: Incident, objectives: ServiceObjectives) -> None:
-    from holdfast.core.cost import CLASS_TABLE_HEADER, build_class_rows
-    from holdfast.core.incident import compute_incident_slo_impact
+    from holdfast.incident.analysis import compute_incident_slo_impact
+    from holdfast.incident.slo_impact import CLASS_TABLE_HEADER, build_class_rows
 
     class_impacts = () if selected.impact is None else selected.impact.classes
     if not class_impacts:

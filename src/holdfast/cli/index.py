@@ -10,14 +10,14 @@ from typing import TYPE_CHECKING
 
 import click
 
-from holdfast.cli.clusters import run_with_cluster
+from holdfast.cli.connection import run_with_cluster
 from holdfast.cli.output import ProgressBars, directory_option, echo, expand_commands, json_option, print_json
-from holdfast.core.words import pluralize
+from holdfast.model.formatting import pluralize
 
 if TYPE_CHECKING:
-    from holdfast.core.indexing.building import IndexBuildProgress
-    from holdfast.local.cluster import LocalCluster
-    from holdfast.local.indexes import IndexSuggestion
+    from holdfast.sandbox.cluster import LocalCluster
+    from holdfast.tuning.advisor.build_rules import IndexBuildProgress
+    from holdfast.tuning.advisor.operations import IndexSuggestion
 
 
 @click.group()
@@ -34,7 +34,7 @@ def index() -> None:
 @json_option
 def list_indexes(directory: Path, as_json: bool) -> None:
     """Show the suggested indexes, the newest first, and what is left of builds that did not end."""
-    from holdfast.local.indexes import read_indexes
+    from holdfast.tuning.advisor.operations import read_indexes
 
     report = run_with_cluster(directory, read_indexes)
     if as_json:
@@ -68,7 +68,7 @@ def build(statement: str, directory: Path, as_json: bool) -> None:
     Ctrl-C ends it and removes what there is of it. It gives up by itself if somebody wants the table for himself
     (ALTER TABLE, say), behind whom all writers would queue.
     """
-    from holdfast.local.indexes import build_index
+    from holdfast.tuning.advisor.operations import build_index
 
     bars = ProgressBars(hidden=as_json)
 
@@ -93,7 +93,7 @@ def build(statement: str, directory: Path, as_json: bool) -> None:
 @json_option
 def drop_invalid(directory: Path, as_json: bool) -> None:
     """Remove what is left of builds that did not end; indexes that others began are left alone."""
-    from holdfast.local.indexes import drop_invalid_indexes
+    from holdfast.tuning.advisor.operations import drop_invalid_indexes
 
     dropped = run_with_cluster(directory, drop_invalid_indexes)
     if as_json:

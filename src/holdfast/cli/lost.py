@@ -9,18 +9,18 @@ from typing import TYPE_CHECKING
 
 import click
 
-from holdfast.cli.clusters import run_with_cluster
-from holdfast.cli.failures import EXIT_FAILED
-from holdfast.cli.match import match
+from holdfast.cli.connection import run_with_cluster
+from holdfast.cli.exit_status import EXIT_FAILED
 from holdfast.cli.output import directory_option, echo, json_option, print_json
+from holdfast.cli.reconcile import match
 from holdfast.model.errors import ConfigurationError
 
 if TYPE_CHECKING:
-    from holdfast.core.losses import LossAssessment
-    from holdfast.core.whose import Attribution
-    from holdfast.local.cluster import LocalCluster
-    from holdfast.local.lost import SalvagedRow
-    from holdfast.model.lost import LostTransaction, LostTransactionReport
+    from holdfast.forensics.lost.attribution import Attribution
+    from holdfast.forensics.lost.loss_proof import LossAssessment
+    from holdfast.forensics.lost.operations import SalvagedRow
+    from holdfast.model.lost_transactions import LostTransaction, LostTransactionReport
+    from holdfast.sandbox.cluster import LocalCluster
 
 _MAX_VALUE_LENGTH = 60
 """Of a value in a line for people; ``--json`` and the files have all of it."""
@@ -52,7 +52,7 @@ def show(ctx: click.Context, directory: Path, as_json: bool) -> None:
     transaction their server took with it, as the proxies saw them. Exit status 1 if a node does not answer: its list
     is missing.
     """
-    from holdfast.local.lost import read_attribution, read_loss_assessment, read_lost_reports
+    from holdfast.forensics.lost.operations import read_attribution, read_loss_assessment, read_lost_reports
 
     async def work(
         cluster: LocalCluster,
@@ -88,7 +88,7 @@ def rows(table: str | None, node: str | None, epoch: int | None, directory: Path
     They were read before the old primary was taken back, and are on its host, in the directory that `holdfast lost
     show` names: `rows/` holds a file of JSON lines for each table. Only their owner can read them.
     """
-    from holdfast.local.lost import read_salvaged_rows
+    from holdfast.forensics.lost.operations import read_salvaged_rows
 
     report = _select_report_with_rows(directory, node, epoch)
     salvaged_rows = list(read_salvaged_rows(report, table))
@@ -114,7 +114,7 @@ def script(node: str | None, epoch: int | None, directory: Path, as_json: bool) 
     Every statement names the row as it was: one that somebody has changed meanwhile is left alone, and so is a key that
     is taken.
     """
-    from holdfast.local.lost import read_script
+    from holdfast.forensics.lost.operations import read_script
 
     report = _select_report_with_rows(directory, node, epoch)
     text = read_script(report)
@@ -129,8 +129,8 @@ def script(node: str | None, epoch: int | None, directory: Path, as_json: bool) 
 
 def _select_report_with_rows(directory: Path, node: str | None, epoch: int | None) -> LostTransactionReport:
     """The log whose rows are meant; raises ConfigurationError unless it is exactly one."""
-    from holdfast.core.losses import find_duplicate_reports
-    from holdfast.local.lost import drop_duplicate_reports, read_lost_reports
+    from holdfast.forensics.lost.loss_proof import find_duplicate_reports
+    from holdfast.forensics.lost.operations import drop_duplicate_reports, read_lost_reports
 
     reports, unreachable = run_with_cluster(directory, read_lost_reports)
     with_rows = [a for a in reports if a.salvage is not None]
@@ -156,7 +156,7 @@ def _print_reports(
     loss_assessment: LossAssessment,
     synchronous: list[LostTransactionReport],
 ) -> None:
-    from holdfast.core.losses import NOT_CHECKED, find_duplicate_reports
+    from holdfast.forensics.lost.loss_proof import NOT_CHECKED, find_duplicate_reports
 
     duplicates = find_duplicate_reports(reports)
     for i, report in enumerate(reports):
@@ -258,7 +258,7 @@ def _count_tuples(tuples: object) -> dict[str, int]:
 
 
 def _serialize_report(report: LostTransactionReport, *, quorum_required: bool) -> dict[str, object]:
-    from holdfast.core.losses import has_no_client_transactions
+    from holdfast.forensics.lost.loss_proof import has_no_client_transactions
 
     return {
         "node": report.member.node,

@@ -9,14 +9,14 @@ from typing import TYPE_CHECKING
 
 import click
 
-from holdfast.cli.clusters import run_with_cluster
-from holdfast.cli.failures import EXIT_FAILED
+from holdfast.cli.connection import run_with_cluster
+from holdfast.cli.exit_status import EXIT_FAILED
 from holdfast.cli.output import directory_option, echo, json_option, print_json
+from holdfast.model.commit_token import parse_token
 from holdfast.model.outcome import AppTokenQuery, OutcomeResult, TransactionOutcome, parse_epoch, parse_lsn, parse_xid
-from holdfast.model.token import parse_token
 
 if TYPE_CHECKING:
-    from holdfast.local.cluster import LocalCluster
+    from holdfast.sandbox.cluster import LocalCluster
 
 
 _XID = re.compile(r"[0-9]+|0x[0-9a-fA-F]+")
@@ -47,7 +47,7 @@ def outcome(
     is never given away again, and without --epoch and --lsn only what the log still has of it can be told. Exit
     status 1 if the outcome is unknown.
     """
-    from holdfast.local.outcome import find_outcome, find_outcome_by_token
+    from holdfast.outcome.operations import find_outcome, find_outcome_by_token
 
     in_epoch = None if epoch is None else parse_epoch(epoch)
     if is_token or _XID.fullmatch(transaction) is None:

@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from typing import TYPE_CHECKING
 
-from holdfast.core.words import format_duration
+from holdfast.model.formatting import format_duration
 
 if TYPE_CHECKING:
-    from holdfast.core.playbook import StepStatus
+    from holdfast.incident.playbook import StepStatus
 
 WIDTH = 32
 """Of the timeline, in characters."""
@@ -17,7 +17,7 @@ _STATE_SYMBOLS = {"waiting": "·", "running": "▸", "completed": "✓", "not do
 
 def render_steps(steps: Sequence[StepStatus], now_ms: float) -> Iterator[str]:
     """A line for each step; ``now_ms`` counts from the first sign, as the steps' times do."""
-    from holdfast.core.playbook import StepState
+    from holdfast.incident.playbook import StepState
 
     times_ms = [ms for s in steps if s.step.letter != "R" for ms in (s.began_ms, s.ended_ms) if ms is not None]
     if any(s.state is StepState.RUNNING for s in steps):

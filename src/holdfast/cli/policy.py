@@ -8,7 +8,7 @@ from typing import Any
 
 import click
 
-from holdfast.cli.clusters import run_with_cluster
+from holdfast.cli.connection import run_with_cluster
 from holdfast.cli.output import directory_option, expand_commands, json_option, print_json
 from holdfast.model.errors import ConfigurationError
 
@@ -23,7 +23,7 @@ def policy() -> None:
 @json_option
 def show(directory: Path, as_json: bool) -> None:
     """Show the policy in force, each setting with its meaning."""
-    from holdfast.model.policy import Policy
+    from holdfast.config.policy import Policy
 
     current = run_with_cluster(directory, lambda cluster: cluster.read_policy())
     if as_json:
@@ -131,7 +131,7 @@ def _format_value(value: object) -> str:
 
 
 def _send_request(directory: Path, path: str, body: dict[str, Any], as_json: bool) -> None:
-    from holdfast.local.orders import send_request
+    from holdfast.api.requests import send_request
 
     message = run_with_cluster(directory, lambda cluster: send_request(cluster, path, body))
     if as_json:

@@ -9,12 +9,12 @@ from typing import TYPE_CHECKING, TypeVar
 
 import click
 
-from holdfast.cli.failures import TerminatedError, run_async
+from holdfast.cli.exit_status import TerminatedError, run_async
 
 if TYPE_CHECKING:
     from pydantic import BaseModel
 
-    from holdfast.model.settings import NodeSettings, ProxySettings, WitnessSettings
+    from holdfast.config.settings import NodeSettings, ProxySettings, WitnessSettings
 
     SettingsT = TypeVar("SettingsT", bound=BaseModel)
 
@@ -24,8 +24,8 @@ _config_option = click.option(
 
 
 def _load_settings(path: Path, settings_type: type[SettingsT]) -> SettingsT:
+    from holdfast.config.settings import parse_settings
     from holdfast.model.errors import ConfigurationError
-    from holdfast.model.settings import parse_settings
 
     try:
         text = path.read_text()
@@ -41,9 +41,9 @@ def _load_settings(path: Path, settings_type: type[SettingsT]) -> SettingsT:
 @click.option("--bootstrap", is_flag=True, help="Create the cluster if its store knows none yet.")
 def node(config: Path, bootstrap: bool) -> None:
     """Run the agent beside one PostgreSQL server."""
-    from holdfast.cli.logs import configure_process_logs
-    from holdfast.model.settings import NodeSettings
-    from holdfast.node.clock import BootTimeLoop
+    from holdfast.config.settings import NodeSettings
+    from holdfast.system.clock import BootTimeLoop
+    from holdfast.system.logging_setup import configure_process_logs
 
     settings = _load_settings(config, NodeSettings)
     configure_process_logs(node=settings.node.name)
@@ -52,8 +52,8 @@ def node(config: Path, bootstrap: bool) -> None:
 
 
 async def _run_agent(settings: NodeSettings, *, bootstrap: bool) -> None:
-    from holdfast.node.run import run_node
-    from holdfast.store.etcd import EtcdDcs
+    from holdfast.agent.run import run_node
+    from holdfast.dcs.etcd import EtcdDcs
 
     dcs = EtcdDcs(settings.dcs, settings.cluster.name, settings.timeouts, owner=settings.node.name)
     try:
@@ -66,9 +66,9 @@ async def _run_agent(settings: NodeSettings, *, bootstrap: bool) -> None:
 @_config_option
 def witness(config: Path) -> None:
     """Run a voter that has no PostgreSQL: the third vote of a site with two nodes."""
-    from holdfast.cli.logs import configure_process_logs
-    from holdfast.model.settings import WitnessSettings
-    from holdfast.node.clock import BootTimeLoop
+    from holdfast.config.settings import WitnessSettings
+    from holdfast.system.clock import BootTimeLoop
+    from holdfast.system.logging_setup import configure_process_logs
 
     settings = _load_settings(config, WitnessSettings)
     configure_process_logs(witness=settings.witness.name)
@@ -77,8 +77,8 @@ def witness(config: Path) -> None:
 
 
 async def _run_witness(settings: WitnessSettings) -> None:
-    from holdfast.node.run import run_witness
-    from holdfast.store.etcd import EtcdDcs
+    from holdfast.agent.run import run_witness
+    from holdfast.dcs.etcd import EtcdDcs
 
     dcs = EtcdDcs(settings.dcs, settings.cluster.name, settings.timeouts, owner=settings.witness.name)
     try:
@@ -96,9 +96,9 @@ def proxy(config: Path, take_over: bool) -> None:
     With --take-over another version or configuration replaces a running proxy, and no client is refused: the ports are
     passed on, and clients follow as they come between two transactions. The old one ends when the last of its has left.
     """
-    from holdfast.cli.logs import configure_process_logs
-    from holdfast.model.settings import ProxySettings
-    from holdfast.proxy.loop import new_event_loop
+    from holdfast.config.settings import ProxySettings
+    from holdfast.proxy.net.loop import new_event_loop
+    from holdfast.system.logging_setup import configure_process_logs
 
     settings = _load_settings(config, ProxySettings)
     configure_process_logs(proxy=f"{settings.proxy.host}:{settings.proxy.write_port}")
@@ -109,8 +109,8 @@ def proxy(config: Path, take_over: bool) -> None:
 
 
 async def _run_proxy(settings: ProxySettings, read_settings: Callable[[], ProxySettings], *, takes_over: bool) -> None:
+    from holdfast.dcs.etcd import EtcdDcs
     from holdfast.proxy.process import run_proxy
-    from holdfast.store.etcd import EtcdDcs
 
     owner = f"proxy {settings.proxy.host}:{settings.proxy.write_port}"
     dcs = EtcdDcs(settings.dcs, settings.cluster.name, settings.timeouts, owner=owner)
@@ -128,7 +128,7 @@ def supervise(directory: Path, tied: bool, remove: bool) -> None:
     """Keep the processes of a local cluster alive."""
     import asyncio
 
-    from holdfast.local.supervisor import AlreadySupervisedError, Supervisor
+    from holdfast.sandbox.supervisor import AlreadySupervisedError, Supervisor
 
     try:
         asyncio.run(Supervisor(directory / "run", tied=tied, remove=directory if remove else None).run())

@@ -10,12 +10,12 @@ from typing import TYPE_CHECKING
 
 import click
 
-from holdfast.cli.clusters import run_with_cluster
+from holdfast.cli.connection import run_with_cluster
 from holdfast.cli.output import directory_option, echo, expand_commands, json_option, print_json
 
 if TYPE_CHECKING:
-    from holdfast.local.cluster import LocalCluster
-    from holdfast.model.suspect import QuarantinedQuery
+    from holdfast.model.quarantine import QuarantinedQuery
+    from holdfast.sandbox.cluster import LocalCluster
 
 
 @click.group()
@@ -33,7 +33,7 @@ def quarantine() -> None:
 @json_option
 def list_suspects(directory: Path, as_json: bool) -> None:
     """Show all suspects, the newest first, and what speaks against them."""
-    from holdfast.local.quarantine import read_quarantined_queries
+    from holdfast.api.quarantine import read_quarantined_queries
 
     queries = run_with_cluster(directory, read_quarantined_queries)
     if as_json:
@@ -53,7 +53,7 @@ def show_fingerprint(sql: str, as_json: bool) -> None:
 
     Nobody is asked; any text will do, with values or with $1 in their place. The policy's `max_staleness_s_by_query` names it, too.
     """
-    from holdfast.wire.fingerprint import fingerprint
+    from holdfast.sql.fingerprint import fingerprint
 
     result = fingerprint(sql.encode())
     if as_json:
@@ -81,7 +81,7 @@ def keep(suspect: str, directory: Path, as_json: bool) -> None:
 
 
 def _send_decision(directory: Path, query_id: str, decision: str, as_json: bool) -> None:
-    from holdfast.local.orders import send_request
+    from holdfast.api.requests import send_request
 
     async def given(cluster: LocalCluster) -> str:
         return await send_request(cluster, "/suspect", {"query": query_id, "verdict": decision})
@@ -94,7 +94,7 @@ def _send_decision(directory: Path, query_id: str, decision: str, as_json: bool)
 
 
 def _format_query(query: QuarantinedQuery) -> Iterator[str]:
-    from holdfast.core.admission.suspicion import RULES
+    from holdfast.admission.quarantine import RULES
 
     since = datetime.fromtimestamp(query.at_ms / 1000).astimezone()
     epochs = ", ".join(map(str, query.epochs))

@@ -8,11 +8,11 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from holdfast.cli.clusters import run_with_cluster
+from holdfast.cli.connection import run_with_cluster
 from holdfast.cli.output import directory_option, expand_commands, json_option, print_json
 
 if TYPE_CHECKING:
-    from holdfast.local.cluster import LocalCluster
+    from holdfast.sandbox.cluster import LocalCluster
 
 
 @click.group()
@@ -29,7 +29,7 @@ def ramp() -> None:
 @json_option
 def show(directory: Path, as_json: bool) -> None:
     """Show who is inside, who waits and who was refused, by class, and the step of the ramp."""
-    from holdfast.local.ramp import read_admission
+    from holdfast.api.proxy_status import read_admission
 
     admission = run_with_cluster(directory, read_admission)
     if as_json:
@@ -72,7 +72,7 @@ def end(directory: Path, as_json: bool) -> None:
 
 
 def _send_request(directory: Path, action: str, as_json: bool) -> None:
-    from holdfast.local.orders import send_request
+    from holdfast.api.requests import send_request
 
     async def given(cluster: LocalCluster) -> str:
         return await send_request(cluster, "/ramp", {"order": action})

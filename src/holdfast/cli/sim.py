@@ -8,14 +8,14 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from holdfast.cli.failures import EXIT_FAILED
+from holdfast.cli.exit_status import EXIT_FAILED
 from holdfast.cli.output import json_option, print_json
-from holdfast.core.words import pluralize
+from holdfast.model.formatting import pluralize
 
 if TYPE_CHECKING:
     from click._termui_impl import ProgressBar
 
-    from holdfast.testing.campaign import CampaignStats
+    from holdfast.sim.campaign import CampaignStats
 
 DEFAULT_SEEDS = 1000
 _MAX_VIOLATIONS_SHOWN = 10
@@ -30,7 +30,7 @@ def sim() -> None:
 @json_option
 def list_rules(as_json: bool) -> None:
     """Say which rules can be left out, to see that the simulator notices."""
-    from holdfast.testing.breaks import MUTANT_DESCRIPTIONS
+    from holdfast.sim.mutants import MUTANT_DESCRIPTIONS
 
     if as_json:
         print_json([{"rule": name, "instead": text} for name, text in MUTANT_DESCRIPTIONS.items()])
@@ -60,8 +60,8 @@ def run_seeds(
     file: Path | None,
 ) -> None:
     """Run seeds; exit status 1 if a property was violated in one of them."""
-    from holdfast.testing.breaks import MUTANT_DESCRIPTIONS
-    from holdfast.testing.campaign import silence_logs
+    from holdfast.sim.campaign import silence_logs
+    from holdfast.sim.mutants import MUTANT_DESCRIPTIONS
 
     if left_out is not None and left_out not in MUTANT_DESCRIPTIONS:
         raise click.UsageError(
@@ -76,9 +76,9 @@ def run_seeds(
 
 
 def _run_single_seed(seed: int, disabled_rule: str | None, file: Path | None) -> int:
-    from holdfast.testing.campaign import CampaignStats, create_factory
-    from holdfast.testing.plan import generate_plan
-    from holdfast.testing.run import run_simulation
+    from holdfast.sim.campaign import CampaignStats, create_factory
+    from holdfast.sim.plan import generate_plan
+    from holdfast.sim.run import run_simulation
 
     result = run_simulation(generate_plan(seed), create_factory(disabled_rule))
     for note in result.trace:
@@ -95,7 +95,7 @@ def _run_single_seed(seed: int, disabled_rule: str | None, file: Path | None) ->
 
 
 def _run_many(first: int, count: int, disabled_rule: str | None, jobs: int | None, file: Path | None) -> int:
-    from holdfast.testing.campaign import CampaignStats, run_campaign
+    from holdfast.sim.campaign import CampaignStats, run_campaign
 
     stats = CampaignStats()
     shown = 0
@@ -128,10 +128,10 @@ def _format_progress(stats: CampaignStats | None) -> str | None:
 
 
 def _show_shrunk(seed: int, disabled_rule: str | None) -> None:
-    from holdfast.testing.campaign import create_factory
-    from holdfast.testing.plan import generate_plan
-    from holdfast.testing.run import run_simulation
-    from holdfast.testing.shrink import shrink
+    from holdfast.sim.campaign import create_factory
+    from holdfast.sim.plan import generate_plan
+    from holdfast.sim.run import run_simulation
+    from holdfast.sim.shrink import shrink
 
     wiring = create_factory(disabled_rule)
     shrunk = shrink(run_simulation(generate_plan(seed), wiring), wiring)

@@ -11,16 +11,16 @@ from typing import TYPE_CHECKING
 
 import click
 
-from holdfast.cli.failures import EXIT_FAILED, run_async
+from holdfast.cli.exit_status import EXIT_FAILED, run_async
 from holdfast.cli.output import directory_option, expand_commands, json_option, print_json
-from holdfast.model.health import Severity
+from holdfast.model.findings import Severity
 from holdfast.model.quoting import escape_for_terminal
 
 if TYPE_CHECKING:
     from rich.console import RenderableType
 
-    from holdfast.local.cluster import LocalCluster
-    from holdfast.local.status import ClusterStatus, NodeStatus
+    from holdfast.ops.status import ClusterStatus, NodeStatus
+    from holdfast.sandbox.cluster import LocalCluster
 
 
 @click.command()
@@ -30,8 +30,8 @@ if TYPE_CHECKING:
 @click.pass_context
 def status(ctx: click.Context, directory: Path, watch: bool, as_json: bool) -> None:
     """Show every node, the quorum, and which losses are tolerated now; exit status 1 if it is not healthy."""
-    from holdfast.cli.logs import configure_quiet_logs
-    from holdfast.local.cluster import LocalCluster
+    from holdfast.sandbox.cluster import LocalCluster
+    from holdfast.system.logging_setup import configure_quiet_logs
 
     configure_quiet_logs()
     cluster = LocalCluster.open(directory)
@@ -40,7 +40,7 @@ def status(ctx: click.Context, directory: Path, watch: bool, as_json: bool) -> N
 
 
 async def _show_once(cluster: LocalCluster, as_json: bool) -> bool:
-    from holdfast.local.status import read_status
+    from holdfast.ops.status import read_status
 
     try:
         snapshot = await read_status(cluster)
@@ -54,7 +54,7 @@ async def _watch(cluster: LocalCluster, as_json: bool) -> bool:
     from rich.console import Console
     from rich.live import Live
 
-    from holdfast.local.status import read_status
+    from holdfast.ops.status import read_status
 
     interval_s = cluster.timeouts.local_watch_interval_ms / 1000
     console = Console()

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import click
 
-from holdfast.cli.clusters import run_with_cluster
+from holdfast.cli.connection import run_with_cluster
 from holdfast.cli.output import StepPrinter, directory_option, json_option, print_json
 
 
@@ -28,7 +28,7 @@ def switchover(
     session that holds what cannot move (temporary tables, say). If the standby does not get the last record in time,
     the primary starts again and goes on.
     """
-    from holdfast.local import switchover as switching
+    from holdfast.ops import switchover as switching
 
     if sum((dry_run, when is not None, cancel)) > 1 or (cancel and target is not None):
         raise click.UsageError("--dry-run, --at and --cancel exclude each other, and --cancel takes no --to.")

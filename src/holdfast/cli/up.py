@@ -7,11 +7,11 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from holdfast.cli.failures import run_async
+from holdfast.cli.exit_status import run_async
 from holdfast.cli.output import StepPrinter, directory_option, expand_commands, json_option, print_json
 
 if TYPE_CHECKING:
-    from holdfast.local.cluster import LocalCluster
+    from holdfast.sandbox.cluster import LocalCluster
 
 
 @click.command()
@@ -22,9 +22,9 @@ if TYPE_CHECKING:
 @json_option
 def up(directory: Path, nodes: int | None, witness: bool, port: int | None, as_json: bool) -> None:
     """Start the cluster of a directory in the background; make a new one if there is none."""
-    from holdfast.cli.logs import configure_quiet_logs
-    from holdfast.local.bringup import bring_up
-    from holdfast.local.orders import record_audit_event
+    from holdfast.api.requests import record_audit_event
+    from holdfast.sandbox.startup import bring_up
+    from holdfast.system.logging_setup import configure_quiet_logs
 
     configure_quiet_logs()
     steps = StepPrinter(quiet=as_json)
@@ -71,8 +71,8 @@ def describe_cluster(cluster: LocalCluster) -> dict[str, Any]:
 @json_option
 def down(directory: Path, as_json: bool) -> None:
     """Stop the cluster of a directory; its data stay."""
-    from holdfast.cli.logs import configure_quiet_logs
-    from holdfast.local.cluster import LocalCluster
+    from holdfast.sandbox.cluster import LocalCluster
+    from holdfast.system.logging_setup import configure_quiet_logs
 
     configure_quiet_logs()
     cluster = LocalCluster.open(directory)
@@ -86,7 +86,7 @@ def down(directory: Path, as_json: bool) -> None:
 
 
 async def _stop(cluster: LocalCluster) -> bool:
-    from holdfast.local.orders import record_audit_event
+    from holdfast.api.requests import record_audit_event
 
     try:
         if cluster.read_supervisor_state().supervisor is not None:

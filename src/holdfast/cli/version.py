@@ -25,5 +25,5 @@ def version(as_json: bool) -> None:
 
 
 def _is_proxy_compiled() -> bool:
-    spec = find_spec("holdfast.proxy.reactor")
+    spec = find_spec("holdfast.proxy.net.reactor")
     return spec is not None and spec.origin is not None and spec.origin.endswith(tuple(EXTENSION_SUFFIXES))

@@ -12,14 +12,14 @@ from pathlib import Path
 
 import psycopg
 
-from holdfast.drill.archive import ArchiveEntry, DrillArchive
-from holdfast.drill.hosted import namespace_cluster
+from holdfast.drill.hosts.cluster import namespace_cluster
 from holdfast.drill.observer import DrillObserver
+from holdfast.drill.results.archive import ArchiveEntry, DrillArchive
 from holdfast.drill.runner import DrillOptions, run_drill
 from holdfast.drill.scenario import Drill, FaultInjectionError
-from holdfast.local.cluster import StartupProgressCallback
-from holdfast.local.layout import write_atomically
 from holdfast.model.errors import ConfigurationError
+from holdfast.sandbox.cluster import StartupProgressCallback
+from holdfast.sandbox.layout import write_atomically
 
 OVERHEAD_S = 40.0
 """Of a run, beside its own pauses: hosts, cluster and load come up, the cluster becomes whole, rows are compared."""

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from holdfast.config.policy import Durability
+from holdfast.drill.faults.dcs import BackUpDcs, RestoreDcs, StartDcs, StopDcs
 from holdfast.drill.faults.machines import (
     BootAllHosts,
     BootHost,
@@ -49,13 +51,11 @@ from holdfast.drill.faults.sessions import (
     SuspendWalReceivers,
 )
 from holdfast.drill.faults.storage import FillDisk, FreeDisk, StallStorage, ThawStorage, WipeDisk
-from holdfast.drill.faults.stores import BackUpDcs, RestoreDcs, StartDcs, StopDcs
-from holdfast.drill.hosts import TrafficDirection
+from holdfast.drill.hosts.namespaces import TrafficDirection
+from holdfast.drill.hosts.volumes import Volume, VolumeKind
 from holdfast.drill.overload.drills import OVERLOAD_DRILLS
 from holdfast.drill.primary_crash import PRIMARY_CRASH, KillPostgres
 from holdfast.drill.scenario import Drill, DrillStep, Expectation, FaultTarget, WorkloadSpec
-from holdfast.drill.volumes import Volume, VolumeKind
-from holdfast.model.policy import Durability
 
 EXPECT_FAILOVER = Expectation(failover=True, target_stall_ms=3000, max_stall_ms=5000)
 """The loss of a primary that has to be noticed first."""

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Protocol
 
+from holdfast.model.cluster_state import ClusterState, NodeRecord
 from holdfast.model.event import Event
-from holdfast.model.register import ClusterState, NodeRecord
 
 
 class ClusterUnderTest(Protocol):

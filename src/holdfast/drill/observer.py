@@ -6,8 +6,8 @@ from dataclasses import dataclass
 from enum import StrEnum
 from typing import Protocol
 
-from holdfast.drill.result import DrillResult
-from holdfast.drill.workload import WorkloadCounters
+from holdfast.drill.load.workload import WorkloadCounters
+from holdfast.drill.results.result import DrillResult
 from holdfast.model.event import Event
 
 

@@ -10,7 +10,7 @@ from math import inf
 
 from holdfast.drill.cluster import ClusterUnderTest
 from holdfast.drill.observer import DrillObserver
-from holdfast.drill.result import DrillResult
+from holdfast.drill.results.result import DrillResult
 from holdfast.drill.runner import DrillOptions, run_drill
 from holdfast.drill.scenario import Drill, DrillAction, DrillContext, DrillStep, Expectation, FaultTarget, WorkloadSpec
 

@@ -17,20 +17,20 @@ from pathlib import Path
 import psycopg
 import structlog
 
-from holdfast.core.phases import find_phase_end_times
+from holdfast.config.timeouts import DrillTimeouts
 from holdfast.drill.cluster import ClusterUnderTest
-from holdfast.drill.hardship import Stressor
-from holdfast.drill.judge import Evaluator
+from holdfast.drill.evaluator import Evaluator
+from holdfast.drill.load.workload import Workload, make_monotonic_clock
 from holdfast.drill.observer import DrillObserver, DrillPlan, DrillStage
 from holdfast.drill.overload.compare import COMPARISON_KEY
-from holdfast.drill.result import DrillResult
+from holdfast.drill.results.result import DrillResult
 from holdfast.drill.scenario import Drill, DrillContext, FaultInjectionError
 from holdfast.drill.scenario import DrillStep as DrillStep
-from holdfast.drill.workload import Workload, make_monotonic_clock
+from holdfast.drill.stress_conditions import Stressor
+from holdfast.incident.phases import find_phase_end_times
+from holdfast.model.cluster_state import ClusterState, EpochPhase
 from holdfast.model.errors import DcsUnavailableError, HoldfastError, StoredStateError
 from holdfast.model.event import Event
-from holdfast.model.register import ClusterState, EpochPhase
-from holdfast.model.timeouts import DrillTimeouts
 
 log = structlog.get_logger(__name__)
 

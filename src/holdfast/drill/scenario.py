@@ -8,15 +8,15 @@ from dataclasses import dataclass, field
 from enum import StrEnum
 from typing import TYPE_CHECKING
 
+from holdfast.config.settings import PoolMode
 from holdfast.drill.cluster import ClusterUnderTest
-from holdfast.drill.workload import RATE_PER_S, Workload
+from holdfast.drill.load.workload import RATE_PER_S, Workload
+from holdfast.model.cluster_state import ClusterState, EpochPhase
 from holdfast.model.errors import HoldfastError
-from holdfast.model.register import ClusterState, EpochPhase
-from holdfast.model.settings import PoolMode
 
 if TYPE_CHECKING:
-    from holdfast.drill.hosted import NamespaceCluster
-    from holdfast.drill.volumes import Volume
+    from holdfast.drill.hosts.cluster import NamespaceCluster
+    from holdfast.drill.hosts.volumes import Volume
 
 
 class FaultInjectionError(HoldfastError):
@@ -98,7 +98,7 @@ class DrillContext:
     @property
     def namespace_cluster(self) -> NamespaceCluster:
         """The cluster, if it has hosts of its own; raises NotInjected."""
-        from holdfast.drill.hosted import NamespaceCluster
+        from holdfast.drill.hosts.cluster import NamespaceCluster
 
         if not isinstance(self.cluster, NamespaceCluster):
             raise FaultInjectionError(

@@ -15,7 +15,7 @@ class BackendEvidence:
 
     pid: int
     rule: str
-    """A key of `holdfast.core.admission.suspicion.RULES`."""
+    """A key of `holdfast.admission.quarantine.RULES`."""
     detail: str
     """The observation, for the operator. It contains no statement text."""
     fingerprint: str | None = None

@@ -6,9 +6,9 @@ from dataclasses import dataclass, replace
 
 from pydantic import ConfigDict, TypeAdapter, ValidationError
 
+from holdfast.model.cluster_state import Member
 from holdfast.model.errors import StoredStateError
 from holdfast.model.lsn import Lsn
-from holdfast.model.register import Member
 
 
 @dataclass(frozen=True, slots=True)

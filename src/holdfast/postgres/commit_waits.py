@@ -14,8 +14,8 @@ from typing import Final
 
 import psutil
 
+from holdfast.model.cluster_state import Quorum
 from holdfast.model.errors import PostgresError
-from holdfast.model.register import Quorum
 from holdfast.model.replication_progress import ReplicationProgress
 from holdfast.postgres.config import BARRIER, REPLICATION_ROLE, SLOT_PREFIX
 from holdfast.postgres.instance import Instance

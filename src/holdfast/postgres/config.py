@@ -12,13 +12,13 @@ import structlog
 from psycopg import ProgrammingError
 from psycopg.conninfo import conninfo_to_dict, make_conninfo
 
+from holdfast.config.settings import PostgresSettings
+from holdfast.model.cluster_state import BARRIER_NAME, NODE_NAME, Member
 from holdfast.model.errors import ConfigurationError
-from holdfast.model.register import BARRIER_NAME, NODE_NAME, Member
-from holdfast.model.server import Upstream
-from holdfast.model.settings import PostgresSettings
-from holdfast.postgres.files import write_atomically, write_if_changed
+from holdfast.model.server_view import Upstream
 from holdfast.postgres.installation import Installation
 from holdfast.postgres.layout import InstanceLayout
+from holdfast.system.files import write_atomically, write_if_changed
 
 _log = structlog.get_logger(__name__)
 

@@ -11,13 +11,13 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
-from holdfast.core.admission.attribution import GROWTH_BYTES, MemoryHistory, find_crashed_backend
-from holdfast.core.symptoms import LOW_MEMORY_PERCENT
+from holdfast.admission.crash_attribution import GROWTH_BYTES, MemoryHistory, find_crashed_backend
+from holdfast.forensics.capture.symptoms import LOW_MEMORY_PERCENT
 from holdfast.model.crash import BackendEvidence
-from holdfast.postgres.disk import DiskTimeoutError
-from holdfast.postgres.faults import ServerLogCursor
 from holdfast.postgres.instance import Instance
 from holdfast.postgres.process import Postmaster, read_child_titles
+from holdfast.postgres.startup_errors import ServerLogCursor
+from holdfast.system.disk import DiskTimeoutError
 
 POLL_S: Final = 0.04
 """Interval between reads of the host's memory use. A backend can allocate 1 GiB per second."""

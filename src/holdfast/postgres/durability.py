@@ -7,12 +7,12 @@ import re
 from pathlib import Path
 from typing import Final
 
-from holdfast.core.losses import UNLOGGED_TABLES
+from holdfast.forensics.lost.loss_proof import UNLOGGED_TABLES
 from holdfast.model.errors import PostgresError
-from holdfast.model.health import HealthFinding, Severity
+from holdfast.model.findings import HealthFinding, Severity
 from holdfast.postgres.commit_waits import IMPOSTORS_QUERY, CommitWaitMonitor
 from holdfast.postgres.instance import Instance
-from holdfast.wire.commit_settings import HIDES_WARNINGS, SKIPS_WAIT, scan_settings
+from holdfast.sql.commit_settings import HIDES_WARNINGS, SKIPS_WAIT, scan_settings
 
 WEAKENING_CODES: Final = frozenset({"durability_setting", "durability_opt_out", "impostor_standby", UNLOGGED_TABLES})
 """Findings under which a commit may be acknowledged before it is safe."""

@@ -16,7 +16,6 @@ from collections.abc import Iterable
 from pathlib import Path
 from urllib.parse import quote, unquote
 
-from holdfast.postgres.files import make_directory, sync_directory, sync_file
 from holdfast.postgres.layout import InstanceLayout
 from holdfast.postgres.volumes import (
     CONFIGURATION_FILES,
@@ -30,6 +29,7 @@ from holdfast.postgres.volumes import (
     read_tablespace_links,
     remove_entry,
 )
+from holdfast.system.files import make_directory, sync_directory, sync_file
 
 _TEMPORARY = re.compile(r"\..+\.\w{8}")
 """A temporary file of `files.write_atomically`, which belongs to the agent for a moment."""

@@ -1,10 +1,10 @@
-"""Sampling of the server state that the health checks in `holdfast.core.health` evaluate."""
+"""Sampling of the server state that the health checks in `holdfast.ha.health_checks` evaluate."""
 
 from __future__ import annotations
 
 import psutil
 
-from holdfast.model.health import ArchiverState, RecoveryState, ServerSample
+from holdfast.model.findings import ArchiverState, RecoveryState, ServerSample
 from holdfast.postgres.config import REPLICATION_ROLE
 from holdfast.postgres.instance import Instance
 from holdfast.postgres.schema import NO_LOCK_WAIT

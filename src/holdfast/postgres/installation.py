@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from holdfast.model.errors import ConfigurationError, HostEnvironmentError
-from holdfast.postgres.account import OsUser, resolve_os_user
+from holdfast.system.account import OsUser, resolve_os_user
 
 MIN_MAJOR_VERSION = 14
 PROGRAMS = ("initdb", "postgres", "pg_basebackup", "pg_rewind", "pg_waldump", "pg_controldata", "pg_resetwal")

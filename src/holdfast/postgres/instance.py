@@ -17,29 +17,29 @@ from typing import Literal
 
 import structlog
 
+from holdfast.config.settings import PostgresSettings
+from holdfast.config.timeouts import Timeouts
 from holdfast.model.errors import ConfigurationError, HoldfastError, HostEnvironmentError, PostgresError
 from holdfast.model.lsn import TimelineHistory, WalPosition
 from holdfast.model.outcome import EpochStart
-from holdfast.model.settings import PostgresSettings
-from holdfast.model.timeouts import Timeouts
-from holdfast.postgres.account import resolve_os_user
-from holdfast.postgres.anchor import CheckpointTracker
 from holdfast.postgres.config import ConfigWriter, RuntimeConfig, read_secret
-from holdfast.postgres.control import WalEndFinder, read_control
-from holdfast.postgres.disk import DiskExecutor, DiskTimeoutError
-from holdfast.postgres.faults import ServerLogCursor, prune_logs
-from holdfast.postgres.files import remove_durably, write_durably
-from holdfast.postgres.guard import LeaseWatchdog
-from holdfast.postgres.hearing import WalReceiveTracker
 from holdfast.postgres.installation import Installation
+from holdfast.postgres.last_receive_time import WalReceiveTracker
 from holdfast.postgres.layout import InstanceLayout
-from holdfast.postgres.leftovers import remove_stale_staging, remove_stale_staging_if_present
+from holdfast.postgres.lease_watchdog import LeaseWatchdog
 from holdfast.postgres.process import PidFile, Postmaster, StopMode, kill_server_processes
 from holdfast.postgres.recovery_parameters import build_recovery_options
 from holdfast.postgres.reload import ReloadTracker
 from holdfast.postgres.session import AgentAuthenticationError, SuperuserSession
 from holdfast.postgres.standby_record import clear_record, is_promoted_externally, record_standby
-from holdfast.postgres.timelines import list_timelines, remove_histories_above
+from holdfast.postgres.startup_errors import ServerLogCursor, prune_logs
+from holdfast.postgres.temporary_directories import remove_stale_staging, remove_stale_staging_if_present
+from holdfast.postgres.wal.control_file import WalEndFinder, read_control
+from holdfast.postgres.wal.retention import CheckpointTracker
+from holdfast.postgres.wal.timelines import list_timelines, remove_histories_above
+from holdfast.system.account import resolve_os_user
+from holdfast.system.disk import DiskExecutor, DiskTimeoutError
+from holdfast.system.files import remove_durably, write_durably
 
 _log = structlog.get_logger(__name__)
 _POLL_S = 0.002

@@ -9,10 +9,10 @@ from pathlib import Path
 
 import psutil
 
+from holdfast.model.cluster_state import INCARNATION
 from holdfast.model.errors import HostEnvironmentError
-from holdfast.model.register import INCARNATION
-from holdfast.postgres.account import OsUser
-from holdfast.postgres.files import make_directory, remove_durably, write_durably
+from holdfast.system.account import OsUser
+from holdfast.system.files import make_directory, remove_durably, write_durably
 
 WORK_DIR = "pgsql_tmp.holdfast"
 """Holds staged and replaced files inside a directory. Base backups and pg_rewind do not copy names with this prefix."""

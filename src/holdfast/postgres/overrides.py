@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from holdfast.model.health import HealthFinding, Severity
+from holdfast.model.findings import HealthFinding, Severity
 from holdfast.postgres.instance import Instance
 from holdfast.postgres.recovery_parameters import RECOVERY_PARAMETERS, read_required_parameters
 

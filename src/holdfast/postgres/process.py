@@ -18,9 +18,9 @@ import psutil
 import structlog
 
 from holdfast.model.errors import HostEnvironmentError, PostgresError
-from holdfast.postgres.account import OsUser
-from holdfast.postgres.disk import DiskExecutor, DiskTimeoutError
 from holdfast.postgres.programs import build_environment, build_user_arguments
+from holdfast.system.account import OsUser
+from holdfast.system.disk import DiskExecutor, DiskTimeoutError
 
 _log = structlog.get_logger(__name__)
 

@@ -16,8 +16,8 @@ from typing import Any
 import structlog
 
 from holdfast.model.errors import HostEnvironmentError
-from holdfast.postgres.account import OsUser
 from holdfast.postgres.installation import Installation
+from holdfast.system.account import OsUser
 
 _log = structlog.get_logger(__name__)
 _MAX_STDERR_LINES = 400

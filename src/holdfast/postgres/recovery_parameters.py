@@ -11,9 +11,9 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Final
 
-from holdfast.postgres.account import OsUser
 from holdfast.postgres.installation import Installation
 from holdfast.postgres.programs import run_program
+from holdfast.system.account import OsUser
 
 RECOVERY_PARAMETERS: Final[Mapping[str, str]] = {
     "max_connections": "max_connections setting",

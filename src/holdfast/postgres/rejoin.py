@@ -15,28 +15,28 @@ import psycopg
 import structlog
 from psycopg.conninfo import make_conninfo
 
+from holdfast.forensics.lost.accounting import build_lost_transaction_report
+from holdfast.forensics.lost.salvage.directory_copy import run_in_thread
+from holdfast.model.cluster_state import Member
 from holdfast.model.errors import ConfigurationError, HostEnvironmentError, PostgresError
-from holdfast.model.lost import LostTransactionReport, WalAnalysisFailure
+from holdfast.model.lost_transactions import LostTransactionReport, WalAnalysisFailure
 from holdfast.model.lsn import Lsn, TimelineHistory, WalPosition, is_on_history
-from holdfast.model.register import Member
-from holdfast.model.server import Upstream
+from holdfast.model.server_view import Upstream
 from holdfast.model.session_options import build_options
 from holdfast.postgres import foreign_files, volumes
-from holdfast.postgres.accounting import build_lost_transaction_report
 from holdfast.postgres.config import BARRIER, RuntimeConfig, build_upstream_conninfo
-from holdfast.postgres.control import read_control
-from holdfast.postgres.faults import ParametersTooLowError, classify_log_error
-from holdfast.postgres.files import remove_durably, write_durably
 from holdfast.postgres.instance import Instance
 from holdfast.postgres.layout import WORK_DIR, read_system_identifier
 from holdfast.postgres.process import kill_server_processes
 from holdfast.postgres.programs import ProgramResult, run_program
 from holdfast.postgres.recovery_parameters import read_required_parameters
-from holdfast.postgres.salvage.trees import run_in_thread
 from holdfast.postgres.schema import HAS_PRIVILEGES_QUERY
 from holdfast.postgres.session import AgentAuthenticationError, SuperuserSession, connect, is_rejection
-from holdfast.postgres.timelines import format_history_name, parse_history, read_history
+from holdfast.postgres.startup_errors import ParametersTooLowError, classify_log_error
 from holdfast.postgres.volumes import Volumes
+from holdfast.postgres.wal.control_file import read_control
+from holdfast.postgres.wal.timelines import format_history_name, parse_history, read_history
+from holdfast.system.files import remove_durably, write_durably
 
 _log = structlog.get_logger(__name__)
 

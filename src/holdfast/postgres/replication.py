@@ -11,21 +11,21 @@ from collections.abc import Collection, Mapping
 
 import structlog
 
+from holdfast.model.cluster_state import Member, Quorum
 from holdfast.model.errors import PostgresError
 from holdfast.model.lsn import Lsn, WalPosition
-from holdfast.model.register import Member, Quorum
-from holdfast.model.server import Upstream, WalSender
-from holdfast.postgres.anchor import REWIND_SLOT
+from holdfast.model.server_view import Upstream, WalSender
+from holdfast.outcome.queries import record_epoch_start
+from holdfast.postgres.activity_stats import HEARTBEAT_SQL, LOCAL_ROW
 from holdfast.postgres.config import BARRIER, SLOT_PREFIX, RuntimeConfig, get_slot_name
 from holdfast.postgres.instance import Instance
-from holdfast.postgres.look import ServerPoll, find_wal_position, has_managed_upstream, poll_server
+from holdfast.postgres.poll import ServerPoll, find_wal_position, has_managed_upstream, poll_server
 from holdfast.postgres.process import read_child_titles
 from holdfast.postgres.schema import NO_LOCK_WAIT, commit_with_fallback
 from holdfast.postgres.session import APPLICATION_NAME
 from holdfast.postgres.standby_record import clear_record
-from holdfast.postgres.survey import HEARTBEAT_SQL, LOCAL_ROW
-from holdfast.postgres.timelines import write_placeholders
-from holdfast.postgres.transactions import record_epoch_start
+from holdfast.postgres.wal.retention import REWIND_SLOT
+from holdfast.postgres.wal.timelines import write_placeholders
 
 _log = structlog.get_logger(__name__)
 _POLL_S = 0.003

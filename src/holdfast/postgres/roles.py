@@ -13,10 +13,10 @@ from collections.abc import Mapping
 from typing import Final
 
 from holdfast.model.errors import PostgresError
+from holdfast.pgwire.scram import ITERATIONS, ScramSecret, derive_keys
 from holdfast.postgres.config import REPLICATION_ROLE, read_secret
 from holdfast.postgres.instance import Instance
 from holdfast.postgres.session import AgentAuthenticationError
-from holdfast.wire.scram import ITERATIONS, ScramSecret, derive_keys
 
 SUPERUSER: Final = "postgres"
 _ROLES_QUERY = """

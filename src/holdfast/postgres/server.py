@@ -15,40 +15,44 @@ from typing import Literal
 import structlog
 from pydantic import JsonValue
 
-from holdfast.core.own_token import AppTokenScan
-from holdfast.core.token import TokenScan, WalRange
-from holdfast.model.activity import ActiveSession, Deadlock, StatementId
+from holdfast.config.settings import CaptureSettings, PostgresSettings
+from holdfast.config.timeouts import Timeouts
+from holdfast.forensics.capture.manager import CaptureCollector
 from holdfast.model.capture import CaptureManifest, CaptureRequest
+from holdfast.model.cluster_state import Member, Quorum
 from holdfast.model.errors import HoldfastError, HostEnvironmentError, PostgresError
-from holdfast.model.health import ServerSample
-from holdfast.model.index import IndexProposal
-from holdfast.model.lost import LostTransactionReport, WalAnalysisFailure
+from holdfast.model.findings import ServerSample
+from holdfast.model.lost_transactions import LostTransactionReport, WalAnalysisFailure
 from holdfast.model.lsn import Lsn, TimelineHistory, WalPosition
+from holdfast.model.node_health import ActivityStats, HostResources
 from holdfast.model.outcome import EpochStart, XactStatus
-from holdfast.model.register import Member, Quorum
-from holdfast.model.server import ABSENT_SERVER, ServerStatus, ServerView, Upstream, WalSender
-from holdfast.model.settings import CaptureSettings, PostgresSettings
-from holdfast.model.timeouts import Timeouts
-from holdfast.model.vitals import ActivityStats, HostResources
-from holdfast.postgres import activity, bootstrap, indexes, rejoin, replication, survey, tokens, transactions
-from holdfast.postgres.caches import BufferCache
-from holdfast.postgres.capture.taking import CaptureCollector
+from holdfast.model.server_view import ABSENT_SERVER, ServerStatus, ServerView, Upstream, WalSender
+from holdfast.outcome import queries as transactions
+from holdfast.outcome import token_queries
+from holdfast.outcome.application_token_rules import AppTokenScan
+from holdfast.outcome.commit_token_rules import TokenScan, WalRange
+from holdfast.postgres import activity_stats, bootstrap, rejoin, replication
 from holdfast.postgres.commit_waits import CommitWaitMonitor
-from holdfast.postgres.consumption import ResourceUsageTracker
 from holdfast.postgres.crashes import CrashMonitor
-from holdfast.postgres.deadlocks import DeadlockLogReader
-from holdfast.postgres.disk import DiskExecutor, read_completed_writes, read_disk_space, read_pressure, write_probe
 from holdfast.postgres.durability import DurabilityCheck
 from holdfast.postgres.health import sample_health
 from holdfast.postgres.installation import Installation
 from holdfast.postgres.instance import Instance
-from holdfast.postgres.look import build_server_view, find_wal_position, poll_server
+from holdfast.postgres.maintenance import ServerRepairs
 from holdfast.postgres.overrides import find_restart_reason
+from holdfast.postgres.poll import build_server_view, find_wal_position, poll_server
 from holdfast.postgres.process import read_runnable_ms, read_timeslice_counts
 from holdfast.postgres.roles import RoleManager
 from holdfast.postgres.session import AgentAuthenticationError, NoResponseError, NotAcceptingError
-from holdfast.postgres.timelines import read_history
-from holdfast.postgres.upkeep import ServerRepairs
+from holdfast.postgres.wal.timelines import read_history
+from holdfast.system.disk import DiskExecutor, read_completed_writes, read_disk_space, read_pressure, write_probe
+from holdfast.tuning.advisor import queries as indexes
+from holdfast.tuning.advisor.types import IndexProposal
+from holdfast.tuning.prewarm.queries import BufferCache
+from holdfast.tuning.workload import queries
+from holdfast.tuning.workload.deadlock_log import DeadlockLogReader
+from holdfast.tuning.workload.resource_usage import ResourceUsageTracker
+from holdfast.tuning.workload.types import ActiveSession, Deadlock, StatementId
 
 _log = structlog.get_logger(__name__)
 _UNREACHABLE_REASON = "the agent cannot connect through postgres.socket_dir or postgres.port"
@@ -303,7 +307,7 @@ class Server:
 
     async def write_quorum_heartbeat(self, epoch: int) -> None:
         """Commit the heartbeat row that the quorum confirms; waits for as long as it takes. Raises PostgresError."""
-        await survey.write_quorum_heartbeat(self._instance, epoch)
+        await activity_stats.write_quorum_heartbeat(self._instance, epoch)
 
     async def read_transaction_status(self, xid: int) -> XactStatus:
         """What the server says of a transaction id of 64 bits, whichever epoch it is from. Raises PostgresError."""
@@ -315,15 +319,15 @@ class Server:
 
     async def find_running_sessions(self, pids: Collection[int]) -> frozenset[int]:
         """Which of these server processes are there. Raises PostgresError."""
-        return await tokens.find_running_sessions(self._instance, pids)
+        return await token_queries.find_running_sessions(self._instance, pids)
 
     async def find_tokens(self, wal_range: WalRange, wanted: Collection[str]) -> TokenScan:
         """Read a stretch of the log for tokens of guarded commits. Raises PostgresError if it cannot be read."""
-        return await tokens.find_tokens(self._instance, wal_range, wanted)
+        return await token_queries.find_tokens(self._instance, wal_range, wanted)
 
     async def find_application_token(self, wal_range: WalRange, token: str) -> AppTokenScan:
         """Read a stretch of the log for an application's own token. Raises PostgresError if it cannot be read."""
-        return await tokens.find_application_token(self._instance, wal_range, token)
+        return await token_queries.find_application_token(self._instance, wal_range, token)
 
     async def read_next_xid(self) -> int:
         """The next transaction id of 64 bits, or a little less. Raises PostgresError."""
@@ -331,7 +335,7 @@ class Server:
 
     async def sample_activity(self) -> ActivityStats:
         """How busy the server is, and what it has of the heartbeat rows. Raises PostgresError."""
-        return await survey.sample_activity(self._instance)
+        return await activity_stats.sample_activity(self._instance)
 
     async def sample_health(self) -> ServerSample:
         """Sample recovery, archiver and process state. Raise PostgresError if the server does not answer."""
@@ -343,7 +347,7 @@ class Server:
 
     async def list_client_sessions(self, *, with_usage: bool = False) -> tuple[ActiveSession, ...]:
         """See `activity.client_sessions`; ``measured`` with what they use, see `ResourceUsageTracker.measure`."""
-        sessions = await activity.list_client_sessions(self._instance)
+        sessions = await queries.list_client_sessions(self._instance)
         return await self._resource_usage.measure(sessions) if with_usage else sessions
 
     async def read_new_deadlocks(self) -> tuple[Deadlock, ...]:
@@ -352,7 +356,7 @@ class Server:
 
     async def stop_statement(self, statement: StatementId, *, terminate: bool) -> bool:
         """See `activity.stop_statement`."""
-        return await activity.stop_statement(self._instance, statement, terminate=terminate)
+        return await queries.stop_statement(self._instance, statement, terminate=terminate)
 
     async def suggest_index(self, database: str, user: str, text: str) -> IndexProposal | None:
         """See `indexes.suggest_index`."""

@@ -10,9 +10,9 @@ from __future__ import annotations
 import contextlib
 from typing import Final
 
-from holdfast.postgres.files import remove_durably, write_durably
 from holdfast.postgres.layout import InstanceLayout
-from holdfast.postgres.shutdown import is_in_recovery
+from holdfast.postgres.wal.shutdown_checkpoint import is_in_recovery
+from holdfast.system.files import remove_durably, write_durably
 
 _STANDBY: Final = "standby\n"
 _PROMOTED: Final = "promoted externally\n"

@@ -20,9 +20,9 @@ from typing import Final
 import psutil
 
 from holdfast.model.errors import HostEnvironmentError
-from holdfast.postgres.files import make_directory, remove_durably, sync_directory, write_durably
 from holdfast.postgres.layout import WORK_DIR, InstanceLayout, is_mount_point
 from holdfast.postgres.shared_memory import find_orphaned_shared_memory, remove_shared_memory
+from holdfast.system.files import make_directory, remove_durably, sync_directory, write_durably
 
 LOST_AND_FOUND: Final = "lost+found"
 CONFIGURATION_FILES: Final = frozenset({"postgresql.conf", "postgresql.auto.conf", "pg_hba.conf", "pg_ident.conf"})

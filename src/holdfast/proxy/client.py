@@ -13,30 +13,13 @@ from typing import Protocol, cast
 
 import structlog
 
+from holdfast.config.policy import ReadRoute
+from holdfast.config.timeouts import ProxyTimeouts
+from holdfast.model.client_identity import ClientIdentity
 from holdfast.model.errors import ProtocolViolationError
-from holdfast.model.owner import ClientIdentity
-from holdfast.model.policy import ReadRoute
-from holdfast.model.timeouts import ProxyTimeouts
-from holdfast.proxy.console.commands import ConsoleError
-from holdfast.proxy.console.session import SERVER_PARAMETERS, AdminConsole
-from holdfast.proxy.console.shows import CONSOLE_DATABASE
-from holdfast.proxy.holds import HoldFailedError
-from holdfast.proxy.lane import Endpoint, EndpointKind
-from holdfast.proxy.limits import PENDING_BYTES_MAX, WRITE_BUFFER_BYTES
-from holdfast.proxy.moving import SessionSnapshot
-from holdfast.proxy.relay import Relay
-from holdfast.proxy.routed import Routed, apply_route_setting
-from holdfast.proxy.server import ServerConnection, ServerRefusedError, ServerUnavailableError
-from holdfast.proxy.streams import ByteSink, SocketTransport
-from holdfast.proxy.tls import FrontendTlsContext, get_channel_binding_data, perform_handshake
-from holdfast.proxy.turns import LoginThrottle
-from holdfast.proxy.users import UserCredentials, UserRegistry
-from holdfast.runtime.log_limit import LogRateLimiter
-from holdfast.runtime.pending import PendingConnections
-from holdfast.wire import messages as m
-from holdfast.wire.own import get_startup_route
-from holdfast.wire.scram import AuthenticationError, ChannelBindingError, ScramServer
-from holdfast.wire.startup import (
+from holdfast.pgwire import messages as m
+from holdfast.pgwire.scram import AuthenticationError, ChannelBindingError, ScramServer
+from holdfast.pgwire.startup import (
     LOGIN_BYTES_MAX,
     MAX_MINOR_VERSION,
     CancelRequest,
@@ -47,6 +30,23 @@ from holdfast.wire.startup import (
     pop_sasl_message,
     pop_startup_packet,
 )
+from holdfast.proxy.admin.commands import ConsoleError
+from holdfast.proxy.admin.session import SERVER_PARAMETERS, AdminConsole
+from holdfast.proxy.admin.show_commands import CONSOLE_DATABASE
+from holdfast.proxy.endpoint.endpoint import Endpoint, EndpointKind
+from holdfast.proxy.endpoint.holds import HoldFailedError
+from holdfast.proxy.endpoint.login_throttle import LoginThrottle
+from holdfast.proxy.net.limits import PENDING_BYTES_MAX, WRITE_BUFFER_BYTES
+from holdfast.proxy.net.streams import ByteSink, SocketTransport
+from holdfast.proxy.net.tls import FrontendTlsContext, get_channel_binding_data, perform_handshake
+from holdfast.proxy.pool.server_connection import ServerConnection, ServerRefusedError, ServerUnavailableError
+from holdfast.proxy.pool.users import UserCredentials, UserRegistry
+from holdfast.proxy.protocol.proxy_commands import get_startup_route
+from holdfast.proxy.session.read_routing import Routed, apply_route_setting
+from holdfast.proxy.session.session import Relay
+from holdfast.proxy.session.snapshot import SessionSnapshot
+from holdfast.system.log_limit import LogRateLimiter
+from holdfast.system.unauthenticated import PendingConnections
 
 log = structlog.get_logger(__name__)
 

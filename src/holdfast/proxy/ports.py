@@ -8,14 +8,14 @@ import socket
 from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import Final
 
+from holdfast.config.settings import ListenerSettings
 from holdfast.model.errors import HostEnvironmentError
-from holdfast.model.settings import ListenerSettings
-from holdfast.proxy.lane import EndpointKind
-from holdfast.proxy.reactor import Reactor
+from holdfast.proxy.endpoint.endpoint import EndpointKind
+from holdfast.proxy.net.reactor import Reactor
+from holdfast.proxy.net.streams import SocketListener
 from holdfast.proxy.status import ProxyStatusSource, create_status_server
-from holdfast.proxy.streams import SocketListener
-from holdfast.runtime.pending import PendingConnections
-from holdfast.runtime.sockets import LISTEN_BACKLOG, listen
+from holdfast.system.sockets import LISTEN_BACKLOG, listen
+from holdfast.system.unauthenticated import PendingConnections
 
 API_PORT_SETTING: Final = "api_port"
 _ENDPOINT_KINDS: Final = {"write_port": EndpointKind.WRITE, "read_port": EndpointKind.READ}

@@ -7,12 +7,12 @@ import signal
 from collections.abc import Callable
 from functools import partial
 
-from holdfast.model.settings import ProxySettings
-from holdfast.proxy.garbage import collect_garbage_when_idle
+from holdfast.config.settings import ProxySettings
+from holdfast.dcs.interface import Dcs
+from holdfast.proxy.garbage_collection import collect_garbage_when_idle
+from holdfast.proxy.online_restart import find_predecessor
+from holdfast.proxy.pool.users import UserRegistry
 from holdfast.proxy.run import Proxy
-from holdfast.proxy.succession import find_predecessor
-from holdfast.proxy.users import UserRegistry
-from holdfast.store.contract import Dcs
 
 
 async def run_proxy(

@@ -16,64 +16,64 @@ from functools import partial
 import structlog
 from pydantic import JsonValue
 
-from holdfast.core.course import TrafficSeries
-from holdfast.metrics.exposition import render_metrics
-from holdfast.metrics.policy import POLICY_METRICS
-from holdfast.metrics.proxy import PROXY_METRICS
+from holdfast.config.settings import ProxySettings
+from holdfast.config.timeouts import ProxyTimeouts
+from holdfast.dcs.event_log import EventLog
+from holdfast.dcs.interface import Dcs, KeyPut, WatchEvent, WatchResync
+from holdfast.dcs.leased_record import LeasedRecord
+from holdfast.model.cluster_state import EpochPhase
+from holdfast.model.dcs_keys import DcsKeys
 from holdfast.model.errors import ConfigurationError, HostEnvironmentError, StoredStateError
-from holdfast.model.keys import DcsKeys
 from holdfast.model.ramp import RampAction, RampRequest
-from holdfast.model.register import EpochPhase
-from holdfast.model.settings import ProxySettings
-from holdfast.model.timeouts import ProxyTimeouts
-from holdfast.proxy.admission import Admission
-from holdfast.proxy.agent_token import AgentToken
-from holdfast.proxy.breakers import CircuitBreakers
+from holdfast.model.traffic_series import TrafficSeries
+from holdfast.monitoring.exposition import render_metrics
+from holdfast.monitoring.policy_metrics import POLICY_METRICS
+from holdfast.monitoring.proxy_metrics import PROXY_METRICS
+from holdfast.pgwire import messages as m
+from holdfast.proxy.admin.proxy_view import ProxyView
+from holdfast.proxy.admin.session import AdminConsole
+from holdfast.proxy.admin.settings import merge_reloadable, reload
 from holdfast.proxy.client import ProxyClient
-from holdfast.proxy.console.house import ProxyView
-from holdfast.proxy.console.session import AdminConsole
-from holdfast.proxy.console.settings import merge_reloadable, reload
-from holdfast.proxy.databases import DatabaseRegistry
-from holdfast.proxy.deadlines import SessionTimeoutEnforcer
-from holdfast.proxy.files import RESERVED_FILES, raise_file_limit
-from holdfast.proxy.garbage import QUIET_PERIOD_S
-from holdfast.proxy.impact import ImpactCounters, ImpactMonitor
-from holdfast.proxy.lane import Endpoint, EndpointKind
-from holdfast.proxy.limits import (
+from holdfast.proxy.endpoint.durability_opt_outs import DurabilityOptOuts
+from holdfast.proxy.endpoint.endpoint import Endpoint, EndpointKind
+from holdfast.proxy.endpoint.impact import ImpactCounters, ImpactMonitor
+from holdfast.proxy.endpoint.login_throttle import LoginThrottle
+from holdfast.proxy.file_limit import RESERVED_FILES, raise_file_limit
+from holdfast.proxy.garbage_collection import QUIET_PERIOD_S
+from holdfast.proxy.net.limits import (
     EVICTIONS_PER_S,
     PARAMETER_CACHE_MAX,
     PENDING_LOGINS_MIN,
     PROCESS_ID_BASE,
     WRITE_BUFFER_BYTES,
 )
-from holdfast.proxy.moving import SessionSnapshot
-from holdfast.proxy.obedience import ReadLease
-from holdfast.proxy.opt_outs import DurabilityOptOuts
-from holdfast.proxy.pools import PoolLimits
+from holdfast.proxy.net.reactor import Reactor
+from holdfast.proxy.net.streams import SocketTransport
+from holdfast.proxy.net.tls import ServerTls, create_frontend_context
+from holdfast.proxy.online_restart import TakeoverClient, TakeoverServer
+from holdfast.proxy.pool.circuit_breakers import CircuitBreakers
+from holdfast.proxy.pool.databases import DatabaseRegistry
+from holdfast.proxy.pool.registry import PoolLimits
+from holdfast.proxy.pool.server_connection import send_cancel
+from holdfast.proxy.pool.users import UserRegistry
 from holdfast.proxy.ports import ListenPorts
-from holdfast.proxy.primary_load import poll_load_during_ramp
-from holdfast.proxy.quarantine import Quarantine
-from holdfast.proxy.reactor import Reactor
-from holdfast.proxy.relay import Relay
-from holdfast.proxy.replicas import ReadReplicaSet
-from holdfast.proxy.routing import Routing
-from holdfast.proxy.server import send_cancel
-from holdfast.proxy.streams import SocketTransport
-from holdfast.proxy.succession import TakeoverClient, TakeoverServer
-from holdfast.proxy.suspects import QuarantineRecords
-from holdfast.proxy.testimony import HealthReporter
-from holdfast.proxy.tls import ServerTls, create_frontend_context
-from holdfast.proxy.turns import LoginThrottle
-from holdfast.proxy.users import UserRegistry
-from holdfast.runtime.http import anonymous_capacity
-from holdfast.runtime.log_limit import LogRateLimiter
-from holdfast.runtime.pending import PendingConnections, read_file_limit
-from holdfast.runtime.services import OptionalServices, Service
-from holdfast.runtime.sockets import LISTEN_BACKLOG
-from holdfast.store.contract import Dcs, KeyPut, WatchEvent, WatchResync
-from holdfast.store.journal import EventLog
-from holdfast.store.leased import LeasedRecord
-from holdfast.wire import messages as m
+from holdfast.proxy.reads.standbys import ReadReplicaSet
+from holdfast.proxy.routing.agent_token import AgentToken
+from holdfast.proxy.routing.health_reporter import HealthReporter
+from holdfast.proxy.routing.read_lease import ReadLease
+from holdfast.proxy.routing.router import Routing
+from holdfast.proxy.session.deadlines import SessionTimeoutEnforcer
+from holdfast.proxy.session.session import Relay
+from holdfast.proxy.session.snapshot import SessionSnapshot
+from holdfast.proxy.throttle.admission import Admission
+from holdfast.proxy.throttle.primary_load import poll_load_during_ramp
+from holdfast.proxy.throttle.quarantine import Quarantine
+from holdfast.proxy.throttle.quarantine_records import QuarantineRecords
+from holdfast.system.http_server import anonymous_capacity
+from holdfast.system.log_limit import LogRateLimiter
+from holdfast.system.services import OptionalServices, Service
+from holdfast.system.sockets import LISTEN_BACKLOG
+from holdfast.system.unauthenticated import PendingConnections, read_file_limit
 
 log = structlog.get_logger(__name__)
 

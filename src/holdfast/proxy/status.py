@@ -7,8 +7,8 @@ from typing import Protocol
 
 from aiohttp import web
 
-from holdfast.metrics.exposition import HEADERS
-from holdfast.runtime.http import HttpServer, cache_under_load
+from holdfast.monitoring.exposition import HEADERS
+from holdfast.system.http_server import HttpServer, cache_under_load
 
 
 class ProxyStatusSource(Protocol):

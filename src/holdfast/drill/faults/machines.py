@@ -9,13 +9,13 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 from enum import StrEnum
 
-from holdfast.drill.hosts import FrozenProcesses
-from holdfast.drill.probes import expect_connection_result, expect_stopped, wait_until
+from holdfast.drill.hosts.namespaces import FrozenProcesses
+from holdfast.drill.hosts.probes import expect_connection_result, expect_stopped, wait_until
 from holdfast.drill.scenario import DrillAction, DrillContext, FaultInjectionError, FaultTarget
-from holdfast.local.processes import ProcessHandle, find_descendants
+from holdfast.model.cluster_state import EpochPhase
 from holdfast.model.errors import DcsUnavailableError
-from holdfast.model.register import EpochPhase
 from holdfast.postgres.process import read_child_titles
+from holdfast.sandbox.processes import ProcessHandle, find_descendants
 
 
 def _postgres_address(context: DrillContext, node: str) -> tuple[str, int]:

@@ -5,8 +5,8 @@ from __future__ import annotations
 import asyncio
 from dataclasses import dataclass
 
-from holdfast.drill.hosts import TrafficDirection
-from holdfast.drill.probes import expect_connection_result, probe_connection, query_value, wait_until
+from holdfast.drill.hosts.namespaces import TrafficDirection
+from holdfast.drill.hosts.probes import expect_connection_result, probe_connection, query_value, wait_until
 from holdfast.drill.scenario import DrillAction, DrillContext, FaultInjectionError, FaultTarget
 
 CAUGHT_UP_BYTES = 65_536

@@ -8,11 +8,11 @@ from dataclasses import dataclass
 
 import psycopg
 
-from holdfast.drill.probes import wait_until
+from holdfast.api.requests import send_request
+from holdfast.config.policy import Durability
+from holdfast.drill.hosts.probes import wait_until
 from holdfast.drill.scenario import DrillAction, DrillContext, FaultInjectionError, FaultTarget
-from holdfast.local.orders import send_request
 from holdfast.model.errors import DcsUnavailableError, HoldfastError
-from holdfast.model.policy import Durability
 
 
 @dataclass(frozen=True, slots=True)

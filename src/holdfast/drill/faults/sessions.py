@@ -8,8 +8,8 @@ from dataclasses import dataclass
 
 import psycopg
 
-from holdfast.drill.hardship import Stressor
-from holdfast.drill.probes import query_value
+from holdfast.config.timeouts import DrillTimeouts
+from holdfast.drill.hosts.probes import query_value
 from holdfast.drill.scenario import (
     FIRST_ASYNC_WRITER,
     FIRST_DIRECT_WRITER,
@@ -18,9 +18,9 @@ from holdfast.drill.scenario import (
     FaultInjectionError,
     FaultTarget,
 )
-from holdfast.local.layout import APP_DATABASE, APP_USER
-from holdfast.local.processes import ProcessHandle, find_descendants
-from holdfast.model.timeouts import DrillTimeouts
+from holdfast.drill.stress_conditions import Stressor
+from holdfast.sandbox.layout import APP_DATABASE, APP_USER
+from holdfast.sandbox.processes import ProcessHandle, find_descendants
 
 
 @dataclass(frozen=True, slots=True)

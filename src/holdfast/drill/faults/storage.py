@@ -7,10 +7,10 @@ import shutil
 from dataclasses import dataclass
 from pathlib import Path
 
+from holdfast.drill.hosts.volumes import FrozenVolume, fill_volume, is_full, remove_ballast
 from holdfast.drill.scenario import DrillAction, DrillContext, FaultInjectionError, FaultTarget
-from holdfast.drill.volumes import FrozenVolume, fill_volume, is_full, remove_ballast
-from holdfast.local import layout as rooms
-from holdfast.local import machine
+from holdfast.sandbox import layout as rooms
+from holdfast.sandbox import prerequisites
 
 
 @dataclass(frozen=True, slots=True)
@@ -129,7 +129,7 @@ class WipeDisk(DrillAction):
         cluster, node = context.namespace_cluster, str(context.saved["host"])
         mount_point = cluster.layout.node(node)
         await asyncio.to_thread(shutil.rmtree, mount_point)
-        owner = machine.get_owner_ids(cluster.file.os_user)
+        owner = prerequisites.get_owner_ids(cluster.file.os_user)
         rooms.make_node_directories(cluster.layout, cluster.file, node, owner)
 
     async def verify(self, context: DrillContext) -> str:

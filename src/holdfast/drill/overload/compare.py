@@ -10,7 +10,19 @@ from dataclasses import dataclass, field, replace
 from itertools import chain
 from typing import Any, Final
 
-from holdfast.drill.overload.climb import (
+from holdfast.api.requests import send_request
+from holdfast.drill.overload.client_group import (
+    REJECTION_CODES,
+    ClientGroup,
+    ClientStats,
+    GeneratorReport,
+    StatementResult,
+)
+from holdfast.drill.overload.cold_cache import clear_standby_caches
+from holdfast.drill.overload.cpu_affinity import get_available_cpus, isolate_server_cpu, read_idle_time_s
+from holdfast.drill.overload.dataset import PAYMENT_SQL, create_shop_tables
+from holdfast.drill.overload.generator_process import spawn_generator
+from holdfast.drill.overload.ramp_check import (
     FAST_POLL_INTERVAL_S,
     PEAK_S,
     RECOVERY_TIMEOUT_S,
@@ -18,17 +30,11 @@ from holdfast.drill.overload.climb import (
     check_ramp,
     measure_recovery,
 )
-from holdfast.drill.overload.cold import clear_standby_caches
-from holdfast.drill.overload.cores import get_available_cpus, isolate_server_cpu, read_idle_time_s
-from holdfast.drill.overload.crowd import REJECTION_CODES, ClientGroup, ClientStats, GeneratorReport, StatementResult
 from holdfast.drill.overload.server_count import compute_peak_load, sample_server_load
-from holdfast.drill.overload.shop import PAYMENT_SQL, create_shop_tables
-from holdfast.drill.overload.source import spawn_generator
-from holdfast.drill.result import PeakServerLoad, RampResult
+from holdfast.drill.results.result import PeakServerLoad, RampResult
 from holdfast.drill.scenario import DrillAction, DrillContext, FaultInjectionError
-from holdfast.local.layout import APP_DATABASE, APP_USER
-from holdfast.local.orders import send_request
 from holdfast.model.errors import DcsUnavailableError
+from holdfast.sandbox.layout import APP_DATABASE, APP_USER
 
 COMPARISON_KEY: Final = "comparison"
 """Under this name the scene keeps what was found."""

@@ -4,10 +4,9 @@ from __future__ import annotations
 
 from typing import Final
 
+from holdfast.drill.overload.client_group import ClientGroup
 from holdfast.drill.overload.compare import CompareProtection, OverloadScenario
-from holdfast.drill.overload.crowd import ClientGroup
-from holdfast.drill.overload.lag import REPLICA_LAG
-from holdfast.drill.overload.shop import (
+from holdfast.drill.overload.dataset import (
     ANALYTICS_SQL,
     BROWSE_SQL,
     DEADLOCK_SQL,
@@ -16,7 +15,8 @@ from holdfast.drill.overload.shop import (
     SALE_SQL,
     SEQ_SCAN_SQL,
 )
-from holdfast.drill.overload.strikes import ContendForCpu, LimitMemory
+from holdfast.drill.overload.faults import ContendForCpu, LimitMemory
+from holdfast.drill.overload.lag import REPLICA_LAG
 from holdfast.drill.primary_crash import KillPostgres
 from holdfast.drill.scenario import Drill, DrillStep, Expectation, FaultTarget, WorkloadSpec
 

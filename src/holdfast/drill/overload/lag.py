@@ -13,7 +13,11 @@ from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass, field
 from typing import Final
 
+from holdfast.api.proxy_status import read_proxy_status
+from holdfast.api.requests import send_request
 from holdfast.drill.faults.reads import PauseStandbyReplay, ResumeStandbyReplay
+from holdfast.drill.load.read_your_writes import PairCounters, ReadYourWritesChecker
+from holdfast.drill.overload.client_group import ClientStats
 from holdfast.drill.overload.compare import (
     BASELINE_S,
     COMPARISON_KEY,
@@ -26,8 +30,6 @@ from holdfast.drill.overload.compare import (
     OverloadTrial,
     build_policy_reset,
 )
-from holdfast.drill.overload.crowd import ClientStats
-from holdfast.drill.pairs import PairCounters, ReadYourWritesChecker
 from holdfast.drill.scenario import (
     Drill,
     DrillAction,
@@ -38,8 +40,6 @@ from holdfast.drill.scenario import (
     FaultTarget,
     WorkloadSpec,
 )
-from holdfast.local.orders import send_request
-from holdfast.local.ramp import read_proxy_status
 from holdfast.model.errors import HoldfastError
 
 MAX_LAG_MS, READMIT_DELAY_MS = 1000, 2000

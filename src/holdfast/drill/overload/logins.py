@@ -18,10 +18,10 @@ from functools import cache, partial
 
 from psycopg.conninfo import conninfo_to_dict
 
-from holdfast.drill.overload.crowd import CONNECTION_LOST, UNFINISHED
-from holdfast.wire import messages as m
-from holdfast.wire.frames import FrameDecoder
-from holdfast.wire.scram import MECHANISM, ScramClient, derive_keys
+from holdfast.drill.overload.client_group import CONNECTION_LOST, UNFINISHED
+from holdfast.pgwire import messages as m
+from holdfast.pgwire.frames import FrameDecoder
+from holdfast.pgwire.scram import MECHANISM, ScramClient, derive_keys
 
 _READ_BYTES = 4096
 _QUERY = m.query("SELECT 1")

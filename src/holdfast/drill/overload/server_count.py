@@ -10,11 +10,11 @@ from typing import NamedTuple
 
 import psycopg
 
-from holdfast.core.admission.gate import LONG_RUNNING_MS
-from holdfast.drill.result import PeakServerLoad
+from holdfast.admission.limiter import LONG_RUNNING_MS
+from holdfast.drill.results.result import PeakServerLoad
 from holdfast.drill.scenario import DrillContext
 from holdfast.model.errors import HoldfastError
-from holdfast.proxy.server import ROLE_CHECK_SQL
+from holdfast.proxy.pool.server_connection import ROLE_CHECK_SQL
 
 POLL_INTERVAL_S = 0.2
 CONNECT_TIMEOUT_S = 2

@@ -1,0 +1,56 @@
+"""State changes of a quarantine record. Times are Unix time in milliseconds."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import Final
+
+from holdfast.model.quarantine import QuarantineDecision, QuarantinedQuery, QuarantineState
+
+RULES: Final = {
+    "quarantine.crashed": "the backend that was executing it crashed the server",
+    "quarantine.memory": "the backend that was executing it used excessive memory when the server crashed",
+    "quarantine.repeat-crash": "a second crash was attributed to it during probation",
+    "quarantine.probation-passed": "it completed normally during probation, first alone and then concurrently",
+    "quarantine.expired": "quarantine_duration_s has passed since the last crash",
+    "quarantine.operator": "the operator decided so",
+}
+"""The explanation of each rule."""
+
+
+def add_crash(stored: QuarantinedQuery | None, new: QuarantinedQuery) -> QuarantinedQuery:
+    """Merge ``new``, the record of a single crash, into the stored record.
+
+    Several proxies may report the same crash; it counts once. A further crash during probation bans the statement.
+    """
+    if stored is None:
+        return new
+    if set(new.crashes) <= set(stored.crashes):
+        is_stricter = stored.state is QuarantineState.PROBATION and new.state is QuarantineState.REFUSED
+        return replace(stored, state=new.state) if is_stricter else stored
+    merged = replace(new, epochs=tuple(sorted({*stored.epochs, *new.epochs})), crashes=stored.crashes + new.crashes)
+    if stored.is_restricted:
+        return replace(
+            merged,
+            state=QuarantineState.REFUSED,
+            rule=stored.rule if stored.is_permanent else "quarantine.repeat-crash",
+        )
+    return merged
+
+
+def apply_operator_decision(stored: QuarantinedQuery, decision: QuarantineDecision, now_ms: float) -> QuarantinedQuery:
+    """Return the record after the operator has released or kept the statement."""
+    status = QuarantineState.RELEASED if decision is QuarantineDecision.RELEASE else QuarantineState.REFUSED
+    return replace(stored, state=status, rule="quarantine.operator", at_ms=now_ms)
+
+
+def pass_probation(stored: QuarantinedQuery, now_ms: float) -> QuarantinedQuery:
+    """Return the record after a successful probation at one proxy. A ban remains in force."""
+    if stored.state is not QuarantineState.PROBATION:
+        return stored
+    return replace(stored, state=QuarantineState.RELEASED, rule="quarantine.probation-passed", at_ms=now_ms)
+
+
+def is_expired(query: QuarantinedQuery, now_ms: float, duration_ms: float) -> bool:
+    """Return whether the record has expired. Only a ban by the operator does not expire."""
+    return not query.is_permanent and now_ms - query.at_ms >= duration_ms

@@ -1,0 +1,480 @@
+"""Performs actions. Whatever takes long runs as a job beside the loop; whatever fails is tried again."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Coroutine
+from functools import partial
+from typing import ClassVar
+
+import structlog
+
+from holdfast.agent.coordinator import ActionHandlers, Coordinator
+from holdfast.agent.dcs_cache import DcsCache
+from holdfast.agent.dependencies import LocalServer
+from holdfast.agent.observer import Observer
+from holdfast.agent.peers import PeerMonitor
+from holdfast.agent.persistent_state import IdGenerator, PersistentState, PersistentStateStore
+from holdfast.config.settings import NodeSettings
+from holdfast.dcs.event_log import EventLog
+from holdfast.dcs.interface import ABSENT_REVISION, Dcs
+from holdfast.forensics.capture.service import CaptureManager
+from holdfast.ha import actions as a
+from holdfast.ha.observation import Observation
+from holdfast.model.capture import CaptureTrigger
+from holdfast.model.cluster_state import (
+    NO_QUORUM,
+    ClusterState,
+    ElectionParticipant,
+    EpochPhase,
+    LeaderConfiguration,
+    Member,
+    Quorum,
+)
+from holdfast.model.dcs_keys import DcsKeys
+from holdfast.model.errors import DcsUnavailableError, PostgresError
+from holdfast.model.lost_transactions import LostTransactionReport, WalAnalysisFailure
+from holdfast.model.lsn import WalPosition
+from holdfast.model.server_view import Upstream
+from holdfast.system.clock import monotonic_ms
+from holdfast.system.services import OptionalServices
+
+log = structlog.get_logger(__name__)
+
+
+class ActionExecutor(Coordinator):
+    """The hands of an agent. Methods raise StoreUnavailable and PostgresError; the agent tries again later."""
+
+    def __init__(
+        self,
+        settings: NodeSettings,
+        server: LocalServer,
+        dcs: Dcs,
+        dcs_cache: DcsCache,
+        peers: PeerMonitor,
+        state_store: PersistentStateStore,
+        id_generator: IdGenerator,
+        observer: Observer,
+        event_log: EventLog,
+        on_done: Callable[[], None],
+        services: OptionalServices,
+    ) -> None:
+        self._settings = settings
+        self._timeouts = settings.timeouts
+        self._node = settings.node.name
+        super().__init__(dcs, dcs_cache, peers, DcsKeys(settings.cluster.name), event_log)
+        self._server = server
+        self._state_store = state_store
+        self._id_generator = id_generator
+        self._observer = observer
+        self.capture_manager = CaptureManager(settings, server, event_log, services)
+        self._on_done = on_done
+        self._job: asyncio.Task[None] | None = None
+        self._detached_position: WalPosition | None = None
+        self._cleanup_task: asyncio.Task[None] | None = None
+        self._in_doubt_swap: tuple[ClusterState, int] | None = None
+        """A swap of the quorum whose answer is not known, and the revision that it expected."""
+        self._start_count = 0
+        self._promoting: tuple[int, int] | None = None
+        """The epoch that the server was told to promote in, and at which of its starts."""
+        self.rebuilding = False
+        self.bootstrapping = False
+        self.finished_jobs: list[tuple[type[a.Action], BaseException | None]] = []
+        """Each job that has ended, with its error if it failed; the agent takes them from here."""
+
+    @property
+    def in_doubt(self) -> bool:
+        """Whether the register may say another quorum than is known here."""
+        return self._in_doubt_swap is not None
+
+    @property
+    def busy(self) -> bool:
+        """Whether a job is under way."""
+        return self._job is not None and not self._job.done()
+
+    async def cancel_job(self) -> None:
+        """End the job under way; what it left half made is known to be so."""
+        if self._job is not None:
+            self._job.cancel()
+            await asyncio.gather(self._job, return_exceptions=True)
+
+    # ---- jobs -------------------------------------------------------------------------------------------------
+
+    def _start_job(
+        self, action: a.Action, work: Coroutine[None, None, None], *, rebuilding: bool, completes: bool = True
+    ) -> bool:
+        """Run ``work`` beside the HA loop unless a job is running. ``completes`` is false for a preparation."""
+        if self.busy:
+            work.close()
+            return False
+        self.rebuilding = rebuilding
+        self._job = asyncio.create_task(work)
+        self._job.add_done_callback(partial(self._on_job_done, type(action), completes))
+        return True
+
+    def _on_job_done(self, kind: type[a.Action], completes: bool, job: asyncio.Task[None]) -> None:
+        self.rebuilding = False
+        self.progress = None
+        if not job.cancelled() and (job.exception() is not None or completes):
+            self.finished_jobs.append((kind, job.exception()))
+        self._on_done()
+
+    def _report_progress(self, step: str, fraction: float | None) -> None:
+        self.progress = step if fraction is None else f"{step} {fraction:.0%}"
+
+    # ---- the data directory -----------------------------------------------------------------------------------
+
+    async def _initialize(self, action: a.Initialize, rule: str, o: Observation) -> bool:
+        async def work() -> None:
+            await self._server.initialize()
+            incarnation = self._id_generator.new_incarnation()
+            await self._state_store.save(
+                PersistentState(self._settings.cluster.name, self._id_generator.new_cluster_id(), 0, incarnation)
+            )
+            await self._server.set_incarnation(incarnation)
+
+        return self._start_job(action, work(), rebuilding=True)
+
+    async def _read_end_of_wal(self, action: a.ReadEndOfWal, rule: str, o: Observation) -> bool:
+        async def work() -> None:
+            self._observer.local_wal_end = await self._server.find_end_of_wal()
+
+        return self._start_job(action, work(), rebuilding=False)
+
+    async def _rewind(self, action: a.Rewind, rule: str, o: Observation) -> bool:
+        source, local_wal_end = self._find_upstream(action.source), o.stopped_end_of_wal
+        if (
+            source is None
+            or local_wal_end is None
+            or not await self._ensure_captured(action, CaptureTrigger.REWIND, rule, o)
+        ):
+            return False
+
+        async def work() -> None:
+            self._event_log.record(
+                "rewind.started", o.promised_epoch, rule, source=source.node, end=str(local_wal_end.lsn)
+            )
+            incarnation = await self._assign_new_incarnation()
+            try:
+                self._record_lost_transactions(
+                    await self._server.rewind(source, local_wal_end, self._report_progress), o.promised_epoch, rule
+                )
+            except PostgresError as error:
+                self._event_log.record("rewind.failed", o.promised_epoch, rule, reason=str(error))
+                await self._clone_from(source, rule)
+                return
+            await self._server.set_incarnation(incarnation)
+            self.capture_manager.reset()
+            self._observer.on_rewound()
+            self._event_log.record("rewind.done", o.promised_epoch, rule, incarnation=incarnation)
+
+        return self._start_job(action, work(), rebuilding=True)
+
+    def _record_lost_transactions(
+        self, report: LostTransactionReport | WalAnalysisFailure | None, epoch: int, rule: str
+    ) -> None:
+        if isinstance(report, WalAnalysisFailure):
+            self._event_log.record("wal.analysis_failed", epoch, rule, reason=report.reason)
+        elif report is not None:
+            self._event_log.record(
+                "wal.analyzed",
+                epoch,
+                rule,
+                transactions=len(report.client_transactions),
+                lost_bytes=report.lost_bytes,
+                divergence_lsn=str(report.divergence_lsn),
+                evidence=report.evidence_dir,
+            )
+            if report.salvage is not None:
+                salvage = report.salvage
+                kind = "rows.salvaged" if salvage.is_complete else "rows.partially_salvaged"
+                self._event_log.record(
+                    kind,
+                    epoch,
+                    rule,
+                    rows=salvage.rows,
+                    duration_ms=salvage.duration_ms,
+                    missing="; ".join(salvage.notes),
+                )
+
+    async def _clone(self, action: a.Clone, rule: str, o: Observation) -> bool:
+        source = self._find_upstream(action.source)
+        if source is None or not await self._ensure_captured(action, CaptureTrigger.CLONE, rule, o):
+            return False
+        return self._start_job(action, self._clone_from(source, rule), rebuilding=True)
+
+    async def _ensure_captured(self, action: a.Action, trigger: CaptureTrigger, rule: str, o: Observation) -> bool:
+        """Whether the directory has been captured; else that is begun. A recruit it can be all the while."""
+        if not self.capture_manager.is_due(trigger, o):
+            return True
+        if self.capture_manager.delays_clients(o):
+            await self.cancel_job()
+        self._start_job(
+            action,
+            self.capture_manager.capture(trigger, o, rule, self._report_progress),
+            rebuilding=False,
+            completes=False,
+        )
+        return False
+
+    async def _clone_from(self, source: Upstream, rule: str) -> None:
+        cluster_state = self._dcs_cache.cluster_state
+        if cluster_state is None:
+            return
+        incarnation = self._id_generator.new_incarnation()
+        epoch = self._state_store.current.epoch if self._state_store.current else 0
+        name = self._settings.cluster.name
+        await self._state_store.save(
+            PersistentState(name, cluster_state.cluster_id, max(epoch, cluster_state.epoch), incarnation)
+        )
+        self._event_log.record("clone.started", cluster_state.epoch, rule, source=source.node)
+        await self._server.clone(source, Member(self._node, incarnation), self._report_progress)
+        await self._server.set_incarnation(incarnation)
+        self._observer.on_cloned()
+        self.capture_manager.reset()
+        self._event_log.record("clone.done", cluster_state.epoch, rule, source=source.node, incarnation=incarnation)
+
+    async def _assign_new_incarnation(self) -> str:
+        incarnation = self._id_generator.new_incarnation()
+        await self._state_store.set_incarnation(incarnation)
+        return incarnation
+
+    # ---- the process ------------------------------------------------------------------------------------------
+
+    async def _start(self, action: a.StartPostgres, rule: str, o: Observation) -> bool:
+        follows = action.standby and o.leader_or_candidate != o.member
+        if follows and self.capture_manager.is_due(CaptureTrigger.START, o) and await self._server.is_crashed_primary():
+            await self._ensure_captured(action, CaptureTrigger.START, rule, o)
+            return False
+        if self.capture_manager.in_progress:  # clients wait for this start
+            await self.cancel_job()
+        self._observer.on_starting(monotonic_ms())
+        await self._server.start(standby=action.standby)
+        self.on_server_started()
+        self._event_log.record("postgres.started", o.promised_epoch, rule, standby=action.standby)
+        return True
+
+    def on_server_started(self) -> None:
+        """Discard what was known about the stopped data directory."""
+        self._observer.on_started()
+        self.capture_manager.reset()
+        self._start_count += 1
+
+    async def _stop(self, action: a.StopPostgres, rule: str, o: Observation) -> bool:
+        if action.immediate:
+            await self.cancel_job()
+            await self._server.stop("immediate", self._timeouts.fence_timeout_ms)
+        else:
+            await self._server.stop("fast", self._timeouts.stop_timeout_ms)
+        self._event_log.record("postgres.stopped", o.promised_epoch, rule, immediate=action.immediate)
+        return True
+
+    async def _kill(self, action: a.KillPostgres, rule: str, o: Observation) -> bool:
+        await self.cancel_job()
+        await self._server.kill()
+        self._event_log.record("postgres.killed", o.promised_epoch, rule)
+        return True
+
+    async def _stop_for_switchover(self, action: a.StopForSwitchover, rule: str, o: Observation) -> bool:
+        async def work() -> None:
+            deadline_ms = monotonic_ms() + self._timeouts.switchover_drain_timeout_ms
+            while monotonic_ms() < deadline_ms:
+                if await self._server.count_active_transactions() == 0:
+                    break
+                await asyncio.sleep(self._timeouts.busy_loop_interval_ms / 1000)
+            await self._server.stop("fast", self._timeouts.switchover_stop_timeout_ms)
+            self._event_log.record("postgres.stopped", o.promised_epoch, rule, immediate=False)
+            self._observer.local_wal_end = await self._server.find_end_of_wal()
+
+        return self._start_job(action, work(), rebuilding=False)
+
+    # ---- following and leading --------------------------------------------------------------------------------
+
+    async def _persist_promised_epoch(self, action: a.PersistPromisedEpoch, rule: str, o: Observation) -> bool:
+        if self._state_store.current is None and o.cluster_state is not None:
+            await self._state_store.save(
+                PersistentState(self._settings.cluster.name, o.cluster_state.cluster_id, action.epoch, None)
+            )
+        await self._state_store.advance_epoch(action.epoch)
+        return True
+
+    async def _persist_state_version(self, action: a.PersistStateVersion, rule: str, o: Observation) -> bool:
+        await self._state_store.advance_version(action.version)
+        return True
+
+    async def _detach(self, action: a.Detach, rule: str, o: Observation) -> bool:
+        self._detached_position = await self._server.stop_streaming()
+        return True
+
+    async def _join_election(self, action: a.JoinElection, rule: str, o: Observation) -> bool:
+        position = o.stopped_end_of_wal if o.stopped_end_of_wal is not None else self._detached_position
+        if position is None or o.member is None:
+            raise PostgresError("an epoch cannot be joined without knowing where the own log ends")
+        history = await self._server.read_timeline_history(position.timeline)
+        replayed_lsn = o.server.replay_lsn or position.lsn
+        last_receive_ms = o.stopped_ms if o.stopped_end_of_wal is not None else self._server.last_receive_ms
+        receive_age_ms = 0 if last_receive_ms is None else max(0, monotonic_ms() - last_receive_ms)
+        participant = ElectionParticipant(o.member, action.epoch, position, history, replayed_lsn, receive_age_ms)
+        timestamp, key = self._event_log.take_timestamp(), self._keys.participant(action.epoch, self._node)
+        await self._dcs.put(key, participant.to_json())
+        self._dcs_cache.add_participant(key, participant)
+        self._event_log.record(
+            "election.joined",
+            action.epoch,
+            rule,
+            timestamp=timestamp,
+            node=self._node,
+            timeline=position.timeline,
+            position=str(position.lsn),
+        )
+        return True
+
+    async def _follow(self, action: a.Follow, rule: str, o: Observation) -> bool:
+        upstream = self._find_upstream(action.member)
+        if upstream is None or o.member is None:
+            return False
+        await self._server.follow(upstream, o.member)
+        epoch = o.cluster_state.epoch if o.cluster_state is not None else o.promised_epoch
+        self._event_log.record("upstream.set", epoch, rule, upstream=action.member.node)
+        return True
+
+    async def _promote(self, action: a.Promote, rule: str, o: Observation) -> bool:
+        # Told again at each turn until it is done: sessions that come in the way of replay give way.
+        await self._server.promote(action.epoch)
+        already_requested = self._promoting == (action.epoch, self._start_count)
+        self._promoting = (action.epoch, self._start_count)
+        return not already_requested
+
+    async def _write_barrier_record(self, action: a.WriteBarrier, rule: str, o: Observation) -> bool:
+        if o.cluster_state is not None and o.cluster_state.phase is EpochPhase.PROMOTING:
+            self._event_log.record("primary.promoted", action.epoch, rule)
+        record = await self._server.write_epoch_record(action.epoch)
+        self._observer.barrier_lsn = max(record, await self._server.read_flush_lsn())
+        return True
+
+    async def _update_postgres_quorum(self, action: a.ApplyPostgresQuorum, rule: str, o: Observation) -> bool:
+        if self._in_doubt_swap is not None:
+            await self._resolve_in_doubt_swap(self._in_doubt_swap)
+            return True
+        await self._set_quorum(action.quorum, rule, o)
+        return True
+
+    async def _set_quorum(self, quorum: Quorum, rule: str, o: Observation) -> None:
+        try:
+            await self._server.set_quorum(quorum)
+            # Commits that waited for the former names are released by a standby's next word: give it one to say.
+            await self._server.write_heartbeat(o.promised_epoch, 2 * self._timeouts.heartbeat_interval_ms)
+        finally:
+            self._observer.on_quorum_configured()
+        self._event_log.record("quorum.postgres", o.promised_epoch, rule, quorum=str(quorum))
+
+    # ---- the register -----------------------------------------------------------------------------------------
+
+    async def _resolve_in_doubt_swap(self, swap: tuple[ClusterState, int]) -> None:
+        """Learn what became of a swap whose answer was lost: try the very same one again.
+
+        Whether it succeeds or not, the register is beyond the revision that the lost one expected, so that it cannot
+        take effect any more.
+        """
+        new_state, expected_revision = swap
+        revision = await self._dcs.compare_and_swap(self._keys.cluster_state, new_state.to_json(), expected_revision)
+        if revision is not None:
+            self._dcs_cache.update_cluster_state(new_state, revision)
+        else:
+            await self._reload_cluster_state()
+        self._in_doubt_swap = None
+
+    async def _create_cluster_state(self, action: a.CreateClusterState, rule: str, o: Observation) -> bool:
+        system_identifier = self._server.get_system_identifier()
+        if o.member is None or o.cluster_id is None or system_identifier is None:
+            raise PostgresError("the new data directory cannot be read")
+        witnesses = self._settings.cluster.witnesses
+        voters = (*(self._settings.cluster.nodes or (self._node,)), *witnesses)
+        initial_configuration = LeaderConfiguration(o.member, 0, NO_QUORUM)
+        name = self._settings.cluster.name
+        new_state = ClusterState(
+            name,
+            o.cluster_id,
+            system_identifier,
+            1,
+            EpochPhase.PROMOTING,
+            o.member,
+            voters,
+            initial_configuration,
+            witnesses=witnesses,
+        )
+        timestamp = self._event_log.take_timestamp()
+        revision = await self._dcs.compare_and_swap(self._keys.cluster_state, new_state.to_json(), ABSENT_REVISION)
+        self.bootstrapping = False
+        if revision is not None:
+            await self._state_store.advance_epoch(1)
+            self._dcs_cache.update_cluster_state(new_state, revision)
+            self._event_log.record("cluster.created", 1, rule, timestamp=timestamp, node=self._node)
+        return True
+
+    async def _commit_configuration(self, action: a.CommitConfiguration, rule: str, o: Observation) -> bool:
+        if o.cluster_state is not None and o.member is not None:
+            new_state = o.cluster_state.with_leader(o.member, action.quorum)
+            if not await self._swap_cluster_state(
+                o, new_state, "epoch.serving", rule, leader=self._node, quorum=str(action.quorum)
+            ):
+                return False
+            past_epochs = range(o.cluster_state.committed.epoch, new_state.epoch)
+            self._cleanup_task = asyncio.create_task(self._delete_election_records(past_epochs))
+            if action.quorum.num_sync:  # with k = 0 the lease comes first
+                await self._set_quorum(action.quorum, rule, o)
+        return True
+
+    async def _delete_election_records(self, epochs: range) -> None:
+        """What was written for epochs that are over; nobody waits for it, and clients go on first."""
+        await asyncio.sleep(self._timeouts.max_event_flush_delay_ms / 1000)
+        for epoch in epochs:
+            try:
+                await self._dcs.delete_prefix(self._keys.participants(epoch))
+            except DcsUnavailableError as error:
+                log.debug("election.cleanup_failed", epoch=epoch, error=str(error))
+
+    async def _update_dcs_quorum(self, action: a.ApplyDcsQuorum, rule: str, o: Observation) -> bool:
+        if o.cluster_state is None:
+            return False
+        new_state = o.cluster_state.with_quorum(action.quorum)
+        self._in_doubt_swap = new_state, o.cluster_state_revision
+        swapped = await self._swap_cluster_state(o, new_state, "quorum.dcs", rule, quorum=str(action.quorum))
+        self._in_doubt_swap = None
+        return swapped
+
+    # ---- others -----------------------------------------------------------------------------------------------
+
+    async def _raise_alarm(self, action: a.RaiseAlarm, rule: str, o: Observation) -> bool:
+        if self.alarm != action.reason:
+            self.alarm = action.reason
+            self._event_log.record("alarm", o.promised_epoch, rule, reason=action.reason)
+        return True
+
+    def _find_upstream(self, member: Member) -> Upstream | None:
+        record = self._dcs_cache.nodes.get(member.node)
+        return None if record is None else Upstream(member.node, record.postgres_host, record.postgres_port)
+
+    HANDLERS: ClassVar[ActionHandlers] = {
+        **Coordinator.HANDLERS,
+        a.Initialize: _initialize,
+        a.CreateClusterState: _create_cluster_state,
+        a.PersistPromisedEpoch: _persist_promised_epoch,
+        a.PersistStateVersion: _persist_state_version,
+        a.Detach: _detach,
+        a.JoinElection: _join_election,
+        a.StartPostgres: _start,
+        a.StopPostgres: _stop,
+        a.KillPostgres: _kill,
+        a.Follow: _follow,
+        a.Promote: _promote,
+        a.WriteBarrier: _write_barrier_record,
+        a.CommitConfiguration: _commit_configuration,
+        a.ApplyPostgresQuorum: _update_postgres_quorum,
+        a.ApplyDcsQuorum: _update_dcs_quorum,
+        a.ReadEndOfWal: _read_end_of_wal,
+        a.Rewind: _rewind,
+        a.Clone: _clone,
+        a.StopForSwitchover: _stop_for_switchover,
+        a.RaiseAlarm: _raise_alarm,
+    }

@@ -1,0 +1,142 @@
+"""The hands of any voter: what it does about the register, and what it asks of its peers."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from typing import ClassVar
+
+from holdfast.agent.dcs_cache import DcsCache
+from holdfast.agent.peers import PeerMonitor
+from holdfast.dcs.event_log import EventLog
+from holdfast.dcs.interface import Dcs, DcsEntry
+from holdfast.ha import actions as a
+from holdfast.ha.candidate_selection import ChoiceReason
+from holdfast.ha.durability import is_lease_revoked
+from holdfast.ha.observation import Observation
+from holdfast.model.cluster_state import ClusterState
+from holdfast.model.dcs_keys import DcsKeys
+from holdfast.model.lease import LeaseRecord
+
+ActionHandlers = dict[type[a.Action], Callable[..., Awaitable[bool]]]
+
+
+class Coordinator:
+    """Performs what `core.coordination` asks for. Methods raise StoreUnavailable and RegisterError."""
+
+    def __init__(self, dcs: Dcs, dcs_cache: DcsCache, peers: PeerMonitor, keys: DcsKeys, event_log: EventLog) -> None:
+        self._dcs = dcs
+        self._dcs_cache = dcs_cache
+        self._peers = peers
+        self._keys = keys
+        self._event_log = event_log
+        self.alarm: str | None = None
+        self.wait_reason: str | None = None
+        """What the cluster waits for, as this turn sees it."""
+        self.waiting_since_ms: float | None = None
+        """Since when it waits without a turn between, whatever for."""
+        self._recorded_wait_reason: str | None = None
+        self.progress: str | None = None
+
+    async def execute(self, action: a.Action, rule: str, o: Observation) -> bool:
+        """Do one thing; False if there was nothing to do yet, or it is being done already."""
+        return await self.HANDLERS[type(action)](self, action, rule, o)
+
+    def begin_iteration(self) -> None:
+        """What the last turn waited for is forgotten, unless this one waits for it, too."""
+        if self.wait_reason is None:
+            self.waiting_since_ms = self._recorded_wait_reason = None
+        self.wait_reason = None
+
+    async def _swap_cluster_state(self, o: Observation, new: ClusterState, kind: str, rule: str, **detail: str) -> bool:
+        # Of the register that the decision was made on, not of the newest: that one may call for another decision.
+        timestamp = self._event_log.take_timestamp()  # whoever sees the register has this behind him
+        revision = await self._dcs.compare_and_swap(self._keys.cluster_state, new.to_json(), o.cluster_state_revision)
+        if revision is None:
+            await self._reload_cluster_state()
+            return False
+        self._dcs_cache.update_cluster_state(new, revision)
+        self._event_log.record(kind, new.epoch, rule, timestamp=timestamp, **detail)
+        return True
+
+    async def _reload_cluster_state(self) -> None:
+        """Somebody else was first: the next decision is on what they wrote, also if the watch is late."""
+        entry = await self._dcs.get(self._keys.cluster_state)
+        if entry is not None:
+            self._dcs_cache.update_cluster_state(ClusterState.from_json(entry.value), entry.revision)
+
+    async def _open_epoch(self, action: a.OpenEpoch, rule: str, o: Observation) -> bool:
+        if o.cluster_state is None:
+            return False
+        quorum = str(o.cluster_state.committed.quorum)
+        return await self._swap_cluster_state(
+            o, o.cluster_state.open_epoch(), "epoch.opened", rule, reason=action.reason, quorum=quorum
+        )
+
+    async def _choose_switchover_target(self, action: a.OpenSwitchoverEpoch, rule: str, o: Observation) -> bool:
+        if o.cluster_state is None:
+            return False
+        node, quorum = action.candidate.node, str(o.cluster_state.committed.quorum)
+        new = o.cluster_state.open_switchover_epoch(action.candidate)
+        if not await self._swap_cluster_state(
+            o, new, "epoch.opened", rule, reason=f"switchover to {node}", quorum=quorum
+        ):
+            return False
+        self._event_log.record(
+            "candidate.chosen", new.epoch, rule, candidate=node, reason=ChoiceReason.SWITCHOVER_TARGET.value
+        )
+        return True
+
+    async def _choose_candidate(self, action: a.ChooseCandidate, rule: str, o: Observation) -> bool:
+        if o.cluster_state is None:
+            return False
+        new, detail = o.cluster_state.with_candidate(action.candidate), {"candidate": action.candidate.node}
+        return await self._swap_cluster_state(o, new, "candidate.chosen", rule, **detail, reason=action.reason.value)
+
+    async def _cancel_switchover(self, action: a.CancelSwitchover, rule: str, o: Observation) -> bool:
+        if o.cluster_state is None:
+            return False
+        return await self._swap_cluster_state(
+            o, o.cluster_state.with_switchover_target(None), "switchover.cancelled", rule
+        )
+
+    async def _revoke_lease(self, action: a.RevokeLease, rule: str, o: Observation) -> bool:
+        if o.cluster_state is None or is_lease_revoked(o, o.cluster_state):
+            return False
+        revision = self._dcs_cache.lease_revision
+        lease = o.lease or LeaseRecord(o.cluster_state.committed.leader, 0, None)
+        if lease != (self._dcs_cache.lease or lease):
+            return True  # renewed meanwhile: look again
+        new, timestamp = lease.revoke(o.cluster_state.epoch, revision), self._event_log.take_timestamp()
+        new_revision = await self._dcs.compare_and_swap(self._keys.lease, new.to_json(), revision)
+        entry = await self._dcs.get(self._keys.lease) if new_revision is None else None
+        if new_revision is not None:
+            entry = DcsEntry(self._keys.lease, new.to_json(), new_revision)
+            self._event_log.record(
+                "lease.revoked", o.cluster_state.epoch, rule, timestamp=timestamp, holder=lease.holder.node
+            )
+        if entry is not None:
+            self._dcs_cache.update_lease(entry)
+        return True
+
+    async def _poll_peers(self, action: a.PollPeers, rule: str, o: Observation) -> bool:
+        self._peers.poll_all()
+        return True
+
+    async def _wait(self, action: a.ReportWait, rule: str, o: Observation) -> bool:
+        self.wait_reason = action.reason
+        if self.waiting_since_ms is None:
+            self.waiting_since_ms = o.now_ms
+        if self._recorded_wait_reason != action.reason:
+            self._recorded_wait_reason = action.reason
+            self._event_log.record("waiting", o.promised_epoch, rule, reason=action.reason, what=action.condition.value)
+        return True
+
+    HANDLERS: ClassVar[ActionHandlers] = {
+        a.CancelSwitchover: _cancel_switchover,
+        a.PollPeers: _poll_peers,
+        a.OpenEpoch: _open_epoch,
+        a.OpenSwitchoverEpoch: _choose_switchover_target,
+        a.ChooseCandidate: _choose_candidate,
+        a.RevokeLease: _revoke_lease,
+        a.ReportWait: _wait,
+    }

@@ -1,0 +1,53 @@
+"""Service that reports weakened durability in ``holdfast status`` and in the event log."""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+
+import structlog
+
+from holdfast.agent.ha_loop import Agent
+from holdfast.config.timeouts import Timeouts
+from holdfast.dcs.event_log import EventLog
+from holdfast.forensics.lost.loss_proof import UNLOGGED_TABLES
+from holdfast.model.errors import HoldfastError
+from holdfast.postgres.durability import WEAKENING_CODES, DurabilityCheck
+
+log = structlog.get_logger(__name__)
+
+_CHECKS_PER_FUNCTION_SCAN = 4
+"""A scan costs a new connection."""
+_CHECKS_AFTER_PROMOTION = 30
+"""Unlogged tables that are found this early in an epoch may be from the previous one, whose primary missed them."""
+
+
+class DurabilityMonitor:
+    """Runs a `DurabilityCheck` periodically. Each weakening is recorded once per epoch, for reports on lost commits."""
+
+    def __init__(self, check: DurabilityCheck, agent: Agent, event_log: EventLog, timeouts: Timeouts) -> None:
+        self._check = check
+        self._agent = agent
+        self._event_log = event_log
+        self._timeouts = timeouts
+
+    async def run(self) -> None:
+        """Check until cancelled. The previous findings remain while the server cannot be inspected."""
+        recorded: set[tuple[int, str, str]] = set()
+        epoch = first_number = 0
+        for number in itertools.count(1):
+            await asyncio.sleep(self._timeouts.durability_check_interval_ms / 1000)
+            try:
+                findings = await self._check.inspect(scan_functions=number % _CHECKS_PER_FUNCTION_SCAN == 0)
+            except (HoldfastError, OSError) as error:
+                log.debug("could not inspect durability settings", error=str(error))
+                continue
+            self._agent.findings.replace("durability", findings)
+            if epoch != self._agent.control.epoch:
+                epoch, first_number = self._agent.control.epoch, number
+            current = {(epoch, f.code, f.message) for f in findings if f.code in WEAKENING_CODES}
+            if epoch > 1 and number - first_number < _CHECKS_AFTER_PROMOTION:
+                current |= {(epoch - 1, f.code, f.message) for f in findings if f.code == UNLOGGED_TABLES}
+            for affected, code, message in sorted(current - recorded):
+                self._event_log.record("durability.weakened", affected, code=code, reason=message)
+            recorded = current

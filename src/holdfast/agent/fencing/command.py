@@ -1,0 +1,59 @@
+"""The fencing command: run once by the voter that opened an epoch, beside everything else."""
+
+from __future__ import annotations
+
+import asyncio
+
+from holdfast.config.settings import FencingSettings
+from holdfast.dcs.event_log import EventLog
+from holdfast.ha.observation import Observation
+from holdfast.system.clock import monotonic_ms
+from holdfast.system.commands import run_command
+
+
+class FencingCommand:
+    """Writes need it not (the quorum fences); reads of a cut-off primary, and people who want to be sure, do."""
+
+    def __init__(self, settings: FencingSettings, cluster: str, node: str, event_log: EventLog, kill_ms: int) -> None:
+        self._settings = settings
+        self._cluster = cluster
+        self._node = node
+        self._event_log = event_log
+        self._kill_ms = kill_ms
+        self._tasks: set[asyncio.Task[None]] = set()
+
+    def on_epoch_opened(self, o: Observation) -> None:
+        """This voter has opened the epoch after the one it observed; returns at once.
+
+        Nothing is run for a switchover, for an epoch that replaces one (the lost leader was fenced before), or against
+        this node itself.
+        """
+        if o.cluster_state is None or not self._settings.command or o.cluster_state.leader is None:
+            return
+        lost_node = o.cluster_state.leader.node
+        if o.cluster_state.switchover_target is not None or lost_node == self._node:
+            return
+        task = asyncio.create_task(self._run(lost_node, o.cluster_state.epoch + 1))
+        self._tasks.add(task)
+        task.add_done_callback(self._tasks.discard)
+
+    async def close(self) -> None:
+        """End what is under way."""
+        for task in list(self._tasks):
+            task.cancel()
+        await asyncio.gather(*self._tasks, return_exceptions=True)
+
+    async def _run(self, lost_node: str, epoch: int) -> None:
+        started_ms = monotonic_ms()
+        env = {
+            "HOLDFAST_CLUSTER": self._cluster,
+            "HOLDFAST_LOST_NODE": lost_node,
+            "HOLDFAST_NODE": self._node,
+            "HOLDFAST_EPOCH": str(epoch),
+        }
+        settings = self._settings
+        outcome = await run_command(settings.command, env, settings.command_timeout_s, self._kill_ms)
+        duration_ms = monotonic_ms() - started_ms
+        self._event_log.record(
+            "fence.done", epoch, None, node=lost_node, ok=outcome.ok, outcome=outcome.message, duration_ms=duration_ms
+        )

@@ -1,0 +1,337 @@
+"""Cuts the own node off once another leads where it led, until it is back: beside everything, and in nobody's way."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from dataclasses import dataclass
+from functools import partial
+from pathlib import Path
+from typing import Protocol
+
+import structlog
+
+from holdfast.agent.dependencies import AccessControl
+from holdfast.agent.fencing.firewall import Firewall
+from holdfast.agent.fencing.network_fencing import NetworkFencing
+from holdfast.config.settings import IsolationSettings, NodeSettings
+from holdfast.dcs.event_log import EventLog
+from holdfast.dcs.interface import Dcs
+from holdfast.ha.isolation import (
+    AccessLevel,
+    LeadershipHistory,
+    decide_access_level,
+    explain_isolation_end,
+    update_leadership_history,
+)
+from holdfast.ha.observation import Observation
+from holdfast.model.cluster_state import EpochPhase
+from holdfast.model.errors import HostEnvironmentError, PostgresError, StoredStateError
+from holdfast.model.isolation import IsolationRecord
+from holdfast.system.clock import monotonic_ms
+from holdfast.system.disk import DiskExecutor
+from holdfast.system.files import remove_durably, write_durably
+
+log = structlog.get_logger(__name__)
+_STATE_FILE = "isolation.json"
+_BLOCKED_BY_LEVEL = {AccessLevel.PEERS: "clients", AccessLevel.INVESTIGATOR: "clients and peers"}
+
+
+class IsolationMethod(Protocol):
+    """One way to keep others out. Both calls are idempotent; they raise PostgresError or EnvironmentFault."""
+
+    @property
+    def name(self) -> str: ...  # noqa: D102
+
+    async def enable(self) -> None: ...  # noqa: D102
+
+    async def disable(self) -> None: ...  # noqa: D102
+
+
+class HbaIsolation:
+    """PostgreSQL's own pg_hba.conf: no session but the agent's, replication and the investigator's."""
+
+    name = "pg_hba"
+
+    def __init__(self, access_control: AccessControl, settings: IsolationSettings) -> None:
+        self._access_control = access_control
+        self._allowed_hba_lines = build_investigator_hba_lines(settings)
+
+    def configure(self, *, isolated: bool) -> None:
+        """What counts from the next start, or change of settings, on; returns at once."""
+        self._access_control.set_isolation(self._allowed_hba_lines if isolated else None)
+
+    async def enable(self) -> None:
+        """Bring a running server to what it was told last. Raises PostgresError."""
+        await self._access_control.apply_isolation()
+
+    async def disable(self) -> None:
+        """Bring a running server to what it was told last. Raises PostgresError."""
+        await self._access_control.apply_isolation()
+
+
+def build_investigator_hba_lines(settings: IsolationSettings) -> tuple[str, ...]:
+    """The lines of pg_hba.conf for who looks into what happened."""
+    role = f'"{settings.investigator_role}"'
+    hosts = (f"host all {role} {network} scram-sha-256" for network in settings.investigator_addresses)
+    return f"local all {role} scram-sha-256", *hosts
+
+
+@dataclass(slots=True)
+class IsolationMethodState:
+    """A measure, from which `AccessLevel` on it is in force, and whether it is now (None: a former agent may know)."""
+
+    method: IsolationMethod
+    min_level: AccessLevel
+    active: bool | None = None
+    error: str | None = None
+
+
+class NodeIsolation:
+    """The own node's part, and the command that the leader runs about others."""
+
+    def __init__(
+        self,
+        settings: NodeSettings,
+        access_control: AccessControl | None,
+        dcs: Dcs,
+        event_log: EventLog,
+        on_change: Callable[[], None],
+    ) -> None:
+        """``on_change`` is called when something was done."""
+        self._settings = settings.isolation
+        self._timeouts = settings.timeouts
+        self._event_log = event_log
+        self._on_change = on_change
+        self._network_fencing = NetworkFencing(settings, dcs, event_log)
+        self._path = settings.node.state_dir / _STATE_FILE
+        self._disk = DiskExecutor()
+        self._access_control = access_control
+        self._hba = HbaIsolation(access_control, settings.isolation) if access_control is not None else None
+        self._firewall = Firewall(settings)
+        self._methods = [IsolationMethodState(self._hba, AccessLevel.PEERS)] if self._hba is not None else []
+        if settings.isolation.enabled and settings.isolation.nftables:
+            self._methods.append(IsolationMethodState(self._firewall, AccessLevel.INVESTIGATOR))
+        self._loss = LeadershipHistory()
+        self._saved_state: IsolationRecord | None = None
+        self._resumed = False
+        self._target_level = AccessLevel.UNRESTRICTED
+        self._reason = ""
+        self._task: asyncio.Task[None] | None = None
+        self._retry_delay_ms = self._retry_at_ms = 0
+        self._since_ms: int | None = None
+
+    @property
+    def blocks_clients(self) -> bool:
+        """Whether clients are kept out, or may still be."""
+        return self._target_level > AccessLevel.UNRESTRICTED or (
+            bool(self._methods) and self._methods[0].active is True
+        )
+
+    @property
+    def description(self) -> str | None:
+        """What people are told: who is kept out, by what, and what could not be done."""
+        active = [method_state for method_state in self._methods if method_state.active]
+        failed = [
+            f"{method_state.method.name} failed: {method_state.error}"
+            for method_state in self._methods
+            if method_state.error is not None
+        ]
+        if not active and not failed:
+            return None
+        method_names = ", ".join(method_state.method.name for method_state in active) or "nothing yet"
+        return "; ".join((f"{self._describe_blocked()} are kept out (by {method_names}), {self._reason}", *failed))
+
+    async def prepare(self) -> None:
+        """Take up what a former agent left. Raises ConfigurationError if nftables is asked for and cannot be used."""
+        if self._access_control is None or self._hba is None:
+            return
+        if self._settings.enabled and self._settings.nftables:
+            self._firewall.check()
+        self._saved_state = await asyncio.to_thread(_read_state_file, self._path)
+        if self._saved_state is not None:
+            if self._firewall.name in self._saved_state.measures and len(self._methods) == 1:
+                self._methods.append(IsolationMethodState(self._firewall, AccessLevel.INVESTIGATOR))
+            self._loss, self._resumed = LeadershipHistory(lost_epoch=self._saved_state.epoch), True
+            self._reason = "as before its agent was started again"
+            self._methods[0].active = True
+            self._hba.configure(isolated=True)
+            return
+        try:
+            async with asyncio.timeout(self._timeouts.agent_statement_timeout_ms / 1000):
+                self._loss = LeadershipHistory(was_leader=await self._access_control.is_crashed_primary())
+        except (HostEnvironmentError, PostgresError, OSError, TimeoutError) as error:
+            log.warning("isolation.unknown", error=str(error))
+
+    def observe(self, o: Observation) -> None:
+        """Bring about what this look asks for; returns at once."""
+        self._network_fencing.observe(o)
+        if self._hba is None:
+            return
+        self._loss = update_leadership_history(self._loss, o) if self._settings.enabled else LeadershipHistory()
+        level = decide_access_level(self._loss, o)
+        if level is None or o.cluster_state is None:
+            return
+        if level is not self._target_level:
+            self._target_level, self._retry_delay_ms, self._retry_at_ms = level, 0, 0
+        self._hba.configure(isolated=level > AccessLevel.UNRESTRICTED)
+        leader = o.cluster_state.leader
+        if level > AccessLevel.UNRESTRICTED and leader is not None:
+            self._reason = f"as {leader.node} leads since epoch {o.cluster_state.epoch}"
+        if self._task is not None and not self._task.done():
+            return
+        # While an epoch is open whatever PostgreSQL is told anyway tells it this, too; nothing waits for it.
+        serving = o.cluster_state.phase is EpochPhase.SERVING
+        due = [
+            method_state
+            for method_state in self._methods
+            if self._needs_update(method_state) and (serving or method_state is not self._methods[0])
+        ]
+        if (due or self._is_finished() or self._has_unsaved_state()) and o.now_ms >= self._retry_at_ms:
+            self._task = asyncio.create_task(self._reconcile(due, o.cluster_state.epoch, explain_isolation_end(o)))
+
+    async def close(self) -> None:
+        """The agent ends, and PostgreSQL with it: nothing of the kernel's is left behind. The note stays."""
+        if self._task is not None:
+            self._task.cancel()
+            await asyncio.gather(self._task, return_exceptions=True)
+        await self._network_fencing.close()
+        for method_state in self._methods[1:]:
+            if method_state.active is not False:
+                try:
+                    await method_state.method.disable()
+                except HostEnvironmentError as error:
+                    log.error("isolation.cleanup_failed", result=method_state.method.name, error=str(error))
+
+    def _describe_blocked(self) -> str:
+        return _BLOCKED_BY_LEVEL[
+            max(
+                (method_state.min_level for method_state in self._methods if method_state.active),
+                default=AccessLevel.PEERS,
+            )
+        ]
+
+    # ---- beside the loop --------------------------------------------------------------------------------------
+
+    def _needs_update(self, method_state: IsolationMethodState) -> bool:
+        required = self._target_level >= method_state.min_level
+        return method_state.active is None or method_state.active is not required or (required and self._resumed)
+
+    def _has_unsaved_state(self) -> bool:
+        return self._target_level > AccessLevel.UNRESTRICTED and self._saved_state != self._build_state()
+
+    def _build_state(self) -> IsolationRecord:
+        return IsolationRecord(
+            self._loss.lost_epoch or 0, tuple(method_state.method.name for method_state in self._methods)
+        )
+
+    def _is_finished(self) -> bool:
+        """Whether all is undone, the node is back, and only the note of it is left."""
+        all_disabled = all(method_state.active is False for method_state in self._methods)
+        return self._saved_state is not None and self._loss.lost_epoch is None and all_disabled
+
+    async def _reconcile(self, due: list[IsolationMethodState], epoch: int, lift_reason: str) -> None:
+        target_level, resumed, self._resumed = self._target_level, self._resumed, False
+        enabled: list[str] = []
+        disabled: list[str] = []
+        failed = False
+        if target_level > AccessLevel.UNRESTRICTED:
+            failed = not await self._save_state()
+        for method_state in due:
+            enable, was_active = target_level >= method_state.min_level, method_state.active
+            if not await self._apply_method(method_state, epoch, enable=enable):
+                failed = True
+            elif enable:
+                enabled.append(method_state.method.name)
+            elif was_active:
+                disabled.append(method_state.method.name)
+        if enabled:
+            self._since_ms = self._since_ms or monotonic_ms()
+            self._event_log.record(
+                "isolation.started",
+                epoch,
+                None,
+                measures=", ".join(enabled),
+                blocked=self._describe_blocked(),
+                resumed=resumed,
+            )
+        if disabled:
+            duration_ms = None if self._since_ms is None else monotonic_ms() - self._since_ms
+            self._event_log.record(
+                "isolation.lifted",
+                epoch,
+                None,
+                measures=", ".join(disabled),
+                reason=lift_reason,
+                duration_ms=duration_ms,
+            )
+        if self._is_finished():
+            self._since_ms = None
+            failed |= not await self._remove_state_file()
+        if not failed:
+            self._retry_delay_ms = 0
+        else:
+            self._retry_delay_ms = min(
+                max(2 * self._retry_delay_ms, self._timeouts.min_retry_delay_ms), self._timeouts.max_retry_delay_ms
+            )
+            self._retry_at_ms = monotonic_ms() + self._retry_delay_ms
+        self._on_change()
+
+    async def _apply_method(self, method_state: IsolationMethodState, epoch: int, *, enable: bool) -> bool:
+        try:
+            await (method_state.method.enable() if enable else method_state.method.disable())
+        except (HostEnvironmentError, PostgresError, OSError) as error:
+            method_state.active = (
+                None  # it may have been done in part: it is settled again, whichever way is wanted by then
+            )
+            # A server on its way down or up refuses its agent for a moment: the first failure is not told yet.
+            if self._retry_delay_ms and method_state.error != str(error):
+                method_state.error = str(error)
+                operation = "begin" if enable else "lift"
+                self._event_log.record(
+                    "isolation.failed",
+                    epoch,
+                    None,
+                    measure=method_state.method.name,
+                    order=operation,
+                    reason=method_state.error,
+                )
+            return False
+        method_state.active, method_state.error = enable, None
+        return True
+
+    async def _save_state(self) -> bool:
+        """Before anything is done: who comes later must know."""
+        state = self._build_state()
+        if state == self._saved_state:
+            return True
+        write = partial(write_durably, self._path, state.to_json(), owner=None)
+        try:
+            await self._disk.call("note", write, self._timeouts.agent_statement_timeout_ms)
+        except (PostgresError, OSError) as error:
+            log.warning("isolation.save_failed", error=str(error))
+            return False
+        self._saved_state = state
+        return True
+
+    async def _remove_state_file(self) -> bool:
+        try:
+            await self._disk.call(
+                "note", partial(remove_durably, self._path), self._timeouts.agent_statement_timeout_ms
+            )
+        except (PostgresError, OSError) as error:
+            log.warning("isolation.remove_state_failed", error=str(error))
+            return False
+        self._saved_state = None
+        return True
+
+
+def _read_state_file(path: Path) -> IsolationRecord | None:
+    """What a former agent wrote; one that cannot be read says at least that there is something to undo."""
+    try:
+        return IsolationRecord.from_json(path.read_bytes())
+    except FileNotFoundError:
+        return None
+    except (OSError, StoredStateError) as error:
+        log.error("isolation.unreadable", path=str(path), error=str(error))
+        return IsolationRecord(0, (HbaIsolation.name, Firewall.name))

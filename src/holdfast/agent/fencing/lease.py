@@ -1,0 +1,203 @@
+"""Keeps the lease of a leader that acknowledges alone (docs/protocol.md, "Asynchronous and degraded clusters")."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from dataclasses import dataclass
+
+import structlog
+
+from holdfast.agent.dcs_cache import DcsCache
+from holdfast.agent.dependencies import LocalServer
+from holdfast.agent.peers import PeerMonitor
+from holdfast.config.timeouts import Timeouts
+from holdfast.dcs.interface import Dcs, DcsEntry
+from holdfast.ha.durability import lease_duration_ms, may_acquire_lease, may_have_granted_lease
+from holdfast.model.cluster_state import Member
+from holdfast.model.dcs_keys import DcsKeys
+from holdfast.model.errors import DcsUnavailableError, PostgresError
+from holdfast.model.lease import LeaseRecord
+from holdfast.model.lsn import Lsn
+from holdfast.system.clock import monotonic_ms
+
+log = structlog.get_logger(__name__)
+
+
+@dataclass(frozen=True, slots=True)
+class LeaseHolder:
+    """Whose lease it is: a leader, its epoch, where its log ends now, and who could replace it."""
+
+    leader: Member
+    epoch: int
+    lsn: Lsn | None
+    voters: tuple[str, ...]
+
+
+class LeaseGrant:
+    """The word that this node has given a leader: to join no epoch for a while."""
+
+    def __init__(self, node: str, dcs_cache: DcsCache, timeouts: Timeouts) -> None:
+        self._node = node
+        self._dcs_cache = dcs_cache
+        self._timeouts = timeouts
+        self._started_ms = self._granted_until_ms = monotonic_ms()
+
+    def grant(self, duration_ms: int) -> None:
+        """For as long as the leader asks, and at least for the length of a lease here."""
+        until_ms = monotonic_ms() + max(duration_ms, self._timeouts.leader_lease_ms)
+        self._granted_until_ms = max(self._granted_until_ms, until_ms)
+
+    def expires_at_ms(self) -> int:
+        """When it ends; so does one that a former agent may have given."""
+        if not may_have_granted_lease(self._node, self._dcs_cache.cluster_state, self._dcs_cache.lease):
+            return self._granted_until_ms
+        return max(self._granted_until_ms, self._started_ms + lease_duration_ms(self._dcs_cache.lease, self._timeouts))
+
+
+class LeaseKeeper:
+    """Takes and renews the lease while it is wanted. The server is guarded before anybody may rely on a renewal."""
+
+    def __init__(
+        self,
+        server: LocalServer,
+        dcs: Dcs,
+        dcs_cache: DcsCache,
+        keys: DcsKeys,
+        timeouts: Timeouts,
+        peers: PeerMonitor,
+        on_change: Callable[[], None],
+    ) -> None:
+        self._server = server
+        self._dcs = dcs
+        self._dcs_cache = dcs_cache
+        self._keys = keys
+        self._timeouts = timeouts
+        self._peers = peers
+        self._on_change = on_change
+        self._desired_holder: LeaseHolder | None = None
+        self._is_needed = True
+        """Whether the server may acknowledge alone, for all that is known: then its guard is left alone."""
+        self._trusts_dcs = True
+        self._wake = asyncio.Event()
+        self._current_holder: tuple[Member, int] | None = None
+        self._expires_at_ms: int | None = None
+        self._inherited_lease: tuple[int, str] | None = None
+        """What a former agent left: until when, and for whom."""
+
+    def expires_at_ms(self, leader: Member, epoch: int) -> int | None:
+        """Until when this leadership may acknowledge alone, the time for a kill taken off."""
+        if self._inherited_lease is not None and self._inherited_lease[1] == _format_holder(leader, epoch):
+            return self._inherited_lease[0]
+        return self._expires_at_ms if self._current_holder == (leader, epoch) else None
+
+    async def adopt(self) -> None:
+        """Take over the lease of a former agent of the server that runs."""
+        self._inherited_lease = await self._server.read_watchdog_deadline()
+
+    def set_desired_holder(self, holder: LeaseHolder | None) -> None:
+        """Keep this lease from now on; None: let it run out, and the guard end the server that still runs then."""
+        self._is_needed = self._trusts_dcs = True
+        previous, self._desired_holder = self._desired_holder, holder
+        if (previous and _holder_key(previous)) != (holder and _holder_key(holder)):
+            self._wake.set()
+
+    def distrust_dcs(self) -> None:
+        """Until the next `want`, a renewal there proves nothing: the store may not be the one that others obey."""
+        self._trusts_dcs = False
+
+    def release(self) -> None:
+        """Nothing is acknowledged without others any more: neither lease nor guard is needed."""
+        if self._desired_holder is not None:
+            self._wake.set()
+        self._desired_holder, self._is_needed = None, False
+
+    def on_server_started(self) -> None:
+        """Another server process: nobody guards it yet."""
+        self._current_holder = self._expires_at_ms = self._inherited_lease = None
+        self._wake.set()
+
+    async def acquire(self, holder: LeaseHolder) -> None:
+        """Try to take the lease before returning, and keep it from then on."""
+        await self._extend(holder)
+        self.set_desired_holder(holder)
+
+    async def run(self) -> None:
+        """Take, renew and let go, for ever."""
+        while True:
+            try:
+                async with asyncio.timeout(self._timeouts.heartbeat_interval_ms / 1000):
+                    await self._wake.wait()
+            except TimeoutError:
+                pass
+            self._wake.clear()
+            if self._desired_holder is None:
+                if not self._is_needed and (self._current_holder is not None or self._inherited_lease is not None):
+                    await self._release_watchdog()
+                continue
+            before_ms = self._expires_at_ms
+            await self._extend(self._desired_holder)
+            if before_ms is None and self._expires_at_ms is not None:
+                self._on_change()
+
+    async def _release_watchdog(self) -> None:
+        self._current_holder = self._expires_at_ms = self._inherited_lease = None
+        await self._server.disarm_watchdog()
+
+    async def _extend(self, holder: LeaseHolder) -> None:
+        started_ms = monotonic_ms()
+        extended = await self._try_renew_in_dcs(holder) if self._trusts_dcs else None
+        if extended is None:  # voters can lengthen what the store has granted, but grant nothing
+            started_ms = monotonic_ms()
+            extended = self._remaining_ms(holder) > 0 and await self._peers.request_lease_grants(
+                holder.voters, *_holder_key(holder)
+            )
+        if not extended:
+            return
+        until_ms = started_ms + self._timeouts.leader_lease_ms - self._timeouts.lease_margin_ms
+        try:
+            await self._server.arm_watchdog(until_ms, _format_holder(*_holder_key(holder)))
+        except (PostgresError, OSError) as error:
+            log.warning("lease.watchdog_failed", error=str(error))
+            return
+        self._current_holder, self._expires_at_ms = _holder_key(holder), until_ms
+        self._inherited_lease = None
+
+    def _remaining_ms(self, holder: LeaseHolder) -> int:
+        return (self.expires_at_ms(*_holder_key(holder)) or 0) - monotonic_ms()
+
+    async def _try_renew_in_dcs(self, holder: LeaseHolder) -> bool | None:
+        """Whether it has renewed the lease; None if it is away."""
+        try:
+            async with asyncio.timeout(2 * self._timeouts.heartbeat_interval_ms / 1000):
+                return await self._renew(holder)
+        except (DcsUnavailableError, TimeoutError) as error:
+            log.warning("lease.dcs_unavailable", error=str(error))
+            return None
+
+    async def _renew(self, holder: LeaseHolder) -> bool:
+        record, revision = self._dcs_cache.lease, self._dcs_cache.lease_revision
+        if not may_acquire_lease(record, holder.epoch):
+            return False
+        # The guard may still have the later deadline of a former agent, whose leases were longer.
+        length_ms = max(self._timeouts.leader_lease_ms, self._remaining_ms(holder) + self._timeouts.lease_margin_ms)
+        new = LeaseRecord(holder.leader, holder.epoch, holder.lsn, duration_ms=length_ms)
+        new_revision = await self._dcs.compare_and_swap(self._keys.lease, new.to_json(), revision)
+        if new_revision is not None:
+            self._dcs_cache.update_lease(DcsEntry(self._keys.lease, new.to_json(), new_revision))
+            return True
+        entry = await self._dcs.get(self._keys.lease)
+        if entry is None:
+            self._dcs_cache.clear_lease()
+        else:
+            self._dcs_cache.update_lease(entry)
+        self._wake.set()
+        return False
+
+
+def _holder_key(holder: LeaseHolder) -> tuple[Member, int]:
+    return holder.leader, holder.epoch
+
+
+def _format_holder(leader: Member, epoch: int) -> str:
+    return f"{leader} {epoch}"

@@ -1,0 +1,165 @@
+"""The watchdog device: resets the machine when an agent that guards a primary does not turn any more.
+
+Kernel documentation, watchdog/watchdog-api.rst: opening the device starts the countdown, any write starts it again, and
+a "V" just before the close stops it (magic close).
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import fcntl
+import os
+import struct
+from collections.abc import Callable
+from pathlib import Path
+
+import structlog
+
+from holdfast.config.settings import FencingSettings
+from holdfast.model.errors import ConfigurationError
+from holdfast.system.clock import monotonic_ms
+from holdfast.system.disk import BOOT_ID
+
+log = structlog.get_logger(__name__)
+
+_SET_TIMEOUT = 0xC0045706
+"""WDIOC_SETTIMEOUT: _IOWR('W', 6, int)."""
+_KEEP_ALIVE, _MAGIC_CLOSE = b"\0", b"V"
+_KEEP_ALIVES_PER_TIMEOUT = 5
+_INHERITED_MARKER = b"inherited, and no turn since\n"
+
+
+class WatchdogDevice:
+    """One device."""
+
+    def __init__(self, path: Path, timeout_s: int) -> None:
+        self._path = path
+        self._timeout_s = timeout_s
+        self._descriptor: int | None = None
+
+    @property
+    def armed(self) -> bool:
+        """Whether the countdown runs."""
+        return self._descriptor is not None
+
+    def check(self) -> None:
+        """Raises ConfigurationError if the device could not be opened."""
+        if not os.access(self._path, os.W_OK):
+            raise ConfigurationError(
+                f"fencing.watchdog_device: {self._path} is not there or cannot be written to: load a watchdog driver "
+                "(softdog, say), let this user write to it, or leave the setting out"
+            )
+
+    def keep_alive(self) -> None:
+        """Start the countdown, or start it again; raises OSError."""
+        if self._descriptor is None:
+            self._descriptor = os.open(self._path, os.O_WRONLY | os.O_CLOEXEC | os.O_NONBLOCK)
+            try:
+                fcntl.ioctl(self._descriptor, _SET_TIMEOUT, struct.pack("i", self._timeout_s))
+            except OSError as error:
+                log.warning("watchdog.set_timeout_failed", device=str(self._path), reason=error.strerror)
+            log.info("watchdog.armed", device=str(self._path), timeout_s=self._timeout_s)
+        os.write(self._descriptor, _KEEP_ALIVE)
+
+    def disarm(self) -> None:
+        """Stop the countdown. Idempotent; raises OSError."""
+        descriptor, self._descriptor = self._descriptor, None
+        if descriptor is None:
+            return
+        try:
+            os.write(descriptor, _MAGIC_CLOSE)
+        finally:
+            os.close(descriptor)
+        log.info("watchdog.disarmed", device=str(self._path))
+
+
+class Watchdog:
+    """Armed while there is a primary here; kept alive while the agent turns.
+
+    The countdown of an agent that was killed goes on, and the device cannot be asked whether it does without starting
+    one. So a note in ``state_dir`` names the boot in which it was armed.
+    """
+
+    def __init__(self, settings: FencingSettings, state_dir: Path, runs_primary: Callable[[], bool]) -> None:
+        device = settings.watchdog_device
+        self._device = WatchdogDevice(device, settings.watchdog_timeout_s) if device is not None else None
+        self._timeout_ms = settings.watchdog_timeout_s * 1000
+        self._runs_primary = runs_primary
+        self._last_iteration_ms: int | None = None
+        self._state_path = state_dir / "watchdog-armed"
+        self._saved_state = self._boot_id = b""
+        self._is_inherited = self._in_startup_grace = False
+        self._save_task: asyncio.Task[None] | None = None
+
+    def check(self) -> None:
+        """Raises ConfigurationError if there is a device and it cannot be used."""
+        if self._device is not None:
+            self._device.check()
+
+    def adopt(self) -> bool:
+        """Take over the countdown that a former agent has left running; False if there is none.
+
+        Its first heir may wait for the store. Later ones must turn first: else agents that keep crashing would feed it.
+        """
+        if self._device is None:
+            return False
+        with contextlib.suppress(OSError):
+            self._boot_id = BOOT_ID.read_bytes()
+            self._saved_state = self._state_path.read_bytes()
+            self._is_inherited, self._in_startup_grace = (
+                self._saved_state.startswith(self._boot_id),
+                self._saved_state == self._boot_id,
+            )
+        return self._is_inherited
+
+    def on_dcs_connected(self) -> None:
+        """From now on the agent has to turn."""
+        self._in_startup_grace = False
+
+    def on_iteration_done(self) -> None:
+        """The agent has looked, decided and acted."""
+        self._last_iteration_ms = monotonic_ms()
+
+    async def run(self) -> None:
+        """Keep the device as it should be, for ever. The countdown goes on after that, until `close`."""
+        while self._device is not None:
+            self._update_device(self._device)
+            is_armed = self._device.armed or self._is_inherited
+            state = self._boot_id + (_INHERITED_MARKER if self._last_iteration_ms is None else b"") if is_armed else b""
+            if state != self._saved_state and (self._save_task is None or self._save_task.done()):
+                self._save_task = asyncio.create_task(asyncio.to_thread(self._save_state, state))  # the disk may hang
+            await asyncio.sleep(self._timeout_ms / _KEEP_ALIVES_PER_TIMEOUT / 1000)
+
+    def close(self) -> None:
+        """The server has been stopped for certain: stop the countdown."""
+        if self._device is not None:
+            self._disarm(self._device)
+            self._save_state(b"")
+
+    def _save_state(self, state: bytes) -> None:
+        try:
+            self._state_path.write_bytes(state)
+            self._saved_state = state
+        except OSError as error:
+            log.warning("watchdog.save_failed", reason=error.strerror)
+
+    def _disarm(self, device: WatchdogDevice) -> None:
+        if self._is_inherited:
+            device.keep_alive()  # only who has it open can stop it
+            self._is_inherited = False
+        device.disarm()
+
+    def _update_device(self, device: WatchdogDevice) -> None:
+        loop_alive = (
+            self._last_iteration_ms is not None and monotonic_ms() - self._last_iteration_ms < self._timeout_ms // 2
+        )
+        try:
+            if not self._runs_primary():
+                self._disarm(device)
+            elif loop_alive or self._in_startup_grace:
+                device.keep_alive()
+            else:
+                log.error("watchdog.keepalive_withheld", reason="the agent does not turn any more")
+        except OSError as error:
+            log.error("watchdog.failed", reason=error.strerror)

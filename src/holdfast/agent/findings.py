@@ -1,0 +1,39 @@
+"""The current health findings of one agent."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+
+from holdfast.dcs.event_log import EventLog
+from holdfast.model.findings import HealthFinding
+
+
+class HealthFindings:
+    """Findings by the check that produced them. One event is recorded when a finding appears and one when it clears."""
+
+    def __init__(self, event_log: EventLog, epoch: Callable[[], int]) -> None:
+        self._event_log = event_log
+        self._epoch = epoch
+        self._by_check: dict[str, dict[tuple[str, str], HealthFinding]] = {}
+
+    @property
+    def current(self) -> tuple[HealthFinding, ...]:
+        """The findings of all checks."""
+        return tuple(finding for findings in self._by_check.values() for finding in findings.values())
+
+    def replace(self, check: str, findings: Iterable[HealthFinding]) -> None:
+        """Replace the findings of the check named ``check``; an empty collection clears them."""
+        before = self._by_check.get(check, {})
+        self._by_check[check] = after = {(finding.code, finding.message): finding for finding in findings}
+        for key, finding in before.items():
+            if key not in after:
+                self._event_log.record("health.cleared", self._epoch(), code=finding.code, message=finding.message)
+        for key, finding in after.items():
+            if key not in before:
+                self._event_log.record(
+                    "health.raised",
+                    self._epoch(),
+                    code=finding.code,
+                    severity=finding.severity.value,
+                    message=str(finding),
+                )

@@ -1,0 +1,588 @@
+"""The agent: observe, decide, apply, record; at once when something happens, else every tick."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+
+import structlog
+
+from holdfast.agent.action_executor import ActionExecutor
+from holdfast.agent.dcs_cache import DcsCache
+from holdfast.agent.dependencies import AgentDependencies
+from holdfast.agent.fencing.command import FencingCommand
+from holdfast.agent.fencing.isolation import NodeIsolation
+from holdfast.agent.fencing.lease import LeaseGrant, LeaseHolder, LeaseKeeper
+from holdfast.agent.fencing.watchdog import Watchdog
+from holdfast.agent.findings import HealthFindings
+from holdfast.agent.health_monitor import HealthMonitor
+from holdfast.agent.hooks import RoleChangeHooks
+from holdfast.agent.observer import Observer, PollResult
+from holdfast.agent.operator_requests import ClusterControl
+from holdfast.agent.peers import PeerMonitor, PrimaryProbe
+from holdfast.agent.poll_interval import needs_fast_polling
+from holdfast.agent.publisher import NodePublisher
+from holdfast.agent.reporting import build_node_record, build_node_report
+from holdfast.agent.slots import SlotManager
+from holdfast.agent.status_changes import HealthStatusRecorder
+from holdfast.agent.switchover_scheduler import SwitchoverScheduler
+from holdfast.config.settings import NodeSettings
+from holdfast.ha import actions as a
+from holdfast.ha.durability import commits_asynchronously, may_grant_lease
+from holdfast.ha.election import CoordinationDecision, coordinate
+from holdfast.ha.observation import Observation
+from holdfast.ha.read_fencing import compute_read_lease_ms
+from holdfast.ha.repair_backoff import ActionBackoff, find_external_changes
+from holdfast.ha.state_table import GoalState, NodeDecision, ObservedState, decide
+from holdfast.ha.sync_standbys import LeaseAction, decide_lease_action, plan_membership_change
+from holdfast.model.cluster_state import EpochPhase, Member, NodeRecord
+from holdfast.model.dcs_keys import DcsKeys
+from holdfast.model.errors import (
+    ConfigurationError,
+    DcsUnavailableError,
+    HoldfastError,
+    HostEnvironmentError,
+    PostgresError,
+    ProtocolViolationError,
+    StoredStateError,
+)
+from holdfast.model.event import Event
+from holdfast.model.node_report import CacheReport, NodeReport
+from holdfast.model.server_view import ABSENT_SERVER, ServerStatus, ServerView
+from holdfast.system.clock import monotonic_ms
+from holdfast.system.services import OptionalServices
+
+log = structlog.get_logger(__name__)
+
+
+_BACKGROUND_ACTIONS = (a.Initialize, a.ReadEndOfWal, a.Rewind, a.Clone, a.StopForSwitchover)
+"""Actions that run beside the HA loop; `ActionExecutor.finished_jobs` has their results."""
+
+
+class Agent:
+    """The agent of one node; `run` returns when it was asked to stop, with PostgreSQL stopped."""
+
+    def __init__(self, settings: NodeSettings, dependencies: AgentDependencies, *, bootstrap: bool) -> None:
+        name, timeouts = settings.node.name, settings.timeouts
+        self._settings = settings
+        self._timeouts = timeouts
+        self._server = dependencies.server
+        self._dcs = dependencies.dcs
+        self._wake = asyncio.Event()
+        self._stopping = False
+        keys = DcsKeys(settings.cluster.name)
+        self._keys = keys
+        self._state_store = dependencies.state_store
+        self._id_generator = dependencies.id_generator
+        self._observer = Observer(name, timeouts, settings.thresholds)
+        self._dcs_cache = DcsCache(dependencies.dcs, keys, self._wake.set, lambda: self._probe.probe_now())
+        self._peers = PeerMonitor(
+            name, timeouts, dependencies.peer_client, lambda: self._dcs_cache.nodes, self._wake.set
+        )
+        self._probe = PrimaryProbe(dependencies.sql_probe, timeouts)
+        self._health_monitor = HealthMonitor(dependencies.server, timeouts, self.serves_writes, self._current_epoch)
+        self._event_log = dependencies.event_log
+        self.findings = HealthFindings(dependencies.event_log, self._current_epoch)
+        self.services = OptionalServices(timeouts, lambda failed: self.findings.replace("services", failed))
+        self._publisher = NodePublisher(dependencies.dcs, keys, timeouts)
+        self._executor = ActionExecutor(
+            settings, dependencies.server, dependencies.dcs, self._dcs_cache, self._peers, self._state_store, self._id_generator,
+            self._observer, self._event_log, self._wake.set, self.services,
+        )  # fmt: skip
+        self._executor.bootstrapping = bootstrap
+        self._lease_keeper = LeaseKeeper(
+            dependencies.server, dependencies.dcs, self._dcs_cache, keys, timeouts, self._peers, self._wake.set
+        )
+        self.control = ClusterControl(
+            dependencies.server,
+            dependencies.dcs,
+            self._dcs_cache,
+            keys,
+            dependencies.event_log,
+            timeouts,
+            lambda: self._last_observation,
+        )
+        self._switchover_scheduler = SwitchoverScheduler(
+            dependencies.dcs, self._dcs_cache, keys, timeouts, self.control, dependencies.event_log, self.serves_writes
+        )
+        self._hooks = RoleChangeHooks(
+            settings.hooks, settings.cluster.name, name, dependencies.event_log, timeouts.kill_timeout_ms
+        )
+        self._fencing = FencingCommand(
+            settings.fencing, settings.cluster.name, name, dependencies.event_log, timeouts.kill_timeout_ms
+        )
+        self._isolation = NodeIsolation(
+            settings, dependencies.access_control, dependencies.dcs, dependencies.event_log, self._wake.set
+        )
+        self._watchdog = Watchdog(settings.fencing, settings.node.state_dir, lambda: self._runs_primary)
+        self._runs_primary = False
+        self._lease_grant = LeaseGrant(name, self._dcs_cache, timeouts)
+        self._last_observation: Observation | None = None
+        self._decision: NodeDecision | None = None
+        self._last_logged_rule: str | None = None
+        self._health_recorder = HealthStatusRecorder(dependencies.event_log)
+        self._backoff = ActionBackoff(timeouts)
+        self._reported_alarm: object = None
+        self._directory_unverified = False
+        """True while the operator may have replaced the data directory since its incarnation was compared."""
+        self._ever_started = False
+        self._streaming_from: Member | None = None
+        self._exit_watch: asyncio.Task[None] | None = None
+        self.cache_report: Callable[[], CacheReport | None] = lambda: None  # whoever keeps it warm puts his word here
+        self._slot_manager = SlotManager(
+            dependencies.server, timeouts, self._peers, dependencies.event_log, lambda: self._last_observation
+        )
+
+    # ---- life -------------------------------------------------------------------------------------------------
+
+    async def prepare(self) -> None:
+        """Read the promise, pick up a server left running; raises ConfigurationError, EnvironmentFault."""
+        self._watchdog.check()
+        self._state_store.load(self._settings.cluster.name)
+        self._ever_started = await self._server.adopt()
+        await self._lease_keeper.adopt()
+        await self._isolation.prepare()
+        persistent_state = self._state_store.current
+        if persistent_state is not None:
+            self._executor.bootstrapping = self._executor.bootstrapping and persistent_state.epoch == 0
+        if self._server.get_system_identifier() is not None and not self._incarnation_matches():
+            await self._assign_incarnation()
+        self._runs_primary = self._watchdog.adopt() and self._ever_started
+
+    async def run(self) -> None:
+        """Observe, decide and apply until `stop`; raises ConfigurationError or EnvironmentFault before the start."""
+        async with asyncio.TaskGroup() as group:
+            tasks = (
+                self._dcs_cache.run, self._peers.run, self._event_log.run, self._publisher.run, self._health_monitor.run,
+                self._lease_keeper.run, self._switchover_scheduler.run, self._hooks.run, self._watchdog.run, self._slot_manager.run,
+            )  # fmt: skip
+            optional = self._event_log.run, self._switchover_scheduler.run, self._hooks.run
+            helper_tasks = [group.create_task(self.services.run(run) if run in optional else run()) for run in tasks]
+            helper_tasks.append(group.create_task(self._probe.run(self._find_leader_record, self._wake.set)))
+            try:
+                # For ever only if there is a server to look after.
+                limit_ms = None if self._ever_started else self._timeouts.dcs_startup_timeout_ms
+                endpoints = self._settings.dcs.endpoints
+                await self._dcs_cache.wait_for_dcs(endpoints, limit_ms, self._wake, lambda: self._stopping)
+                self._watchdog.on_dcs_connected()
+                while not self._stopping:
+                    await self._run_iteration()
+                    self._watchdog.on_iteration_done()
+                    await self._wait_for_next_iteration()
+            finally:
+                for helper in helper_tasks:
+                    helper.cancel()
+                if self._exit_watch is not None:
+                    self._exit_watch.cancel()
+                await self._peers.close()
+                await self._probe.close()
+        await self._shut_down()
+
+    def stop(self) -> None:
+        """Ask `run` to stop PostgreSQL and return."""
+        self._stopping = True
+        self._wake.set()
+
+    async def _shut_down(self) -> None:
+        await self._executor.cancel_job()
+        self._event_log.record("agent.stopped", self._current_epoch())
+        lease_task = asyncio.create_task(self._lease_keeper.run())  # a clean stop may take longer than a lease
+        try:
+            if self._dcs_cache.synced.is_set() and not self._dcs_cache.policy.paused:  # else it may be paused
+                await self._server.stop("fast", self._timeouts.stop_timeout_ms)
+            self._watchdog.close()
+        finally:
+            lease_task.cancel()
+            await self._fencing.close()
+            await self._isolation.close()
+            await self._executor.capture_manager.close()
+            await self._event_log.flush()
+            await self._publisher.withdraw()
+            await self._server.close()
+
+    # ---- one turn ---------------------------------------------------------------------------------------------
+
+    async def _run_iteration(self) -> None:
+        self._collect_job_results()
+        if self._needs_incarnation():
+            await self._assign_incarnation()
+        server = await self._poll_server()
+        if await self._reassign_incarnation_if_replaced():
+            server = await self._poll_server()
+        o = self._observer.observe(self._build_poll_result(server))
+        self._last_observation = o
+        self._peers.fast_polling = o.health_status is not None and o.health_status.is_unhealthy
+        try:
+            decision = decide(o)
+            coordination = coordinate(o)
+        except ProtocolViolationError as violation:
+            await self._fence(o, violation)
+            return
+        self._decision = decision
+        self._backoff.observe(o, decision)
+        self._record_decision(decision, o)
+        self._health_recorder.record(o.health_status)
+        self._executor.capture_manager.observe(o)
+        self._isolation.observe(o)
+        self._update_role(o)
+        if o.state_problem is None:
+            self._executor.alarm = None
+        self._executor.begin_iteration()
+        acted = await self._execute_actions(decision.actions, decision.rule.id, o)
+        if coordination is not None:
+            opened = await self._execute_actions(coordination.actions, coordination.rule.id, o)
+            acted |= opened
+            self._log_coordination(coordination, o)
+            if opened and any(isinstance(action, a.OpenEpoch) for action in coordination.actions):
+                self._fencing.on_epoch_opened(o)
+        is_leader = decision.goal_state is GoalState.LEAD and decision.observed_state in (
+            ObservedState.WRITABLE,
+            ObservedState.BARRIER_WRITTEN,
+        )
+        if is_leader and o.cluster_state is not None:
+            change = plan_membership_change(o, o.cluster_state)
+            if change is not None:
+                acted |= await self._execute_actions(change.actions, change.rule.value, o)
+        self._manage_lease(decision, o)
+        if acted:
+            self._wake.set()
+        epoch = self._current_epoch() if self.serves_writes() or self.serves_reads() else 0
+        self._publisher.publish(build_node_record(self._settings, o, epoch))
+        await self._slot_manager.ensure(o)
+        await self._report_repairs(o)
+
+    async def _execute_actions(self, actions: tuple[a.Action, ...], rule: str, o: Observation) -> bool:
+        acted = False
+        for action in actions:
+            kind = type(action)
+            if not self._backoff.admit(kind, o.now_ms):
+                break
+            try:
+                changed = await self._executor.execute(action, rule, o)
+            except (ConfigurationError, HostEnvironmentError) as error:
+                if not self._ever_started:
+                    raise
+                self._record_failure(kind, rule, error)
+                break
+            except (DcsUnavailableError, PostgresError, StoredStateError, OSError) as error:
+                self._record_failure(kind, rule, error)
+                break
+            if changed and kind not in _BACKGROUND_ACTIONS:
+                self._backoff.record_success(kind)
+            self._ever_started |= isinstance(action, a.StartPostgres)
+            if isinstance(action, a.StartPostgres):
+                self._slot_manager.on_server_started()
+                self._lease_keeper.on_server_started()
+            acted |= changed and not isinstance(action, (a.PollPeers, a.ReportWait, a.RaiseAlarm))
+        return acted
+
+    def _record_failure(self, kind: type[a.Action], rule: str, error: HoldfastError | OSError) -> None:
+        is_reported = self._backoff.is_reported(kind, str(error))
+        cause = None if isinstance(error, DcsUnavailableError) else str(error)  # etcd has an alarm of its own
+        delay_ms = self._backoff.record_failure(kind, monotonic_ms(), cause)
+        if not is_reported:
+            self._event_log.record(
+                "action.failed",
+                self._current_epoch(),
+                rule,
+                action=kind.__name__,
+                error=str(error),
+                retry_in_ms=delay_ms,
+            )
+
+    def _collect_job_results(self) -> None:
+        finished, self._executor.finished_jobs = self._executor.finished_jobs, []
+        for kind, failure in finished:
+            if failure is None:
+                self._backoff.record_success(kind)
+                continue
+            is_fatal = isinstance(failure, (ConfigurationError, HostEnvironmentError)) and not self._ever_started
+            if is_fatal or not isinstance(failure, (HoldfastError, OSError)):
+                raise failure
+            self._record_failure(kind, self._last_logged_rule or "", failure)
+
+    async def _report_repairs(self, o: Observation) -> None:
+        self.findings.replace("external changes", find_external_changes(o))
+        alarm = self._backoff.alarm
+        if alarm != self._reported_alarm:
+            self._reported_alarm = alarm
+            findings = [] if alarm is None else [self._backoff.describe(await self._server.find_server_error())]
+            self.findings.replace("repairs", findings)
+
+    async def _fence(self, o: Observation, violation: ProtocolViolationError) -> None:
+        if self._executor.alarm != str(violation):
+            self._executor.alarm = str(violation)
+            self._event_log.record("violation", o.promised_epoch, None, reason=str(violation))
+        if o.server.status in (ServerStatus.PRIMARY, ServerStatus.UNRESPONSIVE):
+            await self._server.stop("immediate", self._timeouts.fence_timeout_ms)
+
+    # ---- looking ----------------------------------------------------------------------------------------------
+
+    def _incarnation_matches(self) -> bool:
+        """Whether the promise speaks for the directory that is there."""
+        persistent_state = self._state_store.current
+        if persistent_state is None or persistent_state.incarnation is None:
+            return False
+        return persistent_state.incarnation == self._server.read_incarnation()
+
+    def _needs_incarnation(self) -> bool:
+        persistent_state = self._state_store.current
+        if persistent_state is None or persistent_state.incarnation is not None or self._executor.busy:
+            return False
+        return self._server.get_system_identifier() is not None
+
+    async def _assign_incarnation(self) -> None:
+        """A directory that no promise speaks for is a new member, and streams under its new name only."""
+        await self._server.stop("fast", self._timeouts.stop_timeout_ms)
+        if self._state_store.current is not None:
+            incarnation = self._id_generator.new_incarnation()
+            await self._state_store.set_incarnation(incarnation)
+            await self._server.set_incarnation(incarnation)
+
+    async def _poll_server(self) -> ServerView:
+        if self._executor.rebuilding:
+            return ABSENT_SERVER
+        view = await self._server.poll()
+        if view.status is ServerStatus.STOPPED and await self._server.adopt():
+            await self._take_over_server()
+            view = await self._server.poll()
+        self._health_monitor.observe(view)
+        return view
+
+    async def _take_over_server(self) -> None:
+        """Manage a postmaster that the operator or a service manager has started; the rules then keep or stop it."""
+        await self._executor.cancel_job()
+        self._executor.on_server_started()
+        self._slot_manager.on_server_started()
+        self._lease_keeper.on_server_started()
+        self._ever_started = self._directory_unverified = True
+        self._event_log.record("postgres.adopted", self._current_epoch())
+        o = self._last_observation
+        if o is None or o.member is None or o.cluster_state is None or o.cluster_state.leader != o.member:
+            return
+        if (
+            o.policy.paused and o.state_problem is None and commits_asynchronously(o)
+        ):  # without a lease it would be killed
+            await self._lease_keeper.acquire(LeaseHolder(o.member, o.cluster_state.epoch, None, o.cluster_state.voters))
+
+    async def _reassign_incarnation_if_replaced(self) -> bool:
+        """Make a data directory that the operator has replaced a new member; return whether there was one."""
+        if self._dcs_cache.policy.paused:
+            self._directory_unverified = True
+        elif self._directory_unverified and not self._executor.busy:
+            self._directory_unverified = False
+            if self._server.get_system_identifier() is not None and not self._incarnation_matches():
+                await self._assign_incarnation()
+                return True
+        return False
+
+    def _build_poll_result(self, server: ServerView) -> PollResult:
+        return PollResult(
+            now_ms=monotonic_ms(),
+            server=server,
+            system_identifier=self._server.get_system_identifier() if not self._executor.rebuilding else None,
+            persistent_state=self._state_store.current,
+            bootstrapping=self._executor.bootstrapping,
+            rebuilding=self._executor.rebuilding,
+            cluster_state=self._dcs_cache.cluster_state,
+            cluster_state_revision=self._dcs_cache.cluster_state_revision,
+            unreadable=self._dcs_cache.parse_error is not None,
+            participants=self._dcs_cache.list_participants(),
+            nodes=self._dcs_cache.nodes,
+            peers=self._peers.states,
+            probe=self._probe.result,
+            health=self._health_monitor.get_health(),
+            proxies=tuple(self._dcs_cache.proxies.values()),
+            proxy_epochs=dict(self._dcs_cache.proxy_epochs),
+            policy=self._dcs_cache.policy,
+            approved_epoch=self._dcs_cache.approved_epoch,
+            lease=self._dcs_cache.lease,
+            lease_renewed_ms=self._dcs_cache.lease_renewed_ms,
+            leased_until_ms=self._leased_until_ms(),
+            lease_granted_until_ms=self._lease_grant.expires_at_ms(),
+        )
+
+    # ---- the lease --------------------------------------------------------------------------------------------
+
+    def _manage_lease(self, decision: NodeDecision, o: Observation) -> None:
+        is_leader = (
+            decision.goal_state in (GoalState.LEAD, GoalState.LEASE_EXPIRED, GoalState.SWITCHOVER, GoalState.PAUSED)
+            and o.leader_or_candidate == o.member
+        )
+        lease_action = decide_lease_action(o, is_leader=is_leader, in_doubt=self._executor.in_doubt)
+        if lease_action is LeaseAction.RENEW and o.member is not None and o.cluster_state is not None:
+            lsn = o.server.position.lsn if o.server.position else None
+            self._lease_keeper.set_desired_holder(
+                LeaseHolder(o.member, o.cluster_state.epoch, lsn, o.cluster_state.voters)
+            )
+        elif lease_action is LeaseAction.RENEW_BY_GRANTS:
+            self._lease_keeper.distrust_dcs()
+        elif lease_action is LeaseAction.LET_EXPIRE:
+            self._lease_keeper.set_desired_holder(None)
+        elif lease_action is LeaseAction.RELEASE:
+            self._lease_keeper.release()
+
+    def _leased_until_ms(self) -> int | None:
+        """Known before the first look, too: an agent that saw no lease then would kill the server that it adopted."""
+        cluster_state, persistent_state = self._dcs_cache.cluster_state, self._state_store.current
+        if cluster_state is None or persistent_state is None or persistent_state.incarnation is None:
+            return None
+        return self._lease_keeper.expires_at_ms(
+            Member(self._settings.node.name, persistent_state.incarnation), cluster_state.epoch
+        )
+
+    def grant_lease(self, leader: Member, epoch: int, duration_ms: int) -> bool:
+        """Promise a leader that cannot use the store to join no epoch for the length of its lease; if possible."""
+        o = self._last_observation
+        if o is None or not may_grant_lease(o, leader, epoch) or self._dcs_cache.cluster_state != o.cluster_state:
+            return False
+        self._lease_grant.grant(duration_ms)
+        return True
+
+    def _find_leader_record(self) -> NodeRecord | None:
+        cluster_state = self._dcs_cache.cluster_state
+        if cluster_state is None:
+            return None
+        leader = cluster_state.candidate if cluster_state.phase is EpochPhase.PROMOTING else cluster_state.leader
+        if leader is None or leader.node == self._settings.node.name:
+            return None
+        return self._dcs_cache.nodes.get(leader.node)
+
+    async def _wait_for_next_iteration(self) -> None:
+        """Until something happens, the server's end included; at most a tick."""
+        busy = not self._executor.busy and needs_fast_polling(self._last_observation, self._decision)
+        tick_ms = self._timeouts.busy_loop_interval_ms if busy else self._timeouts.loop_interval_ms
+        running = self._last_observation is not None and self._last_observation.server.status not in (
+            ServerStatus.STOPPED,
+            ServerStatus.ABSENT,
+        )
+        if running and (self._exit_watch is None or self._exit_watch.done()):
+            self._exit_watch = asyncio.create_task(self._wake_at_exit())
+        timer = asyncio.get_running_loop().call_later(tick_ms / 1000, self._wake.set)
+        try:
+            if self._wake.is_set():
+                await asyncio.sleep(0)  # others get their turn all the same
+            await self._wake.wait()
+        finally:
+            timer.cancel()
+        self._wake.clear()
+
+    async def _wake_at_exit(self) -> None:
+        await self._server.exited.wait()
+        self._wake.set()
+
+    def _record_decision(self, decision: NodeDecision, o: Observation) -> None:
+        if decision.rule.id != self._last_logged_rule:
+            self._last_logged_rule = decision.rule.id
+            log.info(
+                "rule",
+                rule=decision.rule.id,
+                situation=decision.observed_state,
+                duty=decision.goal_state,
+                epoch=o.promised_epoch,
+            )
+        attached = decision.observed_state is ObservedState.ATTACHED and o.server.streaming
+        if attached and decision.goal_state is GoalState.FOLLOW and self._streaming_from != o.leader_or_candidate:
+            self._streaming_from = o.leader_or_candidate
+            upstream = o.leader_or_candidate.node if o.leader_or_candidate else None
+            self._event_log.record("node.rejoined", self._current_epoch(), decision.rule.id, upstream=upstream)
+        elif not attached and decision.observed_state is not ObservedState.UNRESPONSIVE:
+            self._streaming_from = None
+
+    def _update_role(self, o: Observation) -> None:
+        """A server that does not answer, or that starts, keeps the role that it had."""
+        status = o.server.status
+        if status is not ServerStatus.UNRESPONSIVE:
+            self._runs_primary = status is ServerStatus.PRIMARY
+        if self.serves_writes():
+            self._hooks.set_role("primary", self._current_epoch())
+        elif status is ServerStatus.STANDBY:
+            self._hooks.set_role("standby", self._current_epoch())
+        elif status in (ServerStatus.STOPPED, ServerStatus.ABSENT):
+            self._hooks.set_role("stopped", self._current_epoch())
+
+    def _log_coordination(self, coordination: CoordinationDecision, o: Observation) -> None:
+        if coordination.actions:
+            log.info("rule", rule=coordination.rule.id, phase=coordination.phase, signal=coordination.trigger)
+
+    # ---- what others are told ---------------------------------------------------------------------------------
+
+    def _current_epoch(self) -> int:
+        return self._dcs_cache.cluster_state.epoch if self._dcs_cache.cluster_state is not None else 0
+
+    def recent_events(self) -> tuple[Event, ...]:
+        """What this agent noted lately, oldest first."""
+        return tuple(self._event_log.recent)
+
+    @property
+    def observation(self) -> Observation | None:
+        """The input of the latest HA loop iteration; None before the first."""
+        return self._last_observation
+
+    def has_polled(self) -> bool:
+        """Whether there is anything to tell yet: before the first look, "absent" would depose a healthy primary."""
+        return self._last_observation is not None
+
+    def serves_writes(self) -> bool:
+        """Whether this node is the primary and acknowledges."""
+        return self._is_in_state(ObservedState.WRITABLE, GoalState.LEAD) or self._is_paused_as(
+            ObservedState.WRITABLE, is_leader=True
+        )
+
+    def serves_reads(self) -> bool:
+        """Whether this node is a standby that streams from the primary."""
+        streaming = self._last_observation is not None and self._last_observation.server.streaming
+        return (
+            streaming
+            and not self._isolation.blocks_clients
+            and (
+                self._is_in_state(ObservedState.ATTACHED, GoalState.FOLLOW)
+                or self._is_paused_as(ObservedState.ATTACHED, is_leader=False)
+            )
+        )
+
+    def enforces_limits(self) -> bool:
+        """Whether clients' sessions here are to keep to the limits of their classes: not while an epoch is opened."""
+        o = self._last_observation
+        if o is None or o.cluster_state is None or o.cluster_state.phase is not EpochPhase.SERVING:
+            return False
+        return self.serves_writes() or o.server.status is ServerStatus.STANDBY
+
+    def fresh_for_ms(self) -> int:
+        """For how long the primary here is surely the only one: by its quorum's last word, or by its lease."""
+        if self._last_observation is None or not self.serves_writes():
+            return 0
+        lease_left_ms = (self._leased_until_ms() or 0) - monotonic_ms()
+        return compute_read_lease_ms(
+            self._last_observation, lease_left_ms, self._health_monitor.get_health().quorum_heartbeat
+        )
+
+    def is_healthy(self) -> bool:
+        """Whether PostgreSQL answers its agent."""
+        status = self._last_observation.server.status if self._last_observation is not None else ServerStatus.ABSENT
+        return status in (ServerStatus.PRIMARY, ServerStatus.STANDBY) and self._executor.alarm is None
+
+    def _is_paused_as(self, observed_state: ObservedState, *, is_leader: bool) -> bool:
+        """Whether this node, in a paused cluster, is what the register calls it: clients notice no pause."""
+        o = self._last_observation
+        if o is None or o.cluster_state is None or o.cluster_state.phase is not EpochPhase.SERVING:
+            return False
+        return (
+            self._is_in_state(observed_state, GoalState.PAUSED)
+            and o.leader_or_candidate is not None
+            and (o.leader_or_candidate == o.member) is is_leader
+        )
+
+    def _is_in_state(self, observed_state: ObservedState, goal_state: GoalState) -> bool:
+        return self._decision is not None and (self._decision.observed_state, self._decision.goal_state) == (
+            observed_state,
+            goal_state,
+        )
+
+    def build_report(self) -> NodeReport:
+        """The node now."""
+        health, identifier = self._health_monitor.get_health(), self._server.get_system_identifier()
+        return build_node_report(
+            self._settings.node.name, self._last_observation, self._decision, self._dcs_cache, self._executor, health, identifier,
+            self._isolation.description, self.cache_report(), self.findings.current,
+        )  # fmt: skip

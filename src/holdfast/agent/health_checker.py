@@ -1,0 +1,108 @@
+"""The service that runs the health checks of an agent or a witness, independently of the HA loop."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from typing import Protocol
+
+from holdfast.agent.findings import HealthFindings
+from holdfast.config.settings import NodeSettings, WitnessSettings
+from holdfast.dcs.interface import Dcs
+from holdfast.ha.health_checks import HealthChecks
+from holdfast.ha.observation import Observation
+from holdfast.model.dcs_keys import DcsKeys
+from holdfast.model.errors import HoldfastError
+from holdfast.model.findings import ServerSample
+from holdfast.model.node_health import NodeHealth
+from holdfast.model.node_report import NodeReport
+from holdfast.model.server_view import ServerStatus
+from holdfast.system.clock import monotonic_ms
+
+
+class HealthCheckTarget(Protocol):
+    """An agent or a witness."""
+
+    findings: HealthFindings
+
+    @property
+    def observation(self) -> Observation | None:
+        """The input of the latest HA loop iteration; None before the first."""
+        ...
+
+    def build_report(self) -> NodeReport:
+        """Return the current state of the node."""
+        ...
+
+
+async def probe_dcs(dcs: Dcs, keys: DcsKeys) -> str | None:
+    """Return the reason why the DCS rejects writes, or None if it accepts them.
+
+    The probe is a compare-and-swap whose comparison always fails. etcd replicates it and checks alarms, quota and
+    permissions as for any write, but creates no revision, so the probe cannot fill an etcd that is never compacted.
+    """
+    try:
+        await dcs.compare_and_swap(keys.write_probe, b"probe", expected_revision=1)
+    except HoldfastError as error:
+        return str(error)
+    return None
+
+
+class HealthChecker:
+    """Periodic health checks. Each runs in its own task, so that one that waits does not delay the others."""
+
+    def __init__(
+        self,
+        settings: NodeSettings | WitnessSettings,
+        voter: HealthCheckTarget,
+        dcs: Dcs,
+        sample: Callable[[], Awaitable[ServerSample]] | None = None,
+    ) -> None:
+        """``sample`` queries the local server; a witness has none."""
+        self._timeouts = settings.timeouts
+        self._keys = DcsKeys(settings.cluster.name)
+        self._checks = HealthChecks(settings.timeouts, settings.thresholds)
+        self._voter = voter
+        self._dcs = dcs
+        self._sample = sample
+        self._read_at_ms = monotonic_ms()
+        self._running_ms = 0
+
+    async def run(self) -> None:
+        """Update the voter's findings until cancelled."""
+        async with asyncio.TaskGroup() as group:
+            for check in (self._check_agent, self._check_dcs, self._check_server):
+                group.create_task(self._repeat(check))
+
+    async def _repeat(self, check: Callable[[Observation], Awaitable[None]]) -> None:
+        while True:
+            await asyncio.sleep(self._timeouts.heartbeat_interval_ms / 1000)
+            if (o := self._voter.observation) is not None:
+                await check(o)
+
+    def _read_clock_ms(self) -> int:
+        """Return the time that this process has been running: while it was suspended it has observed nothing."""
+        before_ms, self._read_at_ms = self._read_at_ms, monotonic_ms()
+        self._running_ms += min(self._read_at_ms - before_ms, 2 * self._timeouts.heartbeat_interval_ms)
+        return self._running_ms
+
+    async def _check_agent(self, o: Observation) -> None:
+        health = self._voter.build_report().health or NodeHealth()
+        self._voter.findings.replace("agent health", self._checks.check_agent(self._read_clock_ms(), o, health))
+
+    async def _check_dcs(self, o: Observation) -> None:
+        error = await probe_dcs(self._dcs, self._keys)
+        if error is None and not self._voter.build_report().dcs_connected:
+            error = "The watch on the cluster's keys is disconnected"
+        self._voter.findings.replace("dcs health", self._checks.check_dcs(self._read_clock_ms(), error))
+
+    async def _check_server(self, o: Observation) -> None:
+        running = o.server.status in (ServerStatus.PRIMARY, ServerStatus.STANDBY, ServerStatus.UNRESPONSIVE)
+        findings, failure = self._voter.findings, None
+        try:
+            sample = await self._sample() if running and self._sample is not None else ServerSample()
+        except HoldfastError as error:
+            failure = str(error)
+        else:
+            findings.replace("server health", self._checks.check_server(self._read_clock_ms(), o, sample))
+        findings.replace("server sampling", self._checks.check_sampling(self._read_clock_ms(), failure))

@@ -1,0 +1,299 @@
+"""What an agent measures of its own node, beside its turns: heartbeat rows, sessions, disks, load.
+
+Nothing here waits for the turns, and no turn waits for anything here: what hangs shows as a time that grows.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import deque
+from collections.abc import Awaitable, Callable
+from typing import Final
+
+import structlog
+
+from holdfast.agent.dependencies import LocalServer
+from holdfast.config.timeouts import Timeouts
+from holdfast.model.errors import PostgresError
+from holdfast.model.lsn import WalPosition
+from holdfast.model.node_health import ActivityStats, HeartbeatStats, HostResources, NodeHealth, ServerLoad
+from holdfast.model.server_view import ServerStatus, ServerView
+from holdfast.system.clock import monotonic_ms
+
+log = structlog.get_logger(__name__)
+
+ACTIVITY_WINDOW_SIZE: Final = 4
+"""So many looks are taken together: each sees one moment, and PostgreSQL counts blocks once a second."""
+MIN_BLOCKS_FOR_HIT_RATIO: Final = 100
+"""Fewer blocks that were asked for say nothing of the cache."""
+
+
+class TimedOperation:
+    """Something done again and again, one at a time, and how long it takes."""
+
+    def __init__(self) -> None:
+        self._started_ms: int | None = None
+        self._done_ms: int | None = None
+        self._latency_ms: int | None = None
+        self._error: str | None = None
+        self._task: asyncio.Task[None] | None = None
+
+    def start(self, operation: Callable[[], Awaitable[object]]) -> None:
+        """Do it, unless it is being done already; returns at once."""
+        if self._task is None or self._task.done():
+            self._started_ms = monotonic_ms()
+            self._task = asyncio.create_task(self._run_once(operation, self._started_ms))
+
+    async def _run_once(self, operation: Callable[[], Awaitable[object]], started_ms: int) -> None:
+        try:
+            await operation()
+        except (PostgresError, OSError) as error:
+            self._error = str(error)
+            log.debug("health_probe.failed", error=str(error))
+        else:
+            self._done_ms, self._error = monotonic_ms(), None
+            self._latency_ms = self._done_ms - started_ms
+        finally:
+            self._started_ms = None
+
+    def reset(self) -> None:
+        """What was measured is of another life of the server."""
+        if self._task is not None:
+            self._task.cancel()
+        self._started_ms = self._done_ms = self._latency_ms = self._error = self._task = None
+
+    def get_timing(self) -> HeartbeatStats:
+        """How it goes, now."""
+        now_ms = monotonic_ms()
+        return HeartbeatStats(
+            age_ms=None if self._done_ms is None else now_ms - self._done_ms,
+            latency_ms=self._latency_ms,
+            pending_ms=None if self._started_ms is None else now_ms - self._started_ms,
+            error=self._error,
+        )
+
+    def current_latency_ms(self) -> int | None:
+        """What it took last, or has taken until now if that is more."""
+        pending_ms = 0 if self._started_ms is None else monotonic_ms() - self._started_ms
+        return max(pending_ms, self._latency_ms or 0) if self._started_ms or self._latency_ms is not None else None
+
+
+class StallTracker:
+    """For how long something that is counted has not moved, as far as it was watched.
+
+    One look stands for two intervals at most: who slept has not watched.
+    """
+
+    def __init__(self, interval_ms: int) -> None:
+        self._max_step_ms = 2 * interval_ms
+        self._last: tuple[object, int] | None = None
+        self.stalled_ms: int | None = None
+
+    def observe(self, count: object, now_ms: int) -> None:
+        """The count now, or several; None if it cannot be told."""
+        if count is None:
+            self._last = self.stalled_ms = None
+            return
+        previous, self._last = self._last, (count, now_ms)
+        if previous is None or previous[0] != count:
+            self.stalled_ms = 0
+        else:
+            self.stalled_ms = (self.stalled_ms or 0) + min(now_ms - previous[1], self._max_step_ms)
+
+
+class CpuBusyTracker:
+    """When somebody was last busy: wanted the processor for most of the time between two looks."""
+
+    def __init__(self) -> None:
+        self._last: tuple[float, int] | None = None
+        self._last_busy_ms: int | None = None
+
+    def observe(self, runnable_ms: float | None, now_ms: int) -> None:
+        """For how long he has wanted it now, in all; None if that cannot be told."""
+        previous, self._last = self._last, None if runnable_ms is None else (runnable_ms, now_ms)
+        if previous is not None and runnable_ms is not None and 2 * (runnable_ms - previous[0]) > now_ms - previous[1]:
+            self._last_busy_ms = now_ms
+
+    def age_ms(self, now_ms: int) -> int | None:
+        """How long ago that was; None: never."""
+        return None if self._last_busy_ms is None else now_ms - self._last_busy_ms
+
+
+class LoadTracker:
+    """What a server does for its clients, from its last surveys."""
+
+    def __init__(self) -> None:
+        self._samples: deque[ActivityStats] = deque(maxlen=ACTIVITY_WINDOW_SIZE)
+
+    def observe(self, activity: ActivityStats | None) -> None:
+        """The latest survey; None: the server is not running."""
+        if activity is None or (self._samples and _counters_were_reset(self._samples[-1], activity)):
+            self._samples.clear()
+        if activity is not None:
+            self._samples.append(activity)
+
+    def compute_load(self, local: HeartbeatStats, quorum: HeartbeatStats) -> ServerLoad:
+        """The same as shares, with what commits wait for."""
+        active, waits = (sum(map(count, self._samples)) for count in (_active_sessions, _io_waits))
+        confirmed_ms = max(quorum.latency_ms or 0, quorum.pending_ms or 0)
+        return ServerLoad(
+            sync_wait_ms=None if quorum.latency_ms is None else max(0, confirmed_ms - (local.latency_ms or 0)),
+            io_wait_percent=100 * waits / active if active else None,
+            cache_miss_percent=self._cache_miss_percent(),
+        )
+
+    def _cache_miss_percent(self) -> float | None:
+        counts = [
+            activity.blocks_hit_and_read for activity in self._samples if activity.blocks_hit_and_read is not None
+        ]
+        if len(counts) < 2:
+            return None
+        hits, misses = (last - first for first, last in zip(counts[0], counts[-1], strict=True))
+        return 100 * misses / (hits + misses) if hits + misses >= MIN_BLOCKS_FOR_HIT_RATIO else None
+
+
+def _active_sessions(activity: ActivityStats) -> int:
+    return activity.active_sessions
+
+
+def _io_waits(activity: ActivityStats) -> int:
+    return activity.io_waiters
+
+
+def _counters_were_reset(previous: ActivityStats, now: ActivityStats) -> bool:
+    """Whether the counters have begun anew."""
+    return (
+        previous.blocks_hit_and_read is not None
+        and now.blocks_hit_and_read is not None
+        and sum(now.blocks_hit_and_read) < sum(previous.blocks_hit_and_read)
+    )
+
+
+class HealthMonitor:
+    """The vitals of one node. ``serves`` tells whether its server acknowledges commits as a primary."""
+
+    def __init__(
+        self, server: LocalServer, timeouts: Timeouts, serves_writes: Callable[[], bool], epoch: Callable[[], int]
+    ) -> None:
+        self._server = server
+        self._timeouts = timeouts
+        self._serves_writes = serves_writes
+        self._epoch = epoch
+        self._local_commit, self._quorum_commit, self._storage_probe = (
+            TimedOperation(),
+            TimedOperation(),
+            TimedOperation(),
+        )
+        self._activity: ActivityStats | None = None
+        self._resources = HostResources()
+        self._disk_stall = StallTracker(timeouts.loop_interval_ms)
+        self._process_stall = StallTracker(timeouts.loop_interval_ms)
+        self._postmaster_cpu = CpuBusyTracker()
+        self._load = LoadTracker()
+        self._view: ServerView | None = None
+        self._position: WalPosition | None = None
+        self._wal_advanced_ms: int | None = None
+        self._heartbeats_seen: list[tuple[str | None, int]] = [(None, 0), (None, 0)]
+        """Of each heartbeat row: the time in it, and when it was first seen here (monotonic)."""
+        self._activity_sampled_ms = 0
+
+    async def run(self) -> None:
+        """Measure, for ever."""
+        async with asyncio.TaskGroup() as group:
+            group.create_task(self._write_heartbeats())
+            group.create_task(self._sample_activity())
+            group.create_task(self._probe_storage())
+            group.create_task(self._sample_counters())
+
+    def observe(self, view: ServerView) -> None:
+        """The agent looked at its server."""
+        self._view = view
+        if view.position is not None and view.position != self._position:  # silence is no movement
+            self._position, self._wal_advanced_ms = view.position, monotonic_ms()
+
+    def get_health(self) -> NodeHealth:
+        """Everything, as of now."""
+        now_ms, activity, resources = monotonic_ms(), self._activity, self._resources
+        standby = self._view is not None and self._view.status is ServerStatus.STANDBY
+        ages = [now_ms - at_ms if text is not None and standby else None for text, at_ms in self._heartbeats_seen]
+        upstream_age_ms = activity.last_receive_age_ms if activity is not None and standby else None
+        return NodeHealth(
+            local_heartbeat=self._local_commit.get_timing(),
+            quorum_heartbeat=self._quorum_commit.get_timing(),
+            wal_advance_age_ms=None if self._wal_advanced_ms is None else now_ms - self._wal_advanced_ms,
+            wal_waiters=activity.wal_waiters if activity is not None else None,
+            sessions=activity.sessions if activity is not None else None,
+            active_sessions=activity.active_sessions if activity is not None else None,
+            max_sessions=activity.max_sessions if activity is not None else None,
+            data_space=resources.data_space,
+            wal_space=resources.wal_space,
+            storage_probe_ms=self._storage_probe.current_latency_ms(),
+            storage_probe_pending_ms=self._storage_probe.get_timing().pending_ms,
+            disk_stalled_ms=self._disk_stall.stalled_ms,
+            processes_stalled_ms=self._process_stall.stalled_ms,
+            postmaster_busy_age_ms=self._postmaster_cpu.age_ms(now_ms),
+            pressure=resources.pressure,
+            last_receive_age_ms=None
+            if upstream_age_ms is None
+            else upstream_age_ms + now_ms - self._activity_sampled_ms,
+            local_heartbeat_age_ms=ages[0],
+            quorum_heartbeat_age_ms=ages[1],
+            load=self._load.compute_load(self._local_commit.get_timing(), self._quorum_commit.get_timing())
+            if self._serves_writes()
+            else None,
+        )
+
+    async def _write_heartbeats(self) -> None:
+        """The leader's heartbeat rows: they also keep log flowing while clients are idle."""
+        serving = False
+        while True:
+            if self._serves_writes():
+                serving = True
+                self._local_commit.start(lambda: self._server.write_heartbeat(self._epoch()))
+                self._quorum_commit.start(lambda: self._server.write_quorum_heartbeat(self._epoch()))
+            elif serving and not self._is_unresponsive():
+                serving = False
+                self._local_commit.reset()
+                self._quorum_commit.reset()
+            await asyncio.sleep(self._timeouts.heartbeat_interval_ms / 1000)
+
+    def _is_unresponsive(self) -> bool:
+        """Whether the server may still be the primary that it was: how long its commits have been waiting is told."""
+        return self._view is not None and self._view.status is ServerStatus.UNRESPONSIVE
+
+    async def _sample_activity(self) -> None:
+        while True:
+            await asyncio.sleep(self._timeouts.heartbeat_interval_ms / 1000)
+            running = self._view is not None and self._view.status in (ServerStatus.PRIMARY, ServerStatus.STANDBY)
+            try:
+                activity = await self._server.sample_activity() if running else None
+            except PostgresError as error:
+                log.debug("activity_sample.failed", error=str(error))
+                continue
+            self._activity, self._activity_sampled_ms = activity, monotonic_ms()
+            self._load.observe(activity)
+            if activity is not None:
+                self._track_heartbeats(activity)
+
+    def _track_heartbeats(self, activity: ActivityStats) -> None:
+        for row, text in enumerate(activity.heartbeats):
+            if text != self._heartbeats_seen[row][0]:
+                self._heartbeats_seen[row] = text, self._activity_sampled_ms
+
+    async def _sample_counters(self) -> None:
+        """What is counted: writes of the disk, and turns of the processes while a commit waits: each must be asked."""
+        while True:
+            self._disk_stall.observe(self._server.read_completed_writes(), monotonic_ms())
+            waits = self._local_commit.get_timing().pending_ms is not None
+            self._process_stall.observe(self._server.read_timeslice_counts() if waits else None, monotonic_ms())
+            self._postmaster_cpu.observe(self._server.read_postmaster_runnable_ms(), monotonic_ms())
+            await asyncio.sleep(self._timeouts.loop_interval_ms / 1000)
+
+    async def _probe_storage(self) -> None:
+        while True:
+            self._storage_probe.start(self._server.probe_storage)
+            try:
+                self._resources = await self._server.sample_resources()
+            except PostgresError as error:
+                log.debug("resource_sample.failed", error=str(error))
+            await asyncio.sleep(self._timeouts.storage_probe_interval_ms / 1000)

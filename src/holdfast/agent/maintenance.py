@@ -1,0 +1,82 @@
+"""Service that runs the periodic repairs of `holdfast.postgres.maintenance` and reports on them."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from dataclasses import dataclass
+from typing import Final
+
+from holdfast.agent.findings import HealthFindings
+from holdfast.config.timeouts import Timeouts
+from holdfast.dcs.event_log import EventLog
+from holdfast.model.errors import PostgresError
+from holdfast.model.findings import HealthFinding, Severity
+from holdfast.postgres.maintenance import ServerRepairs
+
+FAILURE_REPORT_THRESHOLD: Final = 5
+"""Consecutive failures after which a repair is reported. A restart or a short lock causes fewer."""
+_HBA_EDITED: Final = HealthFinding(
+    "hba_edited",
+    Severity.WARNING,
+    "pg_hba.conf has been edited",
+    "The agent rewrites the file at the next restart, failover or change of synchronous standbys.",
+    "Put the rules into postgres.hba on every node.",
+)
+
+
+@dataclass(frozen=True, slots=True)
+class UpkeepService:
+    """Runs each repair once per ``role_check_interval_ms``. ``serves`` tells whether the node is a writable primary."""
+
+    upkeep: ServerRepairs
+    event_log: EventLog
+    findings: HealthFindings
+    timeouts: Timeouts
+    serves_writes: Callable[[], bool]
+    epoch: Callable[[], int]
+
+    async def run(self) -> None:
+        """Run until cancelled."""
+        async with asyncio.TaskGroup() as group:
+            group.create_task(self._repeat("maintain Holdfast's database objects", self._restore_objects))
+            group.create_task(self._repeat("prepare the data directory for cloning", self._check_files))
+            group.create_task(self._repeat("check for changes made outside Holdfast", self._check_external_changes))
+            group.create_task(self._repeat("check the archiving of history files", self._unblock_archiver))
+
+    async def _repeat(self, purpose: str, repair: Callable[[], Awaitable[None]]) -> None:
+        failures = 0
+        while True:
+            findings = []
+            try:
+                await repair()
+                failures = 0
+            except (PostgresError, OSError) as error:
+                failures += 1
+                if failures >= FAILURE_REPORT_THRESHOLD:
+                    findings = [HealthFinding("upkeep_failed", Severity.WARNING, f"could not {purpose}", str(error))]
+            self.findings.replace(purpose, findings)
+            await asyncio.sleep(self.timeouts.role_check_interval_ms / 1000)
+
+    async def _restore_objects(self) -> None:
+        await self.upkeep.restore_slots()
+        if self.serves_writes() and (restored := await self.upkeep.restore_objects()):
+            self.event_log.record("objects.restored", self.epoch(), None, objects="; ".join(restored))
+
+    async def _unblock_archiver(self) -> None:
+        if self.serves_writes():
+            await self.upkeep.unblock_archiver()
+
+    async def _check_external_changes(self) -> None:
+        await self.upkeep.check_shutdown()
+        self.findings.replace("pg_hba.conf", [_HBA_EDITED] if await self.upkeep.check_hba() else [])
+        self.findings.replace("parameters", await self.upkeep.check_parameters())
+
+    async def _check_files(self) -> None:
+        detail = "Base backups of this node fail. The agent sets the file aside while another node rejoins."
+        hint = "Move the file out of the server's directories, or change its owner."
+        findings = [
+            HealthFinding("unreadable_file", Severity.WARNING, f'PostgreSQL cannot read "{path}"', detail, hint)
+            for path in await self.upkeep.check_files()
+        ]
+        self.findings.replace("unreadable files", findings)

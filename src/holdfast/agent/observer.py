@@ -1,0 +1,410 @@
+"""From one look at server, store and peers to an `Observation`; remembers since when things are as they are."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass, field, replace
+from typing import Final
+
+from holdfast.agent.persistent_state import PersistentState
+from holdfast.config.policy import DEFAULT_POLICY, Policy
+from holdfast.config.thresholds import Thresholds
+from holdfast.config.timeouts import Timeouts
+from holdfast.ha.election import find_best_candidate, is_leader_suspected
+from holdfast.ha.failure_detection import any_standby_has_free_space, assess_local, assess_peer
+from holdfast.ha.health_evidence import HealthEvidence, SqlProbeState
+from holdfast.ha.observation import ClusterStateProblem, Observation, PeerState
+from holdfast.model.cluster_state import (
+    ClusterState,
+    ClusterStateVersion,
+    ElectionParticipant,
+    EpochPhase,
+    Member,
+    NodeRecord,
+)
+from holdfast.model.lease import LeaseRecord
+from holdfast.model.lsn import Lsn, WalPosition
+from holdfast.model.node_health import NodeHealth
+from holdfast.model.node_report import HealthStatus, ProxyHealthReport
+from holdfast.model.server_view import ServerStatus, ServerView
+
+MAX_TIMEOUT_DOUBLINGS: Final = 5
+
+
+@dataclass(frozen=True, slots=True)
+class PollResult:
+    """The raw material of one observation."""
+
+    now_ms: int
+    server: ServerView
+    system_identifier: str | None
+    persistent_state: PersistentState | None
+    bootstrapping: bool
+    rebuilding: bool
+    cluster_state: ClusterState | None
+    cluster_state_revision: int
+    unreadable: bool
+    participants: tuple[ElectionParticipant, ...]
+    nodes: dict[str, NodeRecord]
+    peers: dict[str, PeerState]
+    probe: SqlProbeState
+    health: NodeHealth | None = None
+    """What the agent measures on its own node."""
+    proxies: tuple[ProxyHealthReport, ...] = ()
+    proxy_epochs: Mapping[str, int] = field(default_factory=dict)
+    policy: Policy = DEFAULT_POLICY
+    approved_epoch: int | None = None
+    lease: LeaseRecord | None = None
+    lease_renewed_ms: int | None = None
+    leased_until_ms: int | None = None
+    lease_granted_until_ms: int | None = None
+
+
+@dataclass(slots=True)
+class Observer:
+    """What an agent remembers from look to look. It is lost with the process: nothing here matters for safety."""
+
+    node: str
+    timeouts: Timeouts
+    thresholds: Thresholds = field(default_factory=Thresholds)
+    local_wal_end: WalPosition | None = None
+    barrier_lsn: Lsn | None = None
+    _is_rewound: bool = False
+    """And has not streamed since."""
+    _first_start_after_rewind_ms: int | None = None
+    """When it was first to start after that."""
+    _synchronous_names: str | None = None
+    _settled_lsn: Lsn | None = None
+    _seen_alive: bool = False
+    _not_streaming_since_ms: int | None = None
+    _restarted_for_streaming: bool = False
+    _stopped_ms: int | None = None
+    _unresponsive_since_ms: int | None = None
+    _unresponsive_stops: int = 0
+    """So often the server was stopped in its silence, and has not answered for long since."""
+    _responsive_since_ms: int | None = None
+    _last_poll_ms: int | None = None
+    _awake_since_ms: int = 0
+    _newest_state_version: ClusterStateVersion = (0, 0)
+    _phase: tuple[int, EpochPhase] | None = None
+    _phase_since_ms: int = 0
+    _progress_ms: int = 0
+    _progress_key: object = None
+    _candidate_states: set[str] = field(default_factory=set)
+    _candidate_replay_lsn: int = 0
+    _electable_since_ms: int | None = None
+    _suspected_since_ms: int | None = None
+    _last_failover_ms: int | None = None
+    _last_streamed_ms: dict[Member, int] = field(default_factory=dict)
+
+    def on_rewound(self) -> None:
+        """The log was taken back; whether that helped is yet to be seen."""
+        self.local_wal_end = self._first_start_after_rewind_ms = None
+        self._is_rewound = True
+
+    def on_starting(self, now_ms: int) -> None:
+        """The server is about to be started."""
+        if self._is_rewound and self._first_start_after_rewind_ms is None:
+            self._first_start_after_rewind_ms = now_ms
+
+    def on_started(self) -> None:
+        """The server was started: what was known of the stopped directory is old."""
+        self.local_wal_end = None
+        self.barrier_lsn = None
+        self._settled_lsn = None
+        if self._not_streaming_since_ms is not None:
+            self._restarted_for_streaming, self._not_streaming_since_ms = True, None
+
+    def on_cloned(self) -> None:
+        """The directory is another one: nothing of the former counts."""
+        self.local_wal_end = None
+        self._reset_rejoin_tracking()
+
+    def _reset_rejoin_tracking(self) -> None:
+        self._first_start_after_rewind_ms = self._not_streaming_since_ms = None
+        self._is_rewound = self._restarted_for_streaming = False
+
+    def on_quorum_configured(self) -> None:
+        """PostgreSQL was told a quorum; commits may still end by the former one until it has been taken."""
+        self._settled_lsn = None
+
+    def observe(self, poll: PollResult) -> Observation:
+        """One look, with everything remembered brought up to date."""
+        self._track_suspension(poll.now_ms)
+        self._track_server(poll)
+        self._track_phase(poll)
+        self._track_streaming(poll)
+        streaming_overdue = self._is_rejoin_overdue(self._not_streaming_since_ms, poll.now_ms)
+        member = self._local_member(poll)
+        o = Observation(
+            now_ms=poll.now_ms,
+            node=self.node,
+            timeouts=self.timeouts,
+            member=member,
+            promised_epoch=poll.persistent_state.epoch if poll.persistent_state else 0,
+            cluster_id=poll.persistent_state.cluster_id if poll.persistent_state else None,
+            persisted_version=(poll.persistent_state.epoch, poll.persistent_state.generation)
+            if poll.persistent_state
+            else (0, 0),
+            server=poll.server,
+            rebuilding=poll.rebuilding,
+            stopped_end_of_wal=self.local_wal_end,
+            stopped_ms=self._stopped_ms,
+            seen_alive=self._seen_alive,
+            unresponsive_since_ms=self._unresponsive_since_ms,
+            max_unresponsive_ms=self._unresponsive_timeout_ms,
+            leader_address=_find_leader_address(poll),
+            is_streaming_stuck=streaming_overdue and not self._restarted_for_streaming,
+            needs_reinit=self._needs_reinit(poll, streaming_overdue=streaming_overdue),
+            barrier_lsn=self.barrier_lsn,
+            quorum_applied_lsn=self._settled_lsn,
+            bootstrap_requested=poll.bootstrapping,
+            cluster_state=poll.cluster_state,
+            cluster_state_revision=poll.cluster_state_revision,
+            state_problem=self._validate_cluster_state(poll),
+            participants=poll.participants,
+            phase_since_ms=self._phase_since_ms,
+            progress_ms=self._progress_ms,
+            last_failover_ms=self._last_failover_ms,
+            peers=poll.peers,
+            health_status=self._assess_leader_health(poll, member),
+            last_streamed_ms=self._last_streamed_ms,
+            proxy_epochs=poll.proxy_epochs,
+            policy=poll.policy,
+            approved_epoch=poll.approved_epoch,
+            lease=poll.lease,
+            lease_renewed_ms=poll.lease_renewed_ms,
+            leased_until_ms=poll.leased_until_ms,
+            lease_granted_until_ms=poll.lease_granted_until_ms,
+        )
+        return self._add_onset_times(o)
+
+    def _validate_cluster_state(self, poll: PollResult) -> ClusterStateProblem | None:
+        problem = _check_cluster_state(poll, self._newest_state_version)
+        if problem is None and poll.cluster_state is not None:
+            self._newest_state_version = poll.cluster_state.version
+        return problem
+
+    def _track_suspension(self, now_ms: int) -> None:
+        """A frozen process, or a suspended machine, has heard nobody meanwhile; that says nothing of the others."""
+        if self._last_poll_ms is not None and now_ms - self._last_poll_ms >= self.timeouts.unreachable_timeout_ms:
+            self._awake_since_ms = now_ms
+        self._last_poll_ms = now_ms
+
+    def _local_member(self, poll: PollResult) -> Member | None:
+        if (
+            poll.persistent_state is None
+            or poll.persistent_state.incarnation is None
+            or poll.server.status is ServerStatus.ABSENT
+        ):
+            return None
+        return Member(self.node, poll.persistent_state.incarnation)
+
+    @property
+    def _unresponsive_timeout_ms(self) -> int:
+        """A standby that is killed for its silence again and again may only be slow: each time it is given longer."""
+        return self.timeouts.hang_timeout_ms << min(self._unresponsive_stops, MAX_TIMEOUT_DOUBLINGS)
+
+    def _track_responsiveness(self, status: ServerStatus, now_ms: int) -> None:
+        if status is ServerStatus.STOPPED and self._unresponsive_since_ms is not None:
+            self._unresponsive_stops += 1
+        unresponsive, responsive = (
+            status is ServerStatus.UNRESPONSIVE,
+            status in (ServerStatus.PRIMARY, ServerStatus.STANDBY),
+        )
+        self._unresponsive_since_ms = (self._unresponsive_since_ms or now_ms) if unresponsive else None
+        self._responsive_since_ms = (self._responsive_since_ms or now_ms) if responsive else None
+        if (
+            self._responsive_since_ms is not None
+            and now_ms - self._responsive_since_ms >= self._unresponsive_timeout_ms
+        ):
+            self._unresponsive_stops = 0
+
+    def _track_server(self, poll: PollResult) -> None:
+        status, now_ms = poll.server.status, poll.now_ms
+        stopped = status is ServerStatus.STOPPED
+        self._stopped_ms = (self._stopped_ms or now_ms) if stopped else None
+        self._track_responsiveness(status, now_ms)
+        if not stopped:
+            self.local_wal_end = None
+        self._seen_alive |= status in (ServerStatus.PRIMARY, ServerStatus.STANDBY)
+        if status is not ServerStatus.PRIMARY:
+            if status is not ServerStatus.UNRESPONSIVE:
+                self.barrier_lsn, self._settled_lsn = None, None
+            self._last_streamed_ms.clear()
+            return
+        for replica in poll.server.replicas:
+            if replica.state == "streaming":
+                self._last_streamed_ms[replica.member] = now_ms
+        if poll.cluster_state is not None:
+            for member in poll.cluster_state.committed.quorum.members:
+                self._last_streamed_ms.setdefault(member, now_ms)
+        if poll.server.synchronous_standby_names != self._synchronous_names:
+            # Whoever changed it, and whether or not we were told that it succeeded: what was settled is not any more.
+            self._synchronous_names = poll.server.synchronous_standby_names
+            self.on_quorum_configured()
+        if self._settled_lsn is None and poll.server.standby_names_applied:
+            self._settled_lsn = poll.server.position.lsn if poll.server.position else None
+
+    def _track_phase(self, poll: PollResult) -> None:
+        cluster_state = poll.cluster_state
+        phase = (cluster_state.epoch, cluster_state.phase) if cluster_state is not None else None
+        if phase != self._phase:
+            if cluster_state is not None and self._phase is not None and cluster_state.phase is EpochPhase.SERVING:
+                self._last_failover_ms = poll.now_ms
+            self._phase, self._phase_since_ms = phase, poll.now_ms
+            self._electable_since_ms = self._suspected_since_ms = None
+            self._candidate_states, self._candidate_replay_lsn = set(), 0
+        if (progress := _candidate_progress(poll)) is not None:
+            # Only new states and new WAL are progress, or a candidate in a crash loop would never time out.
+            self._candidate_states.add(progress[0])
+            self._candidate_replay_lsn = max(self._candidate_replay_lsn, progress[1] or 0)
+        revoked = poll.lease is not None and poll.lease.revoked
+        switchover = cluster_state.switchover_target if cluster_state else None
+        progress_key = (
+            phase,
+            switchover,
+            len(poll.participants),
+            revoked,
+            len(self._candidate_states),
+            self._candidate_replay_lsn,
+        )
+        if progress_key != self._progress_key:
+            self._progress_key, self._progress_ms = progress_key, poll.now_ms
+
+    def _track_streaming(self, poll: PollResult) -> None:
+        if poll.server.streaming:
+            self._reset_rejoin_tracking()
+        elif poll.server.status is ServerStatus.STANDBY:
+            leader = _find_leader_or_candidate(poll.cluster_state)
+            peer = poll.peers.get(leader.node) if leader is not None else None
+            is_primary = (
+                peer is not None and peer.seen_primary_ms is not None and peer.seen_primary_ms == peer.responded_ms
+            )
+            is_primary = is_primary and self._is_peer_responsive(peer, poll.now_ms)
+            attached = (
+                is_primary
+                and poll.server.upstream_host is not None
+                and poll.server.upstream_host == _find_leader_address(poll)
+            )
+            self._not_streaming_since_ms = (self._not_streaming_since_ms or poll.now_ms) if attached else None
+
+    def _needs_reinit(self, poll: PollResult, *, streaming_overdue: bool) -> bool:
+        """Whether a rewind, or a new start, has not helped.
+
+        A standby is given its time from when it is up: before that it replays what the rewind made it replay, from the
+        last checkpoint before the fork, however long that takes. One that is stopped again did not get so far; one that
+        was not to start yet, as epochs came and went meanwhile, has not been tried.
+        """
+        if streaming_overdue and (self._restarted_for_streaming or self._is_rewound):
+            return True
+        return poll.server.status is not ServerStatus.STANDBY and self._is_rejoin_overdue(
+            self._first_start_after_rewind_ms, poll.now_ms
+        )
+
+    def _is_peer_responsive(self, peer: PeerState | None, now_ms: int) -> bool:
+        """Whether the peer still answers: of one that fell silent the last word says nothing of now."""
+        fresh_ms = 2 * self.timeouts.heartbeat_interval_ms + self.timeouts.peer_timeout_ms
+        return peer is not None and peer.responded_ms is not None and now_ms - peer.responded_ms <= fresh_ms
+
+    def _is_rejoin_overdue(self, since_ms: int | None, now_ms: int) -> bool:
+        return since_ms is not None and now_ms - since_ms >= self.timeouts.rejoin_timeout_ms
+
+    def _assess_leader_health(self, poll: PollResult, member: Member | None) -> HealthStatus | None:
+        leader = _find_leader_or_candidate(poll.cluster_state)
+        if leader is None or poll.cluster_state is None:
+            return None
+        epoch = poll.cluster_state.epoch
+        evidence = HealthEvidence(
+            now_ms=poll.now_ms,
+            since_ms=self._phase_since_ms,
+            timeouts=self.timeouts,
+            thresholds=self.thresholds,
+            agent=poll.peers.get(leader.node, PeerState()),
+            sql=poll.probe,
+            local_health=poll.health,
+            proxies=tuple(p for p in poll.proxies if (p.node, p.epoch) == (leader.node, epoch)),
+            standby_has_free_space=self._standby_has_free_space(poll, leader),
+            is_candidate=poll.cluster_state.phase is EpochPhase.PROMOTING,
+            resumed_ms=self._awake_since_ms,
+        )
+        if leader.node == self.node:
+            status = poll.server.status if member == leader else ServerStatus.ABSENT
+            switching_over = poll.cluster_state.switchover_target is not None
+            return assess_local(leader, epoch, status, self._seen_alive, evidence, in_switchover=switching_over)
+        return assess_peer(leader, epoch, evidence)
+
+    def _standby_has_free_space(self, poll: PollResult, leader: Member) -> bool:
+        """Whether somebody who could take over from ``about`` has room on a disk of their own."""
+        health = {name: p.report.health for name, p in poll.peers.items() if p.report is not None}
+        health[self.node] = poll.health
+        following = {name for name, p in poll.peers.items() if p.report is not None and p.report.streaming}
+        if poll.server.streaming:
+            following.add(self.node)
+        others = [health[name] for name in following if name != leader.node]
+        return any_standby_has_free_space(health.get(leader.node), others, self.thresholds)
+
+    def _add_onset_times(self, o: Observation) -> Observation:
+        if o.cluster_state is not None:
+            if is_leader_suspected(o, o.cluster_state) or self._is_failover_stalled(o):
+                self._suspected_since_ms = self._suspected_since_ms or o.now_ms
+            else:
+                self._suspected_since_ms = None
+            if o.cluster_state.phase is EpochPhase.ELECTING and find_best_candidate(o, o.cluster_state) is not None:
+                self._electable_since_ms = self._electable_since_ms or o.now_ms
+        if self._electable_since_ms is None and self._suspected_since_ms is None:
+            return o
+        return replace(
+            o, candidate_ready_since_ms=self._electable_since_ms, suspected_since_ms=self._suspected_since_ms
+        )
+
+    def _is_failover_stalled(self, o: Observation) -> bool:
+        if o.cluster_state is None or o.cluster_state.phase is EpochPhase.SERVING:
+            return False
+        return o.now_ms - o.progress_ms >= min(o.timeouts.election_timeout_ms, o.timeouts.promotion_timeout_ms)
+
+
+def _find_leader_or_candidate(cluster_state: ClusterState | None) -> Member | None:
+    if cluster_state is None:
+        return None
+    return cluster_state.candidate if cluster_state.phase is EpochPhase.PROMOTING else cluster_state.leader
+
+
+def _find_leader_address(poll: PollResult) -> str | None:
+    leader = _find_leader_or_candidate(poll.cluster_state)
+    record = poll.nodes.get(leader.node) if leader is not None else None
+    return None if record is None else f"{record.postgres_host}:{record.postgres_port}"
+
+
+def _candidate_progress(poll: PollResult) -> tuple[str, Lsn | None] | None:
+    if (
+        poll.cluster_state is None
+        or poll.cluster_state.phase is not EpochPhase.PROMOTING
+        or poll.cluster_state.candidate is None
+    ):
+        return None
+    peer = poll.peers.get(poll.cluster_state.candidate.node)
+    if peer is None or peer.report is None:
+        return (poll.server.status, poll.server.replay_lsn)
+    return (peer.report.observed_state, peer.report.replay_lsn)
+
+
+def _check_cluster_state(poll: PollResult, newest: ClusterStateVersion) -> ClusterStateProblem | None:
+    """Why the register cannot be obeyed; ``newest`` is the age of the newest one obeyed so far."""
+    persistent_state, cluster_state = poll.persistent_state, poll.cluster_state
+    if poll.unreadable:
+        return ClusterStateProblem.UNREADABLE
+    if cluster_state is None:
+        if poll.bootstrapping:
+            return None
+        if persistent_state is not None and persistent_state.epoch > 0:
+            return ClusterStateProblem.MISSING
+        return ClusterStateProblem.UNKNOWN_DATA_DIRECTORY if poll.system_identifier is not None else None
+    if persistent_state is not None and persistent_state.cluster_id != cluster_state.cluster_id:
+        return ClusterStateProblem.FOREIGN
+    if poll.system_identifier is not None and poll.system_identifier != cluster_state.system_identifier:
+        return ClusterStateProblem.SYSTEM_ID_MISMATCH
+    if persistent_state is not None and persistent_state.epoch > cluster_state.epoch:
+        return ClusterStateProblem.OLDER_THAN_PROMISED_EPOCH
+    persisted = (persistent_state.epoch, persistent_state.generation) if persistent_state is not None else newest
+    return ClusterStateProblem.OLDER_THAN_SEEN if cluster_state.version < max(newest, persisted) else None

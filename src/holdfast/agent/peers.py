@@ -1,0 +1,182 @@
+"""What peers say of themselves, and what fresh sessions on the primary meet: the evidence of one observer."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import Callable, Collection
+from dataclasses import replace
+from functools import partial
+
+import structlog
+
+from holdfast.agent.probes import PeerClient, SessionProbe
+from holdfast.config.timeouts import Timeouts
+from holdfast.ha.health_evidence import SqlProbeState
+from holdfast.ha.observation import PeerState
+from holdfast.model.cluster_state import Member, NodeRecord
+from holdfast.model.errors import StoredStateError
+from holdfast.model.server_view import ServerStatus
+from holdfast.system.clock import monotonic_ms
+
+log = structlog.get_logger(__name__)
+
+
+class PeerMonitor:
+    """Asks every other node's agent, every heartbeat and on demand."""
+
+    def __init__(
+        self,
+        node: str,
+        timeouts: Timeouts,
+        client: PeerClient,
+        records: Callable[[], dict[str, NodeRecord]],
+        on_update: Callable[[], None],
+    ) -> None:
+        self._node = node
+        self._timeouts = timeouts
+        self._client = client
+        self._records = records
+        self._on_update = on_update
+        self._poll_tasks: dict[str, asyncio.Task[None]] = {}
+        self.states: dict[str, PeerState] = {}
+        self.fast_polling = False
+        """Whether to ask every tick: the one that leads is in trouble, and whoever is late adds to the stall."""
+
+    def poll_all(self) -> None:
+        """Ask every peer that is not being asked already; answers arrive in ``known``."""
+        for name, record in self._records().items():
+            if name != self._node and name not in self._poll_tasks:
+                task = asyncio.create_task(self._poll(name, record.api_url), name=f"ask-{name}")
+                self._poll_tasks[name] = task
+                task.add_done_callback(partial(self._on_poll_done, name))
+
+    def _on_poll_done(self, name: str, task: asyncio.Task[None]) -> None:
+        self._poll_tasks.pop(name, None)
+
+    async def run(self) -> None:
+        """Ask every heartbeat, for ever."""
+        while True:
+            self.poll_all()
+            interval_ms = self._timeouts.loop_interval_ms if self.fast_polling else self._timeouts.heartbeat_interval_ms
+            await asyncio.sleep(interval_ms / 1000)
+
+    async def request_lease_grants(self, voters: Collection[str], leader: Member, epoch: int) -> bool:
+        """Whether every other voter promises this leader to join no epoch for the length of a lease."""
+        records = [self._records().get(name) for name in voters if name != self._node]
+        known = [r for r in records if r is not None]
+        granted = await asyncio.gather(*(self._client.request_lease_grant(r.api_url, leader, epoch) for r in known))
+        return len(known) == len(records) and all(granted)
+
+    async def close(self) -> None:
+        """Release connections."""
+        for task in list(self._poll_tasks.values()):
+            task.cancel()
+        await self._client.close()
+
+    async def _poll(self, name: str, api_url: str) -> None:
+        peer = previous = replace(self.states.get(name, PeerState()), last_poll_succeeded=False)
+        try:
+            peer = await self._fetch_state(previous, api_url)
+        except ConnectionRefusedError:
+            peer = replace(previous, refused_ms=monotonic_ms())
+        except (OSError, TimeoutError, StoredStateError):
+            pass
+        finally:  # whatever went wrong, it has not answered
+            self.states[name] = replace(peer, polled_ms=monotonic_ms())
+        self._on_update()
+
+    async def _fetch_state(self, previous: PeerState, api_url: str) -> PeerState:
+        report = await self._client.fetch_report(api_url)
+        now_ms = monotonic_ms()
+        primary_ms = now_ms if report.status is ServerStatus.PRIMARY else previous.seen_primary_ms
+        return replace(
+            previous, report=report, responded_ms=now_ms, seen_primary_ms=primary_ms, last_poll_succeeded=True
+        )
+
+
+MAX_CONCURRENT_PROBES = 4
+"""Fresh sessions that may be on their way at the same time: one that hangs does not hide the next."""
+
+
+class PrimaryProbe:
+    """Asks the one that leads through a fresh session and through one that is held.
+
+    With only its postmaster frozen, the held one reads and writes while nobody else gets in.
+    """
+
+    def __init__(self, sql_probe: SessionProbe, timeouts: Timeouts) -> None:
+        self._sql_probe = sql_probe
+        self._timeouts = timeouts
+        self._wake = asyncio.Event()
+        self._attempts: list[asyncio.Task[None]] = []
+        self.target: Member | None = None
+        self.result = SqlProbeState()
+
+    def probe_now(self) -> None:
+        """Somebody has met trouble there: do not wait for the next time."""
+        self._wake.set()
+
+    async def run(self, find_leader: Callable[[], NodeRecord | None], on_update: Callable[[], None]) -> None:
+        """Probe whoever leads, for ever."""
+        while True:
+            self._wake.clear()
+            record = find_leader()
+            if record is None:
+                self._cancel_attempts()
+                self.target, self.result = None, SqlProbeState()
+                await self._sql_probe.close()
+            else:
+                if record.member != self.target:
+                    self._cancel_attempts()
+                    self.target, self.result = record.member, SqlProbeState()
+                self._reap()
+                if len(self._attempts) < MAX_CONCURRENT_PROBES:
+                    self._attempts.append(asyncio.create_task(self._probe_new_connection(record, on_update)))
+                await self._probe_existing_connection(record)
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(self._timeouts.probe_interval_ms / 1000):
+                    await self._wake.wait()
+
+    def _reap(self) -> None:
+        """Forget the attempts that are over; one that failed as none should fails here."""
+        finished, self._attempts = [t for t in self._attempts if t.done()], [t for t in self._attempts if not t.done()]
+        for task in finished:
+            task.result()
+
+    def _cancel_attempts(self) -> None:
+        attempts, self._attempts = self._attempts, []
+        for task in attempts:
+            task.cancel()
+
+    async def _probe_new_connection(self, record: NodeRecord, on_update: Callable[[], None]) -> None:
+        """One attempt. A login takes several round trips: what comes late is slow, only what never comes is hung."""
+        started_ms = monotonic_ms()
+        self.result = replace(self.result, attempted_ms=started_ms)
+        try:
+            async with asyncio.timeout(self._timeouts.hang_timeout_ms / 1000):
+                if await self._sql_probe.check_new_connection(record):
+                    now_ms = monotonic_ms()
+                    self.result = replace(self.result, responded_ms=now_ms, latency_ms=now_ms - started_ms)
+        except ConnectionRefusedError:
+            self.result = replace(self.result, refused_ms=monotonic_ms())
+        except (TimeoutError, OSError):
+            pass
+        on_update()
+
+    async def _probe_existing_connection(self, record: NodeRecord) -> None:
+        started_ms = monotonic_ms()
+        try:
+            async with asyncio.timeout(self._timeouts.probe_timeout_ms / 1000):
+                if await self._sql_probe.check_existing_connection(record):
+                    now_ms = monotonic_ms()
+                    self.result = replace(
+                        self.result, persistent_responded_ms=now_ms, persistent_latency_ms=now_ms - started_ms
+                    )
+        except (TimeoutError, OSError):
+            return
+
+    async def close(self) -> None:
+        """Release connections."""
+        self._cancel_attempts()
+        await self._sql_probe.close()

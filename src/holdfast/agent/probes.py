@@ -1,0 +1,232 @@
+"""How an agent reaches others: over HTTP to their agents, with a fresh session to PostgreSQL."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import Callable
+from pathlib import Path
+from typing import Protocol
+
+import aiohttp
+import psycopg
+import structlog
+
+from holdfast.config.timeouts import Timeouts
+from holdfast.model.cluster_state import Member, NodeRecord
+from holdfast.model.errors import StoredStateError
+from holdfast.model.event import HlcTimestamp
+from holdfast.model.node_report import NodeReport
+from holdfast.model.requester import CLOCK_HEADER
+from holdfast.postgres.schema import FIRST_NORMAL_OID
+from holdfast.postgres.session import connect
+
+log = structlog.get_logger(__name__)
+
+_SLOW_LOGIN_S = 0.3
+_LOGIN_WAITS_FOR_LOCK = f"""
+SELECT EXISTS (SELECT FROM pg_lock_status()
+                WHERE NOT granted AND (relation < {FIRST_NORMAL_OID} OR classid = 1262))
+"""
+"""A login locks system catalogs and its database (1262 is pg_database). The query itself locks nothing."""
+
+
+class PeerClient(Protocol):
+    """The way to other agents."""
+
+    async def fetch_report(self, api_url: str) -> NodeReport:
+        """What the agent there says of its node.
+
+        Raises ConnectionRefusedError, OSError or TimeoutError without an answer, RegisterError for one that cannot
+        be read.
+        """
+        ...
+
+    async def request_lease_grant(self, api_url: str, leader: Member, epoch: int) -> bool:
+        """Whether the node there promises this leader to join no epoch for the length of a lease."""
+        ...
+
+    async def close(self) -> None:
+        """Release connections."""
+        ...
+
+
+class SessionProbe(Protocol):
+    """The way to another node's PostgreSQL."""
+
+    async def check_new_connection(self, record: NodeRecord) -> bool:
+        """Whether a fresh session gets an answer there; raises ConnectionRefusedError, or OSError for no way there."""
+        ...
+
+    async def check_existing_connection(self, record: NodeRecord) -> bool:
+        """Whether a session opened there earlier gets an answer; False while there is none. Cancelled, it ends it."""
+        ...
+
+    async def close(self) -> None:
+        """Release connections."""
+        ...
+
+
+class AgentClient:
+    """`PeerClient` over HTTP, with one pool of connections."""
+
+    def __init__(
+        self, timeouts: Timeouts, token: str, on_peer_clock: Callable[[HlcTimestamp], None] = lambda timestamp: None
+    ) -> None:
+        """``saw_clock`` is told what the clocks of those who answer show."""
+        self._timeouts = timeouts
+        self._token = token
+        self._on_peer_clock = on_peer_clock
+        self._session: aiohttp.ClientSession | None = None
+
+    async def fetch_report(self, api_url: str) -> NodeReport:
+        """See `PeerClient.fetch_report`."""
+        try:
+            async with self._get_session().get(f"{api_url}/node") as response:
+                response.raise_for_status()
+                self._update_clock(response)
+                return NodeReport.from_json(await response.read())
+        except aiohttp.ClientConnectorError as error:
+            raise error.os_error from error
+        except aiohttp.ClientError as error:
+            raise OSError(str(error)) from error
+
+    async def request_lease_grant(self, api_url: str, leader: Member, epoch: int) -> bool:
+        """See `PeerClient.request_lease_grant`."""
+        body = {"leader": leader.application_name, "epoch": epoch, "duration_ms": self._timeouts.leader_lease_ms}
+        try:
+            async with self._get_session().post(f"{api_url}/pledge", json=body) as response:
+                self._update_clock(response)
+                return response.status == 200
+        except (aiohttp.ClientError, OSError, TimeoutError):
+            return False
+
+    async def fetch_hot_blocks(self, api_url: str) -> str:
+        """The list of hot blocks of the agent there; raises OSError or TimeoutError."""
+        timeout = aiohttp.ClientTimeout(total=self._timeouts.hang_timeout_ms / 1000)  # it may be long
+        try:
+            async with self._get_session().get(f"{api_url}/hot", timeout=timeout) as response:
+                response.raise_for_status()
+                return await response.text()
+        except aiohttp.ClientError as error:
+            raise OSError(str(error)) from error
+
+    def _update_clock(self, response: aiohttp.ClientResponse) -> None:
+        header = response.headers.get(CLOCK_HEADER)
+        if header is not None:
+            try:
+                self._on_peer_clock(HlcTimestamp.parse(header))
+            except StoredStateError as error:
+                log.debug("clock.unreadable", error=str(error))
+
+    def _get_session(self) -> aiohttp.ClientSession:
+        if self._session is None:
+            timeout = aiohttp.ClientTimeout(total=self._timeouts.peer_timeout_ms / 1000)
+            # The token is sent to public routes too: it exempts the connection from the limits on anonymous peers.
+            headers = {"Authorization": f"Bearer {self._token}"}
+            self._session = aiohttp.ClientSession(timeout=timeout, headers=headers)
+        return self._session
+
+    async def close(self) -> None:
+        """See `PeerClient.close`."""
+        if self._session is not None:
+            session, self._session = self._session, None
+            await session.close()
+
+
+class SqlProbe:
+    """`SessionProbe` that logs in as the replication role: a held session may live on while nobody else gets in."""
+
+    def __init__(self, password_file: Path) -> None:
+        self._password_file = password_file
+        self._kept_connection: tuple[NodeRecord, psycopg.AsyncConnection[tuple[object, ...]]] | None = None
+        self._login_blocked = False
+
+    async def check_new_connection(self, record: NodeRecord) -> bool:
+        """See `SessionProbe.check_new_connection`. The session is kept if none is held yet.
+
+        A login that waits for a lock counts as an answer: VACUUM FULL, REINDEX SYSTEM and CREATE or DROP DATABASE
+        delay logins on a working server. No further login is queued until that wait ends.
+        """
+        if self._login_blocked and await self._find_lock_wait(record):
+            return True
+        login = asyncio.create_task(self._try_login(record))
+        checks = [login]
+        try:
+            await asyncio.wait(checks, timeout=_SLOW_LOGIN_S)
+            if not login.done():
+                checks.append(asyncio.create_task(self._find_lock_wait(record)))
+                await asyncio.wait(checks, return_when=asyncio.FIRST_COMPLETED)
+            if self._login_blocked or await login:
+                return True
+        finally:
+            for check in checks:
+                check.cancel()
+        _, writer = await asyncio.open_connection(record.postgres_host, record.postgres_port)
+        writer.close()
+        return False
+
+    async def check_existing_connection(self, record: NodeRecord) -> bool:
+        """See `SessionProbe.check_existing_connection`."""
+        if self._kept_connection is None or not _is_same_server(self._kept_connection[0], record):
+            await self.close()
+            return False
+        connection = self._kept_connection[1]
+        try:
+            await connection.execute("SELECT 1")
+        except psycopg.Error:
+            await self.close()
+            return False
+        except asyncio.CancelledError:
+            await asyncio.shield(self.close())  # in the middle of a statement it is of no more use
+            raise
+        return True
+
+    async def close(self) -> None:
+        """See `SessionProbe.close`."""
+        kept, self._kept_connection = self._kept_connection, None
+        if kept is not None:
+            await kept[1].close()
+
+    async def _find_lock_wait(self, record: NodeRecord) -> bool:
+        """Ask through the held session whether logins wait for a lock."""
+        self._login_blocked = False
+        if self._kept_connection is not None and _is_same_server(self._kept_connection[0], record):
+            with contextlib.suppress(psycopg.Error):
+                cursor = await self._kept_connection[1].execute(_LOGIN_WAITS_FOR_LOCK.encode())
+                self._login_blocked = await cursor.fetchone() == (True,)
+        return self._login_blocked
+
+    async def _try_login(self, record: NodeRecord) -> bool:
+        connection: psycopg.AsyncConnection[tuple[object, ...]] | None = None
+        try:
+            connection = await connect(
+                host=record.postgres_host,
+                port=record.postgres_port,
+                user="holdfast_replication",
+                password=self._password_file.read_text().strip(),
+                dbname="postgres",
+                application_name="holdfast_probe",
+            )
+            await connection.execute("SELECT 1")
+            if self._kept_connection is None:
+                with contextlib.suppress(psycopg.ProgrammingError):  # fill the catalog caches while no lock is held
+                    await connection.execute(_LOGIN_WAITS_FOR_LOCK.encode())
+            if self._kept_connection is None:
+                self._kept_connection, connection = (record, connection), None
+        except psycopg.Error as error:
+            # The server itself turned the session down (too many of them, say): it answers.
+            return (error.sqlstate is not None or "FATAL" in str(error)) and "starting up" not in str(error)
+        finally:
+            if connection is not None:
+                await connection.close()
+        return True
+
+
+def _is_same_server(first: NodeRecord, second: NodeRecord) -> bool:
+    """Whether both are the same server at the same place."""
+    return (first.member, first.postgres_host, first.postgres_port) == (
+        second.member,
+        second.postgres_host,
+        second.postgres_port,
+    )

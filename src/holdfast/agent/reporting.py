@@ -1,0 +1,90 @@
+"""What an agent tells: its record in the store, and its report to peers and people."""
+
+from __future__ import annotations
+
+from holdfast import __version__
+from holdfast.agent.coordinator import Coordinator
+from holdfast.agent.dcs_cache import DcsCache
+from holdfast.config.settings import NodeSettings
+from holdfast.ha.observation import Observation
+from holdfast.ha.state_table import GoalState, NodeDecision, ObservedState
+from holdfast.model.cluster_state import Member, NodeRecord, NodeState
+from holdfast.model.findings import HealthFinding
+from holdfast.model.node_health import NodeHealth
+from holdfast.model.node_report import CacheReport, NodeReport, ReplicaReport
+from holdfast.model.server_view import ABSENT_SERVER, ServerStatus
+
+NO_INCARNATION = "00000000"
+_STATES = {
+    ServerStatus.STANDBY: NodeState.STANDBY,
+    ServerStatus.PRIMARY: NodeState.PRIMARY,
+    ServerStatus.STARTING: NodeState.STARTING,
+}
+
+
+def build_node_record(settings: NodeSettings, o: Observation | None, epoch: int) -> NodeRecord:
+    """What others need to reach this node. ``epoch``: the one that it leads or follows in; 0 if neither."""
+    state = NodeState.STOPPED
+    if o is not None:
+        state = NodeState.REBUILDING if o.rebuilding else _STATES.get(o.server.status, NodeState.STOPPED)
+    return NodeRecord(
+        member=(o.member if o is not None else None) or Member(settings.node.name, NO_INCARNATION),
+        state=state,
+        epoch=epoch,
+        postgres_host=settings.postgres.host,
+        postgres_port=settings.postgres.port,
+        api_url=f"http://{settings.api.host}:{settings.api.port}",
+    )
+
+
+def build_node_report(
+    node: str,
+    o: Observation | None,
+    decision: NodeDecision | None,
+    dcs_cache: DcsCache,
+    executor: Coordinator,
+    health: NodeHealth | None,
+    system_identifier: str | None,
+    isolated: str | None = None,
+    cache: CacheReport | None = None,
+    findings: tuple[HealthFinding, ...] = (),
+) -> NodeReport:
+    """The node, as its agent last saw it."""
+    server = o.server if o is not None else ABSENT_SERVER
+    local_wal_end = o.stopped_end_of_wal if o is not None else None
+    return NodeReport(
+        node=node,
+        member=o.member if o is not None else None,
+        cluster_id=o.cluster_id if o is not None else None,
+        promised_epoch=o.promised_epoch if o is not None else 0,
+        status=server.status,
+        observed_state=decision.observed_state.value if decision is not None else ObservedState.ABSENT.value,
+        goal_state=decision.goal_state.value if decision is not None else GoalState.AWAIT_CLUSTER.value,
+        rule=decision.rule.id if decision is not None else "",
+        position=local_wal_end or server.position,
+        replay_lsn=server.replay_lsn,
+        history=server.history,
+        upstream=server.upstream_host,
+        streaming=server.streaming,
+        synchronous_standby_names=server.synchronous_standby_names,
+        replicas=tuple(ReplicaReport(r.member, r.state, r.flush_lsn) for r in server.replicas),
+        cluster_epoch=dcs_cache.cluster_state.epoch if dcs_cache.cluster_state is not None else 0,
+        dcs_connected=dcs_cache.connected,
+        health_status=o.health_status if o is not None else None,
+        alarm=executor.alarm,
+        version=__version__,
+        progress=executor.progress,
+        health=health,
+        system_identifier=system_identifier,
+        wait_reason=executor.wait_reason,
+        waiting_ms=_compute_wait_ms(executor, o),
+        isolation_reason=isolated,
+        cache=cache,
+        findings=findings,
+    )
+
+
+def _compute_wait_ms(executor: Coordinator, o: Observation | None) -> int | None:
+    if executor.wait_reason is None or executor.waiting_since_ms is None or o is None:
+        return None
+    return max(0, round(o.now_ms - executor.waiting_since_ms))

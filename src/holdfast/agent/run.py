@@ -1,0 +1,188 @@
+"""Compose one agent, or one witness, and let it live until SIGTERM or SIGINT."""
+
+from __future__ import annotations
+
+import asyncio
+import signal
+from collections.abc import Callable, Coroutine
+from functools import partial
+
+import structlog
+
+from holdfast.agent.crash_reporter import CrashReporter
+from holdfast.agent.dependencies import AgentDependencies
+from holdfast.agent.durability_monitor import DurabilityMonitor
+from holdfast.agent.ha_loop import Agent
+from holdfast.agent.health_checker import HealthChecker
+from holdfast.agent.http_api import AgentApi
+from holdfast.agent.maintenance import UpkeepService
+from holdfast.agent.persistent_state import IdGenerator, PersistentStateFile
+from holdfast.agent.probes import AgentClient, SqlProbe
+from holdfast.agent.role_passwords import RoleRepairService
+from holdfast.agent.witness import Witness
+from holdfast.config.settings import ApiSettings, NodeSettings, WitnessSettings
+from holdfast.dcs.event_log import EventLog
+from holdfast.dcs.interface import Dcs
+from holdfast.forensics.capture.repository import read_captures
+from holdfast.forensics.lost.accounting import read_lost_transaction_reports
+from holdfast.model.dcs_keys import DcsKeys
+from holdfast.model.errors import ConfigurationError, HoldfastError
+from holdfast.outcome.service import OutcomeService
+from holdfast.postgres.installation import find_installation
+from holdfast.postgres.layout import InstanceLayout
+from holdfast.postgres.server import Server
+from holdfast.system.http_server import read_token_file
+from holdfast.tuning.advisor.service import IndexAdvisor
+from holdfast.tuning.prewarm.service import PrewarmService
+from holdfast.tuning.workload.deadlock_service import DeadlockMonitor
+from holdfast.tuning.workload.service import ClassLimitEnforcer
+
+log = structlog.get_logger(__name__)
+
+
+async def run_node(settings: NodeSettings, dcs: Dcs, *, bootstrap: bool) -> None:
+    """Run the agent of one node. Raises ConfigurationError and EnvironmentFault with a message for people.
+
+    ``bootstrap`` lets this node create the cluster if there is none; it never creates a second one.
+    """
+    token = read_token_file(settings.api.token_file, "api.token_file")
+    name = settings.node.name
+    server, version = _create_server(settings)
+    dependencies = AgentDependencies(
+        server=server,
+        dcs=dcs,
+        peer_client=AgentClient(settings.timeouts, token, dcs.clock.observe),
+        sql_probe=SqlProbe(settings.postgres.replication_password_file),
+        state_store=PersistentStateFile(
+            settings.node.state_dir, server.disk, settings.timeouts.agent_statement_timeout_ms
+        ),
+        event_log=EventLog(dcs, settings.node.name, settings.timeouts),
+        id_generator=IdGenerator(),
+        access_control=server,
+    )
+    agent = Agent(settings, dependencies, bootstrap=bootstrap)
+    await agent.prepare()
+    log.info("agent.started", node=settings.node.name, postgresql=version)
+    lost_reports = partial(read_lost_transaction_reports, settings.node.state_dir)
+    keys = DcsKeys(settings.cluster.name)
+    captures = partial(read_captures, server.captures_dir, name)
+    outcomes = OutcomeService(settings.node.name, server, dcs, keys, settings.timeouts, lost_reports, token)
+    control = agent.control
+    advisor = IndexAdvisor(
+        server, dependencies.event_log, settings.timeouts, agent.serves_writes, lambda: control.epoch
+    )
+    limits = ClassLimitEnforcer(
+        server, dependencies.event_log, settings.timeouts, agent.enforces_limits, control.policy, lambda: control.epoch,
+        advisor.on_statement_stopped,
+    )  # fmt: skip
+    deadlocks = DeadlockMonitor(
+        server, dependencies.event_log, settings.timeouts, agent.serves_writes, lambda: control.epoch
+    )
+    roles = RoleRepairService(
+        server, dependencies.event_log, settings.timeouts, control.is_leader, lambda: control.epoch
+    )
+    crashes = CrashReporter(name, server.crashes, dcs, keys, dependencies.event_log, lambda: control.epoch)
+    upkeep = UpkeepService(
+        server.repairs,
+        dependencies.event_log,
+        agent.findings,
+        settings.timeouts,
+        agent.serves_writes,
+        lambda: control.epoch,
+    )
+    client = AgentClient(settings.timeouts, token)
+    prewarm = PrewarmService(
+        name,
+        server.buffer_cache,
+        client,
+        dependencies.event_log,
+        settings.timeouts,
+        control,
+        agent.serves_writes,
+        agent.serves_reads,
+    )
+    health = HealthChecker(settings, agent, dcs, server.sample_health)
+    durability = DurabilityMonitor(server.durability, agent, dependencies.event_log, settings.timeouts)
+    agent.cache_report = lambda: prewarm.report
+    try:
+        sample = server.commit_waits.sample
+        api_args = lost_reports, outcomes, captures, dcs.clock.tick, _load_read_token(settings.api)
+        api = AgentApi(
+            settings.api,
+            token,
+            agent,
+            *api_args,
+            lambda: prewarm.hot_blocks,
+            events=dependencies.event_log.counts,
+            progress=sample,
+        )
+        services = limits, advisor, deadlocks, roles, upkeep, prewarm, health, crashes, durability
+        await _run_until_stopped(agent, api, *(service.run for service in services))
+    finally:
+        await outcomes.close()
+
+
+def _create_server(settings: NodeSettings) -> tuple[Server, str]:
+    """Create the state directory, and return the node's server with its PostgreSQL version."""
+    try:
+        settings.node.state_dir.mkdir(parents=True, exist_ok=True)
+    except OSError as error:
+        raise ConfigurationError(
+            f"node.state_dir: {settings.node.state_dir} cannot be made ({error.strerror}): choose another directory"
+        ) from error
+    name, state_dir, postgres = settings.node.name, settings.node.state_dir, settings.postgres
+    major = InstanceLayout(postgres.data_dir, postgres.socket_dir, None).read_major_version()
+    installation = find_installation(postgres.bin_dir, state_dir / "postgresql", postgres.os_user, major)
+    server = Server(postgres, name, installation, settings.timeouts, state_dir, settings.capture)
+    return server, ".".join(map(str, installation.version))
+
+
+async def run_witness(settings: WitnessSettings, dcs: Dcs) -> None:
+    """Run a witness. Raises ConfigurationError and EnvironmentFault with a message for people."""
+    token = read_token_file(settings.api.token_file, "api.token_file")
+    event_log = EventLog(dcs, settings.witness.name, settings.timeouts)
+    client = AgentClient(settings.timeouts, token, dcs.clock.observe)
+    sql_probe = SqlProbe(settings.witness.replication_password_file)
+    witness = Witness(settings, dcs, client, sql_probe, event_log)
+    log.info("witness.started", name=settings.witness.name)
+    read_token = _load_read_token(settings.api)
+    api = AgentApi(settings.api, token, witness, clock=dcs.clock.tick, read_token=read_token, events=event_log.counts)
+    await _run_until_stopped(witness, api, HealthChecker(settings, witness, dcs).run)
+
+
+async def _run_until_stopped(
+    voter: Agent | Witness, api: AgentApi, *services: Callable[[], Coroutine[object, object, None]]
+) -> None:
+    """Run the voter until it ends, with the optional services ``beside``, which are restarted if they fail."""
+    await api.start()
+    loop = asyncio.get_running_loop()
+    for signal_number in (signal.SIGTERM, signal.SIGINT):
+        loop.add_signal_handler(signal_number, voter.stop)
+    try:
+        async with asyncio.TaskGroup() as group:
+            helper_tasks = [group.create_task(voter.services.run(service)) for service in services]
+            try:
+                await voter.run()
+            finally:
+                for helper in helper_tasks:
+                    helper.cancel()
+    except ExceptionGroup as group:
+        error = _find_expected_error(group)
+        if error is None:
+            raise
+        raise error from group
+    finally:
+        await api.stop()
+
+
+def _find_expected_error(group: BaseExceptionGroup[BaseException]) -> HoldfastError | None:
+    """What can be said to a person of a group of errors: the first one raised on purpose."""
+    for error in group.exceptions:
+        candidate = _find_expected_error(error) if isinstance(error, BaseExceptionGroup) else error
+        if isinstance(candidate, HoldfastError):
+            return candidate
+    return None
+
+
+def _load_read_token(api: ApiSettings) -> str | None:
+    return None if api.read_token_file is None else read_token_file(api.read_token_file, "api.read_token_file")

@@ -1,0 +1,136 @@
+"""A slot for each node on every other one: it keeps log for whoever follows, and lets one connection of a node in."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+
+import structlog
+
+from holdfast.agent.dependencies import LocalServer
+from holdfast.agent.peers import PeerMonitor
+from holdfast.config.timeouts import Timeouts
+from holdfast.dcs.event_log import EventLog
+from holdfast.ha.observation import Observation
+from holdfast.model.cluster_state import EpochPhase
+from holdfast.model.errors import PostgresError
+from holdfast.model.lsn import Lsn
+from holdfast.model.node_report import HealthState
+from holdfast.model.server_view import ServerStatus, WalSender
+from holdfast.system.clock import monotonic_ms
+
+log = structlog.get_logger(__name__)
+_RUNNING = (ServerStatus.STANDBY, ServerStatus.PRIMARY)
+
+
+class SlotManager:
+    """Makes a server's slots after its start, moves a standby's forward, and ends walsenders that hold one in vain.
+
+    A node streams through its slot and through nothing else, so slots are there before anybody may follow: on a standby
+    too, which others follow as soon as it is the candidate.
+    """
+
+    def __init__(
+        self,
+        server: LocalServer,
+        timeouts: Timeouts,
+        peers: PeerMonitor,
+        event_log: EventLog,
+        last_observation: Callable[[], Observation | None],
+    ) -> None:
+        self._server = server
+        self._timeouts = timeouts
+        self._peers = peers
+        self._event_log = event_log
+        self._last_observation = last_observation
+        self._slot_nodes: tuple[str, ...] | None = None
+        """The nodes whose slots were there at the last look."""
+        self._last_check_ms = 0
+        self._walsenders: dict[str, tuple[WalSender, int]] = {}
+        """Each node's walsender, and since when its standby has not been heard."""
+        self._terminated_at_ms: dict[int, int] = {}
+        """Of each walsender that was told to end: when it was told first (monotonic)."""
+
+    def on_server_started(self) -> None:
+        """They have to be looked at again."""
+        self._slot_nodes = None
+
+    async def ensure(self, o: Observation) -> None:
+        """Make those that are missing, and drop those of nodes that are gone; tried again at the next turn."""
+        if o.cluster_state is None or o.server.status not in _RUNNING or self._slot_nodes == o.cluster_state.data_nodes:
+            return
+        await self._create_slots(o.cluster_state.data_nodes)
+
+    async def _create_slots(self, nodes: tuple[str, ...]) -> None:
+        try:
+            await self._server.ensure_slots(nodes)
+            self._slot_nodes, self._last_check_ms = nodes, monotonic_ms()
+        except PostgresError as error:
+            log.warning("slots.failed", error=str(error))
+
+    async def run(self) -> None:
+        """End those that are stale, replace slots that were lost, and move a standby's forward, for ever."""
+        while True:
+            await asyncio.sleep(self._timeouts.heartbeat_interval_ms / 1000)
+            o = self._last_observation()
+            if o is None or self._slot_nodes is None or o.server.status not in _RUNNING:
+                self._walsenders.clear()
+                continue
+            try:
+                if o.server.replicas or self._walsenders:
+                    await self._terminate_stale_walsenders(o)
+                # A slot that is moved cannot be taken at that moment, so none is while others may begin to follow.
+                serving = o.cluster_state is not None and o.cluster_state.phase is EpochPhase.SERVING
+                if serving and monotonic_ms() - self._last_check_ms >= self._timeouts.slot_check_interval_ms:
+                    await self._create_slots(self._slot_nodes)
+                    if o.server.status is ServerStatus.STANDBY:
+                        await self._server.advance_slots(self._peer_positions())
+            except PostgresError as error:
+                log.warning("slots.stuck", error=str(error))
+
+    async def _terminate_stale_walsenders(self, o: Observation) -> None:
+        """End each walsender that hears nothing from a standby which says that it does not stream."""
+        senders = await self._server.list_walsenders()
+        now_ms = monotonic_ms()
+        previous = self._walsenders
+        self._walsenders = {}
+        live_pids = {sender.pid for sender in senders.values()}
+        self._terminated_at_ms = {pid: at_ms for pid, at_ms in self._terminated_at_ms.items() if pid in live_pids}
+        for node, sender in senders.items():
+            previous_sender, since_ms = previous.get(node, (sender, now_ms))
+            self._walsenders[node] = sender, since_ms if sender == previous_sender else now_ms
+        for node, (sender, since_ms) in self._walsenders.items():
+            silent_ms = now_ms - since_ms
+            if silent_ms < self._timeouts.walsender_idle_timeout_ms or not self._reports_not_streaming(node, since_ms):
+                continue
+            if self._should_kill_walsender(sender, o, now_ms):
+                # All that stand still: PostgreSQL waits for the last of its processes before it ends.
+                await self._server.kill_walsender(sender)
+                self._event_log.record("walsender.killed", o.promised_epoch, None, node=node, receive_idle_ms=silent_ms)
+            else:
+                self._terminated_at_ms.setdefault(sender.pid, now_ms)
+                await self._server.terminate_walsender(node, sender)
+                self._event_log.record("walsender.ended", o.promised_epoch, None, node=node, receive_idle_ms=silent_ms)
+
+    def _should_kill_walsender(self, sender: WalSender, o: Observation, now_ms: int) -> bool:
+        """Whether a walsender stands still that every commit waits for.
+
+        To kill it ends the server, so that one of two that stand still is left alone.
+        """
+        terminated_ms = self._terminated_at_ms.get(sender.pid, now_ms)
+        is_overdue = now_ms - terminated_ms >= self._timeouts.walsender_kill_timeout_ms
+        return is_overdue and o.health_status is not None and o.health_status.state is HealthState.REPLICATION_STALLED
+
+    def _reports_not_streaming(self, node: str, since_ms: int) -> bool:
+        """Whether the node has said since then that its standby does not stream."""
+        peer = self._peers.states.get(node)
+        if peer is None or peer.report is None or peer.responded_ms is None or peer.responded_ms <= since_ms:
+            return False
+        return peer.report.status is ServerStatus.STANDBY and not peer.report.streaming
+
+    def _peer_positions(self) -> dict[str, Lsn]:
+        return {
+            name: peer.report.position.lsn
+            for name, peer in self._peers.states.items()
+            if peer.report is not None and peer.report.position is not None
+        }

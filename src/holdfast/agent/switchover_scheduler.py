@@ -1,0 +1,77 @@
+"""Keeps the appointment for a planned switchover: the agent of whoever leads at that time begins it."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Callable
+
+import structlog
+
+from holdfast.agent.dcs_cache import DcsCache
+from holdfast.agent.operator_requests import ClusterControl
+from holdfast.config.timeouts import Timeouts
+from holdfast.dcs.event_log import EventLog
+from holdfast.dcs.interface import Dcs
+from holdfast.model.dcs_keys import DcsKeys
+from holdfast.model.errors import DcsUnavailableError
+from holdfast.model.scheduled_switchover import PlannedSwitchover
+
+log = structlog.get_logger(__name__)
+
+
+class SwitchoverScheduler:
+    """The plan leaves the store before the switchover begins: it is tried once, whatever happens then."""
+
+    def __init__(
+        self,
+        dcs: Dcs,
+        dcs_cache: DcsCache,
+        keys: DcsKeys,
+        timeouts: Timeouts,
+        control: ClusterControl,
+        event_log: EventLog,
+        is_leader: Callable[[], bool],
+        wall_ms: Callable[[], float] = lambda: time.time() * 1000,
+    ) -> None:
+        self._dcs = dcs
+        self._dcs_cache = dcs_cache
+        self._keys = keys
+        self._timeouts = timeouts
+        self._control = control
+        self._event_log = event_log
+        self._is_leader = is_leader
+        self._wall_ms = wall_ms
+
+    async def run(self) -> None:
+        """Look at the clock, for ever."""
+        unconfirmed: PlannedSwitchover | None = None
+        while True:
+            await asyncio.sleep(self._timeouts.loop_interval_ms / 1000)
+            plan = self._dcs_cache.scheduled_switchover
+            if unconfirmed is not None and plan is None:
+                self._record("switchover.missed", unconfirmed, "the store fell silent just when it was due")
+            unconfirmed = None
+            if plan is not None and self._is_leader() and self._wall_ms() >= plan.at_ms:
+                try:
+                    await self._start_switchover(plan)
+                except DcsUnavailableError as error:
+                    log.warning("switchover.delayed", error=str(error))
+                    unconfirmed = plan
+
+    async def _start_switchover(self, plan: PlannedSwitchover) -> None:
+        late_ms = round(self._wall_ms() - plan.at_ms)
+        await self._dcs.delete(self._keys.planned_switchover)
+        self._dcs_cache.scheduled_switchover = None
+        if late_ms > self._timeouts.max_switchover_delay_ms:
+            self._record("switchover.missed", plan, f"it was due {late_ms // 1000} s ago, and nobody led")
+            return
+        started, message = await self._control.switchover(plan.target)
+        if not started:
+            self._record("switchover.refused", plan, message)
+
+    def _record(self, kind: str, plan: PlannedSwitchover, reason: str) -> None:
+        cluster_state = self._dcs_cache.cluster_state
+        self._event_log.record(
+            kind, cluster_state.epoch if cluster_state else 0, None, target=plan.target or "any", reason=reason
+        )

@@ -1,0 +1,219 @@
+"""A voter without PostgreSQL: it watches, judges and coordinates like any agent, and has no data to offer."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+
+import structlog
+
+from holdfast.agent.coordinator import Coordinator
+from holdfast.agent.dcs_cache import DcsCache
+from holdfast.agent.fencing.command import FencingCommand
+from holdfast.agent.findings import HealthFindings
+from holdfast.agent.observer import Observer, PollResult
+from holdfast.agent.operator_requests import ClusterControl
+from holdfast.agent.peers import PeerMonitor, PrimaryProbe
+from holdfast.agent.probes import PeerClient, SessionProbe
+from holdfast.agent.publisher import NodePublisher
+from holdfast.agent.reporting import NO_INCARNATION, build_node_report
+from holdfast.agent.status_changes import HealthStatusRecorder
+from holdfast.config.settings import WitnessSettings
+from holdfast.dcs.event_log import EventLog
+from holdfast.dcs.interface import Dcs
+from holdfast.ha import actions as a
+from holdfast.ha.durability import may_grant_lease
+from holdfast.ha.election import coordinate
+from holdfast.ha.observation import Observation
+from holdfast.model.cluster_state import EpochPhase, Member, NodeRecord, NodeState
+from holdfast.model.dcs_keys import DcsKeys
+from holdfast.model.errors import DcsUnavailableError, PostgresError, ProtocolViolationError, StoredStateError
+from holdfast.model.event import Event
+from holdfast.model.node_report import NodeReport
+from holdfast.model.server_view import ABSENT_SERVER
+from holdfast.system.clock import monotonic_ms
+from holdfast.system.services import OptionalServices
+
+log = structlog.get_logger(__name__)
+
+
+class Witness:
+    """The witness of one site; `run` returns when it was asked to stop."""
+
+    def __init__(
+        self, settings: WitnessSettings, dcs: Dcs, peer_client: PeerClient, sql_probe: SessionProbe, event_log: EventLog
+    ) -> None:
+        name, timeouts = settings.witness.name, settings.timeouts
+        keys = DcsKeys(settings.cluster.name)
+        self._name = name
+        self._settings = settings
+        self._timeouts = timeouts
+        self._wake = asyncio.Event()
+        self._stopping = False
+        self._observer = Observer(name, timeouts, settings.thresholds)
+        self._dcs_cache = DcsCache(dcs, keys, self._wake.set, lambda: self._probe.probe_now())
+        self._peers = PeerMonitor(name, timeouts, peer_client, lambda: self._dcs_cache.nodes, self._wake.set)
+        self._probe = PrimaryProbe(sql_probe, timeouts)
+        self._event_log = event_log
+        self.services = OptionalServices(timeouts)
+        self._publisher = NodePublisher(dcs, keys, timeouts)
+        self._coordinator = Coordinator(dcs, self._dcs_cache, self._peers, keys, event_log)
+        self._fencing = FencingCommand(
+            settings.fencing, settings.cluster.name, name, event_log, timeouts.kill_timeout_ms
+        )
+        self._health_recorder = HealthStatusRecorder(event_log)
+        self.control = ClusterControl(
+            self, dcs, self._dcs_cache, keys, event_log, timeouts, lambda: self._last_observation
+        )
+        self.findings = HealthFindings(event_log, lambda: self.control.epoch)
+        self._last_observation: Observation | None = None
+        self._retry_after_ms = 0
+
+    async def run(self) -> None:
+        """Observe, judge and coordinate until `stop`; raises EnvironmentFault if the store is not heard of at all."""
+        api = self._settings.api
+        member = Member(self._name, NO_INCARNATION)
+        self._publisher.publish(NodeRecord(member, NodeState.WITNESS, 0, "", 0, f"http://{api.host}:{api.port}"))
+        async with asyncio.TaskGroup() as group:
+            helper_tasks = [
+                group.create_task(self._dcs_cache.run()),
+                group.create_task(self._peers.run()),
+                group.create_task(self._probe.run(self._find_leader_record, self._wake.set)),
+                group.create_task(self.services.run(self._event_log.run)),
+                group.create_task(self._publisher.run()),
+            ]
+            try:
+                endpoints, timeout_ms = self._settings.dcs.endpoints, self._timeouts.dcs_startup_timeout_ms
+                await self._dcs_cache.wait_for_dcs(endpoints, timeout_ms, self._wake, lambda: self._stopping)
+                while not self._stopping:
+                    await self._run_iteration()
+                    await self._wait_for_next_iteration()
+            finally:
+                for helper in helper_tasks:
+                    helper.cancel()
+                await self._peers.close()
+                await self._probe.close()
+        await self._fencing.close()
+        await self._event_log.flush()
+        await self._publisher.withdraw()
+
+    def stop(self) -> None:
+        """Ask `run` to return."""
+        self._stopping = True
+        self._wake.set()
+
+    async def _run_iteration(self) -> None:
+        o = self._observer.observe(self._build_poll_result())
+        self._last_observation = o
+        self._peers.fast_polling = o.health_status is not None and o.health_status.is_unhealthy
+        self._health_recorder.record(o.health_status)
+        self._coordinator.begin_iteration()
+        try:
+            coordination = coordinate(o)
+        except ProtocolViolationError as violation:
+            self._coordinator.alarm = str(violation)
+            return
+        self._coordinator.alarm = None
+        if coordination is None or o.now_ms < self._retry_after_ms:
+            return
+        for action in coordination.actions:
+            try:
+                changed = await self._coordinator.execute(action, coordination.rule.id, o)
+            except (DcsUnavailableError, StoredStateError) as error:
+                log.warning("action.failed", action=type(action).__name__, error=str(error))
+                self._retry_after_ms = monotonic_ms() + self._timeouts.min_retry_delay_ms
+                return
+            if changed and isinstance(action, a.OpenEpoch):
+                self._fencing.on_epoch_opened(o)
+
+    def _build_poll_result(self) -> PollResult:
+        dcs_cache = self._dcs_cache
+        return PollResult(
+            now_ms=monotonic_ms(),
+            server=ABSENT_SERVER,
+            system_identifier=None,
+            persistent_state=None,
+            bootstrapping=False,
+            rebuilding=False,
+            cluster_state=dcs_cache.cluster_state,
+            cluster_state_revision=dcs_cache.cluster_state_revision,
+            unreadable=dcs_cache.parse_error is not None,
+            participants=dcs_cache.list_participants(),
+            nodes=dcs_cache.nodes,
+            peers=self._peers.states,
+            probe=self._probe.result,
+            proxies=tuple(dcs_cache.proxies.values()),
+            proxy_epochs=dict(dcs_cache.proxy_epochs),
+            policy=dcs_cache.policy,
+            approved_epoch=dcs_cache.approved_epoch,
+            lease=dcs_cache.lease,
+            lease_renewed_ms=dcs_cache.lease_renewed_ms,
+        )
+
+    async def _wait_for_next_iteration(self) -> None:
+        cluster_state = self._dcs_cache.cluster_state
+        busy = cluster_state is not None and cluster_state.phase is EpochPhase.ELECTING
+        tick_ms = self._timeouts.busy_loop_interval_ms if busy else self._timeouts.loop_interval_ms
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(tick_ms / 1000):
+                await self._wake.wait()
+        self._wake.clear()
+
+    def _find_leader_record(self) -> NodeRecord | None:
+        cluster_state = self._dcs_cache.cluster_state
+        if cluster_state is None:
+            return None
+        leader = cluster_state.candidate if cluster_state.phase is EpochPhase.PROMOTING else cluster_state.leader
+        return self._dcs_cache.nodes.get(leader.node) if leader is not None else None
+
+    # ---- what others are told, and may ask for ----------------------------------------------------------------
+
+    def build_report(self) -> NodeReport:
+        """This voter now."""
+        return build_node_report(
+            self._name,
+            self._last_observation,
+            None,
+            self._dcs_cache,
+            self._coordinator,
+            None,
+            None,
+            findings=self.findings.current,
+        )
+
+    def recent_events(self) -> tuple[Event, ...]:
+        """What this witness noted lately, oldest first."""
+        return tuple(self._event_log.recent)
+
+    @property
+    def observation(self) -> Observation | None:
+        """The input of the latest HA loop iteration; None before the first."""
+        return self._last_observation
+
+    def has_polled(self) -> bool:
+        """Whether there is anything to tell yet."""
+        return self._last_observation is not None
+
+    def serves_writes(self) -> bool:
+        """Never."""
+        return False
+
+    def serves_reads(self) -> bool:
+        """Never."""
+        return False
+
+    def fresh_for_ms(self) -> int:
+        """Never for any time: no primary is here."""
+        return 0
+
+    def is_healthy(self) -> bool:
+        """Whether it can vote."""
+        return self._dcs_cache.connected and self._coordinator.alarm is None
+
+    def grant_lease(self, leader: Member, epoch: int, duration_ms: int) -> bool:
+        """Promise a leader that is cut off from the store to join no epoch: a witness joins none anyway."""
+        return self._last_observation is not None and may_grant_lease(self._last_observation, leader, epoch)
+
+    async def checkpoint(self) -> None:
+        """Raises PostgresError: there is none here to ask."""
+        raise PostgresError("a witness has no PostgreSQL")

@@ -1,0 +1,129 @@
+"""``holdfast parity``: whether the standbys have the primary's rows."""
+
+from __future__ import annotations
+
+from dataclasses import asdict
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+import click
+
+from holdfast.cli.exit_status import EXIT_FAILED, run_async
+from holdfast.cli.output import ProgressBars, directory_option, echo, expand_commands, json_option, print_json
+from holdfast.model.formatting import pluralize
+
+if TYPE_CHECKING:
+    from holdfast.forensics.consistency.operations import ComparisonProgress
+    from holdfast.forensics.consistency.types import ConsistencyReport, TableMismatch
+
+
+@click.command()
+@click.argument("nodes", nargs=-1, metavar="[NODE...]")
+@click.option(
+    "--table", "tables", multiple=True, metavar="DATABASE.SCHEMA.TABLE", help="Only this table; may be repeated."
+)
+@click.option(
+    "--share",
+    type=click.FloatRange(0.01, 1.0),
+    default=0.5,
+    show_default=True,
+    help="How much of a server's time the comparison may take; the rest it pauses.",
+)
+@click.option(
+    "--indexes", is_flag=True, help="Let amcheck go through the standbys' B-trees, too; it must be installed."
+)
+@click.option("--keep-reading", is_flag=True, help="Let clients read from a standby also when its rows differ.")
+@directory_option
+@json_option
+@click.pass_context
+def parity(
+    ctx: click.Context,
+    nodes: tuple[str, ...],
+    tables: tuple[str, ...],
+    share: float,
+    indexes: bool,
+    keep_reading: bool,
+    directory: Path,
+    as_json: bool,
+) -> None:
+    """Compare every row of the standbys with the primary's, while both go on.
+
+    Takes no lock that others would wait for, and no row for different that is only being changed. A standby whose rows
+    differ is named with the table, the blocks and some keys, and taken out of the reads until somebody says
+    `holdfast policy set NODE.readable=true`. Exit status 1 if rows differ, or if
+    PostgreSQL cannot read what it has.
+    """
+    from holdfast.api.requests import record_audit_event
+    from holdfast.forensics.consistency.operations import DutyCycle, compare_standbys, exclude_from_reads
+    from holdfast.sandbox.cluster import LocalCluster
+    from holdfast.system.logging_setup import configure_quiet_logs
+
+    configure_quiet_logs()
+    cluster = LocalCluster.open(directory)
+    bars = ProgressBars(hidden=as_json)
+
+    def show(progress: ComparisonProgress) -> None:
+        bars.show(progress.node, progress.done_blocks, progress.total_blocks)
+
+    async def work() -> tuple[list[ConsistencyReport], list[str]]:
+        try:
+            results = await compare_standbys(
+                cluster, nodes, tables, DutyCycle(share), check_indexes=indexes, progress=show
+            )
+            inconsistent = [] if keep_reading else [parity.node for parity in results if not parity.is_standby_intact]
+            for node in inconsistent:
+                await exclude_from_reads(cluster, node)
+            outcome = "; ".join(_format_summary(parity) for parity in results)
+            await record_audit_event(
+                cluster, "parity.checked", outcome=outcome, holds=all(p.is_consistent for p in results)
+            )
+            return results, inconsistent
+        finally:
+            bars.finish()
+            await cluster.close()
+
+    results, excluded = run_async(work())
+    consistent = all(parity.is_consistent for parity in results)
+    if as_json:
+        print_json({"holds": consistent, "taken_out": excluded, "nodes": [asdict(parity) for parity in results]})
+    else:
+        for result in results:
+            _print_result(result)
+        for node in excluded:
+            echo(
+                expand_commands(f"nobody reads from {node} any more, until `holdfast policy set {node}.readable=true`")
+            )
+    ctx.exit(0 if consistent else EXIT_FAILED)
+
+
+def _print_result(result: ConsistencyReport) -> None:
+    summary = (
+        f"{pluralize(result.rows, 'row')} of {pluralize(result.tables, 'table')} compared in {result.duration_s:.1f} s"
+    )
+    indexes = f", {result.indexes} B-trees checked" if result.indexes else ""
+    echo(f"{_format_summary(result)} (timeline {result.timeline}, replayed {result.replayed_lsn}): {summary}{indexes}")
+    for mismatch in result.mismatches:
+        echo(f"  {_format_mismatch(mismatch)}")
+    for damage in result.corruptions:
+        echo(f"  damaged on {damage.node}: {damage.message}")
+    if result.inconclusive_rows:
+        echo(f"  {pluralize(result.inconclusive_rows, 'row')} were being changed whenever they were looked at")
+    for skipped in result.skipped:
+        echo(f"  not compared: {skipped}")
+
+
+def _format_summary(result: ConsistencyReport) -> str:
+    qualifier = ", as far as it was compared" if result.skipped else ""
+    summary = f"has what {result.primary} has{qualifier}" if result.is_consistent else f"DIFFERS from {result.primary}"
+    return f"{result.node} {summary}"
+
+
+def _format_mismatch(m: TableMismatch) -> str:
+    counts = {"missing": m.missing, "too many": m.extra, "different": m.different}
+    counts_text = ", ".join(f"{count} {word}" for word, count in counts.items() if count)
+    blocks = f"block {m.first_block}" if m.first_block == m.last_block else f"blocks {m.first_block} to {m.last_block}"
+    more = m.missing + m.extra + m.different - len(m.keys)
+    if m.first_key != m.last_key:
+        blocks += f", keys {m.first_key} to {m.last_key}"
+    keys = ", ".join(m.keys) + (f" and {more} more" if more > 0 else "")
+    return f"{m.table}: {counts_text}, in {blocks}: {keys}"

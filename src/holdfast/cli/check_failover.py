@@ -1,0 +1,104 @@
+"""``holdfast forecast``: what the loss of each node would mean now."""
+
+from __future__ import annotations
+
+from dataclasses import asdict
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+import click
+
+from holdfast.cli.connection import run_with_cluster
+from holdfast.cli.exit_status import EXIT_FAILED
+from holdfast.cli.output import directory_option, echo, expand_commands, json_option, print_json
+
+if TYPE_CHECKING:
+    from holdfast.ha.failover_forecast import ClusterForecast, DurationEstimate, FailoverForecast
+    from holdfast.sandbox.cluster import LocalCluster
+
+
+@click.command()
+@directory_option
+@click.option(
+    "--report",
+    "report_dir",
+    type=click.Path(file_okay=False, path_type=Path),
+    default=Path("holdfast-report"),
+    show_default=True,
+    help="Directory of the drills' reports: what they measured under the same settings is the RTO.",
+)
+@json_option
+@click.pass_context
+def forecast(ctx: click.Context, directory: Path, report_dir: Path, as_json: bool) -> None:
+    """Say what would happen if the primary, or a standby, died now; exit status 1 if nobody could take over.
+
+    The same rules that decide in a failover are applied to what the agents report at this moment. Nothing is changed.
+    """
+    from holdfast.ops.failover_check import read_forecast
+
+    prediction = run_with_cluster(
+        directory, lambda cluster: read_forecast(cluster, _estimate_from_drills(cluster, report_dir))
+    )
+    if as_json:
+        print_json(asdict(prediction))
+    else:
+        for line in _format_forecast(prediction):
+            echo(expand_commands(line))
+    ctx.exit(0 if prediction.on_primary_loss.candidate is not None else EXIT_FAILED)
+
+
+def _estimate_from_drills(cluster: LocalCluster, report_dir: Path) -> DurationEstimate | None:
+    """How long writes stalled in drills of a crash under the settings of this cluster."""
+    from holdfast.drill.results.archive import DrillArchive, summarize
+    from holdfast.ha.failover_forecast import DurationEstimate
+
+    for row in summarize(DrillArchive(report_dir.absolute() / "history.jsonl").read_entries()):
+        is_comparable = row.drill == "primary-crash" and row.settings == cluster.settings_hash
+        if is_comparable and row.median_stall_ms is not None and row.worst_stall_ms is not None:
+            count = f"{row.runs} drills" if row.runs > 1 else "one drill"
+            text = f"by {count} of primary-crash under these settings (at worst {row.worst_stall_ms:,.0f} ms)"
+            return DurationEstimate(round(row.median_stall_ms), text)
+    return None
+
+
+def _format_forecast(prediction: ClusterForecast) -> list[str]:
+    if prediction.primary is None:
+        return [prediction.on_primary_loss.reason, *(f"  {o}" for o in prediction.on_primary_loss.blockers)]
+    if prediction.primary_failure is not None:
+        return [
+            f"The primary {prediction.primary} is lost ({prediction.primary_failure}):",
+            *_format_takeover(prediction.on_primary_loss, "  "),
+        ]
+    lines = [f"If the primary {prediction.primary} died now:", *_format_takeover(prediction.on_primary_loss, "  ")]
+    for standby in prediction.on_standby_loss:
+        writes = "writes would go on" if standby.writes_continue else "writes would wait until a standby is back"
+        lines += ["", f"If standby {standby.node} died now: {writes}. If {prediction.primary} died after it:"]
+        lines += _format_takeover(standby.subsequent_failover, "  ")
+    return lines
+
+
+def _format_takeover(takeover: FailoverForecast, indent: str) -> list[str]:
+    if takeover.candidate is None:
+        lines = [f"nobody could take over: {takeover.reason}"]
+    else:
+        lines = [
+            f"candidate  {takeover.candidate}: {takeover.reason}",
+            f"RPO        {_format_rpo(takeover)}",
+            f"RTO        {_format_rto(takeover)}",
+        ]
+    lines += [f"in the way  {obstacle}" for obstacle in takeover.blockers]
+    return [indent + line for line in lines]
+
+
+def _format_rpo(takeover: FailoverForecast) -> str:
+    if takeover.rpo_bytes is None:
+        return "unknown: commits are local, and how far the candidate is behind cannot be told"
+    if takeover.is_async:
+        return f"{takeover.rpo_bytes:,} bytes of log, and what is acknowledged in the last moment: commits are local"
+    return "nothing that was acknowledged is lost"
+
+
+def _format_rto(takeover: FailoverForecast) -> str:
+    if takeover.rto is None:
+        return "unknown: no failover and no drill to go by yet"
+    return f"about {takeover.rto.ms:,} ms {takeover.rto.source}"

@@ -1,0 +1,85 @@
+"""``holdfast recover``: a new register after the store was lost or restored from a backup."""
+
+from __future__ import annotations
+
+import sys
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+import click
+
+from holdfast.cli.exit_status import run_async
+from holdfast.cli.output import StepPrinter, directory_option, expand_commands, json_option, print_json
+
+if TYPE_CHECKING:
+    from holdfast.ops.dcs_rebuild import RebuildProposal
+    from holdfast.sandbox.cluster import LocalCluster
+
+
+@click.command()
+@directory_option
+@click.option("--dry-run", is_flag=True, help="Only say what would be written, and why.")
+@click.option(
+    "--ignore", "ignored", multiple=True, metavar="NODE", help="Go on without this node; what that risks is told first."
+)
+@click.option("--yes", is_flag=True, help="Do not ask.")
+@json_option
+def recover(directory: Path, dry_run: bool, ignored: tuple[str, ...], yes: bool, as_json: bool) -> None:
+    """Build the register anew from what all agents say, when the store has lost it or has an older one.
+
+    Nobody is promoted or stopped until then: agents that find no register, or one that is older than their promise,
+    raise an alarm and touch nothing. The new register opens an epoch above every promise and timeline; the node with
+    the newest log, or one that has all of it, leads in it. Clients wait as in a failover.
+    """
+    from holdfast.sandbox.cluster import LocalCluster
+    from holdfast.system.logging_setup import configure_quiet_logs
+
+    configure_quiet_logs()
+    if not (dry_run or yes) and (as_json or not sys.stdin.isatty()):
+        raise click.UsageError("nobody can be asked here: look with --dry-run first, then say --yes.")
+    run_async(_recover(LocalCluster.open(directory), frozenset(ignored), dry_run=dry_run, yes=yes, as_json=as_json))
+
+
+async def _recover(cluster: LocalCluster, ignored: frozenset[str], *, dry_run: bool, yes: bool, as_json: bool) -> None:
+    from holdfast.ops.dcs_rebuild import apply_rebuild, propose_rebuild
+
+    try:
+        proposal = await propose_rebuild(cluster, ignored)
+        if not as_json:
+            _print_proposal(proposal)
+        if dry_run:
+            _print_result(proposal, as_json, done=False)
+            return
+        if not yes:
+            click.confirm("Write this register?", abort=True)
+        steps = StepPrinter(quiet=as_json)
+        await apply_rebuild(cluster, proposal)
+        steps(f"epoch {proposal.recovery.cluster_state.epoch} is open")
+        await cluster.wait_until_serving(steps)
+        steps("a primary serves")
+        _print_result(proposal, as_json, done=True)
+    finally:
+        await cluster.close()
+
+
+def _print_proposal(proposal: RebuildProposal) -> None:
+    for line in (*([proposal.parse_error] if proposal.parse_error else []), *proposal.recovery.reasons):
+        click.echo(f"  {line}")
+    for risk in proposal.recovery.risks:
+        click.echo(f"  RISK {risk}")
+    click.echo(expand_commands("  the policy is the one that the store has now (see `holdfast policy show`)"))
+
+
+def _print_result(proposal: RebuildProposal, as_json: bool, *, done: bool) -> None:
+    cluster_state = proposal.recovery.cluster_state
+    result: dict[str, Any] = {
+        "done": done,
+        "epoch": cluster_state.epoch,
+        "newest_log": cluster_state.committed.leader.node,
+        "because": list(proposal.recovery.reasons),
+        "risks": list(proposal.recovery.risks),
+    }
+    if as_json:
+        print_json(result)
+    elif not done:
+        click.echo("Nothing was written: leave --dry-run out to do it.")

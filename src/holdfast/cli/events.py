@@ -1,0 +1,108 @@
+"""``holdfast history``: the whole journal, entry by entry."""
+
+from __future__ import annotations
+
+import re
+import time
+from dataclasses import asdict
+from datetime import UTC, datetime
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+import click
+
+from holdfast.cli.connection import run_with_cluster
+from holdfast.cli.output import directory_option, echo, json_option, print_json
+from holdfast.model.quoting import escape_for_terminal
+
+if TYPE_CHECKING:
+    from holdfast.incident.event_filter import EventFilter
+    from holdfast.model.event import Event
+    from holdfast.sandbox.cluster import LocalCluster
+
+_UNITS_S = {"s": 1, "min": 60, "h": 3600, "d": 86_400}
+
+
+def _parse_time_ms(ctx: click.Context, param: click.Parameter, value: str | None) -> float | None:
+    """A moment, in Unix milliseconds: so long ago, or a date and time (UTC if it names no zone)."""
+    if value is None:
+        return None
+    ago = re.fullmatch(r"(\d+)\s*(s|min|h|d)", value)
+    if ago is not None:
+        return (time.time() - int(ago[1]) * _UNITS_S[ago[2]]) * 1000
+    try:
+        parsed = datetime.fromisoformat(value)
+    except ValueError:
+        expected = "a time such as 10min (ago) or 2026-11-30T12:00"
+        raise click.BadParameter(f"{value!r} is not {expected}.", ctx, param) from None
+    return (parsed if parsed.tzinfo is not None else parsed.replace(tzinfo=UTC)).timestamp() * 1000
+
+
+@click.command()
+@click.option(
+    "--since", "since_ms", metavar="TIME", callback=_parse_time_ms, help="From then on: 10min, 2h, or a date."
+)
+@click.option("--until", "until_ms", metavar="TIME", callback=_parse_time_ms, help="Until then.")
+@click.option("--kind", "kinds", metavar="PATTERN", multiple=True, help="Such as epoch.opened or 'capture.*'.")
+@click.option("--host", "sources", metavar="PATTERN", multiple=True, help="Who noted it: n1, or 'proxy *'.")
+@click.option("--people", is_flag=True, help="Only what a person ordered or did: who, and from where.")
+@click.option("--last", metavar="N", type=click.IntRange(1), help="Only the newest so many.")
+@click.option("--follow", is_flag=True, help="Go on with what comes, until Ctrl-C; with --json a line each.")
+@directory_option
+@json_option
+def history(
+    since_ms: float | None,
+    until_ms: float | None,
+    kinds: tuple[str, ...],
+    sources: tuple[str, ...],
+    people: bool,
+    last: int | None,
+    follow: bool,
+    directory: Path,
+    as_json: bool,
+) -> None:
+    """Print every entry of the journal: what happened on which host, and by which rule or whose order.
+
+    Entries of all hosts are in the order of cause and effect, also where clocks differ. The journal keeps the newest
+    10,000; while the store is away it is what the agents that answer remember.
+    """
+    from holdfast.incident.event_filter import EventFilter, filter_events
+
+    event_filter = EventFilter(since_ms, until_ms, kinds, sources, people)
+    if follow:
+        run_with_cluster(directory, lambda cluster: _follow(cluster, event_filter, last, as_json))
+        return
+    from holdfast.ops.failover_check import read_events
+
+    events, from_dcs = run_with_cluster(directory, read_events)
+    matching = filter_events(events, event_filter, last)
+    if as_json:
+        print_json([asdict(event) for event in matching])
+        return
+    for event in matching:
+        echo(_format_line(event))
+    if not matching:
+        echo("There is no such entry.")
+    if not from_dcs:
+        echo("\nThe store does not answer: this is what the agents that answer remember.")
+
+
+async def _follow(cluster: LocalCluster, event_filter: EventFilter, last: int | None, as_json: bool) -> None:
+    from holdfast.incident.event_export import follow_events
+    from holdfast.incident.event_filter import filter_events
+
+    first = True
+    async for events in follow_events(cluster):
+        for event in filter_events(events, event_filter, last if first else None):
+            click.echo(event.to_json() if as_json else escape_for_terminal(_format_line(event)))
+        first = False
+
+
+def _format_line(event: Event) -> str:
+    from holdfast.incident.failover_history import format_event
+
+    at = datetime.fromtimestamp(event.time_ms / 1000, UTC)
+    rule = f"  [{event.rule}]" if event.rule else ""
+    return f"{at:%Y-%m-%d %H:%M:%S}.{at.microsecond // 1000:03}  {event.source:8}  {event.kind:18}  " + (
+        f"{format_event(event)}{rule}"
+    )

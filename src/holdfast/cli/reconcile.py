@@ -1,0 +1,349 @@
+"""``holdfast lost match``: what was lost, held against a ledger of the world outside."""
+
+from __future__ import annotations
+
+import json
+import os
+import time
+from pathlib import Path
+from typing import TYPE_CHECKING, TextIO
+
+import click
+
+from holdfast.cli.connection import run_with_cluster
+from holdfast.cli.exit_status import EXIT_FAILED
+from holdfast.cli.output import directory_option, echo, json_option, print_json
+from holdfast.model.errors import ConfigurationError, HostEnvironmentError
+from holdfast.model.formatting import format_count, pluralize
+
+if TYPE_CHECKING:
+    from holdfast.forensics.reconcile.matcher import ColumnPair
+    from holdfast.forensics.reconcile.operations import ExternalLedger, ReconcileFinding, ReconcileResult
+    from holdfast.forensics.reconcile.rules import ReconcileAction
+    from holdfast.sandbox.cluster import LocalCluster
+
+_MAX_SHOWN = 20
+"""Of each rule; ``--list`` has all of them."""
+_PROGRESS_INTERVAL_S = 2.0
+
+
+@click.command("match")
+@click.option("--ledger", required=True, metavar="FILE|DSN", help="A CSV file, a file of JSON lines, - or a database.")
+@click.option("--query", metavar="SQL", help="What to ask the database for, one row for each entry.")
+@click.option("--table", metavar="DATABASE.SCHEMA.TABLE", help="The table that the ledger is of.")
+@click.option(
+    "--key",
+    "keys",
+    multiple=True,
+    required=True,
+    metavar="COLUMN[=LEDGER_COLUMN]",
+    help="A column that names a row; repeat it if it takes several.",
+)
+@click.option(
+    "--compare",
+    "compared",
+    multiple=True,
+    metavar="COLUMN[=LEDGER_COLUMN]",
+    help="A column, an amount for example, that must be the same; may be repeated.",
+)
+@click.option("--format", "kind", type=click.Choice(["csv", "jsonl"]), help="Of a file whose name does not tell it.")
+@click.option("--delimiter", help="Between the fields of a CSV file; a comma unless the name ends with .tsv.")
+@click.option("--null", default="", help="What stands for NULL in a CSV file; an empty field unless you say otherwise.")
+@click.option(
+    "--sql",
+    "sql_file",
+    type=click.Path(dir_okay=False, path_type=Path),
+    help="Write the script of what to re-apply there.",
+)
+@click.option(
+    "--list",
+    "list_file",
+    type=click.Path(dir_okay=False, path_type=Path),
+    help="Write everything but what needs nothing there, a line of JSON each.",
+)
+@directory_option
+@json_option
+@click.pass_context
+def match(
+    ctx: click.Context,
+    ledger: str,
+    query: str | None,
+    table: str | None,
+    keys: tuple[str, ...],
+    compared: tuple[str, ...],
+    kind: str | None,
+    delimiter: str | None,
+    null: str,
+    sql_file: Path | None,
+    list_file: Path | None,
+    directory: Path,
+    as_json: bool,
+) -> None:
+    """Hold what was lost against a ledger of the world outside: re-apply, refund, look, or ignore.
+
+    The ledger is a file or a query over a connection string; a password comes from PGPASSFILE, PGPASSWORD or a service
+    file. Every entry and every lost row of the table falls under one rule. Values are compared by what they mean. With
+    --sql the transactions to re-apply are written as a script; nothing here runs it. Exit status 1 if something is left
+    to be done, or if a node does not answer: what it lost is missing.
+    """
+    from holdfast.forensics.reconcile.operations import ReconcileRequest
+    from holdfast.forensics.reconcile.operations import reconcile as match_ledger
+    from holdfast.forensics.reconcile.script import write_script
+
+    request = ReconcileRequest(
+        _open_ledger(ledger, query, kind, delimiter, null),
+        table,
+        _parse_column_pairs("--key", keys),
+        _parse_column_pairs("--compare", compared),
+    )
+    progress = _ProgressPrinter(hidden=as_json)
+    with _FindingsFile(list_file) as findings_file:
+
+        async def work(cluster: LocalCluster) -> ReconcileResult:
+            try:
+                return await match_ledger(
+                    cluster, request, lambda finding: findings_file.add(_serialize_finding(finding)), progress.show
+                )
+            finally:
+                progress.finish()
+
+        result = run_with_cluster(directory, work)
+    rolled_back = write_script(sql_file, result) if sql_file is not None else 0
+    if as_json:
+        print_json(_serialize_result(result, sql_file, list_file, rolled_back))
+    else:
+        _print_result(result, request.ledger.name)
+        _print_script_summary(result, sql_file, rolled_back)
+    ctx.exit(EXIT_FAILED if result.unresolved_count or result.unreachable else 0)
+
+
+def _open_ledger(ledger: str, query: str | None, kind: str | None, delimiter: str | None, null: str) -> ExternalLedger:
+    from holdfast.forensics.reconcile.ledger_file import FileLedger
+    from holdfast.forensics.reconcile.ledger_query import QueryLedger, is_dsn
+
+    if not is_dsn(ledger):
+        if query is not None:
+            raise ConfigurationError("--query is for a database: --ledger names a file")
+        return FileLedger(ledger, kind, delimiter, null)
+    if query is None:
+        raise ConfigurationError("--ledger names a database: add --query, a SELECT with a row for each entry")
+    if kind is not None or delimiter is not None:
+        raise ConfigurationError("--format and --delimiter are for a file: --ledger names a database")
+    return QueryLedger(ledger, query)
+
+
+def _parse_column_pairs(option: str, arguments: tuple[str, ...]) -> tuple[ColumnPair, ...]:
+    from holdfast.forensics.reconcile.matcher import ColumnPair
+
+    pairs: list[ColumnPair] = []
+    for text in arguments:
+        column, _, ledger_column = text.partition("=")
+        if not column or text.endswith("="):
+            raise ConfigurationError(f"{option} {text!r}: write COLUMN, or COLUMN=LEDGER_COLUMN if the names differ")
+        if column in (pair.column for pair in pairs):
+            raise ConfigurationError(f"{option} {column}: it is given twice")
+        pairs.append(ColumnPair(column, ledger_column or column))
+    return tuple(pairs)
+
+
+class _ProgressPrinter:
+    """A line now and then, for what takes longer than two seconds."""
+
+    def __init__(self, *, hidden: bool) -> None:
+        self._hidden = hidden
+        self._last_print_s = time.monotonic()
+        self._line_open = False
+
+    def show(self, entries: int, fraction: float | None) -> None:
+        """How far it is."""
+        now_s = time.monotonic()
+        if self._hidden or now_s - self._last_print_s < _PROGRESS_INTERVAL_S:
+            return
+        self._last_print_s, self._line_open = now_s, True
+        done = "" if fraction is None else f", {fraction:.0%} of the ledger"
+        click.echo(f"\r  {format_count(entries)} entries read{done} ", err=True, nl=False)
+
+    def finish(self) -> None:
+        """Leave the last line as it is."""
+        if self._line_open:
+            echo(err=True)
+            self._line_open = False
+
+
+class _FindingsFile:
+    """The file of ``--list``, for its owner's eyes only."""
+
+    def __init__(self, path: Path | None) -> None:
+        self._path = path
+        self._file: TextIO | None = None
+
+    def __enter__(self) -> _FindingsFile:
+        if self._path is not None:
+            try:
+                self._path.unlink(missing_ok=True)
+                descriptor = os.open(self._path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
+            except OSError as error:
+                raise HostEnvironmentError(f"--list {self._path} cannot be written: {error.strerror}") from error
+            self._file = os.fdopen(descriptor, "w", encoding="utf-8")
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        if self._file is not None:
+            self._file.close()
+
+    def add(self, finding: dict[str, object]) -> None:
+        """One line."""
+        if self._file is not None:
+            self._file.write(json.dumps(finding) + "\n")
+
+
+# -- in words ---------------------------------------------------------------------------------------------------------
+
+
+def _print_result(result: ReconcileResult, ledger: str) -> None:
+    from holdfast.forensics.reconcile.matcher import count_by_action
+    from holdfast.forensics.reconcile.rules import RULES, ReconcileAction
+
+    entries, rows = count_by_action(result.entry_counts), count_by_action(result.row_counts)
+    total = sum(result.entry_counts.values()), sum(result.row_counts.values())
+    echo(f"{ledger} against {result.table}: {_format_counts(*total)}")
+    for action in ReconcileAction:
+        if entries[action] or rows[action]:
+            echo(f"  {action.value:14}  {_format_counts(entries[action], rows[action])}")
+    for rule, (action, reason) in RULES.items():
+        if action is not ReconcileAction.NOTHING and rule in result.findings:
+            echo(f"\n{action.value}: {reason} ({rule})")
+            _print_findings(result, rule)
+    for keys, count, label in (
+        (result.duplicate_ledger_keys, result.duplicate_ledger_count, "in the ledger more than once"),
+        (result.duplicate_lost_keys, len(result.duplicate_lost_keys), "lost more than once, inserted each time"),
+    ):
+        if keys:
+            echo(
+                f"\n{label}: {', '.join(_format_key(key) for key in list(keys)[:_MAX_SHOWN])}{_format_overflow(len(keys))}"
+            )
+            if count > len(keys):
+                echo(f"  {format_count(count)} entries in all repeat a key")
+    if not result.is_unique:
+        echo("\nno unique index covers the key: rows that share it cannot be told apart")
+    for gap in result.gaps:
+        echo(f"not everything that was lost is known: {gap}", err=True)
+
+
+def _print_findings(result: ReconcileResult, rule: str) -> None:
+    findings = result.findings[rule]
+    for item in findings[:_MAX_SHOWN]:
+        echo(f"  {_format_finding(result, item)}")
+    count = result.entry_counts[rule] + result.row_counts[rule]
+    if count > _MAX_SHOWN:
+        echo(f"  and {format_count(count - _MAX_SHOWN)} more: --list FILE writes all of them")
+
+
+def _print_script_summary(result: ReconcileResult, sql_file: Path | None, rolled_back: int) -> None:
+    from holdfast.forensics.reconcile.script import format_transaction_ref
+
+    chosen = sorted(result.selection.transactions)
+    if not result.unresolved_count:
+        echo("\nNothing is left to be done.")
+    if chosen:
+        echo(f"\n{pluralize(len(chosen), 'transaction')} to re-apply, each of them whole:")
+    for number in chosen[:_MAX_SHOWN]:
+        ref = result.transactions[number]
+        echo(
+            f"  {format_transaction_ref(ref)}, committed {ref.transaction.committed_at}: {', '.join(ref.transaction.relations)}"
+        )
+        mixed = result.selection.other_actions.get(number, {})
+        if mixed:
+            others = ", ".join(f"{count} to {_format_action(action)}" for action, count in mixed.items())
+            echo(f"    holds other rows of {result.table}, too: {others}")
+        for needed in result.selection.dependencies.get(number, ()):
+            echo(
+                f"    changed further what {format_transaction_ref(result.transactions[needed])} had lost, which is not here"
+            )
+    if len(chosen) > _MAX_SHOWN:
+        echo(f"  and {format_count(len(chosen) - _MAX_SHOWN)} more")
+    if sql_file is not None:
+        echo(f"The script is in {sql_file}: read it, and run it on the primary with psql -f")
+        if rolled_back:
+            echo(f"  {pluralize(rolled_back, 'transaction')} in it ends with ROLLBACK, for you to decide; it says why")
+    elif chosen:
+        echo("Add --sql FILE for the script of them.")
+
+
+def _format_action(action: ReconcileAction) -> str:
+    return {"nothing to do": "leave", "differs": "look at", "review": "look at"}.get(action.value, action.value)
+
+
+def _format_finding(result: ReconcileResult, finding: ReconcileFinding) -> str:
+    from holdfast.forensics.reconcile.script import format_transaction_ref
+
+    if finding.entry is not None:
+        values = ", ".join(f"{name} {'NULL' if v is None else repr(v)}" for name, v in finding.entry.values.items())
+        return f"{finding.entry.position}: {values}"
+    assert finding.transaction is not None
+    ref = result.transactions[finding.transaction]
+    key = "" if finding.key is None else f" of {_format_key(finding.key)}"
+    return f"lost: {finding.change}{key} by {format_transaction_ref(ref)}, committed {ref.transaction.committed_at}"
+
+
+def _format_counts(entries: int, rows: int) -> str:
+    parts = [
+        f"{format_count(count)} {singular if count == 1 else plural_form}"
+        for count, singular, plural_form in ((entries, "entry", "entries"), (rows, "lost row", "lost rows"))
+        if count
+    ]
+    return ", ".join(parts) or "nothing"
+
+
+def _format_key(key: tuple[str, ...]) -> str:
+    return key[0] if len(key) == 1 else f"({', '.join(key)})"
+
+
+def _format_overflow(count: int) -> str:
+    return f" and {count - _MAX_SHOWN} more" if count > _MAX_SHOWN else ""
+
+
+# -- for programs -----------------------------------------------------------------------------------------------------
+
+
+def _serialize_finding(finding: ReconcileFinding) -> dict[str, object]:
+    from holdfast.forensics.reconcile.rules import get_action
+
+    fields: dict[str, object] = {"rule": finding.rule, "verdict": get_action(finding.rule).value, "key": finding.key}
+    if finding.entry is not None:
+        return {**fields, "position": finding.entry.position, "entry": dict(finding.entry.values)}
+    return {**fields, "transaction": finding.transaction, "change": finding.change}
+
+
+def _serialize_result(
+    result: ReconcileResult, sql_file: Path | None, list_file: Path | None, rolled_back: int
+) -> dict[str, object]:
+    from holdfast.forensics.reconcile.matcher import count_by_action
+    from holdfast.forensics.reconcile.operations import MAX_LISTED
+
+    selection = result.selection
+    rules = sorted({*result.entry_counts, *result.row_counts})
+    return {
+        "table": result.table,
+        "left": result.unresolved_count,
+        "entries": count_by_action(result.entry_counts),
+        "rows": count_by_action(result.row_counts),
+        "rules": {rule: {"entries": result.entry_counts[rule], "rows": result.row_counts[rule]} for rule in rules},
+        "found": [_serialize_finding(item) for listed in result.findings.values() for item in listed],
+        "found_at_most": MAX_LISTED,
+        "more_than_once": {"ledger": list(result.duplicate_ledger_keys), "lost": result.duplicate_lost_keys},
+        "key_is_unique": result.is_unique,
+        "gaps": result.gaps,
+        "unreachable": result.unreachable,
+        "transactions": [
+            {
+                "transaction": n, "node": w.report.member.node, "epoch": w.report.timeline, "xid": w.transaction.xid,
+                "committed_at": w.transaction.committed_at, "prepared_gid": w.transaction.prepared_gid,
+                "reapply": n in selection.transactions, "needs": selection.dependencies.get(n, ()),
+            }
+            for n, w in enumerate(result.transactions)
+        ],
+        "sql": None if sql_file is None else str(sql_file.absolute()),
+        "ends_with_rollback": rolled_back,
+        "list": None if list_file is None else str(list_file.absolute()),
+    }  # fmt: skip

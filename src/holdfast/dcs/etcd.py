@@ -1,0 +1,278 @@
+"""The store on etcd: what each request of the contract is in etcd's words."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import itertools
+import secrets
+from collections.abc import AsyncGenerator, AsyncIterator
+from typing import cast
+
+import structlog
+
+from holdfast.config.settings import DcsSettings
+from holdfast.config.timeouts import Timeouts
+from holdfast.dcs.clock import HybridClock
+from holdfast.dcs.etcd_gateway import (
+    NOT_FOUND,
+    RESOURCE_EXHAUSTED,
+    EtcdGateway,
+    EtcdRejectedError,
+    EtcdResponse,
+    JsonObject,
+)
+from holdfast.dcs.etcd_watch import EtcdWatch, build_key_range, encode, parse_entries, read_prefix
+from holdfast.dcs.event_chain import PendingAppends, find_last_links, observe_clocks, parse_head
+from holdfast.dcs.hash_chain import get_head
+from holdfast.dcs.interface import (
+    ABSENT_REVISION,
+    APPENDS_PER_TRIM,
+    MAX_EVENTS,
+    DcsEntry,
+    DcsLease,
+    DcsSnapshot,
+    LeaseExpiredError,
+    WatchEvent,
+)
+from holdfast.model.dcs_keys import DcsKeys
+from holdfast.model.errors import ConfigurationError, DcsUnavailableError, HostEnvironmentError, StoredStateError
+from holdfast.model.event import ChainHead, Event
+
+_TRIM_BATCH = 60
+"""Deletions in one transaction; etcd accepts 128 requests, and each may be another source's last."""
+
+_log = structlog.get_logger(__name__)
+
+
+class EtcdDcs:
+    """`Store` on etcd's JSON gateway.
+
+    Every method raises StoreUnavailable as the contract says. Until the store has worked for the first time, a wrong
+    setting is told as ConfigurationError and an etcd that is too old as EnvironmentFault, also by `watch`.
+    """
+
+    def __init__(
+        self,
+        settings: DcsSettings,
+        cluster: str,
+        timeouts: Timeouts,
+        *,
+        max_events: int = MAX_EVENTS,
+        owner: str | None = None,
+    ) -> None:
+        """Connects with the first request. Raises ConfigurationError for files that cannot be used.
+
+        ``owner`` names the process for the key that carries its clock; None: its writes carry none.
+        """
+        self._max_events = max_events
+        self._gateway = EtcdGateway(settings, timeouts)
+        self._timeouts = timeouts
+        self._keys = DcsKeys(cluster)
+        self._writer_id = secrets.token_hex(4)
+        self._append_counter = itertools.count(1)
+        self._pending_appends = PendingAppends()
+        self._append_lock = asyncio.Lock()
+        self._heads: dict[str, tuple[ChainHead | None, int]] = {}
+        """Of each source that was appended to from here: the head, and its revision."""
+        self._owner = owner
+        self.clock = HybridClock()
+
+    async def server_version(self) -> str:
+        """The version of the etcd in use, such as ``3.5.1``."""
+        response = await self._call("/v3/kv/range", {"key": encode(self._keys.cluster_state), "count_only": True})
+        return self._gateway.get_version(response.endpoint)
+
+    async def get(self, key: str) -> DcsEntry | None:
+        """See `Store.get`."""
+        response = await self._call("/v3/kv/range", {"key": encode(key)})
+        return next(iter(parse_entries(response.body)), None)
+
+    async def list(self, prefix: str) -> DcsSnapshot:
+        """See `Store.list`."""
+        try:
+            return await read_prefix(self._gateway, prefix)
+        except EtcdRejectedError as error:
+            raise _translate_error(error) from error
+
+    async def put(self, key: str, value: bytes, lease: DcsLease | None = None) -> int:
+        """See `Store.put`."""
+        body = {"key": encode(key), "value": encode(value)}
+        if lease is not None:
+            body["lease"] = str(lease.id)
+        if self._owner is None:
+            return (await self._call("/v3/kv/put", body)).revision
+        requests = [*self._build_clock_requests(), {"request_put": body}]
+        return (await self._call("/v3/kv/txn", {"success": requests})).revision
+
+    async def compare_and_swap(self, key: str, value: bytes, expected_revision: int) -> int | None:
+        """See `Store.compare_and_swap`. `ABSENT_REVISION` needs no case of its own: etcd's mod-revision is 0 then, too."""
+        body = _conditional_txn(
+            _compare_revision(key, expected_revision), *self._build_clock_requests(), _put_request(key, value)
+        )
+        response = await self._call("/v3/kv/txn", body, idempotent=False)
+        return response.revision if response.body.get("succeeded") else None
+
+    async def delete(self, key: str) -> None:
+        """See `Store.delete`."""
+        await self._call("/v3/kv/deleterange", {"key": encode(key)})
+
+    async def delete_prefix(self, prefix: str) -> None:
+        """See `Store.delete_prefix`."""
+        await self._call("/v3/kv/deleterange", build_key_range(prefix))
+
+    async def grant_lease(self, ttl_s: int) -> DcsLease:
+        """See `Store.grant_lease`."""
+        response = await self._call("/v3/lease/grant", {"TTL": str(ttl_s)})
+        return DcsLease(int(response.body["ID"]), int(response.body["TTL"]))
+
+    async def keep_alive(self, lease: DcsLease) -> bool:
+        """See `Store.keep_alive`."""
+        response = await self._call("/v3/lease/keepalive", {"ID": str(lease.id)})
+        return int(response.body.get("TTL", 0)) > 0
+
+    async def revoke_lease(self, lease: DcsLease) -> None:
+        """See `Store.revoke_lease`."""
+        try:
+            await self._gateway.call("/v3/lease/revoke", {"ID": str(lease.id)})
+        except EtcdRejectedError as error:
+            if error.code != NOT_FOUND:
+                raise _translate_error(error) from error
+
+    def watch(self, prefix: str) -> AsyncIterator[WatchEvent]:
+        """See `Store.watch`."""
+        return self._watch(prefix)
+
+    async def _watch(self, prefix: str) -> AsyncIterator[WatchEvent]:
+        changes = cast("AsyncGenerator[WatchEvent, None]", EtcdWatch(self._gateway, prefix, self._timeouts).changes())
+        async with contextlib.aclosing(changes):
+            async for change in changes:
+                observe_clocks(self.clock, self._keys, change)
+                yield change
+
+    async def append_event(self, event: Event) -> Event:
+        """See `Store.append_event`. Entry and head are written together, if the head is still the one that is known."""
+        number = next(self._append_counter)
+        name = f"{event.at_ms:015.0f}-{event.source}-{self._writer_id}-{number:08d}"
+        async with self._append_lock:
+            stored = await self._append(event, f"{self._keys.events}{name}")
+        if number % APPENDS_PER_TRIM == 0:
+            await self._trim_event_log()
+        return stored
+
+    async def _append(self, event: Event, key: str) -> Event:
+        head_key = self._keys.event_head(event.source)
+        head, revision = self._heads.get(event.source, (None, ABSENT_REVISION))
+        while True:
+            stored = self._pending_appends.find_committed(event, head)
+            if stored is None:
+                stored = self._pending_appends.seal(event, head)
+                new = get_head(stored)
+                body = _conditional_txn(
+                    _compare_revision(head_key, revision),
+                    _put_request(key, stored.to_json()),
+                    _put_request(head_key, new.to_json()),
+                )
+                on_failure = {"failure": [{"request_range": {"key": encode(head_key)}}]}
+                response = await self._call("/v3/kv/txn", {**body, **on_failure})
+                if not response.body.get("succeeded"):  # another head, or ours already and the answer was lost
+                    current = _get_range_entry(response.body)
+                    head, revision = parse_head(current), ABSENT_REVISION if current is None else current.revision
+                    continue
+                head, revision = new, response.revision
+            self._heads[event.source] = head, revision
+            self._pending_appends.acknowledge(event)
+            return stored
+
+    async def read_events(self, limit: int = 1000) -> tuple[Event, ...]:
+        """See `Store.read_events`. Ordered by create-revision: clocks differ, revisions do not."""
+        if limit <= 0:
+            return ()  # to etcd a limit of 0 is none
+        body = {**build_key_range(self._keys.events), **_sort_options("DESCEND", limit)}
+        events = []
+        for entry in parse_entries((await self._call("/v3/kv/range", body)).body):
+            try:
+                events.append(Event.from_json(entry.value))
+            except StoredStateError as error:
+                _log.warning("event_log.entry_unreadable", key=entry.key, reason=str(error))
+        return tuple(reversed(events))
+
+    async def close(self) -> None:
+        """See `Store.close`."""
+        await self._gateway.close()
+
+    async def _trim_event_log(self) -> None:
+        """Delete the oldest entries beyond the bound. The entry just written is safe whatever happens here."""
+        key_filter = build_key_range(self._keys.events)
+        try:
+            counted = await self._call("/v3/kv/range", {**key_filter, "count_only": True})
+            excess = int(counted.body.get("count", 0)) - self._max_events
+            if excess <= 0:
+                return
+            oldest = parse_entries(
+                (await self._call("/v3/kv/range", {**key_filter, **_sort_options("ASCEND", excess)})).body
+            )
+            for batch in (oldest[i : i + _TRIM_BATCH] for i in range(0, len(oldest), _TRIM_BATCH)):
+                last_removed = find_last_links((entry.key, entry.value) for entry in batch).items()
+                # Only if nobody has dropped them meanwhile: what is kept of the chains' beginnings never goes back.
+                compare = [{"key": encode(key), **_KEY_EXISTS} for _, (key, _) in last_removed]
+                requests = [
+                    *({"request_delete_range": {"key": encode(entry.key)}} for entry in batch),
+                    *(
+                        _put_request(self._keys.event_base(source), base.to_json())
+                        for source, (_, base) in last_removed
+                    ),
+                ]
+                await self._call("/v3/kv/txn", {"compare": compare, "success": requests})
+        except DcsUnavailableError as error:
+            _log.info("event_log.trim_failed", reason=str(error))
+
+    async def _call(self, path: str, body: JsonObject, *, idempotent: bool = True) -> EtcdResponse:
+        try:
+            return await self._gateway.call(path, body, idempotent=idempotent)
+        except EtcdRejectedError as error:
+            raise _translate_error(error) from error
+
+    def _build_clock_requests(self) -> tuple[JsonObject, ...]:
+        if self._owner is None:
+            return ()
+        return (_put_request(self._keys.clock(self._owner), str(self.clock.tick()).encode()),)
+
+
+_KEY_EXISTS: JsonObject = {"target": "VERSION", "result": "GREATER", "version": "0"}
+
+
+def _compare_revision(key: str, revision: int) -> JsonObject:
+    return {"key": encode(key), "target": "MOD", "result": "EQUAL", "mod_revision": str(revision)}
+
+
+def _put_request(key: str, value: bytes) -> JsonObject:
+    return {"request_put": {"key": encode(key), "value": encode(value)}}
+
+
+def _conditional_txn(compare: JsonObject, *requests: JsonObject) -> JsonObject:
+    return {"compare": [compare], "success": list(requests)}
+
+
+def _get_range_entry(response: JsonObject) -> DcsEntry | None:
+    """What the range of a transaction found."""
+    responses = response.get("responses", ())
+    return next((e for r in responses for e in parse_entries(r.get("response_range", {}))), None)
+
+
+def _sort_options(order: str, limit: int) -> JsonObject:
+    return {"sort_target": "CREATE", "sort_order": order, "limit": str(limit)}
+
+
+def _translate_error(error: EtcdRejectedError) -> DcsUnavailableError | HostEnvironmentError | ConfigurationError:
+    """What a refusal means to the caller. None of these has taken effect."""
+    if error.code == NOT_FOUND and "lease" in error.message:
+        return LeaseExpiredError("the lease has ended: grant a new one")
+    if "too large" in error.message or "larger than max" in error.message:
+        return HostEnvironmentError(f"etcd refuses a value of this size (its --max-request-bytes): {error.message}")
+    if error.code == RESOURCE_EXHAUSTED:
+        return DcsUnavailableError(
+            f"etcd refuses writes ({error.message}): if its space is used up, compact and defragment it, "
+            "raise --quota-backend-bytes, then `etcdctl alarm disarm`"
+        )
+    return DcsUnavailableError(f"etcd refuses: {error.message}")

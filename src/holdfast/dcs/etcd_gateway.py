@@ -1,0 +1,501 @@
+"""etcd's JSON gateway over HTTP: endpoints tried in turn, deadlines, TLS, tokens. It knows no keys and no meanings.
+
+Two things about the gateway that shape this file:
+
+- A watch is one HTTP/1.1 exchange whose request body stays open, so that progress can be asked for on it. That needs
+  ``Connection: close`` in the request: otherwise Go's server wants the whole body before it sends the first answer.
+- The header ``Grpc-Metadata-Hasleader`` makes a member that has lost its leader refuse (and end its watches) instead
+  of waiting or, worse, staying silent on the minority's side of a cut network.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import errno
+import json
+import ssl
+from base64 import b64encode
+from collections.abc import AsyncIterator
+from dataclasses import dataclass
+from typing import Any, Self
+
+import aiohttp
+import structlog
+
+from holdfast.config.settings import DcsSettings
+from holdfast.config.timeouts import Timeouts
+from holdfast.dcs.etcd_version import is_supported, parse_version, survives_kill
+from holdfast.model.errors import ConfigurationError, DcsUnavailableError, HoldfastError, HostEnvironmentError
+
+JsonObject = dict[str, Any]
+
+# gRPC status codes, as the gateway shows them
+NOT_FOUND = 5
+PERMISSION_DENIED = 7
+RESOURCE_EXHAUSTED = 8
+FAILED_PRECONDITION = 9
+OUT_OF_RANGE = 11
+_UNAUTHENTICATED = 16
+_INDETERMINATE_CODES = frozenset({1, 2, 4, 10, 13, 14})
+"""Cancelled, unknown, deadline, aborted, internal, unavailable: the request may or may not have taken effect."""
+
+_HEDGEABLE_PATHS = frozenset({"/v3/kv/range", "/v3/lease/keepalive"})
+"""May be asked of two endpoints at the same time: a late answer to one changes nothing that came after it."""
+
+_LIVENESS_REQUEST: JsonObject = {"key": b64encode(b"/holdfast/").decode(), "count_only": True}
+"""Linearizable: a member that is cut off from the others does not answer it."""
+
+_STALE_TOKEN = ("invalid auth token", "revision of auth store is old")
+
+_log = structlog.get_logger(__name__)
+
+
+class EtcdRejectedError(Exception):
+    """etcd answered that it will not do this: it has taken no effect. For this package only."""
+
+    def __init__(self, code: int, message: str) -> None:
+        super().__init__(message)
+        self.code = code
+        self.message = message
+
+
+class StreamBrokenError(Exception):
+    """A watch's stream ended or fell silent. For this package only."""
+
+
+class _EndpointError(Exception):
+    """No usable answer from one endpoint.
+
+    ``reached``: whether the request may have arrived there. ``fault``: what to raise if it never worked anywhere.
+    """
+
+    def __init__(self, reason: str, *, maybe_delivered: bool, setup_error: HoldfastError | None = None) -> None:
+        super().__init__(reason)
+        self.maybe_delivered = maybe_delivered
+        self.setup_error = setup_error
+
+
+@dataclass(frozen=True, slots=True)
+class EtcdResponse:
+    """What etcd answered, and which endpoint did."""
+
+    body: JsonObject
+    endpoint: str
+
+    @property
+    def revision(self) -> int:
+        """The store's revision when it answered."""
+        return int(self.body.get("header", {}).get("revision", 0))
+
+
+class EtcdGateway:
+    """Requests to etcd. Remembers the endpoint that answered last and begins with it."""
+
+    def __init__(self, settings: DcsSettings, timeouts: Timeouts) -> None:
+        """Raises ConfigurationError if certificates or the password cannot be used."""
+        self._settings = settings
+        self._timeouts = timeouts
+        self._endpoints = settings.endpoints
+        self._preferred = 0
+        self._ssl = build_tls_context(settings)
+        self._session: aiohttp.ClientSession | None = None
+        self._versions: dict[str, str] = {}
+        self._last_response_at: dict[str, float] = {}
+        self._token: str | None = None
+        self._token_lock = asyncio.Lock()
+        self._has_succeeded = False
+        self.closed = False
+        if settings.user is not None:
+            self._read_password()
+        elif settings.password_file is not None:
+            raise ConfigurationError("dcs.password_file is set but dcs.user is not: set both, or neither")
+
+    async def call(self, path: str, body: JsonObject, *, idempotent: bool = True) -> EtcdResponse:
+        """POST ``body``; one endpoint after the other until one answers.
+
+        A question goes to the next endpoint also when the one before is slow to answer. What changes something does
+        not: it is sent to an endpoint that has just answered, and, if it is not ``repeatable``, to a second one only
+        if it cannot have reached the first.
+        Raises EtcdRefusal; StoreUnavailable; ConfigurationError or EnvironmentFault if it has never worked so far and
+        that is why.
+        """
+        if path in _HEDGEABLE_PATHS:
+            return await self._call_hedged(path, body)
+        if len(self._endpoints) > 1 and self._is_idle(self._endpoints[self._preferred]):
+            await self._call_hedged("/v3/kv/range", _LIVENESS_REQUEST)
+        failures: list[_EndpointError] = []
+        for endpoint in self._order_endpoints():
+            try:
+                return await self._call_endpoint(endpoint, path, body)
+            except _EndpointError as failure:
+                failures.append(failure)
+                self.rotate_endpoint(endpoint)
+                if failure.maybe_delivered and not idempotent:
+                    break
+        raise self._summarize_errors(failures)
+
+    async def _call_hedged(self, path: str, body: JsonObject) -> EtcdResponse:
+        """Ask one endpoint after the other, a slow one and the next at the same time; the first answer counts."""
+        untried = list(self._order_endpoints())
+        in_flight: dict[asyncio.Task[EtcdResponse], str] = {}
+        failures: list[_EndpointError] = []
+        try:
+            while untried or in_flight:
+                if untried:
+                    endpoint = untried.pop(0)
+                    in_flight[asyncio.create_task(self._call_endpoint(endpoint, path, body))] = endpoint
+                hedge_delay_s = self._timeouts.dcs_hedge_delay_ms / 1000 if untried else None
+                done, _ = await asyncio.wait(in_flight, timeout=hedge_delay_s, return_when=asyncio.FIRST_COMPLETED)
+                for task in done:
+                    endpoint = in_flight.pop(task)
+                    try:
+                        return task.result()
+                    except _EndpointError as failure:
+                        failures.append(failure)
+                        self.rotate_endpoint(endpoint)
+        finally:
+            for task in in_flight:
+                task.cancel()
+            await asyncio.gather(*in_flight, return_exceptions=True)
+        raise self._summarize_errors(failures)
+
+    async def _call_endpoint(self, endpoint: str, path: str, body: JsonObject) -> EtcdResponse:
+        """Raises EtcdRefusal, _Unanswered."""
+        try:
+            async with asyncio.timeout(self._timeouts.dcs_request_timeout_ms / 1000):
+                payload = await self._post_authenticated(endpoint, path, body)
+        except (TimeoutError, aiohttp.ClientError, OSError, _EndpointError) as error:
+            raise self._classify(endpoint, error) from error
+        self._has_succeeded = True
+        self._preferred = self._endpoints.index(endpoint)
+        self._last_response_at[endpoint] = asyncio.get_running_loop().time()
+        return EtcdResponse(payload, endpoint)
+
+    def _order_endpoints(self) -> tuple[str, ...]:
+        """All endpoints, the one in use first."""
+        return self._endpoints[self._preferred :] + self._endpoints[: self._preferred]
+
+    def _is_idle(self, endpoint: str) -> bool:
+        """Whether it has not answered anything of late."""
+        last_response_at = self._last_response_at.get(endpoint)
+        idle_s = self._timeouts.dcs_hedge_delay_ms / 1000
+        return last_response_at is None or asyncio.get_running_loop().time() - last_response_at > idle_s
+
+    def get_version(self, endpoint: str) -> str:
+        """The version of an endpoint that has answered."""
+        return self._versions[endpoint]
+
+    def stream(self, path: str, first_message: JsonObject) -> GatewayStream:
+        """An exchange in both directions with the endpoint in use, to be opened with ``async with``."""
+        return GatewayStream(self, self._endpoints[self._preferred], path, first_message)
+
+    async def open_stream(self, endpoint: str, path: str, outgoing: AsyncIterator[bytes]) -> aiohttp.ClientResponse:
+        """POST a body that stays open; returns with the first answer. Raises StreamBroken; for `GatewayStream`."""
+        headers = {**_build_headers(self._token), "Connection": "close", "Content-Type": "application/json"}
+        unlimited = aiohttp.ClientTimeout(total=None)
+        try:
+            async with asyncio.timeout(self._timeouts.dcs_request_timeout_ms / 1000):
+                response = await self._get_session().post(
+                    endpoint + path, data=outgoing, headers=headers, timeout=unlimited
+                )
+                if response.status == 200:
+                    return response
+                async with response:
+                    raise StreamBrokenError(
+                        f"{endpoint}: {_parse_error(await response.read(), response.status).message}"
+                    )
+        except (TimeoutError, aiohttp.ClientError, OSError) as error:
+            raise StreamBrokenError(str(self._classify(endpoint, error))) from error
+
+    def rotate_endpoint(self, endpoint: str) -> None:
+        """Begin with the next endpoint from now on, if ``endpoint`` is the one in use."""
+        if self._endpoints[self._preferred] == endpoint:
+            self._preferred = (self._preferred + 1) % len(self._endpoints)
+
+    async def close(self) -> None:
+        """Drop all connections. Idempotent."""
+        self.closed = True
+        if self._session is not None:
+            await self._session.close()
+
+    def _get_session(self) -> aiohttp.ClientSession:
+        if self.closed:
+            raise DcsUnavailableError("this store was closed by its owner")
+        if self._session is None:
+            connector = aiohttp.TCPConnector(limit=0, ssl=self._ssl if self._ssl is not None else True)
+            self._session = aiohttp.ClientSession(connector=connector)
+        return self._session
+
+    async def _post_authenticated(self, endpoint: str, path: str, body: JsonObject) -> JsonObject:
+        if endpoint not in self._versions:
+            await self._read_version(endpoint)
+        if self._settings.user is None:
+            return await self._post(endpoint, path, body, None)
+        token = self._token or await self._refresh_token(endpoint, None)
+        try:
+            return await self._post(endpoint, path, body, token)
+        except EtcdRejectedError as rejection:
+            if rejection.code != _UNAUTHENTICATED and not any(text in rejection.message for text in _STALE_TOKEN):
+                raise
+            _log.debug("etcd_token_renewed", endpoint=endpoint, reason=rejection.message)
+        token = await self._refresh_token(endpoint, token)
+        return await self._post(endpoint, path, body, token)
+
+    async def _post(self, endpoint: str, path: str, body: JsonObject, token: str | None) -> JsonObject:
+        async with self._get_session().post(endpoint + path, json=body, headers=_build_headers(token)) as response:
+            raw = await response.read()
+            if response.status != 200:
+                raise self._classify_error_response(endpoint, path, raw, response.status)
+        payload = _parse_json_object(raw)
+        if payload is None:
+            raise _not_etcd_error(endpoint)
+        if "error" in payload:
+            raise self._classify_error_response(endpoint, path, raw, 200)
+        result = payload.get("result", payload)  # a streaming method wraps each of its answers
+        return result if isinstance(result, dict) else {}
+
+    def _classify_error_response(
+        self, endpoint: str, path: str, raw: bytes, status: int
+    ) -> EtcdRejectedError | _EndpointError:
+        """What an error answer means: refused (no effect), or no answer at all."""
+        if status == 404 and _parse_json_object(raw) is None:
+            absent = ConfigurationError(
+                f"{endpoint} (dcs.endpoints) is etcd without its JSON gateway ({path} is not there): "
+                "start it with --enable-grpc-gateway=true"
+            )
+            return _EndpointError(f"{endpoint}: no JSON gateway", maybe_delivered=False, setup_error=absent)
+        rejection = _parse_error(raw, status)
+        if rejection.code in _INDETERMINATE_CODES:
+            return _EndpointError(f"{endpoint}: {rejection.message}", maybe_delivered=True)
+        setup_error = self._find_auth_error(rejection)
+        if setup_error is not None:
+            return _EndpointError(f"{endpoint}: {rejection.message}", maybe_delivered=False, setup_error=setup_error)
+        return rejection
+
+    def _find_auth_error(self, rejection: EtcdRejectedError) -> ConfigurationError | None:
+        user = self._settings.user
+        if "invalid user ID or password" in rejection.message:
+            return ConfigurationError(
+                f"etcd refuses the password of user {user!r}: put the right one into dcs.password_file "
+                f"({self._settings.password_file}), or correct dcs.user"
+            )
+        if "user name is empty" in rejection.message:
+            return ConfigurationError("etcd asks for a user: set dcs.user and dcs.password_file")
+        if "authentication is not enabled" in rejection.message:
+            return ConfigurationError(
+                "dcs.user is set but etcd has no authentication: "
+                "remove dcs.user and dcs.password_file, or run `etcdctl auth enable`"
+            )
+        if rejection.code == PERMISSION_DENIED:
+            return ConfigurationError(
+                f"etcd denies user {user!r} (dcs.user) this: grant it a role with readwrite on the prefix /holdfast/"
+            )
+        return None
+
+    async def _read_version(self, endpoint: str) -> None:
+        """Once for each endpoint, before anything else is asked of it."""
+        async with self._get_session().get(f"{endpoint}/version") as response:
+            payload = _parse_json_object(await response.read())
+        text = str(payload["etcdserver"]) if payload is not None and "etcdserver" in payload else ""
+        version = parse_version(text)
+        if version is None:
+            raise _not_etcd_error(endpoint)
+        if not is_supported(version):
+            setup_error = HostEnvironmentError(
+                f"etcd at {endpoint} (dcs.endpoints) is {text}: Holdfast needs 3.4 or newer"
+            )
+            raise _EndpointError(str(setup_error), maybe_delivered=False, setup_error=setup_error)
+        if not survives_kill(version) and endpoint not in self._versions:
+            _log.warning(
+                "etcd_version_can_lose_data",
+                endpoint=endpoint,
+                version=text,
+                fix="run 3.4.22, 3.5.6 or newer: this one can lose consistency when it is killed",
+            )
+        self._versions[endpoint] = text
+
+    async def _refresh_token(self, endpoint: str, stale: str | None) -> str:
+        async with self._token_lock:
+            if self._token is None or self._token == stale:
+                body = {"name": self._settings.user, "password": self._read_password()}
+                payload = await self._post(endpoint, "/v3/auth/authenticate", body, None)
+                self._token = str(payload["token"])
+            return self._token
+
+    def _read_password(self) -> str:
+        """Read anew for every token, so that a changed password needs no restart."""
+        path = self._settings.password_file
+        if path is None:
+            raise ConfigurationError("dcs.user is set but dcs.password_file is not: set both, or neither")
+        try:
+            password = path.read_text(encoding="utf-8").rstrip("\r\n")
+        except (OSError, UnicodeDecodeError) as error:
+            raise ConfigurationError(f"dcs.password_file cannot be read: {error}") from error
+        if not password:
+            raise ConfigurationError(f"dcs.password_file ({path}) is empty: write the password into it")
+        return password
+
+    def _classify(self, endpoint: str, error: Exception) -> _EndpointError:
+        if isinstance(error, _EndpointError):
+            return error
+        if isinstance(error, TimeoutError):
+            return _EndpointError(
+                f"{endpoint}: no answer in {self._timeouts.dcs_request_timeout_ms} ms", maybe_delivered=True
+            )
+        if isinstance(error, aiohttp.ClientResponseError):  # it speaks, but not HTTP
+            return _not_etcd_error(endpoint)
+        reason = f"{endpoint}: {error or type(error).__name__}"
+        if endpoint not in self._versions and _is_disconnect(error):
+            reason += " (is it http:// or https://?)"
+        return _EndpointError(
+            reason,
+            maybe_delivered=not isinstance(error, aiohttp.ClientConnectorError),
+            setup_error=_find_tls_error(endpoint, error),
+        )
+
+    def _summarize_errors(self, failures: list[_EndpointError]) -> HoldfastError:
+        """A wrong setting is one only as long as nothing has worked; later the world has changed, not the setting."""
+        setup_errors = [failure.setup_error for failure in failures if failure.setup_error is not None]
+        if setup_errors and not self._has_succeeded:
+            return setup_errors[0]
+        reasons = "; ".join(str(failure) for failure in failures)
+        return DcsUnavailableError(f"no etcd endpoint answers (dcs.endpoints): {reasons}")
+
+
+class GatewayStream:
+    """One open exchange: JSON objects out and in. An endpoint that breaks it is turned away."""
+
+    def __init__(self, gateway: EtcdGateway, endpoint: str, path: str, first_message: JsonObject) -> None:
+        self.endpoint = endpoint
+        self._gateway = gateway
+        self._path = path
+        self._response: aiohttp.ClientResponse | None = None
+        self._outgoing: asyncio.Queue[bytes] = asyncio.Queue()
+        self._pending = bytearray()
+        self.send(first_message)
+
+    async def __aenter__(self) -> Self:
+        try:
+            self._response = await self._gateway.open_stream(self.endpoint, self._path, self._body())
+        except StreamBrokenError:
+            self._gateway.rotate_endpoint(self.endpoint)
+            raise
+        return self
+
+    async def __aexit__(self, kind: object, error: BaseException | None, trace: object) -> None:
+        if isinstance(error, StreamBrokenError):
+            self._gateway.rotate_endpoint(self.endpoint)
+        if self._response is not None:
+            self._response.close()
+
+    def send(self, message: JsonObject) -> None:
+        """Send one object; does not wait."""
+        self._outgoing.put_nowait(json.dumps(message).encode() + b"\n")
+
+    async def _body(self) -> AsyncIterator[bytes]:
+        while True:
+            yield await self._outgoing.get()
+
+    async def receive(self, timeout_s: float) -> JsonObject | None:
+        """The next object, or None if none came in time; raises StreamBroken."""
+        assert self._response is not None
+        searched = 0
+        try:
+            async with asyncio.timeout(timeout_s):
+                while (end := self._pending.find(b"\n", searched)) < 0:
+                    searched = len(self._pending)
+                    chunk = await self._response.content.readany()
+                    if not chunk:
+                        raise StreamBrokenError(f"{self.endpoint}: etcd ended the watch")
+                    self._pending += chunk
+        except TimeoutError:
+            return None
+        except (aiohttp.ClientError, OSError, RuntimeError) as error:  # RuntimeError: aiohttp's word for a closed one
+            raise StreamBrokenError(f"{self.endpoint}: {error or type(error).__name__}") from error
+        line = bytes(self._pending[:end])
+        del self._pending[: end + 1]
+        message = _parse_json_object(line) if line else {}
+        if message is None:
+            raise StreamBrokenError(f"{self.endpoint}: not JSON on a watch")
+        if "error" in message:
+            raise StreamBrokenError(f"{self.endpoint}: {_parse_error(line, 200).message}")
+        result = message.get("result", {})
+        return result if isinstance(result, dict) else {}
+
+
+def build_tls_context(settings: DcsSettings) -> ssl.SSLContext | None:
+    """TLS as the settings want it, None without an https endpoint; raises ConfigurationError."""
+    if (settings.cert_file is None) != (settings.key_file is None):
+        absent = "dcs.key_file" if settings.key_file is None else "dcs.cert_file"
+        raise ConfigurationError(f"{absent} is missing: a client certificate needs dcs.cert_file and dcs.key_file")
+    if not any(endpoint.startswith("https://") for endpoint in settings.endpoints):
+        for name in ("ca_file", "cert_file"):
+            if getattr(settings, name) is not None:
+                raise ConfigurationError(f"store.{name} is set but no URL in dcs.endpoints begins with https://")
+        return None
+    try:
+        context = ssl.create_default_context(cafile=settings.ca_file)
+    except OSError as error:  # ssl.SSLError is one
+        raise ConfigurationError(f"dcs.ca_file ({settings.ca_file}) cannot be used: {error}") from error
+    if settings.cert_file is not None:
+        try:
+            context.load_cert_chain(settings.cert_file, settings.key_file)
+        except OSError as error:
+            raise ConfigurationError(
+                f"dcs.cert_file ({settings.cert_file}) with dcs.key_file ({settings.key_file}) cannot be used: {error}"
+            ) from error
+    return context
+
+
+def _build_headers(token: str | None) -> dict[str, str]:
+    headers = {"Grpc-Metadata-Hasleader": "true"}
+    if token is not None:
+        headers["Authorization"] = token
+    return headers
+
+
+def _find_tls_error(endpoint: str, error: Exception) -> ConfigurationError | None:
+    text = str(error).lower()
+    if isinstance(error, aiohttp.ClientConnectorCertificateError):
+        return ConfigurationError(
+            f"the certificate of {endpoint} is not trusted: set dcs.ca_file to the authority that signed it ({error})"
+        )
+    if "certificate required" in text or "bad certificate" in text or "unknown ca" in text:
+        return ConfigurationError(
+            f"{endpoint} does not accept our client certificate: set dcs.cert_file and dcs.key_file "
+            f"to one that etcd's --trusted-ca-file signed ({error})"
+        )
+    if isinstance(error, aiohttp.ClientConnectorSSLError):
+        return ConfigurationError(f"no TLS with {endpoint}: is it https at all? Correct dcs.endpoints ({error})")
+    return None
+
+
+def _is_disconnect(error: Exception) -> bool:
+    """Whether somebody was there and closed the connection, as a server does that wants TLS, or wants none."""
+    if isinstance(error, aiohttp.ClientConnectorError):
+        return error.os_error.errno in (None, errno.ECONNRESET)
+    return isinstance(error, aiohttp.ServerDisconnectedError | ConnectionResetError)
+
+
+def _not_etcd_error(endpoint: str) -> _EndpointError:
+    setup_error = ConfigurationError(
+        f"{endpoint} is not etcd: correct dcs.endpoints (and use https:// if it wants TLS)"
+    )
+    return _EndpointError(str(setup_error), maybe_delivered=False, setup_error=setup_error)
+
+
+def _parse_error(raw: bytes, status: int) -> EtcdRejectedError:
+    payload = _parse_json_object(raw) or {}
+    error = payload.get("error")
+    if isinstance(error, dict):  # how streaming methods say it
+        return EtcdRejectedError(int(error.get("grpc_code") or error.get("code") or 2), str(error.get("message", "")))
+    message = str(payload.get("message") or error or f"HTTP status {status}")
+    return EtcdRejectedError(int(payload.get("code", 14 if status >= 500 else 2)), message)
+
+
+def _parse_json_object(raw: bytes) -> JsonObject | None:
+    try:
+        value = json.loads(raw)
+    except ValueError:
+        return None
+    return value if isinstance(value, dict) else None

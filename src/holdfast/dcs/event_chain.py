@@ -1,0 +1,77 @@
+"""What all stores do alike about the journal and the clocks: links of chains, what trimming leaves, stamps."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+import structlog
+
+from holdfast.dcs.clock import HybridClock
+from holdfast.dcs.hash_chain import get_head, seal
+from holdfast.dcs.interface import DcsEntry, KeyPut, WatchEvent, WatchResync
+from holdfast.model.dcs_keys import DcsKeys
+from holdfast.model.errors import StoredStateError
+from holdfast.model.event import ChainHead, Event, HlcTimestamp
+
+log = structlog.get_logger(__name__)
+
+
+class PendingAppends:
+    """The entries whose writing was begun, until their writer knows that they are kept; by source."""
+
+    def __init__(self) -> None:
+        self._pending: dict[str, tuple[Event, Event]] = {}
+
+    def seal(self, event: Event, head: ChainHead | None) -> Event:
+        """The entry to write."""
+        sealed = seal(event, head)
+        self._pending[event.source] = event, sealed
+        return sealed
+
+    def find_committed(self, event: Event, head: ChainHead | None) -> Event | None:
+        """The entry, if it was written before and only the answer was lost."""
+        original, sealed = self._pending.get(event.source, (None, None))
+        if original == event and sealed is not None and head == get_head(sealed):
+            return sealed
+        return None
+
+    def acknowledge(self, event: Event) -> None:
+        """The writer knows that it is kept."""
+        self._pending.pop(event.source, None)
+
+
+def parse_head(entry: DcsEntry | None) -> ChainHead | None:
+    """The head in the store; one that cannot be read is as good as none: the chain begins anew, and checks tell."""
+    try:
+        return None if entry is None else ChainHead.from_json(entry.value)
+    except StoredStateError as error:
+        log.error("dcs.unreadable", key=entry.key if entry is not None else None, error=str(error))
+        return None
+
+
+def find_last_links(entries: Iterable[tuple[str, bytes]]) -> dict[str, tuple[str, ChainHead]]:
+    """Of entries that leave (oldest first): each source's last link, with its key."""
+    result: dict[str, tuple[str, ChainHead]] = {}
+    for key, raw in entries:
+        try:
+            event = Event.from_json(raw)
+        except StoredStateError:
+            continue
+        if event.link is not None:
+            result[event.source] = key, get_head(event)
+    return result
+
+
+def observe_clocks(clock: HybridClock, keys: DcsKeys, change: WatchEvent) -> None:
+    """Let the clock follow what a watch brings of others' clocks."""
+    entries: tuple[DcsEntry, ...] = ()
+    if isinstance(change, KeyPut):
+        entries = (change.entry,)
+    elif isinstance(change, WatchResync):
+        entries = change.snapshot.entries
+    for entry in entries:
+        if entry.key.startswith(keys.clocks):
+            try:
+                clock.observe(HlcTimestamp.parse(entry.value.decode(errors="replace")))
+            except StoredStateError as error:
+                log.error("dcs.unreadable", key=entry.key, error=str(error))

@@ -1,0 +1,110 @@
+"""Events on their way to the store: written in order, in the background, never in anybody's way."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import Counter, deque
+
+import structlog
+from pydantic import JsonValue
+
+from holdfast.config.timeouts import Timeouts
+from holdfast.dcs.interface import Dcs
+from holdfast.model.errors import DcsUnavailableError
+from holdfast.model.event import Event, HlcTimestamp
+
+log = structlog.get_logger(__name__)
+
+MAX_PENDING_EVENTS = 10_000
+"""While the store is away; beyond it the oldest are dropped from here (the process's own log still has them)."""
+
+RECENT_EVENTS = 500
+"""Of its own, kept in memory: enough for the story of several failovers."""
+
+
+class EventLog:
+    """The journal of one process."""
+
+    def __init__(self, dcs: Dcs, source: str, timeouts: Timeouts) -> None:
+        self._dcs = dcs
+        self._source = source
+        self._timeouts = timeouts
+        self._pending: deque[Event] = deque(maxlen=MAX_PENDING_EVENTS)
+        self.recent: deque[Event] = deque(maxlen=RECENT_EVENTS)
+        """For who asks while the store is away."""
+        self.counts: Counter[str] = Counter()
+        """Events of each kind, since the start."""
+        self._wakeup = asyncio.Event()
+
+    def take_timestamp(self) -> HlcTimestamp:
+        """Now, for `record`: taken before others are told of what is going to be recorded."""
+        return self._dcs.clock.tick()
+
+    def record(
+        self,
+        kind: str,
+        epoch: int,
+        rule: str | None = None,
+        *,
+        timestamp: HlcTimestamp | None = None,
+        **detail: JsonValue,
+    ) -> None:
+        """Note that something happened, now or at the `moment` that is given; returns at once."""
+        event = Event(
+            self._dcs.clock.wall_ms, self._source, kind, epoch, rule, detail, timestamp or self.take_timestamp()
+        )
+        log.info(kind, epoch=epoch, rule=rule, **detail)
+        self._pending.append(event)
+        self.recent.append(event)
+        self.counts[kind] += 1
+        self._wakeup.set()
+
+    async def run(self) -> None:
+        """Write what is recorded, for ever; tries again while the store is away."""
+        while True:
+            await self._wakeup.wait()
+            await self._wait_until_quiet()
+            while self._pending:
+                event = self._pending[0]
+                try:
+                    await self._append(event)
+                except DcsUnavailableError:
+                    await asyncio.sleep(self._timeouts.min_retry_delay_ms / 1000)
+                    continue
+                if self._pending and self._pending[0] is event:
+                    self._pending.popleft()
+            self._wakeup.clear()
+
+    async def _wait_until_quiet(self) -> None:
+        """Events come in crowds, and just when every write to the store is in somebody's way.
+
+        What a person has asked for is written at once: he may look for it.
+        """
+        if any("author" in event.detail for event in self._pending):
+            return
+        now_s = asyncio.get_running_loop().time
+        deadline_s = now_s() + self._timeouts.max_event_flush_delay_ms / 1000
+        self._wakeup.clear()
+        try:
+            while now_s() < deadline_s:
+                async with asyncio.timeout(self._timeouts.event_flush_delay_ms / 1000):
+                    await self._wakeup.wait()
+                self._wakeup.clear()
+        except TimeoutError:
+            pass
+
+    async def flush(self) -> None:
+        """Write what is left, as far as the store answers: for a clean stop."""
+        while self._pending:
+            try:
+                await self._append(self._pending[0])
+            except DcsUnavailableError:
+                return
+            self._pending.popleft()
+
+    async def _append(self, event: Event) -> None:
+        stored = await self._dcs.append_event(event)
+        for i in reversed(range(len(self.recent))):
+            if self.recent[i] is event:
+                self.recent[i] = stored
+                break

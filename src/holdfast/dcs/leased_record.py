@@ -1,0 +1,84 @@
+"""One record of a process in the store, kept under a lease: it leaves when the process does."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable
+
+import structlog
+
+from holdfast.config.timeouts import Timeouts
+from holdfast.dcs.interface import Dcs, DcsLease, LeaseExpiredError
+from holdfast.model.errors import DcsUnavailableError
+
+log = structlog.get_logger(__name__)
+
+
+class LeasedRecord:
+    """Publishes the newest record and renews its lease; nobody waits for it."""
+
+    def __init__(
+        self, dcs: Dcs, timeouts: Timeouts, before_write: Callable[[bool], Awaitable[None]] | None = None
+    ) -> None:
+        """``first`` is awaited before each write, and told whether the lease is a new one."""
+        self._before_write = before_write
+        self._dcs = dcs
+        self._timeouts = timeouts
+        self._desired: tuple[str, bytes] | None = None
+        self._changed = asyncio.Event()
+        self._lease: DcsLease | None = None
+        self._renew_s = timeouts.node_lease_s / 3
+        self._renew_at_s = 0.0
+
+    def publish(self, key: str, value: bytes) -> None:
+        """Say this from now on; returns at once."""
+        if (key, value) != self._desired:
+            self._desired = key, value
+            self._changed.set()
+
+    async def run(self) -> None:
+        """Write changes and renew the lease, for ever."""
+        while True:
+            try:
+                async with asyncio.timeout_at(self._renew_at_s):
+                    await self._changed.wait()
+            except TimeoutError:
+                pass
+            try:
+                await self._sync()
+            except DcsUnavailableError as error:
+                log.debug("record.publish_failed", error=str(error))
+                await asyncio.sleep(self._timeouts.min_retry_delay_ms / 1000)
+
+    async def withdraw(self) -> None:
+        """Take the record back: for a clean stop."""
+        if self._lease is not None:
+            try:
+                await self._dcs.revoke_lease(self._lease)
+            except DcsUnavailableError as error:
+                log.debug("record.withdraw_failed", error=str(error))
+
+    async def _sync(self) -> None:
+        """Write what has changed, and renew the lease when that is due: not for each change, which come in crowds."""
+        now_s = asyncio.get_running_loop().time()
+        if now_s >= self._renew_at_s:
+            if self._lease is not None and not await self._dcs.keep_alive(self._lease):
+                self._lease = None
+            self._renew_at_s = now_s + self._renew_s
+        if self._desired is None:
+            return
+        is_new_lease = self._lease is None
+        if self._before_write is not None:
+            await self._before_write(is_new_lease)
+        if self._lease is None:
+            self._lease = await self._dcs.grant_lease(self._timeouts.node_lease_s)
+        if is_new_lease or self._changed.is_set():
+            key, value = self._desired
+            self._changed.clear()
+            try:
+                await self._dcs.put(key, value, self._lease)
+            except DcsUnavailableError as error:
+                self._changed.set()
+                if isinstance(error, LeaseExpiredError):
+                    self._lease = None
+                raise

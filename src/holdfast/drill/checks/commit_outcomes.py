@@ -1,0 +1,160 @@
+"""Whether clients are told the truth about their commits: what each was told of a row, against the final data."""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+from collections import Counter
+from collections.abc import Iterator
+from contextlib import suppress
+from dataclasses import dataclass, field
+from enum import StrEnum
+
+import psycopg
+
+from holdfast.config.timeouts import DrillTimeouts
+from holdfast.drill.load.client import Connection, connect
+
+COMMITTED_NO_RESULT_SQLSTATE = "VC001"
+TABLE = "holdfast_truths"
+
+
+class WriteMode(StrEnum):
+    """How a client writes a row."""
+
+    SIMPLE_BLOCK = "simple_block"
+    """BEGIN, INSERT, COMMIT by the simple protocol."""
+    EXTENDED_BLOCK = "extended_block"
+    """The same by the extended one."""
+    AUTOCOMMIT_RETURNING = "autocommit_returning"
+    """An INSERT with parameters that returns a row, outside of a block."""
+    AUTOCOMMIT = "autocommit"
+    """An INSERT without parameters, outside of a block."""
+
+
+class ReportedOutcome(StrEnum):
+    """What a client was told of its row."""
+
+    COMMITTED = "committed"
+    COMMITTED_NO_RESULT = "committed, without the answer"
+    ROLLED_BACK = "rolled back, safe to retry"
+    NOT_EXECUTED = "not executed, or undone before it was to be committed"
+    UNKNOWN = "unknown"
+    CONNECTION_LOST = "nothing: the connection broke"
+
+    @property
+    def row_expected(self) -> bool | None:
+        """Whether the row has to be there; None: nobody said."""
+        if self in (ReportedOutcome.UNKNOWN, ReportedOutcome.CONNECTION_LOST):
+            return None
+        return self in (ReportedOutcome.COMMITTED, ReportedOutcome.COMMITTED_NO_RESULT)
+
+
+@dataclass(frozen=True, slots=True)
+class CommitCheckResult:
+    """``lies``: rows of which the opposite was told; ``told`` counts all."""
+
+    mismatches: tuple[str, ...]
+    outcomes: Counter[ReportedOutcome]
+    by_mode: dict[WriteMode, Counter[ReportedOutcome]]
+
+    @property
+    def unknown(self) -> int:
+        """Clients that nobody could tell."""
+        return self.outcomes[ReportedOutcome.UNKNOWN] + self.outcomes[ReportedOutcome.CONNECTION_LOST]
+
+
+@dataclass(slots=True)
+class CommitOutcomeChecker:
+    """Writers through the proxy, each with one connection, as fast as they are answered."""
+
+    dsn: str
+    writers: int
+    outcomes: dict[int, tuple[WriteMode, ReportedOutcome]] = field(default_factory=dict)
+    _numbers: Iterator[int] = field(default_factory=lambda: itertools.count(1))
+    _tasks: list[asyncio.Task[None]] = field(default_factory=list)
+    _stopping: asyncio.Event = field(default_factory=asyncio.Event)
+
+    async def start(self) -> None:
+        """Make the table, and let them write. Raises psycopg.Error."""
+        async with await connect(self.dsn, "holdfast_truths", DrillTimeouts()) as connection:
+            await connection.execute(f"DROP TABLE IF EXISTS {TABLE}".encode())
+            await connection.execute(f"CREATE TABLE {TABLE} (id bigint PRIMARY KEY)".encode())
+        modes = itertools.cycle(WriteMode)
+        self._tasks = [asyncio.create_task(self._write(next(modes), n)) for n in range(self.writers)]
+
+    async def stop(self) -> None:
+        """Wait for what is under way."""
+        self._stopping.set()
+        await asyncio.gather(*self._tasks)
+
+    async def check(self) -> CommitCheckResult:
+        """Compare what was told with what is there. Raises psycopg.Error."""
+        async with await connect(self.dsn, "holdfast_truths", DrillTimeouts()) as connection:
+            cursor = await connection.execute(f"SELECT id FROM {TABLE}".encode())
+            stored_ids = {int(str(row[0])) for row in await cursor.fetchall()}
+        mismatches = [
+            f"row {number} ({mode}): told {outcome.value!r}, and it is {'' if number in stored_ids else 'not '}there"
+            for number, (mode, outcome) in self.outcomes.items()
+            if outcome.row_expected not in (None, number in stored_ids)
+        ]
+        mismatches += [f"row {number} is there, and nobody wrote it" for number in stored_ids - self.outcomes.keys()]
+        by_mode: dict[WriteMode, Counter[ReportedOutcome]] = {mode: Counter() for mode in WriteMode}
+        for mode, outcome in self.outcomes.values():
+            by_mode[mode][outcome] += 1
+        return CommitCheckResult(tuple(mismatches), sum(by_mode.values(), Counter()), by_mode)
+
+    async def _write(self, mode: WriteMode, number: int) -> None:
+        connection: Connection | None = None
+        while not self._stopping.is_set():
+            if connection is None or connection.closed:
+                try:
+                    connection = await connect(self.dsn, f"holdfast_truths_{mode}{number}", DrillTimeouts())
+                except psycopg.Error:
+                    await asyncio.sleep(0.1)
+                    continue
+            row = next(self._numbers)
+            self.outcomes[row] = mode, ReportedOutcome.CONNECTION_LOST
+            self.outcomes[row] = mode, await _write_row(connection, mode, row)
+        if connection is not None:
+            await connection.close()
+
+
+async def _write_row(connection: Connection, mode: WriteMode, row: int) -> ReportedOutcome:
+    committing = mode in (WriteMode.AUTOCOMMIT_RETURNING, WriteMode.AUTOCOMMIT)
+    try:
+        if committing:
+            await _insert(connection, mode, row)
+            return ReportedOutcome.COMMITTED
+        await connection.execute("BEGIN")
+        await _insert(connection, mode, row)
+        committing = True
+        status = (await connection.execute("COMMIT", prepare=mode is WriteMode.EXTENDED_BLOCK)).statusmessage
+        return ReportedOutcome.COMMITTED if status == "COMMIT" else ReportedOutcome.ROLLED_BACK
+    except psycopg.Error as error:
+        if not connection.closed and not committing:
+            with suppress(psycopg.Error):
+                await connection.execute("ROLLBACK")
+        return _classify_error(error, closed=connection.closed, committing=committing)
+
+
+async def _insert(connection: Connection, mode: WriteMode, row: int) -> None:
+    if mode is WriteMode.SIMPLE_BLOCK or mode is WriteMode.AUTOCOMMIT:
+        await connection.execute(f"INSERT INTO {TABLE} VALUES ({row})".encode())
+        return
+    cursor = await connection.execute(f"INSERT INTO {TABLE} VALUES (%s) RETURNING id".encode(), (row,))
+    assert await cursor.fetchone() == (row,)
+
+
+def _classify_error(error: psycopg.Error, *, closed: bool, committing: bool) -> ReportedOutcome:
+    match error.sqlstate:
+        case "40001":
+            return ReportedOutcome.ROLLED_BACK
+        case "08007":
+            return ReportedOutcome.UNKNOWN
+        case "VC001":
+            return ReportedOutcome.COMMITTED_NO_RESULT
+        case "57P01" | "57P03" | "53300" | "53400" | "25P02" if not closed:
+            return ReportedOutcome.NOT_EXECUTED
+        case _:
+            return ReportedOutcome.NOT_EXECUTED if not committing else ReportedOutcome.CONNECTION_LOST

@@ -1,0 +1,294 @@
+"""Holds the list of lost transactions, and their rows, against what the clients know; then brings them back."""
+
+from __future__ import annotations
+
+from collections import Counter, defaultdict
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass, field
+from typing import Any
+
+import psycopg
+from psycopg import sql
+
+from holdfast.drill.checks.history_checker import WriteId
+from holdfast.drill.load.history import ClientHistory, WriteOutcome
+from holdfast.drill.load.ledger import ENTRIES_TABLE, MOVES_TABLE, PROGRESS_TABLE, ExpectedChange, LedgerTransaction
+from holdfast.drill.load.workload import Workload, read_rows
+from holdfast.drill.results.result import LostTransactionStats
+from holdfast.forensics.lost.operations import (
+    SalvagedRow,
+    drop_duplicate_reports,
+    read_lost_reports,
+    read_salvaged_rows,
+    read_script,
+)
+from holdfast.forensics.lost.salvage.preamble import CONNECT, parse_connect
+from holdfast.forensics.lost.types import RowValues
+from holdfast.model.lost_transactions import IN_DOUBT_COMMENT, LostTransactionReport
+from holdfast.sandbox.cluster import LocalCluster
+
+WRITES_TABLE = "writes"
+_UNDECIDED = f"ROLLBACK; {IN_DOUBT_COMMENT}"
+_PRIMARY_KEYS = {PROGRESS_TABLE: ("client",), ENTRIES_TABLE: ("id",), MOVES_TABLE: ("client", "id")}
+_MAX_DIFFERENCES = 20
+"""Differences that are told one by one."""
+Connection = psycopg.AsyncConnection[tuple[Any, ...]]
+TransactionKey = tuple[int, int]
+"""Of a transaction: timeline and transaction id."""
+
+
+@dataclass(slots=True)
+class LossComparison:
+    """What the lists say and what the clients say. ``differences`` tells of wrong rows, in words."""
+
+    listed: int = 0
+    matched: int = 0
+    unexpected: int = 0
+    rows: int = 0
+    wrong_rows: int = 0
+    unlisted: list[str] = field(default_factory=list)
+    differences: list[str] = field(default_factory=list)
+
+    def add_difference(self, message: str, count: int = 1) -> None:
+        """Note wrong rows."""
+        self.wrong_rows += count
+        if len(self.differences) < _MAX_DIFFERENCES:
+            self.differences.append(message)
+
+
+def compare(
+    schema: str,
+    rows: Mapping[TransactionKey, Sequence[SalvagedRow]],
+    listed: Iterable[TransactionKey],
+    attempts: Mapping[WriteId, str],
+    known: Iterable[WriteId],
+    ledger_transactions: Mapping[TransactionKey, LedgerTransaction],
+    lost_ledger_keys: Iterable[TransactionKey],
+) -> LossComparison:
+    """Compare by timeline and transaction id. Pure.
+
+    ``rows`` and ``listed`` are what was salvaged and listed. ``attempts`` has the payload of every plain write,
+    ``known`` those that are lost; ``booked`` has the transactions of the clients that keep books, ``known_booked``
+    the lost ones.
+    """
+    comparison = LossComparison()
+    seen: set[WriteId] = set()
+    transactions = set(listed)
+    for key in sorted(transactions):
+        transaction_rows = [row for row in rows.get(key, ()) if row.table.split(".")[1] == schema]
+        comparison.listed += 1
+        comparison.rows += len(transaction_rows)
+        if key in ledger_transactions:
+            _compare_ledger_transaction(comparison, ledger_transactions[key], transaction_rows)
+            continue
+        write_id = _get_write_id(transaction_rows)
+        if write_id is None or write_id not in attempts:
+            comparison.unexpected += 1
+            comparison.add_difference(
+                f"transaction {key} is nobody's: {[(r.table, r.change) for r in transaction_rows]}",
+                max(1, len(transaction_rows)),
+            )
+            continue
+        seen.add(write_id)
+        after = transaction_rows[0].after or {}
+        if len(transaction_rows) != 1 or after.get("payload") != attempts[write_id]:
+            comparison.add_difference(
+                f"transaction {key}: the write {write_id} has {len(transaction_rows)} rows, payload {after.get('payload')}"
+            )
+    expected_ids, expected_keys = set(known), set(lost_ledger_keys)
+    comparison.matched = len(expected_ids & seen) + len(expected_keys & transactions)
+    comparison.unlisted += [f"write {key}" for key in sorted(expected_ids - seen)]
+    comparison.unlisted += [f"transaction {key}" for key in sorted(expected_keys - transactions)]
+    return comparison
+
+
+def _get_write_id(rows: Sequence[SalvagedRow]) -> WriteId | None:
+    after = rows[0].after if rows else None
+    if after is None or not {"writer", "sequence"} <= after.keys():
+        return None
+    return int(str(after["writer"])), int(str(after["sequence"]))
+
+
+def _compare_ledger_transaction(
+    comparison: LossComparison, transaction: LedgerTransaction, rows: Sequence[SalvagedRow]
+) -> None:
+    def frozen(table: str, before: RowValues | None, after: RowValues | None) -> tuple[object, ...]:
+        images = (None if image is None else tuple(sorted(image.items())) for image in (before, after))
+        return (table, *images)
+
+    expected = Counter(frozen(c.table, c.before, c.after) for c in net_changes(transaction.changes))
+    actual = Counter(frozen(row.table.split(".", 2)[2], row.before, row.after) for row in rows)
+    if expected != actual:
+        missing, extra = expected - actual, actual - expected
+        message = f"transaction {transaction.key}: not there {_format_truncated(missing)}, there instead {_format_truncated(extra)}"
+        comparison.add_difference(message, max(missing.total(), extra.total()))
+
+
+def _format_truncated(rows: Counter[tuple[object, ...]]) -> str:
+    return str(list(rows))[:600]
+
+
+def net_changes(changes: Iterable[ExpectedChange]) -> list[ExpectedChange]:
+    """What is left of a transaction's changes when it ends, row by row."""
+    last: dict[tuple[object, ...], ExpectedChange] = {}
+    for change in changes:
+        row = change.after or change.before or {}
+        key = (change.table, *(row[name] for name in _PRIMARY_KEYS[change.table]))
+        before = last[key].before if key in last else change.before
+        last[key] = ExpectedChange(change.table, before, change.after)
+    return [c for c in last.values() if c.before is not None or c.after is not None]
+
+
+def compute_expected_tables(
+    transactions: Iterable[LedgerTransaction],
+) -> dict[str, dict[tuple[str | None, ...], RowValues]]:
+    """What the tables hold after these transactions, in the order of each client: by table and key."""
+    content: dict[str, dict[tuple[str | None, ...], RowValues]] = {table: {} for table in _PRIMARY_KEYS}
+    for transaction in transactions:
+        for change in transaction.changes:
+            row = change.after or change.before or {}
+            key = tuple(row[name] for name in _PRIMARY_KEYS[change.table])
+            content[change.table].pop(key, None)
+            if change.after is not None:
+                content[change.table][key] = change.after
+    return content
+
+
+class LossVerifier:
+    """Examines one run on the cluster that it was run on; may write to it."""
+
+    def __init__(self, cluster: LocalCluster, workload: Workload, primary: str) -> None:
+        self._cluster = cluster
+        self._workload = workload
+        self._primary = primary
+        self.problems: list[str] = []
+        self.evidence: list[str] = []
+
+    async def verify(self, lost: Sequence[WriteId]) -> LostTransactionStats:
+        """Compare, then bring everything back and look again; raises psycopg.Error, HoldfastError."""
+        reports, unresponsive = await read_lost_reports(self._cluster)
+        if unresponsive:
+            self.problems.append(f"no answer from {', '.join(unresponsive)} to the question what was lost")
+        for report in reports:
+            self.evidence.append(f"{report.member.node} lists {len(report.client_transactions)} lost transactions")
+            if report.client_transactions and (report.salvage is None or not report.salvage.is_complete):
+                notes = "it was not tried" if report.salvage is None else "; ".join(report.salvage.notes)
+                self.problems.append(f"not every lost row of {report.member.node} was read: {notes}")
+        rows: dict[TransactionKey, list[SalvagedRow]] = defaultdict(list)
+        for report in drop_duplicate_reports(reports):
+            for row in read_salvaged_rows(report):
+                rows[report.timeline, row.xid].append(row)
+        history, ledger_transactions = self._workload.history, self._ledger_transactions()
+        dsn = await self._cluster.reader_dsn(self._primary)
+        async with await psycopg.AsyncConnection.connect(dsn, autocommit=True) as connection:
+            await self._commit_prepared(connection)
+            missing = await self._find_missing_transactions(connection)
+            known = [t.key for t in missing if t.is_acknowledged]
+            listed = {(report.timeline, t.xid) for report in reports for t in report.client_transactions}
+            comparison = compare(
+                self._workload.schema, rows, listed, self._attempted_payloads(history), lost, ledger_transactions, known
+            )
+            self._add_problems(comparison, len(lost) + len(known))
+            unrestored = await self._restore_rows(connection, reports, listed, missing, lost)
+        return LostTransactionStats(
+            known=len(lost) + len(known),
+            listed=comparison.listed,
+            matched=comparison.matched,
+            salvaged_rows=comparison.rows,
+            wrong_rows=comparison.wrong_rows,
+            unexpected=comparison.unexpected,
+            unrestored_rows=unrestored,
+            kinds=dict(sorted(Counter(t.kind for t in missing if t.key in listed).items())),
+        )
+
+    def _add_problems(self, comparison: LossComparison, known: int) -> None:
+        if comparison.matched != known:
+            self.problems.append(
+                f"{known - comparison.matched} lost transactions are not listed: {comparison.unlisted[:_MAX_DIFFERENCES]}"
+            )
+        if comparison.wrong_rows:
+            self.problems.append(
+                f"{comparison.wrong_rows} salvaged rows are wrong: " + "; ".join(comparison.differences)
+            )
+
+    def _ledger_transactions(self) -> dict[TransactionKey, LedgerTransaction]:
+        return {t.key: t for client in self._workload.ledger_clients for t in client.transactions if t.xid}
+
+    def _attempted_payloads(self, history: ClientHistory) -> dict[WriteId, str]:
+        ids = ((a.writer, a.sequence) for a in history if a.outcome is not WriteOutcome.ERROR)
+        return {key: self._workload.expected_payload(*key) for key in ids}
+
+    async def _commit_prepared(self, connection: Connection) -> None:
+        """Commit what was prepared and has survived so."""
+        query = "SELECT gid FROM pg_prepared_xacts WHERE starts_with(gid, %s)"
+        for (gid,) in await (await connection.execute(query, (self._workload.schema,))).fetchall():
+            await connection.execute(sql.SQL("COMMIT PREPARED {}").format(sql.Literal(gid)))
+
+    async def _find_missing_transactions(self, connection: Connection) -> list[LedgerTransaction]:
+        """The transactions of bookkeepers that were sent and are not there: all after the last one that is."""
+        table = sql.Identifier(self._workload.schema, PROGRESS_TABLE)
+        if not self._workload.ledger_clients:
+            return []
+        cursor = await connection.execute(sql.SQL("SELECT client, sequence FROM {}").format(table))
+        last_sequence: dict[int, int] = dict(await cursor.fetchall())
+        return [
+            t
+            for c in self._workload.ledger_clients
+            for t in c.transactions
+            if t.sequence > last_sequence[t.client] and t.xid
+        ]
+
+    async def _restore_rows(
+        self,
+        connection: Connection,
+        reports: Sequence[LostTransactionReport],
+        listed: set[TransactionKey],
+        missing: Sequence[LedgerTransaction],
+        lost: Sequence[WriteId],
+    ) -> int:
+        """Run the scripts, as the person who has read them; returns how many rows are still missing or different."""
+        for report in drop_duplicate_reports(list(reports)):
+            if report.salvage is not None:
+                await self._run_script(read_script(report))
+        await connection.execute("SET search_path = pg_catalog")
+        copies = Counter((r.writer, r.sequence, r.payload) for r in await read_rows(connection, self._workload.schema))
+        unrestored = sum(copies[(*key, self._workload.expected_payload(*key))] != 1 for key in lost)
+        unlisted = {id(t) for t in missing if t.key not in listed}
+        committed = [
+            t for client in self._workload.ledger_clients for t in client.transactions
+            if id(t) not in unlisted and (t.key in listed or t.outcome is not WriteOutcome.ERROR or t.prepared)
+        ]  # fmt: skip
+        for table, expected in compute_expected_tables(committed).items() if self._workload.ledger_clients else ():
+            actual = await self._read_table(connection, table)
+            untouched = {key for key, row in actual.items() if table == PROGRESS_TABLE and row["sequence"] == "0"}
+            wrong = [key for key in {*expected, *actual} - untouched if expected.get(key) != actual.get(key)]
+            unrestored += len(wrong)
+            if wrong:
+                self.problems.append(f"{len(wrong)} rows of {table} differ after the script: {sorted(wrong)[:5]}")
+        if unrestored:
+            self.problems.append(f"{unrestored} rows were not brought back by the script")
+        return unrestored
+
+    async def _run_script(self, text: str) -> None:
+        database, script_lines = "", list[str]()
+        for line in [*text.splitlines(keepends=True), f"{CONNECT}end\n"]:
+            if not line.startswith(CONNECT):
+                script_lines.append(line)
+                continue
+            if database:
+                dsn = self._cluster.superuser_dsn(self._primary, database)
+                async with await psycopg.AsyncConnection.connect(dsn, autocommit=True) as connection:
+                    await connection.execute("".join(script_lines).replace(_UNDECIDED, "COMMIT;").encode())
+            database, script_lines = parse_connect(line), []
+
+    async def _read_table(self, connection: Connection, table: str) -> dict[tuple[str | None, ...], RowValues]:
+        query = sql.SQL("SELECT * FROM {}").format(sql.Identifier(self._workload.schema, table))
+        cursor = await connection.execute(query)
+        result, names = cursor.pgresult, [column.name for column in cursor.description or ()]
+        assert result is not None
+        content: dict[tuple[str | None, ...], RowValues] = {}
+        for number in range(result.ntuples):
+            values = (result.get_value(number, i) for i in range(result.nfields))
+            row = {n: None if v is None else v.decode() for n, v in zip(names, values, strict=True)}
+            content[tuple(row[name] for name in _PRIMARY_KEYS[table])] = row
+        return content

@@ -1,0 +1,410 @@
+"""From what clients saw, the rows found at the end and the journal to a result."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Sequence
+from datetime import UTC, datetime
+from typing import TYPE_CHECKING
+
+import psycopg
+import structlog
+
+from holdfast.drill.checks.history_checker import HistoryCheckResult, check_history
+from holdfast.drill.checks.lost_transactions import LossVerifier
+from holdfast.drill.cluster import ClusterUnderTest
+from holdfast.drill.load.history import WrittenRow
+from holdfast.drill.load.workload import Workload
+from holdfast.drill.overload.compare import OverloadComparison
+from holdfast.drill.overload.summary import to_result_fields
+from holdfast.drill.results.incident_reports import write_incident_reports
+from holdfast.drill.results.report import write_report
+from holdfast.drill.results.result import (
+    DrillClusterInfo,
+    DrillConnectionStats,
+    DrillReadStats,
+    DrillResult,
+    LostTransactionStats,
+    PhaseDurations,
+    WriteStats,
+    find_rejoin_time_ms,
+)
+from holdfast.drill.results.series import DrillChartData
+from holdfast.drill.scenario import FIRST_ASYNC_WRITER, Drill
+from holdfast.forensics.lost.operations import read_loss_assessment, read_lost_reports
+from holdfast.incident.phases import compute_phase_durations
+from holdfast.model.cluster_state import ClusterState, EpochPhase
+from holdfast.model.errors import DcsUnavailableError, HoldfastError, HostEnvironmentError
+from holdfast.model.event import Event
+from holdfast.model.formatting import format_duration
+from holdfast.sandbox.cluster import LocalCluster
+
+if TYPE_CHECKING:
+    from holdfast.drill.runner import DrillOptions
+
+log = structlog.get_logger(__name__)
+
+
+DEFAULT_DRILL = "primary-crash"
+"""The drill whose page says *kill* where those of the others say *fault*."""
+
+
+LOST_TAIL_MS = 1000.0
+"""An asynchronous standby on the same switch is never that far behind."""
+
+
+async def check_workload(cluster: ClusterUnderTest, workload: Workload, started_ms: float) -> HistoryCheckResult:
+    """Judge a load that has ended by the rows of the node that leads, whatever happened since ``began_ms``.
+
+    Raises HoldfastError, StoreUnavailable and psycopg.Error.
+    """
+    cluster_state = await cluster.read_cluster_state()
+    if cluster_state is None:
+        raise HoldfastError("the store holds no register")
+    return check_history(
+        workload.history,
+        await workload.fetch_rows(await cluster.reader_dsn(cluster_state.committed.leader.node)),
+        fault_at_ms=started_ms,
+        stopped_at_ms=workload.now_ms() if workload.stopped_at_ms is None else workload.stopped_at_ms,
+        expected_payload=workload.expected_payload,
+        first_async_writer=FIRST_ASYNC_WRITER,
+    )
+
+
+class Evaluator:
+    """Collects the evidence of one run, and says what it amounts to."""
+
+    def __init__(
+        self,
+        drill: Drill,
+        cluster: ClusterUnderTest,
+        options: DrillOptions,
+        workload: Workload,
+        now_ms: Callable[[], float],
+    ) -> None:
+        self._drill = drill
+        self._cluster = cluster
+        self._options = options
+        self._timeouts = options.timeouts
+        self._workload = workload
+        self._now_ms = now_ms
+        self._started_at_ms = now_ms()
+        self._problems: list[str] = []
+        self._evidence: list[str] = []
+        self._injection_ms = 0.0
+        self._healthy_at_ms: float | None = None
+        self._durability = ""
+        self._old_primary = ""
+        self._new_primary: str | None = None
+        self._standbys_consistent: dict[str, bool] = {}
+        self._lost_transactions: LostTransactionStats | None = None
+        self._no_loss_proven: bool | None = None
+        self._comparison: OverloadComparison | None = None
+        self.fault_at_ms = 0.0
+        self._fault_complete_at_ms = 0.0
+        self.epoch_before = 0
+
+    # -- what the runner tells --------------------------------------------------------------------------------------
+
+    def record_initial_state(self, cluster_state: ClusterState) -> None:
+        """The cluster as it was before the fault."""
+        self._old_primary = cluster_state.committed.leader.node
+        self._durability = f"ANY {cluster_state.committed.quorum.num_sync}"
+        self.epoch_before = cluster_state.epoch
+
+    def record_fault(self, at_ms: float, injection_ms: float) -> None:
+        """The fault came at that time, and its injection took so long."""
+        self.fault_at_ms = at_ms
+        self._injection_ms = injection_ms
+
+    def record_fault_complete(self, at_ms: float) -> None:
+        """All that was to break was broken by then."""
+        self._fault_complete_at_ms = at_ms
+
+    def record_evidence(self, message: str) -> None:
+        """Something was done, or seen from outside."""
+        if message:
+            after_ms = self._now_ms() - self.fault_at_ms if self.fault_at_ms else None
+            self._evidence.append(message if after_ms is None else f"+{format_duration(after_ms)}: {message}")
+
+    def record_healthy(self, at_ms: float) -> None:
+        """The cluster was whole again."""
+        self._healthy_at_ms = at_ms
+
+    def record_comparison(self, comparison: object) -> None:
+        """What a drill of overload measured, if it was one."""
+        self._comparison = comparison if isinstance(comparison, OverloadComparison) else None
+
+    def record_problem(self, message: str) -> None:
+        """Something that must not be."""
+        self._problems.append(message)
+
+    # -- the judgement ----------------------------------------------------------------------------------------------
+
+    async def evaluate(self, events: Sequence[Event]) -> DrillResult:
+        """Compare, count, and write the page."""
+        check_result = await self._check_rows()
+        failovers = len({e.epoch for e in events if e.kind == "epoch.serving" and e.epoch > self.epoch_before})
+        effective_check = check_result or self._check_history([])
+        if check_result is not None:
+            self._add_violations(check_result)
+            if self._drill.expect.allow_data_loss:
+                self._check_loss_window(check_result)
+                await self._verify_lost_transactions(check_result)
+            await self._check_no_loss_proof(check_result)
+        self._check_expectations(effective_check, failovers)
+        return await self._write_report(
+            self._build_result(events, effective_check, check_result is not None, failovers), events
+        )
+
+    async def _check_rows(self) -> HistoryCheckResult | None:
+        """None if no primary is there to be asked."""
+        try:
+            cluster_state = await self._cluster.read_cluster_state()
+        except DcsUnavailableError as error:
+            self._problems.append(f"the store does not answer at the end: {error}")
+            return None
+        if cluster_state is None or cluster_state.phase is not EpochPhase.SERVING:
+            return None
+        if self._drill.expect.failover and cluster_state.epoch == self.epoch_before:
+            return None
+        self._new_primary = cluster_state.committed.leader.node
+        try:
+            rows = await self._workload.fetch_rows(await self._cluster.reader_dsn(self._new_primary))
+        except psycopg.Error as error:
+            self._problems.append(f"the rows on {self._new_primary} could not be read: {str(error).strip()}")
+            return None
+        await self._compare_standbys(self._new_primary, rows)
+        return self._check_history(rows)
+
+    def _check_history(self, rows: list[WrittenRow]) -> HistoryCheckResult:
+        stopped_at_ms = self._workload.stopped_at_ms
+        return check_history(
+            self._workload.history,
+            rows,
+            fault_at_ms=self.fault_at_ms,
+            stopped_at_ms=self._now_ms() if stopped_at_ms is None else stopped_at_ms,
+            injection_ms=self._injection_ms,
+            expected_payload=self._workload.expected_payload,
+            may_lose=self._drill.expect.allow_data_loss,
+            first_async_writer=FIRST_ASYNC_WRITER if self._drill.load.has_async_writers else None,
+        )
+
+    async def _compare_standbys(self, primary: str, rows: list[WrittenRow]) -> None:
+        """Every standby, the old primary among them, must end with the very same rows."""
+        expected = sorted(rows, key=_row_key)
+        for node in (name for name in self._cluster.nodes if name != primary):
+            matches, problem = await self._wait_for_rows(node, expected)
+            self._standbys_consistent[node] = matches
+            if not matches and self._drill.expect.require_healthy:
+                self._problems.append(problem)
+
+    async def _wait_for_rows(self, node: str, expected: list[WrittenRow]) -> tuple[bool, str]:
+        problem = f"{node} does not have the rows of the primary"
+        deadline_ms = self._now_ms() + self._timeouts.replay_timeout_s * 1000
+        while True:
+            try:
+                rows = await self._workload.fetch_rows(await self._cluster.reader_dsn(node))
+                if sorted(rows, key=_row_key) == expected:
+                    return True, ""
+                problem = f"{node} has {len(rows)} rows that differ from the primary's {len(expected)}"
+            except psycopg.Error as error:
+                problem = f"the rows on {node} could not be read: {str(error).strip()}"
+            if self._now_ms() > deadline_ms:
+                return False, problem
+            await asyncio.sleep(self._timeouts.sample_interval_ms / 1000)
+
+    def _add_violations(self, check_result: HistoryCheckResult) -> None:
+        violations = {
+            "{} acknowledged writes are lost": () if self._drill.expect.allow_data_loss else check_result.lost,
+            "{} rows are there more than once": check_result.duplicated,
+            "{} rows have another content than was written": check_result.altered,
+            "{} rows are there although their client was told that they failed": check_result.false_errors,
+            "{} rows are there that no client wrote": check_result.unexpected_rows,
+            "{} reads on the writable port went back in time": check_result.stale_reads,
+            "{} writes were acknowledged by a server after another had taken over": check_result.split_brain_writes,
+        }
+        self._problems += [text.format(len(items)) for text, items in violations.items() if items]
+        if not check_result.recovered and self._drill.expect.require_writes_resume:
+            self._problems.append("writing had not resumed when the load was stopped")
+
+    def _check_loss_window(self, check_result: HistoryCheckResult) -> None:
+        """What an asynchronous cluster loses must be the end of its log: acknowledged last, before all was broken."""
+        if not check_result.lost:
+            self._problems.append("nothing was lost, so that it was not seen whether losses are counted")
+            return
+        missing = set(check_result.lost)
+        ends_ms = sorted(a.end_ms for a in self._workload.history if (a.writer, a.sequence) in missing)
+        first_ms, last_ms = ends_ms[0] - self.fault_at_ms, ends_ms[-1] - self.fault_at_ms
+        self._evidence.append(
+            f"{len(missing)} acknowledged writes are lost, acknowledged from {first_ms:+.0f} ms to {last_ms:+.0f} ms"
+        )
+        if first_ms < -LOST_TAIL_MS or ends_ms[-1] > self._fault_complete_at_ms + LOST_TAIL_MS:
+            self._problems.append(
+                f"writes are lost that were acknowledged more than {format_duration(LOST_TAIL_MS)} before or after the fault"
+            )
+
+    async def _verify_lost_transactions(self, check_result: HistoryCheckResult) -> None:
+        """Whether the list of lost transactions is whole and true, and its script brings everything back."""
+        if self._new_primary is None or not isinstance(self._cluster, LocalCluster):
+            return
+        verifier = LossVerifier(self._cluster, self._workload, self._new_primary)
+        try:
+            self._lost_transactions = await verifier.verify(check_result.lost)
+        except (psycopg.Error, HoldfastError) as error:
+            self._problems.append(f"what was lost could not be examined: {str(error).strip()}")
+        self._problems += verifier.problems
+        for message in verifier.evidence:
+            self.record_evidence(message)
+
+    async def _check_no_loss_proof(self, check_result: HistoryCheckResult) -> None:
+        """What the cluster says of its losses may be too careful, but not too bold."""
+        if not isinstance(self._cluster, LocalCluster):
+            return
+        try:
+            reports, unresponsive = await read_lost_reports(self._cluster)
+            proof, _ = await read_loss_assessment(self._cluster, reports, unresponsive)
+        except HoldfastError as error:
+            self._evidence.append(f"the cluster could not be asked what is lost: {error}")
+            return
+        self._no_loss_proven = proof.nothing_lost
+        self._evidence += [f"the cluster does not say that nothing is lost: {doubt}" for doubt in proof.doubts]
+        if proof.nothing_lost and (check_result.lost or check_result.lost_async):
+            self._problems.append("the cluster says that nothing acknowledged is lost, and that is not true")
+
+    def _check_expectations(self, check_result: HistoryCheckResult, failovers: int) -> None:
+        expect, counters = self._drill.expect, self._workload.connection_counters
+        if expect.failover is False and failovers:
+            self._problems.append(f"the cluster failed over {failovers} times, and should not have")
+        if expect.failover and not failovers:
+            self._problems.append("no failover was seen")
+        if check_result.rto_ms > expect.max_stall_ms:
+            limit = format_duration(expect.max_stall_ms)
+            self._problems.append(
+                f"writes stood still for {format_duration(check_result.rto_ms)}; at most {limit} are allowed"
+            )
+        if not expect.allow_errors:
+            error_counts = {
+                "writes were not acknowledged": check_result.errors + check_result.unknown,
+                "reads on the writable port failed": counters.primary_read_errors,
+                "connections were dropped": counters.dropped,
+                "connections were refused": counters.failed_connects,
+            }
+            self._problems += [
+                f"{count} {message}, and none should have" for message, count in error_counts.items() if count
+            ]
+
+    def _compute_phases(self, events: Sequence[Event], acknowledged_at_ms: Sequence[float]) -> PhaseDurations:
+        return PhaseDurations(
+            **compute_phase_durations(
+                events,
+                began_at_ms=self.fault_at_ms,
+                epoch_before=self.epoch_before,
+                acknowledged_at_ms=acknowledged_at_ms,
+            )
+        )
+
+    def _build_result(
+        self, events: Sequence[Event], effective_check: HistoryCheckResult, rows_checked: bool, failovers: int
+    ) -> DrillResult:
+        load, counters, history = self._drill.load, self._workload.connection_counters, self._workload.history
+        rejoin_at_ms = find_rejoin_time_ms(events, self._old_primary, epoch_before=self.epoch_before)
+        if rejoin_at_ms is None:
+            rejoin_at_ms = self._healthy_at_ms
+        healthy = self._healthy_at_ms is not None
+        return DrillResult(
+            drill=self._drill.name,
+            seed=self._options.seed,
+            passed=not self._problems,
+            settings=self._cluster.settings_hash,
+            cluster=DrillClusterInfo(
+                nodes=len(self._cluster.nodes),
+                durability=self._durability,
+                postgresql=self._cluster.postgresql_version,
+                etcd=self._cluster.etcd_version,
+            ),
+            rto_ms=round(effective_check.rto_ms, 1),
+            phases_ms=self._compute_phases(events, history.acknowledged_at_ms()),
+            writes=_build_write_stats(effective_check, rows_checked=rows_checked, sqlstates=history.count_sqlstates()),
+            connections=DrillConnectionStats(
+                clients=load.writers + load.long_writers,
+                idle=load.idle,
+                dropped=counters.dropped,
+                dropped_writers=counters.dropped_writers,
+                dropped_readers=counters.dropped_readers,
+                dropped_idle=counters.dropped_idle,
+                failed_connects=counters.failed_connects,
+            ),
+            old_primary=self._old_primary,
+            new_primary=self._new_primary,
+            rejoined=healthy,
+            rejoin_ms=round(rejoin_at_ms - self.fault_at_ms, 1) if healthy and rejoin_at_ms is not None else None,
+            report=None,
+            problems=tuple(self._problems),
+            variants=self._options.variants,
+            reads=DrillReadStats(answered=len(history.read_end_ms), errors=len(history.read_error_ms)),
+            availability=round(effective_check.availability, 5),
+            standbys_consistent=self._standbys_consistent,
+            started_at=datetime.fromtimestamp(self._started_at_ms / 1000, UTC),
+            fault_at=datetime.fromtimestamp(self.fault_at_ms / 1000, UTC),
+            duration_ms=round(self._now_ms() - self._started_at_ms, 1),
+            rate_per_s=load.rate_per_s,
+            fault="" if self._drill.name == DEFAULT_DRILL else self._drill.describe_fault(self._old_primary),
+            evidence=tuple(self._evidence),
+            failovers=failovers,
+            stale_reads=len(effective_check.stale_reads) if load.primary_readers else None,
+            split_brain_writes=len(effective_check.split_brain_writes),
+            primary_reads=len(history.primary_reads),
+            primary_read_errors=counters.primary_read_errors,
+            injection_ms=round(self._injection_ms, 1),
+            lost_transactions=self._lost_transactions,
+            no_loss_proven=self._no_loss_proven,
+            **(to_result_fields(self._comparison) if self._comparison is not None else {}),
+        )
+
+    async def _write_report(self, result: DrillResult, events: Sequence[Event]) -> DrillResult:
+        path = self._options.report_path
+        if path is None:
+            return result
+        incident_reports = await write_incident_reports(self._cluster, self.epoch_before, path)
+        updated = result.model_copy(update={"report": str(path), "incident_reports": incident_reports})
+        samples = DrillChartData.from_history(
+            self._workload.history,
+            fault_at_ms=self.fault_at_ms,
+            stopped_at_ms=self._workload.stopped_at_ms or self._now_ms(),
+        )
+        try:
+            run_events = [e for e in events if e.epoch >= self.epoch_before]
+            write_report(path, updated, samples, run_events, self._comparison)
+        except HostEnvironmentError as error:
+            log.warning("the run stands, but it has no page", error=str(error))
+            return result
+        return updated
+
+
+def _row_key(row: WrittenRow) -> tuple[int, int, str]:
+    return row.writer, row.sequence, row.payload
+
+
+def _build_write_stats(
+    check_result: HistoryCheckResult, *, rows_checked: bool, sqlstates: dict[str, int]
+) -> WriteStats:
+    def count(ids: tuple[tuple[int, int], ...]) -> int | None:
+        return len(ids) if rows_checked else None
+
+    return WriteStats(
+        acknowledged=check_result.acknowledged,
+        lost=count(check_result.lost),
+        duplicated=count(check_result.duplicated),
+        unknown=check_result.unknown,
+        errors=check_result.errors,
+        altered=count(check_result.altered),
+        false_errors=count(check_result.false_errors),
+        unexpected_rows=count(check_result.unexpected_rows),
+        read_then_lost=count(check_result.read_then_lost),
+        unknown_committed=count(check_result.unknown_committed),
+        lost_async=count(check_result.lost_async),
+        failed_in_flight=check_result.failed_in_flight,
+        failed_later=check_result.failed_later,
+        sqlstates=sqlstates,
+    )

@@ -1,0 +1,391 @@
+"""A cluster whose nodes and proxies each have a host of their own; the store has a member beside every node.
+
+Each host has its own supervisor, as a machine has its own init: it dies, freezes and comes back with its host.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import fcntl
+import json
+import os
+import secrets
+import shutil
+import signal
+import subprocess
+import sys
+import tempfile
+from collections.abc import AsyncIterator, Mapping
+from contextlib import asynccontextmanager
+from pathlib import Path
+from typing import IO
+
+import aiohttp
+
+from holdfast.config.settings import PoolMode
+from holdfast.config.timeouts import Timeouts
+from holdfast.drill.hosts.delay_link import LinkDelayProcess
+from holdfast.drill.hosts.namespaces import (
+    FrozenProcesses,
+    NamespaceHost,
+    create_network,
+    find_processes_under,
+    remove_network,
+)
+from holdfast.drill.hosts.volumes import Volume, mount, unmount
+from holdfast.model.errors import HostEnvironmentError
+from holdfast.sandbox import layout as rooms
+from holdfast.sandbox import prerequisites
+from holdfast.sandbox.cluster import LocalCluster, StartupProgressCallback
+from holdfast.sandbox.configs import write_configs
+from holdfast.sandbox.layout import APP_DATABASE, APP_USER, ClusterFile, ClusterLayout, ClusterPorts, NodePorts
+from holdfast.sandbox.processes import ProcessHandle, find_postmaster
+from holdfast.sandbox.servers import build_agent_spec, build_etcd_spec, build_plan, build_proxy_spec, find_servers
+from holdfast.sandbox.supervisor_plan import ProcessSpec, RunFiles, SupervisorState
+
+DIRECTORY_PREFIX = "holdfast-drill-"
+LOCK_FILE = "drill.lock"
+PROXIES = ("p1", "p2")
+POSTGRES_PORT, API_PORT = 5432, 8008
+ETCD_DEFAULTS = ("--heartbeat-interval=100", "--election-timeout=1000")
+"""etcd's own: what a store of three machines has unless somebody tuned it."""
+
+
+def host_dir(layout: ClusterLayout, name: str) -> Path:
+    """What a host has beside the directory of its node: its supervisor's files, its member of the store."""
+    return layout.root / f"host-{name}"
+
+
+class NamespaceCluster(LocalCluster):
+    """A cluster spread over hosts. Make it with `namespace_cluster`."""
+
+    def __init__(self, layout: ClusterLayout, file: ClusterFile, jitter_ms: float = 0.0) -> None:
+        super().__init__(layout, file)
+        names = (*file.nodes, *file.proxies)
+        self.hosts: dict[str, NamespaceHost] = {}
+        for number, name in enumerate(names, 1):
+            self.hosts[name] = NamespaceHost(name, number, file.address(name), uses_tap=jitter_ms > 0)
+        links = [host.tap_link for host in self.hosts.values() if host.tap_link is not None]
+        self._jitter_ms = jitter_ms
+        self._delay_process = LinkDelayProcess(links, 0.0, seed=1) if links else None
+        self._supervisors: dict[str, subprocess.Popen[bytes]] = {}
+        self.volumes: tuple[str, ...] = ()
+        """Nodes whose directory is a file system of its own."""
+
+    @classmethod
+    def make(
+        cls,
+        root: Path,
+        *,
+        nodes: int,
+        parameters: Mapping[str, str],
+        volumes: Mapping[str, Volume],
+        jitter_ms: float,
+        pooling: PoolMode,
+    ) -> NamespaceCluster:
+        """Make directory, volumes, network and hosts; nothing runs yet. Raises EnvironmentFault, NotInjected."""
+        layout = ClusterLayout.from_directory(root)
+        names = rooms.make_node_names(nodes)
+        prerequisites.check_system()
+        os_user = prerequisites.find_server_user()
+        postgresql, etcd = find_servers(prerequisites.get_private_copy_dir(layout), os_user)
+        addresses = {name: f"10.77.1.{number}" for number, name in enumerate(names, 1)}
+        addresses |= {name: f"10.77.2.{number}" for number, name in enumerate(PROXIES, 1)}
+        node_ports = {name: NodePorts(POSTGRES_PORT, API_PORT) for name in names}
+        ports = ClusterPorts(
+            0, write=6432, read=6433, proxy_api=6434, etcd_client=2379, etcd_peer=2380, nodes=node_ports
+        )
+        file = ClusterFile(
+            "main",
+            names,
+            ports,
+            postgresql,
+            etcd,
+            os_user,
+            parameters=dict(parameters),
+            addresses=addresses,
+            pool_mode=pooling,
+        )
+        owner = prerequisites.get_owner_ids(os_user)
+        for name in (*names, *PROXIES):
+            host_dir(layout, name).mkdir(mode=0o711)
+            (host_dir(layout, name) / "run").mkdir(mode=0o700)
+        for name, volume in volumes.items():
+            mount(volume, layout.node(name))
+            for subdirectory in () if volume.with_agent else ("state", "log", "socket"):
+                (host_dir(layout, name) / subdirectory).mkdir()
+                (layout.node(name) / subdirectory).symlink_to(host_dir(layout, name) / subdirectory)
+        file = rooms.make_directories(layout, file, owner)
+        for name in PROXIES:
+            layout.node(name).mkdir(mode=0o700)
+        for name in names:
+            dcs_dir = host_dir(layout, name) / "etcd"
+            dcs_dir.mkdir(mode=0o700)
+            if owner is not None:
+                os.chown(dcs_dir, *owner)
+        write_configs(layout, file)
+        create_network()
+        cluster = cls(layout, file, jitter_ms)
+        cluster.volumes = tuple(volumes)
+        return cluster
+
+    # -- how clients reach it -------------------------------------------------------------------------------------
+
+    def _build_proxy_dsn(self, port: int, first: int) -> str:
+        order = self.file.proxies[first:] + self.file.proxies[:first]
+        hosts = ",".join(f"{self.file.address(name)}:{port}" for name in order)
+        password = self.layout.read_secret("app")
+        return f"postgresql://{APP_USER}:{password}@{hosts}/{APP_DATABASE}"
+
+    @property
+    def write_dsn(self) -> str:
+        """Through the first proxy, or the second if that does not answer."""
+        return self._build_proxy_dsn(self.file.ports.write, 0)
+
+    @property
+    def read_dsn(self) -> str:
+        """The same to a standby."""
+        return self._build_proxy_dsn(self.file.ports.read, 0)
+
+    @property
+    def alternate_write_dsn(self) -> str:
+        """Through the second proxy first: half of the clients use it."""
+        return self._build_proxy_dsn(self.file.ports.write, 1)
+
+    # -- its processes --------------------------------------------------------------------------------------------
+
+    def _build_specs(self, name: str) -> tuple[ProcessSpec, ...]:
+        if name in self.file.proxies:
+            return (build_proxy_spec(self.layout, self.file, name, self.timeouts),)
+        return (self._build_dcs_spec(name), build_agent_spec(self.layout, self.file, name, self.timeouts))
+
+    def _build_dcs_spec(self, name: str) -> ProcessSpec:
+        address, ports = self.file.address(name), self.file.ports
+        client, peer = f"http://{address}:{ports.etcd_client}", f"http://{address}:{ports.etcd_peer}"
+        members = ",".join(f"{n}=http://{self.file.address(n)}:{ports.etcd_peer}" for n in self.nodes)
+        directory = self.dcs_dir(name)
+        arguments = (
+            f"--name={name}",
+            f"--listen-client-urls={client}",
+            f"--advertise-client-urls={client}",
+            f"--listen-peer-urls={peer}",
+            f"--initial-advertise-peer-urls={peer}",
+            f"--initial-cluster={members}",
+            "--initial-cluster-token=holdfast-drill",
+            *ETCD_DEFAULTS,
+        )
+        return build_etcd_spec(self.file, directory / "data", directory / "etcd.log", f"etcd-{name}", arguments)
+
+    def dcs_dir(self, name: str) -> Path:
+        """Where a node's member of the store has its ``data``: never on the volume of PostgreSQL."""
+        return host_dir(self.layout, name) / "etcd"
+
+    def run_files(self, name: str) -> RunFiles:
+        """The supervisor's files of a host."""
+        return RunFiles(host_dir(self.layout, name) / "run")
+
+    def _write_plan(self) -> None:
+        for name in self.hosts:
+            plan = build_plan(self._build_specs(name), self.timeouts)
+            rooms.write_atomically(self.run_files(name).plan, plan.to_json(), 0o600)
+
+    def start(self, *, remove_unless_detached: bool = False) -> None:
+        """Start every host."""
+        write_configs(self.layout, self.file)
+        self.layout.save(self.file)
+        self._write_plan()
+        for name in self.hosts:
+            self.start_host(name)
+
+    def start_host(self, name: str) -> None:
+        """Start what a host runs, as its boot does; its power must be on."""
+        self.run_files(name).state.unlink(missing_ok=True)
+        command = [sys.executable, "-m", "holdfast.cli", "supervise", str(host_dir(self.layout, name)), "--tied"]
+        with self.run_files(name).log.open("ab") as output:
+            self._supervisors[name] = subprocess.Popen(
+                self.hosts[name].wrap_command(*command),
+                stdin=subprocess.PIPE,
+                stdout=output,
+                stderr=output,
+                cwd="/",
+                start_new_session=True,
+            )
+
+    def kill_host(self, name: str) -> int:
+        """SIGKILL everything on a host; the host itself stays, and refuses connections. Returns how many."""
+        killed = self.hosts[name].kill()
+        self._reap(name)
+        return killed
+
+    def power_off(self, name: str) -> int:
+        """Take a host's power away; returns how many processes that ended."""
+        killed = self.hosts[name].power_off()
+        self._reap(name)
+        return killed
+
+    def power_on(self, name: str) -> None:
+        """Give a host its power back, and boot it."""
+        self.hosts[name].power_on()
+        self.start_host(name)
+
+    def enable_jitter(self) -> None:
+        """From now on every cable delays frames by up to ``jitter_ms``."""
+        if self._delay_process is not None:
+            self._delay_process.set_jitter(self._jitter_ms)
+
+    def freeze(self, name: str) -> FrozenProcesses:
+        """Stop every process of a host where it is."""
+        return self.hosts[name].freeze()
+
+    def _reap(self, name: str) -> None:
+        supervisor = self._supervisors.pop(name, None)
+        if supervisor is not None:
+            supervisor.wait()
+            if supervisor.stdin is not None:
+                with contextlib.suppress(OSError):
+                    supervisor.stdin.close()
+
+    def supervisor(self, name: str) -> ProcessHandle | None:
+        """A host's supervisor; while it is stopped, nothing that dies is started again."""
+        state = self.host_state(name)
+        return state.supervisor if state.is_alive else None
+
+    def host_state(self, name: str) -> SupervisorState:
+        """What a host's supervisor says."""
+        return SupervisorState.load(self.run_files(name).state)
+
+    def process(self, host: str, name: str) -> ProcessHandle | None:
+        """A supervised process of a host that runs now."""
+        state = self.host_state(host).processes.get(name)
+        return state.process if state is not None and state.is_alive else None
+
+    def agent(self, node: str) -> ProcessHandle | None:
+        """A node's agent."""
+        return self.process(node, node)
+
+    def dcs_member(self, node: str) -> ProcessHandle | None:
+        """The member of the store beside a node."""
+        return self.process(node, f"etcd-{node}")
+
+    def proxy(self, name: str) -> ProcessHandle | None:
+        """A proxy."""
+        return self.process(name, name)
+
+    def postmaster(self, node: str) -> ProcessHandle | None:
+        """A node's postmaster."""
+        return find_postmaster(self.layout.data_dir(node))
+
+    def _check_processes(self) -> None:
+        for name, supervisor in self._supervisors.items():
+            if supervisor.poll() is not None:
+                raise HostEnvironmentError(f"the supervisor of {name} ended: see {self.run_files(name).log}")
+
+    def _leftovers(self) -> bool:
+        return any(host.list_processes() for host in self.hosts.values())
+
+    async def find_dcs_leader(self) -> str | None:
+        """The node beside whose store member the store's leader is (etcd's ``/v3/maintenance/status``)."""
+        for name in self.nodes:
+            url = f"http://{self.file.address(name)}:{self.file.ports.etcd_client}/v3/maintenance/status"
+            try:
+                limit = aiohttp.ClientTimeout(total=Timeouts().dcs_request_timeout_ms / 1000)
+                async with self.http().post(url, json={}, timeout=limit) as response:
+                    body = await response.json(content_type=None)
+            except (aiohttp.ClientError, TimeoutError, OSError, json.JSONDecodeError):
+                continue
+            if body.get("leader") and body["leader"] == body["header"]["member_id"]:
+                return name
+        return None
+
+    async def stop(self) -> bool:
+        """End everything at once: its directory is about to go."""
+        was_running = self._leftovers()
+        if self._delay_process is not None:
+            self._delay_process.close()
+            self._delay_process = None
+        for host in self.hosts.values():
+            await asyncio.to_thread(host.close)
+        for name in list(self._supervisors):
+            self._reap(name)
+        return was_running
+
+
+@asynccontextmanager
+async def namespace_cluster(
+    *,
+    progress: StartupProgressCallback,
+    nodes: int = 3,
+    parameters: Mapping[str, str] | None = None,
+    volumes: Mapping[str, Volume] | None = None,
+    jitter_ms: float = 0.0,
+    pooling: PoolMode = "session",
+) -> AsyncIterator[NamespaceCluster]:
+    """A cluster on hosts of its own that serves; afterwards processes, hosts and files are gone.
+
+    ``jitter_ms``: what every cable delays frames by, now more, now less, after `NamespaceCluster.enable_jitter`.
+    We must be inside (`hosts.enter`). If we are killed, what is left goes with the next one (`remove_leftovers`).
+    """
+    remove_leftovers(progress)
+    root, lock = _claim_directory(nodes)
+    cluster: NamespaceCluster | None = None
+    try:
+        cluster = NamespaceCluster.make(
+            root,
+            nodes=nodes,
+            parameters=parameters or {},
+            volumes=volumes or {},
+            jitter_ms=jitter_ms,
+            pooling=pooling,
+        )
+        progress(f"{nodes} nodes, {len(PROXIES)} proxies and the clients, each on a host of its own, in {root}")
+        cluster.start()
+        await cluster.wait_until_serving(progress)
+        await cluster.wait_until_proxy_ready()
+        yield cluster
+    finally:
+        if cluster is not None:
+            await cluster.stop()
+            await cluster.close()
+        remove_network()
+        for name in volumes or {}:
+            unmount(ClusterLayout.from_directory(root).node(name))
+        rooms.remove_cluster(ClusterLayout.from_directory(root))
+        shutil.rmtree(root, ignore_errors=True)
+        lock.close()
+
+
+def _claim_directory(nodes: int) -> tuple[Path, IO[str]]:
+    """A fresh directory that is ours for as long as the lock is open."""
+    os_user = prerequisites.find_server_user()
+    base = Path(tempfile.gettempdir())
+    prerequisites.check_directory(base, nodes, os_user)
+    root = base / f"{DIRECTORY_PREFIX}{os.getpid()}-{secrets.token_hex(4)}"
+    root.mkdir(mode=0o711 if os_user else 0o700)
+    lock = (root / LOCK_FILE).open("w")
+    fcntl.flock(lock, fcntl.LOCK_EX)
+    return root, lock
+
+
+def remove_leftovers(progress: StartupProgressCallback) -> None:
+    """Remove what drills left that were killed: directories of ours whose lock nobody holds, and their processes."""
+    for root in sorted(Path(tempfile.gettempdir()).glob(f"{DIRECTORY_PREFIX}*")):
+        try:
+            if root.lstat().st_uid != os.geteuid():
+                continue
+            lock = (root / LOCK_FILE).open()
+        except OSError:
+            continue
+        with lock:
+            try:
+                fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            except OSError:
+                continue
+            leftovers = find_processes_under(root)
+            for process in leftovers:
+                process.send_signal(signal.SIGKILL)
+            for process in leftovers:
+                process.wait(5.0)
+            rooms.remove_cluster(ClusterLayout.from_directory(root))
+            shutil.rmtree(root, ignore_errors=True)
+            progress(f"removed {root} and {len(leftovers)} processes of a drill that was killed")

@@ -1,0 +1,269 @@
+"""The load of a drill: writers, readers and idle sessions through the proxy, and the table they work on.
+
+Use: ``await setup()``, ``await start()``, later ``await stop()``, and always ``await close()``.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Callable
+from dataclasses import dataclass
+from itertools import count
+
+import psycopg
+from psycopg import sql
+
+from holdfast.config.timeouts import DrillTimeouts
+from holdfast.drill.load import ledger
+from holdfast.drill.load.client import (
+    Connection,
+    ConnectionCounters,
+    IdleSession,
+    LongTransactionWriter,
+    PrimaryReader,
+    StandbyReader,
+    WorkloadClient,
+    WorkloadContext,
+    Writer,
+    connect,
+    make_payload,
+)
+from holdfast.drill.load.history import ClientHistory, WrittenRow
+from holdfast.drill.load.ledger import LedgerClient
+from holdfast.model.errors import HoldfastError
+
+RATE_PER_S = 400.0
+"""Writes a second of all writers together. Eight clients make about 15,000 on two cores against one server, which
+leaves no time for anything else; 400 show a gap to 2.5 ms and cost the clients 5 % of a core (measured)."""
+
+READS_PER_S = 25.0
+"""Reads a second of each reader."""
+
+MAX_CONCURRENT_IDLE_CONNECTS = 8
+"""Idle sessions that connect at the same time: each costs both sides a password derivation."""
+
+
+def make_monotonic_clock() -> Callable[[], float]:
+    """A clock in Unix milliseconds that never jumps: read once, then advanced by the monotonic clock."""
+    offset_s = time.time() - time.monotonic()
+    return lambda: (time.monotonic() + offset_s) * 1000
+
+
+@dataclass(frozen=True, slots=True)
+class WorkloadCounters:
+    """Where the workload stands; for the display."""
+
+    at_ms: float
+    acknowledged: int
+    errors: int
+    unknown: int
+    reads: int
+    read_errors: int
+    dropped: int
+
+
+class Workload:
+    """Clients on both ports of a cluster.
+
+    ``rate_per_s`` is the target of all writers together; 0 writes without a pause. ``run_id`` names the schema
+    ``drill_<run_id>`` and must be new in this database. ``fresh_readers`` read on the writable port; ``long_writers``
+    keep each transaction open for ``long_ms``. Of two ``write_dsn`` every other client uses the second.
+    """
+
+    def __init__(
+        self,
+        write_dsn: str | tuple[str, ...],
+        read_dsn: str,
+        *,
+        run_id: str,
+        writers: int = 8,
+        readers: int = 2,
+        idle: int = 100,
+        primary_readers: int = 0,
+        long_writers: int = 0,
+        long_transaction_ms: float = 700.0,
+        ledger_clients: int = 0,
+        seed: int = 1,
+        rate_per_s: float = RATE_PER_S,
+        now_ms: Callable[[], float] | None = None,
+        timeouts: DrillTimeouts | None = None,
+    ) -> None:
+        dsns = (write_dsn,) if isinstance(write_dsn, str) else write_dsn
+        self._write_dsn = dsns[0]
+        self._read_dsn = read_dsn
+        self._timeouts = timeouts or DrillTimeouts()
+        self.history = ClientHistory()
+        self.connection_counters = ConnectionCounters()
+        self.now_ms = now_ms or make_monotonic_clock()
+        self.schema = f"drill_{run_id}"
+        self.seed = seed
+        self.stopped_at_ms: float | None = None
+        self._stopping = asyncio.Event()
+        self._context = WorkloadContext(
+            self.schema, seed, self.history, self.connection_counters, self.now_ms, self._timeouts, self._stopping
+        )
+        interval_ms = 1000 * writers / rate_per_s if rate_per_s > 0 else 0.0
+        self._added_writers: set[int] = set()
+        self._writers: list[WorkloadClient] = [
+            Writer(dsns[n % len(dsns)], n, interval_ms, self._context) for n in range(writers)
+        ]
+        self._writers += [
+            LongTransactionWriter(dsns[n % len(dsns)], n, long_transaction_ms, self._context)
+            for n in range(writers, writers + long_writers)
+        ]
+        self.ledger_clients = [LedgerClient(dsns[n % len(dsns)], n, self._context) for n in range(ledger_clients)]
+        read_interval_ms = 1000 / READS_PER_S
+        self._readers = [StandbyReader(read_dsn, n, writers, read_interval_ms, self._context) for n in range(readers)]
+        self._primary_readers = [
+            PrimaryReader(dsns[n % len(dsns)], n, writers, read_interval_ms, self._context)
+            for n in range(primary_readers)
+        ]
+        self._idle = [IdleSession(dsns[n % len(dsns)], n, self._context) for n in range(idle)]
+        self._tasks: list[asyncio.Task[None]] = []
+
+    async def setup(self) -> None:
+        """Make the schema and the table, and wait until the read-only port shows them.
+
+        No unique constraint: it would hide a duplicate. Raises HoldfastError.
+        """
+        statements = (
+            sql.SQL("CREATE SCHEMA {}").format(sql.Identifier(self.schema)),
+            sql.SQL(
+                "CREATE TABLE {} (writer int NOT NULL, sequence bigint NOT NULL, "
+                "sent_at timestamptz NOT NULL, payload text NOT NULL)"
+            ).format(self._context.table("writes")),
+            sql.SQL("CREATE INDEX ON {} (writer, sequence)").format(self._context.table("writes")),
+            *(ledger.build_schema_statements(self._context, len(self.ledger_clients)) if self.ledger_clients else ()),
+        )
+        try:
+            async with await connect(self._write_dsn, "holdfast_drill_setup", self._timeouts) as connection:
+                for statement in statements:
+                    await connection.execute(statement)
+        except psycopg.Error as error:
+            raise HoldfastError(
+                f"the drill could not make its table {self.schema}.writes through the writable port: "
+                f"{str(error).strip()}. Check that the cluster serves (holdfast status) and the role may create schemas"
+            ) from error
+        await self._wait_until_readable()
+
+    async def _wait_until_readable(self) -> None:
+        if not self._readers:
+            return
+        problem = "the table is not there"
+        try:
+            async with asyncio.timeout(self._timeouts.read_port_timeout_s):
+                while True:
+                    try:
+                        if await self._is_readable():
+                            return
+                    except psycopg.Error as error:
+                        problem = str(error).strip()
+                    await asyncio.sleep(self._timeouts.min_reconnect_delay_ms / 1000)
+        except TimeoutError:
+            raise HoldfastError(
+                f"the drill's table did not appear on the read-only port within {self._timeouts.read_port_timeout_s:g} s "
+                f"({problem}): check that a standby streams (holdfast status)"
+            ) from None
+
+    async def _is_readable(self) -> bool:
+        async with await connect(self._read_dsn, "holdfast_drill_setup", self._timeouts) as connection:
+            cursor = await connection.execute("SELECT to_regclass(%s) IS NOT NULL", (f"{self.schema}.writes",))
+            return await cursor.fetchone() == (True,)
+
+    async def start(self) -> None:
+        """Start writers and readers, then open the idle sessions; returns when all are there. Raises HoldfastError."""
+        self._tasks = [asyncio.create_task(writer.run()) for writer in self._writers]
+        self._tasks += [
+            asyncio.create_task(c.run()) for c in (*self._readers, *self._primary_readers, *self.ledger_clients)
+        ]
+        slots = asyncio.Semaphore(MAX_CONCURRENT_IDLE_CONNECTS)
+
+        async def open_one(session: IdleSession) -> None:
+            async with slots:
+                await session.open()
+
+        try:
+            await asyncio.gather(*(open_one(session) for session in self._idle))
+        except psycopg.Error as error:
+            raise HoldfastError(
+                f"one of {len(self._idle)} idle sessions could not be opened: {str(error).strip()}. "
+                "Lower the number of idle sessions, or raise max_connections and the proxy's max_client_conn"
+            ) from error
+
+    def add_writer(self, dsn: str, first: int, interval_ms: float = 50.0) -> None:
+        """One more writer, by a way of its own; it has the next number from ``first`` on that is free."""
+        number = next(number for number in count(first) if number not in self._added_writers)
+        self._added_writers.add(number)
+        writer = Writer(dsn, number, interval_ms, self._context)
+        self._writers.append(writer)
+        self._tasks.append(asyncio.create_task(writer.run()))
+
+    async def cancel_writers(self) -> int:
+        """Send each writer's server a cancel request; returns how many were sent."""
+        return sum(await asyncio.gather(*(writer.cancel() for writer in self._writers)))
+
+    async def stop(self) -> None:
+        """End the load: let statements in flight finish, then ask every idle session whether it is still there."""
+        self.stopped_at_ms = self.now_ms()
+        self._stopping.set()
+        await self._finish_tasks(self._timeouts.stop_timeout_s)
+        await asyncio.gather(*(session.check() for session in self._idle))
+
+    async def _finish_tasks(self, grace_s: float) -> None:
+        tasks, self._tasks = self._tasks, []
+        if not tasks:
+            return
+        done, pending = await asyncio.wait(tasks, timeout=grace_s)
+        for task in pending:
+            task.cancel()
+        if pending:
+            await asyncio.wait(pending)
+        for task in done:
+            task.result()
+
+    async def close(self) -> None:
+        """Close every connection; also ends a load that was not stopped."""
+        self._stopping.set()
+        try:
+            await self._finish_tasks(0.0)
+        finally:
+            clients: list[WorkloadClient | IdleSession] = [*self._writers, *self._readers, *self._primary_readers]
+            clients += [*self.ledger_clients, *self._idle]
+            await asyncio.gather(*(client.close() for client in clients))
+
+    def counters(self) -> WorkloadCounters:
+        """Where the workload stands now."""
+        history = self.history
+        return WorkloadCounters(
+            at_ms=self.now_ms(),
+            acknowledged=history.acknowledged,
+            errors=history.errors,
+            unknown=history.unknown,
+            reads=len(history.read_end_ms),
+            read_errors=len(history.read_error_ms),
+            dropped=self.connection_counters.dropped,
+        )
+
+    def expected_payload(self, writer: int, sequence: int) -> str:
+        """What a row of this workload must contain."""
+        return make_payload(self.seed, writer, sequence)
+
+    async def fetch_rows(self, dsn: str) -> list[WrittenRow]:
+        """Every row there is on one server, read from the heap (an index could hide or invent one)."""
+        async with await connect(dsn, "holdfast_drill_checker", self._timeouts) as connection:
+            return await read_rows(connection, self.schema)
+
+    async def drop(self) -> None:
+        """Remove what ``setup`` made; raises psycopg.Error."""
+        async with await connect(self._write_dsn, "holdfast_drill_setup", self._timeouts) as connection:
+            await connection.execute(sql.SQL("DROP SCHEMA {} CASCADE").format(sql.Identifier(self.schema)))
+
+
+async def read_rows(connection: Connection, schema: str) -> list[WrittenRow]:
+    """Every row of a workload's table; raises psycopg.Error."""
+    for path in ("indexscan", "indexonlyscan", "bitmapscan"):
+        await connection.execute(sql.SQL("SET {} = off").format(sql.Identifier(f"enable_{path}")))
+    query = sql.SQL("SELECT writer, sequence, payload FROM {}").format(sql.Identifier(schema, "writes"))
+    cursor = await connection.execute(query)
+    return [WrittenRow(*row) for row in await cursor.fetchall()]  # type: ignore[arg-type]

@@ -1,0 +1,82 @@
+"""A ramp as others see it: the limits that the proxy names, held against the count of the new primary itself."""
+
+from __future__ import annotations
+
+import math
+from bisect import bisect_left
+from collections.abc import Iterable, Sequence
+from typing import cast
+
+from holdfast.admission.limiter import LONG_RUNNING_MS
+from holdfast.drill.overload.client_group import StatementResult
+from holdfast.drill.overload.server_count import ServerLoadSample
+from holdfast.drill.results.result import RampResult, RampStepResult
+from holdfast.model.event import Event
+
+PEAK_S = 15.0
+"""Before the primary is lost: long enough to be what is usual for a proxy."""
+RECOVERY_TIMEOUT_S, RECOVERY_RATIO = 60.0, 0.9
+"""Within so long after that all clients together must have so much of the throughput of before,"""
+STEADY_S = 5.0
+"""for so long."""
+FAST_POLL_INTERVAL_S = 0.05
+"""Between two counts: a step may last for a second only."""
+
+
+def build_ramp_steps(
+    events: Iterable[Event], samples: Sequence[ServerLoadSample], failure_ms: float
+) -> tuple[RampStepResult, ...]:
+    """The steps of the first ramp after the loss of a primary; ``looks`` are those at the new one."""
+    ramp_events = sorted(
+        (e for e in events if e.kind.startswith("ramp.") and e.at_ms > failure_ms), key=lambda e: e.at_ms
+    )
+    ramp_events = [event for event in ramp_events if event.source == ramp_events[0].source]
+    steps: list[RampStepResult] = []
+    for event, until_ms in zip(ramp_events, [*(e.at_ms for e in ramp_events[1:]), math.inf], strict=False):
+        if event.kind == "ramp.ended":
+            break
+        limit = cast(int, event.detail["limit"])
+        from_ms = event.at_ms if steps else failure_ms  # nothing may come in before the ramp has begun, either
+        if steps and limit < steps[-1].limit:
+            from_ms += LONG_RUNNING_MS  # a step back throws nobody out
+        counts = [sample.active - sample.long_running for sample in samples if from_ms <= sample.at_ms < until_ms]
+        steps.append(
+            RampStepResult(after_ms=round(event.at_ms - failure_ms), limit=limit, peak_active=max(counts, default=None))
+        )
+    return tuple(steps)
+
+
+def measure_recovery(results: Iterable[StatementResult], failure_ms: float) -> tuple[float, float | None]:
+    """Statements a second before the loss; and how long after it the first `STEADY_S` ended that had enough again."""
+    done_ms = sorted(result.at_ms for result in results if not result.error)
+
+    def tps(until_ms: float, duration_s: float) -> float:
+        return (bisect_left(done_ms, until_ms) - bisect_left(done_ms, until_ms - 1000 * duration_s)) / duration_s
+
+    peak_tps = tps(failure_ms, 2 * STEADY_S)
+    offsets_ms = range(round(1000 * STEADY_S), round(1000 * RECOVERY_TIMEOUT_S) + 1, 100)
+    return peak_tps, next(
+        (ms for ms in offsets_ms if tps(failure_ms + ms, STEADY_S) >= RECOVERY_RATIO * peak_tps > 0), None
+    )
+
+
+def check_ramp(ramp: RampResult) -> list[str]:
+    """What the ramp did not keep, or what was not seen of it."""
+    problems = [
+        f"the new primary ran {step.peak_active} statements at once while the ramp let in {step.limit}"
+        for step in ramp.steps
+        if step.peak_active is not None and step.peak_active > step.limit
+    ]
+    if not ramp.steps:
+        problems.append("the new primary got its load without a ramp")
+    elif (ramp.steps[0].peak_active or 0) < ramp.steps[0].limit:
+        problems.append("the new primary was not seen at the limit of the ramp's first step: that proves nothing")
+    if ramp.failovers != 1:
+        problems.append(f"at the peak the cluster failed over {ramp.failovers} times, not once")
+    if ramp.servers.is_full:
+        problems.append(f"at the peak {ramp.servers}")
+    if ramp.recovery_ms is None:
+        problems.append(f"{RECOVERY_RATIO:.0%} of the throughput were not back within {RECOVERY_TIMEOUT_S:g} s")
+    if ramp.critical_refused:
+        problems.append(f"at the peak {ramp.critical_refused} statements of critical clients were refused")
+    return problems

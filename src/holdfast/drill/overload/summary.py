@@ -1,0 +1,59 @@
+"""A comparison in the result, in words and as what charts are drawn from."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from holdfast.drill.overload.client_group import UNFINISHED, StatementResult, percentile
+from holdfast.drill.overload.compare import OverloadComparison, OverloadTrial
+from holdfast.drill.results.result import CriticalClientStats
+from holdfast.drill.results.result import OverloadTrialResult as HalfResult
+
+BUCKET_MS = 500.0
+"""Fine enough to see a pause, coarse enough for a percentile."""
+
+
+def to_result_fields(comparison: OverloadComparison) -> dict[str, Any]:
+    """The fields of the drill's result."""
+    protection = dict(comparison.scenario.protected_policy)
+    return {
+        "capacity_tps": None if comparison.capacity_tps is None else round(comparison.capacity_tps, 1),
+        "unprotected": _build_trial_result(
+            comparison, comparison.unprotected, dict(comparison.scenario.unprotected_policy)
+        ),
+        "protected": _build_trial_result(comparison, comparison.protected, protection),
+        "ramp": comparison.ramp,
+    }
+
+
+def _build_trial_result(comparison: OverloadComparison, trial: OverloadTrial, policy: dict[str, Any]) -> HalfResult:
+    tps_ratio, p99_ratio = comparison.ratios(trial)
+    stats = trial.steady_stats
+    critical = CriticalClientStats(
+        tps_ratio=round(tps_ratio, 3),
+        p99_ratio=round(p99_ratio, 2),
+        refused=trial.overall_stats.refused,
+        stale=trial.overall_stats.stale,
+        failovers=trial.failovers,
+        tps=round(stats.tps, 1),
+        p50_ms=round(stats.p50_ms, 1),
+        p99_ms=round(stats.p99_ms, 1),
+    )
+    return HalfResult(critical=critical, policy=policy, servers=trial.servers, others_tps=trial.others_tps)
+
+
+def build_time_series(trial: OverloadTrial, from_s: float, to_s: float) -> dict[str, list[Any]]:
+    """Payments a second and their 99th percentile, in buckets; seconds count from the beginning of the trouble."""
+    count = int((to_s - from_s) * 1000 / BUCKET_MS)
+    buckets: list[list[StatementResult]] = [[] for _ in range(count)]
+    for result in trial.results:
+        index = int((result.at_ms - trial.started_ms - from_s * 1000) // BUCKET_MS)
+        if 0 <= index < count and result.error != UNFINISHED:
+            buckets[index].append(result)
+    duration_ms = [sorted(result.duration_ms for result in bucket if not result.error) for bucket in buckets]
+    return {
+        "at_s": [round(from_s + (i + 0.5) * BUCKET_MS / 1000, 2) for i in range(count)],
+        "tps": [len(latencies) * 1000 / BUCKET_MS for latencies in duration_ms],
+        "p99_ms": [percentile(latencies, 0.99) if latencies else None for latencies in duration_ms],
+        "refused": [sum(bool(result.error) for result in bucket) for bucket in buckets],
+    }

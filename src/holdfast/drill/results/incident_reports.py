@@ -1,0 +1,44 @@
+"""The retrospective of each failover that a drill caused, beside the page of the drill: as after a real one."""
+
+from __future__ import annotations
+
+import asyncio
+from pathlib import Path
+
+import structlog
+
+from holdfast.drill.cluster import ClusterUnderTest
+from holdfast.incident.operations import IncidentLog, read_incident_log
+from holdfast.incident.report import render_incident_html
+from holdfast.model.errors import HoldfastError, HostEnvironmentError
+from holdfast.report.page import write_report_file
+from holdfast.sandbox.cluster import LocalCluster
+
+log = structlog.get_logger(__name__)
+
+
+async def write_incident_reports(cluster: ClusterUnderTest, epoch_before: int, report_path: Path) -> tuple[str, ...]:
+    """Write what ``holdfast incident report`` would for everything that came after ``epoch_before``.
+
+    Returns the paths: ``PAGE-incident-NUMBER.html`` in the directory of ``page``. What cannot be read or written is
+    logged, and left out.
+    """
+    if not isinstance(cluster, LocalCluster):
+        return ()
+    try:
+        record = await read_incident_log(cluster)
+        return await asyncio.to_thread(_write, record, epoch_before, report_path)
+    except (HoldfastError, HostEnvironmentError) as error:
+        log.warning("the run stands, but its failovers have no retrospective", error=str(error))
+        return ()
+
+
+def _write(record: IncidentLog, epoch_before: int, report_path: Path) -> tuple[str, ...]:
+    written: list[str] = []
+    for incident in record.incidents:
+        if incident.number <= epoch_before:
+            continue
+        path = report_path.with_name(f"{report_path.stem}-incident-{incident.number}.html")
+        write_report_file(path, render_incident_html(incident, record.cluster, record.get_lost_reports(incident)))
+        written.append(str(path))
+    return tuple(written)

@@ -1,0 +1,188 @@
+"""What there is to take of a stopped data directory, and what each file is worth."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import re
+import stat
+from collections.abc import Iterator
+from dataclasses import dataclass
+from pathlib import Path
+
+from holdfast.config.settings import CaptureSettings
+from holdfast.forensics.capture.rules import CaptureCandidate
+from holdfast.model.capture import CaptureFileKind
+from holdfast.model.lsn import Lsn
+from holdfast.postgres.layout import InstanceLayout
+from holdfast.postgres.wal.timelines import format_segment_name
+
+_CONTROL_FILES = (
+    "global/pg_control", "PG_VERSION", "postmaster.opts", "postmaster.pid", "backup_label", "tablespace_map",
+    "standby.signal", "recovery.signal", "holdfast.incarnation", "current_logfiles",
+)  # fmt: skip
+_STATE_DIRS = ("pg_twophase", "pg_replslot", "pg_stat", "pg_xact", "pg_multixact", "pg_commit_ts", "pg_logical")
+_DATA_DIRS = ("global", "base", "pg_tblspc")
+_SEGMENT = re.compile(r"\A[0-9A-F]{24}(\.partial)?\Z")
+_PRIVATE_KEY = re.compile(rb"-----BEGIN [A-Z ]*PRIVATE KEY-----")
+_PRIVATE_KEY_SUFFIXES = (".key", ".pem", ".p12", ".pfx", ".pass")
+_KEY_SCAN_BYTES = 64 * 1024
+
+
+@dataclass(frozen=True, slots=True)
+class CaptureSource:
+    """A candidate, and where it is. ``redact``: passwords are taken out of it."""
+
+    candidate: CaptureCandidate
+    source: Path | bytes
+    redact: bool = False
+
+
+@dataclass(frozen=True, slots=True)
+class CaptureWalRange:
+    """Which of the write-ahead log is divergent: from ``fork`` to ``end``; None: nothing, or nobody knows."""
+
+    timeline: int
+    end: Lsn
+    divergence_lsn: Lsn | None
+    segment_bytes: int
+
+
+def collect_sources(
+    layout: InstanceLayout, settings: CaptureSettings, wal_range: CaptureWalRange | None
+) -> Iterator[CaptureSource]:
+    """Everything of the node but the volatile; what cannot be looked at is named as well, and fails when taken."""
+    yield from _collect_named(layout.data_dir, _CONTROL_FILES, CaptureFileKind.CONTROL)
+    yield from _collect_configuration(layout.data_dir, redact=not settings.include_secrets)
+    yield from _collect_wal(layout.wal_dir, settings, wal_range)
+    yield from _collect_server_logs(layout)
+    for name in _STATE_DIRS:
+        yield from _collect_tree(layout.data_dir / name, f"data/{name}", CaptureFileKind.STATE)
+    if settings.include_data_files:
+        for name in _DATA_DIRS:
+            yield from _collect_tree(layout.data_dir / name, f"data/{name}", CaptureFileKind.DATA)
+    else:
+        yield CaptureSource(CaptureCandidate("data/base", CaptureFileKind.DATA, 0, requested=False), b"")
+
+
+def _collect_named(data_dir: Path, names: tuple[str, ...], kind: CaptureFileKind) -> Iterator[CaptureSource]:
+    for rank, name in enumerate(names):
+        size_bytes = _get_file_size(data_dir / name)
+        if size_bytes is not None:
+            yield CaptureSource(CaptureCandidate(f"data/{name}", kind, size_bytes, rank), data_dir / name)
+
+
+def _collect_configuration(data_dir: Path, *, redact: bool) -> Iterator[CaptureSource]:
+    """Files at the top: configuration is taken, a key never, whatever it is called."""
+    for path in sorted(_list_entries(data_dir)):
+        size_bytes = _get_file_size(path)
+        if size_bytes is None or path.name in _CONTROL_FILES:
+            continue
+        capture_path = f"data/{path.name}"
+        if _may_contain_private_key(path):
+            yield CaptureSource(
+                CaptureCandidate(capture_path, CaptureFileKind.CONFIGURATION, size_bytes, secret=True), path
+            )
+        elif path.suffix == ".conf":
+            yield CaptureSource(CaptureCandidate(capture_path, CaptureFileKind.CONFIGURATION, size_bytes), path, redact)
+        elif path.suffix in (".crt", ".crl"):
+            yield CaptureSource(CaptureCandidate(capture_path, CaptureFileKind.CONFIGURATION, size_bytes), path)
+
+
+def _may_contain_private_key(path: Path) -> bool:
+    if path.suffix in _PRIVATE_KEY_SUFFIXES or path.name.startswith(".pgpass"):
+        return True
+    if path.suffix == ".conf":
+        return False
+    with contextlib.suppress(OSError), path.open("rb") as file:
+        return _PRIVATE_KEY.search(file.read(_KEY_SCAN_BYTES)) is not None
+    return True
+
+
+def _collect_wal(
+    wal_dir: Path, settings: CaptureSettings, wal_range: CaptureWalRange | None
+) -> Iterator[CaptureSource]:
+    for path in sorted(_list_entries(wal_dir)):
+        if path.suffix == ".history":
+            yield CaptureSource(
+                CaptureCandidate(f"data/pg_wal/{path.name}", CaptureFileKind.HISTORY, _get_file_size(path) or 0), path
+            )
+    segments = [p for p in sorted(_list_entries(wal_dir)) if _SEGMENT.match(p.name)]
+    last = (
+        None
+        if wal_range is None
+        else format_segment_name(wal_range.timeline, Lsn(max(0, wal_range.end - 1)), wal_range.segment_bytes)
+    )
+    first = (
+        None
+        if wal_range is None or wal_range.divergence_lsn is None
+        else format_segment_name(wal_range.timeline, wal_range.divergence_lsn, wal_range.segment_bytes)
+    )
+    # Segments beyond the end are made ahead, or are old ones with a new name: nothing is in them.
+    written = [p for p in segments if last is None or p.name[:24] <= last]
+    divergent = [] if first is None else [p for p in written if p.name >= first]
+    for rank, path in enumerate(divergent):
+        size_bytes = _get_file_size(path) or 0
+        yield CaptureSource(
+            CaptureCandidate(f"data/pg_wal/{path.name}", CaptureFileKind.DIVERGENT_WAL, size_bytes, rank), path
+        )
+    remaining_bytes = settings.wal_before_divergence_bytes
+    earlier = [p for p in written if p not in set(divergent)]
+    for rank, path in enumerate(reversed(earlier)):
+        size_bytes = _get_file_size(path) or 0
+        remaining_bytes -= size_bytes
+        requested = remaining_bytes >= 0
+        yield CaptureSource(
+            CaptureCandidate(f"data/pg_wal/{path.name}", CaptureFileKind.EARLIER_WAL, size_bytes, rank, requested), path
+        )
+
+
+def _collect_server_logs(layout: InstanceLayout) -> Iterator[CaptureSource]:
+    logs = [p for p in _list_entries(layout.log_dir) if p.suffix in (".log", ".csv", ".json")]
+    by_mtime = sorted(((_get_mtime(p), p) for p in (layout.startup_log, *logs)), reverse=True)
+    for rank, (_, path) in enumerate(by_mtime):
+        size_bytes = _get_file_size(path)
+        if size_bytes:
+            yield CaptureSource(
+                CaptureCandidate(f"server-log/{path.name}", CaptureFileKind.SERVER_LOG, size_bytes, rank), path
+            )
+
+
+def _collect_tree(root: Path, name: str, kind: CaptureFileKind) -> Iterator[CaptureSource]:
+    """All files below a directory; links are followed where PostgreSQL follows them, to tablespaces."""
+    pending = [(root, name)]
+    while pending:
+        directory, capture_path = pending.pop()
+        for path in sorted(_list_entries(directory)):
+            child_path = f"{capture_path}/{path.name}"
+            try:
+                file_stat = path.stat() if directory.name == "pg_tblspc" else path.lstat()
+            except OSError:
+                continue
+            if stat.S_ISDIR(file_stat.st_mode):
+                pending.append((path, child_path))
+            elif stat.S_ISREG(file_stat.st_mode) and child_path.removeprefix("data/") not in _CONTROL_FILES:
+                yield CaptureSource(CaptureCandidate(child_path, kind, file_stat.st_size), path)
+
+
+def _list_entries(directory: Path) -> list[Path]:
+    try:
+        return [Path(entry.path) for entry in os.scandir(directory)]
+    except OSError:
+        return []
+
+
+def _get_file_size(path: Path) -> int | None:
+    """The size of a file; None for what is none, or is not there."""
+    try:
+        file_stat = path.lstat()
+    except OSError:
+        return None
+    return file_stat.st_size if stat.S_ISREG(file_stat.st_mode) else None
+
+
+def _get_mtime(path: Path) -> float:
+    try:
+        return path.lstat().st_mtime
+    except OSError:
+        return 0.0

@@ -1,0 +1,183 @@
+"""Captures of one server: when the agent orders one, what it needs is found out, and a thread takes it."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import io
+import os
+import platform
+import threading
+import time
+from collections.abc import Mapping
+from functools import partial
+
+import structlog
+from pydantic import JsonValue
+
+from holdfast import __version__
+from holdfast.config.settings import CaptureSettings
+from holdfast.forensics.capture.diagnostic_snapshot import serialize_snapshot, take_diagnostic_snapshot
+from holdfast.forensics.capture.file_copy import CaptureCancelledError, CaptureWriteError
+from holdfast.forensics.capture.inventory import CaptureWalRange
+from holdfast.forensics.capture.repository import get_captures_dir, prepare_snapshots_dir
+from holdfast.forensics.capture.worker import CaptureJob, CaptureWorker, ProgressCallback, compute_directory_identity
+from holdfast.forensics.lost.accounting import find_divergence_point
+from holdfast.model.capture import CaptureManifest, CaptureRequest, CaptureTrigger
+from holdfast.model.errors import ConfigurationError, HostEnvironmentError, PostgresError
+from holdfast.model.lsn import Lsn, is_on_history
+from holdfast.postgres.instance import Instance
+from holdfast.postgres.wal.control_file import ControlFile, read_control
+from holdfast.postgres.wal.timelines import read_history
+from holdfast.storage.encryption import ENCRYPTED_SUFFIX, Encryptor
+from holdfast.system.files import write_durably
+
+_log = structlog.get_logger(__name__)
+_GRACE_PERIOD_S = 5.0
+"""For a thread that is told to stop to come to the end of a chunk; a file system that hangs is waited for no longer."""
+_CRASHED_STATES = frozenset({"in production", "in crash recovery"})
+"""What the control file says of a primary that was not shut down."""
+_DEFAULT_SEGMENT_BYTES = 16 * 1024 * 1024
+
+
+class CaptureCollector:
+    """What one server's agent may take of it. ``base`` is where captures go."""
+
+    def __init__(self, instance: Instance, settings: CaptureSettings) -> None:
+        """Raises ConfigurationError for keys and directories that cannot be."""
+        self._instance = instance
+        self._settings = settings
+        self._encryptor = Encryptor(settings.recipients) if settings.recipients else None
+        self.directory = get_captures_dir(settings, instance.state_dir)
+        data_dir = instance.layout.data_dir
+        if self.directory.resolve().is_relative_to(data_dir):
+            raise ConfigurationError(
+                f"capture.directory = {str(self.directory)!r} is inside postgres.data_dir: name another directory"
+            )
+
+    async def record_diagnostic_snapshot(self, reason: str) -> Mapping[str, JsonValue]:
+        """Write down what changes from one moment to the next, for the next capture; returns it.
+
+        Raises EnvironmentFault.
+        """
+        instance, snapshot = self._instance, await self._take_snapshot(reason)
+        try:
+            write = partial(self._write_snapshot, serialize_snapshot(snapshot))
+            await instance.disk.call("moment", write, instance.timeouts.agent_statement_timeout_ms)
+        except (OSError, PostgresError) as error:
+            raise HostEnvironmentError(f"capture.directory {self.directory} takes nothing: {error}") from error
+        return snapshot
+
+    async def is_crashed_primary(self) -> bool:
+        """Whether the stopped directory is a primary's that was not shut down, and no copy that has never run."""
+        layout = self._instance.layout
+        if self._instance.running or not layout.is_complete():
+            return False
+        control = await self._read_control()
+        is_base_backup = await asyncio.to_thread((layout.data_dir / "backup_label").exists)
+        return control is not None and control.state in _CRASHED_STATES and not is_base_backup
+
+    async def take_capture(self, request: CaptureRequest, progress: ProgressCallback) -> CaptureManifest | None:
+        """Take the stopped directory; None if there is nothing to take. What is there already is returned as it is.
+
+        Returns a capture that may lack something, and says what. Raises EnvironmentFault if the directory of captures
+        does not take it, or nobody can say how far it came: the same order again resumes it.
+        """
+        instance = self._instance
+        layout = instance.layout
+        if instance.running or layout.incomplete_marker.exists() or not layout.data_dir.exists():
+            return None
+        control = await self._read_control()
+        if request.trigger is CaptureTrigger.START and not await self.is_crashed_primary():
+            return None
+        incarnation = layout.read_incarnation() or "00000000"
+        reason = f"the node is captured before a {request.trigger}"
+        snapshot = b"" if request.essentials_only else serialize_snapshot(await self._take_snapshot(reason))
+        job = CaptureJob(
+            node=instance.node,
+            incarnation=incarnation,
+            identity=await asyncio.to_thread(compute_directory_identity, layout.data_dir, incarnation),
+            request=request,
+            layout=layout,
+            captures_dir=self.directory,
+            settings=self._settings,
+            encryptor=self._encryptor,
+            wal_range=await self._find_wal_range(request, control),
+            diagnostics=snapshot,
+            versions=self._collect_versions(),
+            snapshot=request.snapshot,
+        )
+        return await self._run_worker(job, progress)
+
+    async def _run_worker(self, job: CaptureJob, progress: ProgressCallback) -> CaptureManifest:
+        cancelled = threading.Event()
+        worker = CaptureWorker(job, cancelled, progress)
+        future = asyncio.ensure_future(self._instance.disk.call("capture", worker.run, None))
+        try:
+            done, _ = await asyncio.wait({future}, timeout=job.request.timeout_s + _GRACE_PERIOD_S)
+            if not done:
+                cancelled.set()
+                await asyncio.wait({future}, timeout=_GRACE_PERIOD_S)
+            if not future.done():
+                future.cancel()
+                raise HostEnvironmentError(
+                    f"the capture of {job.layout.data_dir} to {self.directory} did not end within "
+                    f"{job.request.timeout_s + 2 * _GRACE_PERIOD_S:.0f} s: one of their file systems does not answer, or the "
+                    "agent gets no time on the processor"
+                )
+            return future.result()
+        except (CaptureCancelledError, PostgresError) as error:
+            raise HostEnvironmentError(f"the capture was not ended: {error}") from error
+        except CaptureWriteError as error:
+            raise HostEnvironmentError(
+                f"capture.directory {self.directory} does not take the capture: {error.cause.strerror or error.cause}"
+            ) from error
+        finally:
+            cancelled.set()  # cancelled, nobody waits for the thread: what it takes from now on does not count
+
+    async def _take_snapshot(self, reason: str) -> Mapping[str, JsonValue]:
+        settings = self._settings
+        return await take_diagnostic_snapshot(
+            self._instance, reason, kernel_log=settings.kernel_log, secrets=settings.include_secrets
+        )
+
+    async def _read_control(self) -> ControlFile | None:
+        instance = self._instance
+        try:
+            return await read_control(instance.installation, instance.layout.data_dir, instance.user)
+        except PostgresError as error:
+            _log.warning("the control file cannot be read", node=instance.node, error=str(error))
+            return None
+
+    async def _find_wal_range(self, request: CaptureRequest, control: ControlFile | None) -> CaptureWalRange | None:
+        """Where the divergent log begins, as far as known; without that, all is log before a fork."""
+        if request.end_of_wal is None:
+            return None
+        divergence_lsn: Lsn | None = None
+        if request.leader_history is not None and not is_on_history(request.end_of_wal, *request.leader_history):
+            local_history = await asyncio.to_thread(
+                read_history, self._instance.layout.wal_dir, request.end_of_wal.timeline
+            )
+            with contextlib.suppress(PostgresError):
+                divergence_lsn = find_divergence_point(
+                    request.end_of_wal, local_history or (), *request.leader_history
+                ).lsn
+        segment_bytes = control.segment_bytes if control is not None else _DEFAULT_SEGMENT_BYTES
+        return CaptureWalRange(request.end_of_wal.timeline, request.end_of_wal.lsn, divergence_lsn, segment_bytes)
+
+    def _write_snapshot(self, content: bytes) -> None:
+        timestamp = time.strftime("%Y%m%dT%H%M%S", time.gmtime()) + f"{time.time() % 1:.3f}Z"[1:]
+        name = f"{self._instance.node}-{timestamp}.json"
+        if self._encryptor is not None:
+            encrypted = io.BytesIO()
+            self._encryptor.encrypt(io.BytesIO(content), encrypted)
+            content, name = encrypted.getvalue(), name + ENCRYPTED_SUFFIX
+        write_durably(prepare_snapshots_dir(self.directory, self._instance.node) / name, content, None)
+
+    def _collect_versions(self) -> dict[str, str]:
+        return {
+            "holdfast": __version__,
+            "postgresql": ".".join(map(str, self._instance.installation.version)),
+            "python": platform.python_version(),
+            "kernel": os.uname().release,
+        }

@@ -1,0 +1,276 @@
+"""Compares the rows of a cluster's standbys with the primary's, while everything goes on (docs/parity.md)."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import AbstractAsyncContextManager, AsyncExitStack
+from dataclasses import dataclass, field
+
+from holdfast.api.requests import send_request
+from holdfast.forensics.consistency.queries import (
+    BlockRange,
+    ComparedTable,
+    ComparisonAbortedError,
+    ConsistencyReader,
+    DataCorruptedError,
+)
+from holdfast.forensics.consistency.rules import (
+    RecheckTracker,
+    RowDifference,
+    build_row_snapshot,
+    compare_snapshots,
+    find_key_range,
+)
+from holdfast.forensics.consistency.types import ConsistencyReport, Corruption, TableMismatch
+from holdfast.model.errors import ConfigurationError, HoldfastError, PostgresError
+from holdfast.model.quoting import format_name
+from holdfast.sandbox.cluster import LocalCluster
+
+CHUNKS_PER_BATCH = 16
+"""So many chunks of the primary are summed up before the standby is waited for once."""
+_MAX_RECHECKS = 4
+_RECHECK_INTERVAL_S = 0.3
+_MAX_KEYS_SHOWN = 5
+
+
+@dataclass(frozen=True, slots=True)
+class DutyCycle:
+    """How much of a server's time may be taken: 0.25 means a pause of three seconds after one second of work."""
+
+    fraction: float
+
+    async def pause(self, worked_s: float) -> None:
+        """Pause after work."""
+        await asyncio.sleep(worked_s * (1 - self.fraction) / self.fraction)
+
+
+@dataclass(frozen=True, slots=True)
+class ComparisonProgress:
+    """How far the comparison of a node is, in blocks of the primary's tables."""
+
+    node: str
+    table: str
+    done_blocks: int
+    total_blocks: int
+
+
+async def compare_standbys(
+    cluster: LocalCluster,
+    nodes: Sequence[str],
+    tables: Sequence[str],
+    duty_cycle: DutyCycle,
+    *,
+    check_indexes: bool,
+    progress: Callable[[ComparisonProgress], None],
+) -> list[ConsistencyReport]:
+    """Compare some standbys, or all of them, one after the other.
+
+    ``tables`` (``database.schema.table``) limits what is compared. Raises ConfigurationError for a node or a table that
+    is not there, HoldfastError if no primary serves or a node cannot be compared.
+    """
+    cluster_state = await cluster.read_cluster_state()
+    if cluster_state is None or cluster_state.leader is None:
+        raise HoldfastError("no primary serves, and there is nothing to compare with: `holdfast status` says why")
+    primary = cluster_state.leader.node
+    standbys = [name for name in cluster.nodes if name != primary]
+    for name in nodes:
+        if name not in standbys:
+            role = "the primary" if name == primary else "no node of this cluster"
+            raise ConfigurationError(f"{name} is {role}; the standbys are {', '.join(standbys)}")
+    return [
+        await _StandbyComparison(
+            cluster, primary, node, cluster_state.committed.epoch, duty_cycle, check_indexes, progress
+        ).run(tables)
+        for node in nodes or standbys
+    ]
+
+
+async def exclude_from_reads(cluster: LocalCluster, node: str) -> str:
+    """Let no client read from a node any more, until a person says otherwise; raises HoldfastError."""
+    return await send_request(cluster, "/policy", {"nodes": {node: {"readable": False}}})
+
+
+@dataclass(slots=True)
+class _StandbyComparison:
+    cluster: LocalCluster
+    primary_name: str
+    node: str
+    timeline: int
+    duty_cycle: DutyCycle
+    check_indexes: bool
+    progress: Callable[[ComparisonProgress], None]
+    _tables: int = 0
+    _rows: int = 0
+    _done_blocks: int = 0
+    _total_blocks: int = 0
+    _block_bytes: int = 0
+    _undecided: int = 0
+    _indexes: int = 0
+    _mismatches: list[TableMismatch] = field(default_factory=list)
+    _skipped: list[str] = field(default_factory=list)
+    _damage: list[Corruption] = field(default_factory=list)
+
+    async def run(self, table_names: Sequence[str]) -> ConsistencyReport:
+        started_s = time.monotonic()
+        try:
+            tables_by_database = await self._list_tables(table_names)
+            primary_lsn, replayed_lsn = await self._read_lsns()
+            for database, tables in tables_by_database.items():
+                async with AsyncExitStack() as stack:
+                    primary, standby = await self._connect_both(stack, database)
+                    for table in tables:
+                        await self._compare_table(primary, standby, table)
+                        await primary.release_table()
+        except PostgresError as error:
+            raise HoldfastError(f"{self.node} could not be compared with {self.primary_name}: {error}") from error
+        return ConsistencyReport(
+            self.node, self.primary_name, self.timeline, primary_lsn, replayed_lsn, self._tables, self._rows,
+            self._done_blocks * self._block_bytes, round(time.monotonic() - started_s, 3), tuple(self._mismatches),
+            self._undecided, tuple(self._skipped), self._indexes, tuple(self._damage),
+        )  # fmt: skip
+
+    async def _connect_both(self, stack: AsyncExitStack, database: str) -> tuple[ConsistencyReader, ConsistencyReader]:
+        primary = await stack.enter_async_context(self._connect(self.primary_name, database))
+        standby = await stack.enter_async_context(self._connect(self.node, database, primary))
+        return primary, standby
+
+    def _connect(
+        self, node: str, database: str, primary: ConsistencyReader | None = None
+    ) -> AbstractAsyncContextManager[ConsistencyReader]:
+        return ConsistencyReader.open(node, self.cluster.superuser_dsn(node, database), primary)
+
+    async def _list_tables(self, table_names: Sequence[str]) -> dict[str, list[ComparedTable]]:
+        by_database: dict[str, list[ComparedTable]] = {}
+        async with self._connect(self.primary_name, "postgres") as connection:
+            databases, self._block_bytes = await connection.list_databases(), await connection.read_block_size()
+        for database in databases:
+            if "\N{REPLACEMENT CHARACTER}" in database:
+                self._skipped.append(f"{format_name(database)}: the database name is not valid UTF-8")
+                continue
+            async with self._connect(self.primary_name, database) as connection:
+                all_tables = await connection.list_tables(database)
+                by_database[database] = [t for t in all_tables if not table_names or str(t) in table_names]
+        named = {str(table) for tables in by_database.values() for table in tables}
+        missing = [name for name in table_names if name not in named]
+        if missing:
+            raise ConfigurationError(
+                f"--table {missing[0]}: there is no such table (it is named DATABASE.SCHEMA.TABLE; foreign, unlogged "
+                "and temporary tables have no rows to compare)"
+            )
+        self._total_blocks = sum(max(t.blocks, 1) for tables in by_database.values() for t in tables)
+        return {database: tables for database, tables in by_database.items() if tables}
+
+    async def _read_lsns(self) -> tuple[str, str]:
+        async with AsyncExitStack() as stack:
+            primary, standby = await self._connect_both(stack, "postgres")
+            return str(await primary.read_insert_lsn()), str(await standby.read_replay_lsn())
+
+    async def _compare_table(
+        self, primary: ConsistencyReader, standby: ConsistencyReader, table: ComparedTable
+    ) -> None:
+        difference = RowDifference()
+        completed = False
+        try:
+            for chunks in _batch_chunks(table.split_into_chunks()):
+                for chunk in await self._find_differing_chunks(primary, standby, table, chunks):
+                    difference.merge(await self._compare_rows(primary, standby, table, chunk))
+            if self.check_indexes:
+                await self._check_indexes(standby, table)
+            completed = True
+        except ComparisonAbortedError:
+            raise
+        except DataCorruptedError as error:
+            self._damage.append(Corruption(error.node, f"{table}: {error}"))
+        except PostgresError as error:
+            if await self._is_table_unchanged(primary, standby, table):
+                self._skipped.append(f"{table}: {error}")
+        if (difference or not completed) and not await self._is_table_unchanged(primary, standby, table):
+            self._skipped.append(f"{table}: was dropped, truncated or rewritten meanwhile")
+            return  # what lay where says nothing any more
+        self._tables += completed
+        self._undecided += difference.undecided
+        if difference:
+            self._mismatches.append(_build_mismatch(table, difference))
+
+    async def _find_differing_chunks(
+        self, primary: ConsistencyReader, standby: ConsistencyReader, table: ComparedTable, chunks: list[BlockRange]
+    ) -> list[BlockRange]:
+        """The chunks whose sums differ from the primary's before and after."""
+        started_s = time.monotonic()
+        before = [await primary.compute_checksum(table, chunk) for chunk in chunks]
+        await standby.wait_for_replay(await primary.read_insert_lsn(), self._replay_timeout_s)
+        differing = []
+        for chunk, primary_sum in zip(chunks, before, strict=True):
+            standby_sum = await standby.compute_checksum(table, chunk)
+            if standby_sum != primary_sum and standby_sum != await primary.compute_checksum(table, chunk):
+                differing.append(chunk)
+            self._rows += primary_sum.rows
+        self._done_blocks += (chunks[-1].end or max(table.blocks, 1)) - chunks[0].first
+        self.progress(ComparisonProgress(self.node, str(table), self._done_blocks, self._total_blocks))
+        await self.duty_cycle.pause(time.monotonic() - started_s)
+        return differing
+
+    async def _compare_rows(
+        self, primary: ConsistencyReader, standby: ConsistencyReader, table: ComparedTable, chunk: BlockRange
+    ) -> RowDifference:
+        """Row by row, more than once: what differs stays so."""
+        rechecks = RecheckTracker(_MAX_RECHECKS)
+        while True:
+            before, oldest_running = await primary.read_row_versions(table, chunk)
+            await standby.wait_for_replay(await primary.read_insert_lsn(), self._replay_timeout_s)
+            standby_versions, _unused = await standby.read_row_versions(table, chunk)
+            after, _unused = await primary.read_row_versions(table, chunk)
+            difference = rechecks.evaluate(
+                compare_snapshots(
+                    build_row_snapshot(before),
+                    oldest_running,
+                    build_row_snapshot(standby_versions),
+                    build_row_snapshot(after),
+                )
+            )
+            if difference is not None:
+                return difference
+            await asyncio.sleep(_RECHECK_INTERVAL_S)
+
+    async def _check_indexes(self, standby: ConsistencyReader, table: ComparedTable) -> None:
+        checked = await standby.check_indexes(table)
+        if checked is None:
+            text = f"{table.database}: indexes are not checked: run CREATE EXTENSION amcheck there"
+            if text not in self._skipped:
+                self._skipped.append(text)
+            return
+        self._indexes += checked[0]
+        self._damage += [Corruption(self.node, text) for text in checked[1]]
+
+    async def _is_table_unchanged(
+        self, primary: ConsistencyReader, standby: ConsistencyReader, table: ComparedTable
+    ) -> bool:
+        """Whether the places of its rows can be compared."""
+        return await primary.has_same_filenode(table) and await standby.has_same_filenode(table)
+
+    @property
+    def _replay_timeout_s(self) -> float:
+        return self.cluster.timeouts.local_replay_timeout_ms / 1000
+
+
+def _batch_chunks(chunks: list[BlockRange]) -> Iterator[list[BlockRange]]:
+    for start in range(0, len(chunks), CHUNKS_PER_BATCH):
+        yield chunks[start : start + CHUNKS_PER_BATCH]
+
+
+def _build_mismatch(table: ComparedTable, difference: RowDifference) -> TableMismatch:
+    versions = difference.list_versions()
+    first_key, last_key = find_key_range(version.key for version in versions)
+    return TableMismatch(
+        table=str(table),
+        missing=len(difference.missing),
+        extra=len(difference.extra),
+        different=len(difference.different),
+        first_block=versions[0].block,
+        last_block=versions[-1].block,
+        first_key=first_key,
+        last_key=last_key,
+        keys=tuple(map(str, versions[:_MAX_KEYS_SHOWN])),
+    )

@@ -1,0 +1,190 @@
+"""What the log beyond the fork held, copied and listed before a rewind destroys it (protocol.md, "Forensics").
+
+In this order: copy, list, salvage; then the directory may be touched.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import shutil
+from collections.abc import Callable
+from dataclasses import dataclass, replace
+from pathlib import Path
+from typing import Any
+
+import psycopg
+import structlog
+
+from holdfast.forensics.lost.salvage.run import salvage
+from holdfast.model.cluster_state import Member
+from holdfast.model.errors import PostgresError
+from holdfast.model.lost_transactions import LostTransaction, LostTransactionReport
+from holdfast.model.lsn import Lsn, TimelineHistory, WalPosition
+from holdfast.model.quoting import format_name
+from holdfast.postgres.instance import Instance
+from holdfast.postgres.layout import get_free_bytes
+from holdfast.postgres.session import connect
+from holdfast.postgres.wal.control_file import build_waldump_arguments, read_control
+from holdfast.postgres.wal.timelines import format_segment_name, read_history
+from holdfast.postgres.wal.waldump import DivergentWalParser
+from holdfast.postgres.wal.waldump_runner import run_waldump
+from holdfast.system.files import write_durably
+
+_log = structlog.get_logger(__name__)
+
+REPORT_FILE = "lost.json"
+MAX_COPY_BYTES = 1024**3
+"""More divergent log than this is listed, but not copied."""
+MAX_KEPT_REPORTS = 10
+LOOK_BACK_BYTES = 64 * 1024 * 1024
+"""How far before the fork is read for what a transaction wrote that was committed beyond it."""
+_SERVER_LOG_BYTES = 1024 * 1024
+_RELATION_NAMES_QUERY = """
+SELECT t || '/' || d || '/' || f, current_database(), n.nspname, c.relname
+  FROM unnest(%s::oid[], %s::oid[], %s::oid[]) AS k (t, d, f)
+  JOIN pg_database ON pg_database.oid = d AND datname = current_database()
+  JOIN pg_class c ON c.oid = pg_filenode_relation(t, f)
+  JOIN pg_namespace n ON n.oid = c.relnamespace
+"""
+
+
+@dataclass(frozen=True, slots=True)
+class DivergencePoint:
+    """Where the own log left the source's: the timeline whose log is divergent from ``lsn`` on."""
+
+    timeline: int
+    lsn: Lsn
+
+
+def find_divergence_point(
+    local_end: WalPosition, local_history: TimelineHistory, timeline: int, history: TimelineHistory
+) -> DivergencePoint:
+    """Where two logs part; ``own_end`` is not on the other's history."""
+    source_switches = {s.timeline: s.switch_lsn for s in history}
+    if local_end.timeline in source_switches:
+        return DivergencePoint(local_end.timeline, source_switches[local_end.timeline])
+    for switch in reversed(local_history):
+        if switch.timeline in source_switches:
+            return DivergencePoint(local_end.timeline, min(switch.switch_lsn, source_switches[switch.timeline]))
+        if switch.timeline == timeline:
+            return DivergencePoint(local_end.timeline, switch.switch_lsn)
+    raise PostgresError(f"timelines {local_end.timeline} and {timeline} have nothing in common")
+
+
+async def build_lost_transaction_report(
+    instance: Instance,
+    local_end: WalPosition,
+    timeline: int,
+    history: TimelineHistory,
+    source_conninfo: str,
+    progress: Callable[[str, float | None], None],
+) -> LostTransactionReport:
+    """Copy and list the log beyond the fork of the stopped directory; raises PostgresError and OSError."""
+    wal_dir = instance.layout.wal_dir
+    local_history = await asyncio.to_thread(read_history, wal_dir, local_end.timeline) or ()
+    divergence = find_divergence_point(local_end, local_history, timeline, history)
+    incarnation = instance.layout.read_incarnation() or "00000000"
+    target = instance.state_dir / "evidence" / f"epoch-{timeline}-{incarnation}"
+    progress("copying the log beyond the fork", None)
+    control = await read_control(instance.installation, instance.layout.data_dir, instance.user)
+    omitted = await asyncio.to_thread(_copy_evidence, instance, target, divergence, control.segment_bytes)
+    progress("listing the transactions beyond the fork", None)
+    wal, read_error = await _scan_divergent_wal(instance, divergence, local_end.lsn, control.segment_bytes)
+    transactions = await _resolve_relation_names(wal.list_transactions(), source_conninfo)
+    report = LostTransactionReport(
+        member=Member(instance.node, incarnation),
+        epoch=timeline,
+        timeline=divergence.timeline,
+        divergence_lsn=divergence.lsn,
+        end_lsn=local_end.lsn,
+        evidence_dir=str(target),
+        transactions=transactions,
+        omitted=tuple(omitted),
+        read_error=read_error,
+        next_xid=wal.next_xid,
+    )
+    await asyncio.to_thread(write_durably, target / REPORT_FILE, report.to_json(), None)
+    await asyncio.to_thread(_prune_reports, target.parent)
+    if report.client_transactions and instance.settings.salvage:
+        report = await salvage(instance, report, wal, control, progress)
+        await asyncio.to_thread(write_durably, target / REPORT_FILE, report.to_json(), None)
+    return report
+
+
+def read_lost_transaction_reports(state_dir: Path) -> list[LostTransactionReport]:
+    """What was accounted for on this node, oldest first; raises RegisterError for one that cannot be read."""
+    paths = sorted((state_dir / "evidence").glob(f"*/{REPORT_FILE}"), key=lambda p: p.stat().st_mtime)
+    return [LostTransactionReport.from_json(path.read_bytes()) for path in paths]
+
+
+def _list_segments(instance: Instance, timeline: int, start: Lsn, segment_bytes: int) -> list[Path]:
+    first = format_segment_name(timeline, start, segment_bytes)
+    names = f"{timeline:08X}" + "?" * 16
+    return sorted(p for p in instance.layout.wal_dir.glob(names) if p.name >= first)
+
+
+def _copy_evidence(instance: Instance, target: Path, divergence: DivergencePoint, segment_bytes: int) -> list[str]:
+    layout, omitted = instance.layout, []
+    target.mkdir(parents=True, exist_ok=True, mode=0o700)
+    segments = _list_segments(instance, divergence.timeline, divergence.lsn, segment_bytes)
+    needed_bytes = sum(p.stat().st_size for p in segments)
+    if needed_bytes > MAX_COPY_BYTES or 2 * needed_bytes > get_free_bytes(target):
+        omitted.append(f"{needed_bytes:,} bytes of log: more than may be copied, or too little room for them")
+        segments = []
+    (target / "pg_wal").mkdir(exist_ok=True)
+    histories = layout.wal_dir.glob("*.history")
+    configuration = (p for p in layout.data_dir.glob("*.conf") if p.is_file())
+    for path in (*segments, *histories):
+        shutil.copy2(path, target / "pg_wal" / path.name)
+    for path in (layout.data_dir / "global" / "pg_control", *configuration):
+        shutil.copy2(path, target / path.name)
+    logs = sorted(layout.log_dir.glob("*.log"), key=lambda p: p.stat().st_mtime)
+    for path in logs[-1:]:
+        with path.open("rb") as file:
+            file.seek(max(0, path.stat().st_size - _SERVER_LOG_BYTES))
+            (target / "server.log").write_bytes(file.read())
+    return omitted
+
+
+def _prune_reports(directory: Path) -> None:
+    reports = sorted((p for p in directory.iterdir() if p.is_dir()), key=lambda p: p.stat().st_mtime)
+    for old in reports[:-MAX_KEPT_REPORTS]:
+        shutil.rmtree(old, ignore_errors=True)
+
+
+async def _scan_divergent_wal(
+    instance: Instance, divergence: DivergencePoint, end: Lsn, segment_bytes: int
+) -> tuple[DivergentWalParser, str]:
+    """What was read, and why not all of it was."""
+    segments = _list_segments(instance, divergence.timeline, Lsn(0), segment_bytes)
+    if not segments:
+        raise PostgresError(f"no log of timeline {divergence.timeline} is left to list")
+    name = segments[0].name
+    oldest = Lsn(int(name[8:16], 16) * 2**32 + int(name[16:], 16) * segment_bytes)
+    start = max(oldest, Lsn(max(0, divergence.lsn - LOOK_BACK_BYTES)))
+    wal = DivergentWalParser(divergence.lsn)
+    arguments = build_waldump_arguments(instance.layout.wal_dir, divergence.timeline, start, end, segment_bytes)
+    status, stderr = await run_waldump(instance.installation, instance.user, arguments, wal.feed)
+    if status != 0 and "invalid record length" not in stderr and "invalid magic number" not in stderr:
+        raise PostgresError(f"pg_waldump could not read the log beyond the fork: {stderr}")
+    if oldest > divergence.lsn:
+        stderr = f"its log from {divergence.lsn} to {oldest} is gone. {stderr}".rstrip()
+    return wal, stderr if status != 0 or oldest > divergence.lsn else ""
+
+
+async def _resolve_relation_names(
+    transactions: tuple[LostTransaction, ...], conninfo: str
+) -> tuple[LostTransaction, ...]:
+    """With names for the relations of database ``postgres``, where Holdfast keeps its own; the others keep numbers."""
+    keys = sorted({key for t in transactions for key in t.relations})
+    numbers: list[list[int]] = [[int(key.split("/")[i]) for key in keys] for i in range(3)]
+    names: dict[str, str] = {}
+    try:
+        async with await connect(conninfo) as connection:
+            cursor: psycopg.AsyncCursor[Any] = await connection.execute(_RELATION_NAMES_QUERY.encode(), numbers)
+            names = {key: format_name(*parts) for key, *parts in await cursor.fetchall()}
+    except psycopg.Error as error:
+        _log.warning("relations have no names", error=str(error))
+    return tuple(
+        replace(t, relations={names.get(key, key): tuples for key, tuples in t.relations.items()}) for t in transactions
+    )

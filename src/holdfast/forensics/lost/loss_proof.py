@@ -1,0 +1,194 @@
+"""Whether anything that was acknowledged is lost: said only where journal and lists prove it. Pure."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Collection, Mapping, Sequence
+from dataclasses import dataclass
+
+from holdfast.ha.candidate_selection import ChoiceReason
+from holdfast.model.cluster_state import Quorum
+from holdfast.model.event import Event
+from holdfast.model.lost_transactions import LostTransactionReport
+
+_QUORUM_CAVEAT = (
+    "but only to sessions that did not wait for the quorum (lowered synchronous_commit, or a cancelled wait on a "
+    "direct connection), which the WAL does not record"
+)
+NOT_CHECKED = (
+    "changes that never reached the WAL (synchronous_commit = off unseen by the proxy, unlogged tables created in the "
+    "last seconds), and sequence values used by transactions that did not commit"
+)
+"""The part that no accounting can cover."""
+UNLOGGED_TABLES = "unlogged_tables"
+"""The code of the only weakening that also loses data in a switchover."""
+
+
+@dataclass(frozen=True, slots=True)
+class LossAssessment:
+    """Result of the accounting: ``nothing_lost`` if every premise was checked, otherwise ``doubts`` say why not.
+
+    The premises are that the WAL of each replaced primary was examined to its end and has no client transaction beyond
+    the divergence point, and that no weakened durability was recorded. A required quorum is not sufficient, because
+    the WAL does not record whether a session waited for it.
+    """
+
+    nothing_lost: bool
+    doubts: tuple[str, ...] = ()
+
+
+def get_quorums_by_epoch(events: Sequence[Event]) -> dict[int, Quorum | None]:
+    """The committed quorum of the register when each epoch was opened; None where the journal does not tell it.
+
+    At that moment it is what every acknowledged commit has fulfilled: the register tightens only when the log so far
+    has it, and is loosened before PostgreSQL is (protocol.md, "Changing S and k").
+    """
+    result: dict[int, list[Quorum | None]] = defaultdict(list)
+    for event in events:
+        if event.kind == "epoch.opened":
+            result[event.epoch].append(Quorum.parse(str(event.detail.get("quorum", ""))))
+    return {epoch: quorums[0] if len(quorums) == 1 else None for epoch, quorums in result.items()}
+
+
+def was_synchronous(report: LostTransactionReport, quorums_by_epoch: Mapping[int, Quorum | None]) -> bool:
+    """Return whether synchronous replication was in force for the commits in a divergent WAL."""
+    epochs = report.superseding_epochs
+    return len(epochs) > 0 and all(_was_quorum_required(quorums_by_epoch, epoch) for epoch in epochs)
+
+
+def has_no_client_transactions(report: LostTransactionReport) -> bool:
+    """Whether it is proved that a divergent log holds no transaction of a client."""
+    return not report.client_transactions and not report.read_error
+
+
+def find_duplicate_reports(reports: Sequence[LostTransactionReport]) -> dict[int, LostTransactionReport]:
+    """Of which accounts (by position) another one has every transaction, with its rows: to bring back both is too much.
+
+    A standby that was not asked, or was not there when the new primary was chosen, may have had more of the old one's
+    log: it is taken back like the old primary, and both list the same transactions.
+    """
+    result: dict[int, LostTransactionReport] = {}
+    for i, report in enumerate(reports):
+        own_commits = {(t.xid, t.lsn) for t in report.client_transactions}
+        for j, other in enumerate(reports):
+            other_commits = {(t.xid, t.lsn) for t in other.client_transactions}
+            is_complete = other.salvage is not None and (other.salvage.is_complete or report.salvage is None)
+            is_covered = own_commits < other_commits or (own_commits == other_commits and j < i)
+            if i != j and own_commits and other.timeline == report.timeline and is_complete and is_covered:
+                result[i] = other
+    return result
+
+
+def assess_losses(
+    events: Sequence[Event],
+    reports: Sequence[LostTransactionReport],
+    unreachable: Sequence[str],
+    epoch: int | None,
+    only_epochs: Collection[int] | None = None,
+) -> LossAssessment:
+    """What journal and lists amount to; ``epoch`` is the register's, None if nobody knows it.
+
+    ``only``: the openings of these epochs are meant, not every one so far.
+    """
+    if epoch is None:
+        return LossAssessment(False, ("the store has no register, or does not answer: the journal is missing",))
+    doubts = [f"{node} does not answer: what it knows is missing" for node in unreachable]
+    quorums_by_epoch = get_quorums_by_epoch(events)
+    epochs = range(2, epoch + 1) if only_epochs is None else only_epochs
+    for report in (a for a in reports if only_epochs is None or not set(a.superseding_epochs).isdisjoint(only_epochs)):
+        node = report.member.node
+        if report.read_error:
+            doubts.append(f"the WAL of {node} was not read to its end: {report.read_error}")
+        if count := len(report.client_transactions):
+            doubt = f"{node} may have acknowledged {count} transactions that are not in epoch {report.epoch}"
+            doubts.append(f"{doubt}, {_QUORUM_CAVEAT}" if was_synchronous(report, quorums_by_epoch) else doubt)
+    doubts += find_unexamined_wal(events, reports, epochs)
+    planned = _find_switchovers(events)
+    exceptions = [e for e in events if e.epoch + 1 not in planned or e.detail.get("code") == UNLOGGED_TABLES]
+    doubts += find_durability_exceptions(exceptions, {number - 1 for number in epochs})
+    return LossAssessment(not doubts, tuple(doubts))
+
+
+def find_durability_exceptions(events: Sequence[Event], epochs: Collection[int]) -> list[str]:
+    """Describe the weakened durability recorded in ``epochs``; such commits may not even have reached the WAL."""
+    result = (e for e in events if e.kind == "durability.weakened" and e.epoch in epochs)
+    return list(dict.fromkeys(f"durability was weakened in epoch {e.epoch}: {e.detail.get('reason')}" for e in result))
+
+
+def find_unexamined_wal(
+    events: Sequence[Event], reports: Sequence[LostTransactionReport], epochs: Collection[int]
+) -> list[str]:
+    """Describe each accounting step that was skipped, has failed or is pending for the epochs ``meant``."""
+    quorums_by_epoch, examined = (
+        get_quorums_by_epoch(events),
+        _find_examined_epochs(events, reports) | _find_switchovers(events),
+    )
+    leaders = {e.epoch: str(e.detail.get("leader")) for e in events if e.kind == "epoch.serving"}
+    listed = {(report.member.node, number) for report in reports for number in report.superseding_epochs}
+    result = [
+        f"the divergent WAL of {e.source} could not be listed: {e.detail.get('reason')}"
+        for e in events
+        if e.kind == "wal.analysis_failed" and e.epoch in epochs and (e.source, e.epoch) not in listed
+    ]
+    for number in (n for n in epochs if n not in examined):
+        former = leaders.get(max((served for served in leaders if served < number), default=0))
+        quorum = quorums_by_epoch.get(number)
+        if former is None or quorum is None:
+            result.append(f"the event log does not name the primary or does not tell its quorum before epoch {number}")
+        elif reason := _explain_unexamined(events, former, number):
+            mode = "required a quorum" if quorum.num_sync else "were local"
+            result.append(f"commits {mode} before epoch {number}, and the former primary {former} {reason}")
+    return result
+
+
+def _find_switchovers(events: Sequence[Event]) -> set[int]:
+    """Return the epochs served by a successor that the stopped primary named after seeing it flush all of its WAL."""
+    chosen = (
+        e
+        for e in events
+        if e.kind == "candidate.chosen" and e.detail.get("reason") == ChoiceReason.SWITCHOVER_TARGET.value
+    )
+    return {e.epoch for e in chosen} & {e.epoch for e in events if e.kind == "epoch.serving"}
+
+
+def _explain_unexamined(events: Sequence[Event], node: str, epoch: int) -> str | None:
+    """Return why there is no list for the primary that ``epoch`` replaced; None if its WAL had not diverged."""
+    for event in (e for e in events if e.source == node and e.epoch >= epoch):
+        if event.kind in ("node.rejoined", "epoch.serving"):
+            return None
+        if event.kind in ("rewind.started", "clone.started"):
+            return "was rewound or cloned, but no list of its divergent WAL is available"
+    return "has not rejoined, so its WAL has not been examined"
+
+
+def find_salvage_gaps(
+    events: Sequence[Event], reports: Sequence[LostTransactionReport], unreachable: Sequence[str], epoch: int
+) -> list[str]:
+    """Why it is not certain that the lists, with their rows, have everything that was lost up to ``epoch``."""
+    result = [f"{node} does not answer: what it knows is missing" for node in unreachable]
+    for report in reports:
+        where = f"the log of {report.member.node} that epoch {report.epoch} replaced"
+        if report.read_error:
+            result.append(f"{where} was not listed to its end: {report.read_error}")
+        if report.salvage is None and report.client_transactions:
+            result.append(f"the rows of {where} were not read")
+        elif report.salvage is not None:
+            result += [f"{where}: {note}" for note in report.salvage.notes]
+    return [*result, *find_unexamined_wal(events, reports, range(2, epoch + 1))]
+
+
+def _find_examined_epochs(events: Sequence[Event], reports: Sequence[LostTransactionReport]) -> set[int]:
+    """Epochs whose former primary left a log that was listed; a standby may leave one too, which says nothing of it."""
+    leaders = {e.epoch: str(e.detail.get("leader")) for e in events if e.kind == "epoch.serving"}
+    examined: set[int] = set()
+    for report in reports:
+        replaced_by = report.superseding_epochs
+        served_between = leaders.keys() & set(replaced_by[:-1])
+        if leaders.get(report.timeline) == report.member.node and not served_between:
+            examined.update(replaced_by)
+    return examined
+
+
+def _was_quorum_required(quorums_by_epoch: Mapping[int, Quorum | None], epoch: int) -> bool:
+    quorum = quorums_by_epoch.get(epoch)
+    return quorum is not None and quorum.num_sync > 0

@@ -1,0 +1,177 @@
+"""What a local cluster lost with divergent logs: asked of every agent, with names for the relations."""
+
+from __future__ import annotations
+
+import json
+import re
+from collections.abc import Iterable, Iterator
+from dataclasses import dataclass, replace
+from pathlib import Path
+from typing import Any
+
+from pydantic import TypeAdapter, ValidationError
+
+from holdfast.api.requests import build_auth_headers
+from holdfast.forensics.lost.attribution import Attribution, attribute_transactions
+from holdfast.forensics.lost.loss_proof import (
+    LossAssessment,
+    assess_losses,
+    find_duplicate_reports,
+    get_quorums_by_epoch,
+    was_synchronous,
+)
+from holdfast.model.errors import ConfigurationError, DcsUnavailableError, HostEnvironmentError
+from holdfast.model.lost_transactions import RECOVERY_SCRIPT, LostTransactionReport
+from holdfast.model.quoting import format_name
+from holdfast.sandbox.cluster import LocalCluster
+
+_REPORTS_ADAPTER = TypeAdapter(tuple[LostTransactionReport, ...])
+_RELFILENODE_KEY = re.compile(r"\d+/\d+/\d+")
+_DATABASES_SQL = "SELECT oid, datname FROM pg_database WHERE datallowconn"
+_RELATION_NAMES_SQL = """
+SELECT k.key, current_database(), n.nspname, c.relname
+  FROM unnest(%s::text[]) AS k (key)
+  JOIN pg_class c ON c.oid = pg_filenode_relation(split_part(k.key, '/', 1)::oid, split_part(k.key, '/', 3)::oid)
+  JOIN pg_namespace n ON n.oid = c.relnamespace
+"""
+
+
+async def read_lost_reports(cluster: LocalCluster) -> tuple[list[LostTransactionReport], list[str]]:
+    """Every account, oldest epoch first, and the nodes whose agents do not answer."""
+    from aiohttp import ClientError
+
+    reports: list[LostTransactionReport] = []
+    unreachable: list[str] = []
+    for name in cluster.nodes:
+        try:
+            async with cluster.http().get(
+                f"{cluster.api_url(name)}/lost", headers=build_auth_headers(cluster)
+            ) as response:
+                reports += _REPORTS_ADAPTER.validate_json(await response.read())
+        except (ClientError, TimeoutError, OSError, ValidationError):
+            unreachable.append(name)
+    return sorted(await _resolve_relation_names(cluster, reports), key=lambda a: (a.epoch, a.member.node)), unreachable
+
+
+def drop_duplicate_reports(reports: list[LostTransactionReport]) -> list[LostTransactionReport]:
+    """The accounts that are needed to bring everything back once."""
+    duplicates = find_duplicate_reports(reports)
+    return [report for i, report in enumerate(reports) if i not in duplicates]
+
+
+async def read_loss_assessment(
+    cluster: LocalCluster, reports: list[LostTransactionReport], unreachable: list[str]
+) -> tuple[LossAssessment, list[LostTransactionReport]]:
+    """Return the result of the accounting, and the accounts whose commits required a quorum."""
+    try:
+        cluster_state, events = await cluster.read_cluster_state(), await cluster.events()
+    except DcsUnavailableError:
+        return assess_losses((), reports, unreachable, None), []
+    quorums = get_quorums_by_epoch(events)
+    synchronous = [a for a in reports if was_synchronous(a, quorums)]
+    return assess_losses(
+        events, reports, unreachable, None if cluster_state is None else cluster_state.epoch
+    ), synchronous
+
+
+async def read_attribution(cluster: LocalCluster) -> Attribution:
+    """The clients of transactions that lost servers took with them, as far as the journal reaches back."""
+    try:
+        return attribute_transactions(await cluster.events())
+    except DcsUnavailableError:
+        return Attribution()
+
+
+@dataclass(frozen=True, slots=True)
+class SalvagedRow:
+    """One row that a lost transaction changed; ``table`` is its full name. Values are as PostgreSQL prints them."""
+
+    table: str
+    xid: int
+    committed_at: str
+    prepared_gid: str | None
+    change: str
+    partition: str | None
+    before: dict[str, str | None] | None
+    after: dict[str, str | None] | None
+
+
+def read_salvaged_rows(report: LostTransactionReport, table: str | None = None) -> Iterator[SalvagedRow]:
+    """The rows of an account, table by table, each in the order of the commits, from its node's directory.
+
+    Raises EnvironmentFault where they cannot be read, ConfigurationError for a table that is not among them.
+    """
+    files = {} if report.salvage is None else report.salvage.files
+    if table is not None and table not in files:
+        raise ConfigurationError(f"no row of {table} was read; there are {', '.join(files) or 'none at all'}")
+    for name, file in files.items():
+        if table in (None, name):
+            for line in _read_lines(report, file):
+                yield SalvagedRow(table=name, **json.loads(line))
+
+
+def read_script(report: LostTransactionReport) -> str:
+    """The script that brings the rows of an account back; raises EnvironmentFault."""
+    return "".join(read_script_lines(report))
+
+
+def read_script_lines(report: LostTransactionReport) -> Iterator[str]:
+    """The same line by line, with their ends; raises EnvironmentFault."""
+    return _read_lines(report, RECOVERY_SCRIPT)
+
+
+def _read_lines(report: LostTransactionReport, file: str) -> Iterator[str]:
+    path = Path(report.evidence_dir) / file
+    try:
+        # A carriage return may be part of a value.
+        with path.open(encoding="utf-8", errors="surrogateescape", newline="\n") as lines:
+            yield from lines
+    except OSError as error:
+        raise HostEnvironmentError(
+            f"{path} cannot be read here ({error.strerror}): run the command on the host of {report.member.node}, as "
+            "the user of its agent"
+        ) from error
+
+
+async def _resolve_relation_names(
+    cluster: LocalCluster, reports: list[LostTransactionReport]
+) -> list[LostTransactionReport]:
+    numbers = {key for a in reports for t in a.transactions for key in t.relations if _RELFILENODE_KEY.fullmatch(key)}
+    names = await _query_relation_names(cluster, numbers) if numbers else {}
+
+    def named(report: LostTransactionReport) -> LostTransactionReport:
+        transactions = tuple(
+            replace(t, relations={names.get(key, key): tuples for key, tuples in t.relations.items()})
+            for t in report.transactions
+        )
+        return replace(report, transactions=transactions)
+
+    return [named(a) for a in reports]
+
+
+async def _query_relation_names(cluster: LocalCluster, keys: Iterable[str]) -> dict[str, str]:
+    """Of relations that the primary still has; without a primary they keep their numbers."""
+    import psycopg
+
+    cluster_state = await cluster.read_cluster_state()
+    if cluster_state is None or cluster_state.leader is None:
+        return {}
+    names: dict[str, str] = {}
+    leader = cluster_state.leader.node
+    try:
+        databases = await _run_query(cluster.superuser_dsn(leader, "postgres"), _DATABASES_SQL)
+        for oid, name in databases:
+            database_keys = [key for key in keys if key.split("/")[1] == str(oid)]
+            if database_keys:
+                rows = await _run_query(cluster.superuser_dsn(leader, name), _RELATION_NAMES_SQL, database_keys)
+                names |= {key: format_name(*parts) for key, *parts in rows}
+    except psycopg.Error:
+        return names
+    return names
+
+
+async def _run_query(dsn: str, query: str, *values: object) -> list[tuple[Any, ...]]:
+    from holdfast.postgres.session import connect
+
+    async with await connect(dsn) as connection:
+        return await (await connection.execute(query.encode(), values or None)).fetchall()

@@ -1,0 +1,39 @@
+"""Some transactions of a script of lost rows, exactly as they stand in it. Pure.
+
+Names and values never span lines (`holdfast.model.quoting`), so they cannot imitate the head of a transaction.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable, Iterator, Mapping
+
+from holdfast.forensics.lost.salvage.preamble import CONNECT
+
+_TRANSACTION_HEADER = re.compile(r"-- transaction (?P<xid>[0-9]+),")
+
+
+def extract_transactions(lines: Iterable[str], selected: Mapping[int, Iterable[str]]) -> Iterator[str]:
+    """The lines of a script that belong to its ``chosen`` transactions, with the databases that they are for.
+
+    What is said of a transaction there goes in front of it, as comments. Lines keep their ends.
+    """
+    is_selected = in_preamble = False
+    preamble: list[str] = []
+    for line in lines:
+        header = _TRANSACTION_HEADER.match(line)
+        if header is not None:
+            is_selected, in_preamble = int(header["xid"]) in selected, False
+            if is_selected:
+                yield from preamble
+                preamble = []
+                yield "\n"
+                yield line
+                yield from (f"-- {note}\n" for note in selected[int(header["xid"])])
+                continue
+        elif line.startswith(CONNECT):
+            is_selected, in_preamble, preamble = False, True, ["\n"]
+        if in_preamble and line.strip():
+            preamble.append(line)
+        elif is_selected and line.strip():
+            yield line

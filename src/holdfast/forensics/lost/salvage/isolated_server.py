@@ -1,0 +1,266 @@
+"""The isolated copy: a standby of a stopped data directory that nobody else reaches, shown the log bit by bit.
+
+It has no upstream, restores nothing, archives nothing, listens on no network, and its directory is thrown away: what it
+does to its own files matters to nobody. Its ``pg_wal`` holds the log up to the position that was asked for, and nothing
+behind it, so that replay waits there.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import os
+import shutil
+from pathlib import Path
+from typing import Any
+
+import psycopg
+
+from holdfast.forensics.lost.salvage.directory_copy import copy_tree, run_in_thread, supports_reflink
+from holdfast.model.errors import HostEnvironmentError, PostgresError
+from holdfast.model.lsn import Lsn
+from holdfast.postgres.config import MAX_SOCKET_PATH_BYTES
+from holdfast.postgres.instance import Instance
+from holdfast.postgres.layout import get_free_bytes
+from holdfast.postgres.process import Postmaster, kill_server_processes
+from holdfast.postgres.recovery_parameters import build_recovery_options
+from holdfast.postgres.session import connect
+from holdfast.postgres.shared_memory import find_mapped_shared_memory, find_orphaned_shared_memory, remove_shared_memory
+from holdfast.postgres.wal.timelines import format_history_name, format_segment_name, is_placeholder, list_timelines
+from holdfast.system.files import make_directory
+
+RESERVED_SPACE_BYTES = 256 * 1024 * 1024
+"""What a copy must leave on its file system: the node wants to come back."""
+_EXCLUDED_ENTRIES = frozenset(
+    {"pg_wal", "pg_replslot", "pg_stat_tmp", "postmaster.pid", "postmaster.opts", "standby.signal", "recovery.signal"}
+)
+_POLL_S = 0.005
+_SESSION_SETTINGS = {"lock_timeout": "100ms", "constraint_exclusion": "off"}
+"""Only replay locks, and it waits for us. Constraint exclusion would evaluate the functions in CHECK constraints."""
+
+_ISOLATION_SETTINGS = {
+    "listen_addresses": "", "unix_socket_permissions": "0700", "ssl": "off", "cluster_name": "holdfast_salvage",
+    "logging_collector": "off", "log_destination": "stderr", "log_min_messages": "fatal", "archive_mode": "off",
+    "restore_command": "", "archive_cleanup_command": "", "recovery_end_command": "", "primary_conninfo": "",
+    "primary_slot_name": "", "recovery_min_apply_delay": "0", "hot_standby": "on", "max_standby_archive_delay": "-1",
+    "max_standby_streaming_delay": "-1", "wal_retrieve_retry_interval": "5", "synchronous_standby_names": "",
+    "autovacuum": "off", "fsync": "off", "full_page_writes": "off", "shared_buffers": "32MB", "huge_pages": "off",
+    "session_preload_libraries": "", "local_preload_libraries": "", "restart_after_crash": "off",
+}  # fmt: skip
+
+Connection = psycopg.AsyncConnection[tuple[Any, ...]]
+
+
+class IsolatedCopy:
+    """Use: `make`, `start`, then `show` again and again with `connect` in between; and always `close`."""
+
+    def __init__(self, instance: Instance, timeline: int, segment_bytes: int) -> None:
+        self._instance = instance
+        self._timeline = timeline
+        self._segment_bytes = segment_bytes
+        self._work_dir = instance.salvage_dir
+        self._data_dir = self._work_dir / "data"
+        self._socket_dir = instance.layout.socket_dir / "salvage"
+        self._postmaster: Postmaster | None = None
+        self._sessions: dict[tuple[str, str], Connection] = {}
+        self._copied_lsn = Lsn(0)
+
+    async def create(self, redo: Lsn, limit: Lsn) -> None:
+        """Copy the directory, and the log from ``redo`` up to ``limit``; raises EnvironmentFault, OSError."""
+        socket = self._socket_dir / f".s.PGSQL.{self._instance.settings.port}"
+        if len(str(socket).encode()) > MAX_SOCKET_PATH_BYTES:
+            raise HostEnvironmentError(
+                f"the socket of the copy, {socket}, has too long a path: set postgres.socket_dir to a shorter one"
+            )
+        await self.close()
+        await run_in_thread(self._prepare)
+        await run_in_thread(self._require_free_space)
+        source = self._instance.layout.data_dir
+        await copy_tree(source, self._data_dir, _EXCLUDED_ENTRIES)
+        for link in (self._data_dir / "pg_tblspc").iterdir():
+            tablespace_dir = self._work_dir / f"tablespace-{link.name}"
+            await run_in_thread(make_directory, tablespace_dir, self._instance.user)
+            await copy_tree(link.resolve(), tablespace_dir)
+            link.unlink()
+            link.symlink_to(tablespace_dir)
+        self._copied_lsn = Lsn(redo - redo % self._segment_bytes)
+        await run_in_thread(self._copy_wal, limit)
+
+    async def start(self) -> None:
+        """Start it, and wait until it has replayed what it was shown; raises PostgresError, EnvironmentFault."""
+        options = [part for name, value in self._build_settings().items() for part in ("-c", f"{name}={value}")]
+        options += await build_recovery_options(self._instance.installation, self._data_dir, self._instance.user)
+        self._postmaster = Postmaster.spawn(
+            [self._instance.installation.get_program_path("postgres"), "-D", str(self._data_dir), *options],
+            self._work_dir / "startup.log",
+            self._instance.user,
+            self._data_dir,
+            asyncio.Event(),
+        )
+        while True:
+            try:
+                await self.connect("postgres")
+                return
+            except psycopg.OperationalError as error:
+                self._require_alive(error)
+            await asyncio.sleep(_POLL_S)
+
+    async def replay_to(self, limit: Lsn, past_lsn: Lsn) -> None:
+        """Let it replay up to ``limit``, and wait until it is ``beyond`` a position; raises PostgresError, OSError."""
+        await run_in_thread(self._copy_wal, limit)
+        session = await self.connect("postgres")
+        while True:
+            try:
+                cursor = await session.execute("SELECT pg_last_wal_replay_lsn()::text")
+                row = await cursor.fetchone()
+            except psycopg.OperationalError as error:
+                self._require_alive(error)
+                raise PostgresError(f"the copy for the salvage does not answer: {error}") from error
+            if row is not None and row[0] is not None and Lsn.parse(row[0]) > past_lsn:
+                return
+            await asyncio.sleep(_POLL_S)
+
+    async def connect(self, database: str, user: str = "postgres") -> Connection:
+        """The session on a database, which prints values the way that a script can read them back."""
+        session = self._sessions.get((database, user))
+        if session is None or session.closed:
+            session = self._sessions[database, user] = await connect(
+                "", _SESSION_SETTINGS, major=self._instance.installation.major, host=str(self._socket_dir),
+                port=self._instance.settings.port, user=user, dbname=database, application_name="holdfast_salvage",
+                gssencmode="disable", prepare_threshold=None,
+            )  # fmt: skip
+        return session
+
+    async def promote(self) -> None:
+        """End its recovery; from now on it is a server like any other. Raises PostgresError."""
+        session = await self.connect("postgres")
+        row = await (await session.execute("SELECT pg_promote(true, 60)")).fetchone()
+        if row != (True,):
+            raise PostgresError("the copy for the salvage could not be promoted")
+
+    async def close(self) -> None:
+        """End it and remove its directory."""
+        for session in self._sessions.values():
+            await session.close()
+        self._sessions.clear()
+        postmaster = self._postmaster
+        pids = [] if postmaster is None else [postmaster.pid, *(child.pid for child in postmaster.list_children())]
+        shared = find_mapped_shared_memory(*pids) | find_orphaned_shared_memory(self._data_dir)
+        await kill_server_processes(
+            self._data_dir, postmaster, self._instance.timeouts.kill_timeout_ms, self._instance.disk
+        )
+        self._postmaster = None
+        remove_shared_memory(shared)
+        for directory in (self._work_dir, self._socket_dir):
+            await asyncio.to_thread(shutil.rmtree, directory, ignore_errors=True)
+
+    # -- inside ------------------------------------------------------------------------------------------------------
+
+    def _prepare(self) -> None:
+        user, wal_dir, source = self._instance.user, self._data_dir / "pg_wal", self._instance.layout.wal_dir
+        self._instance.layout.prepare()
+        for directory in (self._work_dir, self._data_dir, wal_dir, self._socket_dir):
+            make_directory(directory, user)
+        for name in ("pg_replslot", "pg_stat_tmp"):
+            make_directory(self._data_dir / name, user)
+        for timeline in list_timelines(source):
+            if timeline <= self._timeline and not is_placeholder(source, timeline):
+                self._write_file(
+                    wal_dir / format_history_name(timeline), (source / format_history_name(timeline)).read_bytes()
+                )
+        self._write_file(self._data_dir / "standby.signal", b"")
+        self._write_file(self._work_dir / "hba.conf", b"local all all trust\n")
+
+    def _write_file(self, path: Path, content: bytes) -> None:
+        path.write_bytes(content)
+        self._set_owner(path)
+
+    def _set_owner(self, path: Path) -> None:
+        path.chmod(0o600)
+        if self._instance.user is not None:
+            os.chown(path, self._instance.user.uid, self._instance.user.gid)
+
+    def _require_free_space(self) -> None:
+        if supports_reflink(self._instance.layout.data_dir / "PG_VERSION", self._work_dir / "probe"):
+            return
+        needed, free = (
+            _measure_copy_size(self._instance.layout.data_dir) + RESERVED_SPACE_BYTES,
+            get_free_bytes(self._work_dir),
+        )
+        if needed > free:
+            raise HostEnvironmentError(
+                f"no room for a copy of the data directory at {self._work_dir}: {needed:,} bytes are needed, and {free:,} "
+                "are free; set postgres.salvage_dir to a file system with room"
+            )
+
+    def _copy_wal(self, limit: Lsn) -> None:
+        """Give the copy the bytes of the log from where it was shown up to ``limit``; zeros follow."""
+        source = self._instance.layout.wal_dir
+        while self._copied_lsn < limit:
+            timeline, name = self._find_segment(source, self._copied_lsn)
+            path = self._data_dir / "pg_wal" / name
+            offset = self._copied_lsn % self._segment_bytes
+            size = min(int(limit - self._copied_lsn), self._segment_bytes - offset)
+            with (source / format_segment_name(timeline, self._copied_lsn, self._segment_bytes)).open("rb") as file:
+                file.seek(offset)
+                content = file.read(size)
+            if not path.exists():
+                self._make_segment(path)
+            descriptor = os.open(path, os.O_WRONLY | os.O_NOFOLLOW)
+            with os.fdopen(descriptor, "wb") as file:
+                file.seek(offset)
+                file.write(content)
+            self._copied_lsn = Lsn(self._copied_lsn + size)
+
+    def _make_segment(self, path: Path) -> None:
+        """Zeros, in their place only when they are the server's own: it looks there, and ends if it may not read."""
+        temporary = self._work_dir / path.name
+        with temporary.open("xb") as file:
+            file.truncate(self._segment_bytes)
+        self._set_owner(temporary)
+        temporary.rename(path)
+
+    def _find_segment(self, source: Path, lsn: Lsn) -> tuple[int, str]:
+        """The newest timeline, up to our own, that has the segment."""
+        for timeline in range(self._timeline, 0, -1):
+            name = format_segment_name(timeline, lsn, self._segment_bytes)
+            if (source / name).exists():
+                return timeline, name
+        raise PostgresError(f"the log at {lsn} is missing in {source}")
+
+    def _build_settings(self) -> dict[str, str]:
+        settings = {
+            **_ISOLATION_SETTINGS,
+            "unix_socket_directories": str(self._socket_dir),
+            "port": str(self._instance.settings.port),
+            "hba_file": str(self._work_dir / "hba.conf"),
+            "recovery_target_timeline": str(self._timeline),
+        }
+        if self._instance.installation.major >= 15:
+            settings["recovery_prefetch"] = "off"
+        return settings
+
+    def _require_alive(self, error: Exception) -> None:
+        if self._postmaster is None or self._postmaster.is_alive():
+            return
+        with contextlib.suppress(OSError):
+            lines = (self._work_dir / "startup.log").read_text(errors="replace").strip().splitlines()
+            if lines:
+                raise PostgresError(f"the copy for the salvage does not run: {lines[-1]}") from error
+        raise PostgresError("the copy for the salvage does not run, and does not say why") from error
+
+
+def _measure_copy_size(directory: Path) -> int:
+    """What a copy takes: without the log, with tablespaces."""
+    total = 0
+    pending = [directory]
+    while pending:
+        for entry in os.scandir(pending.pop()):
+            is_tablespace = entry.is_symlink() and Path(entry.path).parent.name == "pg_tblspc"
+            if entry.name == "pg_wal":
+                continue
+            if entry.is_dir(follow_symlinks=is_tablespace):
+                pending.append(Path(entry.path))
+            else:
+                total += entry.stat(follow_symlinks=False).st_blocks * 512
+    return total

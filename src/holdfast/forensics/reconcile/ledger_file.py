@@ -1,0 +1,172 @@
+"""A ledger in a file: CSV with a line of names, or a JSON object on each line. Read bit by bit, however large it is."""
+
+from __future__ import annotations
+
+import csv
+import json
+import sys
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+from pathlib import Path
+from typing import BinaryIO
+
+from holdfast.forensics.reconcile.matcher import LedgerEntry
+from holdfast.model.errors import ConfigurationError
+
+FORMATS = ("csv", "jsonl")
+_SUFFIXES = {".csv": "csv", ".tsv": "csv", ".jsonl": "jsonl", ".ndjson": "jsonl", ".json": "jsonl"}
+MAX_FIELD_BYTES = 64 * 1024 * 1024
+"""A longer field, or a longer line of JSON, is taken for a quote that was not closed, or a file of another kind."""
+
+ReadProgressCallback = Callable[[float | None], None]
+"""Told which share of the ledger was read; None if nobody knows how long it is."""
+
+
+class FileLedger:
+    """A ledger in ``path``; ``-`` is standard input. ``null``: the text that stands for NULL in CSV."""
+
+    def __init__(self, path: str, file_format: str | None, delimiter: str | None, null: str) -> None:
+        self.name = "standard input" if path == "-" else path
+        self._path = path
+        self._format = file_format or _SUFFIXES.get(Path(path).suffix.lower()) or self._raise_unknown_format()
+        self._delimiter = delimiter or ("\t" if path.lower().endswith(".tsv") else ",")
+        self._null = null
+        if len(self._delimiter) != 1 or self._delimiter in '"\r\n':
+            raise ConfigurationError(f"--delimiter {delimiter!r}: it must be one character, and none of quote and line")
+
+    def read_entries(
+        self, columns: Sequence[str], optional: Sequence[str], progress: ReadProgressCallback
+    ) -> Iterator[LedgerEntry]:
+        """Every entry with its values in these columns; raises ConfigurationError that names the line and the fix.
+
+        An ``optional`` column that a JSON object does not have is NULL; CSV must have all of them.
+        """
+        with self._open() as (file, size_bytes):
+            lines = self._read_lines(file, size_bytes, progress)
+            if self._format == "csv":
+                yield from self._read_csv(lines, [*columns, *optional])
+            else:
+                yield from self._read_json_lines(lines, columns, optional)
+
+    def _raise_unknown_format(self) -> str:
+        raise ConfigurationError(
+            f"--ledger {self.name}: its name does not say what it holds; add --format {' or --format '.join(FORMATS)}"
+        )
+
+    @contextmanager
+    def _open(self) -> Iterator[tuple[BinaryIO, int | None]]:
+        if self._path == "-":
+            yield sys.stdin.buffer, None
+            return
+        try:
+            file = Path(self._path).open("rb")  # noqa: SIM115 - closed below
+            size_bytes = Path(self._path).stat().st_size if Path(self._path).is_file() else None
+        except OSError as error:
+            raise ConfigurationError(f"--ledger {self._path}: it cannot be read: {error.strerror}") from error
+        with file:
+            yield file, size_bytes
+
+    def _read_lines(self, file: BinaryIO, size_bytes: int | None, progress: ReadProgressCallback) -> Iterator[str]:
+        line_number = done_bytes = 0
+        try:
+            while raw := file.readline(MAX_FIELD_BYTES + 1):
+                line_number += 1
+                done_bytes += len(raw)
+                if len(raw) > MAX_FIELD_BYTES:
+                    raise self._make_error(
+                        line_number, f"it is longer than {MAX_FIELD_BYTES:,} bytes: this is no such file"
+                    )
+                yield self._decode(raw.removeprefix(b"\xef\xbb\xbf") if line_number == 1 else raw, line_number)
+                progress(done_bytes / size_bytes if size_bytes else None)
+        except OSError as error:
+            raise self._make_error(line_number + 1, f"it cannot be read: {error.strerror}") from error
+
+    def _decode(self, raw: bytes, line_number: int) -> str:
+        try:
+            return raw.decode("utf-8")
+        except UnicodeDecodeError as error:
+            if line_number == 1 and raw.startswith((b"\xff\xfe", b"\xfe\xff")):
+                problem = "it is UTF-16"
+            else:
+                problem = f"byte {error.start + 1} of it is 0x{raw[error.start]:02x}, which is no UTF-8"
+            raise self._make_error(line_number, f"{problem}; write the file as UTF-8 (iconv -f … -t UTF-8)") from error
+
+    def _make_error(self, line_number: int, problem: str) -> ConfigurationError:
+        return ConfigurationError(f"--ledger {self.name}, line {line_number}: {problem}")
+
+    # -- CSV ---------------------------------------------------------------------------------------------------------
+
+    def _read_csv(self, lines: Iterator[str], columns: Sequence[str]) -> Iterator[LedgerEntry]:
+        csv.field_size_limit(MAX_FIELD_BYTES)
+        reader = csv.reader(lines, delimiter=self._delimiter, strict=True)
+        names: list[str] = []
+        while True:
+            first_line = reader.line_num + 1
+            try:
+                fields = next(reader)
+            except StopIteration:
+                break
+            except csv.Error as error:
+                last = "" if reader.line_num <= first_line else f" (it goes on up to line {reader.line_num})"
+                raise self._make_error(first_line, f"this is no CSV: {error}{last}") from error
+            if not fields:
+                continue  # an empty line
+            if not names:
+                names = fields
+                indexes = self._find_column_indexes(names, columns, first_line)
+                continue
+            if len(fields) != len(names):
+                raise self._make_error(
+                    first_line, f"it has {len(fields)} fields, and the first line names {len(names)}"
+                )
+            values = {
+                column: None if fields[index] == self._null else fields[index] for column, index in indexes.items()
+            }
+            yield LedgerEntry(f"line {first_line}", values)
+        if not names:
+            raise self._make_error(1, "it is empty: the first line must name the columns")
+
+    def _find_column_indexes(self, names: Sequence[str], columns: Sequence[str], line_number: int) -> dict[str, int]:
+        for column in columns:
+            if names.count(column) != 1:
+                problem = "more than one column is named" if column in names else "there is no column"
+                hint = f" (is the delimiter {self._delimiter!r} right?)" if len(names) == 1 else ""
+                raise self._make_error(line_number, f"{problem} {column!r}; there are {_format_names(names)}{hint}")
+        return {column: names.index(column) for column in columns}
+
+    # -- JSON lines --------------------------------------------------------------------------------------------------
+
+    def _read_json_lines(
+        self, lines: Iterator[str], columns: Sequence[str], optional: Sequence[str]
+    ) -> Iterator[LedgerEntry]:
+        for line_number, line in enumerate(lines, 1):
+            if not line.strip():
+                continue
+            try:
+                record = json.loads(line, parse_int=str, parse_float=str, parse_constant=str)
+            except (ValueError, RecursionError) as error:
+                problem = "is the file one JSON text, not a line for each entry? " if line_number == 1 else ""
+                raise self._make_error(line_number, f"this is no JSON: {problem}{error}") from error
+            if not isinstance(record, dict):
+                raise self._make_error(line_number, "this is no JSON object")
+            missing = [column for column in columns if column not in record]
+            if missing:
+                raise self._make_error(
+                    line_number, f"there is no {missing[0]!r}; there are {_format_names(list(record))}"
+                )
+            values = {column: _to_text(record.get(column)) for column in (*columns, *optional)}
+            yield LedgerEntry(f"line {line_number}", values)
+
+
+def _to_text(value: object) -> str | None:
+    """As people would write it; numbers stand as they stood."""
+    if value is None or isinstance(value, str):
+        return value
+    if isinstance(value, bool):
+        return "true" if value else "false"
+    return json.dumps(value, ensure_ascii=False)
+
+
+def _format_names(names: Sequence[str]) -> str:
+    shown = ", ".join(repr(name) for name in names[:30])
+    return f"{shown} and {len(names) - 30} more" if len(names) > 30 else shown or "none"

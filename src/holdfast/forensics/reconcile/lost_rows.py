@@ -1,0 +1,96 @@
+"""The lost rows of one table, out of every list that there is, made ready to be matched."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass, field
+from hashlib import blake2b
+
+from holdfast.forensics.lost.operations import SalvagedRow, read_salvaged_rows
+from holdfast.forensics.lost.types import RowValues
+from holdfast.forensics.reconcile.matcher import LostRow, ReconcileSpec
+from holdfast.forensics.reconcile.rules import LostChange, RowImage
+from holdfast.model.lost_transactions import LostTransaction, LostTransactionReport
+
+
+@dataclass(frozen=True, slots=True)
+class LostTransactionRef:
+    """A lost transaction and the list that has it."""
+
+    report: LostTransactionReport
+    transaction: LostTransaction
+
+
+@dataclass(slots=True)
+class LostRowSource:
+    """Every lost transaction once, in the order of epochs and commits, though two lists may have it."""
+
+    reports: Sequence[LostTransactionReport]
+    transactions: list[LostTransactionRef] = field(init=False)
+    _indexes: dict[tuple[int, int], int] = field(init=False)
+
+    def __post_init__(self) -> None:
+        first: dict[tuple[int, int, int], LostTransactionRef] = {}
+        for report in self.reports:
+            if report.salvage is not None:
+                for lost in report.client_transactions:
+                    first.setdefault((report.timeline, lost.lsn, lost.xid), LostTransactionRef(report, lost))
+        ordered = sorted(first.items())
+        self.transactions = [ref for _, ref in ordered]
+        self._indexes = {(id(ref.report), ref.transaction.xid): n for n, ref in enumerate(self.transactions)}
+
+    @property
+    def tables(self) -> list[str]:
+        """The tables of which rows were lost."""
+        return sorted({table for a in self.reports if a.salvage is not None for table in a.salvage.files})
+
+    def iter_rows(self, table: str | None = None) -> Iterator[tuple[int, SalvagedRow]]:
+        """Rows with the numbers of their transactions, table by table, in the order of the commits of each list."""
+        for report in self.reports:
+            if report.salvage is None or (table is not None and table not in report.salvage.files):
+                continue
+            for row in read_salvaged_rows(report, table):
+                index = self._indexes.get((id(report), row.xid))
+                if index is not None:
+                    yield index, row
+
+    def find_common_columns(self, table: str, current_columns: Sequence[str]) -> tuple[str, ...]:
+        """Those that the table has now, and every lost row has, too."""
+        common = dict.fromkeys(current_columns)
+        for _, row in self.iter_rows(table):
+            for image in (row.before, row.after):
+                if image is not None and not common.keys() <= image.keys():
+                    common = {name: None for name in common if name in image}
+        return tuple(common)
+
+    def load_table(self, table: str, spec: ReconcileSpec, columns: Sequence[str]) -> tuple[list[LostRow], list[str]]:
+        """The rows of a table, and what was done to each."""
+        lost_rows: list[LostRow] = []
+        kinds: list[str] = []
+        for index, row in self.iter_rows(table):
+            lost_rows.append(_make_lost_row(index, row, spec, columns))
+            kinds.append(row.change)
+        return lost_rows, kinds
+
+
+def _make_lost_row(index: int, row: SalvagedRow, spec: ReconcileSpec, columns: Sequence[str]) -> LostRow:
+    before, after = (None if i is None else make_row_image(i, spec, columns) for i in (row.before, row.after))
+    if row.after is None and row.change != "delete":
+        return LostRow(LostChange(index, before, None), "review.unknown-key")  # what it became is not known
+    image = row.after if row.after is not None else row.before
+    if image is None:
+        return LostRow(LostChange(index, None, None), "review.unknown-key")
+    if row.change == "update" and before is None and after is not None:
+        before = RowImage(b"", after.values)  # it was something, and nobody knows what
+    return LostRow(LostChange(index, before, after), spec.get_row_key(image))
+
+
+def make_row_image(row: RowValues, spec: ReconcileSpec, columns: Sequence[str]) -> RowImage:
+    """A row, as far as two of them are compared."""
+    return RowImage(compute_digest("", [row[name] for name in columns]), spec.get_row_values(row))
+
+
+def compute_digest(table: str, values: Sequence[str | None]) -> bytes:
+    """Equal for equal rows of a table."""
+    return blake2b(json.dumps([table, *values]).encode(), digest_size=16).digest()

@@ -1,0 +1,260 @@
+"""The whole of it: read what was lost, go through the ledger, ask the primary, and say what is to be done."""
+
+from __future__ import annotations
+
+import itertools
+from collections import Counter, defaultdict
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from typing import Protocol
+
+from holdfast.forensics.lost.loss_proof import find_salvage_gaps
+from holdfast.forensics.lost.operations import drop_duplicate_reports, read_lost_reports
+from holdfast.forensics.reconcile.ledger_file import ReadProgressCallback
+from holdfast.forensics.reconcile.lost_rows import LostRowSource, LostTransactionRef, compute_digest, make_row_image
+from holdfast.forensics.reconcile.matcher import (
+    Classification,
+    ColumnPair,
+    LedgerEntry,
+    LostRow,
+    PendingLookup,
+    Reconciler,
+    ReconcileSpec,
+)
+from holdfast.forensics.reconcile.queries import KeyedTable, list_databases
+from holdfast.forensics.reconcile.rules import ACTION_REQUIRED, ReconcileAction, RowImage, RowKey, get_action
+from holdfast.forensics.reconcile.seen_keys import SeenKeys
+from holdfast.forensics.reconcile.selection import DependencyTracker, ReapplySelection, select_transactions
+from holdfast.forensics.reconcile.values import is_supported_type
+from holdfast.model.errors import ConfigurationError, HoldfastError
+from holdfast.model.quoting import format_name
+from holdfast.sandbox.cluster import LocalCluster
+
+LOOKUP_BATCH_SIZE = 1000
+MAX_LISTED = 1000
+"""So many of each rule are kept to be shown; `FindingCallback` hears of all of them."""
+_MAX_COLUMNS_SHOWN = 40
+
+
+class ExternalLedger(Protocol):
+    """Where the entries come from."""
+
+    @property
+    def name(self) -> str:
+        """For people."""
+
+    def read_entries(
+        self, columns: Sequence[str], optional: Sequence[str], progress: ReadProgressCallback
+    ) -> Iterator[LedgerEntry]:
+        """All of them, with these columns; raises ConfigurationError."""
+
+
+@dataclass(frozen=True, slots=True)
+class ReconcileRequest:
+    """What to match. ``table`` None: the only one of which rows were lost."""
+
+    ledger: ExternalLedger
+    table: str | None
+    keys: tuple[ColumnPair, ...]
+    compared: tuple[ColumnPair, ...]
+
+
+@dataclass(frozen=True, slots=True)
+class ReconcileFinding:
+    """One entry, or one lost row, and what became of it. ``change`` is what was done to the row."""
+
+    rule: str
+    key: RowKey | None
+    entry: LedgerEntry | None = None
+    transaction: int | None = None
+    change: str | None = None
+
+
+FindingCallback = Callable[[ReconcileFinding], None]
+ReconcileProgressCallback = Callable[[int, float | None], None]
+"""Told how many entries were read, and which share of the ledger."""
+
+
+@dataclass(slots=True)
+class ReconcileResult:
+    """The result. ``twice_*`` name keys (up to `MAX_LISTED`), and ``transactions`` those that `ReconcileFinding` counts."""
+
+    table: str
+    is_unique: bool
+    gaps: list[str]
+    unreachable: list[str]
+    transactions: list[LostTransactionRef]
+    entry_counts: Counter[str] = field(default_factory=Counter)
+    row_counts: Counter[str] = field(default_factory=Counter)
+    findings: dict[str, list[ReconcileFinding]] = field(default_factory=lambda: defaultdict(list))
+    duplicate_ledger_keys: dict[RowKey, None] = field(default_factory=dict)
+    duplicate_ledger_count: int = 0
+    duplicate_lost_keys: tuple[RowKey, ...] = ()
+    selection: ReapplySelection = field(default_factory=lambda: ReapplySelection(frozenset()))
+
+    @property
+    def unresolved_count(self) -> int:
+        """How many entries and rows somebody must do something about."""
+        counts = self.entry_counts + self.row_counts
+        return sum(n for rule, n in counts.items() if get_action(rule) in ACTION_REQUIRED)
+
+
+async def reconcile(
+    cluster: LocalCluster,
+    request: ReconcileRequest,
+    on_finding: FindingCallback,
+    on_progress: ReconcileProgressCallback,
+) -> ReconcileResult:
+    """Raises ConfigurationError for what cannot be matched, HoldfastError if no primary serves, EnvironmentFault."""
+    cluster_state = await cluster.read_cluster_state()
+    if cluster_state is None or cluster_state.leader is None:
+        raise HoldfastError("no primary serves, and what the database has is not known: `holdfast status` says why")
+    reports, unreachable = await read_lost_reports(cluster)
+    missing = find_salvage_gaps(await cluster.events(), reports, unreachable, cluster_state.epoch)
+    lost = LostRowSource(drop_duplicate_reports(reports))
+    table = request.table or _get_only_table(lost.tables)
+    node = cluster_state.leader.node
+    database_names = await list_databases(cluster.superuser_dsn(node, "postgres"))
+    database = next(
+        (d for d in database_names if table.startswith(f"{format_name(d)}.") and table.count(".") >= 2), None
+    )
+    if database is None:
+        raise ConfigurationError(
+            f"--table {table}: it is named DATABASE.SCHEMA.TABLE; databases are {', '.join(database_names)}"
+        )
+    name = table.removeprefix(f"{format_name(database)}.")
+    async with KeyedTable.open(cluster.superuser_dsn(node, database), name) as keyed_table:
+        spec = _build_spec(request, table, keyed_table)
+        is_unique = await keyed_table.is_unique([pair.column for pair in request.keys])
+        result = ReconcileResult(table, is_unique, missing, unreachable, lost.transactions)
+        columns = lost.find_common_columns(table, list(keyed_table.types))
+        rows, kinds = lost.load_table(table, spec, columns)
+        work = _ReconcileRun(keyed_table, spec, columns, rows, kinds, result, on_finding)
+        await work.run(request.ledger, on_progress)
+    result.selection = _add_dependencies(work.build_selection(), lost, work.find_restored())
+    return result
+
+
+def _get_only_table(tables: Sequence[str]) -> str:
+    if len(tables) == 1:
+        return tables[0]
+    problem = f"rows of several tables were lost ({', '.join(tables)})" if tables else "no rows were lost"
+    raise ConfigurationError(f"--table: say which one the ledger is of, as DATABASE.SCHEMA.TABLE; {problem}")
+
+
+def _build_spec(request: ReconcileRequest, table: str, keyed_table: KeyedTable) -> ReconcileSpec:
+    for option, pairs in (("--key", request.keys), ("--compare", request.compared)):
+        for pair in pairs:
+            if pair.column not in keyed_table.types:
+                shown = ", ".join(list(keyed_table.types)[:_MAX_COLUMNS_SHOWN])
+                raise ConfigurationError(f"{option} {pair.column}: {table} has no such column; it has {shown}")
+    return ReconcileSpec(request.keys, request.compared, keyed_table.types)
+
+
+def _add_dependencies(selection: ReapplySelection, lost: LostRowSource, restored: frozenset[int]) -> ReapplySelection:
+    if not selection.transactions:
+        return selection
+    tracker = DependencyTracker(selection.transactions)
+    for number, row in lost.iter_rows():
+        images = (None if i is None else compute_digest(row.table, list(i.values())) for i in (row.before, row.after))
+        tracker.add_change(number, *images)
+    dependencies = {t: tuple(n for n in needed if n not in restored) for t, needed in tracker.dependencies.items()}
+    return replace(selection, dependencies={t: needed for t, needed in dependencies.items() if needed})
+
+
+@dataclass(slots=True)
+class _ReconcileRun:
+    table: KeyedTable
+    spec: ReconcileSpec
+    columns: tuple[str, ...]
+    lost: list[LostRow]
+    kinds: list[str]
+    result: ReconcileResult
+    on_finding: FindingCallback
+    rules: list[str] = field(init=False)
+
+    def __post_init__(self) -> None:
+        self.rules = [""] * len(self.lost)
+
+    async def run(self, ledger: ExternalLedger, on_progress: ReconcileProgressCallback) -> None:
+        reconciler = Reconciler(self.spec, self.lost, is_unique=self.result.is_unique, is_complete=not self.result.gaps)
+        needed = list(dict.fromkeys(pair.ledger_column for pair in self.spec.keys))
+        more = [p.ledger_column for p in self.spec.compared if p.ledger_column not in needed]
+        fraction: float | None = 0.0
+
+        def progress(done: float | None) -> None:
+            nonlocal fraction
+            fraction = done
+
+        count = 0
+        with SeenKeys() as seen:
+            entries = ledger.read_entries(needed, list(dict.fromkeys(more)), progress)
+            while batch := list(itertools.islice(entries, LOOKUP_BATCH_SIZE)):
+                await self._process_batch(reconciler, batch, seen)
+                count += len(batch)
+                on_progress(count, fraction)
+        current_rows: dict[RowKey, list[RowImage]] = {}
+        keys = reconciler.lost_keys
+        for start in range(0, len(keys), LOOKUP_BATCH_SIZE):
+            current_rows |= await self._fetch_current_rows(keys[start : start + LOOKUP_BATCH_SIZE])
+        for classification in reconciler.finish(current_rows):
+            self._record(classification)
+        self.result.duplicate_lost_keys = reconciler.duplicate_lost_keys
+
+    async def _process_batch(self, reconciler: Reconciler, batch: Sequence[LedgerEntry], seen: SeenKeys) -> None:
+        lookups: list[PendingLookup] = []
+        for entry in batch:
+            key = self.spec.get_entry_key(entry.values)
+            if not isinstance(key, str) and seen.check_and_add(key):
+                self.result.duplicate_ledger_count += 1
+                if len(self.result.duplicate_ledger_keys) < MAX_LISTED:
+                    self.result.duplicate_ledger_keys[key] = None
+            outcome = reconciler.add_entry(entry, key)
+            if isinstance(outcome, PendingLookup):
+                lookups.append(outcome)
+            elif outcome is not None:
+                self._record(outcome)
+        current_rows = await self._fetch_current_rows([lookup.key for lookup in lookups])
+        for lookup in lookups:
+            self._record(reconciler.resolve_lookup(lookup, current_rows.get(lookup.key, ())))
+
+    async def _fetch_current_rows(self, keys: Sequence[RowKey]) -> dict[RowKey, list[RowImage]]:
+        rows_by_key: dict[RowKey, list[RowImage]] = defaultdict(list)
+        unique_keys = list(dict.fromkeys(keys))
+        if not unique_keys:
+            return rows_by_key
+        columns = [pair.column for pair in self.spec.keys]
+        for row in await self.table.fetch_rows(columns, unique_keys, is_supported_type):
+            key = self.spec.get_row_key(row)
+            if not isinstance(key, str):
+                rows_by_key[key].append(make_row_image(row, self.spec, self.columns))
+        return rows_by_key
+
+    def _record(self, classification: Classification) -> None:
+        rule, number = classification.rule, classification.lost_index
+        if number is None:
+            self.result.entry_counts[rule] += 1
+            finding = ReconcileFinding(rule, classification.key, entry=classification.entry)
+        else:
+            self.result.row_counts[rule] += 1
+            self.rules[number] = rule
+            transaction = self.lost[number].change.transaction
+            finding = ReconcileFinding(rule, classification.key, transaction=transaction, change=self.kinds[number])
+        if get_action(rule) is not ReconcileAction.NOTHING:
+            if len(self.result.findings[rule]) < MAX_LISTED:
+                self.result.findings[rule].append(finding)
+            self.on_finding(finding)
+
+    def _iter_transaction_rules(self) -> Iterator[tuple[int, str]]:
+        return ((row.change.transaction, rule) for row, rule in zip(self.lost, self.rules, strict=True))
+
+    def build_selection(self) -> ReapplySelection:
+        """What is to be brought back."""
+        return select_transactions(self._iter_transaction_rules())
+
+    def find_restored(self) -> frozenset[int]:
+        """Transactions of which the table has everything again."""
+        rules_by_transaction: Mapping[int, set[str]] = defaultdict(set)
+        for transaction, rule in self._iter_transaction_rules():
+            rules_by_transaction[transaction].add(rule)
+        return frozenset(t for t, rules in rules_by_transaction.items() if rules == {"nothing.restored"})

@@ -1,0 +1,111 @@
+"""One table of a server, asked for the rows of some keys, whose values come as those of a salvage do."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator, Callable, Sequence
+from contextlib import asynccontextmanager
+from dataclasses import dataclass
+
+import psycopg
+
+from holdfast.forensics.lost.types import RowValues
+from holdfast.model.errors import ConfigurationError, PostgresError
+from holdfast.model.quoting import format_name, quote_identifier, quote_literal
+from holdfast.postgres.as_owner import SETTINGS, Connection, OwnerReader, build_text_expression, fetch_bound
+from holdfast.postgres.session import connect
+
+_SETTINGS = {**SETTINGS, "application_name": "holdfast_reconcile", "lock_timeout": "100ms"}
+DATABASES_QUERY = "SELECT datname FROM pg_catalog.pg_database WHERE datallowconn"
+_TABLES_QUERY = """
+SELECT c.oid::bigint, n.nspname, c.relname
+  FROM pg_catalog.pg_class c JOIN pg_catalog.pg_namespace n ON n.oid = c.relnamespace
+ WHERE c.relkind IN ('r', 'p')
+"""
+# Only superusers create base types. Any other type may have a built-in type's name, but is compared as text.
+_COLUMNS_QUERY = """
+SELECT a.attname, pg_catalog.format_type(b.oid, -1) || CASE WHEN b.typtype = 'b' THEN '' ELSE ' (compared as text)' END
+  FROM pg_catalog.pg_attribute a JOIN pg_catalog.pg_type t ON t.oid = a.atttypid
+  JOIN pg_catalog.pg_type b ON b.oid = CASE WHEN t.typtype = 'd' THEN t.typbasetype ELSE t.oid END
+ WHERE a.attrelid = %s AND a.attnum > 0 AND NOT a.attisdropped
+ ORDER BY a.attnum
+"""
+_UNIQUE_INDEX_QUERY = """
+SELECT EXISTS (
+  SELECT FROM pg_catalog.pg_index i
+   WHERE i.indrelid = %s AND i.indisunique AND i.indisvalid AND i.indpred IS NULL AND i.indexprs IS NULL
+     AND NOT EXISTS (
+       SELECT FROM unnest(i.indkey) WITH ORDINALITY AS k (attnum, place)
+         JOIN pg_catalog.pg_attribute a ON a.attrelid = i.indrelid AND a.attnum = k.attnum
+        WHERE k.place <= i.indnkeyatts AND a.attname <> ALL (%s::text[])))
+"""
+
+
+@dataclass(slots=True)
+class KeyedTable:
+    """A table and the session that reads it. ``types`` holds its columns with their types, of domains the base type."""
+
+    schema: str
+    name: str
+    types: dict[str, str]
+    _oid: int
+    _session: Connection
+    _reader: OwnerReader
+
+    @classmethod
+    @asynccontextmanager
+    async def open(cls, dsn: str, name: str) -> AsyncIterator[KeyedTable]:
+        """``name`` is schema and table. Raises ConfigurationError if it is not there, PostgresError."""
+        try:
+            session = await connect(dsn, _SETTINGS, prepare_threshold=None)
+        except psycopg.Error as error:
+            raise PostgresError(f"the primary does not take a session: {str(error).strip()}") from error
+        try:
+            tables = await (await session.execute(_TABLES_QUERY)).fetchall()
+            row = next((row for row in tables if format_name(*row[1:]) == name), None)
+            if row is None:
+                raise ConfigurationError(f"--table: the primary has no table {name} in {session.info.dbname} now")
+            oid, schema, table = row
+            types: dict[str, str] = dict(await (await session.execute(_COLUMNS_QUERY, (oid,))).fetchall())
+            yield cls(schema, table, types, oid, session, OwnerReader(session))
+        except psycopg.Error as error:
+            raise PostgresError(f"{name} cannot be read on the primary: {str(error).strip()}") from error
+        finally:
+            await session.close()
+
+    async def is_unique(self, columns: Sequence[str]) -> bool:
+        """Whether an index sees to it that two rows differ in these columns."""
+        row = await (await self._session.execute(_UNIQUE_INDEX_QUERY, (self._oid, list(columns)))).fetchone()
+        return row is not None and bool(row[0])
+
+    async def fetch_rows(
+        self, columns: Sequence[str], keys: Sequence[tuple[str, ...]], is_known_type: Callable[[str], bool]
+    ) -> list[RowValues]:
+        """The rows whose key columns have one of these values.
+
+        Types that are not ``is_known`` are compared as text, so that a value that is none of theirs is no error.
+        """
+        column_expressions, key_expressions, arrays = [], [], []
+        for number, column in enumerate(columns):
+            type_name, value = self.types[column], f"t.{quote_identifier(column)}"
+            column_expressions.append(value if is_known_type(type_name) else build_text_expression(value))
+            key_expressions.append(f"u.k{number}::{type_name}" if is_known_type(type_name) else f"u.k{number}")
+            arrays.append(f"ARRAY[{', '.join(quote_literal(key[number]) for key in keys)}]::text[]")
+        name = quote_identifier(self.schema, self.name)
+        values = ", ".join(build_text_expression(f"t.{quote_identifier(column)}") for column in self.types)
+        aliases = ", ".join(f"k{number}" for number in range(len(columns)))
+        query = (
+            f"SELECT ARRAY[{values}] FROM {name} AS t WHERE ({', '.join(column_expressions)}) "
+            f"IN (SELECT {', '.join(key_expressions)} FROM unnest({', '.join(arrays)}) AS u ({aliases}))"
+        )
+        rows = await fetch_bound(self._session, await self._reader.bind(self._oid, (self.schema, self.name), query))
+        await self._reader.drop_views()
+        return [dict(zip(self.types, row, strict=True)) for row in rows]
+
+
+async def list_databases(dsn: str) -> list[str]:
+    """Of a server; raises PostgresError."""
+    try:
+        async with await connect(dsn) as session:
+            return [str(name) for (name,) in await (await session.execute(DATABASES_QUERY)).fetchall()]
+    except psycopg.Error as error:
+        raise PostgresError(f"the primary does not take a session: {str(error).strip()}") from error

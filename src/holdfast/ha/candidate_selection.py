@@ -1,0 +1,149 @@
+"""Choosing the candidate among the recruits of an epoch (docs/protocol.md, "Choose")."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
+from enum import StrEnum
+
+from holdfast.config.policy import DEFAULT_POLICY, Policy
+from holdfast.ha.durability import WalLossLimit
+from holdfast.ha.quorum import has_enough_standbys
+from holdfast.model.cluster_state import ElectionParticipant, LeaderConfiguration, Member
+from holdfast.model.lsn import Lsn, TimelineSwitch, WalPosition, is_on_history
+
+
+class ChoiceReason(StrEnum):
+    """Why this candidate is safe to promote."""
+
+    MOST_WAL = "enough members joined, and this one has the most log of them"
+    HAS_ALL_LEADER_WAL = "the committed leader joined, and this one has all of its log"
+    FORMER_LEADER = "only the committed leader has all that was acknowledged"
+    SWITCHOVER_TARGET = "the leader has stopped, and this one has all of its log"
+    WITHIN_LAG = "commits were local, the lost leader is fenced, and this one's lag is within max_failover_lag_bytes"
+
+
+@dataclass(frozen=True, slots=True)
+class CandidateChoice:
+    """A candidate and why it may be promoted."""
+
+    candidate: Member
+    reason: ChoiceReason
+
+
+@dataclass(frozen=True, slots=True)
+class SelectionCriteria:
+    """What else decides: a preferred node breaks ties, then the policy's tags; ``allowance`` is what may be lost.
+
+    ``leader_may_lead``: the others have had their time. ``leader_failed``: it was chosen before and did not serve.
+    """
+
+    preferred: str | None = None
+    allow_former_leader: bool = False
+    leader_failed: bool = False
+    policy: Policy = DEFAULT_POLICY
+    loss_limit: WalLossLimit | None = None
+    failed_candidates: tuple[Member, ...] = ()
+    """Earlier candidates of this failover, the most recent last."""
+
+
+def choose_candidate(
+    committed: LeaderConfiguration, participants: Sequence[ElectionParticipant], criteria: SelectionCriteria
+) -> CandidateChoice | None:
+    """Return the candidate, or None while no participant can be promoted safely.
+
+    A candidate that has failed is chosen again only if no other qualifies; if all have failed, they take turns.
+    """
+    choice = _choose_among(committed, participants, criteria)
+    if choice is None or choice.candidate not in criteria.failed_candidates:
+        return choice
+    for oldest in range(criteria.failed_candidates.index(choice.candidate) + 1):
+        other = _choose_among(
+            committed, participants, replace(criteria, allow_former_leader=True), criteria.failed_candidates[oldest:]
+        )
+        if other is not None:
+            return other
+    return choice
+
+
+def _choose_among(
+    committed: LeaderConfiguration,
+    participants: Sequence[ElectionParticipant],
+    criteria: SelectionCriteria,
+    excluded: Sequence[Member] = (),
+) -> CandidateChoice | None:
+    """Return the best safe candidate that is not ``excluded``.
+
+    The leader that was lost is chosen only as the last resort: what killed it may kill it again. Among equal logs
+    what has been replayed decides, since the rest delays the promotion.
+    """
+    others = [r for r in participants if r.member != committed.leader]
+    eligible = [r for r in others if criteria.policy.is_promotable(r.member.node) and r.member not in excluded]
+    best = max(eligible, key=lambda r: _rank(r, committed, criteria), default=None)
+    if best is not None:
+        # An excluded standby with more WAL counts as absent. If the rest suffice, that WAL was never acknowledged.
+        others = [r for r in others if r.member not in excluded or r.position <= best.position]
+    newest = max((r.position for r in others), default=None)
+    former_leader = next((r for r in participants if r.member == committed.leader), None)
+    reason = None
+    if best is not None and best.position == newest and has_enough_standbys(committed, [r.member for r in others]):
+        reason = ChoiceReason.MOST_WAL
+    elif best is not None and former_leader is not None and best.position >= former_leader.position:
+        reason = ChoiceReason.HAS_ALL_LEADER_WAL
+    allows_async = criteria.policy.allows_async_commit
+    if best is not None and reason is not None and (allows_async or _has_follower(best, participants, criteria.policy)):
+        return CandidateChoice(best.member, reason)
+    if best is not None and _is_within_lag(best, former_leader, committed, criteria):
+        return CandidateChoice(best.member, ChoiceReason.WITHIN_LAG)
+    # The best of the others is safe, but its barrier could never be passed; with the leader the others fit.
+    needs_former_leader = (
+        reason is not None and former_leader is not None and _has_follower(former_leader, participants, criteria.policy)
+    )
+    if (
+        former_leader is not None
+        and former_leader.member not in excluded
+        and (criteria.allow_former_leader or committed.quorum.num_sync == 0 or needs_former_leader)
+    ):
+        return CandidateChoice(former_leader.member, ChoiceReason.FORMER_LEADER)
+    if best is not None and reason is not None and criteria.allow_former_leader and not excluded:
+        return CandidateChoice(best.member, reason)
+    return None
+
+
+def is_within_loss_limit(position: WalPosition, loss_limit: WalLossLimit) -> bool:
+    """Whether a promotion at this position loses no more than is allowed."""
+    missing_bytes = loss_limit.leader_lsn - position.lsn
+    return position.timeline == loss_limit.timeline and missing_bytes <= loss_limit.max_failover_lag_bytes
+
+
+def _is_within_lag(
+    best: ElectionParticipant,
+    former_leader: ElectionParticipant | None,
+    committed: LeaderConfiguration,
+    criteria: SelectionCriteria,
+) -> bool:
+    if committed.quorum.num_sync > 0:
+        return False
+    if former_leader is None:
+        return criteria.loss_limit is not None and is_within_loss_limit(best.position, criteria.loss_limit)
+    # It has joined, so it is fenced and what it has is known; it goes first, unless it could not serve.
+    loss_limit = WalLossLimit(
+        former_leader.position.timeline, former_leader.position.lsn, criteria.policy.max_failover_lag_bytes
+    )
+    return criteria.leader_failed and is_within_loss_limit(best.position, loss_limit)
+
+
+def _has_follower(candidate: ElectionParticipant, participants: Sequence[ElectionParticipant], policy: Policy) -> bool:
+    """Whether another recruit can follow the candidate as it is, and is one of those who confirm its barrier."""
+    branch = TimelineSwitch(candidate.position.timeline, candidate.position.lsn)
+    history = (*candidate.history, branch)
+    confirming = (r for r in participants if r is not candidate and policy.is_promotable(r.member.node))
+    return any(is_on_history(r.position, candidate.epoch, history) for r in confirming)
+
+
+def _rank(
+    r: ElectionParticipant, committed: LeaderConfiguration, criteria: SelectionCriteria
+) -> tuple[WalPosition, bool, int, bool, Lsn, Member]:
+    tags = criteria.policy.get_tags(r.member.node)
+    same_zone = bool(tags.zone) and tags.zone == criteria.policy.get_tags(committed.leader.node).zone
+    return r.position, r.member.node == criteria.preferred, tags.priority, same_zone, r.replayed_lsn, r.member

@@ -1,0 +1,377 @@
+"""What any voter may do for the whole cluster: open an epoch, choose, take over (docs/protocol.md, "Failover")."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass
+from enum import StrEnum
+
+from holdfast.config.policy import PromotionMode
+from holdfast.ha.actions import (
+    Action,
+    CancelSwitchover,
+    ChooseCandidate,
+    OpenEpoch,
+    PollPeers,
+    ReportWait,
+    RevokeLease,
+    WaitCondition,
+)
+from holdfast.ha.candidate_selection import CandidateChoice, SelectionCriteria, choose_candidate, is_within_loss_limit
+from holdfast.ha.durability import WalLossLimit, get_loss_limit, is_async, is_lease_revoked
+from holdfast.ha.failover_blockers import FailoverBlocker, explain_prevote_failure
+from holdfast.ha.observation import Observation, PeerState
+from holdfast.ha.quorum import has_enough_participants
+from holdfast.ha.state_table import ObservedState
+from holdfast.model.cluster_state import ClusterState, EpochPhase, Member
+from holdfast.model.errors import ProtocolViolationError
+from holdfast.model.node_report import HealthState, HealthStatus, NodeReport
+from holdfast.model.server_view import ServerStatus
+
+
+class CoordinationTrigger(StrEnum):
+    """What calls for coordination."""
+
+    IDLE = "idle"
+    LEADER_FAILED = "leader_failed"
+    """A majority of the voters, or the leader's own agent, holds that the one that leads is lost."""
+    LEASE_ACTIVE = "lease_active"
+    """Commits were local, the leader has not joined, and it could still renew its lease."""
+    CANDIDATE_READY = "candidate_ready"
+    """A safe candidate is among the recruits."""
+    STALLED = "stalled"
+    """The phase has not advanced for its time."""
+
+
+@dataclass(frozen=True, slots=True)
+class CoordinationRule:
+    """One row of the second table."""
+
+    id: str
+    description: str
+    build_actions: Callable[[Observation, ClusterState], tuple[Action, ...]]
+    next_phase: EpochPhase | None = None
+
+
+@dataclass(frozen=True, slots=True)
+class CoordinationDecision:
+    """What to do now for the cluster, and the rule that says so."""
+
+    phase: EpochPhase
+    trigger: CoordinationTrigger
+    rule: CoordinationRule
+    actions: tuple[Action, ...]
+
+
+_INELIGIBLE_STATES = (
+    ObservedState.ABSENT.value,
+    ObservedState.REBUILDING.value,
+    ObservedState.UNRESPONSIVE.value,
+    ObservedState.FOREIGN_WAL.value,
+)
+
+
+def find_available_members(o: Observation, cluster_state: ClusterState, since_ms: int) -> frozenset[Member]:
+    """The directories that would join an epoch now, by answers not older than ``since_ms``; the own one included."""
+    available = {
+        p.report.member
+        for p in o.peers.values()
+        if p.report is not None
+        and p.report.member is not None
+        and p.responded_ms is not None
+        and p.responded_ms >= since_ms
+        and would_join(p.report, cluster_state)
+    }
+    is_ineligible = o.rebuilding or o.has_foreign_wal or o.server.status is ServerStatus.UNRESPONSIVE
+    if o.member is not None and not is_ineligible:
+        available.add(o.member)
+    committed_members = cluster_state.committed.quorum.members | {cluster_state.committed.leader}
+    return frozenset(m for m in available if m in committed_members or _has_wal_of_epoch(o, cluster_state, m))
+
+
+def _has_wal_of_epoch(o: Observation, cluster_state: ClusterState, member: Member) -> bool:
+    """Whether a directory that the quorum does not name has followed this leader, or this candidate.
+
+    It can follow the next one, too.
+    """
+    peer = o.peers.get(member.node)
+    position = o.get_end_of_wal() if member == o.member else peer.report.position if peer and peer.report else None
+    return position is not None and position.timeline in (cluster_state.committed.epoch, cluster_state.epoch)
+
+
+def would_join(report: NodeReport, cluster_state: ClusterState) -> bool:
+    """Whether a node that says this would join the next epoch: who does not hear the store would not hear of it."""
+    return report.dcs_connected and _is_eligible(report, cluster_state)
+
+
+def _is_eligible(report: NodeReport, cluster_state: ClusterState) -> bool:
+    return (
+        report.promised_epoch <= cluster_state.epoch
+        and report.observed_state not in _INELIGIBLE_STATES
+        and report.alarm is None
+    )
+
+
+def prevote_passes(o: Observation, cluster_state: ClusterState, available: frozenset[Member]) -> bool:
+    """Whether an epoch opened now could be recruited, and its candidate pass the barrier."""
+    promotable = [m for m in available if o.policy.is_promotable(m.node)]
+    enough = has_enough_participants(cluster_state.committed, available) or any(
+        _is_within_lag(o, cluster_state, m) for m in promotable
+    )
+    barrier_nodes = 1 if o.policy.allows_async_commit else 1 + (o.policy.synchronous_node_count or 1)
+    return enough and bool(promotable) and len(available) >= barrier_nodes
+
+
+def _is_within_lag(o: Observation, cluster_state: ClusterState, member: Member) -> bool:
+    """Whether commits were local and, as far as is known, the member lacks no more than the policy lets go."""
+    if not is_async(cluster_state.committed.quorum) or o.lease is None or o.lease.lsn is None:
+        return False
+    peer = o.peers.get(member.node)
+    position = o.get_end_of_wal() if member == o.member else peer.report.position if peer and peer.report else None
+    loss_limit = WalLossLimit(cluster_state.committed.epoch, o.lease.lsn, o.policy.max_failover_lag_bytes)
+    return position is not None and is_within_loss_limit(position, loss_limit)
+
+
+def _try_open_epoch(o: Observation, cluster_state: ClusterState, reason: str, summary: str) -> tuple[Action, ...]:
+    """``why`` is for the journal; ``state`` is what people are told while it cannot be done, and does not tick."""
+    since_ms = o.suspected_since_ms if o.suspected_since_ms is not None else o.now_ms
+    if prevote_passes(o, cluster_state, find_available_members(o, cluster_state, since_ms)):
+        return (OpenEpoch(reason),)
+    polled_ms = [p.polled_ms or 0 for p in o.peers.values()]
+    if any(ms < since_ms for ms in polled_ms):
+        return (PollPeers(),)
+    if o.now_ms - since_ms < o.timeouts.dcs_watch_timeout_ms and any(
+        _is_reconnecting(p, cluster_state) for p in o.peers.values()
+    ):
+        # Who watched through the endpoint beside the lost leader is back within moments: wait for no heartbeat.
+        return (PollPeers(),) if o.now_ms - max(polled_ms) >= o.timeouts.busy_loop_interval_ms else ()
+    return (ReportWait(f"{summary}: nobody can take over safely: {_find_blocker(o, cluster_state, since_ms)}"),)
+
+
+def _find_blocker(o: Observation, cluster_state: ClusterState, since_ms: int) -> FailoverBlocker:
+    responding: dict[str, Member | None] = {
+        name: p.report.member
+        for name, p in o.peers.items()
+        if p.report is not None and p.responded_ms is not None and p.responded_ms >= since_ms
+        and name in cluster_state.data_nodes
+    }  # fmt: skip
+    if o.node in cluster_state.data_nodes:
+        responding[o.node] = o.member
+    return explain_prevote_failure(
+        cluster_state.committed, find_available_members(o, cluster_state, since_ms), responding, o.policy
+    )
+
+
+def _is_reconnecting(peer: PeerState, cluster_state: ClusterState) -> bool:
+    """Whether all that a peer lacks to join an epoch is its connection to the store."""
+    report = peer.report
+    return (
+        report is not None
+        and report.member is not None
+        and not report.dcs_connected
+        and _is_eligible(report, cluster_state)
+    )
+
+
+def _describe_failure(o: Observation, cluster_state: ClusterState) -> tuple[str, str]:
+    """Why the one that leads is replaced, for the journal, and in words that do not tick."""
+    subject = cluster_state.candidate or cluster_state.committed.leader
+    if o.health_status is None:
+        return "suspected by the voters", f"{subject.node} is suspected"
+    return o.health_status.reason, f"{subject.node} is {o.health_status.state.value}"
+
+
+def _on_leader_failed(o: Observation, cluster_state: ClusterState) -> tuple[Action, ...]:
+    reason, summary = _describe_failure(o, cluster_state)
+    if o.policy.promotion is PromotionMode.APPROVED and o.approved_epoch != cluster_state.epoch:
+        text = f"{summary}: a failover waits for `holdfast approve`, as the policy asks"
+        return (ReportWait(text, WaitCondition.APPROVAL),)
+    return _try_open_epoch(o, cluster_state, reason, summary)
+
+
+def _on_candidate_failed(o: Observation, cluster_state: ClusterState) -> tuple[Action, ...]:
+    return _try_open_epoch(o, cluster_state, *_describe_failure(o, cluster_state))
+
+
+def _on_stalled(o: Observation, cluster_state: ClusterState) -> tuple[Action, ...]:
+    text = f"{cluster_state.phase.value} did not advance"
+    return _try_open_epoch(o, cluster_state, text, text)
+
+
+def find_best_candidate(o: Observation, cluster_state: ClusterState) -> CandidateChoice | None:
+    """The candidate that the recruits of this epoch allow."""
+    participants = [r for r in o.participants if r.epoch == cluster_state.epoch]
+    criteria = SelectionCriteria(
+        preferred=cluster_state.switchover_target,
+        allow_former_leader=o.now_ms - o.phase_since_ms >= o.timeouts.leader_restart_grace_ms,
+        leader_failed=cluster_state.epoch - cluster_state.committed.epoch > 2,
+        policy=o.policy,
+        loss_limit=get_loss_limit(o, cluster_state),
+        failed_candidates=cluster_state.failed_candidates,
+    )
+    return choose_candidate(cluster_state.committed, participants, criteria)
+
+
+def _choose(o: Observation, cluster_state: ClusterState) -> tuple[Action, ...]:
+    """The one to be chosen says so itself, and goes on at once; others do it for him only if he does not.
+
+    If all tried, he would mostly hear that another was first, and lose the time of two more questions to the store.
+    """
+    choice = find_best_candidate(o, cluster_state)
+    if choice is None:
+        return ()
+    recent_ms = o.now_ms - 2 * o.timeouts.heartbeat_interval_ms
+    leader, failed = cluster_state.committed.leader, cluster_state.failed_candidates
+    missing = find_available_members(o, cluster_state, recent_ms) - {r.member for r in o.participants}
+    waited_ms = o.now_ms - (o.candidate_ready_since_ms if o.candidate_ready_since_ms is not None else o.now_ms)
+    grace_ms = o.timeouts.election_grace_ms if missing - {leader} else 0
+    unpolled = set(cluster_state.data_nodes) - {
+        o.node,
+        *o.peers,
+        *(r.member.node for r in o.participants),
+    }  # after a restart
+    if failed and choice.candidate in (*failed, leader) and (unpolled or missing.difference(failed)):
+        grace_ms = o.timeouts.leader_restart_grace_ms  # a node that is about to join may allow a better choice
+    if choice.candidate != o.member:
+        grace_ms += o.timeouts.election_grace_ms
+    if waited_ms < grace_ms:
+        return ()
+    return (ChooseCandidate(choice.candidate, choice.reason),)
+
+
+def _no_action(o: Observation, cluster_state: ClusterState) -> tuple[Action, ...]:
+    return ()
+
+
+def _revoke_lease(o: Observation, cluster_state: ClusterState) -> tuple[Action, ...]:
+    return (RevokeLease(),)
+
+
+def _cancel_switchover(o: Observation, cluster_state: ClusterState) -> tuple[Action, ...]:
+    return (CancelSwitchover(),)
+
+
+_OPEN = CoordinationRule(
+    "epoch.leader-failed",
+    "pre-vote; if the epoch could be recruited and barred, open it",
+    _on_leader_failed,
+    EpochPhase.ELECTING,
+)
+_REPLACE = CoordinationRule(
+    "epoch.replace", "pre-vote, then open the next epoch in place of a stalled one", _on_stalled, EpochPhase.ELECTING
+)
+_IDLE = CoordinationRule("epoch.idle", "nothing calls for the voters", _no_action)
+
+COORDINATION_TABLE: dict[tuple[EpochPhase, CoordinationTrigger], CoordinationRule] = {
+    (EpochPhase.SERVING, CoordinationTrigger.IDLE): _IDLE,
+    (EpochPhase.SERVING, CoordinationTrigger.LEADER_FAILED): _OPEN,
+    (EpochPhase.SERVING, CoordinationTrigger.STALLED): CoordinationRule(
+        "switchover.expire", "a switchover whose leader does not go on with it is given up for it", _cancel_switchover
+    ),
+    (EpochPhase.ELECTING, CoordinationTrigger.IDLE): _IDLE,
+    (EpochPhase.ELECTING, CoordinationTrigger.LEASE_ACTIVE): CoordinationRule(
+        "lease.revoke", "the lost leader acknowledged alone: see that it can renew its lease no more", _revoke_lease
+    ),
+    (EpochPhase.ELECTING, CoordinationTrigger.CANDIDATE_READY): CoordinationRule(
+        "epoch.choose", "after a short grace for more log, swap to promoting", _choose, EpochPhase.PROMOTING
+    ),
+    (EpochPhase.ELECTING, CoordinationTrigger.STALLED): _REPLACE,
+    (EpochPhase.PROMOTING, CoordinationTrigger.IDLE): _IDLE,
+    (EpochPhase.PROMOTING, CoordinationTrigger.LEADER_FAILED): CoordinationRule(
+        "epoch.candidate-failed",
+        "pre-vote, then open the next epoch in place of a lost candidate's",
+        _on_candidate_failed,
+        EpochPhase.ELECTING,
+    ),
+    (EpochPhase.PROMOTING, CoordinationTrigger.STALLED): _REPLACE,
+}
+
+
+def phase_timeout_ms(o: Observation, cluster_state: ClusterState) -> int:
+    """How long the phase may stand still: doubled for each epoch replaced, apart by rank so that voters do not duel."""
+    recruiting = cluster_state.phase is EpochPhase.ELECTING
+    base_ms = o.timeouts.election_timeout_ms if recruiting else o.timeouts.promotion_timeout_ms
+    replaced = min(cluster_state.epoch - cluster_state.committed.epoch - 1, 16)
+    rank = cluster_state.voters.index(o.node) if o.node in cluster_state.voters else len(cluster_state.voters)
+    return min(base_ms << max(replaced, 0), o.timeouts.max_phase_backoff_ms) + rank * base_ms // 8
+
+
+def switchover_timeout_ms(o: Observation) -> int:
+    """How long a switchover may be on its way before an epoch is opened for it."""
+    return (
+        o.timeouts.switchover_drain_timeout_ms + o.timeouts.switchover_stop_timeout_ms + o.timeouts.promotion_timeout_ms
+    )
+
+
+def is_leader_suspected(o: Observation, cluster_state: ClusterState) -> bool:
+    """Whether enough voters hold that the one that leads is lost."""
+    subject = o.leader_or_candidate
+    health_status = o.health_status
+    if subject is None or health_status is None or health_status.member != subject:
+        return False
+    if subject == o.member and health_status.state is HealthState.DEAD:
+        return True  # its own agent knows best
+    if o.last_failover_ms is not None and o.now_ms - o.last_failover_ms < o.timeouts.failover_cooldown_ms:
+        return False
+    oldest_ms = o.now_ms - 2 * o.timeouts.heartbeat_interval_ms - o.timeouts.peer_timeout_ms
+    votes = 0
+    for name in cluster_state.voters:
+        if name == o.node:
+            votes += _votes_for_failover(health_status, subject, cluster_state)
+            continue
+        peer = o.peers.get(name)
+        if peer is not None and peer.report is not None and (peer.responded_ms or 0) >= oldest_ms:
+            votes += _votes_for_failover(peer.report.health_status, subject, cluster_state)
+    return votes > len(cluster_state.voters) // 2
+
+
+def _votes_for_failover(health_status: HealthStatus | None, subject: Member, cluster_state: ClusterState) -> bool:
+    if health_status is None or not health_status.requires_failover:
+        return False
+    return health_status.member == subject and health_status.epoch == cluster_state.epoch
+
+
+def detect_trigger(o: Observation, cluster_state: ClusterState) -> CoordinationTrigger:
+    """What calls for coordination now."""
+    match cluster_state.phase:
+        case EpochPhase.SERVING:
+            if is_leader_suspected(o, cluster_state):
+                return CoordinationTrigger.LEADER_FAILED
+            expired = o.now_ms - o.progress_ms >= switchover_timeout_ms(o)
+            return (
+                CoordinationTrigger.STALLED
+                if cluster_state.switchover_target is not None and expired
+                else CoordinationTrigger.IDLE
+            )
+        case EpochPhase.ELECTING:
+            if find_best_candidate(o, cluster_state) is not None:
+                return CoordinationTrigger.CANDIDATE_READY
+            if is_async(cluster_state.committed.quorum) and not is_lease_revoked(o, cluster_state):
+                return CoordinationTrigger.LEASE_ACTIVE
+            return _check_phase_timeout(o, cluster_state)
+        case EpochPhase.PROMOTING:
+            if cluster_state.epoch == 1:
+                return CoordinationTrigger.IDLE  # a new cluster: there is nobody else to promote
+            if o.leader_or_candidate != o.member and is_leader_suspected(o, cluster_state):
+                return CoordinationTrigger.LEADER_FAILED
+            return _check_phase_timeout(o, cluster_state)
+
+
+def _check_phase_timeout(o: Observation, cluster_state: ClusterState) -> CoordinationTrigger:
+    return (
+        CoordinationTrigger.STALLED
+        if o.now_ms - o.progress_ms >= phase_timeout_ms(o, cluster_state)
+        else CoordinationTrigger.IDLE
+    )
+
+
+def coordinate(o: Observation) -> CoordinationDecision | None:
+    """What this voter may do for the cluster now; None without a register to go by, or if it is no voter."""
+    cluster_state = o.cluster_state
+    if cluster_state is None or o.state_problem is not None or o.node not in cluster_state.voters or o.policy.paused:
+        return None
+    trigger = detect_trigger(o, cluster_state)
+    rule = COORDINATION_TABLE.get((cluster_state.phase, trigger))
+    if rule is None:
+        raise ProtocolViolationError(f"no rule for phase {cluster_state.phase.value} when {trigger.value}")
+    return CoordinationDecision(cluster_state.phase, trigger, rule, rule.build_actions(o, cluster_state))

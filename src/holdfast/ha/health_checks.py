@@ -1,0 +1,270 @@
+"""Health checks: conditions that prevent or endanger the next failover (docs/monitoring.md, "Health").
+
+The checks measure progress rather than amounts, so that a busy cluster raises no alarm. Their findings inform the
+operator and can refuse a switchover; no failover decision depends on them.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import deque
+from collections.abc import Collection, Iterator
+from enum import StrEnum
+
+from holdfast.config.thresholds import Thresholds
+from holdfast.config.timeouts import Timeouts
+from holdfast.ha.durability import is_async
+from holdfast.ha.observation import Observation
+from holdfast.model.findings import ArchiverState, HealthFinding, RecoveryState, ServerSample, Severity
+from holdfast.model.node_health import NodeHealth
+from holdfast.model.node_report import NodeReport
+from holdfast.model.server_view import ServerStatus
+
+
+class HealthCondition(StrEnum):
+    """Codes of the findings that this module defines."""
+
+    DCS_NOT_WRITABLE = "dcs_not_writable"
+    HA_LOOP_STALLED = "ha_loop_stalled"
+    AGENT_UNREACHABLE = "agent_unreachable"
+    PEER_UNREACHABLE = "peer_unreachable"
+    PROXY_UNAVAILABLE = "proxy_unavailable"
+    WAL_RECEIVE_STALLED = "wal_receive_stalled"
+    WAL_RECEIVE_LAG = "wal_receive_lag"
+    REPLAY_PAUSED = "replay_paused"
+    REPLAY_DELAYED = "replay_delayed"
+    REPLAY_CONFLICT = "replay_conflict"
+    REPLAY_STALLED = "replay_stalled"
+    REPLAY_BACKLOG = "replay_backlog"
+    ARCHIVER_FAILING = "archiver_failing"
+    ARCHIVER_STALLED = "archiver_stalled"
+    PROCESS_STOPPED = "process_stopped"
+    CONFIGURATION_INVALID = "configuration_invalid"
+    DISK_FULL = "disk_full"
+    STORAGE_STALLED = "storage_stalled"
+    CHECK_FAILED = "check_failed"
+
+    def describe(self, detail: str = "") -> HealthFinding:
+        """Return the alarm for this condition."""
+        message, hint = _TEXTS[self]
+        return HealthFinding(self.value, Severity.ALARM, message, detail, hint)
+
+
+_C = HealthCondition
+_TEXTS = {
+    _C.DCS_NOT_WRITABLE: (
+        "the agent cannot write to etcd, which a failover requires",
+        "Check `etcdctl alarm list`, `etcdctl endpoint health`, the network and the permissions of dcs.user.",
+    ),
+    _C.HA_LOOP_STALLED: (
+        "the agent's HA loop is stalled",
+        "Check the agent's log and the node's storage, and restart the agent if the condition persists.",
+    ),
+    _C.AGENT_UNREACHABLE: ("the agent does not answer", "Check its process and its log; restart it if it hangs."),
+    _C.PEER_UNREACHABLE: ("the agent cannot reach all voters", "Check their agents and the network path to api.port."),
+    _C.PROXY_UNAVAILABLE: ("the proxy is not fully available", "Check its process, its log and its access to etcd."),
+    _C.WAL_RECEIVE_STALLED: (
+        "the standby receives no WAL",
+        "Check its server log, its walreceiver process, the walsender process on the primary and the network.",
+    ),
+    _C.WAL_RECEIVE_LAG: ("the standby receives WAL too slowly", "Check the network and the standby's WAL storage."),
+    _C.REPLAY_PAUSED: (
+        "WAL replay is paused",
+        "Run pg_wal_replay_resume() on the standby, unless it is about to be restarted with the primary's parameters.",
+    ),
+    _C.REPLAY_DELAYED: ("WAL replay is delayed by recovery_min_apply_delay", "Reset the parameter and reload."),
+    _C.REPLAY_CONFLICT: (
+        "WAL replay is blocked by a recovery conflict",
+        "End the long transactions on the standby, or lower max_standby_streaming_delay.",
+    ),
+    _C.REPLAY_STALLED: ("WAL replay is stalled", "Check the standby's startup process, server log and storage."),
+    _C.REPLAY_BACKLOG: (
+        "the WAL replay backlog would delay a promotion",
+        "Reduce the write load, or give the standby faster storage or fewer queries.",
+    ),
+    _C.ARCHIVER_FAILING: (
+        "WAL archiving is failing",
+        "See the server log and correct archive_command or the archive; pg_wal grows until then.",
+    ),
+    _C.ARCHIVER_STALLED: (
+        "WAL archiving makes no progress",
+        "Check whether archive_command is empty, is not found or hangs. If it is only slow, raise "
+        "timeouts.archive_stall_timeout_ms.",
+    ),
+    _C.PROCESS_STOPPED: ("a PostgreSQL process is stopped", "Send it SIGCONT, or detach the debugger."),
+    _C.CONFIGURATION_INVALID: (
+        "PostgreSQL cannot reload its configuration, which a failover requires",
+        "Correct the file; pg_file_settings lists the errors.",
+    ),
+    _C.DISK_FULL: ("the disk is full", "Free space or enlarge the file system. Do not remove files from pg_wal."),
+    _C.STORAGE_STALLED: ("writes to the data file system do not complete", "Check the storage and the kernel log."),
+    _C.CHECK_FAILED: ("could not check replication and archiving", "See the server log."),
+}
+
+CANNOT_VOTE = frozenset({_C.DCS_NOT_WRITABLE, _C.HA_LOOP_STALLED})
+"""The voter can neither open an epoch nor join one."""
+CANNOT_PARTICIPATE = CANNOT_VOTE | {
+    _C.WAL_RECEIVE_STALLED, _C.REPLAY_STALLED, _C.PROCESS_STOPPED, _C.CONFIGURATION_INVALID, _C.DISK_FULL,
+    _C.STORAGE_STALLED,
+}  # fmt: skip
+"""A failover cannot rely on the standby. Pauses and conflicts are not included, because an election ends them."""
+STALE_DATA = frozenset({
+    _C.WAL_RECEIVE_STALLED, _C.WAL_RECEIVE_LAG, _C.REPLAY_PAUSED, _C.REPLAY_DELAYED, _C.REPLAY_CONFLICT,
+    _C.REPLAY_STALLED, _C.REPLAY_BACKLOG,
+})  # fmt: skip
+"""The standby does not keep up with the primary."""
+
+_CONFLICT_WAITS = ("IPC/RecoveryConflict", "Lock/", "BufferPin/")
+_WAL_WAITS = ("/RecoveryWalStream", "/RecoveryRetrieveRetryInterval")
+
+
+def find_finding(report: NodeReport, conditions: Collection[str]) -> HealthFinding | None:
+    """Return the first finding in the report whose code is one of ``conditions``."""
+    return next((finding for finding in report.findings if finding.code in conditions), None)
+
+
+def is_receiving(report: NodeReport) -> bool:
+    """Return whether WAL reaches a standby; pg_stat_wal_receiver shows a frozen connection as streaming."""
+    return report.streaming and find_finding(report, {_C.WAL_RECEIVE_STALLED}) is None
+
+
+class _Progress:
+    """Recent samples of a WAL position and of the position that it has to reach."""
+
+    def __init__(self, window_ms: int) -> None:
+        self._window_ms = window_ms
+        self._samples: deque[tuple[int, int, int]] = deque()
+
+    def reset(self) -> None:
+        self._samples.clear()
+
+    def estimate_catch_up_ms(self, now_ms: int, lsn: int, target_lsn: int) -> float:
+        """Add a sample and return the time needed to reach the target at the recent rate.
+
+        The result is 0 unless the position has had work for the whole window: only then is the rate its best.
+        """
+        samples = self._samples
+        if samples and lsn < samples[-1][1]:  # restarted
+            samples.clear()
+        samples.append((now_ms, lsn, target_lsn))
+        while len(samples) > 1 and now_ms - samples[1][0] >= self._window_ms:
+            samples.popleft()
+        start_ms, start_lsn, start_target_lsn = samples[0]
+        if now_ms - start_ms < self._window_ms or lsn >= start_target_lsn:
+            return 0
+        return (target_lsn - lsn) * (now_ms - start_ms) / (lsn - start_lsn) if lsn > start_lsn else math.inf
+
+    @property
+    def target_moved(self) -> bool:
+        return self._samples[0][2] != self._samples[-1][2]
+
+
+class HealthChecks:
+    """The checks of one voter and the history that they need. Call each at regular intervals."""
+
+    def __init__(self, timeouts: Timeouts, thresholds: Thresholds) -> None:
+        self._timeouts = timeouts
+        self._thresholds = thresholds
+        self._since: dict[str, tuple[object, int]] = {}
+        self._receipt = _Progress(timeouts.health_stall_timeout_ms)
+        self._replay = _Progress(timeouts.health_stall_timeout_ms)
+
+    def _persists(self, key: str, state: object, now_ms: int, limit_ms: int | None = None) -> bool:
+        """Record ``state`` and return whether it has been true and unchanged for ``limit_ms``."""
+        if key not in self._since or self._since[key][0] != state:
+            self._since[key] = state, now_ms
+        return bool(state) and now_ms - self._since[key][1] >= (limit_ms or self._timeouts.health_stall_timeout_ms)
+
+    def check_dcs(self, now_ms: int, error: str | None) -> Iterator[HealthFinding]:
+        """Evaluate the result of a write probe. Failures during an etcd leader election are ignored."""
+        if self._persists("dcs", error is not None, now_ms, self._timeouts.health_stall_timeout_ms // 2):
+            yield _C.DCS_NOT_WRITABLE.describe(f"{error}.")
+
+    def check_agent(self, now_ms: int, o: Observation, health: NodeHealth) -> Iterator[HealthFinding]:
+        """Evaluate the HA loop, given its latest observation, the connections to the other voters, and the disks."""
+        if self._persists("loop", o.now_ms, now_ms):
+            yield _C.HA_LOOP_STALLED.describe()
+        voters = o.cluster_state.voters if o.cluster_state is not None else ()
+        unreachable = [
+            name
+            for name, peer in sorted(o.peers.items())
+            if name in voters and self._persists(f"peer {name}", peer.responded_ms or "never", now_ms)
+        ]
+        if unreachable:
+            yield _C.PEER_UNREACHABLE.describe(f"No answer from {', '.join(unreachable)}.")
+        for name, space in (("data", health.data_space), ("WAL", health.wal_space)):
+            if space is not None and space.free_bytes < self._thresholds.disk_full_bytes:
+                yield _C.DISK_FULL.describe(f"The {name} file system has {space.free_bytes:,} bytes free.")
+                break
+        if (health.storage_probe_pending_ms or 0) >= self._timeouts.health_stall_timeout_ms:
+            yield _C.STORAGE_STALLED.describe()
+
+    def check_sampling(self, now_ms: int, error: str | None) -> Iterator[HealthFinding]:
+        """Evaluate an attempt to sample the server: a server that cannot be checked is not known to be healthy."""
+        if self._persists("sampling", error is not None, now_ms):
+            yield _C.CHECK_FAILED.describe(f"{error}.")
+
+    def check_server(self, now_ms: int, o: Observation, sample: ServerSample) -> Iterator[HealthFinding]:
+        """Evaluate a sample of the local server; pass an empty one while the server is not running."""
+        yield from self._check_receipt(now_ms, o, sample.recovery)
+        yield from self._check_replay(now_ms, sample.recovery)
+        yield from self._check_archiver(now_ms, sample.archiver)
+        if self._persists("stopped", bool(sample.stopped_processes), now_ms):
+            processes = ", ".join(f"{kind} (PID {pid})" for kind, pid in sample.stopped_processes)
+            yield _C.PROCESS_STOPPED.describe(f"Stopped: {processes}.")
+        if self._persists("configuration", sample.configuration_error is not None, now_ms):
+            yield _C.CONFIGURATION_INVALID.describe(f"{sample.configuration_error}.")
+
+    def _check_receipt(self, now_ms: int, o: Observation, recovery: RecoveryState | None) -> Iterator[HealthFinding]:
+        # The primary's heartbeat rows advance its LSN on an idle cluster too.
+        primary_lsn = _get_primary_lsn(o)
+        if recovery is None or primary_lsn is None or o.cluster_state is None:
+            self._receipt.reset()
+            return
+        catch_up_ms = self._receipt.estimate_catch_up_ms(now_ms, recovery.received_lsn, primary_lsn)
+        lag_bytes = primary_lsn - recovery.received_lsn
+        ineligible = is_async(o.cluster_state.committed.quorum) and lag_bytes > o.policy.max_failover_lag_bytes
+        detail = f"It is {lag_bytes:,} bytes behind the primary."
+        if catch_up_ms == math.inf:
+            yield _C.WAL_RECEIVE_STALLED.describe(detail)
+        elif catch_up_ms > (0 if ineligible else self._timeouts.max_catch_up_ms):
+            yield _C.WAL_RECEIVE_LAG.describe(detail)
+
+    def _check_replay(self, now_ms: int, recovery: RecoveryState | None) -> Iterator[HealthFinding]:
+        if recovery is None:
+            self._replay.reset()
+            return
+        catch_up_ms = self._replay.estimate_catch_up_ms(now_ms, recovery.replayed_lsn, recovery.received_lsn)
+        detail = f"{recovery.received_lsn - recovery.replayed_lsn:,} bytes of WAL are received but not replayed."
+        if recovery.paused:
+            yield _C.REPLAY_PAUSED.describe(detail)
+        elif recovery.apply_delay_ms:
+            yield _C.REPLAY_DELAYED.describe(detail)
+        elif catch_up_ms and recovery.wait_event.startswith(_CONFLICT_WAITS):
+            yield _C.REPLAY_CONFLICT.describe(detail)
+        elif recovery.wait_event.endswith(_WAL_WAITS) and not self._replay.target_moved:
+            return  # the received WAL ends in the middle of a record
+        elif catch_up_ms == math.inf:
+            yield _C.REPLAY_STALLED.describe(detail)
+        elif catch_up_ms > self._timeouts.max_catch_up_ms:
+            yield _C.REPLAY_BACKLOG.describe(f"{detail} Replay would take about {catch_up_ms / 1000:.0f} s.")
+
+    def _check_archiver(self, now_ms: int, archiver: ArchiverState | None) -> Iterator[HealthFinding]:
+        position = archiver and (archiver.oldest_file, archiver.archived_count)
+        limit_ms = (
+            self._timeouts.health_stall_timeout_ms
+            if archiver and archiver.failed
+            else self._timeouts.archive_stall_timeout_ms
+        )
+        if self._persists("archiver", position, now_ms, limit_ms) and archiver is not None:
+            condition = _C.ARCHIVER_FAILING if archiver.failed else _C.ARCHIVER_STALLED
+            yield condition.describe(f"Files waiting: {archiver.ready_files:,}; the oldest is {archiver.oldest_file}.")
+
+
+def _get_primary_lsn(o: Observation) -> int | None:
+    leader = o.cluster_state.leader if o.cluster_state is not None else None
+    peer = o.peers.get(leader.node) if leader is not None else None
+    report = peer.report if peer is not None else None
+    if report is None or report.status is not ServerStatus.PRIMARY or report.position is None:
+        return None
+    return report.position.lsn

@@ -1,0 +1,155 @@
+"""Why a cluster does not serve, as whoever asks every agent can tell: what ``holdfast status`` says."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping
+
+from holdfast.config.policy import PromotionMode
+from holdfast.ha.failover_blockers import (
+    DEGRADE_HINT,
+    FailoverBlocker,
+    describe_missing_member,
+    explain_prevote_failure,
+    format_restore_hint,
+)
+from holdfast.ha.failover_forecast import ClusterSnapshot, simulate_prevote
+from holdfast.model.cluster_state import EpochPhase, Member
+from holdfast.model.node_report import NodeReport
+from holdfast.model.server_view import ServerStatus
+
+
+def find_cluster_blocker(snapshot: ClusterSnapshot) -> FailoverBlocker | None:
+    """What keeps the cluster from serving, and does not pass by itself; None if nothing does, as far as can be told."""
+    cluster_state = snapshot.register
+    leader = cluster_state.leader
+    if leader is not None:
+        leader_report = snapshot.reports.get(leader.node)
+        if (
+            leader_report is not None
+            and leader_report.member == leader
+            and leader_report.status is ServerStatus.PRIMARY
+        ):
+            return _find_sync_commit_blocker(snapshot, leader_report)
+        if not _is_reported_failed(leader, snapshot):
+            return None
+    subject = leader or cluster_state.candidate or cluster_state.committed.leader
+    if snapshot.policy.paused:
+        return FailoverBlocker(f"{subject.node} is lost, and the cluster is paused by policy", (), "`holdfast resume`")
+    if leader is not None:
+        if snapshot.policy.promotion is PromotionMode.APPROVED:
+            return FailoverBlocker(
+                f"{subject.node} is lost, and a failover waits for approval, as the policy asks",
+                (),
+                "`holdfast approve`",
+            )
+        majority_blocker = _find_majority_blocker(snapshot, leader)
+        if majority_blocker is not None:
+            prevote_blocker = _find_prevote_blocker(snapshot, majority_blocker.missing_nodes)
+            return (
+                majority_blocker
+                if prevote_blocker is None
+                else _merge_blockers(snapshot, majority_blocker, prevote_blocker)
+            )
+    if (
+        cluster_state.phase is EpochPhase.PROMOTING
+        and cluster_state.epoch == 1
+        and snapshot.reports.get(subject.node) is None
+    ):
+        message = f"{subject.node}, which is to be the first primary, does not answer"
+        return FailoverBlocker(message, (subject.node,), format_restore_hint([subject.node]))
+    return _find_prevote_blocker(snapshot)
+
+
+def find_bootstrap_blocker(reports: Mapping[str, NodeReport | None]) -> FailoverBlocker | None:
+    """Why there is no cluster yet, if that does not pass by itself: who was to create it does not answer."""
+    unresponsive = tuple(name for name, report in reports.items() if report is None)
+    if not unresponsive or any(r is not None and r.promised_epoch for r in reports.values()):
+        return None
+    message = f"the store knows no cluster, and nothing is heard of {', '.join(unresponsive)}"
+    return FailoverBlocker(
+        message, unresponsive, f"{format_restore_hint(unresponsive)}, or start another with `holdfast node --bootstrap`"
+    )
+
+
+def _find_sync_commit_blocker(snapshot: ClusterSnapshot, leader_report: NodeReport) -> FailoverBlocker | None:
+    """A primary whose commits nobody confirms."""
+    quorum = snapshot.register.committed.quorum
+    streaming = {r.member for r in leader_report.replicas if r.state == "streaming"}
+    if snapshot.register.phase is not EpochPhase.SERVING or len(quorum.members & streaming) >= quorum.num_sync:
+        return None
+    responding = _find_responding_nodes(snapshot)
+    missing = {
+        m.node: f"{m.node} does not stream" if responding.get(m.node) == m else describe_missing_member(m, responding)
+        for m in sorted(quorum.members - streaming)
+    }
+    member_names = ", ".join(sorted(m.node for m in quorum.members))
+    required = f"{quorum.num_sync} of {member_names}" if len(quorum.members) > 1 else member_names
+    message = f"writes wait: {required} must confirm each commit: {', '.join(missing.values())}"
+    hint = format_restore_hint(missing)
+    may_degrade = snapshot.policy.allows_async_commit
+    return FailoverBlocker(message, tuple(missing), hint if may_degrade else f"{hint}, or: {DEGRADE_HINT}")
+
+
+def _is_reported_failed(leader: Member, snapshot: ClusterSnapshot) -> bool:
+    statuses = [r.health_status for r in snapshot.reports.values() if r is not None and r.health_status is not None]
+    return any(v.member == leader and v.requires_failover for v in statuses)
+
+
+def _find_majority_blocker(snapshot: ClusterSnapshot, leader: Member) -> FailoverBlocker | None:
+    voters = snapshot.register.voters
+    majority = len(voters) // 2 + 1
+    present = [name for name in voters if (report := snapshot.reports.get(name)) is not None and report.dcs_connected]
+    leader_report = snapshot.reports.get(leader.node)
+    if len(present) >= majority or (leader_report is not None and leader_report.member == leader):
+        return None  # the leader's own agent needs nobody to agree
+    missing_nodes = tuple(name for name in voters if name not in present)
+    message = (
+        f"{majority} of {len(voters)} voters must agree that {leader.node} is lost, and {len(present)} can be asked"
+    )
+    return FailoverBlocker(
+        f"{message}: nothing is heard of {', '.join(missing_nodes)}",
+        missing_nodes,
+        _format_voter_hint(snapshot, missing_nodes, majority - len(present)),
+    )
+
+
+def _format_voter_hint(snapshot: ClusterSnapshot, missing_nodes: Collection[str], needed: int) -> str:
+    nodes = [name for name in missing_nodes if name not in snapshot.register.witnesses]
+    witnesses = ", ".join(name for name in missing_nodes if name in snapshot.register.witnesses)
+    if nodes and witnesses:
+        return f"{format_restore_hint(nodes)}, {'or' if needed == 1 else 'and'} start the witness {witnesses} again"
+    hint = format_restore_hint(nodes) if nodes else f"start the witness {witnesses} again"
+    return f"{hint} ({needed} of them will do)" if needed < len(missing_nodes) else hint
+
+
+def _find_prevote_blocker(snapshot: ClusterSnapshot, restored_nodes: Collection[str] = ()) -> FailoverBlocker | None:
+    """Why the pre-vote would fail; ``back``: as if these nodes were there with all that is counted on."""
+    committed = snapshot.register.committed
+    committed_members = {
+        m.node: m for m in (*sorted(committed.quorum.members), committed.leader) if m.node in restored_nodes
+    }
+    available, passes = simulate_prevote(snapshot, frozenset(committed_members.values()))
+    return (
+        None
+        if passes
+        else explain_prevote_failure(
+            committed, available, {**_find_responding_nodes(snapshot), **committed_members}, snapshot.policy
+        )
+    )
+
+
+def _merge_blockers(snapshot: ClusterSnapshot, first: FailoverBlocker, second: FailoverBlocker) -> FailoverBlocker:
+    missing_nodes = tuple(dict.fromkeys((*first.missing_nodes, *second.missing_nodes)))
+    return FailoverBlocker(
+        f"{first.message}; and {second.message}",
+        missing_nodes,
+        _format_voter_hint(snapshot, missing_nodes, len(missing_nodes)),
+    )
+
+
+def _find_responding_nodes(snapshot: ClusterSnapshot) -> dict[str, Member | None]:
+    return {
+        name: report.member
+        for name, report in snapshot.reports.items()
+        if report is not None and name in snapshot.register.data_nodes
+    }

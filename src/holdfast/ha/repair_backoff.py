@@ -1,0 +1,160 @@
+"""Back-off and alarms for actions that fail, and for repairs that succeed without taking effect."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from dataclasses import dataclass
+from typing import Final
+
+from holdfast.config.timeouts import Timeouts
+from holdfast.ha import actions as a
+from holdfast.ha.observation import Observation
+from holdfast.ha.state_table import NodeDecision, ObservedState
+from holdfast.model.cluster_state import EpochPhase
+from holdfast.model.findings import HealthFinding, Severity
+
+REPAIR_FAILING: Final = "repair_failing"
+ATTEMPTS_BEFORE_ALARM: Final = 4
+"""A routine recovery can take several attempts, for example one start for each parameter change in the WAL."""
+_MAX_REBUILD_DOUBLINGS: Final = 4
+
+ActionType = type[a.Action]
+_REPAIRS: Final[dict[ActionType, str]] = {
+    a.Clone: "clone the primary",
+    a.Rewind: "rewind the data directory",
+    a.StartPostgres: "start PostgreSQL",
+    a.Follow: "connect the standby to the primary",
+}
+"""Actions whose effect is that the node takes part in the cluster again, with their descriptions."""
+
+
+@dataclass(slots=True)
+class _Attempts:
+    completed: int = 0
+    failed: int = 0
+    """Consecutive failures."""
+    error: str | None = None
+    """The most recent failure, unless it is reported elsewhere."""
+    not_before_ms: int | None = None
+
+
+class ActionBackoff:
+    """The recent attempts of each kind of action on one node. Times are monotonic milliseconds."""
+
+    def __init__(self, timeouts: Timeouts) -> None:
+        self._timeouts = timeouts
+        self._attempts: dict[ActionType, _Attempts] = {}
+        self._phase: tuple[int, EpochPhase] | None = None
+        self._steady_since_ms: int | None = None
+        self._alarm: tuple[ActionType, int] | None = None
+
+    def observe(self, o: Observation, decision: NodeDecision) -> None:
+        """Forget past attempts once the node has been steady for a while. A new phase is never delayed by them."""
+        phase = None if o.cluster_state is None else (o.cluster_state.epoch, o.cluster_state.phase)
+        if phase != self._phase:
+            self._phase = phase
+            self._attempts = {kind: entry for kind, entry in self._attempts.items() if kind not in _REPAIRS}
+        if not _is_steady(o, decision):
+            self._steady_since_ms = None
+        elif self._steady_since_ms is None:
+            self._steady_since_ms = o.now_ms
+        elif o.now_ms - self._steady_since_ms >= self._timeouts.hang_timeout_ms:
+            # An action that is still being retried has a pause that has not ended, or has only just ended.
+            recent_ms = o.now_ms - self._timeouts.hang_timeout_ms
+            self._attempts = {kind: entry for kind, entry in self._attempts.items() if _is_retried(entry, recent_ms)}
+            if self._alarm is not None and self._alarm[0] not in self._attempts:
+                self._alarm = None
+
+    def admit(self, kind: ActionType, now_ms: int) -> bool:
+        """Return whether a required action may be attempted now. A repair that is required again had no effect."""
+        attempts = self._attempts.get(kind)
+        if attempts is None:
+            return True
+        if attempts.not_before_ms is None:
+            attempts.not_before_ms = now_ms + self._compute_repair_pause_ms(kind, attempts.completed)
+            if attempts.not_before_ms > now_ms:
+                self._alarm = kind, attempts.completed
+        return now_ms >= attempts.not_before_ms
+
+    def record_success(self, kind: ActionType) -> None:
+        """Record that an action has completed without an error."""
+        if kind in _REPAIRS:
+            self._attempts[kind] = _Attempts(self._attempts.get(kind, _Attempts()).completed + 1)
+        else:
+            self._attempts.pop(kind, None)
+            if self._alarm is not None and self._alarm[0] is kind:
+                self._alarm = None
+
+    def record_failure(self, kind: ActionType, now_ms: int, error: str | None) -> int:
+        """Record a failure and return the pause in milliseconds. Without an ``error`` text it raises no alarm."""
+        attempts = self._attempts.setdefault(kind, _Attempts())
+        pause_ms = self._compute_backoff_ms(attempts.failed)
+        attempts.failed, attempts.error, attempts.not_before_ms = attempts.failed + 1, error, now_ms + pause_ms
+        if attempts.failed > ATTEMPTS_BEFORE_ALARM and error is not None:
+            self._alarm = kind, attempts.failed
+        return pause_ms
+
+    def is_reported(self, kind: ActionType, error: str) -> bool:
+        """Return whether the alarm already names this failure."""
+        attempts = self._attempts.get(kind)
+        return self._alarm is not None and self._alarm[0] is kind and attempts is not None and attempts.error == error
+
+    @property
+    def alarm(self) -> tuple[ActionType, int] | None:
+        """The action that the alarm is about and its number of attempts; None without an alarm."""
+        return self._alarm
+
+    def describe(self, server_error: str | None) -> HealthFinding:
+        """Return the alarm. Its cause is the action's last failure or else ``server_error``, from the server log."""
+        assert self._alarm is not None
+        kind, count = self._alarm
+        cause = self._attempts.get(kind, _Attempts()).error or server_error or "the server log shows no error"
+        purpose = _REPAIRS.get(kind, f"perform {kind.__name__}")
+        return HealthFinding(
+            REPAIR_FAILING,
+            Severity.ALARM,
+            "the agent cannot repair the node",
+            f"Attempts to {purpose} without effect: {count}. Cause: {cause.rstrip('.')}.",
+            "Correct the cause. The agent keeps trying, with growing pauses.",
+        )
+
+    def _compute_repair_pause_ms(self, kind: ActionType, completed: int) -> int:
+        if kind is a.Clone and completed:  # it loads the primary, and a second copy is rarely better than the first
+            return self._timeouts.rejoin_timeout_ms << min(completed - 1, _MAX_REBUILD_DOUBLINGS)
+        return (
+            self._compute_backoff_ms(completed - ATTEMPTS_BEFORE_ALARM - 1) if completed > ATTEMPTS_BEFORE_ALARM else 0
+        )
+
+    def _compute_backoff_ms(self, times: int) -> int:
+        return min(self._timeouts.min_retry_delay_ms << min(times, 32), self._timeouts.max_retry_delay_ms)
+
+
+def _is_retried(attempts: _Attempts, recent_ms: int) -> bool:
+    return attempts.failed > 0 and attempts.not_before_ms is not None and attempts.not_before_ms >= recent_ms
+
+
+def _is_steady(o: Observation, decision: NodeDecision) -> bool:
+    if decision.observed_state is ObservedState.ATTACHED:
+        return o.server.streaming
+    return decision.observed_state in (
+        ObservedState.BARRIER_WRITTEN,
+        ObservedState.BARRIER_REPLICATED,
+        ObservedState.WRITABLE,
+    )
+
+
+def find_external_changes(o: Observation) -> Iterator[HealthFinding]:
+    """Yield an alarm for each change made outside Holdfast that the agent has to undo."""
+    when = "after `holdfast resume`" if o.policy.paused else "automatically"
+    if o.has_foreign_wal:
+        yield HealthFinding(
+            "promoted_externally",
+            Severity.ALARM,
+            "the standby was promoted outside Holdfast",
+            "It cannot take part in a failover, because its WAL has diverged from the cluster's.",
+            f"It is stopped, captured and rejoined {when}. Use `holdfast switchover` to change the primary.",
+        )
+    elif o.server.restart_reason is not None:
+        detail = f"{o.server.restart_reason[0].upper()}{o.server.restart_reason[1:]}."
+        hint = f"The agent restarts it {when}."
+        yield HealthFinding("restart_required", Severity.ALARM, "PostgreSQL must be restarted", detail, hint)

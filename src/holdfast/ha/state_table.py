@@ -1,0 +1,322 @@
+"""The leadership table: what a node does, given what it is (situation) and what the register asks of it (duty).
+
+One table for everything: the agent obeys it, the tests walk every pair of it, ``holdfast explain`` prints it and the
+diagram in the docs is drawn from it. A pair that is not in it raises ProtocolViolation, and the agent fences itself.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from enum import StrEnum
+
+from holdfast.ha.actions import Action
+from holdfast.ha.discard_wal import should_discard_wal
+from holdfast.ha.durability import commits_asynchronously, holds_lease
+from holdfast.ha.observation import Observation
+from holdfast.ha.quorum import is_flushed_by_quorum
+from holdfast.ha.rules import NODE_RULES, NodeRule, expected_quorum
+from holdfast.model.cluster_state import BARRIER_NAME, ClusterState, EpochPhase
+from holdfast.model.errors import ProtocolViolationError
+from holdfast.model.server_view import ServerStatus
+
+
+class ObservedState(StrEnum):
+    """What a node is."""
+
+    ABSENT = "absent"
+    """No data directory that could be started."""
+    REBUILDING = "rebuilding"
+    """A clone or a rewind is at work."""
+    WAL_END_UNKNOWN = "wal_end_unknown"
+    """Stopped, and where its log ends has not been read yet."""
+    STOPPED = "stopped"
+    STARTING = "starting"
+    DETACHED = "detached"
+    """A standby of nobody, proven so."""
+    ATTACHED = "attached"
+    """A standby of the one that the register names."""
+    WRONG_UPSTREAM = "wrong_upstream"
+    """A standby of somebody else, or one that streams through no slot."""
+    BARRIER_SET = "barrier_set"
+    """A primary that waits for the barrier name: it can acknowledge nothing."""
+    BARRIER_WRITTEN = "barrier_written"
+    """Closed, its marker written."""
+    BARRIER_REPLICATED = "barrier_replicated"
+    """Closed, its marker flushed by the quorum."""
+    WRITABLE = "writable"
+    """A primary that may acknowledge."""
+    UNRESPONSIVE = "unresponsive"
+    """A postmaster that no longer answers its agent."""
+    MUST_STOP = "must-stop"
+    """A running server that cannot be used as it is: it has the wrong parameters, or was promoted externally."""
+    FOREIGN_WAL = "foreign-wal"
+    """Stopped after an external promotion. Its WAL position cannot be compared with those of other nodes."""
+
+
+class GoalState(StrEnum):
+    """What the register asks of a node."""
+
+    BOOTSTRAP = "bootstrap"
+    """Nothing there, and a person asked for a new cluster here."""
+    AWAIT_CLUSTER = "await_cluster"
+    """A new node, and no cluster yet."""
+    ALARM = "alarm"
+    """A register that must not be obeyed."""
+    JOIN_ELECTION = "join_election"
+    """An epoch is recruiting, and this node has not joined it."""
+    AWAIT_ELECTION = "await_election"
+    """An epoch is recruiting, and this node has joined it."""
+    PROMOTE = "promote"
+    """This node is the candidate."""
+    FOLLOW_CANDIDATE = "follow_candidate"
+    """Another is the candidate, and this node's log fits."""
+    LEAD = "lead"
+    """This node leads."""
+    LEASE_EXPIRED = "lease_expired"
+    """This node leads, its commits are local, and it does not hold the lease."""
+    SWITCHOVER = "switchover"
+    """This node leads and hands over."""
+    FOLLOW = "follow"
+    """Another leads, and this node's log fits."""
+    CHECK_DIVERGENCE = "check_divergence"
+    """Another leads (or is the candidate); whether the own log fits cannot be told yet."""
+    AWAIT_REMOVAL = "await_removal"
+    """The own log does not fit, and it may still be needed: the quorum names this directory, or nobody serves yet."""
+    REJOIN = "rejoin"
+    """The own log does not fit, and nobody needs it any more."""
+    LEASE_GRANTED = "lease_granted"
+    """An epoch is recruiting, and this node's word to its leader still binds it."""
+    PAUSED = "paused"
+    """By policy: hands off."""
+
+
+@dataclass(frozen=True, slots=True)
+class NodeDecision:
+    """What to do now, in order, and the rule that says so."""
+
+    observed_state: ObservedState
+    goal_state: GoalState
+    rule: NodeRule
+    actions: tuple[Action, ...]
+
+
+_S, _D = ObservedState, GoalState
+_PRIMARIES = (_S.BARRIER_SET, _S.BARRIER_WRITTEN, _S.BARRIER_REPLICATED, _S.WRITABLE)
+_STANDBYS = (_S.DETACHED, _S.ATTACHED, _S.WRONG_UPSTREAM)
+_COULD_ACKNOWLEDGE = (_S.BARRIER_REPLICATED, _S.WRITABLE, _S.UNRESPONSIVE, _S.MUST_STOP)
+
+
+_ROWS: dict[GoalState, dict[ObservedState, str]] = {
+    _D.BOOTSTRAP: {
+        _S.ABSENT: "bootstrap.initdb", _S.REBUILDING: "wait.busy",
+        _S.WAL_END_UNKNOWN: "bootstrap.cluster-state", _S.STOPPED: "bootstrap.cluster-state",
+    },
+    _D.AWAIT_CLUSTER: {_S.ABSENT: "wait.cluster-state"},
+    _D.ALARM: dict.fromkeys(_S, "alarm.raise"),
+    _D.JOIN_ELECTION: {
+        _S.ABSENT: "election.no-data", _S.REBUILDING: "wait.busy", _S.WAL_END_UNKNOWN: "election.promise-first",
+        _S.STOPPED: "election.stopped", _S.STARTING: "wait.busy", _S.DETACHED: "election.detach",
+        _S.ATTACHED: "election.detach", _S.WRONG_UPSTREAM: "election.detach", _S.UNRESPONSIVE: "election.unresponsive",
+        **dict.fromkeys(_PRIMARIES, "election.fence"),
+    },
+    _D.AWAIT_ELECTION: {
+        _S.WAL_END_UNKNOWN: "election.wait", _S.STOPPED: "election.wait", _S.STARTING: "election.wait",
+        _S.DETACHED: "election.wait", _S.ATTACHED: "election.detach-again", _S.WRONG_UPSTREAM: "election.detach-again",
+        _S.UNRESPONSIVE: "election.unresponsive",
+    },
+    _D.PROMOTE: {
+        _S.WAL_END_UNKNOWN: "wal.read-end", _S.STOPPED: "promote.start", _S.STARTING: "wait.busy",
+        _S.DETACHED: "promote.promote", _S.WRONG_UPSTREAM: "promote.switchover-target",
+        _S.BARRIER_SET: "barrier.write", _S.BARRIER_WRITTEN: "barrier.wait",
+        _S.BARRIER_REPLICATED: "barrier.commit", _S.UNRESPONSIVE: "promote.unresponsive",
+    },
+    _D.FOLLOW_CANDIDATE: {
+        _S.ABSENT: "follow.clone", _S.REBUILDING: "wait.busy", _S.WAL_END_UNKNOWN: "wal.read-end", _S.STOPPED: "follow.start",
+        _S.STARTING: "wait.busy", _S.DETACHED: "follow.attach", _S.ATTACHED: "follow.steady",
+        _S.WRONG_UPSTREAM: "follow.attach", _S.UNRESPONSIVE: "follow.unresponsive", **dict.fromkeys(_PRIMARIES, "follow.fence"),
+    },
+    _D.LEAD: {
+        _S.WAL_END_UNKNOWN: "serve.restart", _S.STOPPED: "serve.restart", _S.STARTING: "wait.busy", _S.BARRIER_SET: "serve.write-barrier",
+        _S.BARRIER_WRITTEN: "serve.wait", _S.BARRIER_REPLICATED: "serve.enable-writes", _S.WRITABLE: "serve.steady", _S.UNRESPONSIVE: "serve.unresponsive",
+        **dict.fromkeys(_STANDBYS, "external.stop"),
+    },
+    _D.LEASE_EXPIRED: {_S.BARRIER_REPLICATED: "lease.await", _S.WRITABLE: "lease.lost", _S.UNRESPONSIVE: "lease.lost", _S.MUST_STOP: "lease.lost"},
+    _D.SWITCHOVER: {
+        _S.WAL_END_UNKNOWN: "wal.read-end", _S.STOPPED: "switchover.open-epoch", _S.STARTING: "wait.busy",
+        _S.BARRIER_SET: "switchover.cancel", _S.BARRIER_WRITTEN: "switchover.cancel", _S.BARRIER_REPLICATED: "switchover.cancel",
+        _S.WRITABLE: "switchover.stop", _S.UNRESPONSIVE: "wait.busy", **dict.fromkeys(_STANDBYS, "external.stop"),
+    },
+    _D.FOLLOW: {
+        _S.ABSENT: "follow.clone", _S.REBUILDING: "wait.busy", _S.WAL_END_UNKNOWN: "wal.read-end", _S.STOPPED: "follow.start",
+        _S.STARTING: "wait.busy", _S.DETACHED: "follow.attach", _S.ATTACHED: "follow.steady",
+        _S.WRONG_UPSTREAM: "follow.attach", _S.UNRESPONSIVE: "follow.unresponsive", **dict.fromkeys(_PRIMARIES, "follow.fence"),
+    },
+    _D.CHECK_DIVERGENCE: {
+        _S.ABSENT: "wait.evidence",
+        _S.REBUILDING: "wait.busy", _S.WAL_END_UNKNOWN: "wal.read-end", _S.STOPPED: "wait.evidence", _S.STARTING: "wait.busy",
+        _S.DETACHED: "wait.evidence", _S.ATTACHED: "wait.evidence", _S.WRONG_UPSTREAM: "election.detach-again",
+        _S.UNRESPONSIVE: "follow.unresponsive", **dict.fromkeys(_PRIMARIES, "follow.fence"),
+    },
+    _D.AWAIT_REMOVAL: {
+        _S.STOPPED: "rejoin.wait", _S.STARTING: "wait.busy", _S.DETACHED: "rejoin.wait",
+        _S.ATTACHED: "election.detach-again", _S.WRONG_UPSTREAM: "election.detach-again", _S.UNRESPONSIVE: "follow.unresponsive",
+        **dict.fromkeys(_PRIMARIES, "follow.fence"),
+    },
+    _D.REJOIN: {
+        _S.STOPPED: "rejoin.rewind", _S.STARTING: "wait.busy", _S.DETACHED: "rejoin.stop",
+        _S.ATTACHED: "rejoin.stop", _S.WRONG_UPSTREAM: "rejoin.stop", _S.UNRESPONSIVE: "follow.unresponsive",
+        **dict.fromkeys(_PRIMARIES, "follow.fence"),
+    },
+    _D.LEASE_GRANTED: dict.fromkeys(_S, "lease.grant-wait"),
+    _D.PAUSED: dict.fromkeys(_S, "pause.observe"),
+}  # fmt: skip
+
+_EXTERNAL_CHANGES: dict[ObservedState, dict[GoalState, str]] = {
+    _S.MUST_STOP: dict.fromkeys(
+        (_D.JOIN_ELECTION, _D.AWAIT_ELECTION, _D.PROMOTE, _D.FOLLOW_CANDIDATE, _D.LEAD, _D.SWITCHOVER, _D.FOLLOW, _D.CHECK_DIVERGENCE, _D.AWAIT_REMOVAL, _D.REJOIN),
+        "external.stop",
+    ),
+    _S.FOREIGN_WAL: {
+        **dict.fromkeys((_D.JOIN_ELECTION, _D.AWAIT_ELECTION, _D.PROMOTE), "external.abstain"),
+        _D.CHECK_DIVERGENCE: "wait.evidence", _D.AWAIT_REMOVAL: "rejoin.wait", _D.REJOIN: "rejoin.rewind",
+    },
+}  # fmt: skip
+
+STATE_TABLE = {
+    **{
+        (observed_state, goal_state): NODE_RULES[rule]
+        for goal_state, row in _ROWS.items()
+        for observed_state, rule in row.items()
+    },
+    **{
+        (observed_state, goal_state): NODE_RULES[rule]
+        for observed_state, row in _EXTERNAL_CHANGES.items()
+        for goal_state, rule in row.items()
+    },
+}
+
+
+def get_observed_state(o: Observation) -> ObservedState:
+    """What this node is."""
+    server = o.server
+    if o.rebuilding:
+        return ObservedState.REBUILDING
+    match server.status:
+        case ServerStatus.ABSENT:
+            return ObservedState.ABSENT
+        case ServerStatus.STOPPED if o.stopped_end_of_wal is None:
+            return ObservedState.WAL_END_UNKNOWN
+        case ServerStatus.STOPPED:
+            return ObservedState.FOREIGN_WAL if o.has_foreign_wal else ObservedState.STOPPED
+        case _ if server.restart_reason is not None or o.has_foreign_wal:
+            return ObservedState.MUST_STOP
+        case ServerStatus.STARTING:
+            return ObservedState.STARTING
+        case ServerStatus.UNRESPONSIVE:
+            return ObservedState.UNRESPONSIVE
+        case ServerStatus.STANDBY:
+            return _get_standby_state(o)
+        case ServerStatus.PRIMARY:
+            return _get_primary_state(o)
+
+
+def _get_standby_state(o: Observation) -> ObservedState:
+    if o.server.upstream_host is None:
+        return ObservedState.WRONG_UPSTREAM if o.server.has_walreceiver else ObservedState.DETACHED
+    attached = o.server.upstream_host == o.leader_address and o.server.uses_own_slot
+    return ObservedState.ATTACHED if attached else ObservedState.WRONG_UPSTREAM
+
+
+def _get_primary_state(o: Observation) -> ObservedState:
+    if BARRIER_NAME not in (o.server.synchronous_standby_names or ""):
+        return ObservedState.WRITABLE
+    if o.barrier_lsn is None or o.cluster_state is None:
+        return ObservedState.BARRIER_SET
+    promoting = o.cluster_state.phase is EpochPhase.PROMOTING
+    quorum = expected_quorum(o) if promoting else o.cluster_state.committed.quorum
+    if quorum is not None and is_flushed_by_quorum(quorum, o.flush_lsns, o.barrier_lsn):
+        return ObservedState.BARRIER_REPLICATED
+    return ObservedState.BARRIER_WRITTEN
+
+
+def get_goal_state(o: Observation, observed_state: ObservedState) -> GoalState:
+    """What the register asks of this node."""
+    if o.state_problem is not None:
+        return GoalState.ALARM
+    cluster_state = o.cluster_state
+    if cluster_state is None:
+        return GoalState.BOOTSTRAP if o.bootstrap_requested else GoalState.AWAIT_CLUSTER
+    local_member = o.member
+    is_leader = local_member is not None and o.leader_or_candidate == local_member
+    serving = cluster_state.phase is EpochPhase.SERVING
+    if (
+        is_leader
+        and serving
+        and observed_state in _COULD_ACKNOWLEDGE
+        and commits_asynchronously(o)
+        and not holds_lease(o)
+    ):
+        return GoalState.LEASE_EXPIRED
+    if o.policy.paused:
+        return GoalState.PAUSED
+    if cluster_state.phase is EpochPhase.ELECTING:
+        return _get_election_goal(o, cluster_state)
+    if is_leader:
+        if cluster_state.phase is EpochPhase.PROMOTING:
+            return GoalState.PROMOTE
+        return GoalState.LEAD if cluster_state.switchover_target is None else GoalState.SWITCHOVER
+    return _get_follower_goal(o, cluster_state, observed_state)
+
+
+def _get_election_goal(o: Observation, cluster_state: ClusterState) -> GoalState:
+    if o.find_participant(o.member) is not None and o.promised_epoch >= cluster_state.epoch:
+        return GoalState.AWAIT_ELECTION
+    has_granted_lease = o.lease_granted_until_ms is not None and o.now_ms < o.lease_granted_until_ms
+    return (
+        GoalState.LEASE_GRANTED
+        if has_granted_lease and o.promised_epoch < cluster_state.epoch
+        else GoalState.JOIN_ELECTION
+    )
+
+
+def _get_follower_goal(o: Observation, cluster_state: ClusterState, observed_state: ObservedState) -> GoalState:
+    follow = GoalState.FOLLOW_CANDIDATE if cluster_state.phase is EpochPhase.PROMOTING else GoalState.FOLLOW
+    if o.leader_or_candidate is not None and o.leader_or_candidate.node == o.node:
+        return GoalState.CHECK_DIVERGENCE  # the directory that leads was lost here: the others must find a new leader
+    if observed_state in (ObservedState.ABSENT, ObservedState.REBUILDING):
+        return follow
+    if observed_state is ObservedState.ATTACHED and o.server.streaming:
+        return follow
+    on_leader_history = o.is_on_leader_history()
+    if on_leader_history is None:
+        return GoalState.CHECK_DIVERGENCE
+    is_stuck = (
+        o.is_streaming_stuck and observed_state is not ObservedState.STOPPED
+    )  # one that is stopped is to be started anyway
+    if on_leader_history and not (o.needs_reinit or is_stuck):
+        return follow
+    if follow is GoalState.FOLLOW_CANDIDATE:
+        return (
+            GoalState.REJOIN
+            if not on_leader_history and should_discard_wal(o, cluster_state)
+            else GoalState.AWAIT_REMOVAL
+        )
+    return GoalState.AWAIT_REMOVAL if o.member in cluster_state.committed.quorum.members else GoalState.REJOIN
+
+
+def get_rule(observed_state: ObservedState, goal_state: GoalState) -> NodeRule:
+    """The row of the table; raises ProtocolViolation for a pair that must not happen."""
+    rule = STATE_TABLE.get((observed_state, goal_state))
+    if rule is None:
+        raise ProtocolViolationError(
+            f"no rule for a node that is {observed_state.value} and asked to {goal_state.value}"
+        )
+    return rule
+
+
+def decide(o: Observation) -> NodeDecision:
+    """What this node does now; raises ProtocolViolation as `get_rule` does."""
+    observed_state = get_observed_state(o)
+    goal_state = get_goal_state(o, observed_state)
+    rule = get_rule(observed_state, goal_state)
+    return NodeDecision(observed_state, goal_state, rule, rule.build_actions(o))

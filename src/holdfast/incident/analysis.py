@@ -1,0 +1,289 @@
+"""An incident, for those who were asleep: what happened, what clients met, what was lost, why, and what to change.
+
+Everything here is read from the journal and from the lists of lost transactions, so that it can be told again at any
+time; what they do not say is said to be unknown. Nobody is blamed: a person's deed is a fact among others.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass, field, replace
+
+from holdfast.forensics.lost.attribution import Attribution, attribute_transactions
+from holdfast.forensics.lost.loss_proof import assess_losses, get_quorums_by_epoch, was_synchronous
+from holdfast.incident.causes import PossibleCause, Recommendation, build_recommendations, find_causes
+from holdfast.incident.failover_history import FailoverHistory, split_by_failover
+from holdfast.incident.phases import (
+    APPROVAL_DESCRIPTION,
+    PHASE_DESCRIPTIONS,
+    PHASES,
+    compute_approval_wait_ms,
+    compute_phase_durations,
+)
+from holdfast.incident.playbook import PlaybookContext, StepStatus, evaluate_playbook
+from holdfast.incident.slo_impact import (
+    ClassImpact,
+    DataLoss,
+    ServiceObjectives,
+    SloImpact,
+    compute_loss_window_ms,
+    compute_slo_impact,
+    describe_slo_impact,
+    sum_impact_by_class,
+)
+from holdfast.model.event import Event
+from holdfast.model.formatting import format_count, format_duration, pluralize
+from holdfast.model.lost_transactions import LostTransactionReport
+from holdfast.model.traffic_series import TrafficSeries, merge_traffic_series
+
+_CAPTURE_EVENT_KINDS = ("capture.done", "capture.partial", "capture.failed", "snapshot.done")
+
+
+@dataclass(frozen=True, slots=True)
+class FailoverPhase:
+    """One part of the way from the first sign to the first epoch that served."""
+
+    name: str
+    ms: float
+    description: str
+
+
+@dataclass(frozen=True, slots=True)
+class ClientImpact:
+    """What clients met at the proxies, all of them together; ``longest_ms`` is the longest wait of one statement."""
+
+    proxies: tuple[str, ...]
+    held: int
+    longest_ms: int
+    refused: int
+    unknown: int
+    undone: int
+    classes: tuple[ClassImpact, ...] = ()
+    """By the class of the sessions; empty if the proxies did not tell."""
+    traffic: TrafficSeries | None = None
+    """How it went, of all proxies that told."""
+
+
+@dataclass(frozen=True, slots=True)
+class Incident:
+    """One change of leadership; its number is the epoch that ended it, or that has not ended it yet."""
+
+    number: int
+    history: FailoverHistory
+    phases: tuple[FailoverPhase, ...]
+    impact: ClientImpact | None
+    """None: no proxy has told."""
+    losses: DataLoss
+    causes: tuple[PossibleCause, ...]
+    recommendations: tuple[Recommendation, ...]
+    attribution: Attribution = field(default_factory=Attribution)
+    """The clients of transactions that a lost server took with it."""
+    evidence: tuple[str, ...] = ()
+    """What was taken of the failed node before anything touched it, and where it is; what could not be."""
+    steps: tuple[StepStatus, ...] = ()
+    """How far each step of the playbook is."""
+
+    @property
+    def stall_ms(self) -> int | None:
+        """The stall: the longest wait of a client that is known, else from the first sign until writes were served."""
+        waited_ms = self.impact.longest_ms if self.impact is not None else 0
+        return waited_ms or self.history.serving_ms
+
+    @property
+    def summary(self) -> tuple[str, ...]:
+        """The five lines to read."""
+        return (
+            _summarize_change(self.history),
+            _summarize_duration(self),
+            _summarize_clients(self.impact),
+            _summarize_loss(self.losses),
+            _summarize_rejoin(self.history),
+        )
+
+
+def build_incidents(
+    events: Sequence[Event],
+    lost_reports: Sequence[LostTransactionReport] = (),
+    unreachable: Sequence[str] = (),
+    now_ms: float | None = None,
+) -> tuple[Incident, ...]:
+    """Every change of leadership that the journal knows, oldest first; ``silent``: agents that gave no account.
+
+    ``now_ms`` is Unix time; None: the time of the last entry.
+    """
+    failovers = split_by_failover(events)
+    now_ms = max((e.time_ms for e in events), default=0.0) if now_ms is None else now_ms
+    ends = [*(history.began_at_ms for history, _ in failovers[1:]), now_ms]
+    result = []
+    for n, ((history, incident_events), end_ms) in enumerate(zip(failovers, ends, strict=False)):
+        incident = _build_incident(
+            history,
+            incident_events,
+            events,
+            lost_reports,
+            unreachable,
+            _get_previous_epoch([s for s, _ in failovers[:n]]),
+        )
+        context = PlaybookContext(
+            history, incident_events, events, incident.losses.nothing_lost, incident.losses.transactions, end_ms
+        )
+        result.append(replace(incident, steps=evaluate_playbook(context)))
+    return tuple(result)
+
+
+def _get_previous_epoch(earlier: Sequence[FailoverHistory]) -> int:
+    return earlier[-1].epoch if earlier else 1
+
+
+def _build_incident(
+    history: FailoverHistory,
+    incident_events: Sequence[Event],
+    events: Sequence[Event],
+    lost_reports: Sequence[LostTransactionReport],
+    unreachable: Sequence[str],
+    previous_epoch: int,
+) -> Incident:
+    phases = _build_phases(history, incident_events, previous_epoch)
+    impact = _sum_client_impact(incident_events, previous_epoch)
+    losses = _assess_data_loss(
+        history, events, lost_reports, unreachable, {e.epoch for e in incident_events if e.kind == "epoch.opened"}
+    )
+    earlier = [e for e in events if e.time_ms < history.began_at_ms]
+    return Incident(
+        number=history.epoch,
+        history=history,
+        phases=phases,
+        impact=impact,
+        losses=losses,
+        causes=find_causes(history, incident_events, earlier),
+        recommendations=build_recommendations(
+            history,
+            incident_events,
+            earlier,
+            refused=impact.refused if impact is not None else 0,
+            unknown=impact.unknown if impact is not None else 0,
+        ),
+        attribution=attribute_transactions(incident_events),
+        evidence=tuple(
+            f"{line.source} {line.message}." for line in history.entries if line.kind in _CAPTURE_EVENT_KINDS
+        ),
+    )
+
+
+def _build_phases(
+    history: FailoverHistory, incident_events: Sequence[Event], previous_epoch: int
+) -> tuple[FailoverPhase, ...]:
+    durations = compute_phase_durations(incident_events, began_at_ms=history.began_at_ms, epoch_before=previous_epoch)
+    phases = [FailoverPhase(name, durations[name], PHASE_DESCRIPTIONS[name]) for name in PHASES if name != "reroute"]
+    waited_ms = min(compute_approval_wait_ms(incident_events, epoch_before=previous_epoch), durations["detect"])
+    if waited_ms:
+        detect = replace(phases[0], ms=round(phases[0].ms - waited_ms, 3))
+        phases[:1] = [detect, FailoverPhase("approve", round(waited_ms, 3), APPROVAL_DESCRIPTION)]
+    return tuple(phases)
+
+
+def _sum_client_impact(incident_events: Sequence[Event], previous_epoch: int) -> ClientImpact | None:
+    held_events = [
+        e for e in incident_events if e.kind == "clients.held" and e.epoch >= previous_epoch
+    ]  # also who gave up before it was over
+    if not held_events:
+        return None
+
+    def figures(name: str) -> list[int]:
+        values = [e.detail.get(name) for e in held_events]
+        return [int(value) for value in values if isinstance(value, int | float)]
+
+    return ClientImpact(
+        proxies=tuple(sorted({e.source for e in held_events})),
+        held=sum(figures("held")),
+        longest_ms=max(figures("longest_ms"), default=0),
+        refused=sum(figures("refused")),
+        unknown=sum(figures("unknown")),
+        undone=sum(figures("undone")),
+        classes=sum_impact_by_class(e.detail.get("classes") for e in held_events),
+        traffic=merge_traffic_series(
+            c for e in held_events if (c := TrafficSeries.from_detail(e.detail.get("traffic"))) is not None
+        ),
+    )
+
+
+def _assess_data_loss(
+    history: FailoverHistory,
+    events: Sequence[Event],
+    lost_reports: Sequence[LostTransactionReport],
+    unreachable: Sequence[str],
+    opened: set[int],
+) -> DataLoss:
+    assessment = assess_losses(events, lost_reports, unreachable, max(opened), only_epochs=opened)
+    replaced = [a for a in lost_reports if not opened.isdisjoint(a.superseding_epochs)]
+    lost = [t for a in replaced for t in a.client_transactions]
+    # Under a quorum these are normally commits in flight, so the RPO is unknown rather than missed.
+    local = [t for a in replaced if not was_synchronous(a, get_quorums_by_epoch(events)) for t in a.client_transactions]
+    loss_window_ms = (
+        0 if assessment.nothing_lost else compute_loss_window_ms([t.committed_at for t in local], history.began_at_ms)
+    )
+    return DataLoss(assessment.nothing_lost, len(lost), assessment.doubts, loss_window_ms)
+
+
+# ---- the five lines -----------------------------------------------------------------------------------------------
+
+
+def _summarize_change(history: FailoverHistory) -> str:
+    old = history.old_primary or "the primary"
+    if history.switchover:
+        return f"Somebody asked {old} to hand over; {history.new_primary or 'nobody'} leads since."
+    if history.new_primary is None:
+        return f"{old} was lost, and nobody has taken over yet."
+    if history.new_primary == old:
+        return f"{old} was lost for a while, and leads again."
+    return f"{old} was lost, and {history.new_primary} took over."
+
+
+def _summarize_duration(incident: Incident) -> str:
+    history = incident.history
+    if history.serving_ms is None:
+        return "It has not ended: no epoch has served since."
+    slowest = max(incident.phases, key=lambda phase: phase.ms)
+    served = f"From its first sign to an epoch that serves it took {format_duration(history.serving_ms)}"
+    return f"{served}; the longest part was {slowest.name}, {format_duration(slowest.ms)}."
+
+
+def _summarize_clients(impact: ClientImpact | None) -> str:
+    if impact is None:
+        return "What clients met is not known: no proxy has told of statements that had to wait."
+    text = f"{pluralize(impact.held, 'statement')} had to wait, the longest for {format_duration(impact.longest_ms)}"
+    failed = [
+        f"{format_count(count)} {label}"
+        for count, label in (
+            (impact.refused, "refused"),
+            (impact.unknown, "with an unknown outcome"),
+            (impact.undone, "in transactions that were undone"),
+        )
+        if count
+    ]
+    return f"{text}; {', '.join(failed)}." if failed else f"{text}; none failed."
+
+
+def _summarize_loss(losses: DataLoss) -> str:
+    if losses.nothing_lost:
+        return "Nothing that was acknowledged is lost: proved from the WAL of the former primary."
+    return f"It is unknown whether acknowledged commits were lost: {losses.doubts[0]}."
+
+
+def _summarize_rejoin(history: FailoverHistory) -> str:
+    if history.old_primary is None or history.new_primary in (None, history.old_primary):
+        return "There is no other old primary to come back."
+    if history.rejoined_ms is None:
+        return f"{history.old_primary} is not back yet."
+    return f"{history.old_primary} was back as a standby after {format_duration(history.rejoined_ms)}."
+
+
+def describe_against_objectives(objectives: ServiceObjectives, incident: Incident) -> tuple[str, ...]:
+    """What stall and loss are worth, held against what was promised."""
+    return describe_slo_impact(objectives, compute_incident_slo_impact(objectives, incident))
+
+
+def compute_incident_slo_impact(objectives: ServiceObjectives, incident: Incident) -> SloImpact:
+    """What the incident took of what was promised."""
+    classes = () if incident.impact is None else incident.impact.classes
+    return compute_slo_impact(objectives, incident.stall_ms, incident.losses, classes)

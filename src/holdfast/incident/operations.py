@@ -1,0 +1,78 @@
+"""The incidents of a local cluster: its journal, and what its agents have of lost transactions."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Sequence
+from dataclasses import dataclass, field
+
+from holdfast.config.policy import Policy
+from holdfast.dcs.hash_chain import fill_gaps
+from holdfast.forensics.lost.operations import read_lost_reports
+from holdfast.incident.analysis import Incident, build_incidents
+from holdfast.incident.failover_history import split_by_failover
+from holdfast.incident.slo_impact import ServiceObjectives
+from holdfast.model.errors import ConfigurationError, DcsUnavailableError
+from holdfast.model.event import Event
+from holdfast.model.lost_transactions import LostTransactionReport
+from holdfast.ops.failover_check import read_events
+from holdfast.sandbox.cluster import LocalCluster
+
+
+@dataclass(frozen=True, slots=True)
+class IncidentLog:
+    """Everything that is known of what happened; ``from_store``: else the agents that answer remember it."""
+
+    cluster: str
+    incidents: tuple[Incident, ...]
+    events: tuple[Event, ...]
+    lost_reports: tuple[LostTransactionReport, ...]
+    from_dcs: bool
+    objectives: ServiceObjectives = field(default_factory=ServiceObjectives)
+    """By the policy; nothing while the store does not answer."""
+
+    def get_incident(self, number: int | None) -> Incident:
+        """An incident by its number, or the last one; raises ConfigurationError with what there is."""
+        if not self.incidents:
+            raise ConfigurationError("nobody has taken over from anybody yet: there is no incident to tell of")
+        if number is None:
+            return self.incidents[-1]
+        for incident in self.incidents:
+            if incident.number == number:
+                return incident
+        known = ", ".join(str(i.number) for i in self.incidents)
+        raise ConfigurationError(f"there is no incident {number}; there are {known} (`holdfast incident list`)")
+
+    def get_lost_reports(self, incident: Incident) -> list[LostTransactionReport]:
+        """The lists of what an incident left behind."""
+        opened = {e.epoch for e in self.get_events(incident) if e.kind == "epoch.opened"}
+        return [a for a in self.lost_reports if not opened.isdisjoint(a.superseding_epochs)]
+
+    def get_events(self, incident: Incident) -> Sequence[Event]:
+        """Its part of the journal, everything that was noted in that time."""
+        return next(
+            incident_events
+            for history, incident_events in split_by_failover(self.events)
+            if history == incident.history
+        )
+
+    def get_contiguous_events(self, incident: Incident) -> Sequence[Event]:
+        """The same without gaps in any writer's chain, so that it can be checked by itself."""
+        return fill_gaps(self.get_events(incident), self.events)
+
+
+async def read_incident_log(cluster: LocalCluster) -> IncidentLog:
+    """Ask the store and every agent; raises StoreUnavailable if neither tells anything."""
+    events, from_dcs = await read_events(cluster)
+    try:
+        lost_reports, unreachable = await read_lost_reports(cluster)
+    except DcsUnavailableError:
+        lost_reports, unreachable = [], list(cluster.nodes)
+    all_incidents = build_incidents(events, lost_reports, unreachable, time.time() * 1000)
+    objectives = get_objectives(await cluster.read_policy()) if from_dcs else ServiceObjectives()
+    return IncidentLog(cluster.name, all_incidents, events, tuple(lost_reports), from_dcs, objectives)
+
+
+def get_objectives(policy: Policy) -> ServiceObjectives:
+    """What the policy promises."""
+    return ServiceObjectives(policy.objective_rto_ms, policy.objective_availability_percent, policy.objective_rpo_ms)

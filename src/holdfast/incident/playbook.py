@@ -1,0 +1,553 @@
+"""The steps of an incident as one table, and how far each of them is, by what the journal says.
+
+F fails over, A has the pools let go, I isolates, L sheds load, O takes an offline snapshot, V verifies parity, E eases
+traffic back, R looks back. Each leaves evidence, or the reason why it was not done.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from enum import StrEnum
+
+from pydantic import JsonValue
+
+from holdfast.incident.failover_history import FailoverHistory
+from holdfast.model.event import Event
+from holdfast.model.formatting import format_count, format_duration, pluralize
+
+PROXY_REPORT_TIMEOUT_MS = 60_000
+"""So long after writes are served a proxy that has noted nothing has nothing to note."""
+
+
+@dataclass(frozen=True, slots=True)
+class PlaybookStep:
+    """One step. It begins when the steps of ``needs`` are over, done or not; ``proves`` is what its evidence says."""
+
+    letter: str
+    name: str
+    description: str
+    depends_on: tuple[str, ...]
+    proves: str
+
+
+STEPS = (
+    PlaybookStep(
+        "F", "failover", "an epoch is opened, a standby promoted", (), "one node serves writes, and no other can"
+    ),
+    PlaybookStep(
+        "A", "pools shed", "proxies let go of the lost primary, and keep their clients", (), "what clients met"
+    ),
+    PlaybookStep(
+        "I", "isolate", "the lost primary is cut off from standbys and clients", (), "it acknowledges nothing more"
+    ),
+    PlaybookStep(
+        "L", "load shed", "a part of the usual load is let in at first", ("F",), "the new primary is not overrun"
+    ),
+    PlaybookStep(
+        "O", "offline snapshot", "the lost primary is captured as it was left", ("I",), "what it was, untouched"
+    ),
+    PlaybookStep("V", "verify parity", "what did not make it is listed, nodes compared", ("F", "O"), "what is lost"),
+    PlaybookStep("E", "ease traffic back", "more and more is let in", ("L",), "the new primary bears all of it"),
+    PlaybookStep(
+        "R", "retrospective", "it is written down for those who were asleep", ("F", "A", "V", "E"), "what to change"
+    ),
+)
+"""In the order in which they are told."""
+
+_BY_LETTER = {step.letter: step for step in STEPS}
+
+
+def find_prerequisites(letter: str) -> frozenset[str]:
+    """Every step that must be over before this one begins."""
+    direct = _BY_LETTER[letter].depends_on
+    return frozenset(direct).union(*(find_prerequisites(other) for other in direct))
+
+
+def find_concurrent_steps(letter: str) -> tuple[str, ...]:
+    """The steps that may run at the same time as this one."""
+    before = find_prerequisites(letter)
+    others = (s.letter for s in STEPS if s.letter != letter)
+    return tuple(other for other in others if other not in before and letter not in find_prerequisites(other))
+
+
+class StepState(StrEnum):
+    """How far a step is."""
+
+    WAITING = "waiting"
+    RUNNING = "running"
+    DONE = "done"
+    NOT_DONE = "not done"
+
+
+class SkipReason(StrEnum):
+    """Why a step is not done, for good or so far."""
+
+    PLANNED = "the hand-over was planned: nothing had failed"
+    SAME_LEADER = "the same node leads again"
+    NO_PROXY_REPORT = "no proxy has told of clients that had to wait"
+    NO_RAMP = "no proxy held the load down"
+    REJOINED_WITHOUT_CAPTURE = (
+        "the node was brought back without it (capture_timeout_s is 0, or somebody waited for the node)"
+    )
+    FAILED = "it was tried, and failed"
+    NO_REPORT = "nobody has written it: `holdfast incident report`"
+
+
+# ---- evidence -----------------------------------------------------------------------------------------------------
+
+
+@dataclass(frozen=True, slots=True)
+class FailoverEvidence:
+    """Of F."""
+
+    leader: str
+    epoch: int
+    after_ms: int
+
+    @property
+    def message(self) -> str:
+        """In words."""
+        return f"{self.leader} leads in epoch {self.epoch}; it served after {format_duration(self.after_ms)}"
+
+
+@dataclass(frozen=True, slots=True)
+class HoldEvidence:
+    """Of A: what all proxies told together."""
+
+    proxies: tuple[str, ...]
+    held: int
+    failed: int
+    longest_ms: int
+
+    @property
+    def message(self) -> str:
+        """In words."""
+        failed = f"{format_count(self.failed)} failed" if self.failed else "none failed"
+        return f"{pluralize(self.held, 'statement')} waited, at most {format_duration(self.longest_ms)}; {failed}"
+
+
+@dataclass(frozen=True, slots=True)
+class IsolationEvidence:
+    """Of I: who no longer listens to the old primary, and what was done to it.
+
+    ``kept_out``: whom it let in no more, and by what; ``command``: what became of the one that cuts it off from
+    outside; ``failed``: what was tried and could not be done; ``lifted``: why others are let in again.
+    """
+
+    detached: tuple[str, ...]
+    stopped: bool
+    lease_revoked: bool
+    fenced: str | None
+    blocked: str | None = None
+    command: str | None = None
+    failed: tuple[str, ...] = ()
+    lifted: str | None = None
+
+    @property
+    def message(self) -> str:
+        """In words."""
+        parts = [f"{', '.join(self.detached)} listen to it no more"] if self.detached else []
+        parts += ["it was stopped"] if self.stopped else []
+        parts += ["its lease is revoked"] if self.lease_revoked else []
+        parts += [f"fencing: {self.fenced}"] if self.fenced is not None else []
+        parts += [f"kept out: {self.blocked}"] if self.blocked is not None else []
+        parts += [f"cut off from outside: {self.command}"] if self.command is not None else []
+        parts += [f"failed: {what}" for what in self.failed]
+        parts += [f"lifted: {self.lifted}"] if self.lifted is not None else []
+        return "; ".join(parts) or "the register has another leader"
+
+
+@dataclass(frozen=True, slots=True)
+class LoadShedEvidence:
+    """Of L."""
+
+    proxies: tuple[str, ...]
+    limit: int
+    percent: int
+
+    @property
+    def message(self) -> str:
+        """In words."""
+        return f"{pluralize(self.limit, 'statement')} at once at first, {self.percent} % of the usual"
+
+
+@dataclass(frozen=True, slots=True)
+class CaptureEvidence:
+    """Of O."""
+
+    directory: str
+    files: int
+    size_bytes: int
+    missing: str
+
+    @property
+    def message(self) -> str:
+        """In words."""
+        missing_text = f"; missing is {self.missing}" if self.missing else ""
+        return (
+            f"{pluralize(self.files, 'file')}, {format_count(self.size_bytes)} bytes, in {self.directory}{missing_text}"
+        )
+
+
+@dataclass(frozen=True, slots=True)
+class VerificationEvidence:
+    """Of V: ``compared`` says what comparisons of content found, if any were made."""
+
+    nothing_lost: bool
+    transactions: int
+    lost_bytes: int
+    divergence_lsn: str | None
+    rows: int
+    compared: tuple[str, ...]
+
+    @property
+    def message(self) -> str:
+        """In words."""
+        lost = "nothing acknowledged is lost: proved"
+        if not (self.nothing_lost or self.transactions):
+            lost = "unknown whether acknowledged commits were lost: `holdfast lost show` says why"
+        elif not self.nothing_lost:
+            lost = (
+                f"{pluralize(self.transactions, 'transaction')} did not make it, {pluralize(self.rows, 'row')} salvaged"
+            )
+        wal_text = (
+            f"; {format_count(self.lost_bytes)} bytes of log beyond {self.divergence_lsn}"
+            if self.divergence_lsn is not None
+            else ""
+        )
+        return "; ".join((lost + wal_text, *(self.compared or ("contents not compared: `holdfast parity`",))))
+
+
+@dataclass(frozen=True, slots=True)
+class RampEvidence:
+    """Of E."""
+
+    steps: int
+    duration_ms: int
+
+    @property
+    def message(self) -> str:
+        """In words."""
+        return f"everybody was let in after {format_duration(self.duration_ms)}, in {pluralize(self.steps + 1, 'step')}"
+
+
+@dataclass(frozen=True, slots=True)
+class ReportEvidence:
+    """Of R."""
+
+    author: str
+    files: tuple[str, ...]
+
+    @property
+    def message(self) -> str:
+        """In words."""
+        return f"written by {self.author}: {', '.join(self.files)}"
+
+
+StepEvidence = (
+    FailoverEvidence
+    | HoldEvidence
+    | IsolationEvidence
+    | LoadShedEvidence
+    | CaptureEvidence
+    | VerificationEvidence
+    | RampEvidence
+    | ReportEvidence
+)
+
+
+@dataclass(frozen=True, slots=True)
+class StepStatus:
+    """How far one step is. Times are milliseconds after the incident's first sign.
+
+    ``waits_for`` are steps that must be over before; ``note`` says more than ``why``.
+    """
+
+    step: PlaybookStep
+    state: StepState
+    began_ms: int | None = None
+    ended_ms: int | None = None
+    evidence: StepEvidence | None = None
+    skip_reason: SkipReason | None = None
+    note: str = ""
+    waits_for: tuple[str, ...] = ()
+
+    @property
+    def is_finished(self) -> bool:
+        """Whether those that need it need not wait any longer."""
+        return self.state in (StepState.DONE, StepState.NOT_DONE)
+
+    @property
+    def message(self) -> str:
+        """What there is to say, in words."""
+        if self.evidence is not None:
+            return self.evidence.message
+        if self.waits_for:
+            return f"waits for {' and '.join(self.waits_for)}"
+        return ": ".join(
+            text for text in (self.skip_reason.value if self.skip_reason is not None else "", self.note) if text
+        )
+
+
+# ---- the judgement ------------------------------------------------------------------------------------------------
+
+
+@dataclass(frozen=True, slots=True)
+class PlaybookContext:
+    """What is known: the incident's part of the journal in order, all of the journal, and the time (Unix, ms)."""
+
+    history: FailoverHistory
+    incident_events: Sequence[Event]
+    events: Sequence[Event]
+    nothing_lost: bool
+    transactions: int
+    now_ms: float
+
+    def find_events(self, *kinds: str, source: str | None = None) -> list[Event]:
+        """The entries of these kinds after the first epoch was opened."""
+        opened_ms = self.history.began_at_ms + (self.history.opened_ms or 0)
+        return [
+            e
+            for e in self.incident_events
+            if e.kind in kinds and e.time_ms >= opened_ms - 1 and source in (None, e.source)
+        ]
+
+    def get_offset_ms(self, event: Event) -> int:
+        """When it happened, from the first sign."""
+        return round(event.time_ms - self.history.began_at_ms)
+
+    @property
+    def is_settled(self) -> bool:
+        """Whether proxies have had time to tell what they met."""
+        served_ms = self.history.serving_ms
+        return served_ms is not None and self.now_ms - self.history.began_at_ms - served_ms > PROXY_REPORT_TIMEOUT_MS
+
+
+def evaluate_playbook(context: PlaybookContext) -> tuple[StepStatus, ...]:
+    """Every step of an incident, in the order of `STEPS`."""
+    statuses: dict[str, StepStatus] = {}
+    for step in STEPS:
+        waits_for = tuple(letter for letter in step.depends_on if not statuses[letter].is_finished)
+        statuses[step.letter] = _EVALUATORS[step.letter](context, step, waits_for, statuses)
+    return tuple(statuses.values())
+
+
+StepStatuses = dict[str, StepStatus]
+
+
+def _evaluate_failover(
+    context: PlaybookContext, step: PlaybookStep, waits_for: tuple[str, ...], statuses: StepStatuses
+) -> StepStatus:
+    history = context.history
+    if history.serving_ms is not None:
+        evidence = FailoverEvidence(history.new_primary or "?", history.epoch, history.serving_ms)
+        return StepStatus(step, StepState.DONE, 0, history.serving_ms, evidence)
+    waiting = context.find_events("waiting", "alarm")
+    return StepStatus(step, StepState.RUNNING, 0, note=str(waiting[-1].detail.get("reason")) if waiting else "")
+
+
+def _evaluate_hold(
+    context: PlaybookContext, step: PlaybookStep, waits_for: tuple[str, ...], statuses: StepStatuses
+) -> StepStatus:
+    began_ms, held_events = context.history.opened_ms, context.find_events("clients.held")
+    if held_events:
+        failed = sum(_get_int_detail(e, name) for e in held_events for name in ("refused", "unknown", "undone"))
+        longest_ms = max(_get_int_detail(e, "longest_ms") for e in held_events)
+        evidence = HoldEvidence(
+            _list_sources(held_events), sum(_get_int_detail(e, "held") for e in held_events), failed, longest_ms
+        )
+        return StepStatus(step, StepState.DONE, began_ms, context.get_offset_ms(held_events[-1]), evidence)
+    if context.is_settled:
+        return StepStatus(step, StepState.NOT_DONE, skip_reason=SkipReason.NO_PROXY_REPORT)
+    return StepStatus(step, StepState.RUNNING, began_ms)
+
+
+def _evaluate_isolation(
+    context: PlaybookContext, step: PlaybookStep, waits_for: tuple[str, ...], statuses: StepStatuses
+) -> StepStatus:
+    history = context.history
+    ended_ms = history.chosen_ms if history.chosen_ms is not None else history.serving_ms
+    if ended_ms is None:
+        return StepStatus(step, StepState.RUNNING, history.opened_ms)
+    detached = tuple(s for s in _list_sources(context.find_events("election.joined")) if s != history.old_primary)
+    stops = [
+        e
+        for e in context.incident_events
+        if e.kind in ("postgres.stopped", "postgres.killed") and e.source == history.old_primary
+    ]
+    fences = [e for e in context.find_events("fence.done") if e.detail.get("node") == history.old_primary]
+    evidence = IsolationEvidence(
+        detached,
+        bool(stops),
+        bool(context.find_events("lease.revoked")),
+        str(fences[-1].detail.get("outcome")) if fences else None,
+        *_describe_isolation(context, history.old_primary),
+    )
+    return StepStatus(step, StepState.DONE, history.opened_ms, ended_ms, evidence)
+
+
+def _describe_isolation(
+    context: PlaybookContext, old_primary: str | None
+) -> tuple[str | None, str | None, tuple[str, ...], str | None]:
+    """Whom the lost node itself keeps out, what came of the command about it, what failed, and why it was lifted."""
+    isolation_events = context.find_events("isolation.started", "isolation.lifted", source=old_primary)
+    begun = [e for e in isolation_events if e.kind == "isolation.started"]
+    measures = dict.fromkeys(m for e in begun for m in str(e.detail.get("measures")).split(", "))
+    blocked = f"{begun[-1].detail.get('blocked')} (by {', '.join(measures)})" if begun else None
+    commands = [e for e in context.find_events("isolation.command") if e.detail.get("node") == old_primary]
+    begin_outcomes = [str(e.detail.get("outcome")) for e in commands if e.detail.get("order") == "begin"]
+    failures = context.find_events("isolation.failed", source=old_primary)
+    failed = dict.fromkeys(f"{e.detail.get('measure')} ({e.detail.get('reason')})" for e in failures)
+    lift_outcomes = [str(e.detail.get("outcome")) for e in commands if e.detail.get("order") == "lift"]
+    lifted = (
+        [str(isolation_events[-1].detail.get("reason"))]
+        if isolation_events and isolation_events[-1].kind == "isolation.lifted"
+        else []
+    )
+    lifted += [f"from outside, {lift_outcomes[-1]}"] if lift_outcomes else []
+    return blocked, begin_outcomes[-1] if begin_outcomes else None, tuple(failed), ", ".join(lifted) or None
+
+
+def _evaluate_load_shed(
+    context: PlaybookContext, step: PlaybookStep, waits_for: tuple[str, ...], statuses: StepStatuses
+) -> StepStatus:
+    begun = context.find_events("ramp.started")
+    if begun:
+        evidence = LoadShedEvidence(
+            _list_sources(begun), _get_int_detail(begun[0], "limit"), _get_int_detail(begun[0], "percent")
+        )
+        return StepStatus(step, StepState.DONE, statuses["F"].ended_ms, context.get_offset_ms(begun[0]), evidence)
+    if waits_for:
+        return StepStatus(step, StepState.WAITING, waits_for=waits_for)
+    if context.is_settled:
+        return StepStatus(step, StepState.NOT_DONE, skip_reason=SkipReason.NO_RAMP)
+    return StepStatus(step, StepState.RUNNING, statuses["F"].ended_ms)
+
+
+def _evaluate_capture(
+    context: PlaybookContext, step: PlaybookStep, waits_for: tuple[str, ...], statuses: StepStatuses
+) -> StepStatus:
+    history = context.history
+    if history.switchover:
+        return StepStatus(step, StepState.NOT_DONE, skip_reason=SkipReason.PLANNED)
+    capture_events = context.find_events(
+        "capture.done", "capture.partial", "capture.failed", source=history.old_primary
+    )
+    if capture_events:
+        last, ended_ms = capture_events[-1], context.get_offset_ms(capture_events[-1])
+        began_ms = max(statuses["I"].began_ms or 0, ended_ms - _get_int_detail(last, "duration_ms"))
+        if last.kind == "capture.failed":
+            return StepStatus(
+                step,
+                StepState.NOT_DONE,
+                None,
+                ended_ms,
+                skip_reason=SkipReason.FAILED,
+                note=str(last.detail.get("reason")),
+            )
+        detail = last.detail
+        directory, missing = str(detail.get("directory")), str(detail.get("missing") or "")
+        evidence = CaptureEvidence(directory, _get_int_detail(last, "files"), _get_int_detail(last, "bytes"), missing)
+        return StepStatus(step, StepState.DONE, began_ms, ended_ms, evidence)
+    if history.rejoined_ms is not None:
+        return StepStatus(step, StepState.NOT_DONE, skip_reason=SkipReason.REJOINED_WITHOUT_CAPTURE)
+    if history.old_primary is None or history.new_primary == history.old_primary:
+        return StepStatus(step, StepState.NOT_DONE, skip_reason=SkipReason.SAME_LEADER)
+    if waits_for:
+        return StepStatus(step, StepState.WAITING, waits_for=waits_for)
+    agent_events = [
+        e
+        for e in context.find_events(*_AGENT_EVENT_KINDS, source=history.old_primary)
+        if e.time_ms > context.history.began_at_ms
+    ]
+    if not agent_events:
+        return StepStatus(step, StepState.WAITING, note=f"{history.old_primary}'s agent has noted nothing since")
+    return StepStatus(step, StepState.RUNNING, context.get_offset_ms(agent_events[0]))
+
+
+def _evaluate_verification(
+    context: PlaybookContext, step: PlaybookStep, waits_for: tuple[str, ...], statuses: StepStatuses
+) -> StepStatus:
+    history = context.history
+    if not history.switchover and history.new_primary is not None and history.new_primary == history.old_primary:
+        return StepStatus(step, StepState.NOT_DONE, skip_reason=SkipReason.SAME_LEADER)
+    unlisted = context.find_events("wal.analysis_failed", source=history.old_primary)
+    listed = context.find_events("wal.analyzed", source=history.old_primary)
+    if unlisted and not listed:
+        return StepStatus(
+            step, StepState.NOT_DONE, skip_reason=SkipReason.FAILED, note=str(unlisted[-1].detail.get("reason"))
+        )
+    if waits_for:
+        return StepStatus(step, StepState.WAITING, waits_for=waits_for)
+    began_ms = max(statuses[letter].ended_ms or 0 for letter in step.depends_on)
+    if history.rejoined_ms is None:
+        return StepStatus(step, StepState.RUNNING, began_ms, note=f"{history.old_primary} is not back yet")
+    rows = context.find_events("rows.salvaged", "rows.partially_salvaged", source=history.old_primary)
+    checks = context.find_events("parity.checked")
+    ended_ms = max(history.rejoined_ms, *(context.get_offset_ms(e) for e in (*listed, *rows, *checks)), began_ms)
+    evidence = VerificationEvidence(
+        context.nothing_lost,
+        context.transactions,
+        _get_int_detail(listed[-1], "lost_bytes") if listed else 0,
+        str(listed[-1].detail.get("divergence_lsn")) if listed else None,
+        sum(_get_int_detail(e, "rows") for e in rows),
+        tuple(str(e.detail.get("outcome")) for e in checks),
+    )
+    return StepStatus(step, StepState.DONE, began_ms, ended_ms, evidence)
+
+
+def _evaluate_ramp(
+    context: PlaybookContext, step: PlaybookStep, waits_for: tuple[str, ...], statuses: StepStatuses
+) -> StepStatus:
+    if waits_for:
+        return StepStatus(step, StepState.WAITING, waits_for=waits_for)
+    if statuses["L"].state is StepState.NOT_DONE:
+        return StepStatus(step, StepState.NOT_DONE, skip_reason=SkipReason.NO_RAMP)
+    begun, ended = context.find_events("ramp.started"), context.find_events("ramp.ended")
+    steps, began_ms = context.find_events("ramp.step"), context.get_offset_ms(begun[0])
+    if set(_list_sources(begun)) <= set(_list_sources(ended)):
+        evidence = RampEvidence(len(steps), max(_get_int_detail(e, "duration_ms") for e in ended))
+        return StepStatus(step, StepState.DONE, began_ms, context.get_offset_ms(ended[-1]), evidence)
+    percent = _get_int_detail((steps or begun)[-1], "percent")
+    return StepStatus(step, StepState.RUNNING, began_ms, note=f"{percent} % of the usual is let in")
+
+
+def _evaluate_report(
+    context: PlaybookContext, step: PlaybookStep, waits_for: tuple[str, ...], statuses: StepStatuses
+) -> StepStatus:
+    written = [
+        e for e in context.events if e.kind == "incident.reported" and e.detail.get("incident") == context.history.epoch
+    ]
+    if written:
+        files = written[-1].detail.get("files")
+        paths = tuple(map(str, files)) if isinstance(files, list) else ()
+        ended_ms = context.get_offset_ms(written[-1])
+        return StepStatus(
+            step, StepState.DONE, ended_ms, ended_ms, ReportEvidence(str(written[-1].detail.get("author")), paths)
+        )
+    if waits_for:
+        return StepStatus(step, StepState.WAITING, waits_for=waits_for)
+    return StepStatus(step, StepState.NOT_DONE, skip_reason=SkipReason.NO_REPORT)
+
+
+_AGENT_EVENT_KINDS = ("postgres.stopped", "postgres.killed", "postgres.started", "health_status.changed", "waiting")
+_EVALUATORS: dict[str, Callable[[PlaybookContext, PlaybookStep, tuple[str, ...], StepStatuses], StepStatus]] = {
+    "F": _evaluate_failover,
+    "A": _evaluate_hold,
+    "I": _evaluate_isolation,
+    "L": _evaluate_load_shed,
+    "O": _evaluate_capture,
+    "V": _evaluate_verification,
+    "E": _evaluate_ramp,
+    "R": _evaluate_report,
+}
+
+
+def _get_int_detail(event: Event, name: str) -> int:
+    value: JsonValue = event.detail.get(name)
+    return int(value) if isinstance(value, int | float) else 0
+
+
+def _list_sources(events: Sequence[Event]) -> tuple[str, ...]:
+    return tuple(sorted({event.source for event in events}))

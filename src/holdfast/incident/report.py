@@ -1,0 +1,304 @@
+"""The retrospective of an incident, for those who were asleep: a page, and the same as Markdown."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from typing import NamedTuple
+
+from holdfast import __version__
+from holdfast.forensics.lost.attribution import Attribution
+from holdfast.incident.analysis import Incident, compute_incident_slo_impact, describe_against_objectives
+from holdfast.incident.chart import Chart, build_chart
+from holdfast.incident.phases import PHASE_END_EVENTS
+from holdfast.incident.playbook import StepState
+from holdfast.incident.slo_impact import CLASS_TABLE_HEADER, ServiceObjectives, build_class_rows
+from holdfast.model.client_identity import ClientIdentity, InterruptedOutcome
+from holdfast.model.formatting import format_count, format_duration
+from holdfast.model.lost_transactions import LostTransactionReport, TupleCounts
+from holdfast.report.page import compile_template, format_date, format_time, read_resource, read_stylesheet, to_datetime
+
+MAX_LISTED = 200
+"""Lost transactions that the page lists; `holdfast lost show` has all of them."""
+
+
+"""What the listed transactions are when nothing that was acknowledged is lost."""
+
+
+_REPORT_STEP_TEXT = "this is it"
+"""What the report says of the step that is the report."""
+_OUTCOME_LABELS = {InterruptedOutcome.UNKNOWN: "outcome unknown", InterruptedOutcome.ROLLED_BACK: "undone"}
+
+
+class _Tile(NamedTuple):
+    name: str
+    value: str
+    note: str
+
+
+class _PhaseRow(NamedTuple):
+    number: int
+    name: str
+    ms: float
+    description: str
+
+
+class _ClientRow(NamedTuple):
+    at: str
+    outcome: str
+    client: ClientIdentity
+    server: str
+
+
+class _StepRow(NamedTuple):
+    letter: str
+    name: str
+    description: str
+    state: str
+    css_class: str
+    left: float
+    width: float
+    elapsed: str
+    message: str
+
+
+class _LostRow(NamedTuple):
+    node: str
+    xid: int
+    committed_at: str
+    changes: str
+
+
+def render_incident_html(
+    incident: Incident,
+    cluster: str,
+    lost_reports: Sequence[LostTransactionReport] = (),
+    objectives: ServiceObjectives | None = None,
+) -> str:
+    """The page as text; ``accounts`` are the lists of lost transactions that belong to the incident."""
+    phases = [_PhaseRow(i, p.name, p.ms, p.description) for i, p in enumerate(incident.phases, 1)]
+    lost = _build_lost_rows(lost_reports)
+    return compile_template(read_resource("holdfast.pages", "incident.html.j2")).render(
+        i=incident,
+        cluster=cluster,
+        ended=incident.history.serving_ms is not None,
+        began=to_datetime(incident.history.began_at_ms),
+        promised=describe_against_objectives(objectives or ServiceObjectives(), incident),
+        tiles=_build_tiles(incident),
+        class_head=CLASS_TABLE_HEADER,
+        classes=_build_class_rows(incident, objectives),
+        parts=phases,
+        steps=_build_step_rows(incident),
+        chart=_build_chart(incident),
+        total_ms=sum(p.ms for p in phases),
+        lost=lost[:MAX_LISTED],
+        left_out=max(0, len(lost) - MAX_LISTED),
+        clients=_build_client_rows(incident.attribution),
+        clients_left_out=_count_omitted_clients(incident.attribution),
+        marks=set(PHASE_END_EVENTS.values()),
+        css=read_stylesheet(),
+        version=__version__,
+    )
+
+
+def render_incident_markdown(
+    incident: Incident,
+    cluster: str,
+    lost_reports: Sequence[LostTransactionReport] = (),
+    objectives: ServiceObjectives | None = None,
+) -> str:
+    """The same for a ticket or a wiki."""
+    began = to_datetime(incident.history.began_at_ms)
+    slo_lines = describe_against_objectives(objectives or ServiceObjectives(), incident)
+    lines = [
+        f"# Incident {incident.number} of cluster {cluster}: {format_date(began)}, {format_time(began)} UTC",
+        "",
+        *(f"- {line}" for line in (*incident.summary, *slo_lines)),
+        "",
+        "## How far it is",
+        "",
+        *_render_table(
+            ("step", "what it does", "state", "took", "evidence, or why not"),
+            [
+                (f"{s.letter} {s.name}", s.description, s.state, s.elapsed, s.message)
+                for s in _build_step_rows(incident)
+            ],
+        ),
+        "",
+        "## Where the time went",
+        "",
+        *_render_table(
+            ("part", "took", "what it is"), [(p.name, format_duration(p.ms), p.description) for p in incident.phases]
+        ),
+        "",
+        *_render_class_table(incident, objectives),
+        "## Why it may have happened",
+        "",
+        *_render_causes(incident),
+        "",
+        "## What was lost",
+        "",
+        incident.summary[3],
+        *(f"- {doubt}" for doubt in incident.losses.doubts),
+        *_render_lost_table(lost_reports),
+        "",
+        *_render_client_table(incident.attribution),
+        *_render_evidence(incident),
+        "## What would make the next time better",
+        "",
+        *(f"- {g.description}." + (f" `{g.command}`" if g.command else "") for g in incident.recommendations),
+        "",
+        "## What happened",
+        "",
+        *_render_table(
+            ("after", "who", "what", "rule"),
+            [
+                (f"+{format_duration(line.offset_ms)}", line.source, line.message, line.rule or "")
+                for line in incident.history.entries
+            ],
+        ),
+    ]
+    return "\n".join(lines) + "\n"
+
+
+def _build_step_rows(incident: Incident) -> list[_StepRow]:
+    """The bars are in percent of the time from the first sign to the end of the last step but the report."""
+    times_ms = [ms for s in incident.steps if s.step.letter != "R" for ms in (s.began_ms, s.ended_ms) if ms is not None]
+    total_ms = max(times_ms, default=0) or 1
+    rows = []
+    for s in incident.steps:
+        left = width = 0.0
+        if s.began_ms is not None:
+            ended_ms = total_ms if s.ended_ms is None else s.ended_ms
+            left = min(99.0, 100 * s.began_ms / total_ms)
+            width = min(100 - left, max(1.0, 100 * (ended_ms - s.began_ms) / total_ms))
+        elapsed = "" if s.ended_ms is None or s.began_ms is None else format_duration(s.ended_ms - s.began_ms)
+        state, message = (StepState.DONE, _REPORT_STEP_TEXT) if s.step.letter == "R" else (s.state, s.message)
+        css_class = state.value.replace(" ", "-")
+        rows.append(
+            _StepRow(
+                s.step.letter, s.step.name, s.step.description, state.value, css_class, left, width, elapsed, message
+            )
+        )
+    return rows
+
+
+def _build_chart(incident: Incident) -> Chart | None:
+    history, series = incident.history, None if incident.impact is None else incident.impact.traffic
+    milestones = {
+        "the first sign": 0,
+        "an epoch is opened": history.opened_ms,
+        "the new primary is promoted": history.promoted_ms,
+        "it serves": history.serving_ms,
+    }
+    return build_chart(series, history.began_at_ms, milestones)
+
+
+def _build_class_rows(incident: Incident, objectives: ServiceObjectives | None) -> list[tuple[str, ...]]:
+    class_impacts = () if incident.impact is None else incident.impact.classes
+    return [*build_class_rows(class_impacts, compute_incident_slo_impact(objectives or ServiceObjectives(), incident))]
+
+
+def _render_class_table(incident: Incident, objectives: ServiceObjectives | None) -> list[str]:
+    rows = _build_class_rows(incident, objectives)
+    return ["## What clients met, by class", "", *_render_table(CLASS_TABLE_HEADER, rows), ""] if rows else []
+
+
+def _render_evidence(incident: Incident) -> list[str]:
+    if not incident.evidence:
+        return []
+    return ["## What was taken as evidence", "", *(f"- {text}" for text in incident.evidence), ""]
+
+
+def _build_client_rows(attribution: Attribution) -> list[_ClientRow]:
+    return [
+        _ClientRow(
+            format_time(to_datetime(c.at_ms)), _OUTCOME_LABELS[c.outcome], c.client, f"{c.node}, epoch {c.epoch}"
+        )
+        for c in attribution.transactions[:MAX_LISTED]
+    ]
+
+
+def _count_omitted_clients(attribution: Attribution) -> int:
+    return max(0, len(attribution.transactions) - MAX_LISTED) + attribution.omitted_count
+
+
+def _render_client_table(attribution: Attribution) -> list[str]:
+    if not attribution.transactions:
+        return []
+    header = ("at (UTC)", "told", "user", "database", "application", "address", "server")
+    rows = [
+        (c.at, c.outcome, c.client.user, c.client.database, c.client.application, c.client.address, c.server)
+        for c in _build_client_rows(attribution)
+    ]
+    more = _count_omitted_clients(attribution)
+    left_out = ("", f"And {more} more.") if more else ()
+    return ["## Whose transactions were cut off", "", *_render_table(header, rows), *left_out, ""]
+
+
+def _build_tiles(incident: Incident) -> list[_Tile]:
+    impact, stall_ms = incident.impact, incident.stall_ms
+    unknown_text = "not known"
+    failed = None if impact is None else impact.refused + impact.unknown + impact.undone
+    return [
+        _Tile(
+            "Longest stall",
+            unknown_text if stall_ms is None else format_duration(stall_ms),
+            "from the first sign until writes were served" if impact is None else "wait of one statement at a proxy",
+        ),
+        _Tile(
+            "Acknowledged writes lost",
+            "0"
+            if incident.losses.nothing_lost
+            else f"up to {format_count(incident.losses.transactions)}"
+            if incident.losses.transactions
+            else unknown_text,
+            "proved" if incident.losses.nothing_lost else "transactions; see below",
+        ),
+        _Tile(
+            "Statements held", unknown_text if impact is None else format_count(impact.held), "they waited and went on"
+        ),
+        _Tile(
+            "Statements failed", unknown_text if failed is None else format_count(failed), "refused, cut off or undone"
+        ),
+    ]
+
+
+def _render_causes(incident: Incident) -> list[str]:
+    lines = []
+    for cause in incident.causes:
+        lines.append(f"- **{cause.description}**" + (f" (look at {cause.hint})" if cause.hint else ""))
+        lines += [f"  - {text}" for text in cause.evidence]
+    return lines or ["The journal tells of nothing that would explain it."]
+
+
+def _build_lost_rows(lost_reports: Sequence[LostTransactionReport]) -> list[_LostRow]:
+    return [
+        _LostRow(report.member.node, t.xid, t.committed_at, _format_changes(t.relations))
+        for report in lost_reports
+        for t in report.client_transactions
+    ]
+
+
+def _format_changes(relations: Mapping[str, TupleCounts]) -> str:
+    return ", ".join(f"{name}: {_format_tuple_counts(tuples)}" for name, tuples in relations.items())
+
+
+def _format_tuple_counts(tuples: TupleCounts) -> str:
+    counts = (("inserted", tuples.inserted), ("updated", tuples.updated), ("deleted", tuples.deleted))
+    return " ".join(f"{count} {word}" for word, count in counts if count)
+
+
+def _render_lost_table(lost_reports: Sequence[LostTransactionReport]) -> list[str]:
+    lost = _build_lost_rows(lost_reports)
+    if not lost:
+        return []
+    rows = [(row.node, str(row.xid), row.committed_at, row.changes) for row in lost[:MAX_LISTED]]
+    return ["", *_render_table(("node", "xid", "committed (UTC)", "what it wrote"), rows)]
+
+
+def _render_table(header: Sequence[str], rows: Sequence[Sequence[str]]) -> list[str]:
+    return [_render_row(header), _render_row(["---"] * len(header)), *(_render_row(row) for row in rows)]
+
+
+def _render_row(cells: Sequence[str]) -> str:
+    return "| " + " | ".join(cell.replace("|", "\\|").replace("\n", " ") for cell in cells) + " |"

@@ -1,0 +1,32 @@
+"""The policy as metrics, made from its fields: a new setting is among them without anybody's doing."""
+
+from __future__ import annotations
+
+from collections.abc import Sized
+from typing import Final
+
+from holdfast.config.policy import Policy
+from holdfast.monitoring.exposition import Metric, Samples
+
+
+def _sample_numeric_settings(policy: Policy) -> Samples:
+    for name, value in policy.flatten().items():
+        if not isinstance(value, str):
+            yield name, len(value) if isinstance(value, Sized) else value
+
+
+def _sample_enum_settings(policy: Policy) -> Samples:
+    return [(name, value, 1) for name, value in policy.flatten().items() if isinstance(value, str)]
+
+
+POLICY_METRICS: Final[tuple[Metric[Policy], ...]] = (
+    Metric(
+        "holdfast_policy_setting",
+        "A setting in force at this process, in the unit of its name; true is 1; of a list, its length.",
+        ("name",),
+        _sample_numeric_settings,
+    ),
+    Metric(
+        "holdfast_policy_choice", "1 for a setting in force that is a word.", ("name", "value"), _sample_enum_settings
+    ),
+)

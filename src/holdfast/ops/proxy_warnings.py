@@ -1,0 +1,74 @@
+"""What the proxy of a local cluster keeps from its servers now, and what it is short of, in words."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from typing import Any
+
+from holdfast.admission.sustained_conditions import WINDOW_SAMPLES
+from holdfast.model.formatting import pluralize
+
+
+def describe_restrictions(proxy_status: Mapping[str, Any]) -> tuple[str, ...]:
+    """By what the proxy says of itself (``/status``)."""
+    return (
+        *(f"WARNING proxy: {finding}" for finding in proxy_status.get("findings", ())),
+        *_describe_breakers(proxy_status["breakers"]),
+        *_describe_quarantine(proxy_status["quarantine"]),
+        *_describe_lagging_standbys(proxy_status["reads"]["standbys"]),
+        *(text for port, state in proxy_status["admission"].items() for text in _describe_admission(port, state)),
+        *(
+            text
+            for port, pools in proxy_status["pools"].items()
+            for pool in pools
+            for text in _describe_pool(port, pool)
+        ),
+    )
+
+
+def _describe_breakers(breakers: list[dict[str, Any]]) -> Iterator[str]:
+    for b in breakers:
+        if b["since_ms"] is not None:
+            since = f"the proxy only probes {b['node']}, for {b['since_ms'] / 1000:.1f} s now"
+            yield f"{since}: {b['failures']} connections in a row came to nothing"
+
+
+def _describe_quarantine(queries: list[dict[str, Any]]) -> Iterator[str]:
+    for s in queries:
+        counts = f"{s['in_flight']} run, {s['waiting']} wait, {s['refused']} refused"
+        yield f"QUARANTINE {s['id']} ({s['standing']}; {counts}): {s['statement']}"
+
+
+def _describe_lagging_standbys(standbys: list[dict[str, Any]]) -> Iterator[str]:
+    for s in standbys:
+        if s["replay_lsn"] is not None and not s["read_from"] and s["left"]:
+            lag = "too far" if s["lag_ms"] is None else f"{s['lag_ms'] / 1000:.1f} s"
+            yield f"nobody reads from {s['node']} through the proxy: it is {lag} behind"
+
+
+def _describe_admission(port: str, state: dict[str, Any]) -> Iterator[str]:
+    """A ramp under way; else that statements have had to wait for a while, or were refused."""
+    ramp, refused = state["ramp"], state.get("recent_rejected", 0)
+    details = [f"{state['waiting']} waiting"] if ramp is not None or state.get("recent_waiting") else []
+    details += [f"{refused} refused in the last minute"] if refused else []
+    if ramp is not None:
+        held = ", HELD by a person" if ramp["held"] else ""
+        rule = f"RAMP of epoch {ramp['epoch']}: {ramp['percent']} % of the usual {ramp['baseline']} statements at once{held}"
+    elif state["limit"] is not None:
+        rule = f"the {port} port lets in at most {pluralize(state['limit'], 'statement')} at once"
+    else:
+        rule = f"the {port} port keeps classes to what the policy gives them"
+    if details:
+        yield f"{rule}; {', '.join(details)} (`holdfast ramp show`)"
+
+
+def _describe_pool(port: str, pool: dict[str, Any]) -> Iterator[str]:
+    if not pool.get("nearly_full"):
+        return
+    waiting_text = f", {pluralize(pool['waiting'], 'session')} in line" if pool["waiting"] else ""
+    used = f"{pool['use_percent']} % of its connections in use over {WINDOW_SAMPLES} s{waiting_text}"
+    if pool["short"]:
+        hint = f"the server lets in no more than {pool['open']}: raise its max_connections, or shorten transactions"
+    else:
+        hint = "raise proxy.default_pool_size if the server bears more, or shorten transactions"
+    yield f"POOL of {pool['user']} in {pool['database']} (class {pool['class']}, {port} port): {used}; {hint}"

@@ -1,0 +1,462 @@
+"""How a local cluster does, as one value: for people, for ``--json``, and for the exit status."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Collection, Iterable
+from dataclasses import asdict, dataclass, field, replace
+from typing import Any
+
+from holdfast.api.proxy_status import read_proxy_status
+from holdfast.config.policy import DEFAULT_POLICY, Durability, Policy
+from holdfast.ha.durability import is_async
+from holdfast.ha.failover_forecast import ClusterForecast, ClusterSnapshot, NodeReports, build_forecast
+from holdfast.ha.health_checks import HealthCondition, is_receiving
+from holdfast.ha.outage_diagnosis import find_bootstrap_blocker, find_cluster_blocker
+from holdfast.ha.quorum import FaultTolerance, compute_fault_tolerance
+from holdfast.ha.sync_standbys import parse_effective_quorum
+from holdfast.model.cluster_state import NO_QUORUM, ClusterState, EpochPhase, NodeRecord, Quorum
+from holdfast.model.errors import DcsUnavailableError, HoldfastError
+from holdfast.model.findings import HealthFinding, Severity
+from holdfast.model.node_report import CacheReport, EvidenceItem, HealthState, NodeReport
+from holdfast.model.scheduled_switchover import PlannedSwitchover
+from holdfast.model.server_view import ServerStatus
+from holdfast.ops.proxy_warnings import describe_restrictions
+from holdfast.ops.switchover import read_scheduled_switchover
+from holdfast.sandbox.cluster import LocalCluster
+from holdfast.sandbox.diagnostics import find_problems
+
+
+@dataclass(frozen=True, slots=True)
+class NodeStatus:
+    """One node. ``lag_bytes`` is how much of the primary's log it lacks; None if that cannot be told."""
+
+    name: str
+    role: str
+    epoch: int | None
+    position: str | None
+    lag_bytes: int | None
+    streaming: bool
+    in_quorum: bool
+    agent_alive: bool
+    postgres_port: int
+    alarm: str | None
+    progress: str | None = None
+    """What a copy or a rewind under way is doing, and how far it is."""
+    isolated: str | None = None
+    """Who is kept out of its PostgreSQL, and why, while it is cut off."""
+    cache: CacheReport | None = None
+    """How near its cache is to the primary's; None while nobody keeps it warm."""
+    findings: tuple[HealthFinding, ...] = ()
+
+
+@dataclass(frozen=True, slots=True)
+class VoterStatus:
+    """What one voter thinks of the primary. ``verdict`` is None if it does not answer or has nothing to judge."""
+
+    name: str
+    health_status: str | None
+    evidence: str
+    rule: str | None
+    would_fail_over: bool
+    readings: tuple[EvidenceItem, ...]
+    subject: str | None = None
+    """The node that it judges."""
+
+    @property
+    def subject_text(self) -> str:
+        """Whom it judges."""
+        return "itself" if self.subject == self.name else self.subject or "nobody"
+
+
+@dataclass(frozen=True, slots=True)
+class ClusterStatus:
+    """The whole cluster. ``healthy``: a primary serves, every node takes part, the next loss is tolerated, and what
+    dies is started again."""
+
+    directory: str
+    running: bool
+    """Whether any process of it runs."""
+    supervised: bool
+    """Whether what dies is started again."""
+    dcs_reachable: bool
+    epoch: int | None
+    phase: str | None
+    primary: str | None
+    primary_lost: str | None
+    """As what enough voters hold the primary for lost; nobody has taken over yet then."""
+    durability: str | None
+    """What an acknowledged commit has survived now, in words."""
+    quorum: str | None
+    paused: bool
+    unreadable_nodes: tuple[str, ...]
+    """Nodes that policy lets nobody read from."""
+    wait_reason: str | None
+    """Why writes wait, or what a failover waits for, and what people can do about it."""
+    tolerates_primary: bool
+    tolerates_standbys: int
+    tolerates: str
+    write_address: str
+    read_address: str
+    healthy: bool
+    nodes: tuple[NodeStatus, ...]
+    voters: tuple[VoterStatus, ...]
+    votes_needed: int
+    planned_switchover: PlannedSwitchover | None
+    blockers: tuple[str, ...]
+    """What would stand in the way if the primary died now, or keeps the cluster from tolerating more."""
+    proxy_restrictions: tuple[str, ...]
+    """What the proxy keeps from servers now, for their protection and that of its clients, and what it is short of."""
+    problems: tuple[str, ...]
+    """Last words of processes that keep ending, and of nodes that do not come to take part."""
+    policy: dict[str, Any] = field(default_factory=dict)
+    """Every setting in force, by name; empty while the store cannot be asked."""
+    policy_changes: dict[str, Any] = field(default_factory=dict)
+    """Those of them that are not the defaults."""
+    metrics: dict[str, str] = field(default_factory=dict)
+    """Where each process has them."""
+    findings: dict[str, tuple[HealthFinding, ...]] = field(default_factory=dict)
+    """Findings about the proxy, witnesses and silent agents, by name. The others are in ``nodes``."""
+
+    def to_dict(self) -> dict[str, Any]:
+        """The object that ``status --json`` prints."""
+        return asdict(self)
+
+
+async def read_status(cluster: LocalCluster) -> ClusterStatus:
+    """Ask the store and every agent; never raises because one of them does not answer."""
+    cluster_state: ClusterState | None = None
+    records: dict[str, NodeRecord] = {}
+    policy, plan, lease = DEFAULT_POLICY, None, None
+    reachable = True
+    supervised = cluster.read_supervisor_state().is_alive
+    running = supervised or cluster.has_running_processes()
+    reports = await cluster.fetch_voter_reports()  # before the store is asked: waiting for a silent one takes a while
+    try:
+        if running:
+            cluster_state = await cluster.read_cluster_state()
+            records = await cluster.node_records()
+            policy, plan, lease = (
+                await cluster.read_policy(),
+                await read_scheduled_switchover(cluster),
+                await cluster.read_lease(),
+            )
+    except DcsUnavailableError:
+        reachable = False
+    ports = cluster.file.ports
+    nodes = tuple(
+        _build_node_status(n, records.get(n), cluster_state, reports, ports.nodes[n].postgres) for n in cluster.nodes
+    )
+    leader = cluster_state.leader if cluster_state else None
+    voters = cluster_state.voters if cluster_state else cluster.nodes
+    forecast_input = ClusterSnapshot(cluster_state, reports, policy, lease=lease) if cluster_state else None
+    prediction = build_forecast(forecast_input) if forecast_input else None
+    tolerated = _compute_tolerance(cluster_state, reports, prediction, policy)
+    quorum = cluster_state.committed.quorum if cluster_state else None
+    max_loss_bytes = policy.max_failover_lag_bytes if quorum and is_async(quorum) else None
+    restrictions, proxy_findings = await _check_proxy(cluster, serving=leader is not None) if running else ((), ())
+    proxy_alarm = any(finding.severity is Severity.ALARM for finding in proxy_findings)
+    findings = _collect_findings(reports, cluster.nodes) | ({"proxy": proxy_findings} if proxy_findings else {})
+    return ClusterStatus(
+        directory=str(cluster.layout.root),
+        running=running,
+        supervised=supervised,
+        dcs_reachable=running and reachable,
+        epoch=cluster_state.epoch if cluster_state else None,
+        phase=cluster_state.phase.value if cluster_state else None,
+        primary=leader.node if leader else None,
+        primary_lost=prediction.primary_failure if prediction is not None else None,
+        durability=describe_durability(policy, quorum) if quorum else None,
+        quorum=str(quorum) if quorum else None,
+        paused=policy.paused,
+        unreadable_nodes=tuple(name for name in cluster.nodes if not policy.is_readable(name)),
+        wait_reason=_describe_wait(forecast_input, reports, dcs_reachable=reachable) if running else None,
+        tolerates_primary=tolerated.survives_primary_loss,
+        tolerates_standbys=tolerated.tolerated_standby_losses,
+        tolerates=_summarize_tolerance(
+            cluster_state, prediction, tolerated, max_loss_bytes, policy, reports, running, reachable
+        ),
+        write_address=f"127.0.0.1:{ports.write}",
+        read_address=f"127.0.0.1:{ports.read}",
+        healthy=supervised
+        and reachable
+        and not proxy_alarm
+        and forecast_input is not None
+        and is_healthy(forecast_input),
+        nodes=nodes,
+        voters=tuple(_build_voter_status(name, reports.get(name)) for name in voters) if running else (),
+        votes_needed=len(voters) // 2 + 1,
+        planned_switchover=plan,
+        blockers=prediction.on_primary_loss.blockers
+        if prediction is not None and prediction.primary is not None
+        else (),
+        proxy_restrictions=restrictions,
+        findings=findings if running else {},
+        problems=(*map(str, await find_problems(cluster, reports)), *_describe_primary_alarms(reports))
+        if running
+        else (),
+        policy=policy.flatten() if running and reachable else {},
+        policy_changes=policy.get_non_default_values(),
+        metrics=_build_metrics_urls(cluster, reports) if running else {},
+    )
+
+
+def is_healthy(forecast_input: ClusterSnapshot) -> bool:
+    """Return whether the primary serves, all voters take part without an alarm, and any one node may be lost."""
+    cluster_state, reports, policy = forecast_input.register, forecast_input.reports, forecast_input.policy
+    if (
+        cluster_state.leader is None
+        or policy.paused
+        or _describe_primary_alarms(reports)
+        or find_cluster_blocker(forecast_input) is not None
+    ):
+        return False
+    if not all(report is not None and _is_participating(report, cluster_state) for report in reports.values()):
+        return False
+    # Under load, positions sampled at different moments differ by more than the limit. Lasting lag is a finding.
+    prediction = build_forecast(
+        replace(forecast_input, policy=policy.model_copy(update={"max_failover_lag_bytes": sys.maxsize}))
+    )
+    if prediction.primary_failure is not None or prediction.on_primary_loss.candidate is None:
+        return False
+    tolerated = _compute_tolerance(cluster_state, reports, prediction, policy)
+    return tolerated.tolerated_standby_losses >= 1 and (
+        tolerated.survives_primary_loss or policy.durability is Durability.ASYNCHRONOUS
+    )
+
+
+def _is_participating(report: NodeReport, cluster_state: ClusterState) -> bool:
+    alarmed = report.alarm is not None or any(finding.severity is Severity.ALARM for finding in report.findings)
+    if alarmed or not report.dcs_connected:
+        return False
+    if report.node == cluster_state.committed.leader.node:
+        return report.status is ServerStatus.PRIMARY
+    return report.node in cluster_state.witnesses or (report.streaming and report.isolation_reason is None)
+
+
+def _collect_findings(reports: NodeReports, nodes: Collection[str]) -> dict[str, tuple[HealthFinding, ...]]:
+    """Return the findings that `NodeStatus` does not carry: those of witnesses, and one for each silent agent."""
+    return {
+        name: (HealthCondition.AGENT_UNREACHABLE.describe(),) if report is None else report.findings
+        for name, report in reports.items()
+        if report is None or (name not in nodes and report.findings)
+    }
+
+
+def _build_metrics_urls(cluster: LocalCluster, voters: Iterable[str]) -> dict[str, str]:
+    urls = {"proxy": cluster.proxy_url, **{name: cluster.api_url(name) for name in voters}}
+    return {name: f"{url}/metrics" for name, url in urls.items()}
+
+
+async def _check_proxy(cluster: LocalCluster, *, serving: bool) -> tuple[tuple[str, ...], tuple[HealthFinding, ...]]:
+    """Return the restrictions that the proxy applies, and the findings about it and its sessions."""
+    try:
+        proxy = await read_proxy_status(cluster)
+    except HoldfastError:
+        return (), (HealthCondition.PROXY_UNAVAILABLE.describe("It does not answer."),)
+    alarm = None
+    if not proxy["dcs_connected"]:
+        alarm = HealthCondition.PROXY_UNAVAILABLE.describe("It cannot reach etcd, so it would not learn of a failover.")
+    elif serving and not proxy["serving"] and proxy["switchover_target"] is None:
+        alarm = HealthCondition.PROXY_UNAVAILABLE.describe("It has no route to the primary.")
+    warnings = tuple(
+        HealthFinding("durability_opt_out", Severity.WARNING, message, "Their commits can be lost in a failover.")
+        for message in proxy.get("durability_opt_outs", ())
+    )
+    return describe_restrictions(proxy), (alarm, *warnings) if alarm else warnings
+
+
+def _describe_wait(
+    forecast_input: ClusterSnapshot | None, reports: dict[str, NodeReport | None], *, dcs_reachable: bool
+) -> str | None:
+    """Why writes wait, or what a failover waits for."""
+    waiting_reports = [r for r in reports.values() if r is not None and r.wait_reason is not None]
+    blocker = (
+        find_cluster_blocker(forecast_input)
+        if forecast_input is not None
+        else find_bootstrap_blocker(reports)
+        if dcs_reachable
+        else None
+    )
+    text = str(blocker) if blocker is not None else waiting_reports[0].wait_reason if waiting_reports else None
+    longest_ms = max((r.waiting_ms or 0 for r in waiting_reports), default=0)
+    return f"{text} (for {longest_ms // 1000} s so far)" if text is not None and longest_ms >= 1000 else text
+
+
+def _describe_primary_alarms(reports: NodeReports) -> list[str]:
+    """What is wrong with the primary that no failover would mend: people have to."""
+    statuses = [r.health_status for r in reports.values() if r is not None and r.health_status is not None]
+    by_kind = {v.state: v for v in statuses if not v.requires_failover and v.state in _OPERATOR_HINTS}
+    return [f"ALARM {v.member.node}: {v.state.value}: {v.reason}; {_OPERATOR_HINTS[v.state]}" for v in by_kind.values()]
+
+
+_OPERATOR_HINTS = {
+    HealthState.DISK_FULL: "free some space: no standby is known to have room on another disk",
+    HealthState.REPLICATION_STALLED: "writes wait for them: look at the standbys",
+}
+
+
+def _build_voter_status(name: str, report: NodeReport | None) -> VoterStatus:
+    if report is None:
+        return VoterStatus(name, None, "its agent does not answer, so it has no vote now", None, False, ())
+    health_status = report.health_status
+    if health_status is None:
+        return VoterStatus(name, None, "nobody leads whom it could judge", None, False, ())
+    return VoterStatus(
+        name,
+        health_status.state.value,
+        health_status.reason,
+        health_status.rule,
+        health_status.requires_failover,
+        health_status.evidence_items,
+        health_status.member.node,
+    )
+
+
+def _compute_tolerance(
+    cluster_state: ClusterState | None, reports: NodeReports, prediction: ClusterForecast | None, policy: Policy
+) -> FaultTolerance:
+    streaming = [r.member for r in reports.values() if r is not None and is_receiving(r) and r.member is not None]
+    if cluster_state is None:
+        names = [
+            r.synchronous_standby_names for r in reports.values() if r is not None and r.status is ServerStatus.PRIMARY
+        ]
+        quorum = parse_effective_quorum(names[0]) if names else None
+        return replace(compute_fault_tolerance(quorum or NO_QUORUM, streaming), survives_primary_loss=False)
+    if cluster_state.phase is not EpochPhase.SERVING:
+        return FaultTolerance(survives_primary_loss=False, tolerated_standby_losses=0)
+    result = compute_fault_tolerance(cluster_state.committed.quorum, streaming, may_degrade=policy.allows_async_commit)
+    no_candidate = prediction is not None and prediction.on_primary_loss.candidate is None
+    return replace(result, survives_primary_loss=False) if no_candidate else result
+
+
+def describe_durability(policy: Policy, quorum: Quorum) -> str:
+    """What an acknowledged commit has survived now."""
+    members = ", ".join(sorted(m.node for m in quorum.members)) or "nobody"
+    if not is_async(quorum):
+        return f"{policy.durability.value}: each commit is confirmed by {quorum.num_sync} of {members}"
+    if policy.durability is Durability.ASYNCHRONOUS:
+        return f"asynchronous: commits are on the primary only; {members} follow"
+    return f"{policy.durability.value}, but commits are on the primary only until a standby is back"
+
+
+def _summarize_tolerance(
+    cluster_state: ClusterState | None,
+    prediction: ClusterForecast | None,
+    tolerated: FaultTolerance,
+    max_loss_bytes: int | None,
+    policy: Policy,
+    reports: dict[str, NodeReport | None],
+    running: bool,
+    dcs_reachable: bool,
+) -> str:
+    if cluster_state is None and running:
+        return _summarize_without_cluster_state(tolerated, reports, dcs_reachable=dcs_reachable)
+    return describe_lost_primary(prediction) or describe_tolerance(
+        tolerated,
+        max_loss_bytes,
+        serving=cluster_state is not None and cluster_state.leader is not None,
+        running=running,
+        dcs_reachable=dcs_reachable,
+        has_successor=prediction is not None and prediction.on_primary_loss.candidate is not None,
+        may_degrade=policy.allows_async_commit,
+    )
+
+
+def _summarize_without_cluster_state(
+    tolerated: FaultTolerance, reports: dict[str, NodeReport | None], *, dcs_reachable: bool
+) -> str:
+    primary = next((r.node for r in reports.values() if r is not None and r.status is ServerStatus.PRIMARY), None)
+    if primary is None:
+        return describe_tolerance(tolerated, None, serving=False)
+    return describe_tolerance_without_cluster_state(tolerated, primary, dcs_reachable=dcs_reachable)
+
+
+def describe_lost_primary(prediction: ClusterForecast | None) -> str | None:
+    """What can come of a primary that is lost now."""
+    if prediction is None or prediction.primary_failure is None:
+        return None
+    candidate = prediction.on_primary_loss.candidate
+    outcome = (
+        f"{candidate} can take over" if candidate else f"nobody can take over: {prediction.on_primary_loss.reason}"
+    )
+    return f"the primary {prediction.primary} is lost ({prediction.primary_failure}); {outcome}"
+
+
+def describe_tolerance_without_cluster_state(tolerated: FaultTolerance, primary: str, *, dcs_reachable: bool) -> str:
+    """Which losses are survived while nobody can be promoted."""
+    reason = "has no register" if dcs_reachable else "does not answer"
+    standbys = (
+        f"of its standbys {tolerated.tolerated_standby_losses} may be lost"
+        if tolerated.tolerated_standby_losses
+        else "no standby may be lost"
+    )
+    return f"the store {reason}, so nobody can be promoted; {primary} goes on as primary; {standbys}"
+
+
+def describe_tolerance(
+    tolerated: FaultTolerance,
+    max_loss_bytes: int | None,
+    *,
+    serving: bool,
+    running: bool = True,
+    dcs_reachable: bool = True,
+    has_successor: bool = True,
+    may_degrade: bool = False,
+) -> str:
+    """Which losses the cluster survives now, as a sentence; ``may_lose_bytes`` while commits are local."""
+    if not running:
+        return "nothing runs"
+    if not serving:
+        return "no primary serves at the moment: writes wait"
+    standbys = {
+        0: "no standby streams" if may_degrade else "no standby may be lost: writes would wait",
+        1: "one standby may be lost",
+    }.get(tolerated.tolerated_standby_losses, f"{tolerated.tolerated_standby_losses} standbys may be lost")
+    if not dcs_reachable:
+        return f"the store does not answer, so nobody can be promoted; {standbys}"
+    if max_loss_bytes is not None:
+        if not has_successor:
+            return "the primary may not be lost: nobody could take over; writes go on without standbys"
+        return f"if the primary is lost, up to {max_loss_bytes:,} bytes of its log are; writes go on without standbys"
+    rest = "; without any standby, writes go on, on the primary only" if may_degrade else ""
+    if tolerated.survives_primary_loss and tolerated.tolerated_standby_losses >= 1:
+        return f"the primary or {standbys.removesuffix(' may be lost')} may be lost{rest}"
+    if tolerated.survives_primary_loss:
+        return f"the primary may be lost; {standbys}{rest}"
+    return f"the primary may not be lost: nobody could take over without risk; {standbys}{rest}"
+
+
+def _build_node_status(
+    name: str,
+    record: NodeRecord | None,
+    cluster_state: ClusterState | None,
+    reports: dict[str, NodeReport | None],
+    postgres_port: int,
+) -> NodeStatus:
+    report = reports[name]
+    members = {m.node for m in cluster_state.committed.quorum.members} if cluster_state else set()
+    if report is None:
+        role = record.state.value if record else "unknown"
+        epoch = record.epoch if record else None
+        return NodeStatus(name, role, epoch, None, None, False, name in members, False, postgres_port, None)
+    primary = reports.get(cluster_state.leader.node) if cluster_state and cluster_state.leader else None
+    lag: int | None = None
+    if report.status is ServerStatus.STANDBY and primary is not None and primary.position and report.position:
+        lag = max(0, int(primary.position.lsn) - int(report.position.lsn))
+    return NodeStatus(
+        name,
+        role=report.status.value,
+        epoch=record.epoch if record else report.cluster_epoch,
+        position=f"{report.position.timeline}:{report.position.lsn}" if report.position else None,
+        lag_bytes=lag,
+        streaming=is_receiving(report),
+        in_quorum=name in members,
+        agent_alive=True,
+        postgres_port=postgres_port,
+        alarm=report.alarm,
+        progress=report.progress,
+        isolated=report.isolation_reason,
+        cache=report.cache,
+        findings=report.findings,
+    )

@@ -1,0 +1,138 @@
+"""Handing a local cluster's primary's part over: now, later, or only in words."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import json
+import re
+import time
+from datetime import datetime, timedelta, tzinfo
+from typing import Any
+
+from holdfast.api.requests import build_request_headers, send_request
+from holdfast.model.cluster_state import ClusterState
+from holdfast.model.dcs_keys import DcsKeys
+from holdfast.model.errors import ConfigurationError, DcsUnavailableError, HoldfastError
+from holdfast.model.scheduled_switchover import PlannedSwitchover
+from holdfast.sandbox.cluster import LocalCluster
+
+_TIME_OF_DAY = re.compile(r"\A([01]?\d|2[0-3]):([0-5]\d)\Z")
+
+
+async def switch_over(cluster: LocalCluster, target: str | None) -> str:
+    """Ask the primary to hand over, and wait; returns what came of it. Raises HoldfastError with the reason if not."""
+    _check_target(cluster, target)
+    cluster_state = await _require_serving(cluster)
+    await _request_switchover(cluster, cluster_state, {"target": target})
+    return await _wait_for_switchover(cluster, cluster_state, target)
+
+
+async def dry_run_switchover(cluster: LocalCluster, target: str | None) -> list[str]:
+    """What a switchover would do, line by line; raises HoldfastError with the reason if it would be refused."""
+    _check_target(cluster, target)
+    return (
+        await _request_switchover(cluster, await _require_serving(cluster), {"target": target, "dry_run": True})
+    ).splitlines()
+
+
+async def schedule_switchover(cluster: LocalCluster, target: str | None, at: datetime) -> str:
+    """Keep a switchover for later; raises HoldfastError."""
+    _check_target(cluster, target)
+    return await send_request(cluster, "/switchover", {"target": target, "at_ms": round(at.timestamp() * 1000)})
+
+
+async def cancel_switchover(cluster: LocalCluster) -> str:
+    """Drop the planned switchover; raises HoldfastError if there is none."""
+    return await send_request(cluster, "/switchover", {"cancel": True})
+
+
+async def read_scheduled_switchover(cluster: LocalCluster) -> PlannedSwitchover | None:
+    """The switchover that is planned; raises StoreUnavailable."""
+    entry = await cluster.dcs().get(DcsKeys(cluster.name).planned_switchover)
+    return PlannedSwitchover.from_json(entry.value) if entry is not None else None
+
+
+def parse_time(text: str, now: datetime, zone: tzinfo | None = None) -> datetime:
+    """``--at``: HH:MM, the next time that a clock here shows it, or an ISO 8601 time; raises ConfigurationError.
+
+    ``zone`` is meant where the text names none; the system's, with its summer time, if left out.
+    """
+    clock = _TIME_OF_DAY.match(text.strip())
+    if clock is not None:
+        today = now.astimezone(zone).replace(hour=int(clock[1]), minute=int(clock[2]), second=0, microsecond=0)
+        at = _localize(today, zone)
+        return at if at > now else _localize(today + timedelta(days=1), zone)
+    try:
+        at = datetime.fromisoformat(text.strip())
+    except ValueError:
+        raise ConfigurationError(f"--at {text}: write HH:MM, or a time such as 2026-11-21T22:00:00+01:00") from None
+    if at.tzinfo is None:
+        at = _localize(at, zone)
+    if at <= now:
+        raise ConfigurationError(f"--at {text}: that is in the past; leave --at out to hand over now")
+    return at
+
+
+def _localize(clock: datetime, zone: tzinfo | None) -> datetime:
+    """When a clock of the zone shows this."""
+    naive = clock.replace(tzinfo=None)
+    return naive.astimezone() if zone is None else naive.replace(tzinfo=zone)
+
+
+def _check_target(cluster: LocalCluster, target: str | None) -> None:
+    if target is not None and target not in cluster.nodes:
+        raise ConfigurationError(f"--to {target}: no such node (there are {', '.join(cluster.nodes)})")
+
+
+async def _require_serving(cluster: LocalCluster) -> ClusterState:
+    cluster_state = await cluster.read_cluster_state()
+    if cluster_state is None or cluster_state.leader is None:
+        raise HoldfastError("no primary serves at the moment, so there is nobody to hand over: see `status`")
+    return cluster_state
+
+
+async def _request_switchover(cluster: LocalCluster, cluster_state: ClusterState, body: dict[str, Any]) -> str:
+    """Ask the primary's agent, which alone knows how far its standbys are; raises HoldfastError."""
+    from aiohttp import ClientError, ClientTimeout
+
+    leader = cluster_state.committed.leader.node
+    if (await cluster.fetch_reports())[leader] is None:
+        raise HoldfastError(
+            f"the agent of {leader} does not answer, and without it nobody can hand over: "
+            f"if {leader} is lost, the others replace it, without being asked or once a person approves: "
+            "`holdfast status` says which"
+        )
+    limit = ClientTimeout(total=cluster.timeouts.local_start_timeout_ms / 1000)
+    url = f"{cluster.api_url(leader)}/switchover"
+    try:
+        async with cluster.http().post(
+            url, json=body, headers=build_request_headers(cluster), timeout=limit
+        ) as response:
+            payload = await response.json(content_type=None)
+    except (ClientError, TimeoutError, OSError, json.JSONDecodeError) as error:
+        reason = error if str(error) else f"nothing for {cluster.timeouts.local_start_timeout_ms} ms"
+        raise HoldfastError(f"the agent of {leader} did not answer: {reason}") from error
+    if not isinstance(payload, dict) or not payload.get("ok"):
+        raise HoldfastError(f"{leader} refused: {payload.get('message') if isinstance(payload, dict) else payload}")
+    return str(payload.get("message"))
+
+
+async def _wait_for_switchover(cluster: LocalCluster, before: ClusterState, target: str | None) -> str:
+    """Wait for the end of a switchover that has begun; raises HoldfastError if it led elsewhere."""
+    deadline = time.monotonic() + cluster.timeouts.local_start_timeout_ms / 1000
+    started = False
+    while time.monotonic() < deadline:
+        with contextlib.suppress(DcsUnavailableError):
+            cluster_state = await cluster.read_cluster_state()
+            if cluster_state is not None:
+                started = started or cluster_state.switchover_target is not None or cluster_state.epoch > before.epoch
+                leader = cluster_state.leader
+                if leader is not None and leader.node != before.committed.leader.node:
+                    if target not in (None, leader.node):
+                        raise HoldfastError(f"{leader.node} took over instead of {target}: see the journal")
+                    return f"{leader.node} is primary of epoch {cluster_state.epoch}"
+                if started and leader is not None and cluster_state.switchover_target is None:
+                    raise HoldfastError(f"the switchover was given up, and {leader.node} goes on as primary")
+        await asyncio.sleep(cluster.timeouts.local_poll_interval_ms / 1000)
+    raise HoldfastError(f"the switchover has not ended yet; {cluster.format_log_hint()}")

@@ -1,0 +1,226 @@
+"""What became of a transaction: collects what the primary, the lists of all nodes and the journal know of it."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Collection, Sequence
+from dataclasses import replace
+from typing import Protocol
+
+import aiohttp
+from pydantic import TypeAdapter, ValidationError
+
+from holdfast.config.timeouts import Timeouts
+from holdfast.dcs.interface import APPENDS_PER_TRIM, MAX_EVENTS, Dcs
+from holdfast.model.cluster_state import ClusterState, NodeRecord
+from holdfast.model.commit_token import TokenQuery, TokenResult
+from holdfast.model.dcs_keys import DcsKeys
+from holdfast.model.errors import HoldfastError
+from holdfast.model.lost_transactions import LostTransactionReport
+from holdfast.model.lsn import Lsn, TimelineHistory
+from holdfast.model.outcome import AppTokenQuery, EpochStart, OutcomeResult, TransactionOutcome, XactStatus
+from holdfast.outcome.application_token_rules import (
+    MAX_RESOLVED_TRANSACTIONS,
+    AppTokenScan,
+    decide_absent,
+    decide_matched,
+    find_token_matches,
+    plan_app_token_scan,
+)
+from holdfast.outcome.commit_token_rules import TokenEvidence, TokenScan, WalRange, decide_token, plan_token_scan
+from holdfast.outcome.rules import OutcomeEvidence, decide_outcome
+
+_LOST_REPORTS_ADAPTER = TypeAdapter(tuple[LostTransactionReport, ...])
+
+
+class NotPrimaryError(HoldfastError):
+    """Another node leads, and can tell; the message names it."""
+
+
+class OutcomeSource(Protocol):
+    """What is asked of the primary's server; `holdfast.postgres.server.Server` says what each call raises."""
+
+    async def read_transaction_status(self, xid: int) -> XactStatus: ...  # noqa: D102
+
+    async def read_epoch_starts(self) -> tuple[EpochStart, ...]: ...  # noqa: D102
+
+    async def read_timeline_history(self, timeline: int) -> TimelineHistory: ...  # noqa: D102
+
+    async def write_quorum_heartbeat(self, epoch: int) -> None: ...  # noqa: D102
+
+    async def read_flush_lsn(self) -> Lsn: ...  # noqa: D102
+
+    async def find_running_sessions(self, pids: Collection[int]) -> frozenset[int]: ...  # noqa: D102
+
+    async def find_tokens(self, wal_range: WalRange, wanted: Collection[str]) -> TokenScan: ...  # noqa: D102
+
+    async def find_application_token(self, wal_range: WalRange, token: str) -> AppTokenScan: ...  # noqa: D102
+
+    async def read_next_xid(self) -> int: ...  # noqa: D102
+
+
+class OutcomeService:
+    """Answers one question at a time, on the node that leads."""
+
+    def __init__(
+        self,
+        node: str,
+        server: OutcomeSource,
+        dcs: Dcs,
+        keys: DcsKeys,
+        timeouts: Timeouts,
+        lost_reports: Callable[[], list[LostTransactionReport]],
+        token: str,
+    ) -> None:
+        """``accounts`` reads the lists of this node; called in a thread. ``token`` opens those of the others."""
+        self._node = node
+        self._server = server
+        self._dcs = dcs
+        self._keys = keys
+        self._timeouts = timeouts
+        self._read_lost_reports = lost_reports
+        self._headers = {"Authorization": f"Bearer {token}"}
+        self._lock = asyncio.Lock()
+        self._confirm_task: asyncio.Task[None] | None = None
+
+    async def resolve_xid(self, xid: int, epoch: int | None) -> OutcomeResult:
+        """What became of a transaction.
+
+        Raises NotPrimary on a node that does not lead, ConfigurationError for an epoch to come, and HoldfastError where
+        nobody leads, or the store or the server does not answer.
+        """
+        async with self._lock:
+            evidence = await self._collect_evidence(xid)
+            result = decide_outcome(xid, epoch, evidence)
+            if epoch is not None and result.outcome is not TransactionOutcome.UNKNOWN:
+                return result
+            # Only where it matters: the whole journal is much to read for an agent that has a server to look after.
+            events = await self._dcs.read_events(MAX_EVENTS + APPENDS_PER_TRIM)
+            return decide_outcome(xid, epoch, replace(evidence, events=events))
+
+    async def resolve_application_token(self, lookup: AppTokenQuery) -> OutcomeResult:
+        """What became of the transaction that an application gave a token; raises as the others do."""
+        try:
+            async with asyncio.timeout(self._timeouts.commit_lookup_timeout_ms / 1000), self._lock:
+                return await self._resolve_application_token(lookup)
+        except TimeoutError:
+            raise HoldfastError("the log could not be read in time: ask again") from None
+
+    async def _resolve_application_token(self, lookup: AppTokenQuery) -> OutcomeResult:
+        current_epoch = await self._read_leader_epoch()
+        starts, history = (
+            await self._server.read_epoch_starts(),
+            await self._server.read_timeline_history(current_epoch),
+        )
+        end_lsn = await self._server.read_flush_lsn()
+        start_lsns = {start.epoch: start.divergence_lsn for start in starts}
+        wal_ranges = plan_app_token_scan(lookup, current_epoch, history, end_lsn, start_lsns)
+        matches = {s.timeline: await self._server.find_application_token(s, lookup.token) for s in wal_ranges}
+        events = await self._dcs.read_events(MAX_EVENTS + APPENDS_PER_TRIM)
+        lost_reports, unreachable = await self._fetch_lost_reports()
+        first_xids = {start.epoch: start.next_xid for start in starts}
+        occurrences = find_token_matches(lookup, matches, lost_reports, first_xids, await self._server.read_next_xid())
+        results = []
+        for occurrence in occurrences[-MAX_RESOLVED_TRANSACTIONS:]:
+            evidence = replace(await self._collect_evidence(occurrence.xid), events=events)
+            results.append(decide_outcome(occurrence.xid, occurrence.epoch, evidence))
+        if await self._read_leader_epoch() != current_epoch:
+            raise HoldfastError("the primary was replaced meanwhile: ask again")
+        if results:
+            return decide_matched(lookup.token, occurrences, results)
+        base_evidence = OutcomeEvidence(
+            current_epoch, XactStatus.FUTURE, False, starts, history, lost_reports, unreachable, events
+        )
+        return decide_absent(lookup, matches, base_evidence, end_lsn)
+
+    async def resolve_tokens(self, lookups: Sequence[TokenQuery]) -> tuple[TokenResult, ...]:
+        """What became of transactions with tokens.
+
+        Raises NotPrimary on a node that does not lead, and HoldfastError where nobody leads, or the store or the server
+        does not answer, or not in time.
+        """
+        try:
+            async with asyncio.timeout(self._timeouts.commit_lookup_timeout_ms / 1000), self._lock:
+                return await self._resolve_tokens(lookups)
+        except TimeoutError:
+            raise HoldfastError("the log could not be read in time: ask again") from None
+
+    async def _resolve_tokens(self, lookups: Sequence[TokenQuery]) -> tuple[TokenResult, ...]:
+        """In this order: sessions that have ended by now have no commit that is not confirmed, and read, after that."""
+        current_epoch = await self._read_leader_epoch()
+        pids = {lookup.pid for lookup in lookups if lookup.epoch == current_epoch}
+        running = await self._server.find_running_sessions(pids) if pids else frozenset()
+        is_confirmed = await self._is_confirmed(current_epoch)
+        history = await self._server.read_timeline_history(current_epoch)
+        starts = {start.epoch: start.divergence_lsn for start in await self._server.read_epoch_starts()}
+        end_lsn = await self._server.read_flush_lsn()
+        matches = {}
+        for epoch, wal_range in plan_token_scan(lookups, current_epoch, history, end_lsn, starts).items():
+            tokens = [lookup.token for lookup in lookups if lookup.epoch == epoch]
+            matches[epoch] = await self._server.find_tokens(wal_range, tokens)
+        if await self._read_leader_epoch() != current_epoch:
+            raise HoldfastError("the primary was replaced meanwhile: ask again")
+        evidence = TokenEvidence(current_epoch, history, is_confirmed, running, matches)
+        return tuple(decide_token(lookup, evidence, starts) for lookup in lookups)
+
+    async def close(self) -> None:
+        """Wait for nothing any more."""
+        if self._confirm_task is not None:
+            self._confirm_task.cancel()
+            await asyncio.wait({self._confirm_task})
+
+    async def _collect_evidence(self, xid: int) -> OutcomeEvidence:
+        current_epoch = await self._read_leader_epoch()
+        status = await self._server.read_transaction_status(xid)
+        starts, history = (
+            await self._server.read_epoch_starts(),
+            await self._server.read_timeline_history(current_epoch),
+        )
+        is_confirmed = status is XactStatus.COMMITTED and await self._is_confirmed(current_epoch)
+        lost_reports, unreachable = await self._fetch_lost_reports()
+        if await self._read_leader_epoch() != current_epoch:  # read last: so it led while it was asked
+            raise HoldfastError("the primary was replaced meanwhile: ask again")
+        return OutcomeEvidence(current_epoch, status, is_confirmed, starts, history, lost_reports, unreachable)
+
+    async def _read_leader_epoch(self) -> int:
+        entry = await self._dcs.get(self._keys.cluster_state)
+        cluster_state = None if entry is None else ClusterState.from_json(entry.value)
+        if cluster_state is None or cluster_state.leader is None:
+            raise HoldfastError("no primary serves now: ask again when one does (`holdfast status`)")
+        if cluster_state.leader.node != self._node:
+            raise NotPrimaryError(f"{self._node} does not lead: ask the agent of {cluster_state.leader.node}")
+        return cluster_state.epoch
+
+    async def _is_confirmed(self, epoch: int) -> bool:
+        """Whether what the server has is confirmed like a commit.
+
+        A session that waits for confirmations cannot be ended, so one that waits too long is waited for next time.
+        """
+        deadline_s = self._timeouts.agent_statement_timeout_ms / 1000
+        if self._confirm_task is not None:
+            await asyncio.wait({self._confirm_task}, timeout=deadline_s)
+            if not self._confirm_task.done():
+                return False
+        self._confirm_task = asyncio.create_task(self._server.write_quorum_heartbeat(epoch))
+        await asyncio.wait({self._confirm_task}, timeout=deadline_s)
+        if not self._confirm_task.done():
+            return False
+        done, self._confirm_task = self._confirm_task, None
+        return not done.cancelled() and done.exception() is None
+
+    async def _fetch_lost_reports(self) -> tuple[tuple[LostTransactionReport, ...], tuple[str, ...]]:
+        """Every list that can be had, and the nodes that gave none."""
+        lost_reports = list(await asyncio.to_thread(self._read_lost_reports))
+        snapshot = await self._dcs.list(self._keys.addresses)
+        others = [NodeRecord.from_json(entry.value) for entry in snapshot.entries]
+        timeout = aiohttp.ClientTimeout(total=self._timeouts.dcs_request_timeout_ms / 1000)
+        unreachable = []
+        async with aiohttp.ClientSession(timeout=timeout, headers=self._headers) as session:
+            for other in (o for o in others if o.member.node != self._node):
+                try:
+                    async with session.get(f"{other.api_url}/lost") as response:
+                        response.raise_for_status()
+                        lost_reports += _LOST_REPORTS_ADAPTER.validate_json(await response.read())
+                except (aiohttp.ClientError, TimeoutError, OSError, ValidationError):
+                    unreachable.append(other.member.node)
+        return tuple(lost_reports), tuple(unreachable)

@@ -1,0 +1,61 @@
+"""How busy a server is, and how the heartbeat rows go: evidence for verdicts, never for a decision on data."""
+
+from __future__ import annotations
+
+from holdfast.model.errors import PostgresError
+from holdfast.model.node_health import ActivityStats
+from holdfast.postgres.instance import Instance
+from holdfast.postgres.schema import NO_LOCK_WAIT, OWNERSHIP_CHECKS, commit_with_fallback
+from holdfast.postgres.session import is_rejection
+
+LOCAL_ROW, QUORUM_ROW = 1, 2
+
+_ACTIVITY_QUERY = """
+SELECT count(*) FILTER (WHERE backend_type = 'client backend'),
+       count(*) FILTER (WHERE backend_type = 'client backend' AND state = 'active' AND pid <> pg_backend_pid()),
+       current_setting('max_connections')::int - current_setting('superuser_reserved_connections')::int
+         - coalesce(current_setting('reserved_connections', true)::int, 0),
+       count(*) FILTER (WHERE lower(wait_event) IN ('walsync', 'walwrite')),
+       count(*) FILTER (WHERE backend_type = 'client backend' AND state = 'active' AND wait_event_type = 'IO'),
+       CASE WHEN current_setting('server_version_num')::int >= 150000 THEN
+           (SELECT ARRAY[coalesce(sum(blks_hit), 0), coalesce(sum(blks_read), 0)]::bigint[] FROM pg_stat_database) END,
+       (SELECT (1000 * extract(epoch FROM clock_timestamp() - last_msg_receipt_time))::bigint
+          FROM pg_stat_wal_receiver)
+  FROM pg_stat_activity
+"""
+# Before PostgreSQL 15 who asks for counters waits for a process that writes them into a file.
+HEARTBEAT_SQL = f"""
+{OWNERSHIP_CHECKS["heartbeat"]};
+INSERT INTO holdfast.heartbeat (id, epoch, at) VALUES ({{row:d}}, {{epoch:d}}, clock_timestamp())
+ON CONFLICT (id) DO UPDATE SET epoch = excluded.epoch, at = excluded.at
+"""
+_HEARTBEATS_QUERY = "SELECT id, at::text FROM holdfast.heartbeat"
+
+
+async def sample_activity(instance: Instance) -> ActivityStats:
+    """Ask the server; raises PostgresError."""
+    deadline_ms = instance.timeouts.heartbeat_interval_ms * 2
+    session = instance.get_session("survey", settings=NO_LOCK_WAIT)
+    try:
+        await session.fetch(OWNERSHIP_CHECKS["heartbeat"], deadline_ms=deadline_ms)
+        heartbeats = dict(await session.fetch(_HEARTBEATS_QUERY, deadline_ms=deadline_ms))
+    except PostgresError as error:
+        if not is_rejection(error):
+            raise
+        heartbeats = {}
+    local, quorum = heartbeats.get(LOCAL_ROW), heartbeats.get(QUORUM_ROW)
+    (row,) = await session.fetch(_ACTIVITY_QUERY, deadline_ms=deadline_ms)
+    sessions, active, max_sessions, wal_waits, io_waits, blocks, upstream_age_ms = row
+    age_ms = None if upstream_age_ms is None else max(0, int(upstream_age_ms))
+    block_counts = None if blocks is None else (blocks[0], blocks[1])
+    return ActivityStats(sessions, active, max_sessions, wal_waits, age_ms, io_waits, block_counts, (local, quorum))
+
+
+async def write_quorum_heartbeat(instance: Instance, epoch: int) -> None:
+    """Commit the row that the standbys have to confirm, however long that takes.
+
+    A session that waits for them cannot be ended by closing it (the server looks at its socket only later), so a new
+    one for each try would pile them up: there is one, and it waits.
+    """
+    session = instance.get_session("confirm", synchronous_commit="on", settings=NO_LOCK_WAIT)
+    await commit_with_fallback(session, HEARTBEAT_SQL.format(row=QUORUM_ROW, epoch=epoch), deadline_ms=None)

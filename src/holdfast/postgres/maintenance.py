@@ -1,0 +1,141 @@
+"""Periodic repairs on a running server that keep it usable for the next failover, rewind or clone."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import signal
+from functools import partial
+from pathlib import Path
+
+from holdfast.model.findings import HealthFinding
+from holdfast.outcome import queries
+from holdfast.postgres import foreign_files, replication, schema
+from holdfast.postgres.config import BARRIER, HbaState
+from holdfast.postgres.instance import Instance
+from holdfast.postgres.overrides import find_masked_parameters
+from holdfast.postgres.process import PidFile
+from holdfast.postgres.volumes import record_volumes
+from holdfast.postgres.wal.retention import REWIND_SLOT
+from holdfast.postgres.wal.timelines import is_placeholder
+from holdfast.system.files import write_atomically
+
+_IS_NODE_MISSING_QUERY = r"""
+SELECT NOT pg_is_in_recovery() AND EXISTS (
+    SELECT FROM pg_replication_slots WHERE slot_name LIKE 'holdfast\_%%' AND slot_name <> %s AND NOT active)
+"""
+_ARCHIVER_QUERY = """
+SELECT archived_count, failed_count, coalesce(last_failed_wal, ''), pid
+  FROM pg_stat_get_activity(NULL), pg_stat_archiver
+ WHERE backend_type = 'archiver' AND current_setting('archive_mode') <> 'off'
+"""
+
+
+class ServerRepairs:
+    """Repairs of one server. Every method may raise PostgresError and OSError."""
+
+    def __init__(self, instance: Instance) -> None:
+        self._instance = instance
+        self.slot_nodes: tuple[str, ...] = ()
+        """The nodes for which replication slots were last requested."""
+        self._hba_state = HbaState.UNCHANGED
+        self._stopping_pid: int | None = None
+        self._failed_count = 0
+        self._postponed: dict[str, int] = {}
+        """Placeholders that the archiver failed on, with its count of archived files at that time."""
+        self._retried: set[str] = set()
+
+    async def restore_objects(self) -> list[str]:
+        """Repair Holdfast's database objects on a primary that serves, and describe what was repaired."""
+        session = self._instance.get_session("objects", settings=schema.NO_LOCK_WAIT)
+        return (
+            await schema.restore_objects(session)
+            or await queries.restore_epoch_records(self._instance)
+            or await schema.migrate_oids(session)
+        )
+
+    async def restore_slots(self) -> None:
+        """Recreate dropped replication slots on a primary at the barrier, which no standby could follow without."""
+        instance = self._instance
+        is_primary = instance.running and instance.primary_history is not None
+        if is_primary and instance.runtime.synchronous_names == BARRIER and self.slot_nodes:
+            await replication.ensure_slots(instance, self.slot_nodes)
+
+    async def check_parameters(self) -> list[HealthFinding]:
+        """See `find_masked_parameters`."""
+        return await find_masked_parameters(self._instance)
+
+    async def check_hba(self) -> bool:
+        """Restore the rules that the agents and standbys need; return whether the operator has edited pg_hba.conf.
+
+        Only what two consecutive checks find counts, because the agent changes the rules before it writes them.
+        """
+        instance = self._instance
+        state = HbaState.UNCHANGED
+        if instance.running:
+            state = await instance.disk.call("hba", instance.configuration.inspect_hba, None)
+        previous, self._hba_state = self._hba_state, state
+        if previous is state is HbaState.MANAGED_RULES_CHANGED:
+            await instance.restore_managed_hba()
+        return HbaState.UNCHANGED not in (previous, state)
+
+    async def check_shutdown(self) -> None:
+        """Detect a smart shutdown: the only mode in which a stopping server still answers an established session."""
+        instance = self._instance
+        pid_file = await instance.disk.call("shutdown", partial(PidFile.read, instance.layout.data_dir), None)
+        if pid_file is not None and pid_file.status == "stopping":
+            previous, self._stopping_pid = self._stopping_pid, pid_file.pid
+            instance.smart_shutdown_pid = pid_file.pid if previous == pid_file.pid else None
+
+    async def check_files(self) -> list[Path]:
+        """Record the server's directories, and return the files in them that the server cannot read.
+
+        On a primary these files are set aside while any node is not streaming, since it may need a rewind or a clone.
+        """
+        instance, layout = self._instance, self._instance.layout
+        if not instance.running:
+            return []
+
+        def scan() -> tuple[list[Path], bool]:
+            record_volumes(layout)
+            return foreign_files.find_unreadable(layout, instance.installation.major), any(
+                layout.set_aside_dir.glob("*")
+            )
+
+        unreadable, is_any_aside = await instance.disk.call("files", scan, None)
+        if unreadable or is_any_aside:
+            ((is_needed,),) = await instance.get_session("upkeep").fetch(_IS_NODE_MISSING_QUERY, (REWIND_SLOT,))
+            set_aside = partial(foreign_files.set_aside, layout, unreadable)
+            restore = partial(foreign_files.restore_set_aside, layout, replace=False)
+            await instance.disk.call("files", set_aside if is_needed else restore, None)
+        return unreadable
+
+    async def unblock_archiver(self) -> None:
+        """Keep a placeholder history file from stopping the archiver.
+
+        The archive may have a file of that name from an abandoned promotion, and a correct ``archive_command`` refuses
+        to overwrite it. An outage looks the same, so the placeholder is tried again after another file was archived.
+        """
+        instance = self._instance
+        for archived_count, failed_count, name, pid in await instance.get_session("upkeep").fetch(_ARCHIVER_QUERY):
+            failed = name if failed_count != self._failed_count and name.endswith(".history") else None
+            if await instance.disk.call("archiver", partial(self._requeue, failed, archived_count), None):
+                with contextlib.suppress(ProcessLookupError):
+                    os.kill(pid, signal.SIGUSR1)  # after three failures it would sleep for a minute
+            self._failed_count = failed_count
+
+    def _requeue(self, failed: str | None, archived_count: int) -> bool:
+        """Update the archiver's queue, and return whether it changed."""
+        wal_dir = self._instance.layout.wal_dir
+        due = [name for name, count in self._postponed.items() if count != archived_count]
+        for name in due:
+            if (wal_dir / name).exists() and not (wal_dir / "archive_status" / f"{name}.done").exists():
+                write_atomically(wal_dir / "archive_status" / f"{name}.ready", b"", self._instance.user)
+            del self._postponed[name]
+            self._retried.add(name)
+        if failed is None or failed in due or not is_placeholder(wal_dir, int(failed[:8], 16)):
+            return bool(due)
+        (wal_dir / "archive_status" / f"{failed}.ready").unlink(missing_ok=True)
+        if failed not in self._retried:
+            self._postponed[failed] = archived_count
+        return True

@@ -1,0 +1,207 @@
+"""One look at a running server: a single statement, turned into a ``ServerView``."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Mapping
+from dataclasses import dataclass
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+from holdfast.model.cluster_state import Member
+from holdfast.model.errors import PostgresError
+from holdfast.model.lsn import Lsn, TimelineHistory, WalPosition
+from holdfast.model.server_view import Replica, ServerStatus, ServerView
+from holdfast.postgres.config import REPLICATION_ROLE, parse_upstream_address
+from holdfast.postgres.instance import Instance
+from holdfast.postgres.session import SuperuserSession
+from holdfast.postgres.wal.timelines import locate_lsn, read_history, truncate_history
+
+# What tells that the log's end is known is read before the positions: a CTE's row is made before the select list.
+# The views pg_stat_activity and pg_stat_replication would wait for a lock on pg_authid or pg_database.
+_POLL_QUERY = f"""
+WITH seen AS MATERIALIZED (
+  SELECT pg_is_in_recovery() AS standby,
+         max(wait_event) FILTER (WHERE backend_type = 'startup') AS startup_waits_for,
+         bool_or(wait_event LIKE 'RecoveryConflict%' OR wait_event_type IN ('Lock', 'BufferPin'))
+           FILTER (WHERE backend_type = 'startup') AS replay_blocked,
+         array_agg(pid) FILTER (WHERE backend_type = 'walreceiver') AS walreceivers,
+         max(wait_event) FILTER (WHERE backend_type = 'walreceiver') AS walreceiver_waits_for,
+         json_object_agg(pid, wait_event IN ('CheckpointerMain', 'CheckpointWriteDelay', 'WalSenderMain'))
+           FILTER (WHERE backend_type = 'checkpointer'
+                      OR pid IN (SELECT pid FROM pg_stat_get_wal_senders() WHERE state IN ('streaming', 'stopping')))
+           AS releasers
+    FROM pg_stat_get_activity(NULL)
+)
+SELECT standby, startup_waits_for, walreceivers,
+       (SELECT status FROM pg_stat_wal_receiver),
+       (SELECT walreceiver_waits_for = 'WalReceiverMain' OR last_msg_send_time <> last_msg_receipt_time
+          FROM pg_stat_wal_receiver),
+       CASE WHEN NOT standby THEN pg_current_wal_flush_lsn()::text END,
+       CASE WHEN NOT standby THEN pg_walfile_name(pg_current_wal_flush_lsn()) END,
+       pg_last_wal_replay_lsn()::text,
+       pg_last_wal_receive_lsn()::text,
+       current_setting('synchronous_standby_names'),
+       current_setting('primary_conninfo'),
+       pg_size_bytes(current_setting('wal_segment_size')),
+       extract(epoch FROM pg_conf_load_time())::text,
+       (SELECT json_agg(json_build_array(application_name, state, flush_lsn::text, sync_priority))
+          FROM pg_stat_get_wal_senders()
+          JOIN (SELECT pid, application_name, usesysid FROM pg_stat_get_activity(NULL)) AS activity USING (pid)
+         WHERE usesysid = to_regrole('{REPLICATION_ROLE}')),
+       CASE WHEN pg_is_in_recovery() THEN pg_is_wal_replay_paused() ELSE false END,
+       standby AND coalesce(replay_blocked, false), current_setting('primary_slot_name'), releasers
+  FROM seen
+"""
+_WAL_STREAM_WAIT_EVENT = "RecoveryWalStream"
+_RETRY_WAIT_EVENT = "RecoveryRetrieveRetryInterval"
+_TIMELINE = re.compile(r"\A[0-9A-F]{8}")
+
+
+@dataclass(frozen=True, slots=True)
+class ServerPoll:
+    """What the statement said, before the log's files are looked at."""
+
+    is_standby: bool
+    startup_wait_event: str | None
+    walreceiver_pids: tuple[int, ...]
+    walreceiver_status: str | None
+    has_received_wal: bool
+    """Whether the upstream answered this walreceiver with log; its status says streaming from the connection on."""
+    flush_lsn: Lsn | None
+    flush_segment: str | None
+    replay_lsn: Lsn | None
+    receive_lsn: Lsn | None
+    synchronous_names: str
+    primary_conninfo: str
+    segment_bytes: int
+    conf_load_time: str
+    replicas: tuple[Replica, ...]
+    replay_paused: bool
+    replay_blocked: bool
+    """Whether the startup process waits for a session (a recovery conflict)."""
+    primary_slot_name: str
+    syncrep_processes: Mapping[int, bool]
+    """Processes that decide whether a commit waits on, and whether each has nothing to do."""
+
+    @property
+    def is_wal_end_known(self) -> bool:
+        """Whether the end of the log is known from this look alone.
+
+        A walreceiver is started only once the startup process has come to the end of the local log.
+        """
+        is_waiting = self.startup_wait_event in (_WAL_STREAM_WAIT_EVENT, _RETRY_WAIT_EVENT)
+        return is_waiting or self.walreceiver_status is not None
+
+    @property
+    def end_lsn(self) -> Lsn | None:
+        """Where a standby's log ends.
+
+        What was received counts, unless the startup process waits to try again, and there is no walreceiver: it has
+        read the whole log after the last walreceiver left, and what lies behind the last replayed record is a part of
+        a record, no commit. (While it waits for a walreceiver, it may just not have run since more log came.)
+        """
+        if self.startup_wait_event == _RETRY_WAIT_EVENT and not self.walreceiver_pids:
+            return self.replay_lsn
+        ends = [lsn for lsn in (self.receive_lsn, self.replay_lsn) if lsn is not None]
+        return max(ends) if ends else None
+
+
+async def poll_server(session: SuperuserSession, deadline_ms: int) -> ServerPoll:
+    """Ask the server; raises NotAccepting, NoAnswer or PostgresError."""
+    (row,) = await session.fetch(_POLL_QUERY, deadline_ms=deadline_ms)
+    return ServerPoll(
+        is_standby=row[0],
+        startup_wait_event=row[1],
+        walreceiver_pids=tuple(row[2] or ()),
+        walreceiver_status=row[3],
+        has_received_wal=bool(row[4]),
+        flush_lsn=_parse_lsn(row[5]),
+        flush_segment=row[6],
+        replay_lsn=_parse_lsn(row[7]),
+        receive_lsn=_parse_lsn(row[8]),
+        synchronous_names=row[9],
+        primary_conninfo=row[10],
+        segment_bytes=row[11],
+        conf_load_time=row[12],
+        replicas=_parse_replicas(row[13] or ()),
+        replay_paused=row[14],
+        replay_blocked=row[15],
+        primary_slot_name=row[16],
+        syncrep_processes={int(pid): bool(is_idle) for pid, is_idle in (row[17] or {}).items()},
+    )
+
+
+async def find_wal_position(poll: ServerPoll, instance: Instance) -> tuple[WalPosition, TimelineHistory]:
+    """Where the log of a server ends; raises PostgresError if its files do not tell, or not in time."""
+    timeline = None if poll.is_standby else _parse_timeline(poll)
+    if timeline is not None and poll.flush_lsn is not None and instance.primary_history is not None:
+        cached_timeline, history = instance.primary_history
+        if cached_timeline == timeline:
+            return WalPosition(timeline, poll.flush_lsn), history
+    find = partial(_read_wal_position, poll, instance.layout.wal_dir)
+    position, history = await instance.disk.call("log", find, instance.timeouts.agent_statement_timeout_ms)
+    if timeline is not None:
+        instance.primary_history = timeline, history
+    return position, history
+
+
+def has_managed_upstream(poll: ServerPoll, instance: Instance) -> bool:
+    """Return whether a standby uses the connection and slot that the agent wrote; ALTER SYSTEM overrides them."""
+    return (poll.primary_conninfo, poll.primary_slot_name) == instance.configuration.build_upstream(instance.runtime)
+
+
+def build_server_view(
+    poll: ServerPoll, position: WalPosition, history: TimelineHistory, instance: Instance
+) -> ServerView:
+    """The view of a server whose log's end is known."""
+    pid = instance.postmaster_pid
+    return ServerView(
+        status=ServerStatus.STANDBY if poll.is_standby else ServerStatus.PRIMARY,
+        position=position,
+        replay_lsn=poll.replay_lsn if poll.is_standby else None,
+        history=history,
+        upstream_host=parse_upstream_address(poll.primary_conninfo) if poll.is_standby else None,
+        uses_own_slot=bool(poll.primary_slot_name) and has_managed_upstream(poll, instance),
+        has_walreceiver=bool(poll.walreceiver_pids),
+        streaming=poll.walreceiver_status == "streaming" and poll.has_received_wal,
+        synchronous_standby_names=poll.synchronous_names,
+        standby_names_applied=pid is not None
+        and instance.reload_tracker.is_applied(poll.conf_load_time, poll.syncrep_processes, pid),
+        replicas=poll.replicas,
+    )
+
+
+def _read_wal_position(poll: ServerPoll, wal_dir: Path) -> tuple[WalPosition, TimelineHistory]:
+    if poll.is_standby:
+        if poll.end_lsn is None:
+            raise PostgresError("the standby does not know yet where its log ends")
+        return locate_lsn(wal_dir, poll.end_lsn, poll.segment_bytes)
+    assert poll.flush_lsn is not None
+    timeline = _parse_timeline(poll)
+    history = read_history(wal_dir, timeline)
+    if history is None:
+        raise PostgresError(f"the history file of the primary's own timeline {timeline} is missing in {wal_dir}")
+    return WalPosition(timeline, poll.flush_lsn), truncate_history(timeline, history)
+
+
+def _parse_timeline(poll: ServerPoll) -> int:
+    """The timeline that a primary leads."""
+    match = _TIMELINE.match(poll.flush_segment or "")
+    if match is None:
+        raise PostgresError(f"PostgreSQL names its log file {poll.flush_segment!r}")
+    return int(match[0], 16)
+
+
+def _parse_lsn(text: str | None) -> Lsn | None:
+    return None if text is None else Lsn.parse(text)
+
+
+def _parse_replicas(rows: Any) -> tuple[Replica, ...]:
+    replicas = []
+    for name, state, flushed, priority in rows:
+        member = Member.parse(name)
+        if member is not None:
+            replicas.append(Replica(member, state, _parse_lsn(flushed), bool(priority)))
+    return tuple(replicas)

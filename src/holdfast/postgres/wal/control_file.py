@@ -1,0 +1,227 @@
+"""The control file and the end of the log of a stopped data directory."""
+
+from __future__ import annotations
+
+import asyncio
+import re
+from collections import deque
+from dataclasses import dataclass
+from pathlib import Path
+
+from holdfast.model.errors import PostgresError
+from holdfast.model.lsn import Lsn, TimelineHistory, WalPosition
+from holdfast.postgres.installation import Installation
+from holdfast.postgres.programs import run_program
+from holdfast.postgres.wal.shutdown_checkpoint import read_clean_shutdown
+from holdfast.postgres.wal.timelines import (
+    find_timeline_at,
+    format_segment_name,
+    is_placeholder,
+    list_timelines,
+    read_history,
+)
+from holdfast.postgres.wal.waldump_runner import run_waldump
+from holdfast.system.account import OsUser
+from holdfast.system.files import sync_directory, sync_file
+
+_PAGE_BYTES = 8192
+_SHORT_HEADER_BYTES = 24
+_LONG_HEADER_BYTES = 40
+_ERROR_AFTER = re.compile(r"error in WAL record at ([0-9A-F]+/[0-9A-F]+):")
+_RECORD = re.compile(
+    r"rmgr: (\S+)\s+len \(rec/tot\):\s*\d+/\s*(\d+), tx:\s*\d+, lsn: ([0-9A-F]+/[0-9A-F]+), prev \S+ desc: (\S*)"
+)
+
+
+@dataclass(frozen=True, slots=True)
+class ControlFile:
+    """What ``pg_controldata`` says, as far as we need it."""
+
+    state: str
+    timeline: int
+    checkpoint: Lsn
+    redo: Lsn
+    min_recovery_timeline: int
+    min_recovery_lsn: Lsn
+    segment_bytes: int
+
+    @property
+    def is_shut_down(self) -> bool:
+        """Whether the server was stopped cleanly."""
+        return self.state in ("shut down", "shut down in recovery")
+
+    @property
+    def newest_timeline(self) -> int:
+        """The newest timeline that the data files are known to have reached."""
+        return max(self.timeline, self.min_recovery_timeline)
+
+
+async def read_control(installation: Installation, data_dir: Path, user: OsUser | None) -> ControlFile:
+    """Read the control file; raises PostgresError if it cannot be."""
+    result = await run_program(installation, ["pg_controldata", "-D", str(data_dir)], user)
+    fields = dict(line.split(":", 1) for line in result.stdout.splitlines() if ":" in line)
+    try:
+        return ControlFile(
+            state=fields["Database cluster state"].strip(),
+            timeline=int(fields["Latest checkpoint's TimeLineID"]),
+            checkpoint=Lsn.parse(fields["Latest checkpoint location"].strip()),
+            redo=Lsn.parse(fields["Latest checkpoint's REDO location"].strip()),
+            min_recovery_timeline=int(fields["Min recovery ending loc's timeline"]),
+            min_recovery_lsn=Lsn.parse(fields["Minimum recovery ending location"].strip()),
+            segment_bytes=int(fields["Bytes per WAL segment"]),
+        )
+    except (KeyError, ValueError) as error:
+        raise PostgresError(f"the control file in {data_dir} cannot be read: {result.last_error}") from error
+
+
+def build_waldump_arguments(wal_dir: Path, timeline: int, start: Lsn, end: Lsn, segment_bytes: int) -> list[str]:
+    """What to read with ``pg_waldump``.
+
+    The first file is named: else it learns the size of segments from whichever file the directory lists first, and
+    gives up if PostgreSQL has made that one ahead and not written to it. Then the last one must be named, too.
+    Without an end it waits five seconds for a segment file that does not exist.
+    """
+    files = (format_segment_name(timeline, start, segment_bytes), format_segment_name(timeline, end - 1, segment_bytes))
+    return ["-p", str(wal_dir), "-s", str(start), "-e", str(end), *files]
+
+
+class WalEndFinder:
+    """Finds the end of a stopped server's log, the way a start would; with ``pg_waldump`` unless it ended cleanly."""
+
+    def __init__(self, installation: Installation, data_dir: Path, user: OsUser | None) -> None:
+        self._installation = installation
+        self._data_dir = data_dir
+        self._wal_dir = data_dir / "pg_wal"
+        self._user = user
+        self._last_error = "it ended without a word"
+
+    async def find_end(self) -> WalPosition:
+        """Where the log ends, brought to the disk first; raises PostgresError if it cannot be told."""
+        clean_position = await asyncio.to_thread(self._find_clean_end)
+        if clean_position is not None:
+            return clean_position
+        control = await read_control(self._installation, self._data_dir, self._user)
+        candidates = await asyncio.to_thread(self._list_candidates, control)
+        for timeline, start, history in candidates:
+            end = await self._find_timeline_end(timeline, start, control.segment_bytes)
+            if end is None:
+                continue
+            await asyncio.to_thread(self._sync, start, end, control.segment_bytes)
+            return WalPosition(find_timeline_at(end, timeline, history), end)
+        raise PostgresError(
+            f"the log of {self._data_dir} has no valid record at {control.redo}, where recovery starts "
+            f"({self._last_error})"
+        )
+
+    def _find_clean_end(self) -> WalPosition | None:
+        """The end that a clean shutdown left; None if there was none, or files of newer timelines must be looked at."""
+        shutdown = read_clean_shutdown(self._data_dir)
+        if shutdown is None or max(list_timelines(self._wal_dir), default=0) > shutdown.timeline:
+            return None
+        self._sync(shutdown.checkpoint, shutdown.end, shutdown.segment_bytes)
+        history = read_history(self._wal_dir, shutdown.timeline) or ()
+        return WalPosition(find_timeline_at(shutdown.end, shutdown.timeline, history), shutdown.end)
+
+    def _list_candidates(self, control: ControlFile) -> list[tuple[int, Lsn, TimelineHistory]]:
+        """Timelines that the log may end on, newest first, each with where to begin to read."""
+        candidates = []
+        for timeline in reversed(list_timelines(self._wal_dir)):
+            if timeline <= control.timeline or is_placeholder(self._wal_dir, timeline):
+                continue
+            history = read_history(self._wal_dir, timeline) or ()
+            switch_lsns = [s.switch_lsn for s in history if s.timeline == control.timeline]
+            if switch_lsns and control.redo <= switch_lsns[0]:
+                candidates.append((timeline, history[-1].switch_lsn, history))
+        control_history = read_history(self._wal_dir, control.timeline) or ()
+        candidates.append((control.timeline, control.redo, control_history))
+        return candidates
+
+    async def _find_timeline_end(self, timeline: int, start: Lsn, segment_bytes: int) -> Lsn | None:
+        """The end of the log of ``timeline`` from ``start``; None if it has no record there."""
+        limit = await asyncio.to_thread(self._find_segments_end, timeline, start, segment_bytes)
+        if limit <= start:
+            return None
+        first = await self._read_record(timeline, start, limit, segment_bytes)
+        if first is None or first.start > _skip_page_header(start, segment_bytes):
+            return None
+        summary = await self._run_waldump(timeline, start, limit, segment_bytes, "--stats")
+        match = _ERROR_AFTER.search(summary)
+        last = await self._read_record(timeline, Lsn.parse(match[1]), limit, segment_bytes) if match else None
+        if last is None:
+            last = await self._find_last_record(timeline, first.start, limit, segment_bytes)
+        return last.compute_end(segment_bytes)
+
+    def _find_segments_end(self, timeline: int, start: Lsn, segment_bytes: int) -> Lsn:
+        """The end of the last segment file of the unbroken row that begins at ``start``."""
+        lsn = start - start % segment_bytes
+        while (self._wal_dir / format_segment_name(timeline, lsn, segment_bytes)).exists():
+            lsn += segment_bytes
+        return Lsn(lsn)
+
+    async def _find_last_record(self, timeline: int, start: Lsn, limit: Lsn, segment_bytes: int) -> _WalRecord:
+        """The last record of a log that ends with a full segment, which ``pg_waldump`` ends without a complaint."""
+        begin = limit
+        while begin > start:
+            begin = Lsn(max(int(start), begin - segment_bytes))
+            last: deque[str] = deque(maxlen=1)
+            arguments = build_waldump_arguments(self._wal_dir, timeline, begin, limit, segment_bytes)
+            await run_waldump(self._installation, self._user, arguments, last.append)
+            if records := _parse_records("".join(last)):
+                return records[0]
+        raise PostgresError(f"the log of timeline {timeline} in {self._wal_dir} cannot be read to its end")
+
+    async def _read_record(self, timeline: int, lsn: Lsn, limit: Lsn, segment_bytes: int) -> _WalRecord | None:
+        records = _parse_records(await self._run_waldump(timeline, lsn, limit, segment_bytes, "--limit=1"))
+        return records[0] if records else None
+
+    async def _run_waldump(self, timeline: int, start: Lsn, limit: Lsn, segment_bytes: int, *options: str) -> str:
+        arguments = build_waldump_arguments(self._wal_dir, timeline, start, limit, segment_bytes)
+        result = await run_program(self._installation, ["pg_waldump", *options, *arguments], self._user)
+        if result.status != 0:
+            self._last_error = result.last_error
+        return result.combined_output
+
+    def _sync(self, start: Lsn, end: Lsn, segment_bytes: int) -> None:
+        """What a killed server wrote may be in memory only; a position that is told to others must be on the disk."""
+        for number in range(start // segment_bytes, end // segment_bytes + 1):
+            for timeline in (1, *list_timelines(self._wal_dir)):
+                path = self._wal_dir / format_segment_name(timeline, number * segment_bytes, segment_bytes)
+                if path.exists():
+                    sync_file(path)
+        sync_directory(self._wal_dir)
+
+
+@dataclass(frozen=True, slots=True)
+class _WalRecord:
+    start: Lsn
+    total_bytes: int
+    is_switch: bool
+
+    def compute_end(self, segment_bytes: int) -> Lsn:
+        """The first byte after the record (``xlogreader.c``, ``XLogDecodeNextRecord``)."""
+        lsn, remaining = int(self.start), self.total_bytes
+        while remaining > _PAGE_BYTES - lsn % _PAGE_BYTES:
+            remaining -= _PAGE_BYTES - lsn % _PAGE_BYTES
+            lsn += _PAGE_BYTES - lsn % _PAGE_BYTES
+            lsn = _skip_page_header(Lsn(lsn), segment_bytes)
+        lsn += (remaining + 7) & ~7
+        if self.is_switch and lsn % segment_bytes:
+            lsn += segment_bytes - lsn % segment_bytes
+        return Lsn(lsn)
+
+
+def _skip_page_header(lsn: Lsn, segment_bytes: int) -> Lsn:
+    """Where the first record at or after ``at`` can start: behind the page's header."""
+    if lsn % segment_bytes == 0:
+        return Lsn(lsn + _LONG_HEADER_BYTES)
+    if lsn % _PAGE_BYTES == 0:
+        return Lsn(lsn + _SHORT_HEADER_BYTES)
+    return lsn
+
+
+def _parse_records(text: str) -> list[_WalRecord]:
+    records = []
+    for match in _RECORD.finditer(text):
+        is_switch = match[1] == "XLOG" and match[4].startswith("SWITCH")
+        records.append(_WalRecord(Lsn.parse(match[3]), int(match[2]), is_switch))
+    return records

@@ -1,0 +1,112 @@
+"""What is typed in the console, as values. Nothing here knows what a command does."""
+
+from __future__ import annotations
+
+import re
+from dataclasses import dataclass
+from typing import Final
+
+from holdfast.pgwire import messages as m
+from holdfast.sql.lexer import Statement, TransactionControl, classify_control, split_statements
+
+HELP: Final = """
+	SHOW HELP|CONFIG|DATABASES|POOLS|CLIENTS|SERVERS|USERS|VERSION
+	SHOW FDS|SOCKETS|ACTIVE_SOCKETS|LISTS|MEM
+	SHOW DNS_HOSTS|DNS_ZONES
+	SHOW STATS|STATS_TOTALS|STATS_AVERAGES|TOTALS
+	SET key = arg
+	RELOAD
+	PAUSE [<db>]
+	RESUME [<db>]
+	DISABLE <db>
+	ENABLE <db>
+	RECONNECT [<db>]
+	KILL <db>
+	WAIT_CLOSE [<db>]"""
+
+_DATABASE_OPTIONAL: Final = frozenset(("pause", "resume", "reconnect", "wait_close"))
+"""Commands that mean every database if none is named."""
+_DATABASE_REQUIRED: Final = frozenset(("disable", "enable", "kill"))
+
+_UNSUPPORTED_HINTS: Final = {
+    "suspend": "PAUSE holds new statements. To replace the proxy, start another one and stop this one: clients connect "
+    "again.",
+    "shutdown": "Stop the process, `holdfast proxy`, with SIGTERM or by the service manager that keeps it.",
+}
+"""What PgBouncer has and a Holdfast proxy does not, and what to do instead."""
+
+_SPACE = r"(?:\s|--[^\n]*(?:\n|\Z)|/\*.*?\*/)"
+_COMMAND = re.compile(rf"{_SPACE}*(?P<verb>\w+)(?P<rest>.*?){_SPACE}*\Z", re.DOTALL)
+_NAME = re.compile(rf"""{_SPACE}+(?:"(?P<quoted>(?:[^"]|"")+)"|'(?P<text>[^']+)'|(?P<bare>[^\s"';]+))\Z""", re.DOTALL)
+_SETTING = re.compile(
+    rf"{_SPACE}+(?P<key>[\w.]+)(?:\s*=\s*|\s+to\s+)(?P<value>'(?:[^']|'')*'|.*)\Z", re.DOTALL | re.IGNORECASE
+)
+
+
+class ConsoleError(Exception):
+    """The command is not carried out; the report says why, and what to do."""
+
+    def __init__(self, sqlstate: str, text: str, hint: str | None = None) -> None:
+        super().__init__(text)
+        self.report = m.error(sqlstate, text, hint=hint)
+
+
+@dataclass(frozen=True, slots=True)
+class ConsoleCommand:
+    """One command: ``verb`` in lower case, and what it is about."""
+
+    verb: str
+    name: str | None = None
+    """Of a table in lower case, of a database or a setting as it was written; None: all."""
+    value: str = ""
+
+    @property
+    def tag(self) -> str:
+        """What CommandComplete says."""
+        return f"SET {self.name}={self.value}" if self.verb == "set" else self.verb.upper()
+
+
+def parse_commands(sql: bytes) -> list[ConsoleCommand]:
+    """All commands of one message; raises Refused for one that is none."""
+    return [_parse_command(statement) for statement in split_statements(sql)]
+
+
+def _parse_command(statement: Statement) -> ConsoleCommand:
+    control = classify_control(statement)
+    if control in (TransactionControl.BEGIN, TransactionControl.COMMIT, TransactionControl.ROLLBACK):
+        return ConsoleCommand(control.value)
+    try:
+        text = statement.text.encode("latin-1").decode()
+    except UnicodeDecodeError:
+        raise ConsoleError("22021", "the command is not UTF-8") from None
+    match = _COMMAND.match(text)
+    verb = match["verb"].lower() if match is not None else ""
+    if match is None or not verb:
+        raise _build_syntax_error(text)
+    if verb in _UNSUPPORTED_HINTS:
+        raise ConsoleError("0A000", f"this console has no {verb.upper()}", _UNSUPPORTED_HINTS[verb])
+    rest = match["rest"]
+    if verb == "set" and (setting := _SETTING.match(rest)) is not None:
+        value = setting["value"]
+        is_quoted = len(value) > 1 and value.startswith("'") and value.endswith("'")
+        return ConsoleCommand(verb, setting["key"], value[1:-1].replace("''", "'") if is_quoted else value)
+    if verb == "reload" and not rest:
+        return ConsoleCommand(verb)
+    if verb in _DATABASE_OPTIONAL and not rest:
+        return ConsoleCommand(verb)
+    name_match = _NAME.match(rest)
+    if name_match is not None and (verb == "show" or verb in _DATABASE_OPTIONAL or verb in _DATABASE_REQUIRED):
+        name = (
+            name_match["quoted"].replace('""', '"')
+            if name_match["quoted"]
+            else name_match["text"] or name_match["bare"]
+        )
+        return ConsoleCommand(verb, name.lower() if verb == "show" else name)
+    if verb in _DATABASE_REQUIRED and not rest:
+        raise ConsoleError("42601", "a database is required", f"{verb.upper()} <db>")
+    raise _build_syntax_error(text)
+
+
+def _build_syntax_error(text: str) -> ConsoleError:
+    hint = "This is the console of the proxy: it has no SQL. Connect to a database of the cluster for that."
+    return ConsoleError("42601", f"invalid command '{text.strip()[:200]}', use SHOW HELP;", hint)

@@ -1,0 +1,99 @@
+"""What the console sees of the proxy, and may do there."""
+
+from __future__ import annotations
+
+import asyncio
+import ssl
+from collections.abc import Callable, Collection, Iterator, Mapping
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+from holdfast.config.settings import ProxySettings
+from holdfast.proxy.endpoint.endpoint import Endpoint
+from holdfast.proxy.net.streams import SocketListener
+from holdfast.proxy.pool.databases import DatabaseRegistry
+from holdfast.proxy.pool.server_connection import ServerConnection
+from holdfast.proxy.pool.users import UserRegistry
+from holdfast.proxy.reads.standbys import ReadReplicaSet
+from holdfast.proxy.routing.router import Routing
+from holdfast.proxy.session.session import Relay
+
+if TYPE_CHECKING:
+    from holdfast.proxy.client import ProxyClient
+
+
+class ServerUsage(NamedTuple):
+    """A server connection, and the session that uses it, if one of the proxy's does."""
+
+    server: ServerConnection
+    session: Relay | None
+    is_idle: bool
+
+
+class SocketInfo(NamedTuple):
+    """Both ends of a connection, and how it is encrypted (empty: it is not)."""
+
+    address: str | None = None
+    port: int = 0
+    local_address: str | None = None
+    local_port: int = 0
+    tls: str = ""
+    descriptor: int = -1
+
+
+@dataclass(frozen=True, slots=True)
+class ProxyView:
+    """The proxy's parts, as they are at any moment."""
+
+    settings: Callable[[], ProxySettings]
+    users: UserRegistry
+    databases: DatabaseRegistry
+    routing: Routing
+    endpoints: Collection[Endpoint]
+    replicas: ReadReplicaSet
+    listeners: Collection[SocketListener]
+    clients: Collection[ProxyClient]
+    sessions: Mapping[int, Relay]
+    notify_availability_changed: Callable[[], None]
+    """What may be used has changed: everybody looks."""
+    configure: Callable[[ProxySettings], list[str]]
+    """Take other settings; returns the names of those that a running proxy does not take. Raises ConfigurationError."""
+    read_settings: Callable[[], ProxySettings]
+    """Those of the configuration file, as it is now; raises ConfigurationError."""
+
+    def servers(self) -> Iterator[ServerUsage]:
+        """All connections to servers that sessions use or may use."""
+        for session in list(self.sessions.values()):
+            if session.server is not None:
+                yield ServerUsage(session.server, session, False)
+        for endpoint in self.endpoints:
+            for pool in endpoint.pools:
+                yield from [ServerUsage(server, None, True) for server in pool.idle]
+            yield from [ServerUsage(server, None, False) for server in endpoint.orphans.list_servers()]
+        yield from [ServerUsage(server, None, is_idle) for server, is_idle in self.replicas.iter_connections()]
+
+
+def get_socket_info(transport: asyncio.Transport | None) -> SocketInfo:
+    """Both ends of a connection; nothing is known of one that is closed."""
+    sock = transport.get_extra_info("socket") if transport is not None else None
+    if transport is None or sock is None:
+        return SocketInfo()
+    try:
+        peer, local, descriptor = _split_address(sock.getpeername()), _split_address(sock.getsockname()), sock.fileno()
+    except OSError:
+        return SocketInfo()
+    return SocketInfo(*peer, *local, _format_tls(transport.get_extra_info("ssl_object")), descriptor)
+
+
+def _split_address(address: Any) -> tuple[str | None, int]:
+    return (address[0], address[1]) if isinstance(address, tuple) else ("unix", 0)
+
+
+def _format_tls(tls: ssl.SSLObject | None) -> str:
+    cipher = tls.cipher() if tls is not None else None
+    return f"{cipher[1]}/{cipher[0]}" if cipher is not None else ""
+
+
+def get_unsent_bytes(transport: asyncio.Transport | None) -> int:
+    """What the other side has not taken yet."""
+    return transport.get_write_buffer_size() if transport is not None else 0

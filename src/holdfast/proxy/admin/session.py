@@ -1,0 +1,321 @@
+"""One connection to the console. Speaks both ways of asking: the simple Query, and Parse, Bind, Execute."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import hmac
+import struct
+from collections import deque
+from collections.abc import Awaitable, Callable
+from typing import TYPE_CHECKING, Final
+from weakref import WeakValueDictionary
+
+import structlog
+
+from holdfast.model.errors import ConfigurationError, ProtocolViolationError
+from holdfast.pgwire import messages as m
+from holdfast.pgwire.frames import FrameDecoder
+from holdfast.pgwire.startup import StartupMessage
+from holdfast.proxy.admin.averages import StatsAverager
+from holdfast.proxy.admin.commands import HELP, ConsoleCommand, ConsoleError, parse_commands
+from holdfast.proxy.admin.control_commands import AdminCommands
+from holdfast.proxy.admin.settings import apply_setting, is_session_setting, reload
+from holdfast.proxy.admin.show_commands import PGBOUNCER_VERSION, ShowCommands
+from holdfast.proxy.admin.tables import TABLES, ConsoleColumn, data_rows, row_description
+
+if TYPE_CHECKING:
+    from holdfast.proxy.admin.proxy_view import ProxyView
+    from holdfast.proxy.client import ProxyClient
+
+log = structlog.get_logger(__name__)
+
+SERVER_PARAMETERS: Final = {
+    "server_version": f"{PGBOUNCER_VERSION}/bouncer",
+    "client_encoding": "UTF8",
+    "server_encoding": "UTF8",
+    "DateStyle": "ISO",
+    "TimeZone": "GMT",
+    "standard_conforming_strings": "on",
+    "is_superuser": "on",
+}
+"""What a client is told at its login."""
+
+COMMAND_BYTES_MAX: Final = 64 * 1024
+"""No command is longer."""
+
+_TRANSACTIONS: Final = {"begin": m.IN_TRANSACTION, "commit": m.IDLE, "rollback": m.IDLE}
+_ADMIN_ONLY_TABLES: Final = frozenset(("fds",))
+
+
+class AdminConsole:
+    """What all sessions of the console share."""
+
+    def __init__(self, view: ProxyView) -> None:
+        self.proxy = view
+        self.commands = AdminCommands(view)
+        self.averages = StatsAverager(view.databases)
+        self.show_commands = ShowCommands(view, self.averages)
+        self._sessions: WeakValueDictionary[int, ConsoleSession] = WeakValueDictionary()
+
+    def open_session(
+        self, client: ProxyClient, login: StartupMessage, process_id: int, secret: bytes
+    ) -> ConsoleSession:
+        """A session for somebody who has proved who he is; raises Refused."""
+        proxy = self.proxy.settings().proxy
+        is_admin = login.user in proxy.admin_users
+        if not is_admin and login.user not in proxy.stats_users:
+            hint = "Users of the console are named in proxy.admin_users and proxy.stats_users."
+            raise ConsoleError("28000", f'user "{login.user}" is not allowed in the console', hint)
+        session = self._sessions[process_id] = ConsoleSession(client, login, self, secret, is_admin=is_admin)
+        return session
+
+    def cancel(self, process_id: int, secret: bytes) -> None:
+        """Somebody asks to cancel what the session with this key does."""
+        session = self._sessions.get(process_id)
+        if session is not None and hmac.compare_digest(session.secret, secret):
+            session.cancel()
+
+
+class ConsoleSession:
+    """A session. Messages are answered one after the other, since a command may take its time."""
+
+    waiting_since_s = None
+
+    def __init__(
+        self, client: ProxyClient, login: StartupMessage, console: AdminConsole, secret: bytes, *, is_admin: bool
+    ) -> None:
+        self.login = login
+        self.secret = secret
+        self._client = client
+        self._console = console
+        self._is_admin = is_admin
+        self._decoder = FrameDecoder(size_max=COMMAND_BYTES_MAX)
+        self._messages: deque[tuple[int, bytes]] = deque()
+        self._message_task: asyncio.Task[None] | None = None
+        self._command_task: asyncio.Task[bytes] | None = None
+        self._status = m.IDLE
+        self._is_skipping = False  # an error was sent: everything up to Sync is ignored
+        self._prepared: dict[bytes, bytes] = {}
+        self._portals: dict[bytes, tuple[bytes, tuple[int, ...]]] = {}
+
+    # as any session of a client
+
+    def on_client_data(self, data: bytes) -> None:
+        """Take bytes of the client."""
+        try:
+            buffer, frames = self._decoder.feed(data)
+        except ProtocolViolationError as violation:
+            self.terminate(m.fatal("08P01", str(violation)))
+            return
+        self._messages.extend((kind, buffer[start + 5 : end]) for kind, start, end in frames)
+        if self._messages and self._message_task is None:
+            self._message_task = asyncio.get_running_loop().create_task(self._process_messages())
+
+    def on_client_lost(self) -> None:
+        """The client is gone. What it has ordered stays in force; nobody waits for its end any more."""
+        if self._message_task is not None:
+            self._message_task.cancel()
+
+    def on_client_backpressure(self, is_backlogged: bool) -> None:
+        """The client reads slowly: it asks for more only when it has read."""
+        self._client.pause_reading(is_backlogged)
+
+    def terminate(self, report: m.ErrorReport | None) -> None:
+        """Close, after a last word."""
+        self.on_client_lost()
+        self._client.close(report)
+
+    def cancel(self) -> None:
+        """End a command that waits. A PAUSE is taken back, as by PgBouncer."""
+        if self._command_task is not None:
+            self._command_task.cancel()
+
+    @property
+    def _is_client_gone(self) -> bool:
+        """Whether nobody hears an answer any more."""
+        return self._message_task is None or self._message_task.cancelling() > 0
+
+    # the protocol
+
+    async def _process_messages(self) -> None:
+        try:
+            while self._messages:
+                await self._handle_message(*self._messages.popleft())
+        except ProtocolViolationError as violation:
+            self._client.close(m.fatal("08P01", str(violation)))
+        except BaseException:
+            self._client.abort()  # a client that is told nothing waits for ever
+            raise
+        finally:
+            self._message_task = None
+
+    async def _handle_message(self, kind: int, body: bytes) -> None:
+        if kind == m.TERMINATE:
+            self._client.close()
+        elif kind == m.SYNC:
+            self._is_skipping = False
+            self._client.write(m.ready_for_query(self._status))
+        elif kind == m.QUERY:
+            await self._run_handler(lambda: self._handle_query(body.rstrip(b"\0")))
+            self._client.write(m.ready_for_query(self._status))
+        elif kind == m.FLUSH or self._is_skipping:
+            return
+        elif kind in _EXTENDED_HANDLERS:
+            self._is_skipping = not await self._run_handler(lambda: _EXTENDED_HANDLERS[kind](self, body))
+        else:
+            raise ProtocolViolationError(f"the console takes no messages of type {chr(kind)!r}")
+
+    async def _run_handler(self, handler: Callable[[], Awaitable[None]]) -> bool:
+        try:
+            await handler()
+        except ConsoleError as error:
+            self._client.write(error.report.encode())
+            return False
+        return True
+
+    async def _handle_query(self, sql: bytes) -> None:
+        commands = parse_commands(sql)
+        if not commands:
+            self._client.write(m.message(m.EMPTY_QUERY))
+        for command in commands:
+            response, columns = await self._run_command(command, ()), _get_columns(command)
+            self._client.write(response if columns is None else row_description(columns) + response)
+
+    async def _handle_parse(self, body: bytes) -> None:
+        (name, sql), _ = m.read_strings(body, 2)
+        if len(parse_commands(sql)) > 1:
+            raise ConsoleError("42601", "cannot insert multiple commands into a prepared statement")
+        self._prepared[name] = sql
+        self._client.write(m.message(m.PARSE_COMPLETE))
+
+    async def _handle_bind(self, body: bytes) -> None:
+        bind = m.read_bind(body)
+        if bind.values:
+            raise ConsoleError("08P01", "commands of the console have no parameters")
+        if bind.statement not in self._prepared:
+            raise ConsoleError(
+                "26000", f'prepared statement "{bind.statement.decode(errors="replace")}" does not exist'
+            )
+        self._portals[bind.portal] = self._prepared[bind.statement], _parse_result_formats(body)
+        self._client.write(m.message(m.BIND_COMPLETE))
+
+    async def _handle_describe(self, body: bytes) -> None:
+        kind, name = body[:1], body[1:].rstrip(b"\0")
+        sql, formats = self._portals.get(name, (b"", ())) if kind == b"P" else (self._prepared.get(name, b""), ())
+        if kind == b"S":
+            self._client.write(m.message(m.PARAMETER_DESCRIPTION, struct.pack("!H", 0)))
+        columns = next(map(_get_columns, parse_commands(sql)), None)
+        self._client.write(m.message(m.NO_DATA) if columns is None else row_description(columns, formats))
+
+    async def _handle_execute(self, body: bytes) -> None:
+        (name,), _ = m.read_strings(body, 1)
+        if name not in self._portals:
+            raise ConsoleError("34000", f'portal "{name.decode(errors="replace")}" does not exist')
+        sql, formats = self._portals[name]
+        commands = parse_commands(sql)
+        self._client.write(await self._run_command(commands[0], formats) if commands else m.message(m.EMPTY_QUERY))
+
+    async def _handle_close(self, body: bytes) -> None:
+        (self._portals if body[:1] == b"P" else self._prepared).pop(body[1:].rstrip(b"\0"), None)
+        self._client.write(m.message(m.CLOSE_COMPLETE))
+
+    # commands
+
+    async def _run_command(self, command: ConsoleCommand, formats: tuple[int, ...]) -> bytes:
+        """Carry a command out; returns rows and CommandComplete. Raises Refused."""
+        if command.verb == "show":
+            return self._show(command.name or "", formats) + _build_command_complete("SHOW")
+        if command.verb in _TRANSACTIONS:
+            self._status = _TRANSACTIONS[command.verb]
+            return _build_command_complete(command.tag)
+        if command.verb == "set" and is_session_setting(command.name or ""):
+            return _build_command_complete("SET")
+        if not self._is_admin:
+            raise ConsoleError("42501", "admin access needed", "Name the user in proxy.admin_users.")
+        if self._status != m.IDLE:
+            hint = "Connect in autocommit: the console cannot roll anything back."
+            raise ConsoleError("25001", f"{command.verb.upper()} cannot run inside a transaction block", hint)
+        log.info("console.command", user=self.login.user, command=command.tag, database=command.name)
+        self._command_task = asyncio.get_running_loop().create_task(self._run_admin_command(command))
+        try:
+            return await self._command_task
+        except asyncio.CancelledError:
+            if self._is_client_gone:
+                raise
+            raise ConsoleError("57014", "canceling statement due to user request") from None
+        finally:
+            self._command_task = None
+
+    def _show(self, table: str, formats: tuple[int, ...]) -> bytes:
+        if table == "help":
+            return m.ErrorReport("NOTICE", "00000", "Console usage", HELP).encode(m.NOTICE)
+        if table not in TABLES:
+            raise ConsoleError("42601", f"invalid command 'SHOW {table}', use SHOW HELP;")
+        if table in _ADMIN_ONLY_TABLES and not self._is_admin:
+            raise ConsoleError("42501", "admin access needed", "Name the user in proxy.admin_users.")
+        return data_rows(TABLES[table], self._console.show_commands.get_rows(table), formats)
+
+    async def _run_admin_command(self, command: ConsoleCommand) -> bytes:
+        commands, name, messages = self._console.commands, command.name, list[str]()
+        match command.verb:
+            case "pause":
+                messages = await self._pause(name)
+            case "resume":
+                commands.resume(name)
+            case "reconnect":
+                commands.reconnect(name)
+            case "wait_close":
+                await commands.wait_close(name)
+            case "kill":
+                messages = commands.kill(name or "")
+            case "disable" | "enable":
+                messages = commands.disable(name or "", is_disabled=command.verb == "disable")
+            case "set":
+                self._configure(lambda view: view.configure(apply_setting(view.settings(), name or "", command.value)))
+            case "reload":
+                messages = self._configure(reload)
+        notices = [m.ErrorReport("NOTICE", "00000", text).encode(m.NOTICE) for text in messages]
+        return b"".join(notices) + _build_command_complete(command.tag)
+
+    async def _pause(self, name: str | None) -> list[str]:
+        try:
+            return await self._console.commands.pause(name)
+        except asyncio.CancelledError:
+            if not self._is_client_gone:
+                with contextlib.suppress(ConsoleError):  # somebody else has resumed it
+                    self._console.commands.resume(name)
+            raise
+
+    def _configure(self, change: Callable[[ProxyView], list[str]]) -> list[str]:
+        try:
+            pending_restart = change(self._console.proxy)
+        except ConfigurationError as error:
+            raise ConsoleError("F0000", str(error), "Nothing was changed.") from error
+        return [f"not before the proxy is started again: {', '.join(pending_restart)}"] if pending_restart else []
+
+
+_EXTENDED_HANDLERS: Final[dict[int, Callable[[ConsoleSession, bytes], Awaitable[None]]]] = {
+    m.PARSE: ConsoleSession._handle_parse,
+    m.BIND: ConsoleSession._handle_bind,
+    m.DESCRIBE: ConsoleSession._handle_describe,
+    m.EXECUTE: ConsoleSession._handle_execute,
+    m.CLOSE: ConsoleSession._handle_close,
+}
+
+
+def _get_columns(command: ConsoleCommand) -> tuple[ConsoleColumn, ...] | None:
+    return TABLES.get(command.name or "") if command.verb == "show" else None
+
+
+def _build_command_complete(tag: str) -> bytes:
+    return m.message(m.COMMAND_COMPLETE, tag.encode() + b"\0")
+
+
+def _parse_result_formats(bind: bytes) -> tuple[int, ...]:
+    """The formats that a Bind without parameters asks for."""
+    _, offset = m.read_strings(bind, 2)
+    (format_count,) = struct.unpack_from("!H", bind, offset)
+    offset += 2 + 2 * format_count + 2
+    (count,) = struct.unpack_from("!H", bind, offset)
+    return struct.unpack_from(f"!{count}H", bind, offset + 2)

@@ -1,0 +1,167 @@
+"""The guard of commits, as one port has it: makes tokens, and finds out what became of one whose answer was lost.
+
+The agent of the primary is asked: it alone reads the log, and answers only while its server leads, with what the
+quorum has confirmed. Nobody is asked as long as no primary serves.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import itertools
+import secrets
+from typing import Final
+
+import aiohttp
+import structlog
+
+from holdfast.config.timeouts import ProxyTimeouts
+from holdfast.model.commit_token import (
+    MAX_TOKEN_QUERIES,
+    TokenQuery,
+    TokenResult,
+    parse_token_results,
+    serialize_token_queries,
+)
+from holdfast.model.errors import StoredStateError
+from holdfast.model.lsn import Lsn
+from holdfast.model.outcome import TransactionOutcome
+from holdfast.proxy.pool.server_connection import ServerConnection
+from holdfast.proxy.protocol.commit_tracking import CommitToken
+from holdfast.proxy.routing.route_cache import OptionalFeature
+from holdfast.proxy.routing.router import Routing, ServerTarget
+
+log = structlog.get_logger(__name__)
+
+_TRACKED_EPOCHS_MAX: Final = 16
+"""Primaries whose position in the log is remembered; those of old epochs are needed no more."""
+
+_PendingLookups = dict[str, tuple[TokenQuery, asyncio.Future[TransactionOutcome]]]
+
+
+class CommitTracker(OptionalFeature):
+    """Off until the policy says so."""
+
+    def __init__(self, routing: Routing) -> None:
+        super().__init__()
+        self.routing = routing
+        self.commits = 0
+        """Transactions whose server said that their token is in the log; one that was lost before that is only
+        found."""
+        self.resolved_committed = 0
+        self.resolved_aborted = 0
+        self._token_prefix = secrets.token_hex(8)
+        self._token_counter = itertools.count()
+        self._lsn_by_epoch: dict[int, Lsn] = {}
+        self._pending_lookups: _PendingLookups = {}
+        self._lookup_task: asyncio.Task[None] | None = None
+        self._http_session: aiohttp.ClientSession | None = None
+
+    def create_token(self, server: ServerConnection) -> CommitToken:
+        """One that nobody has had."""
+        epoch = server.target.epoch
+        after_lsn = max(self._lsn_by_epoch.get(epoch, Lsn(0)), server.checked_lsn)
+        return CommitToken(f"{self._token_prefix}-{next(self._token_counter)}", epoch, after_lsn, server.process_id)
+
+    def record_token_lsn(self, epoch: int, lsn: Lsn) -> None:
+        """A transaction has its token in the log, up to this position; what is sent from now on comes after it."""
+        self.commits += 1
+        if lsn > self._lsn_by_epoch.get(epoch, Lsn(0)):
+            self._lsn_by_epoch[epoch] = lsn
+            while len(self._lsn_by_epoch) > _TRACKED_EPOCHS_MAX:
+                del self._lsn_by_epoch[min(self._lsn_by_epoch)]
+
+    async def resolve_outcome(self, token: CommitToken, timeout_ms: int) -> TransactionOutcome:
+        """COMMITTED or ABORTED; UNKNOWN if the log does not tell any more, or nobody told in time."""
+        future: asyncio.Future[TransactionOutcome] = asyncio.get_running_loop().create_future()
+        self._pending_lookups[token.text] = TokenQuery(token.text, token.epoch, token.after_lsn, token.pid), future
+        if self._lookup_task is None or self._lookup_task.done():
+            self._lookup_task = asyncio.get_running_loop().create_task(self._run_lookups())
+        outcome = TransactionOutcome.UNKNOWN
+        try:
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(timeout_ms / 1000):
+                    outcome = await future
+        finally:
+            self._pending_lookups.pop(token.text, None)
+        self.resolved_committed += outcome is TransactionOutcome.COMMITTED
+        self.resolved_aborted += outcome is TransactionOutcome.ABORTED
+        return outcome
+
+    async def close(self) -> None:
+        """Ask nobody any more."""
+        if self._lookup_task is not None:
+            self._lookup_task.cancel()
+            await asyncio.gather(self._lookup_task, return_exceptions=True)
+        if self._http_session is not None:
+            await self._http_session.close()
+            self._http_session = None
+
+    def status(self) -> dict[str, object]:
+        """For ``/status``."""
+        return {
+            "on": self.is_enabled,
+            "commits": self.commits,
+            "resolved_committed": self.resolved_committed,
+            "resolved_aborted": self.resolved_aborted,
+            "asking": len(self._pending_lookups),
+        }
+
+    async def _run_lookups(self) -> None:
+        """All questions at once, again and again until none is left."""
+        timeouts = ProxyTimeouts()
+        delay_ms = timeouts.min_reconnect_delay_ms
+        while self._pending_lookups:
+            version, target = self.routing.version, self.routing.get_primary()
+            answers = await self._query_while_primary(target) if target is not None else ()
+            for answer in answers:
+                _, future = self._pending_lookups.get(answer.token, (None, None))
+                if answer.outcome is not TransactionOutcome.IN_PROGRESS and future is not None and not future.done():
+                    log.info("outcome.resolved", token=answer.token, outcome=answer.outcome, rule=answer.rule)
+                    self._pending_lookups.pop(answer.token)
+                    future.set_result(answer.outcome)
+            if self.routing.version != version or not self._pending_lookups:
+                delay_ms = timeouts.min_reconnect_delay_ms
+                continue
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(delay_ms / 1000):
+                    await self.routing.wait_changed()
+            delay_ms = min(2 * delay_ms, timeouts.max_reconnect_delay_ms)
+
+    async def _query_while_primary(self, target: ServerTarget) -> tuple[TokenResult, ...]:
+        """Ask an agent, and give up when the register does not name it any more."""
+        request_task = asyncio.create_task(self._post(target))
+        try:
+            while not request_task.done() and self.routing.get_primary() == target:
+                change_task = asyncio.create_task(self.routing.wait_changed())
+                try:
+                    await asyncio.wait((request_task, change_task), return_when=asyncio.FIRST_COMPLETED)
+                finally:
+                    change_task.cancel()
+            return request_task.result() if request_task.done() else ()
+        finally:
+            request_task.cancel()
+
+    async def _post(self, target: ServerTarget) -> tuple[TokenResult, ...]:
+        questions = tuple(
+            question for question, _ in itertools.islice(self._pending_lookups.values(), MAX_TOKEN_QUERIES)
+        )
+        if self._http_session is None:
+            timeout = aiohttp.ClientTimeout(total=ProxyTimeouts().outcome_request_timeout_ms / 1000)
+            self._http_session = aiohttp.ClientSession(timeout=timeout)
+        url, headers = f"{target.api_url}/outcomes", self.routing.agent_token.headers
+        try:
+            async with self._http_session.post(url, data=serialize_token_queries(questions), headers=headers) as answer:
+                raw = await answer.read()
+            self.routing.agent_token.record_response(answer.status)
+            if answer.status == 401:  # retrying cannot help, so the clients are not kept waiting
+                reason = "the agent rejected the proxy's token"
+                return tuple(
+                    TokenResult(asked.token, TransactionOutcome.UNKNOWN, "unauthorized", reason) for asked in questions
+                )
+            if answer.status == 200:
+                return parse_token_results(raw)
+            log.debug("outcome.lookup_failed", node=target.node, status=answer.status, said=raw[:200])
+        except (aiohttp.ClientError, TimeoutError, OSError, StoredStateError) as error:
+            log.debug("outcome.lookup_failed", node=target.node, reason=str(error))
+        return ()

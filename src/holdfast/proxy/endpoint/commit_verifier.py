@@ -1,0 +1,172 @@
+"""Verification of commits whose wait for synchronous replication may have been interrupted without a warning.
+
+PostgreSQL reports success for such a commit (SyncRepWaitForLSN in syncrep.c). The session withholds the response until
+the primary's agent has supplied evidence. See docs/decisions/2026-12-25-commit-verification.md.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections import deque
+from collections.abc import Callable
+from dataclasses import dataclass
+from enum import Enum, auto
+from typing import Final
+
+import aiohttp
+import structlog
+from pydantic import ValidationError
+
+from holdfast.config.timeouts import ProxyTimeouts
+from holdfast.model.replication_progress import ReplicationProgress
+from holdfast.proxy.pool.server_connection import ServerConnection
+from holdfast.proxy.routing.router import Routing, ServerTarget
+from holdfast.sql.commit_settings import HIDES_FROM_LOG, HIDES_WARNINGS
+
+log = structlog.get_logger(__name__)
+
+_TIMEOUTS: Final = ProxyTimeouts()
+SLOW_COMMIT_S: Final = _TIMEOUTS.commit_verification_threshold_ms / 1000
+UNCONFIRMED_REASON: Final = "could not confirm that the synchronous standbys have the commit"
+_SAMPLES_MAX: Final = 16
+
+
+class CommitRequirement(Enum):
+    """The evidence without which a response is not forwarded."""
+
+    REPLICATED = auto()
+    """The quorum has flushed all WAL that the primary had flushed when the response arrived."""
+    NOT_INTERRUPTED = auto()
+    """That, or the server log shows that the backend's wait was not interrupted."""
+    BEST_EFFORT = auto()
+    """None: the response is rejected only if the agent reports an interruption."""
+
+
+@dataclass(slots=True, eq=False)
+class _Verification:
+    server: ServerConnection
+    requirement: CommitRequirement
+    deadline_s: float
+    on_result: Callable[[bool], None]
+    lsn: int | None = None
+
+    def decide(self, progress: ReplicationProgress | None) -> bool | None:
+        """Return whether the response may be forwarded, or None to ask again."""
+        if progress is not None and progress.epoch == self.server.target.epoch:
+            self.lsn = self.lsn or progress.flush_lsn
+            if progress.quorum_lsn >= self.lsn:
+                return True
+            if progress.is_quorum_bypassed:
+                self.requirement = CommitRequirement.REPLICATED
+            if progress.interrupted_pids is not None:
+                if self.server.process_id in progress.interrupted_pids:
+                    return False
+                if self.requirement is CommitRequirement.NOT_INTERRUPTED:
+                    return True
+        if self.requirement is CommitRequirement.BEST_EFFORT:
+            return True
+        return None if self.server.is_open and time.monotonic() < self.deadline_s else False
+
+
+class CommitVerifier:
+    """The pending verifications of one port. One request to the agent serves all that began before it was sent."""
+
+    def __init__(self, routing: Routing) -> None:
+        self._routing = routing
+        self._pending: list[_Verification] = []
+        self._samples: deque[tuple[float, ReplicationProgress]] = deque(maxlen=_SAMPLES_MAX)
+        self._replicated_s = 0.0
+        """The quorum has all WAL that was flushed before this monotonic time."""
+        self._is_agent_failing = False
+        self._task: asyncio.Task[None] | None = None
+        self._http_session: aiohttp.ClientSession | None = None
+
+    def choose_requirement(
+        self, server: ServerConnection, flags: int, sent_s: float, is_read: Callable[[], bool]
+    ) -> CommitRequirement | None:
+        """Return the requirement for a response that arrives now, or None if it needs no verification.
+
+        ``flags`` are the session's (`wire.commit_settings`), ``sent_s`` is the monotonic time of the request, and
+        ``is_read`` tells whether its text only reads; a view may still hide a write.
+        """
+        flags |= server.commit_flags
+        is_cancelled, is_hidden = server.cancelled_s >= sent_s, bool(flags & HIDES_WARNINGS)
+        is_slow = time.monotonic() - max(sent_s, self._replicated_s) >= SLOW_COMMIT_S
+        if not (is_cancelled or is_hidden or is_slow):
+            return None
+        cluster_state = self._routing.cluster_state
+        if cluster_state is None or cluster_state.committed.quorum.num_sync == 0 or not server.target.is_primary:
+            return None
+        if is_read():
+            return CommitRequirement.BEST_EFFORT if is_cancelled or (is_hidden and is_slow) else None
+        if is_cancelled or (is_hidden and flags & HIDES_FROM_LOG):
+            return CommitRequirement.REPLICATED
+        return CommitRequirement.NOT_INTERRUPTED if is_hidden else CommitRequirement.BEST_EFFORT
+
+    def verify(
+        self,
+        server: ServerConnection,
+        requirement: CommitRequirement,
+        timeout_ms: int,
+        on_result: Callable[[bool], None],
+    ) -> bool:
+        """Start a verification; ``on_result`` is called later with whether the response may be forwarded.
+
+        Return False, and never call it, if the verification is optional and the agent failed to answer last time.
+        """
+        if self._task is None or self._task.done():
+            self._task = asyncio.get_running_loop().create_task(self._run(server.target))
+        if requirement is CommitRequirement.BEST_EFFORT and self._is_agent_failing:
+            return False
+        self._pending.append(_Verification(server, requirement, time.monotonic() + timeout_ms / 1000, on_result))
+        return True
+
+    async def close(self) -> None:
+        """Abandon pending verifications and close the connection to the agent."""
+        if self._task is not None:
+            self._task.cancel()
+            await asyncio.gather(self._task, return_exceptions=True)
+        if self._http_session is not None:
+            await self._http_session.close()
+            self._http_session = None
+
+    async def _run(self, target: ServerTarget) -> None:
+        while True:
+            batch, self._pending = self._pending, []
+            progress = await self._fetch(self._routing.get_primary() or target)
+            must_pause = True
+            for verification in batch:
+                result = verification.decide(progress)
+                if result is None:
+                    self._pending.append(verification)
+                else:
+                    asyncio.get_running_loop().call_soon(verification.on_result, result)
+                    # A session that hides warnings is verified at every commit and would wait out every pause.
+                    must_pause &= verification.requirement is CommitRequirement.BEST_EFFORT
+            if must_pause:
+                await asyncio.sleep(_TIMEOUTS.commit_verification_interval_ms / 1000)
+            if not self._pending:
+                return
+
+    async def _fetch(self, target: ServerTarget) -> ReplicationProgress | None:
+        if self._http_session is None:
+            timeout = aiohttp.ClientTimeout(total=_TIMEOUTS.commit_verification_timeout_ms / 1000)
+            self._http_session = aiohttp.ClientSession(timeout=timeout)
+        requested_s, token = time.monotonic(), self._routing.agent_token
+        try:
+            async with self._http_session.get(f"{target.api_url}/replication", headers=token.headers) as response:
+                token.record_response(response.status)
+                response.raise_for_status()
+                progress = ReplicationProgress.model_validate_json(await response.read())
+        except (aiohttp.ClientError, TimeoutError, OSError, ValidationError) as error:
+            if not self._is_agent_failing:
+                log.warning("commit.verification_failed", node=target.node, reason=str(error) or "timeout")
+            self._is_agent_failing = True
+            return None
+        self._is_agent_failing = False
+        self._samples.append((requested_s, progress))
+        for sampled_s, sample in self._samples:
+            if sample.epoch == progress.epoch and sample.flush_lsn <= progress.quorum_lsn:
+                self._replicated_s = sampled_s
+        return progress

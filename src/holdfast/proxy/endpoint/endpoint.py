@@ -1,0 +1,569 @@
+"""One port's way to a server: choosing, holding, pacing."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Callable
+from contextlib import suppress
+from dataclasses import InitVar, dataclass, field
+from enum import StrEnum
+from itertools import compress
+
+import structlog
+
+from holdfast.admission.limiter import Permit
+from holdfast.config.settings import ProxySettings
+from holdfast.config.timeouts import ProxyTimeouts
+from holdfast.model.client_identity import ClientIdentity
+from holdfast.model.errors import ProtocolViolationError
+from holdfast.model.node_report import ProxyContactResult
+from holdfast.pgwire import messages as m
+from holdfast.pgwire.startup import StartupMessage
+from holdfast.proxy.endpoint.auth_query import AuthQueryRunner
+from holdfast.proxy.endpoint.commit_tracker import CommitTracker
+from holdfast.proxy.endpoint.commit_verifier import CommitVerifier
+from holdfast.proxy.endpoint.durability_opt_outs import DurabilityOptOuts
+from holdfast.proxy.endpoint.holds import FirstAttemptLatch, HoldFailedError, ServerRequester, StatementHold
+from holdfast.proxy.endpoint.lost_sessions import InterruptedTransactions
+from holdfast.proxy.endpoint.preconnect import Preconnect, drop_unused_connection
+from holdfast.proxy.net.limits import CONCURRENT_CONNECTS_MAX, FULL_SERVER_RETRIERS_MAX
+from holdfast.proxy.net.reactor import Reactor
+from holdfast.proxy.pool.circuit_breakers import CircuitBreakers
+from holdfast.proxy.pool.counters import EndpointCounters
+from holdfast.proxy.pool.databases import DatabaseRegistry
+from holdfast.proxy.pool.handle import PoolHandle
+from holdfast.proxy.pool.pool import Pool, PoolWaiter
+from holdfast.proxy.pool.registry import PoolLimits, PoolManager, make_pool_key
+from holdfast.proxy.pool.server_connection import (
+    ServerConnection,
+    ServerFullError,
+    ServerRefusedError,
+    ServerUnavailableError,
+    check_connection,
+    log_in,
+)
+from holdfast.proxy.pool.users import UserRegistry
+from holdfast.proxy.protocol.connection_loss import ConnectionLoss
+from holdfast.proxy.protocol.errors import (
+    build_connection_limit_error,
+    build_database_paused_error,
+    build_no_server_error,
+    build_pool_exhausted_error,
+)
+from holdfast.proxy.protocol.prerequisites import build_import_probe
+from holdfast.proxy.reads.freshness import WalPosition
+from holdfast.proxy.reads.stale_cache import StaleCache
+from holdfast.proxy.reads.standbys import ReadReplicaSet
+from holdfast.proxy.routing.route_cache import LeaseDeadline, RouteCache
+from holdfast.proxy.routing.router import Routing, ServerTarget
+from holdfast.proxy.throttle.admission import Admission
+from holdfast.proxy.throttle.orphans import OrphanedStatements
+from holdfast.proxy.throttle.quarantine import Quarantine
+
+log = structlog.get_logger(__name__)
+
+_INVALID_AUTHORIZATION = "28"
+"""The class of SQLSTATEs (PostgreSQL manual, appendix A)."""
+
+
+class EndpointKind(StrEnum):
+    """What a port is for."""
+
+    WRITE = "write"
+    READ = "read"
+
+
+@dataclass(slots=True)
+class Endpoint:
+    """One port. Waiting sessions go on in the order in which they came, at most `CONCURRENT_CONNECTS_MAX` at the same time."""
+
+    kind: EndpointKind
+    reactor: Reactor
+    routing: Routing
+    users: UserRegistry
+    settings: ProxySettings
+    report_outcome: Callable[[ServerTarget, ProxyContactResult], None] = lambda target, outcome: None
+    """Told what was met at a server."""
+    lease_deadline: LeaseDeadline = field(default_factory=LeaseDeadline)
+    """Until when the primary that the routing names is surely the only one."""
+    admission: Admission = field(default_factory=Admission)
+    breakers: CircuitBreakers = field(default_factory=CircuitBreakers)
+    """Of all servers, for all ports."""
+    quarantine: Quarantine = field(default_factory=Quarantine)
+    standbys: InitVar[ReadReplicaSet | None] = None
+    databases: DatabaseRegistry = field(default_factory=DatabaseRegistry)
+    replicas: ReadReplicaSet = field(init=False)
+    counters: EndpointCounters = field(default_factory=EndpointCounters)
+    interrupted_transactions: InterruptedTransactions = field(default_factory=InterruptedTransactions)
+    commit_tracker: CommitTracker = field(init=False)
+    commit_verifier: CommitVerifier = field(init=False)
+    opt_outs: DurabilityOptOuts = field(default_factory=DurabilityOptOuts)
+    stale_cache: StaleCache = field(default_factory=StaleCache)
+    orphans: OrphanedStatements = field(init=False)
+    route_cache: RouteCache = field(init=False)
+    pools: PoolManager = field(init=False)
+    auth_query: AuthQueryRunner = field(init=False)
+    held_count: int = 0
+    _first_attempt_latch: FirstAttemptLatch = field(default_factory=FirstAttemptLatch)
+    _connect_slots: asyncio.Semaphore = field(default_factory=lambda: asyncio.Semaphore(CONCURRENT_CONNECTS_MAX))
+    _full_retry_slots: asyncio.Semaphore = field(default_factory=lambda: asyncio.Semaphore(FULL_SERVER_RETRIERS_MAX))
+    _round_robin_index: int = 0
+    _last_connect_error: str = ""
+    _login_errors: dict[tuple[str, str], str] = field(default_factory=dict)
+    _last_login_parameters: dict[str, str] | None = None
+    """What was last logged in with."""
+
+    def __post_init__(self, standbys: ReadReplicaSet | None) -> None:
+        self.replicas = standbys or ReadReplicaSet(self.reactor, self.routing, self.users)
+        self.commit_tracker = CommitTracker(self.routing)
+        self.commit_verifier = CommitVerifier(self.routing)
+        self.orphans = OrphanedStatements(self.admission, self.record_lost_statement)
+        # Who reads at the read-only port has agreed to what may be no longer true.
+        self.route_cache = RouteCache(
+            self.routing, self.lease_deadline if self.kind is EndpointKind.WRITE else LeaseDeadline()
+        )
+        self.pools = PoolManager(
+            PoolLimits.from_settings(self.settings), self, self.route_cache, self.admission.queue_timeout_ms
+        )
+        self.auth_query = AuthQueryRunner(self)
+        self.admission.is_server_unavailable = lambda: self.held_count > 0 or not self.has_target()
+
+    def configure(self, settings: ProxySettings) -> None:
+        """Other settings are in force."""
+        self.settings = settings
+        self.pools.set_limits(PoolLimits.from_settings(settings))
+
+    def create_pool_handle(self, login: StartupMessage, traffic_class: str) -> PoolHandle | None:
+        """A session's part in a pool; None: it has servers of its own."""
+        if self.settings.proxy.get_pool_mode(login.user, login.database) != "transaction":
+            return None
+        key = make_pool_key(login.user, login.database, login.parameters.items())
+        return PoolHandle(self.pools.get(key, traffic_class), login.parameters.get("application_name", ""))
+
+    # rules
+
+    def get_drop_reason(self, server: ServerConnection) -> str | None:
+        """Why a server connection must be closed now, by the register's last word."""
+        target = server.target
+        if target.is_primary and self.routing.epoch > target.epoch:
+            return f"epoch {self.routing.epoch} has begun"
+        if not target.is_primary and self.routing.is_primary_or_candidate(target.node):
+            return f"{target.node} becomes the primary"
+        if not target.is_primary and not self.routing.policy.is_readable(target.node):
+            return f"nobody may read from {target.node} any more"
+        return None
+
+    def must_hold(self, server: ServerConnection) -> bool:
+        """Whether new statements must wait although the server is there."""
+        is_switchover = (
+            self.kind is EndpointKind.WRITE and self.routing.is_switchover_pending() and server.target.is_primary
+        )
+        return is_switchover or self.must_withhold(server) or self.databases.is_database_paused(server.database)
+
+    def must_withhold(self, server: ServerConnection) -> bool:
+        """Whether what the server says may be no longer true. Who reads at the read-only port has agreed to that."""
+        return server.target.is_primary and self.is_lease_expired()
+
+    def is_lease_expired(self) -> bool:
+        """Whether what any server of this port says may be no longer true."""
+        return not self.route_cache.lease_deadline.is_valid()
+
+    def is_usable(self, server: ServerConnection) -> bool:
+        """Whether nothing speaks against a server: no must_drop, no must_hold, no has_better."""
+        version = self.routing.version
+        if server.validated_version != version:
+            if self.get_drop_reason(server) is not None or self.has_better_target(server) or self.must_hold(server):
+                return False
+            server.validated_version = version  # but for the time that `is_doubtful` looks at
+        return not self.is_lease_expired()
+
+    @property
+    def uses_round_robin(self) -> bool:
+        """Whether one server is as good as another, so that the load is to be spread."""
+        return self.kind is EndpointKind.READ
+
+    def has_better_target(self, server: ServerConnection) -> bool:
+        """Whether a read-only session sits on the primary while a standby could serve it, or on one too far behind."""
+        target = server.target
+        if self.kind is EndpointKind.WRITE or not (target.is_primary or self.replicas.is_behind(target)):
+            return False
+        can_use_primary = not target.is_primary and self.routing.get_primary() is not None
+        return can_use_primary or any(map(self._is_healthy, self.routing.list_standbys()))
+
+    def _is_healthy(self, target: ServerTarget) -> bool:
+        return self.breakers.is_closed(target) and not self.replicas.is_behind(target)
+
+    def has_target(self) -> bool:
+        """Whether the register and the nodes' records name a server for this port."""
+        return bool(self._list_targets())
+
+    def can_serve(self) -> bool:
+        """Whether a new session need not wait, as far as is known."""
+        return self.has_target() and not self.route_cache.is_failing
+
+    def is_unreachable(self) -> bool:
+        """Whether no server is to be had: none is named, or it fails and somebody who waits for it tries again."""
+        return not self.has_target() or (self.route_cache.is_failing and self.held_count > 0)
+
+    def is_known_available(self) -> bool:
+        """The same, at little cost: what the routing says is looked at once. False: ask `can_serve`."""
+        route_cache = self.route_cache
+        if route_cache.cached_version != self.routing.version:
+            route_cache.cached_version, route_cache.has_target = self.routing.version, self.has_target()
+        return route_cache.is_known_available(time.monotonic())
+
+    def _list_targets(self) -> list[ServerTarget]:
+        """Where to go now, the best first; standbys that are too far behind or have an open breaker come last."""
+        primary = self.routing.get_primary()
+        if self.kind is EndpointKind.WRITE:
+            is_open = not self.routing.is_switchover_pending() and not self.is_lease_expired()
+            return [primary] if primary is not None and is_open else []
+        ordered = self.replicas.order_by_load(self.routing.list_standbys(), self._round_robin_index)
+        healthy = [target for target in ordered if self._is_healthy(target)]
+        unhealthy = [target for target in ordered if target not in healthy]
+        return healthy + ([primary] if primary is not None else []) + unhealthy
+
+    def find_caught_up_targets(self, position: WalPosition) -> list[ServerTarget]:
+        """Return the servers that are known to have a position, the best first."""
+        return [target for target in self._list_targets() if self.replicas.has_replayed(target, position)]
+
+    async def find_snapshot_exporters(self, snapshot: bytes, parameters: dict[str, str]) -> list[ServerTarget]:
+        """Return the servers on which a session with these startup ``parameters`` can import a snapshot."""
+        connect_timeout_ms = self.settings.timeouts.server_connect_timeout_ms
+
+        async def can_import(target: ServerTarget) -> bool:
+            with suppress(ServerUnavailableError, ServerRefusedError, ProtocolViolationError, TimeoutError):
+                async with self._connect_slots, asyncio.timeout(2 * connect_timeout_ms / 1000):
+                    server = await log_in(self.reactor, target, parameters, self.users, connect_timeout_ms)
+                    try:
+                        await server.query(build_import_probe(snapshot))
+                    finally:
+                        server.close()
+                    return True
+            return False
+
+        targets = self._list_targets()
+        return list(compress(targets, await asyncio.gather(*map(can_import, targets))))
+
+    async def connect(self, target: ServerTarget, requester: ServerRequester) -> ServerConnection | None:
+        """Open a connection for a session to one server; return None if it is unavailable. Raises ServerRefused."""
+        if not self.breakers.allows_attempt(target):
+            return None
+        preconnect = Preconnect(self.reactor, self.users, self.settings.timeouts.server_connect_timeout_ms)
+        async with self._connect_slots:
+            with suppress(ServerFullError):
+                return await self._try_while_routed(target, requester, preconnect)
+        return None
+
+    def record_server_loss(
+        self,
+        client: ClientIdentity,
+        traffic_class: str,
+        target: ServerTarget,
+        loss: ConnectionLoss,
+        *,
+        idle_in_transaction: bool,
+    ) -> None:
+        """A session lost its server; ``held_open``: between two statements of a transaction."""
+        if (outcome := self.counters.record_server_loss(traffic_class, loss, idle_in_transaction)) is not None:
+            self.interrupted_transactions.add(client, target, outcome)
+
+    def record_lost_statement(self, server: ServerConnection, permit: Permit) -> None:
+        """Pass the statement of a lost backend to the quarantine."""
+        self.quarantine.record_lost_statement(server.target, server.process_id, permit)
+
+    # waiting
+
+    async def acquire(
+        self,
+        requester: ServerRequester,
+        *,
+        once: bool = False,
+        waiter: PoolWaiter | None = None,
+        is_login: bool = False,
+    ) -> ServerConnection:
+        """A checked server connection with the session's state on it, to be attached before anything is awaited.
+
+        ``waiter`` is the place in the pool's line that the session has had for some time. Raises HoldEnded,
+        ServerRefused; with ``once`` ServerUnavailable instead of waiting. A login that needs a connection of its own
+        does not wait for a connection limit: it gets ServerRefused, as on a direct connection.
+        """
+        hold_timeout_ms = self.settings.timeouts.hold_timeout_ms
+        hold = StatementHold(self, requester)
+        waited_s = 0.0 if waiter is None else time.monotonic() - waiter.since_s
+        try:
+            async with asyncio.timeout(max(0.0, hold_timeout_ms / 1000 - waited_s)):
+                with hold.track():
+                    if waiter is not None:
+                        hold.continue_from(waiter)
+                    elif not self.can_serve():
+                        hold.begin()
+                    if requester.pool is not None and requester.server is None:
+                        return await self._acquire_pooled(requester, requester.pool, hold, once, waiter)
+                    server = await self._acquire_dedicated(requester, hold, once, is_login)
+                    if requester.pool is not None and server is not requester.server:
+                        requester.pool.add_connection(server, replaces_existing=True)
+                    return server
+        except TimeoutError:
+            user = requester.server_parameters["user"]
+            database = requester.server_parameters.get("database") or user
+            raise HoldFailedError(
+                self.record_wait_timeout(requester.pool, requester.traffic_class, database, user)
+            ) from None
+
+    def record_wait_timeout(
+        self, pool: Pool | None, traffic_class: str, database: str = "", user: str = ""
+    ) -> m.ErrorReport:
+        """A statement has waited as long as it may for a connection (of ``pool``); what its client is told."""
+        hold_timeout_ms = self.settings.timeouts.hold_timeout_ms
+        self.counters.record_hold_failure(traffic_class)
+        if pool is not None:
+            database, user = pool.key.database, pool.key.user
+        if self.databases.is_database_paused(database):
+            return build_database_paused_error(database, hold_timeout_ms)
+        queue_timeout_ms = min(hold_timeout_ms, self.admission.queue_timeout_ms(traffic_class))
+        limit_error = self.databases.get(database).connection_limit_errors.get(user)
+        if (
+            limit_error is not None
+            and self.can_serve()
+            and (pool is None or pool.open_count < pool.limits.size or pool.is_capped_by_server)
+        ):
+            return build_connection_limit_error(limit_error, hold_timeout_ms if pool is None else queue_timeout_ms)
+        if pool is not None and self.can_serve():
+            return build_pool_exhausted_error(pool.limits.size, queue_timeout_ms)
+        return build_no_server_error("primary" if self.kind is EndpointKind.WRITE else "server", hold_timeout_ms)
+
+    async def _acquire_pooled(
+        self, requester: ServerRequester, pool: Pool, hold: StatementHold, once: bool, waiter: PoolWaiter | None
+    ) -> ServerConnection:
+        while True:
+            server = await pool.reserve(waiter)
+            waiter = None
+            if server is None:
+                try:
+                    server = await self._acquire(requester, hold, once)
+                except _ConnectionReleasedError:
+                    pool.release_slot()
+                    continue
+                except ServerFullError:
+                    waiter = self.pools.requeue_on_server_full(pool)
+                    continue
+                except BaseException:
+                    pool.release_slot()
+                    raise
+                pool.add_connection(server)
+                return server
+            try:
+                await self._replay_session_state(server, requester)
+            except ServerUnavailableError:
+                continue
+            if server.is_open and self.get_drop_reason(server) is None and not self.must_hold(server):
+                self.route_cache.is_failing = False
+                return server
+            server.close()
+
+    async def _acquire_dedicated(
+        self, requester: ServerRequester, hold: StatementHold, once: bool, is_login: bool
+    ) -> ServerConnection:
+        """One that does not come from a pool. While there are too many, maybe only of this user, others are let by."""
+        try:
+            return await self._acquire(requester, hold, once)
+        except ServerFullError as limit_error:
+            if is_login:
+                raise ServerRefusedError(limit_error.report) from None
+            if once:
+                raise
+        async with self._full_retry_slots:
+            while True:
+                with suppress(ServerFullError):
+                    return await self._acquire(requester, hold, once)
+                await asyncio.sleep(ProxyTimeouts().max_reconnect_delay_ms / 1000)
+
+    async def _acquire(self, requester: ServerRequester, hold: StatementHold, once: bool) -> ServerConnection:
+        await self.databases.wait_resumed(requester.server_parameters, hold.begin, once=once)
+        async with self._connect_slots:
+            preconnect = Preconnect(self.reactor, self.users, self.settings.timeouts.server_connect_timeout_ms)
+            try:
+                return await self._acquire_with_retry(requester, hold, once, preconnect)
+            except ServerFullError:
+                if not once:
+                    hold.begin()
+                raise
+            finally:
+                preconnect.discard()
+
+    async def _acquire_with_retry(
+        self, requester: ServerRequester, hold: StatementHold, once: bool, preconnect: Preconnect
+    ) -> ServerConnection:
+        timeouts = ProxyTimeouts()
+        delay_ms = timeouts.min_reconnect_delay_ms
+        while True:
+            version = self.routing.version
+            async with self._first_attempt_latch.attempt(version if hold.is_held and self._list_targets() else None):
+                server = await self._try_all_targets(requester, preconnect)
+            if server is not None:
+                return server
+            if once:
+                raise ServerUnavailableError(self._last_connect_error)
+            if requester.pool is not None and requester.server is None and requester.pool.peek() is not None:
+                raise _ConnectionReleasedError
+            hold.begin()
+            if self.routing.version != version:
+                continue
+            if self.kind is EndpointKind.WRITE:
+                preconnect.start(self.routing.get_candidate(), requester.server_parameters)
+            pause_s = delay_ms / 1000 if self._list_targets() else None
+            try:
+                async with asyncio.timeout(pause_s):
+                    await self.routing.wait_changed()
+                delay_ms = timeouts.min_reconnect_delay_ms
+            except TimeoutError:
+                delay_ms = min(2 * delay_ms, timeouts.max_reconnect_delay_ms)
+
+    async def _try_all_targets(self, requester: ServerRequester, preconnect: Preconnect) -> ServerConnection | None:
+        """The first that can be had. Raises ServerFull if one has too many connections."""
+        version, limit_error = self.routing.version, None
+        self._round_robin_index += 1
+        for target in self._list_targets():
+            current = requester.server
+            if (
+                current is not None
+                and current.is_open
+                and current.target.is_same(target)
+                and not self.must_hold(current)
+            ):
+                return current
+            if not self.breakers.allows_attempt(target):
+                continue
+            try:
+                server = await self._try_while_routed(target, requester, preconnect)
+            except ServerFullError as error:
+                server, limit_error = None, error
+            if server is not None:
+                return server
+            if self.routing.version != version:
+                break
+        if limit_error is not None:
+            raise limit_error
+        return None
+
+    async def _try_while_routed(
+        self, target: ServerTarget, requester: ServerRequester, preconnect: Preconnect
+    ) -> ServerConnection | None:
+        """Try a server, and stop at once when the register no longer names it: it may be one that never answers."""
+        attempt_task = asyncio.create_task(self._try_target(target, requester, preconnect))
+        server: ServerConnection | None = None
+        try:
+            while not attempt_task.done() and target in self._list_targets():
+                change_task = asyncio.create_task(self.routing.wait_changed())
+                try:
+                    await asyncio.wait((attempt_task, change_task), return_when=asyncio.FIRST_COMPLETED)
+                finally:
+                    change_task.cancel()
+            if attempt_task.done() and target in self._list_targets():
+                server = attempt_task.result()
+        finally:
+            if server is None:
+                attempt_task.cancel()
+                attempt_task.add_done_callback(drop_unused_connection)
+        if server is None or not server.is_open:
+            return None
+        self.route_cache.is_failing = False
+        self._last_connect_error = ""
+        self.report_outcome(target, ProxyContactResult.RESPONSIVE)
+        self.counters.servers_opened += 1
+        self.replicas.register_connection(server)
+        return server
+
+    async def _try_target(
+        self, target: ServerTarget, requester: ServerRequester, preconnect: Preconnect
+    ) -> ServerConnection | None:
+        parameters = requester.server_parameters
+        if self.kind is EndpointKind.READ and target.is_primary:
+            parameters = {**parameters, "default_transaction_read_only": "on"}
+        limit_errors = self.databases.get(parameters.get("database") or parameters["user"]).connection_limit_errors
+        try:
+            with self.breakers.attempt(target) as may_try:
+                if not may_try:
+                    return None
+                server = await preconnect.take(target) or await self._log_in(target, parameters)
+                self.databases.connections.add(server)
+                server.catalog = self.databases.get_catalog(server.database, self.kind)
+                await check_connection(server, self.settings.timeouts.server_connect_timeout_ms)
+                await self._replay_session_state(server, requester)
+        except ServerUnavailableError as unavailable:
+            self.report_outcome(target, unavailable.outcome)
+            self._record_connect_failure(target, unavailable)
+            if isinstance(unavailable, ServerFullError):
+                limit_errors[parameters["user"]] = unavailable.report.text
+                raise
+            limit_errors.pop(parameters["user"], None)
+            return None
+        except ServerRefusedError as error:
+            self._log_login_failure(target, parameters["user"], error.report)
+            raise
+        limit_errors.pop(parameters["user"], None)
+        return server
+
+    async def _log_in(self, target: ServerTarget, parameters: dict[str, str]) -> ServerConnection:
+        self._last_login_parameters = parameters
+        if self.kind is EndpointKind.READ:
+            self.replicas.set_sampler_login(parameters["user"], parameters.get("database") or parameters["user"])
+        connect_timeout_ms = self.settings.timeouts.server_connect_timeout_ms
+        return await log_in(self.reactor, target, parameters, self.users, connect_timeout_ms)
+
+    async def probe_standbys(self) -> None:
+        """Probe those that nobody reads from because they failed, for ever: no client has to wait for what they say."""
+        while True:
+            await asyncio.sleep(ProxyTimeouts().standby_probe_interval_ms / 1000)
+            targets = [t for t in self._list_targets() if not (t.is_primary or self.breakers.is_closed(t))]
+            await asyncio.gather(*map(self._probe, targets))
+
+    async def _probe(self, target: ServerTarget) -> None:
+        if self._last_login_parameters is None:
+            return
+        try:
+            with self.breakers.attempt(target) as may_try:
+                if may_try:
+                    server = await self._log_in(target, self._last_login_parameters)
+                    (await check_connection(server, self.settings.timeouts.server_connect_timeout_ms)).close()
+        except (ServerUnavailableError, ServerRefusedError) as error:
+            log.debug("server.probed", port=self.kind, node=target.node, reason=str(error))
+
+    async def _replay_session_state(self, server: ServerConnection, requester: ServerRequester) -> None:
+        """Make the server's session the wanted one, or drop it; raises ServerUnavailable, ServerRefused."""
+        try:
+            async with asyncio.timeout(ProxyTimeouts().session_restore_timeout_ms / 1000):
+                requester.mark_stale(await server.replay(requester.get_replay_steps(server)))
+        except (TimeoutError, ProtocolViolationError) as error:
+            server.drop()
+            reason = str(error) or "not in time"
+            raise ServerUnavailableError(f"{server.target.node} did not take over the session: {reason}") from None
+        except BaseException:
+            server.drop()
+            raise
+
+    def _log_login_failure(self, target: ServerTarget, user: str, report: m.ErrorReport) -> None:
+        """The user proved its password here, but the server has another one, or none: the operator must know."""
+        if not report.sqlstate.startswith(_INVALID_AUTHORIZATION):
+            return
+        reason = f"{report.text}; {report.detail}" if report.detail else report.text
+        if self._login_errors.get((target.node, user)) != reason:
+            fix = f"proxy.users_file must have the password, or the stored secret, that role {user} has on the servers"
+            if self.users.is_from_auth_query(user):
+                fix = f"let clients of {user} connect again: the role has another password since they did"
+            log.warning("server.login_refused", port=self.kind, node=target.node, user=user, reason=reason, fix=fix)
+        self._login_errors[target.node, user] = reason
+
+    def _record_connect_failure(self, target: ServerTarget, unavailable: ServerUnavailableError) -> None:
+        reason = str(unavailable)
+        self.route_cache.is_failing = not isinstance(unavailable, ServerFullError)
+        self.counters.servers_refused += 1
+        if reason != self._last_connect_error:
+            log.info("server.refused", port=self.kind, node=target.node, epoch=target.epoch, reason=reason)
+        self._last_connect_error = reason
+
+
+class _ConnectionReleasedError(Exception):
+    """Another session does not need its connection any more: no new one has to be made."""

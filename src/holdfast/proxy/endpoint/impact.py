@@ -1,0 +1,144 @@
+"""What clients met while something was wrong, told to the journal once it is over."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections import deque
+from collections.abc import Callable, Collection, Iterable, Mapping
+from dataclasses import dataclass, field, replace
+
+from pydantic import JsonValue
+
+from holdfast.model.traffic_series import TrafficSample, TrafficSeries, build_traffic_series
+from holdfast.proxy.endpoint.endpoint import Endpoint
+
+SAMPLE_INTERVAL_S = 0.1
+"""Between two looks at the counters."""
+QUIET_SAMPLES = 10
+"""An account is closed when nothing is new for so many looks."""
+SAMPLES_MAX = 1200
+"""Two minutes: of a longer trouble the last of it is told."""
+MIN_REPORTED_WAIT_MS = 100
+"""A wait that is shorter, and did nobody harm, is not worth an entry."""
+
+
+@dataclass(frozen=True, slots=True)
+class ImpactCounters:
+    """What the ports counted: statements that had to wait or were refused, and what became of those under way."""
+
+    held: int = 0
+    refused: int = 0
+    unknown: int = 0
+    rolled_back: int = 0
+    classes: Mapping[str, ImpactCounters] = field(default_factory=dict)
+    """The same by the class of the session, without further classes."""
+
+    @classmethod
+    def from_endpoints(cls, endpoints: Collection[Endpoint]) -> ImpactCounters:
+        """Everything since the start."""
+        classes: dict[str, ImpactCounters] = {}
+        for name, class_counters in (
+            (name, c) for endpoint in endpoints for name, c in endpoint.counters.classes.items()
+        ):
+            increment = cls(
+                class_counters.held, class_counters.refused, class_counters.unknown, class_counters.rolled_back
+            )
+            classes[name] = classes.get(name, cls())._add_signed(increment, 1)
+        return replace(_sum_counters(classes.values()), classes=classes)
+
+    def subtract(self, previous: ImpactCounters) -> ImpactCounters:
+        """What came on top."""
+        classes = {
+            name: counters.subtract(previous.classes.get(name, ImpactCounters()))
+            for name, counters in self.classes.items()
+        }
+        affected = {name: counters for name, counters in classes.items() if counters != ImpactCounters()}
+        return replace(self._add_signed(previous, -1), classes=affected)
+
+    def _add_signed(self, other: ImpactCounters, sign: int) -> ImpactCounters:
+        return ImpactCounters(
+            self.held + sign * other.held,
+            self.refused + sign * other.refused,
+            self.unknown + sign * other.unknown,
+            self.rolled_back + sign * other.rolled_back,
+        )
+
+    @property
+    def failed(self) -> int:
+        """Statements that were refused, and transactions that were cut off."""
+        return self.refused + self.unknown + self.rolled_back
+
+    def to_detail(self, max_wait_ms: Mapping[str, int], traffic_series: TrafficSeries | None) -> dict[str, JsonValue]:
+        """What the journal says; ``longest_ms`` is the longest wait of one statement of each class."""
+        classes: dict[str, JsonValue] = {
+            name: {**_format_counters(counters), "longest_ms": max_wait_ms.get(name, 0)}
+            for name, counters in self.classes.items()
+        }
+        overall_max_ms = max(max_wait_ms.values(), default=0)
+        detail: dict[str, JsonValue] = {"longest_ms": overall_max_ms, **_format_counters(self), "classes": classes}
+        return detail if traffic_series is None else {**detail, "traffic": traffic_series.to_detail()}
+
+
+def _format_counters(counters: ImpactCounters) -> dict[str, JsonValue]:
+    return {
+        "held": counters.held,
+        "refused": counters.refused,
+        "unknown": counters.unknown,
+        "undone": counters.rolled_back,
+    }
+
+
+def _sum_counters(all_counters: Iterable[ImpactCounters]) -> ImpactCounters:
+    total = ImpactCounters()
+    for counters in all_counters:
+        total = total._add_signed(counters, 1)
+    return total
+
+
+RecordImpact = Callable[[ImpactCounters, Mapping[str, int], TrafficSeries | None], None]
+"""Told the toll, the longest wait of one statement of each class in milliseconds, and how it went."""
+
+
+class ImpactMonitor:
+    """Keeps the account of both ports. Clients notice nothing of it: it looks at counters now and then."""
+
+    def __init__(self, endpoints: Collection[Endpoint], record_impact: RecordImpact) -> None:
+        self._endpoints = endpoints
+        self._record_impact = record_impact
+        self._reported = ImpactCounters()
+        self._latest = ImpactCounters()
+        self._samples: deque[TrafficSample] = deque(maxlen=SAMPLES_MAX)
+
+    async def run(self) -> None:
+        """Look, for ever."""
+        quiet_samples = 0
+        while True:
+            await asyncio.sleep(SAMPLE_INTERVAL_S)
+            quiet_samples = quiet_samples + 1 if self.sample() else 0
+            if quiet_samples >= QUIET_SAMPLES:
+                quiet_samples = 0
+                self.flush()
+
+    def sample(self) -> bool:
+        """Count; returns whether all is quiet."""
+        previous, self._latest = self._latest, ImpactCounters.from_endpoints(self._endpoints)
+        held = sum(endpoint.held_count for endpoint in self._endpoints)
+        done = sum(endpoint.admission.limiter.completed for endpoint in self._endpoints)
+        self._samples.append(TrafficSample(time.time() * 1000, done, self._latest.failed, held))
+        return self._latest == previous and not held
+
+    def flush(self) -> None:
+        """Tell what has come on top since the last time, also if it still goes on."""
+        self.sample()
+        if self._latest == self._reported:
+            return
+        counters, self._reported = self._latest.subtract(self._reported), self._latest
+        max_wait_ms: dict[str, int] = {}
+        for name, waited_ms in (
+            (n, ms) for endpoint in self._endpoints for n, ms in endpoint.counters.pop_max_wait_ms().items()
+        ):
+            max_wait_ms[name] = max(waited_ms, max_wait_ms.get(name, 0))
+        if counters.failed or max(max_wait_ms.values(), default=0) >= MIN_REPORTED_WAIT_MS:
+            self._record_impact(counters, max_wait_ms, build_traffic_series(self._samples))
+        self._samples = deque(list(self._samples)[-QUIET_SAMPLES:], SAMPLES_MAX)  # quiet ones: what was before is told

@@ -1,0 +1,144 @@
+"""An event loop for a proxy: asyncio's own, which serves the proxy's sockets while it waits."""
+
+from __future__ import annotations
+
+import asyncio
+import selectors
+from collections.abc import Callable, Mapping
+from contextvars import Context
+from types import TracebackType
+from typing import Any, TypeVarTuple, Unpack
+
+from holdfast.proxy.net.reactor import IN, Reactor
+
+_Args = TypeVarTuple("_Args")
+
+
+class ReactorSelector(selectors.BaseSelector):
+    """What a `ProxyLoop` waits with: for its own descriptors as ever, and for the sockets of a reactor meanwhile."""
+
+    def __init__(self) -> None:
+        self._selector = selectors.EpollSelector()
+        self._reactor: Reactor | None = None
+        self._is_selector_ready = False
+        self.report_exception: Callable[[Exception], None] = _reraise
+
+    def attach_reactor(self, reactor: Reactor) -> bool:
+        """Serve its sockets; False: there is another one already."""
+        if self._reactor is not None:
+            return False
+        self._reactor = reactor
+        reactor.watch_descriptor(self._selector.fileno(), IN, self._on_selector_ready)
+        return True
+
+    def detach_reactor(self, reactor: Reactor) -> bool:
+        """Serve it no more; False: it was not served."""
+        if self._reactor is not reactor:
+            return False
+        reactor.watch_descriptor(self._selector.fileno(), 0, self._on_selector_ready)
+        self._reactor = None
+        reactor.must_return = True
+        return True
+
+    def interrupt(self) -> None:
+        """The event loop has something to do."""
+        if self._reactor is not None:
+            self._reactor.must_return = True
+
+    def _on_selector_ready(self, mask: int) -> None:
+        self._is_selector_ready = True
+        self.interrupt()
+
+    def select(self, timeout: float | None = None) -> list[tuple[selectors.SelectorKey, int]]:
+        """As any selector; returns early when the event loop has something to do."""
+        if self._reactor is None:
+            return self._selector.select(timeout)
+        self._is_selector_ready = False
+        with _ExceptionReporter(self):
+            self._reactor.run_for(-1.0 if timeout is None else timeout)
+        return self._selector.select(0) if self._is_selector_ready else []
+
+    def register(self, fileobj: Any, events: int, data: Any = None) -> selectors.SelectorKey:
+        """As any selector."""
+        return self._selector.register(fileobj, events, data)
+
+    def unregister(self, fileobj: Any) -> selectors.SelectorKey:
+        """As any selector."""
+        return self._selector.unregister(fileobj)
+
+    def modify(self, fileobj: Any, events: int, data: Any = None) -> selectors.SelectorKey:
+        """As any selector."""
+        return self._selector.modify(fileobj, events, data)
+
+    def get_map(self) -> Mapping[Any, selectors.SelectorKey]:
+        """As any selector."""
+        return self._selector.get_map()
+
+    def close(self) -> None:
+        """As any selector."""
+        self._selector.close()
+
+
+def _reraise(error: Exception) -> None:
+    raise error
+
+
+class _ExceptionReporter:
+    """A fault in a handler is told to the event loop's exception handler, as that of any callback."""
+
+    def __init__(self, selector: ReactorSelector) -> None:
+        self._selector = selector
+
+    def __enter__(self) -> None:
+        pass
+
+    def __exit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
+    ) -> bool:
+        if not isinstance(error, Exception):
+            return False
+        self._selector.report_exception(error)
+        return True
+
+
+class ProxyLoop(asyncio.SelectorEventLoop):
+    """asyncio's own event loop with a `ReactorSelector`, which it tells when it has something to do: a `Host`."""
+
+    def __init__(self) -> None:
+        self.reactor_selector = ReactorSelector()
+        super().__init__(self.reactor_selector)
+        self.reactor_selector.report_exception = self._report_exception
+
+    def attach_reactor(self, reactor: Reactor) -> bool:
+        """Serve its sockets from now on; False: there is another one already."""
+        return self.reactor_selector.attach_reactor(reactor)
+
+    def detach_reactor(self, reactor: Reactor) -> bool:
+        """Serve it no more; False: it was not served."""
+        return self.reactor_selector.detach_reactor(reactor)
+
+    def _report_exception(self, error: Exception) -> None:
+        self.call_exception_handler({"message": "a socket's handler failed", "exception": error})
+
+    def call_soon(
+        self, callback: Callable[[Unpack[_Args]], object], *args: *_Args, context: Context | None = None
+    ) -> asyncio.Handle:
+        """As any event loop."""
+        self.reactor_selector.interrupt()
+        return super().call_soon(callback, *args, context=context)
+
+    def call_at(
+        self,
+        when: float,
+        callback: Callable[[Unpack[_Args]], object],
+        *args: *_Args,
+        context: Context | None = None,
+    ) -> asyncio.TimerHandle:
+        """As any event loop."""
+        self.reactor_selector.interrupt()
+        return super().call_at(when, callback, *args, context=context)
+
+
+def new_event_loop() -> asyncio.AbstractEventLoop:
+    """An event loop for a proxy."""
+    return ProxyLoop()

@@ -1,0 +1,208 @@
+"""TLS on both sides: what clients that ask for it are shown, how servers are asked, and the handshake."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import socket
+import ssl
+from collections.abc import Awaitable, Callable, Mapping
+from dataclasses import dataclass, field
+from functools import partial
+from pathlib import Path
+
+from holdfast.config.settings import ListenerSettings
+from holdfast.config.settings import ServerTlsMode as Mode
+from holdfast.model.errors import ConfigurationError
+from holdfast.pgwire.certificates import compute_end_point_hash
+from holdfast.pgwire.startup import TLS_REQUEST
+from holdfast.proxy.net.reactor import IN, OUT, Reactor
+from holdfast.proxy.net.syscalls import READ_BYTES
+
+
+class FrontendTlsContext(ssl.SSLContext):
+    """For clients. It knows its certificate, also when another one has taken the place of its file."""
+
+    channel_binding_data: bytes | None = None
+    """What logins can be bound to, if there is something."""
+
+
+def create_frontend_context(proxy: ListenerSettings) -> FrontendTlsContext | None:
+    """For clients, of the certificate and its key; None: nobody can encrypt. Raises ConfigurationError."""
+    if proxy.tls_mode == "disable":
+        return None
+    if proxy.tls_cert_file is None and proxy.tls_key_file is None:
+        if proxy.tls_sni_certificates:
+            raise ConfigurationError(
+                "setting proxy.tls_sni_certificates: proxy.tls_cert_file and tls_key_file are needed for who gives no name"
+            )
+        if proxy.tls_mode != "allow":
+            raise ConfigurationError(
+                f"setting proxy.tls_mode: {proxy.tls_mode} needs proxy.tls_cert_file and tls_key_file"
+            )
+        return None
+    if proxy.tls_cert_file is None or proxy.tls_key_file is None:
+        raise ConfigurationError("settings proxy.tls_cert_file and proxy.tls_key_file belong together: set both")
+    setting_names = "settings proxy.tls_cert_file and proxy.tls_key_file"
+    context = _create_certificate_context(proxy, proxy.tls_cert_file, proxy.tls_key_file, setting_names)
+    sni_contexts = {
+        name.lower(): _create_certificate_context(
+            proxy, files.cert_file, files.key_file, f"setting proxy.tls_sni_certificates.{name}"
+        )
+        for name, files in proxy.tls_sni_certificates.items()
+    }
+    if sni_contexts:
+        context.sni_callback = partial(_select_context_by_sni, sni_contexts)
+    return context
+
+
+def _create_certificate_context(
+    proxy: ListenerSettings, certificate: Path, key: Path, setting_names: str
+) -> FrontendTlsContext:
+    """A context with this certificate; ``named``: the settings that an error tells of."""
+    context = FrontendTlsContext(ssl.PROTOCOL_TLS_SERVER)
+    context.minimum_version = ssl.TLSVersion.TLSv1_2
+    context.options |= ssl.OP_NO_RENEGOTIATION
+    try:
+        context.load_cert_chain(certificate, key)
+        context.channel_binding_data = compute_end_point_hash(_extract_certificate(context))
+    except (OSError, ssl.SSLError) as error:
+        raise ConfigurationError(f"{setting_names}: {certificate} and {key} cannot be used: {error}") from error
+    if proxy.tls_mode == "verify-ca":
+        _require_ca(context, "tls", proxy.tls_mode, proxy.tls_ca_file)
+    return context
+
+
+def _select_context_by_sni(
+    sni_contexts: Mapping[str, FrontendTlsContext],
+    encrypted: ssl.SSLSocket | ssl.SSLObject,
+    name: str | None,
+    _: ssl.SSLContext,
+) -> None:
+    """Show a client the certificate for the name by which it calls (RFC 6066, 3), if there is one."""
+    server_name = (name or "").lower()
+    context = sni_contexts.get(server_name) or sni_contexts.get("*." + server_name.partition(".")[2])
+    if context is not None:
+        encrypted.context = context
+
+
+def _extract_certificate(server_context: ssl.SSLContext) -> bytes:
+    """The certificate (DER) that a context shows, as somebody sees it who connects; its file may be another by now."""
+    to_client, to_server = ssl.MemoryBIO(), ssl.MemoryBIO()
+    client_context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    client_context.check_hostname, client_context.verify_mode = False, ssl.CERT_NONE
+    client, server = (
+        client_context.wrap_bio(to_client, to_server),
+        server_context.wrap_bio(to_server, to_client, server_side=True),
+    )
+    while True:
+        with contextlib.suppress(ssl.SSLWantReadError):
+            client.do_handshake()
+            return client.getpeercert(binary_form=True) or b""
+        with contextlib.suppress(ssl.SSLWantReadError):
+            server.do_handshake()
+
+
+def get_channel_binding_data(transport: asyncio.BaseTransport | None) -> bytes | None:
+    """What a login on this connection can be bound to; None: it is not encrypted, or its certificate does not do."""
+    encrypted = transport.get_extra_info("ssl_object") if transport is not None else None
+    if encrypted is None:
+        return None
+    if isinstance(encrypted.context, FrontendTlsContext):
+        return encrypted.context.channel_binding_data
+    return compute_end_point_hash(encrypted.getpeercert(binary_form=True) or b"")
+
+
+@dataclass(frozen=True, slots=True)
+class ServerTls:
+    """How servers are asked to encrypt. Two are equal if the same was set, whatever the files say by now."""
+
+    mode: Mode
+    ca_file: Path | None
+    context: ssl.SSLContext = field(compare=False)
+
+    @staticmethod
+    def from_settings(proxy: ListenerSettings) -> ServerTls | None:
+        """As it is set; None: they are not asked. Raises ConfigurationError."""
+        mode = proxy.server_tls_mode
+        if mode == "disable":
+            return None
+        context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+        context.minimum_version = ssl.TLSVersion.TLSv1_2
+        context.check_hostname = mode == "verify-full"
+        if mode.startswith("verify"):
+            _require_ca(context, "server_tls", mode, proxy.server_tls_ca_file)
+        else:
+            context.verify_mode = ssl.CERT_NONE
+        return ServerTls(mode, proxy.server_tls_ca_file, context)
+
+
+def _require_ca(context: ssl.SSLContext, prefix: str, mode: str, ca_file: Path | None) -> None:
+    """The other side must show a certificate of this authority."""
+    if ca_file is None:
+        raise ConfigurationError(f"setting proxy.{prefix}_mode: {mode} needs proxy.{prefix}_ca_file")
+    context.verify_mode = ssl.CERT_REQUIRED
+    try:
+        context.load_verify_locations(ca_file)
+    except (OSError, ssl.SSLError) as error:
+        raise ConfigurationError(f"setting proxy.{prefix}_ca_file: {ca_file} cannot be used: {error}") from error
+
+
+async def negotiate_server_tls(reactor: Reactor, sock: socket.socket, tls: ServerTls, host: str) -> socket.socket:
+    """A new connection to a server, encrypted if it is willing, in place of ``sock``; raises OSError if it must be."""
+    loop = asyncio.get_running_loop()
+    try:
+        await loop.sock_sendall(sock, TLS_REQUEST)
+        response = await loop.sock_recv(sock, 1)  # no more, or what came unencrypted would pass for encrypted
+        if response == b"S":
+            return await perform_handshake(reactor, sock, tls.context, host)
+        if response != b"N" or tls.mode != "prefer":
+            raise ConnectionRefusedError("it does not encrypt: set ssl = on there, or change proxy.server_tls_mode")
+    except BaseException:
+        sock.close()
+        raise
+    return sock
+
+
+async def perform_handshake(
+    reactor: Reactor,
+    sock: socket.socket,
+    context: ssl.SSLContext,
+    server_name: str | None = None,
+    throttle: Callable[[], Awaitable[None]] | None = None,
+) -> ssl.SSLSocket:
+    """The connection, encrypted: it takes the place of ``sock``. Raises OSError (as are the errors of TLS).
+
+    ``server_name``: who is at the other end; without it this is the server. ``pace`` is awaited between
+    steps, so that many simultaneous handshakes do not delay established sessions.
+    """
+    encrypted = context.wrap_socket(
+        sock, server_side=server_name is None, server_hostname=server_name, do_handshake_on_connect=False
+    )
+    try:
+        while True:
+            try:
+                encrypted.do_handshake()
+            except ssl.SSLWantReadError:
+                await _wait_ready(reactor, encrypted.fileno(), IN)
+            except ssl.SSLWantWriteError:
+                await _wait_ready(reactor, encrypted.fileno(), OUT)
+            else:
+                return encrypted
+            if throttle is not None:
+                await throttle()
+    except BaseException:
+        with contextlib.suppress(OSError):  # closed with something unread it is reset, and the alert is lost on the way
+            socket.socket.recv(encrypted, READ_BYTES)
+        encrypted.close()
+        raise
+
+
+async def _wait_ready(reactor: Reactor, descriptor: int, mask: int) -> None:
+    """Wait until a socket is ready."""
+    is_ready = asyncio.Event()
+    reactor.watch_descriptor(descriptor, mask, lambda _: is_ready.set())
+    try:
+        await is_ready.wait()
+    finally:
+        reactor.watch_descriptor(descriptor, 0, lambda _: None)

@@ -1,0 +1,151 @@
+"""The breakers of a proxy's servers, joined to the clock, to the journal and to the policy."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass
+from typing import Any
+
+from pydantic import JsonValue
+
+from holdfast.admission.circuit_breaker import AttemptOutcome, BreakerLimits, BreakerState, CircuitBreaker
+from holdfast.config.policy import DEFAULT_POLICY, Policy
+from holdfast.proxy.pool.server_connection import ServerNotReadyError, ServerRefusedError, ServerUnavailableError
+from holdfast.proxy.routing.router import ServerTarget
+
+RecordBreakerEvent = Callable[[str, int, dict[str, JsonValue]], None]
+"""Told the kind of an entry of the journal, the epoch, and its details."""
+
+BreakerKey = tuple[str, str, int, int]
+
+
+@dataclass(slots=True)
+class _BreakerEntry:
+    target: ServerTarget
+    breaker: CircuitBreaker
+
+
+class CircuitBreakers:
+    """One breaker for each server and epoch: what was so before a promotion says nothing after it."""
+
+    def __init__(
+        self,
+        connect_timeout_ms: int = 1000,
+        record_event: RecordBreakerEvent = lambda kind, epoch, detail: None,
+        on_change: Callable[[], None] = lambda: None,
+    ) -> None:
+        """``connect_ms`` is how long a server may take to answer. ``changed`` is called when one opens or closes."""
+        self._connect_timeout_ms = connect_timeout_ms
+        self._record_event = record_event
+        self._on_change = on_change
+        self._servers: dict[BreakerKey, _BreakerEntry] = {}
+        self._limits = self._build_limits(DEFAULT_POLICY)
+        self._epoch = 0
+        self.opened_count = 0
+        """How often one opened, since the start."""
+
+    def _build_limits(self, policy: Policy) -> BreakerLimits:
+        failures_max = policy.breaker_failure_threshold if policy.admission else 0
+        # A trial logs in and asks one question, each within the limit; then it has told.
+        return BreakerLimits(
+            failures_max, policy.breaker_open_ms, 2 * self._connect_timeout_ms + policy.breaker_open_ms
+        )
+
+    def apply_policy(self, policy: Policy) -> None:
+        """A policy is in force."""
+        limits = self._build_limits(policy)
+        if limits == self._limits:
+            return
+        self._limits = limits
+        for entry in list(self._servers.values()):
+            with self._record_transition(entry):
+                entry.breaker.set_limits(limits)
+
+    def on_dcs_change(self, epoch: int) -> None:
+        """The store has news, in this committed epoch: pauses are over, and servers of older ones are forgotten."""
+        if not self._servers:
+            return
+        if epoch > self._epoch:
+            self._epoch = epoch
+            self._servers = {key: s for key, s in self._servers.items() if s.target.epoch >= epoch}
+        now_ms = _now_ms()
+        for entry in self._servers.values():
+            entry.breaker.allow_probe(now_ms)
+
+    def allows_attempt(self, target: ServerTarget) -> bool:
+        """Whether the server may be tried now."""
+        entry = self._servers.get(_make_key(target))
+        return entry is None or entry.breaker.allows_attempt(_now_ms())
+
+    def is_closed(self, target: ServerTarget) -> bool:
+        """Whether nothing speaks against the server."""
+        entry = self._servers.get(_make_key(target))
+        return entry is None or entry.breaker.state is BreakerState.CLOSED
+
+    @contextmanager
+    def attempt(self, target: ServerTarget) -> Iterator[bool]:
+        """Whether the block may try the server, and a note of what came of it.
+
+        ServerUnavailable is a failure, but for ServerNotReady: that is an answer, as ServerRefused is.
+        """
+        entry = self._servers.get(_make_key(target))
+        if entry is None:
+            entry = self._servers[_make_key(target)] = _BreakerEntry(target, CircuitBreaker(self._limits))
+        trial = entry.breaker.try_acquire(_now_ms())
+        if trial is None:
+            yield False
+            return
+        outcome = AttemptOutcome.UNKNOWN
+        try:
+            yield True
+            outcome = AttemptOutcome.ALIVE
+        except (ServerRefusedError, ServerNotReadyError):
+            outcome = AttemptOutcome.ALIVE
+            raise
+        except ServerUnavailableError:
+            outcome = AttemptOutcome.FAILED
+            raise
+        finally:
+            with self._record_transition(entry):
+                entry.breaker.record_outcome(trial, outcome, _now_ms())
+
+    @contextmanager
+    def _record_transition(self, entry: _BreakerEntry) -> Iterator[None]:
+        """Tell if the block opens or closes it."""
+        breaker, target = entry.breaker, entry.target
+        was_closed = breaker.state is BreakerState.CLOSED
+        yield
+        is_closed = breaker.state is BreakerState.CLOSED
+        if was_closed is is_closed:
+            return
+        if is_closed:
+            duration_ms = round(_now_ms() - breaker.opened_ms)
+            self._record_event("breaker.closed", target.epoch, {"node": target.node, "duration_ms": duration_ms})
+        else:
+            self.opened_count += 1
+            self._record_event("breaker.opened", target.epoch, {"node": target.node, "failures": breaker.failures})
+        self._on_change()
+
+    def status(self) -> list[dict[str, Any]]:
+        """What ``/status`` says: one entry for each server that was tried."""
+        now_ms = _now_ms()
+        return [
+            {
+                "node": entry.target.node,
+                "epoch": entry.target.epoch,
+                "state": entry.breaker.state.value,
+                "failures": entry.breaker.failures,
+                "since_ms": None if self.is_closed(entry.target) else round(now_ms - entry.breaker.opened_ms),
+            }
+            for entry in self._servers.values()
+        ]
+
+
+def _make_key(target: ServerTarget) -> BreakerKey:
+    return target.node, target.host, target.port, target.epoch
+
+
+def _now_ms() -> float:
+    return time.monotonic() * 1000

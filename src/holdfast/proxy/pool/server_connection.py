@@ -1,0 +1,491 @@
+"""One connection to a server: login, check that it is what the register says, replay of a session, relaying."""
+
+from __future__ import annotations
+
+import asyncio
+import math
+import secrets
+import socket
+import struct
+import time
+from collections import deque
+from collections.abc import AsyncIterator, Callable, Sequence
+from contextlib import asynccontextmanager
+from typing import Final, Protocol, cast
+
+from holdfast.config.timeouts import ProxyTimeouts
+from holdfast.model.errors import ProtocolViolationError
+from holdfast.model.lsn import Lsn
+from holdfast.model.node_report import ProxyContactResult
+from holdfast.pgwire import messages as m
+from holdfast.pgwire.frames import FrameDecoder
+from holdfast.pgwire.scram import AuthenticationError, ScramClient
+from holdfast.proxy.net.dead_peer import DEAD_PEER_CHECKS, TCP_INFO_BYTES, DeadPeerDetector
+from holdfast.proxy.net.limits import WRITE_BUFFER_BYTES
+from holdfast.proxy.net.reactor import Reactor
+from holdfast.proxy.net.streams import SocketTransport, connect, connect_unix
+from holdfast.proxy.net.tls import get_channel_binding_data, negotiate_server_tls
+from holdfast.proxy.pool.server_connection_base import ServerConnectionBase
+from holdfast.proxy.pool.users import KeysMissingError, UserRegistry
+from holdfast.proxy.protocol.connection_loss import ADMIN_SHUTDOWN
+from holdfast.proxy.protocol.session_state import ReplayStep
+from holdfast.proxy.protocol.shapes import PLACEHOLDER, compute_shape
+from holdfast.proxy.routing.router import ServerTarget
+from holdfast.sql.commit_settings import FLAGS_SQL, scan_settings
+
+ROLE_CHECK_SQL: Final = (
+    "select pg_catalog.pg_is_in_recovery(), case when pg_catalog.pg_is_in_recovery() then null "
+    "else pg_catalog.pg_walfile_name(pg_catalog.pg_current_wal_lsn()) end, "
+    "case when pg_catalog.pg_is_in_recovery() then null else pg_catalog.pg_current_wal_lsn() end, " + FLAGS_SQL
+)
+"""One round trip: is it a primary, of which timeline (the first eight digits of the file's name), and how long is its
+log? The last column has the settings that affect commits."""
+
+DEAD_PEER_TIMEOUT_MS: Final = ProxyTimeouts().dead_peer_timeout_ms
+
+_TOO_MANY_CONNECTIONS: Final = "53300"
+TRANSIENT_SQLSTATES: Final = frozenset(("57P01", "57P02", "57P03", _TOO_MANY_CONNECTIONS))
+"""Start-up refusals that pass by themselves: shutting down, crashed, starting, too many connections."""
+
+
+class ServerUnavailableError(Exception):
+    """The server is gone, not ready, or not what the register says: try again."""
+
+    @property
+    def outcome(self) -> ProxyContactResult:
+        """What the failed attempt says of the server."""
+        if isinstance(self.__cause__, TimeoutError):
+            return ProxyContactResult.UNRESPONSIVE
+        return (
+            ProxyContactResult.RESET if isinstance(self.__cause__, ConnectionResetError) else ProxyContactResult.REFUSED
+        )
+
+
+class ServerNotReadyError(ServerUnavailableError):
+    """The server answered: it lives, and is not ready or not what the register says."""
+
+
+class ServerFullError(ServerNotReadyError):
+    """It has as many connections as it may have, or as this user or this database may."""
+
+    def __init__(self, report: m.ErrorReport) -> None:
+        super().__init__(report.text)
+        self.report = report
+
+
+class ServerRefusedError(Exception):
+    """The server answered, and its answer will not change by trying again: the client must be told."""
+
+    def __init__(self, report: m.ErrorReport) -> None:
+        super().__init__(report.text)
+        self.report = report
+
+
+class ServerHandler(Protocol):
+    """Who uses a server connection."""
+
+    def on_server_data(self, data: bytes) -> None:
+        """The server sent bytes."""
+
+    def on_server_lost(self, server: ServerConnection, reason: str) -> None:
+        """The connection is gone."""
+
+    def on_server_backpressure(self, is_backlogged: bool) -> None:
+        """The server reads slowly (True), or has caught up."""
+
+
+class ServerConnection(ServerConnectionBase, asyncio.Protocol):
+    """A connection in set-up (`log_in`, `check_connection`) or in the hands of one `ServerHandler` (`attach`)."""
+
+    def __init__(self, target: ServerTarget) -> None:
+        super().__init__()
+        self.target = target
+        self.user = self.database = ""
+        """What it is logged in as, and to."""
+        self.connected_at_s = time.time()
+        self.is_outdated = False
+        """It is to be closed as soon as nobody uses it."""
+        self.catalog: object = None
+        """The `catalog.Catalog` by which its transactions are rated."""
+        self.has_unverified_state = False
+        """It may have run code that changes session state before the proxy knew of that code."""
+        self.login_notices = b""
+        """The NoticeResponse messages that the server sent during the login."""
+        self.opened_tick = 0
+        """When it was opened, in `replicas.Replicas.moments`."""
+        self.process_id = 0
+        self.cancel_key = b""
+        self.checked_lsn = Lsn(0)
+        """A primary had written its log up to there when the connection was checked."""
+        self.on_end: Callable[[ServerConnection], None] | None = None
+        """Called once, when the connection is over."""
+        self.has_ended = False
+        self._parser = FrameDecoder()
+        self._frames: deque[tuple[int, bytes]] = deque()
+        self._waiter: asyncio.Future[None] | None = None
+        self._shape = b""  # of the statement described last
+        self._dead_peer_detector = DeadPeerDetector()
+        self._dead_peer_timer: asyncio.TimerHandle | None = None
+
+    # asyncio.Protocol
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        """Set the socket up."""
+        self._transport = cast(asyncio.Transport, transport)
+        self.socket = transport.socket if isinstance(transport, SocketTransport) else None
+        self.output = self.socket if self.socket is not None else self._transport
+        sock: socket.socket = transport.get_extra_info("socket")
+        if sock.family in (socket.AF_INET, socket.AF_INET6):
+            sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
+            sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, max(1, DEAD_PEER_TIMEOUT_MS // 2000))
+            sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPINTVL, 1)
+            sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPCNT, max(1, DEAD_PEER_TIMEOUT_MS // 2000))
+            self._check_dead_peer(sock)
+
+    def _check_dead_peer(self, sock: socket.socket) -> None:
+        """Keepalive finds a host that is gone only while nothing is under way."""
+        if self.has_ended or sock.fileno() < 0:
+            return
+        interval_ms = DEAD_PEER_TIMEOUT_MS // (DEAD_PEER_CHECKS - 1)
+        if self._dead_peer_detector.check_dead(
+            sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, TCP_INFO_BYTES), interval_ms
+        ):
+            self.abort("its host acknowledges nothing any more")
+            return
+        loop = asyncio.get_running_loop()
+        self._dead_peer_timer = loop.call_later(interval_ms / 1000, self._check_dead_peer, sock)
+
+    def data_received(self, data: bytes) -> None:
+        """Hand bytes to the session, or collect messages during set-up."""
+        if self._session is not None:
+            self._session.on_server_data(data)
+            return
+        try:
+            buffer, frames = self._parser.feed(data)
+        except ProtocolViolationError as violation:
+            self.abort(str(violation))
+            return
+        self._frames.extend((kind, buffer[start + 5 : end]) for kind, start, end in frames)
+        self._wake()
+
+    def connection_lost(self, exc: Exception | None) -> None:
+        """Tell whoever uses it, and whoever counts it."""
+        self._mark_lost(str(exc) if exc is not None else "the server closed the connection")
+        self.has_ended = True
+        if self._dead_peer_timer is not None:
+            self._dead_peer_timer.cancel()
+        if self.on_end is not None:
+            self.on_end(self)
+
+    def pause_writing(self) -> None:
+        """The server reads slowly."""
+        self.is_write_buffer_full = True
+        if self._session is not None:
+            self._session.on_server_backpressure(True)
+
+    def resume_writing(self) -> None:
+        """The server has caught up."""
+        self.is_write_buffer_full = False
+        if self._session is not None:
+            self._session.on_server_backpressure(False)
+
+    @property
+    def transport(self) -> asyncio.Transport | None:
+        """The connection itself, once it is there."""
+        return self._transport
+
+    # for the session
+
+    def mark_state_unverified(self) -> None:
+        """Have the state of its session verified, and never give the connection to another client."""
+        self.has_unverified_state, self.opened_s = True, -math.inf
+        if self._session is None or self._session is self.idle_handler:
+            self.close()
+        else:
+            self.verify_session()
+
+    def verify_session(self) -> bool:
+        """Ask the client session that uses the connection to verify its state; return whether it has begun to."""
+        verify = getattr(self._session, "verify_if_idle", None)
+        return verify is not None and bool(verify())
+
+    def detach(self) -> None:
+        """From now on nobody uses it: it may be told another session's state (`replay`)."""
+        self._detach_session()
+
+    def write(self, data: bytes) -> None:
+        """Send bytes."""
+        if self._transport is not None:
+            self._transport.write(data)
+
+    def pause_reading(self, pause: bool) -> None:
+        """Stop or go on reading, for a client that reads slowly."""
+        if self._transport is None or self._transport.is_closing():
+            return
+        if pause:
+            self._transport.pause_reading()
+        else:
+            self._transport.resume_reading()
+
+    def close(self) -> None:
+        """End the session in good order: what was written still goes out."""
+        self._detach_session()
+        if self._transport is not None and not self._transport.is_closing():
+            self._transport.write(m.TERMINATE_MESSAGE)
+            self._transport.close()
+
+    def send_terminate(self) -> None:
+        """Let the server end the session once it has done what was asked, and hear of that."""
+        if self._transport is not None and not self._transport.is_closing():
+            self._transport.write(m.TERMINATE_MESSAGE)
+
+    def drop(self) -> None:
+        """Close at once and tell nobody."""
+        self._detach_session()
+        if self._transport is not None:
+            self._transport.abort()
+
+    def abort(self, reason: str) -> None:
+        """Close at once and tell the session now."""
+        if self._transport is not None:
+            self._transport.abort()
+        self._mark_lost(reason)
+
+    def _mark_lost(self, reason: str) -> None:
+        if self._lost_reason is not None:
+            return
+        self._lost_reason = reason
+        self._wake()
+        session: ServerHandler | None = self._session
+        self._detach_session()
+        if session is not None:
+            session.on_server_lost(self, reason)
+
+    def _detach_session(self) -> None:
+        self._session = None
+        if self.socket is not None:
+            self.socket.data_handler, self.socket.data_callback = None, self.data_received
+
+    # set-up
+
+    def _wake(self) -> None:
+        if self._waiter is not None and not self._waiter.done():
+            self._waiter.set_result(None)
+
+    async def _read_message(self, *, keep_notices: bool = False) -> tuple[int, bytes]:
+        """The next message that is no ParameterStatus, notice or notification; raises ServerUnavailable."""
+        while True:
+            while not self._frames:
+                if self._lost_reason is not None:
+                    raise ServerUnavailableError(self._lost_reason)
+                self._waiter = asyncio.get_running_loop().create_future()
+                await self._waiter
+            kind, body = self._frames.popleft()
+            if kind == m.PARAMETER_STATUS:
+                name, value = m.read_parameter_status(body)
+                self.parameters[name] = value
+            elif kind == m.NOTICE and keep_notices:
+                self.login_notices += m.message(kind, body)
+            elif kind not in (m.NOTICE, m.NOTIFICATION):
+                return kind, body
+
+    async def login(self, parameters: dict[str, str], users: UserRegistry) -> None:
+        """Log in; raises ServerUnavailable or ServerRefused."""
+        self.write(m.startup_message(parameters))
+        scram = ScramClient(secrets.token_urlsafe(18), get_channel_binding_data(self._transport))
+        while True:
+            kind, body = await self._read_message(keep_notices=True)
+            if kind == m.READY_FOR_QUERY:
+                return
+            if kind == m.ERROR:
+                report = m.read_error_report(body)
+                if report.sqlstate in TRANSIENT_SQLSTATES:
+                    raise (
+                        ServerFullError(report)
+                        if report.sqlstate == _TOO_MANY_CONNECTIONS
+                        else ServerNotReadyError(report.text)
+                    )
+                raise ServerRefusedError(report)
+            if kind == m.BACKEND_KEY_DATA and len(body) >= 8:
+                self.process_id, self.cancel_key = int.from_bytes(body[:4], "big"), body[4:]
+                self.backend_state.process_id = self.process_id
+            elif kind == m.AUTHENTICATION and len(body) >= 4:
+                self._authenticate(body, scram, parameters["user"], users)
+            else:
+                raise ProtocolViolationError(f"a server sent {kind:#x} during its start-up")
+
+    def _authenticate(self, body: bytes, scram: ScramClient, user: str, users: UserRegistry) -> None:
+        (code,) = struct.unpack_from("!I", body)
+        try:
+            if code == m.AUTH_SASL and (mechanism := scram.choose_mechanism(body[4:].decode("latin-1").split("\0"))):
+                self.write(m.sasl_initial_response(mechanism, scram.build_client_first()))
+            elif code == m.AUTH_SASL_CONTINUE:
+                salt, iterations = scram.handle_server_first(body[4:])
+                self.write(m.message(m.PASSWORD, scram.build_client_final(users.get_keys(user, salt, iterations))))
+            elif code == m.AUTH_SASL_FINAL:
+                scram.verify_server_final(body[4:])
+            elif code != m.AUTH_OK:
+                raise ServerRefusedError(
+                    m.fatal(
+                        "28000",
+                        f"server {self.target.node} asks for a way of logging in that is not supported",
+                        hint="Use scram-sha-256 (or trust) for the proxy's address in the servers' pg_hba.conf.",
+                    )
+                )
+        except KeysMissingError as missing:
+            raise ServerRefusedError(m.fatal("28000", "cannot log in to the server", detail=str(missing))) from missing
+        except AuthenticationError as failed:
+            raise ServerRefusedError(
+                m.fatal("28000", "the server did not prove that it knows the password")
+            ) from failed
+
+    async def check(self) -> None:
+        """Refuse a server that is not what the register says; raises ServerNotReady, ServerUnavailable."""
+        rows, report = await self._execute(m.query(ROLE_CHECK_SQL))
+        if report is not None or len(rows) != 1 or len(rows[0]) != 4:
+            raise ServerNotReadyError(report.text if report is not None else "the server's check has no answer")
+        in_recovery, wal_file, position, settings = rows[0]
+        self.commit_flags = scan_settings(settings or b"")
+        if in_recovery == b"t":
+            if self.target.is_primary:
+                raise ServerNotReadyError(f"{self.target.node} is still a standby")
+        elif not self.target.is_primary:
+            raise ServerNotReadyError(f"{self.target.node} is no standby")
+        elif wal_file is None or int(wal_file[:8], 16) != self.target.epoch:
+            raise ServerNotReadyError(f"{self.target.node} is a primary of another epoch than {self.target.epoch}")
+        elif position is not None:
+            self.checked_lsn = Lsn.parse(position.decode())
+
+    async def replay(self, steps: Sequence[ReplayStep]) -> set[bytes]:
+        """Make this server's session another one; returns the stale statements, which get a placeholder.
+
+        Raises ServerUnavailable, or ServerRefused if a setting cannot be restored.
+        """
+        # Steps after the last statement may leave a failed transaction, in which no placeholder can be prepared.
+        split = max((index + 1 for index, step in enumerate(steps) if step.name is not None), default=0)
+        stale = await self._run_steps(steps[:split]) if split else set()
+        placeholders = [m.close_statement(name) + m.parse(name, PLACEHOLDER) + m.SYNC_MESSAGE for name in stale]
+        await self._run_steps([*map(ReplayStep, placeholders), *steps[split:]])
+        return stale
+
+    async def _run_steps(self, steps: Sequence[ReplayStep]) -> set[bytes]:
+        stale: set[bytes] = set()
+        self.write(b"".join(step.message for step in steps))
+        for step in steps:
+            _, report = await self._read_result()
+            if step.name is not None and step.shape and step.shape != self._shape:
+                stale.add(step.name)
+            if report is None or step.may_fail:
+                continue
+            if step.name is None:
+                raise ServerRefusedError(
+                    m.fatal(
+                        ADMIN_SHUTDOWN,
+                        "the server connection was lost, and the session's settings cannot be restored on another",
+                        detail=report.text,
+                        hint="Connect again.",
+                    )
+                )
+            stale.add(step.name)
+        return stale
+
+    async def query(self, sql: str, *values: str) -> list[list[bytes | None]]:
+        """Ask a question of the proxy's own; returns the rows. Raises ServerUnavailable, also for an error."""
+        rows, report = await self._execute(m.extended_query(sql, values) if values else m.query(sql))
+        if report is not None:
+            raise ServerNotReadyError(report.text)
+        return rows
+
+    async def _execute(self, message: bytes) -> tuple[list[list[bytes | None]], m.ErrorReport | None]:
+        """Send something that ends in one ReadyForQuery; returns the rows, and the error if there was one."""
+        self.write(message)
+        return await self._read_result()
+
+    async def _read_result(self) -> tuple[list[list[bytes | None]], m.ErrorReport | None]:
+        rows: list[list[bytes | None]] = []
+        report: m.ErrorReport | None = None
+        parameters = b""
+        while True:
+            kind, body = await self._read_message()
+            if kind == m.READY_FOR_QUERY:
+                self.status = body[0]
+                return rows, report
+            if kind == m.DATA_ROW:
+                rows.append(m.read_data_row(body))
+            elif kind == m.PARAMETER_DESCRIPTION:
+                parameters = body
+            elif parameters and kind in (m.ROW_DESCRIPTION, m.NO_DATA):
+                self._shape = compute_shape(parameters, body)
+            elif kind == m.ERROR:
+                report = m.read_error_report(body)
+                if report.is_fatal:
+                    self.drop()  # it closes the connection, too, maybe not in this moment
+                    raise ServerNotReadyError(report.text)
+
+
+async def _connect(reactor: Reactor, target: ServerTarget) -> socket.socket:
+    """A connection to log in on, encrypted if that is wished; raises OSError."""
+    sock = await _open_socket(target)
+    if target.tls is None or sock.family == socket.AF_UNIX:
+        return sock
+    return await negotiate_server_tls(reactor, sock, target.tls, target.host)
+
+
+async def _open_socket(target: ServerTarget) -> socket.socket:
+    """By the server's Unix socket, if it is named and answers, else at its address; raises OSError."""
+    if target.socket_dir:
+        sock = connect_unix(f"{target.socket_dir}/.s.PGSQL.{target.port}")
+        if sock is not None:
+            return sock
+    return await connect(target.host, target.port)
+
+
+async def log_in(
+    reactor: Reactor, target: ServerTarget, parameters: dict[str, str], users: UserRegistry, connect_timeout_ms: int
+) -> ServerConnection:
+    """Connect and log in, and do not `check` yet; raises ServerUnavailable or ServerRefused."""
+    connection = ServerConnection(target)
+    connection.user = parameters["user"]
+    connection.database = parameters.get("database") or connection.user
+    async with _drop_on_failure(connection, connect_timeout_ms):
+        SocketTransport(reactor, await _connect(reactor, target), connection, WRITE_BUFFER_BYTES)
+        await connection.login(parameters, users)
+        connection.backend_state.application_name = parameters.get("application_name", "")
+    return connection
+
+
+async def check_connection(connection: ServerConnection, connect_timeout_ms: int) -> ServerConnection:
+    """The connection, if its server is what the register says; raises ServerUnavailable."""
+    async with _drop_on_failure(connection, connect_timeout_ms):
+        await connection.check()
+    return connection
+
+
+@asynccontextmanager
+async def _drop_on_failure(connection: ServerConnection, timeout_ms: int) -> AsyncIterator[None]:
+    target = connection.target
+    try:
+        async with asyncio.timeout(timeout_ms / 1000):
+            yield
+    except (OSError, TimeoutError, ProtocolViolationError) as error:
+        connection.drop()
+        reason = str(error) or f"no answer within {timeout_ms} ms"
+        raise ServerUnavailableError(f"{target.node} at {target.host}:{target.port}: {reason}") from error
+    except BaseException:
+        connection.drop()
+        raise
+
+
+async def send_cancel(target: ServerTarget, process_id: int, secret: bytes, connect_timeout_ms: int) -> bool:
+    """Ask a server to cancel what one of its sessions runs; whether it is known to have been told."""
+    try:
+        async with asyncio.timeout(connect_timeout_ms / 1000):
+            reader, writer = await asyncio.open_connection(sock=await _open_socket(target))
+            try:
+                writer.write(m.cancel_request(process_id, secret))
+                await reader.read()
+            finally:
+                writer.close()
+    except (OSError, TimeoutError):
+        return False
+    return True

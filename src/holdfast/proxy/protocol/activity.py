@@ -1,0 +1,121 @@
+"""The statements of a session that are not verified yet, and the schedule for reading a database's catalog.
+
+PostgreSQL does not announce catalog changes, and a query after every transaction would double the cost of short ones.
+The catalog version is therefore read after each transaction with an infrequent statement, within a budget, and
+otherwise at a fixed interval. Times are in seconds on the caller's monotonic clock.
+"""
+
+from __future__ import annotations
+
+import math
+from typing import Final
+
+from holdfast.pgwire import headers
+from holdfast.proxy.protocol.hazards import NO_HAZARDS, Hazards, ObjectUsage
+
+CHECKS_PER_S: Final = 20
+CHECKS_BURST: Final = 200
+OBJECTS_PER_CHECK: Final = 5000
+"""A larger catalog is read proportionally less often."""
+_HALF_LIFE_S: Final = 5
+_HALVED: Final = bytes(count // 2 for count in range(256))
+
+# C constants in the compiled module, hence without annotations.
+_FREQUENT = 50
+_TEXTS_BYTES_MAX = 16384
+
+
+class CatalogCheckSchedule:
+    """The part of a database's `proxy.catalog.Catalog` that every transaction consults."""
+
+    def __init__(self, interval_s: float) -> None:
+        self.hazards: Hazards = NO_HAZARDS
+        self.has_hazards = False
+        self.due_s = -math.inf
+        """Time from which any transaction is followed by a check."""
+        self.budget_available_s = -math.inf
+        """Time from which the budget allows a check after an infrequent statement."""
+        self.counts = bytearray(headers.SHAPE_BUCKETS)
+        """Recent executions by `heads.hash_shape`."""
+        self.samples: dict[int, bytes] = {}
+        """One text of each shape that has been frequent."""
+        self.last_skipped_s = -math.inf
+        """Time of the last infrequent statement for which the budget allowed no check."""
+        self.cost = 1.0
+        self._interval_s = interval_s
+        self._halved_s = -math.inf
+
+    def charge(self, now_s: float) -> None:
+        """Account for a check that begins now."""
+        self.due_s = now_s + self._interval_s * self.cost
+        spent_s = max(self.budget_available_s, now_s - CHECKS_BURST / CHECKS_PER_S)
+        self.budget_available_s = min(spent_s, now_s) + self.cost / CHECKS_PER_S
+        if now_s - self._halved_s >= _HALF_LIFE_S:
+            self.counts = self.counts.translate(_HALVED)
+            self._halved_s = now_s
+
+
+class UnverifiedStatements:
+    """The statements that a session has sent since its state was last known."""
+
+    __slots__ = ("_bytes", "_schedule", "is_infrequent", "needs_review", "texts", "usage")
+
+    def __init__(self, schedule: CatalogCheckSchedule) -> None:
+        self._schedule = schedule
+        self._bytes = 0
+        self.texts: list[bytes] = []
+        self.usage: ObjectUsage | None = None
+        """The summary of earlier texts of a long transaction."""
+        self.is_infrequent = False
+        self.needs_review = False
+        """The end of the transaction must be handled on the general path."""
+
+    def add(self, sql: bytes) -> None:
+        """Record a text that is sent to the server."""
+        if self._bytes > _TEXTS_BYTES_MAX:
+            self.usage, self.texts, self._bytes, self.needs_review = self.summarize(), [], 0, True
+        self.texts.append(sql)
+        self._bytes += len(sql) + 1
+        counts, shape = self._schedule.counts, headers.hash_shape(sql, 0)
+        count = counts[shape]
+        if count < 255:
+            counts[shape] = count + 1
+            if count < _FREQUENT:
+                self.is_infrequent = True
+                if sql.lower().find(b"pg_settings") >= 0:  # an UPDATE of this view is a SET
+                    counts[shape], self.needs_review = 0, True
+            elif count == _FREQUENT:
+                self._schedule.samples[shape] = sql[:_TEXTS_BYTES_MAX]
+
+    def is_check_due(self, now_s: float) -> bool:
+        """Return whether the catalog version is to be read after this transaction."""
+        return now_s >= self._schedule.due_s or (self.is_infrequent and now_s >= self._schedule.budget_available_s)
+
+    def try_discard(self, now_s: float) -> bool:
+        """Forget a finished transaction of the fast path; return False instead if it may need verification."""
+        schedule = self._schedule
+        if (
+            self.needs_review
+            or now_s >= schedule.due_s
+            or (self.is_infrequent and now_s >= schedule.budget_available_s)
+        ):
+            return False
+        if schedule.has_hazards and any(map(schedule.hazards.is_named_in, self.texts)):
+            return False
+        if self.is_infrequent:
+            schedule.last_skipped_s = now_s
+        del self.texts[:]
+        self._bytes, self.is_infrequent = 0, False
+        return True
+
+    def summarize(self) -> ObjectUsage:
+        """Rate the recorded texts against the catalog as it is known now."""
+        usage = self.usage or ObjectUsage()
+        for text in set(self.texts):
+            usage.add(text, self._schedule.hazards)
+        return usage
+
+    def clear(self) -> None:
+        """Forget the recorded texts."""
+        self.usage, self.texts, self._bytes = None, [], 0
+        self.is_infrequent = self.needs_review = False

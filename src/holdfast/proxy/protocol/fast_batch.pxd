@@ -1,0 +1,86 @@
+# Types for compiling flight.py with Cython (tools/compile.py); the module itself is plain Python.
+
+cimport cython
+
+from holdfast.pgwire cimport headers
+
+
+cdef bytes _TRANSITION_TABLE
+cdef bytes _SIMPLE
+cdef bytes _SELECT
+cdef int _QUERY
+cdef int _SYNC
+cdef int _DATA_ROW
+cdef int _IDLE
+cdef int _IN_TRANSACTION
+cdef Py_ssize_t _HEADER_BYTES
+cdef Py_ssize_t _BATCH_BYTES_MAX
+cdef int _UNSUPPORTED
+cdef int _STAY
+cdef int _NEXT
+cdef int _COMPLETE
+cdef int _COMPLETE_NEXT
+cdef int _READY
+cdef bytes _RANKS
+cdef tuple _REQUEST_STATES
+cdef int _SYNC_RANK
+cdef int _PARSE
+cdef int _BIND
+cdef int _DESCRIBE
+cdef int _PORTAL
+
+@cython.locals(lowered=bytes)
+cpdef bint is_plain(bytes text) except -1
+
+
+@cython.final
+cdef class FastBatch:
+    cdef public bytes data
+    cdef public bint is_done
+    cdef public int status
+    cdef public bint has_uncommitted_effects
+    cdef public bint is_simple
+    cdef public Py_ssize_t parse_end
+    cdef public Py_ssize_t bind_start
+    cdef public Py_ssize_t bind_end
+    cdef public bytes name
+    cdef public bytes portal
+    cdef public bytes parse
+    cdef public bint is_parse_recorded
+    cdef public bytes shared_name
+    cdef public bytes sql
+    cdef bytes _request_states
+    cdef bytes _parsed_name
+    cdef bytes _parsed_sql
+    cdef bytes _bound_name
+    cdef bytes _plain_sql
+    cdef Py_ssize_t _request_index
+    cdef list _forwarded
+    cdef bytes _partial_message
+
+    @cython.locals(size=Py_ssize_t, kind=int, length="long long")
+    cpdef bint try_begin(self, bytes data, dict texts) except -1
+
+    @cython.locals(position=Py_ssize_t, end=Py_ssize_t, rank=int, previous_rank=int, rank_mask=int, kind=int, length="long long")
+    cdef bint _try_begin_extended(self, bytes data, Py_ssize_t size, dict texts) except -1
+
+    @cython.locals(body=Py_ssize_t, name_end=Py_ssize_t, sql_end=Py_ssize_t, portal_end=Py_ssize_t, name=bytes, sql=bytes)
+    cdef bint _accept_message(self, int kind, bytes data, Py_ssize_t start, Py_ssize_t end, dict texts) except -1
+
+    cpdef reset(self)
+
+    @cython.locals(
+        size=Py_ssize_t, index=Py_ssize_t, position=Py_ssize_t, end=Py_ssize_t, non_row_count=Py_ssize_t, body=Py_ssize_t,
+        kind=int, length="long long", step=int, states=bytes, state=Py_ssize_t,
+    )
+    cpdef bytes process_response(self, bytes data)
+
+    cdef bint _is_plain_completion(self, bytes data, Py_ssize_t body, Py_ssize_t end) except -1
+
+    cdef bint _only_ends_transaction(self, bytes tag) except -1
+
+    @cython.locals(status=int)
+    cdef bytes _handle_ready(self, bytes data, Py_ssize_t position, Py_ssize_t size)
+
+    @cython.locals(start=Py_ssize_t, end=Py_ssize_t, kind=int, length="long long")
+    cdef _save_progress(self, bytes data, Py_ssize_t position, Py_ssize_t non_row_count)

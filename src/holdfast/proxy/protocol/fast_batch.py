@@ -1,0 +1,365 @@
+"""The common batches of a client, recognised at a glance, and their answers, walked by their headers.
+
+The full way follows every message of both sides (`requests`, `owed`, `replies`). Nearly all traffic needs less: one
+Query, or Parse, Bind, Describe, Execute and a Sync, that is answered well and changes nothing that its session keeps.
+Such a batch is remembered as it is while it is *in flight*. Whatever is out of the ordinary in it or in its answer is
+left alone here, and a flight that is under way can be told to the full way at any moment as if it had always been
+there (`told`): the full way is the specification, this is what may be left out of it.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator, Mapping
+from functools import lru_cache
+from typing import Final
+
+from holdfast.pgwire import headers
+from holdfast.pgwire import messages as m
+from holdfast.pgwire.frames import BUFFERED_BYTES_MAX, FRAME_BYTES_MAX, HEADER_BYTES
+from holdfast.proxy.protocol.proxy_commands import SETTING_PREFIX_BYTES
+from holdfast.sql.effects import PLAIN_TAGS, mentions_execute, mentions_temp
+
+BATCH_BYTES_MAX: Final = 16 * 1024
+"""A batch that is larger costs so much elsewhere that the full way is not felt."""
+
+_END_TAGS: Final = (b"COMMIT\0", b"ROLLBACK\0")
+_END_KEYWORDS: Final = (b"commit", b"end", b"rollback", b"abort")
+
+_WORD_BYTES: Final = 8
+_CHAIN_BYTES_MIN: Final = len("end and chain")
+
+_NEVER_PLAIN: Final = re.compile(
+    rb"advisory|set_config|deallocate|database|holdfast:\s*class|holdfast_class|snapshot\s*+(?:e?'|[$/-])|"
+    rb"setseed|currval|lastval|" + re.escape(SETTING_PREFIX_BYTES)
+)
+
+# Constants of C where this is compiled, so without annotations.
+_QUERY = m.QUERY
+_SYNC = m.SYNC
+_DATA_ROW = m.DATA_ROW
+_IDLE = m.IDLE
+_IN_TRANSACTION = m.IN_TRANSACTION
+_HEADER_BYTES = HEADER_BYTES
+_BATCH_BYTES_MAX = BATCH_BYTES_MAX
+_UNSUPPORTED = 255
+_STAY = 0
+_NEXT = 1
+_COMPLETE = 2
+_COMPLETE_NEXT = 3
+_READY = 4
+
+_TRANSITIONS: Final[Mapping[int, Mapping[int, int]]] = {
+    m.QUERY: {
+        m.DATA_ROW: _STAY,
+        m.ROW_DESCRIPTION: _STAY,
+        m.EMPTY_QUERY: _STAY,
+        m.COMMAND_COMPLETE: _COMPLETE,
+        m.READY_FOR_QUERY: _READY,
+    },
+    m.PARSE: {m.PARSE_COMPLETE: _NEXT},
+    m.BIND: {m.BIND_COMPLETE: _NEXT},
+    m.DESCRIBE: {m.PARAMETER_DESCRIPTION: _STAY, m.ROW_DESCRIPTION: _NEXT, m.NO_DATA: _NEXT},
+    m.EXECUTE: {
+        m.DATA_ROW: _STAY,
+        m.EMPTY_QUERY: _NEXT,
+        m.PORTAL_SUSPENDED: _NEXT,
+        m.COMMAND_COMPLETE: _COMPLETE_NEXT,
+    },
+    m.SYNC: {m.READY_FOR_QUERY: _READY},
+}
+"""What is being answered → what the server may say → how it goes on; the ordinary part of `owed.TABLE`."""
+
+_STATES: Final = {kind: number << 8 for number, kind in enumerate(_TRANSITIONS)}
+_TRANSITION_TABLE = bytes(
+    transitions.get(kind, _UNSUPPORTED) for transitions in _TRANSITIONS.values() for kind in range(256)
+)
+"""The same at one look: what is being answered (`_STATES`) plus what the server says → how it goes on."""
+
+_HEADER_ONLY: Final = frozenset((m.DATA_ROW, m.ROW_DESCRIPTION, m.PARAMETER_DESCRIPTION))
+"""Nobody looks into these, so that of those that were passed on only the head is remembered."""
+_ROW: Final = m.message(m.DATA_ROW)
+_ORDER: Final = (m.PARSE, m.BIND, m.DESCRIBE, m.EXECUTE, m.SYNC)
+_RANKS = bytes(_ORDER.index(kind) + 1 if kind in _ORDER else 0 for kind in range(256))
+"""Type of a message → its place in a batch, from 1 on; 0: in none of a common kind."""
+_SYNC_RANK = 5
+_REQUEST_STATES = tuple(
+    bytes(_STATES[k] >> 8 for i, k in enumerate(_ORDER) if rank_mask >> i + 1 & 1) for rank_mask in range(64)
+)
+"""Places in a batch that are taken (bits) → what is to be answered, one after the other."""
+_PARSE = m.PARSE
+_BIND = m.BIND
+_DESCRIBE = m.DESCRIBE
+_PORTAL = ord("P")
+_SIMPLE = bytes((_STATES[m.QUERY] >> 8,))
+_SELECT = b"SELECT"
+"""The most common one of `PLAIN_TAGS`."""
+
+
+def is_plain(text: bytes) -> bool:
+    """Whether a statement that ends with a plain tag surely leaves nothing behind (`effects.may_have_effect`).
+
+    And it needs no translation on a shared connection (`sharing`), is not meant for the proxy (`own`), and wants no
+    database for itself (`databases`), nor a class of traffic (`named`), nor one server (`prerequisites`).
+    """
+    if not headers.may_contain_keyword(text):
+        return True
+    lowered = text.lower()
+    if _NEVER_PLAIN.search(lowered) is not None:
+        return False
+    return not (mentions_execute(lowered) or mentions_temp(lowered))
+
+
+_is_plain_cached = lru_cache(maxsize=512)(is_plain)
+"""Of prepared statements, whose texts come again and again."""
+
+
+class FastBatch:
+    """One session's batch under way, if there is one, and how far its answer has come."""
+
+    __slots__ = (
+        "_bound_name",
+        "_forwarded",
+        "_parsed_name",
+        "_parsed_sql",
+        "_partial_message",
+        "_plain_sql",
+        "_request_index",
+        "_request_states",
+        "bind_end",
+        "bind_start",
+        "data",
+        "has_uncommitted_effects",
+        "is_done",
+        "is_parse_recorded",
+        "is_simple",
+        "name",
+        "parse",
+        "parse_end",
+        "portal",
+        "shared_name",
+        "sql",
+        "status",
+    )
+
+    def __init__(self) -> None:
+        self.data = b""
+        """What the client sent; empty while nothing is under way."""
+        self.is_done = False
+        """The answer is complete."""
+        self.status = m.IDLE
+        """Of the ReadyForQuery that completed it."""
+        self.has_uncommitted_effects = False
+        """The open transaction changed something of the session: its end is not for us."""
+        self.is_simple = False
+        """The batch is a Query."""
+        self.parse_end = 0
+        """The batch begins with a Parse that ends here; 0: it does not."""
+        self.bind_start = 0
+        self.bind_end = 0
+        """Where the Bind is; ``bind_end`` is 0 if there is none."""
+        self.name = b""
+        """The statement that is parsed or bound."""
+        self.portal = b""
+        """The portal that is bound."""
+        self.parse = b""
+        """The last Parse that a batch of a common kind began with; while ``parse_end`` is not 0, it is this batch's."""
+        self.is_parse_recorded = False
+        """The session has the statement of ``parse`` by that very message already; said when the answer is complete."""
+        self._parsed_name = self._parsed_sql = b""
+        self._bound_name = self._plain_sql = b""
+        self.shared_name = b""
+        """What the statement that is bound is called on a shared connection."""
+        self.sql = b""
+        """The text of the statement that is parsed or bound."""
+        self._request_states = b""
+        self._request_index = 0
+        self._forwarded: list[bytes] = []
+        self._partial_message = b""
+
+    def try_begin(self, data: bytes, texts: dict[bytes, bytes]) -> bool:
+        """Whether ``data`` is one whole batch of a common kind; ``texts`` are those of prepared statements."""
+        size = len(data)
+        if size <= _HEADER_BYTES or size > _BATCH_BYTES_MAX:
+            return False
+        kind, length = headers.read_header(data, 0)
+        self.is_simple = kind == _QUERY
+        if self.is_simple:
+            if length != size - 1 or not is_plain(data):
+                return False
+            self._request_states = _SIMPLE
+            self.parse_end = self.bind_end = 0
+        elif not self._try_begin_extended(data, size, texts):
+            return False
+        self.data = data
+        self.is_done = False
+        self._request_index = 0
+        return True
+
+    def _try_begin_extended(self, data: bytes, size: int, texts: dict[bytes, bytes]) -> bool:
+        self.bind_start = self.bind_end = self.parse_end = position = rank = rank_mask = 0
+        if self.parse and data.startswith(self.parse):  # most clients say the same again
+            self.name, self.sql, self.parse_end = self._parsed_name, self._parsed_sql, len(self.parse)
+            position, rank, rank_mask = self.parse_end, 1, 2
+        while rank != _SYNC_RANK:
+            if size - position < _HEADER_BYTES:
+                return False
+            kind, length = headers.read_header(data, position)
+            end = position + 1 + length
+            previous_rank, rank = rank, _RANKS[kind]
+            if end > size or length < 4 or rank <= previous_rank:
+                return False
+            if rank != _SYNC_RANK and not self._accept_message(kind, data, position, end, texts):
+                return False
+            rank_mask |= 1 << rank
+            position = end
+        self._request_states = _REQUEST_STATES[rank_mask]
+        return position == size and len(self._request_states) > 1
+
+    def _accept_message(self, kind: int, data: bytes, start: int, end: int, texts: dict[bytes, bytes]) -> bool:
+        """One message before the Sync; what it names is kept."""
+        body = start + _HEADER_BYTES
+        if kind == _BIND:
+            portal_end = headers.find(data, b"\0", body, end)
+            name_end = headers.find(data, b"\0", portal_end + 1, end)
+            if portal_end < 0 or name_end < 0:
+                return False
+            name = headers.slice_bytes(data, portal_end + 1, name_end)
+            self.portal, self.bind_start, self.bind_end = headers.slice_bytes(data, body, portal_end), start, end
+            if self.parse_end:
+                return name == self.name
+            if name == self._bound_name:
+                name = self._bound_name  # whose hash is known
+            sql = texts.get(name)
+            if sql is None:
+                return False
+            self.name = self._bound_name = name
+            self.sql = sql
+            if sql is not self._plain_sql:
+                if not _is_plain_cached(sql):
+                    return False
+                self._plain_sql = sql
+            return True
+        if kind == _PARSE:
+            name_end = headers.find(data, b"\0", body, end)
+            sql_end = headers.find(data, b"\0", name_end + 1, end)
+            if name_end < 0 or sql_end < 0:
+                return False
+            self.name, self.sql, self.parse_end = data[body:name_end], data[name_end + 1 : sql_end], end
+            if not _is_plain_cached(self.sql):
+                return False
+            self.parse, self._parsed_name, self._parsed_sql = data[start:end], self.name, self.sql
+            return True
+        if kind == _DESCRIBE:
+            return self.bind_end > 0 and end > body and data[body] == _PORTAL
+        if not self.portal:
+            return self.bind_end > 0 and end > body and data[body] == 0
+        return self.bind_end > 0 and data.startswith(self.portal + b"\0", body, end)
+
+    @property
+    def text(self) -> bytes:
+        """The text of the statement."""
+        return self.data[_HEADER_BYTES:-1] if self.is_simple else self.sql
+
+    @property
+    def is_response_unsent(self) -> bool:
+        """Whether the client has got nothing of the answer."""
+        return self._request_index == 0 and not self._forwarded
+
+    def reset(self) -> None:
+        """Nothing is under way any more."""
+        self.data = b""
+        if self._forwarded:
+            self._forwarded = []
+        self._partial_message = b""
+
+    def process_response(self, data: bytes) -> bytes | None:
+        """What the client gets of these bytes of the server: whole messages.
+
+        None: they are not ordinary, and nothing was taken of them; what was before is in `told`.
+        """
+        if self._partial_message:
+            data = self._partial_message + data
+        size = len(data)
+        states, index = self._request_states, self._request_index
+        state = states[index] << 8
+        position = non_row_count = 0
+        while size - position >= _HEADER_BYTES:
+            kind, length = headers.read_header(data, position)
+            end = position + 1 + length
+            if end > size:
+                if length > BUFFERED_BYTES_MAX or length > FRAME_BYTES_MAX:
+                    return None
+                break
+            step = _TRANSITION_TABLE[state + kind]
+            if step == _UNSUPPORTED or length < 4:
+                return None
+            if kind != _DATA_ROW:
+                non_row_count += 1
+                if step >= _COMPLETE:
+                    if step == _READY:
+                        return self._handle_ready(data, position, size)
+                    body = position + _HEADER_BYTES
+                    if not (headers.has_prefix_at(data, _SELECT, body) or self._is_plain_completion(data, body, end)):
+                        return None
+                if step & _NEXT:
+                    index += 1
+                    state = states[index] << 8
+            position = end
+        self._save_progress(data, position, non_row_count)
+        self._request_index = index
+        return data[:position]
+
+    def _is_plain_completion(self, data: bytes, body: int, end: int) -> bool:
+        return data.startswith(PLAIN_TAGS, body) or self._only_ends_transaction(data[body:end])
+
+    def _only_ends_transaction(self, tag: bytes) -> bool:
+        """Whether a tag is that of a lone COMMIT or ROLLBACK which decides about nothing that the session keeps."""
+        text = self.text
+        is_end = tag in _END_TAGS and text[:_WORD_BYTES].lower().startswith(_END_KEYWORDS)
+        if len(text) >= _CHAIN_BYTES_MIN and b"chain" in text.lower():
+            return False  # the status would not show that a transaction has ended
+        return is_end and not self.has_uncommitted_effects and text.find(b";", 0, -1) < 0
+
+    def _handle_ready(self, data: bytes, position: int, size: int) -> bytes | None:
+        if size != position + _HEADER_BYTES + 1:
+            return None
+        status = data[position + _HEADER_BYTES]
+        if status not in (_IDLE, _IN_TRANSACTION):
+            return None
+        self.status = status
+        self.is_done = True
+        return data
+
+    def _save_progress(self, data: bytes, position: int, non_row_count: int) -> None:
+        """The answer goes on: remember what was passed on, and what cannot be passed on yet."""
+        self._partial_message = data[position:]
+        if not non_row_count:
+            if position and (not self._forwarded or self._forwarded[-1] is not _ROW):
+                self._forwarded.append(_ROW)
+            return
+        start = 0
+        while start < position:
+            kind, length = headers.read_header(data, start)
+            end = start + 1 + length
+            if kind == _DATA_ROW:
+                if not self._forwarded or self._forwarded[-1] is not _ROW:
+                    self._forwarded.append(_ROW)
+            else:
+                self._forwarded.append(m.message(kind) if kind in _HEADER_ONLY else data[start:end])
+            start = end
+
+    def export_progress(self) -> tuple[Iterator[tuple[int, int, int]], bytes, bytes]:
+        """For the full way: the batch's messages (type, start, end), what was seen of the answer (messages that
+        nobody looks into without their bodies), and the beginning of a message that was not passed on.
+        """
+        return iter_messages(self.data), b"".join(self._forwarded), self._partial_message
+
+
+def iter_messages(data: bytes) -> Iterator[tuple[int, int, int]]:
+    """Type, start and end of one after the other, where only the last may be cut."""
+    start = 0
+    while start < len(data):
+        kind, length = headers.read_header(data, start)
+        yield kind, start, start + 1 + length
+        start += 1 + length

@@ -1,0 +1,188 @@
+"""What a client says to the proxy in SQL: ``SHOW holdfast.lsn``, ``SET holdfast.route`` and ``SET holdfast.wait_for``.
+
+PostgreSQL takes any setting whose name has a dot in it, so that a SET goes to the server like every other, and the
+session's state says what is in force, also after a rollback. ``SHOW holdfast.lsn`` goes there as the question that it
+stands for: the answer comes from the server that has the session's writes. A wrong value is refused by the server, too:
+in any protocol, and in a transaction as every error is.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from functools import lru_cache
+from typing import Final
+
+from holdfast.model.lsn import Lsn
+from holdfast.pgwire import messages as m
+from holdfast.pgwire.frames import HEADER_BYTES, Frame
+from holdfast.sql.lexer import Statement, TokenKind, split_statements
+
+SETTING_PREFIX: Final = "holdfast."
+ROUTE: Final = "holdfast.route"
+WAIT_FOR: Final = "holdfast.wait_for"
+TRAFFIC_CLASS: Final = "holdfast.class"
+AUTO: Final = "auto"
+ROUTES: Final = ("primary", AUTO)
+SETTING_PREFIX_BYTES: Final = SETTING_PREFIX.encode()
+"""Is in every text that may be meant for the proxy, in whatever case."""
+
+LSN_SQL: Final = (
+    b"SELECT ('x' || pg_catalog.left(pg_catalog.pg_walfile_name(pg_catalog.pg_current_wal_insert_lsn()), 8))"
+    b"::pg_catalog.bit(32)::pg_catalog.int4::pg_catalog.text || ':' || "
+    b'pg_catalog.pg_current_wal_insert_lsn()::pg_catalog.text AS "holdfast.lsn"'
+)
+"""The epoch, which is the timeline, and how far the log is."""
+_TEXT_BYTES_MAX: Final = 256
+_MESSAGE_BYTES_MAX: Final = 2 * _TEXT_BYTES_MAX
+_SQL_MESSAGES: Final = frozenset((m.QUERY, m.PARSE))
+_LSN: Final = "lsn"
+
+
+def rewrite_sql(sql: bytes) -> bytes | None:
+    """What goes to the server in place of a text that is meant for the proxy; None: the text itself."""
+    if len(sql) > _TEXT_BYTES_MAX or SETTING_PREFIX_BYTES not in sql.lower():
+        return None
+    return _rewrite_cached(sql)
+
+
+@lru_cache(maxsize=256)
+def _rewrite_cached(sql: bytes) -> bytes | None:
+    statements = split_statements(sql)
+    if len(statements) != 1:
+        return None
+    statement = statements[0]
+    first = statement.word(0)
+    if first == "show" and _read_setting_name(statement, 1) == SETTING_PREFIX + _LSN and len(statement.tokens) == 4:
+        return LSN_SQL
+    if first != "set":
+        return None
+    is_local, position = statement.word(1) == "local", 2 if statement.word(1) in ("local", "session") else 1
+    name = _read_setting_name(statement, position)
+    if not name.startswith(SETTING_PREFIX):
+        return None
+    problem = _validate_setting(name, parse_setting_value(statement), is_local=is_local)
+    return _build_error_statement(*problem) if problem is not None else None
+
+
+def is_setting_command(data: bytes) -> bool:
+    """Whether the bytes are one simple Query that only sets, resets or shows a setting, the proxy's or another."""
+    if not data.startswith(b"Q") or len(data) > _MESSAGE_BYTES_MAX or int.from_bytes(data[1:5], "big") != len(data) - 1:
+        return False
+    statements = split_statements(data[HEADER_BYTES:-1])
+    return len(statements) == 1 and statements[0].word(0) in ("set", "reset", "show")
+
+
+def _read_setting_name(statement: Statement, position: int) -> str:
+    is_dotted = position + 1 < len(statement.tokens) and statement.tokens[position + 1] == (TokenKind.SYMBOL, ".")
+    return f"{statement.name(position)}.{statement.name(position + 2)}".lower() if is_dotted else ""
+
+
+def _validate_setting(name: str, value: str | None, *, is_local: bool) -> tuple[str, str] | None:
+    """What is wrong with a SET, and how it is right."""
+    if name == TRAFFIC_CLASS:
+        return f"{name} cannot be set after connection start", f"Connect with options='-c {name}=NAME'."
+    if name not in (ROUTE, WAIT_FOR):
+        return f'unrecognized configuration parameter "{name}"', f"There are {ROUTE} and {WAIT_FOR}."
+    if is_local:
+        return f"{name} cannot be set for a transaction alone", f"Write SET {name}."
+    if value is None:
+        return None
+    if name == ROUTE and value not in ROUTES:
+        return f'invalid value for parameter "{name}": "{value}"', f"It may be {' or '.join(ROUTES)}."
+    if name == WAIT_FOR and value and parse_lsn_token(value) is None:
+        return f'invalid value for parameter "{name}": "{value}"', "It is what SHOW holdfast.lsn says, or empty."
+    return None
+
+
+def _build_error_statement(text: str, hint: str) -> bytes:
+    """A statement that fails with these words: invalid_parameter_value."""
+    escaped = [part.replace("'", "''").replace("$", "") for part in (text, hint)]
+    options = f"ERRCODE = '22023', MESSAGE = '{escaped[0]}', HINT = '{escaped[1]}'"
+    return f"DO $holdfast$ BEGIN RAISE EXCEPTION USING {options}; END $holdfast$".encode("latin-1")
+
+
+def parse_setting_value(statement: Statement) -> str | None:
+    """What a setting is set to, by SET or by ``set_config`` with plain arguments; None for DEFAULT."""
+    if statement.word(0) == "select":
+        texts = [token.text for token in statement.tokens if token.kind is TokenKind.STRING]
+        return texts[1] if len(texts) > 1 else None
+    last = statement.tokens[-1]
+    return None if last == (TokenKind.WORD, "default") else last.text
+
+
+def get_proxy_setting(proxy_settings: Mapping[str, str], name: str) -> str:
+    """The value of one of the session's settings for the proxy (`SessionState.own`); empty if it has none."""
+    sql = proxy_settings.get(name)
+    if sql is None:
+        return ""
+    statements = split_statements(sql.encode("latin-1"))
+    return (parse_setting_value(statements[0]) or "").strip() if statements else ""
+
+
+def parse_lsn_token(text: str) -> tuple[int, Lsn] | None:
+    """The epoch and the position in what ``SHOW holdfast.lsn`` said; None if it did not say that."""
+    epoch, _, lsn = text.strip().partition(":")
+    if not (epoch.isascii() and epoch.isdigit()):
+        return None
+    try:
+        return int(epoch), Lsn.parse(lsn)
+    except ValueError:
+        return None
+
+
+def get_wait_for_token(proxy_settings: Mapping[str, str], parameters: Mapping[str, str]) -> tuple[int, Lsn] | None:
+    """Return the epoch and LSN of a session's ``holdfast.wait_for``, from SET or else from its startup parameters."""
+    if WAIT_FOR in proxy_settings:
+        return parse_lsn_token(get_proxy_setting(proxy_settings, WAIT_FOR))
+    return (
+        parse_lsn_token(get_startup_setting(parameters, WAIT_FOR))
+        if "options" in parameters or WAIT_FOR in parameters
+        else None
+    )
+
+
+def rewrite_messages(buffer: bytes, frames: list[Frame]) -> tuple[bytes, list[Frame]]:
+    """The client's messages, with those in place that go to the server instead of what is meant for the proxy."""
+    if not any(kind in _SQL_MESSAGES and end - start <= _MESSAGE_BYTES_MAX for kind, start, end in frames):
+        return buffer, frames
+    if SETTING_PREFIX_BYTES not in buffer.lower():
+        return buffer, frames
+    parts: list[bytes] = []
+    new_frames: list[Frame] = []
+    position = 0
+    for kind, start, end in frames:
+        part = buffer[start:end]
+        if kind == m.QUERY:
+            replacement = rewrite_sql(part[HEADER_BYTES:-1])
+            part = part if replacement is None else m.query(replacement)
+        elif kind == m.PARSE and part.count(b"\0", HEADER_BYTES) >= 2:
+            (name, sql), rest = m.read_strings(part, 2, HEADER_BYTES)
+            replacement = rewrite_sql(sql)
+            part = part if replacement is None else m.message(kind, name + b"\0" + replacement + b"\0" + part[rest:])
+        parts.append(part)
+        new_frames.append((kind, position, position + len(part)))
+        position += len(part)
+    return b"".join(parts), new_frames
+
+
+def get_startup_route(parameters: Mapping[str, str]) -> str:
+    """What a start-up message says of the route; empty if it says nothing of use."""
+    route = get_startup_setting(parameters, ROUTE)
+    return route if route in ROUTES else ""
+
+
+def get_startup_setting(parameters: Mapping[str, str], setting_name: str) -> str:
+    """The value that a start-up message gives a setting, as a parameter or in ``options``; empty if it gives none."""
+    result = parameters.get(setting_name, "")
+    arguments = parameters.get("options", "").replace("\\ ", "_").split()
+    for index, argument in enumerate(arguments):
+        for flag in ("-c", "--"):
+            setting = (
+                arguments[index + 1]
+                if argument == flag == "-c" and index + 1 < len(arguments)
+                else argument.removeprefix(flag)
+            )
+            name, equals, value = setting.partition("=")
+            if argument.startswith(flag) and equals and name.lower().replace("-", "_") == setting_name:
+                result = value
+    return result

@@ -1,0 +1,299 @@
+"""What a server says, on its way to the client: every message is walked, so that it is known what it answers."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from holdfast.model.errors import ProtocolViolationError
+from holdfast.pgwire import messages as m
+from holdfast.pgwire.frames import CONTINUED, HEADER_BYTES, FrameDecoder
+from holdfast.pgwire.parameters import ServerParameters, intern_parameters
+from holdfast.proxy.protocol.requests import RequestTracker
+from holdfast.proxy.protocol.response_queue import PendingResponse, ResponseQueue, ResponseState, ResponseStep
+from holdfast.proxy.protocol.session_state import DroppedStatements, SessionState
+from holdfast.proxy.protocol.shapes import (
+    CHANGED_ERROR,
+    CHANGED_MARKER,
+    UNMATCHABLE,
+    compute_shape,
+    is_result_type_changed,
+)
+from holdfast.proxy.protocol.shared_statements import PreparedStatementMap
+from holdfast.proxy.protocol.state_base import BackendState
+
+STREAMABLE: Final = frozenset((m.DATA_ROW, m.COPY_DATA, m.FUNCTION_RESULT))
+_INSPECTED: Final = frozenset((m.ERROR, m.NOTICE, m.PARAMETER_STATUS))
+_SENDER_PID_END: Final = HEADER_BYTES + 4
+_SYNC_REP_WAIT_ROUTINE: Final = "SyncRepWaitForLSN"
+"""The routine that warns when a commit stopped waiting for its standbys: the row is local only, yet success follows."""
+
+
+class ResponseTracker:
+    """The direction from the server of one session."""
+
+    __slots__ = (
+        *(
+            "_decoder",
+            "_backend",
+            "_withheld_parts",
+            "_names",
+            "_parameters",
+            "_requests",
+            "_state",
+            "abandon_reason",
+            "token_row",
+        ),
+        *(
+            "completed_count",
+            "has_failed",
+            "became_idle",
+            "is_commit_unconfirmed",
+            "queue",
+            "process_id",
+            "reported_parameters",
+            "fatal",
+        ),
+    )
+
+    def __init__(self, requests: RequestTracker, state: SessionState, names: PreparedStatementMap | None) -> None:
+        self.queue = ResponseQueue()
+        """What the server of the moment owes."""
+        self.reported_parameters = intern_parameters({})
+        """The parameters that the client was told. Shared by many: another takes its place when they change."""
+        self.abandon_reason: str | None = None
+        """Why the server must be given up: what it said last is not for the client."""
+        self.fatal: m.ErrorReport | None = None
+        """The error with which it ended the session; valid only with ``given_up``."""
+        self.is_commit_unconfirmed = False
+        """It was given up because it did not wait for its standbys."""
+        self.became_idle = False
+        """What was taken last ended all that was owed, and no transaction is open."""
+        self.completed_count = 0
+        """So many statements and batches of the client it ended."""
+        self.has_failed = False
+        """An error came in what the last ReadyForQuery ended."""
+        self._requests = requests
+        self._state = state
+        self._names = names
+        self._decoder = FrameDecoder(STREAMABLE)
+        self._parameters = ServerParameters()
+        self._backend = BackendState()
+        self._withheld_parts: list[bytes] = []
+        self.token_row: bytes | None = None
+        """What the guard's statement answered last."""
+        self.process_id = 0
+        """The number that the client was given for its own process."""
+
+    @property
+    def inside_frame(self) -> bool:
+        """Whether a half of a large message was passed on."""
+        return self._decoder.inside_frame
+
+    @property
+    def is_between_messages(self) -> bool:
+        """Whether no part of a message is kept, and none was passed on."""
+        return self._decoder.is_empty
+
+    def set_reported_parameters(self, parameters: dict[str, str]) -> None:
+        """The client was told these at its login."""
+        self.reported_parameters = intern_parameters(parameters)
+
+    def attach(self, status: int, parameters: ServerParameters, backend: BackendState) -> dict[str, str]:
+        """Another server answers from now on; returns the parameters in which it differs from what the client knows."""
+        self.queue = ResponseQueue(status)
+        self._withheld_parts.clear()
+        self._parameters, self._backend = parameters, backend
+        self.abandon_reason, self.is_commit_unconfirmed = None, False
+        if not self.is_between_messages:
+            self._decoder = FrameDecoder(STREAMABLE)
+        if parameters == self.reported_parameters:
+            return {}
+        changed = {name: value for name, value in parameters.items() if self.reported_parameters.get(name) != value}
+        self.reported_parameters = intern_parameters({**self.reported_parameters, **changed})
+        return changed
+
+    def try_attach_fast(self, parameters: ServerParameters, backend: BackendState) -> bool:
+        """The same, if the last server owes nothing and the next one differs in nothing that the client knows."""
+        reported = self.reported_parameters
+        if (
+            parameters.equality_key is None or parameters.equality_key is not reported.equality_key
+        ) and not parameters.equals(reported):
+            return False
+        self._parameters, self._backend = parameters, backend
+        self.abandon_reason, self.is_commit_unconfirmed = None, False
+        return True
+
+    def buffer_partial(self, data: bytes) -> None:
+        """The beginning of a message that was kept elsewhere until now."""
+        if data:
+            self._decoder.append(data)
+
+    def reports_success(self, data: bytes) -> bool:
+        """Return whether `take` would complete a statement or a batch without an error. Raises ProtocolViolation."""
+        buffer, frames = self._decoder.peek(data)
+        has_failed = self.queue.batch_failed
+        for kind, start, end in frames:
+            if kind == m.COMMAND_COMPLETE or (kind == m.READY_FOR_QUERY and not has_failed):
+                return True
+            if kind == m.NOTICE and m.read_error_report(buffer[start + 5 : end]).routine == _SYNC_REP_WAIT_ROUTINE:
+                break
+            if kind in (m.ERROR, m.READY_FOR_QUERY):
+                has_failed = kind == m.ERROR
+        return False
+
+    def feed(self, data: bytes) -> bytes:
+        """Walk what came; returns what the client gets of it. Raises ProtocolViolation."""
+        buffer, frames = self._decoder.feed(data)
+        queue, names = self.queue, self._names
+        self.became_idle, self.completed_count = False, 0
+        out = b""  # what is the client's, before something that is not
+        previous = CONTINUED
+        begin = end = 0
+        for kind, start, end in frames:
+            if kind == CONTINUED or (kind == previous == m.DATA_ROW):
+                continue
+            previous = kind
+            if kind in _INSPECTED and self._inspect_message(kind, buffer[start + 5 : end]):
+                return out + buffer[begin:start]
+            if kind == m.NOTIFICATION:
+                out += buffer[begin:start] + self._translate_notification(buffer[start:end])
+                begin = end
+                continue
+            head = queue.head
+            step = queue.on_received(kind)
+            if head is not None and head.shape_targets is not None:
+                self._record_shape(head, kind, buffer[start + 5 : end])
+            if step is ResponseStep.CONTINUE:
+                if head is not None and head.is_hidden:
+                    out += buffer[begin:start]
+                    begin = end
+                    if kind == m.DATA_ROW:
+                        self.token_row = buffer[start + 5 : end]
+                continue
+            if self._withheld_parts and head is not None and not (head.is_hidden or step is ResponseStep.ASYNC):
+                out += buffer[begin:start] + self._take_withheld(discard=kind == m.ERROR and head.is_converted_query)
+                begin = start
+            if kind == m.ERROR and head is not None:
+                self._on_error(head, buffer[start + 5 : end])
+                out += buffer[begin:start] + self._translate_error(head, buffer[start:end])
+                begin = end
+            if step is ResponseStep.READY:
+                self.has_failed = failed = queue.batch_failed
+                queue.on_ready(buffer[start + 5])
+                self._state.on_ready(queue.status, failed)
+                if head is not None and head.is_simple:
+                    self._state.remove_prepared(b"")  # a simple Query takes the unnamed statement away
+                self.became_idle = queue.is_idle
+                if self.became_idle:
+                    self._requests.clear_portals()
+                if head is not None and head.is_hidden:
+                    out += buffer[begin:start]
+                    begin = end
+                else:
+                    self.completed_count += 1
+            elif head is not None:
+                dropped = self._requests.on_complete(self._state, kind, head, buffer, start, end)
+                if step is ResponseStep.DONE or step is ResponseStep.STATEMENT_COMPLETE:
+                    if names is not None:
+                        self._update_prepared_names(names, head, dropped)
+                    if self._filter_completion(kind, head, buffer, start, end):
+                        out += buffer[begin:start]
+                        begin = end
+        return out + buffer[begin:end] if out else buffer[begin:end]
+
+    def _record_shape(self, head: PendingResponse, kind: int, body: bytes) -> None:
+        name, shared_name = head.shape_targets or (None, None)
+        if kind == m.PARAMETER_DESCRIPTION:
+            head.shape = body
+        elif kind in (m.ROW_DESCRIPTION, m.NO_DATA):
+            head.shape = compute_shape(head.shape, body)
+            if name is not None:
+                self._state.shapes[name] = head.shape
+            if shared_name is not None:
+                self._backend.prepared[shared_name] = head.shape
+        elif kind == m.ERROR and name is not None and is_result_type_changed(m.read_error_report(body)):
+            self._state.shapes[name] = UNMATCHABLE
+
+    def _on_error(self, head: PendingResponse, error: bytes) -> None:
+        """What was owed ended with an error."""
+        if head.is_token_statement:
+            self._on_token_error()
+        if head.sql is not None:
+            self._state.on_error(head.sql)
+            if head.state is ResponseState.PARSE and head.name is not None and not head.is_hidden:
+                if head.name == b"":
+                    self._state.remove_prepared(b"")  # a Parse takes the unnamed statement away before it fails
+                self._requests.on_parse_error(self._state, head.name, head.sql)
+        if head.used_name is not None and self._names is not None:
+            self._names.on_error(head.used_name, m.read_error_report(error), self._backend)
+
+    def _translate_error(self, head: PendingResponse, message: bytes) -> bytes:
+        following = self.queue.head
+        if head.is_hidden and not head.is_token_statement and following is not None and following.is_hidden:
+            return b""  # the client's own message comes behind that, and fails by itself
+        if (head.is_hidden or self._state.stale) and CHANGED_MARKER in message:
+            return CHANGED_ERROR
+        if head.used_name is not None:
+            return m.message(m.ERROR, message[5:].replace(head.used_name, head.client_name))
+        return message
+
+    def _inspect_message(self, kind: int, body: bytes) -> bool:
+        """Read a message of `_INSPECTED`."""
+        if kind == m.PARAMETER_STATUS:
+            name, value = m.read_parameter_status(body)
+            self.reported_parameters = intern_parameters({**self.reported_parameters, name: value})
+            self._parameters[name] = value
+        elif kind == m.ERROR:
+            report = m.read_error_report(body)
+            if report.is_fatal:
+                self.abandon_reason, self.fatal = f"{report.severity}: {report.text}", report
+        elif _SYNC_REP_WAIT_ROUTINE.encode() in body and m.read_error_report(body).routine == _SYNC_REP_WAIT_ROUTINE:
+            self.abandon_reason = "the server gave up waiting for its standbys to confirm the commit"
+            self.is_commit_unconfirmed, self.fatal = True, None
+        return self.abandon_reason is not None
+
+    def _translate_notification(self, message: bytes) -> bytes:
+        """With the number of the process that the client knows: it tells its own notifications from others by that."""
+        if len(message) < _SENDER_PID_END:
+            raise ProtocolViolationError("a notification does not say from whom")
+        if int.from_bytes(message[HEADER_BYTES:_SENDER_PID_END], "big") != self._backend.process_id:
+            return message
+        return message[:HEADER_BYTES] + self.process_id.to_bytes(4, "big") + message[_SENDER_PID_END:]
+
+    @property
+    def withheld(self) -> bytes:
+        """What the server said of a statement that is complete and not committed yet."""
+        return b"".join(self._withheld_parts)
+
+    def _take_withheld(self, *, discard: bool) -> bytes:
+        withheld = b"" if discard else self.withheld
+        self._withheld_parts.clear()
+        return withheld
+
+    def _on_token_error(self) -> None:
+        """The client is told, in place of the COMMIT that comes to nothing now."""
+        self._withheld_parts.clear()
+        for response in self.queue.pending():
+            response.is_suppressed = response.token is not None
+
+    def _filter_completion(self, kind: int, head: PendingResponse, buffer: bytes, start: int, end: int) -> bool:
+        """``head``, or a statement of it, is complete; whether the client is not told, or not yet."""
+        if head.is_withheld:
+            self._withheld_parts.append(buffer[start:end])
+        return (
+            head.is_hidden or head.is_withheld or head.is_suppressed or (kind == m.NO_DATA and head.is_converted_query)
+        )
+
+    def _update_prepared_names(
+        self, names: PreparedStatementMap, head: PendingResponse, dropped: DroppedStatements | None
+    ) -> None:
+        """On a shared connection ``head`` is complete, and took this away."""
+        if head.state is ResponseState.PARSE and head.name == b"":
+            names.on_unnamed_parsed()
+        prepared = self._backend.prepared
+        if head.dropped_name is not None:
+            prepared.pop(head.dropped_name, None)
+        if head.created_name is not None:
+            prepared[head.created_name] = b""
+        if dropped is not None:
+            names.on_deallocate(dropped, self._backend)

@@ -1,0 +1,379 @@
+"""What a session holds, and how it is replayed on another server."""
+
+from __future__ import annotations
+
+import itertools
+from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import dataclass, field
+from typing import Final
+
+from holdfast.pgwire import messages as m
+from holdfast.pgwire.frames import HEADER_BYTES
+from holdfast.pgwire.startup import StartupMessage
+from holdfast.proxy.protocol.proxy_commands import SETTING_PREFIX, WAIT_FOR, get_wait_for_token, parse_lsn_token
+from holdfast.proxy.protocol.shapes import build_definition
+from holdfast.proxy.protocol.state_base import EMPTY_SET, BackendState, SessionStateBase
+from holdfast.sql.effects import (
+    EffectKind,
+    PinReason,
+    SessionEffect,
+    find_effects,
+    get_prepared_body,
+    may_have_effect,
+    mentions_execute,
+    mentions_temp,
+)
+from holdfast.sql.lexer import (
+    LONG_SQL_BYTES,
+    Statement,
+    TokenKind,
+    TransactionControl,
+    classify_control,
+    get_savepoint_name,
+    split_statements,
+)
+from holdfast.sql.script import Script, extract_code, split_statement_texts
+
+LOST_SAVEPOINT = "holdfast_transaction_lost_with_its_server"
+"""Rolling back to it, which does not exist, makes a fresh transaction a failed one; the server's log shows the name."""
+
+
+_PINS: Final = {
+    b"lock": PinReason.ADVISORY_LOCK,
+    b"temporary": PinReason.TEMPORARY,
+    b"listen": PinReason.LISTEN,
+    b"cursor": PinReason.CURSOR,
+}
+_TRANSACTION_SETTINGS: Final = frozenset(("transaction_isolation", "transaction_read_only", "transaction_deferrable"))
+_transaction_key_counter = itertools.count(1)
+_TRANSACTION_CONTROLS: Final = frozenset(
+    (
+        TransactionControl.COMMIT,
+        TransactionControl.ROLLBACK,
+        TransactionControl.SAVEPOINT,
+        TransactionControl.ROLLBACK_TO,
+        TransactionControl.RELEASE,
+    )
+)
+
+
+@dataclass(frozen=True, slots=True)
+class ReplayStep:
+    """One thing to send to a fresh server before the client's next statement.
+
+    ``name`` is the prepared statement that it makes, if any. The statement is stale if the step fails, or
+    describes another ``shape`` than the given one. ``may_fail`` steps are meant to.
+    """
+
+    message: bytes
+    name: bytes | None = None
+    may_fail: bool = False
+    shape: bytes = b""
+
+
+@dataclass(slots=True)
+class DroppedStatements:
+    """Prepared statements that SQL took away: the names and messages of those that a Parse had made."""
+
+    parses: dict[bytes, bytes] = field(default_factory=dict)
+    is_all: bool = False
+    """Everything on the server's session went with them."""
+
+
+class SessionState(SessionStateBase):
+    """The part of a session that its server keeps and that another server must be told again."""
+
+    __slots__ = ("_cursors", "_dropped", "_script", "has_run_ddl", "proxy_settings", "substituted")
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.proxy_settings: dict[str, str] = {}
+        """As ``settings``, those that are meant for the proxy (`wire.own`): no other server needs to be told."""
+        self.substituted: frozenset[bytes] = EMPTY_SET
+        """Statements that were stale on this server. It lists them as protocol-level, even if PREPARE made them."""
+        self.has_run_ddl = False
+        """A permanent object was created or altered; reset by the reader."""
+        self._dropped = DroppedStatements()
+        self._cursors: frozenset[str] = EMPTY_SET
+        """Names of those WITH HOLD that are open."""
+        self._script: Script | None = None  # what is being completed, if it is long
+
+    def on_command_complete(self, sql: bytes, index: int, tag: bytes, values: Sequence[bytes | None] = ()) -> None:
+        """Statement ``index`` of ``sql`` ended with the CommandComplete ``tag``."""
+        if len(sql) > LONG_SQL_BYTES:
+            if self._script is None or self._script.sql is not sql:
+                self._script = Script(sql)
+            sql, index = self._script.get_statement(index), 0
+        if not may_have_effect(tag, sql):
+            return
+        if tag.startswith((b"CREATE", b"ALTER")) and not (tag == b"CREATE TABLE" and mentions_temp(sql.lower())):
+            self.has_run_ddl = True
+        if tag in (b"SET", b"RESET") or b"set_config" in sql.lower():
+            self._transaction_key = b"%d" % next(_transaction_key_counter)
+        statements = split_statements(sql)
+        if index >= len(statements):
+            return
+        statement = statements[index]
+        control = classify_control(statement)
+        if control in _TRANSACTION_CONTROLS:
+            self._apply_control(control, statement, tag)
+            return
+        for effect in self._find_effects(statement, values):
+            if effect.is_transactional:
+                self._uncommitted.append(effect)
+            else:
+                self._apply(effect)
+
+    def _find_effects(self, statement: Statement, values: Sequence[bytes | None] = ()) -> list[SessionEffect]:
+        effects = find_effects(statement, values)
+        # The values are expressions here: a setting made of them is not known.
+        return effects + [
+            effect for item in self._iter_executed(statement) for effect in find_effects(get_prepared_body(item))
+        ]
+
+    def _iter_executed(self, statement: Statement) -> Iterator[Statement]:
+        """What is prepared and executed: EXECUTE p, also behind EXPLAIN ANALYZE or CREATE TABLE … AS."""
+        for index, token in enumerate(statement.tokens):
+            if token == (TokenKind.WORD, "execute"):
+                yield from split_statements(self._get_prepared_sql(statement.name(index + 1).encode("latin-1")))
+
+    def _get_prepared_sql(self, name: bytes) -> bytes:
+        """The text that made a prepared statement; empty if there is none of that name."""
+        message = self.prepared.get(name)
+        if message is None:
+            return b""
+        body = message[HEADER_BYTES:]
+        return body.split(b"\0")[0 if message[0] == m.QUERY else 1]
+
+    def _apply_control(self, control: TransactionControl, statement: Statement, tag: bytes) -> None:
+        if control is TransactionControl.SAVEPOINT:
+            self._uncommitted.append(get_savepoint_name(statement))
+        elif control is TransactionControl.ROLLBACK_TO:
+            name = get_savepoint_name(statement)
+            while self._uncommitted and self._uncommitted[-1] != name:
+                self._uncommitted.pop()
+        elif control is TransactionControl.RELEASE:
+            self._release_savepoint(get_savepoint_name(statement))
+        elif tag.startswith(b"ROLLBACK"):  # also the answer to COMMIT in a failed transaction
+            self._uncommitted.clear()
+        else:
+            self._commit()
+
+    def _release_savepoint(self, name: str) -> None:
+        """A savepoint is gone, and those that were made after it; another one of that name may be before it."""
+        kept: list[SessionEffect | str] = []
+        while self._uncommitted:
+            last = self._uncommitted.pop()
+            if isinstance(last, SessionEffect):
+                kept.append(last)
+            elif last == name:
+                break
+        self._uncommitted += reversed(kept)
+
+    def on_ready(self, status: int, failed: bool) -> None:
+        """ReadyForQuery: ends an implicit transaction."""
+        self._script = None
+        if status == m.IDLE:
+            self._transaction_key = b""
+        if not self._uncommitted or status != m.IDLE:
+            return
+        if failed:
+            self._uncommitted.clear()
+        else:
+            self._commit()
+
+    def on_error(self, sql: bytes) -> None:
+        """A statement failed. A session-level advisory lock that it took before is kept nevertheless."""
+        code = extract_code(sql)
+        texts = self.find_executed(sql) if mentions_execute(code) else []
+        if b"advisory" in code or any(b"advisory" in text.lower() for text in texts):
+            self.pins |= {PinReason.ADVISORY_LOCK}
+
+    def find_executed(self, sql: bytes) -> list[bytes]:
+        """Return the texts of the prepared statements that ``sql`` runs with EXECUTE."""
+        statements = [
+            item
+            for text in split_statement_texts(sql)
+            if mentions_execute(extract_code(text))
+            for item in split_statements(text)
+        ]
+        return [item.text.encode("latin-1") for statement in statements for item in self._iter_executed(statement)]
+
+    def reconcile(self, rows: Sequence[Sequence[bytes]], login: StartupMessage) -> None:
+        """Replace the state inferred from SQL text with the server's rows (`inspection.build_state_query`)."""
+        pins = {_PINS[kind] for kind, _, _ in rows if kind in _PINS} | (self.pins & {PinReason.UNNAMED_SETTING})
+        self._cursors = frozenset(name.decode("latin-1") for kind, name, _ in rows if kind == b"cursor") or EMPTY_SET
+        prepared = {name for kind, name, _ in rows if kind == b"prepared"}
+        if prepared - self.prepared_by_sql:
+            pins.add(PinReason.PREPARED)
+        self._drop_prepared(self.prepared_by_sql - prepared - self.substituted)
+        initial = {
+            "application_name": login.parameters.get("application_name", "").encode(errors="surrogateescape"),
+            "session authorization": login.user.encode(errors="surrogateescape"),
+            "role": next(value for kind, _, value in rows if kind == b"initial role"),
+        }
+        for kind, name, value in rows:
+            key = "session authorization" if name == b"session_authorization" else name.decode("latin-1")
+            if key == WAIT_FOR and kind == b"set":
+                self._advance_wait_for(value.decode("latin-1"), login)
+            if key in _TRANSACTION_SETTINGS or key.startswith(SETTING_PREFIX):
+                continue
+            if kind == b"default" or (kind in (b"identity", b"set") and initial.get(key) == value):
+                self.settings.pop(key, None)
+                self.has_reset_application_name |= key == "application_name" and initial[key] != value
+            elif kind in (b"identity", b"set") or (kind in (b"initial", b"privileged") and key in self.settings):
+                if key == "session authorization" and key not in self.settings:
+                    self.settings.pop("role", None)  # the role follows in the next row, and must be replayed later
+                self.settings[key] = _build_set(name, value)
+            elif kind == b"privileged":
+                pins.add(PinReason.PRIVILEGED_SETTING)
+        self.pins, self._settings_key_cache = frozenset(pins) or EMPTY_SET, None
+
+    @property
+    def may_create_temporary(self) -> bool:
+        """Whether ``search_path`` names ``pg_temp``, so that a plain CREATE may make a temporary object."""
+        sql = self.settings.get("search_path", "")
+        return "pg_temp" in sql or b"pg_temp".hex() in sql  # see `_build_set`
+
+    def _advance_wait_for(self, text: str, login: StartupMessage) -> None:
+        """Adopt a token that the server reports. It may be another client's, but waiting for more is safe."""
+        reported, current = parse_lsn_token(text), get_wait_for_token(self.proxy_settings, login.parameters)
+        if reported is not None and (current is None or reported > current):
+            self.proxy_settings[WAIT_FOR] = f"SET {WAIT_FOR} = '{reported[0]}:{reported[1]}'"
+
+    def on_connection_lost(self) -> None:
+        """The server is gone, and what was not committed with it."""
+        self._uncommitted.clear()
+        self._transaction_key = b""
+
+    def take_dropped(self) -> DroppedStatements | None:
+        """What DEALLOCATE and DISCARD took away since this was last asked, if anything."""
+        dropped = self._dropped
+        if not (dropped.parses or dropped.is_all):
+            return None
+        self._dropped = DroppedStatements()
+        return dropped
+
+    def _commit(self) -> None:
+        for effect in self._uncommitted:
+            if isinstance(effect, SessionEffect):
+                self._apply(effect)
+        self._uncommitted.clear()
+
+    def _apply(self, effect: SessionEffect) -> None:
+        self._settings_key_cache = None
+        match effect.kind:
+            case EffectKind.SET:
+                self._unset(effect.key)
+                target = self.proxy_settings if effect.key.startswith(SETTING_PREFIX) else self.settings
+                target[effect.key] = effect.sql
+            case EffectKind.RESET:
+                self._unset(effect.key)
+                self.has_reset_application_name |= effect.key == "application_name"
+            case EffectKind.RESET_ALL:
+                self.has_reset_application_name = True
+                self.pins -= {PinReason.UNNAMED_SETTING}
+                identity_keys = ("session authorization", "role")
+                self.settings = {key: sql for key, sql in self.settings.items() if key in identity_keys}
+                self.proxy_settings.clear()
+            case EffectKind.PIN if effect.pin is not None:
+                self.pins |= {effect.pin}
+                if effect.pin is PinReason.CURSOR:
+                    self._cursors |= {effect.key}
+            case EffectKind.UNPIN if effect.pin is PinReason.CURSOR:
+                self._cursors = self._cursors - {effect.key} if effect.key else EMPTY_SET
+                if not self._cursors:
+                    self.pins -= {PinReason.CURSOR}
+            case EffectKind.UNPIN if effect.pin is not None:
+                self.pins -= {effect.pin}
+            case EffectKind.PREPARE:
+                name = effect.key.encode("latin-1")
+                self.add_prepared(name, m.query(effect.sql.encode("latin-1")))
+                self.prepared_by_sql |= {name}
+            case EffectKind.DEALLOCATE:
+                self._drop_prepared([effect.key.encode("latin-1")])
+            case EffectKind.DEALLOCATE_ALL:
+                self._drop_prepared(filter(None, list(self.prepared)))  # the unnamed one stays
+                self._dropped.is_all = True
+            case EffectKind.DISCARD_ALL:
+                self.has_reset_application_name = True
+                self.settings.clear()
+                self.proxy_settings.clear()
+                self.pins = self._cursors = EMPTY_SET
+                self._drop_prepared(filter(None, list(self.prepared)))  # the unnamed one stays
+                self._dropped.is_all = True
+
+    def _unset(self, key: str) -> None:
+        self.settings.pop(key, None)
+        self.proxy_settings.pop(key, None)
+        if key == "session authorization":  # it takes the role with it
+            self.settings.pop("role", None)
+
+    def _drop_prepared(self, names: Iterable[bytes]) -> None:
+        for name in names:
+            message = self.prepared.get(name)
+            if message is not None and message[0] == m.PARSE:
+                self._dropped.parses[name] = message
+            self.remove_prepared(name)
+
+    def build_replay(self, status: int) -> list[ReplayStep]:
+        """What makes a fresh server's session this one; ``status`` other than idle makes a failed transaction of it.
+
+        Each step is answered up to one ReadyForQuery.
+        """
+        return [
+            *self._build_settings_steps(),
+            *self._build_prepared_steps(self.prepared),
+            *_build_transaction_steps(status),
+        ]
+
+    def build_pooled_replay(self, status: int, backend: BackendState, application_name: str) -> list[ReplayStep]:
+        """The same for a connection that another session used before: only what differs.
+
+        ``application_name`` is this client's own. Prepared statements of the protocol are made when they are used.
+        """
+        settings = self.build_settings_diff(backend, application_name)
+        return [*settings, *self._build_prepared_steps(self.prepared_by_sql), *_build_transaction_steps(status)]
+
+    def build_settings_diff(self, backend: BackendState, application_name: str) -> list[ReplayStep]:
+        """Of `replay_shared`, what has to do with settings."""
+        steps: list[ReplayStep] = []
+        has_application_name = "application_name" in self.settings
+        if list(backend.settings.items()) != list(self.settings.items()) or not (
+            has_application_name or backend.application_name == application_name
+        ):
+            if backend.settings:
+                steps.append(ReplayStep(m.query("RESET SESSION AUTHORIZATION; RESET ROLE; RESET ALL")))
+            if not has_application_name:
+                quoted = application_name.replace("'", "''")
+                steps.append(ReplayStep(m.query(f"SET application_name = '{quoted}'")))
+            steps += self._build_settings_steps()
+        return steps
+
+    def _build_settings_steps(self) -> list[ReplayStep]:
+        return [ReplayStep(m.query(sql.encode("latin-1"))) for sql in self.settings.values()]
+
+    def _build_prepared_steps(self, names: Iterable[bytes]) -> list[ReplayStep]:
+        steps = []
+        for name in sorted(names, key=lambda name: not name):  # a Query would drop the unnamed statement
+            message, shape = self.prepared[name], self.shapes.get(name, b"")
+            parse = b"" if message[0] == m.QUERY else m.parse(name, build_definition(message, shape))
+            if not parse:
+                steps.append(ReplayStep(message, name))
+            if parse or shape:
+                describe = m.describe_statement(name) if shape else b""
+                steps.append(ReplayStep(parse + describe + m.SYNC_MESSAGE, name, shape=shape))
+        return steps
+
+
+def _build_set(name: bytes, value: bytes) -> str:
+    """Return SQL that sets a parameter to bytes in the database encoding, whatever the session's other settings are."""
+    text = "pg_catalog.convert_from(pg_catalog.decode('{}', 'hex'), pg_catalog.getdatabaseencoding())"
+    return f"select pg_catalog.set_config({text.format(name.hex())}, {text.format(value.hex())}, false)"
+
+
+def _build_transaction_steps(status: int) -> list[ReplayStep]:
+    if status == m.IDLE:
+        return []
+    begin = ReplayStep(m.query("begin"))
+    return [begin, ReplayStep(m.query(f"rollback to savepoint {LOST_SAVEPOINT}"), may_fail=True)]

@@ -1,0 +1,91 @@
+"""Reads that say how old their answers may be, and what is said to them while the database cannot be asked."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Hashable
+from typing import Any, Final
+
+from holdfast.admission.result_cache import ResultCache
+from holdfast.config.policy import Policy
+from holdfast.proxy.protocol.stale_reads import build_stale_notice, parse_max_staleness
+from holdfast.proxy.routing.route_cache import OptionalFeature
+from holdfast.sql.fingerprint import fingerprint
+from holdfast.sql.readonly import is_read_only
+
+_MIB: Final = 1024 * 1024
+
+
+class ResultRecorder:
+    """An answer that is being passed on, and kept if it comes to a good end."""
+
+    __slots__ = ("_cache", "_cache_key", "_chunks", "_size_bytes")
+
+    def __init__(self, cache: StaleCache, cache_key: tuple[Hashable, ...]) -> None:
+        self._cache = cache
+        self._cache_key = cache_key
+        self._chunks: list[bytes] = []
+        self._size_bytes = 0
+
+    def add(self, data: bytes) -> bool:
+        """A part of it; False: it is too large to be kept."""
+        self._size_bytes += len(data)
+        if self._size_bytes > self._cache.max_result_bytes:
+            return False
+        self._chunks.append(data)
+        return True
+
+    def finish(self) -> None:
+        """That was all of it."""
+        self._cache.put(self._cache_key, b"".join(self._chunks))
+
+
+class StaleCache(OptionalFeature):
+    """Of one port. Off unless the policy gives room for answers."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.hits = 0
+        """How often an older answer was given, since the start."""
+        self._results = ResultCache()
+        self._max_age_by_fingerprint: dict[str, int] = {}
+
+    def apply_policy(self, policy: Policy) -> None:
+        """A policy is in force."""
+        self._results.resize(policy.stale_cache_mib * _MIB)
+        self._max_age_by_fingerprint = policy.max_staleness_s_by_query
+        self.is_enabled = policy.stale_cache_mib > 0
+
+    @property
+    def max_result_bytes(self) -> int:
+        """The largest answer that is kept."""
+        return self._results.max_entry_bytes
+
+    def get_max_age_s(self, text: bytes) -> int | None:
+        """How old the answer to a text may be; None: it must be today's. Never of what may write."""
+        from_comment = parse_max_staleness(text)
+        if from_comment is None and not self._max_age_by_fingerprint:
+            return None
+        max_age_s = from_comment if from_comment is not None else self._max_age_by_fingerprint.get(fingerprint(text).id)
+        return max_age_s if max_age_s and is_read_only(text) else None
+
+    def put(self, cache_key: tuple[Hashable, ...], data: bytes) -> None:
+        """The last good answer to a question."""
+        self._results.put(cache_key, _measure_key_bytes(cache_key), data, time.monotonic())
+
+    def find(self, cache_key: tuple[Hashable, ...], max_age_s: int) -> bytes | None:
+        """The notice and the last good answer, which ends with its ReadyForQuery, if it is young enough."""
+        cached = self._results.get(cache_key, time.monotonic(), max_age_s)
+        if cached is None:
+            return None
+        self.hits += 1
+        return build_stale_notice(cached.age_s) + cached.data
+
+    def status(self) -> dict[str, Any]:
+        """What ``/status`` says of this port."""
+        return {"kept": len(self._results), "kept_bytes": self._results.size_bytes, "given": self.hits}
+
+
+def _measure_key_bytes(cache_key: tuple[Hashable, ...]) -> int:
+    parts = [part for part in cache_key if isinstance(part, (bytes, tuple))]
+    return sum(len(part) if isinstance(part, bytes) else _measure_key_bytes(part) for part in parts)

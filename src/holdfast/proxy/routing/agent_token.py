@@ -1,0 +1,43 @@
+"""The token with which the proxy authenticates to agents."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import structlog
+
+from holdfast.model.findings import HealthFinding, Severity
+from holdfast.system.http_server import read_token_file
+
+log = structlog.get_logger(__name__)
+
+
+class AgentToken:
+    """The content of ``proxy.agent_token_file``, and whether an agent has rejected it."""
+
+    def __init__(self, path: Path | None = None) -> None:
+        """Raises ConfigurationError if the file is unreadable or empty."""
+        token = path and read_token_file(path, "proxy.agent_token_file")
+        self.headers = {"Authorization": f"Bearer {token}"} if token else {}
+        self._is_rejected = False
+
+    @property
+    def findings(self) -> list[HealthFinding]:
+        """One finding if the token is missing or was rejected, otherwise none."""
+        if self.headers and not self._is_rejected:
+            return []
+        message = "commit verification and commit_tracking cannot query the agents"
+        detail = "An agent rejected the proxy's token." if self.headers else "proxy.agent_token_file is not set."
+        hint = "Set proxy.agent_token_file to a copy of the agents' api.read_token_file, and reload the proxy."
+        return [HealthFinding("agent_token_invalid", Severity.WARNING, message, detail, hint)]
+
+    def record_response(self, status: int) -> None:
+        """Record the HTTP status returned by a route that requires the token."""
+        was_rejected, self._is_rejected = self._is_rejected, status == 401
+        if not was_rejected and self._is_rejected:
+            self.log_findings()
+
+    def log_findings(self) -> None:
+        """Log an error if the token is missing or was rejected."""
+        for finding in self.findings:
+            log.error("proxy.misconfigured", error=str(finding))

@@ -1,0 +1,29 @@
+"""What this proxy sees of the primary, told to the cluster: evidence for its observers, never a vote."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from holdfast.dcs.leased_record import LeasedRecord
+from holdfast.model.dcs_keys import DcsKeys
+from holdfast.model.node_report import ProxyContactResult, ProxyHealthReport
+from holdfast.proxy.routing.router import ServerTarget
+
+
+class HealthReporter:
+    """Keeps one small record in the store under a lease; written only when what is seen changes."""
+
+    def __init__(self, name: str, keys: DcsKeys, record: LeasedRecord, clients_waiting: Callable[[], int]) -> None:
+        self._name = name
+        self._key = keys.proxy(name)
+        self._record = record
+        self._clients_waiting = clients_waiting
+        self._last_reported: tuple[str, int, ProxyContactResult] | None = None
+
+    def report_outcome(self, target: ServerTarget, outcome: ProxyContactResult) -> None:
+        """A session met the primary; returns at once."""
+        if not target.is_primary or (target.node, target.epoch, outcome) == self._last_reported:
+            return
+        self._last_reported = target.node, target.epoch, outcome
+        evidence = ProxyHealthReport(self._name, target.node, target.epoch, outcome, self._clients_waiting())
+        self._record.publish(self._key, evidence.to_json())

@@ -1,0 +1,143 @@
+"""Whether this proxy may still show what the primary says (docs/protocol.md, "Reads").
+
+A frozen primary that wakes up after another was promoted answers reads with what is no longer true. So a proxy trusts
+the register only while its own record lives in the store: a new primary waits until every record says that its proxy
+has obeyed the new epoch, or is gone. Without the store it trusts the primary only as long as a quorum has confirmed
+that primary's commits a moment ago; after that a new primary may serve.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from collections.abc import Callable
+
+import aiohttp
+import structlog
+
+from holdfast.config.timeouts import Timeouts
+from holdfast.dcs.interface import Dcs, DcsLease, KeyPut
+from holdfast.model.dcs_keys import DcsKeys
+from holdfast.model.errors import DcsUnavailableError
+from holdfast.proxy.routing.route_cache import LeaseDeadline
+from holdfast.proxy.routing.router import Routing
+
+log = structlog.get_logger(__name__)
+
+CLOCK_DRIFT_FACTOR = 0.98
+"""A time that another's clock measures is counted shorter here."""
+
+
+class ReadLease:
+    """Keeps the record, reads the register before each renewal, and knows until when the proxy may trust."""
+
+    def __init__(
+        self,
+        name: str,
+        cluster: str,
+        dcs: Dcs,
+        routing: Routing,
+        timeouts: Timeouts,
+        apply_change: Callable[[KeyPut], None],
+        on_valid: Callable[[], None],
+        clock: Callable[[], float] | None = None,
+    ) -> None:
+        """``name`` is this process's own. ``obey`` makes a change of the register felt before it returns."""
+        self.deadline = LeaseDeadline(-math.inf, clock)
+        """Until when the primary that the routing names is surely the only one."""
+        self._keys = DcsKeys(cluster)
+        self._key = self._keys.proxy_epoch(name)
+        self._dcs = dcs
+        self._routing = routing
+        self._timeouts = timeouts
+        self._apply_change = apply_change
+        self._on_valid = on_valid
+        self._lease: DcsLease | None = None
+        self._published_epoch = -1
+        self._http_session: aiohttp.ClientSession | None = None
+
+    async def run(self) -> None:
+        """Keep the record and, while the store is away, ask the primary; for ever."""
+        async with asyncio.TaskGroup() as group:
+            group.create_task(self._run_renewals())
+            group.create_task(self._run_primary_fallback())
+
+    async def _run_renewals(self) -> None:
+        """Renew; at once when an epoch has begun."""
+        interval_s = self._timeouts.proxy_lease_s / 4
+        while True:
+            started_s = self.deadline.now_s()
+            try:
+                async with asyncio.timeout(2 * interval_s):
+                    await self._renew()
+            except (DcsUnavailableError, TimeoutError) as error:
+                log.debug("read_lease.dcs_unavailable", error=str(error))
+                await asyncio.sleep(self._timeouts.dcs_retry_interval_ms / 1000)
+                continue
+            self._extend_deadline(started_s + CLOCK_DRIFT_FACTOR * self._timeouts.proxy_lease_s)
+            try:
+                async with asyncio.timeout(interval_s):
+                    while self._routing.epoch <= self._published_epoch:
+                        await self._routing.wait_changed()
+            except TimeoutError:
+                pass
+
+    async def _run_primary_fallback(self) -> None:
+        interval_s = self._timeouts.read_lease_ms / 4000
+        while True:
+            await asyncio.sleep(interval_s)
+            remaining_s = self.deadline.expires_s - self.deadline.now_s()
+            if remaining_s < self._timeouts.proxy_lease_s / 2:
+                await self._renew_from_primary()
+
+    def _extend_deadline(self, expires_s: float) -> None:
+        was_valid = self.deadline.is_valid()
+        self.deadline.expires_s = max(self.deadline.expires_s, expires_s)
+        if not was_valid and self.deadline.is_valid():
+            self._on_valid()
+
+    async def close(self) -> None:
+        """Take the record back: nobody waits for a proxy that has ended."""
+        if self._http_session is not None:
+            await self._http_session.close()
+        if self._lease is not None:
+            try:
+                async with asyncio.timeout(self._timeouts.dcs_request_timeout_ms / 1000):
+                    await self._dcs.revoke_lease(self._lease)
+            except (DcsUnavailableError, TimeoutError) as error:
+                log.debug("read_lease.revoke_failed", error=str(error))
+
+    async def _renew(self) -> None:
+        """The record is there before the register is read: who opens an epoch later finds it, and waits for it."""
+        if self._lease is not None and not await self._dcs.keep_alive(self._lease):
+            self._lease = None
+        if self._lease is None:
+            self._published_epoch = -1
+            self._lease = await self._dcs.grant_lease(self._timeouts.proxy_lease_s)
+            await self._dcs.put(self._key, b"0", self._lease)
+        entry = await self._dcs.get(self._keys.cluster_state)
+        if entry is not None:
+            self._apply_change(KeyPut(entry))
+        if self._routing.epoch > self._published_epoch:
+            epoch = self._routing.epoch
+            await self._dcs.put(self._key, str(epoch).encode(), self._lease)
+            self._published_epoch = epoch
+
+    async def _renew_from_primary(self) -> None:
+        """The primary's agent says for how long its quorum, or its lease, vouches for it."""
+        primary = self._routing.get_primary()
+        if primary is None:
+            return
+        if self._http_session is None:
+            timeout = aiohttp.ClientTimeout(total=self._timeouts.peer_timeout_ms / 1000)
+            self._http_session = aiohttp.ClientSession(timeout=timeout)
+        started_s = self.deadline.now_s()
+        try:
+            async with self._http_session.get(
+                f"{primary.api_url}/fresh", headers=self._routing.agent_token.headers
+            ) as response:
+                body = await response.json()
+            if body["epoch"] == primary.epoch and self._routing.epoch == primary.epoch:
+                self._extend_deadline(started_s + CLOCK_DRIFT_FACTOR * int(body["fresh_for_ms"]) / 1000)
+        except (aiohttp.ClientError, TimeoutError, OSError, KeyError, TypeError, ValueError) as error:
+            log.debug("read_lease.unconfirmed", error=str(error))

@@ -1,0 +1,88 @@
+"""The limits of time of classes, kept by the proxy where the server and its agent do not keep them.
+
+The client's session is ended. Nothing is cancelled from here: only the server knows whether that would hit a commit
+that waits for its standbys. The statement keeps its place and its connection as an orphan (`orphans`), so that clients
+who try again cannot pile more of its kind onto the server.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Callable, Collection
+
+from holdfast.admission.deadlines import DeadlineViolation, SessionWait, check_deadline
+from holdfast.config.timeouts import Timeouts
+from holdfast.config.traffic_classes import classify_session
+from holdfast.model.cluster_state import EpochPhase
+from holdfast.proxy.routing.router import Routing
+from holdfast.proxy.session.session import Relay
+from holdfast.proxy.throttle.admission import RecordEvent
+from holdfast.sql.fingerprint import fingerprint
+
+
+class SessionTimeoutEnforcer:
+    """Looks at all sessions now and then, so that no statement pays for a timer of its own."""
+
+    def __init__(
+        self, sessions: Collection[Relay], routing: Routing, timeouts: Callable[[], Timeouts], record_event: RecordEvent
+    ) -> None:
+        """``sessions`` is a view that follows them."""
+        self._sessions = sessions
+        self._routing = routing
+        self._timeouts = timeouts
+        self._record_event = record_event
+        self._first_seen_ms: dict[tuple[int, object], float] = {}
+        """When each wait was first seen (monotonic), by its session's number and its mark."""
+
+    async def run(self) -> None:
+        """Look, for ever; as agents do, not while an epoch is opened or the cluster is paused."""
+        while True:
+            await asyncio.sleep(self._timeouts().limit_check_interval_ms / 1000)
+            policy, cluster_state = self._routing.policy, self._routing.cluster_state
+            is_serving = cluster_state is not None and cluster_state.phase is EpochPhase.SERVING
+            if is_serving and policy.has_session_limits and not policy.paused:
+                self._check_sessions(time.monotonic() * 1000)
+            else:
+                self._first_seen_ms.clear()
+
+    def _check_sessions(self, now_ms: float) -> None:
+        classes = self._routing.policy.get_traffic_classes()
+        previous, self._first_seen_ms = self._first_seen_ms, {}
+        for session in list(self._sessions):
+            wait = session.get_server_wait()
+            if wait is None:
+                continue
+            key, login = (session.process_id, wait.identity), session.login
+            since_ms = self._first_seen_ms[key] = previous.get(key, now_ms)
+            name = classify_session(classes, login.user, login.database, _get_application_name(session))
+            violation = check_deadline(wait, now_ms - since_ms, classes[name], self._timeouts())
+            if violation is not None and not session.may_change_application_name():
+                self._terminate_session(session, name, wait, violation)
+
+    def _terminate_session(
+        self, session: Relay, traffic_class: str, wait: SessionWait, violation: DeadlineViolation
+    ) -> None:
+        limit = f"classes.{traffic_class}.{violation.setting} is {violation.limit_ms}"
+        if not session.terminate_on_timeout(limit, is_idle=not wait.statements):
+            return
+        session.endpoint.counters.sessions_timed_out += 1
+        self._record_event(
+            "session.timed-out",
+            violation.rule,
+            {
+                "user": session.login.user,
+                "database": session.login.database,
+                "application": _get_application_name(session),
+                "client": session.client.build_identity(session.login).address,
+                "traffic_class": traffic_class,
+                "statement": fingerprint(wait.text).text or "none",
+                "elapsed_ms": violation.elapsed_ms,
+                "limit_ms": violation.limit_ms,
+            },
+        )
+
+
+def _get_application_name(session: Relay) -> str:
+    """As the server has it now, which is what its agent goes by."""
+    return session.reported_parameters.get("application_name", "")

@@ -1,0 +1,101 @@
+# Types for compiling fast.py with Cython (tools/compile.py); the module itself is plain Python.
+
+cimport cython
+
+from holdfast.admission.limiter cimport Permit, DatabaseStats
+from holdfast.proxy.net cimport syscalls
+from holdfast.proxy.throttle.admission_base cimport AdmissionBase
+from holdfast.proxy.routing.route_cache cimport RouteCache, OptionalFeature
+from holdfast.proxy.pool.server_connection_base cimport ServerConnectionBase
+from holdfast.proxy.pool.pool cimport Pool, QueuedSession, PoolWaiter
+from holdfast.proxy.net.reactor cimport Socket
+from holdfast.proxy.pool.handle cimport PoolHandle
+from holdfast.pgwire cimport headers
+from holdfast.proxy.protocol.activity cimport UnverifiedStatements, CatalogCheckSchedule
+from holdfast.proxy.protocol.fast_batch cimport FastBatch
+from holdfast.proxy.protocol.state_base cimport SessionStateBase
+from holdfast.proxy.protocol.response_queue cimport ResponseQueue
+from holdfast.proxy.protocol.responses cimport ResponseTracker
+from holdfast.proxy.protocol.requests cimport RequestTracker
+
+
+cdef int _IDLE
+cdef int _HIDES_WARNINGS
+cdef double _SLOW_COMMIT_S
+
+
+cdef class FastPath(QueuedSession):
+    cdef public ServerConnectionBase server
+    cdef public Socket socket
+    cdef public object endpoint
+    cdef public object _client
+    cdef public object _login
+    cdef RouteCache _route_cache
+    cdef AdmissionBase _admission
+    cdef OptionalFeature _quarantine
+    cdef OptionalFeature _commit_tracker
+    cdef OptionalFeature _stale_cache
+    cdef public PoolHandle _pool_handle
+    cdef public RequestTracker _requests
+    cdef public SessionStateBase _state
+    cdef public UnverifiedStatements _activity
+    cdef public CatalogCheckSchedule _catalog
+    cdef public DatabaseStats _stats
+    cdef public ResponseTracker _replies
+    cdef public object _client_parser
+    cdef public Permit _permit
+    cdef public Py_ssize_t _permit_version
+    cdef public bint _is_client_backlogged
+    cdef public bint _is_unused
+    cdef public bint notifies_batch_complete
+    cdef public bint _is_fast_path_allowed
+    cdef public bint _is_fast_path_ready
+    cdef public double _statement_started_ms
+    cdef public double _sent_s
+    cdef public object _quarantine_permit
+    cdef public object _result_recorder
+    cdef public FastBatch _fast_batch
+    cdef public bytes _retryable_batch
+    cdef public PoolWaiter _waiter
+
+    cdef public PoolWaiter _reusable_waiter
+    cdef public object _admission_future
+
+    cdef on_data(self, Socket sock, bytes data)
+
+    cdef _dispatch_client_data(self, bytes data)
+
+    @cython.locals(batch=FastBatch, now_s=double, response=bytes, catalog=CatalogCheckSchedule, activity=UnverifiedStatements, shape=Py_ssize_t, is_exempt=bint)
+    cdef _dispatch_server_data(self, bytes data)
+
+    @cython.locals(server=ServerConnectionBase)
+    cdef bint _may_need_verification(self, double now_s) except -1
+
+    cdef bint _record_batch(self, ServerConnectionBase server, bytes response, double now_s) except -1
+
+    cdef bint _is_known_available(self, double now_s) except -1
+
+    @cython.locals(batch=FastBatch, pool_handle=PoolHandle, server=ServerConnectionBase, is_idle=bint, is_acquired=bint, now_s=double)
+    cdef bint _try_forward(self, bytes data) except -1
+
+    @cython.locals(pool_handle=PoolHandle, server=ServerConnectionBase, now_s=double)
+    cpdef bint resume_after_admission(self) except -1
+
+    cdef bint _needs_general_path(self) except -1
+
+    @cython.locals(batch=FastBatch, pool_handle=PoolHandle, permit=Permit, admission=AdmissionBase, data=bytes)
+    cdef bint _send(self, ServerConnectionBase server, bint is_idle, double now_s) except -1
+
+    @cython.locals(server=ServerConnectionBase)
+    cdef ServerConnectionBase _acquire_server_fast(self, PoolHandle pool_handle, double now_s)
+
+    cdef _attach_server_fast(self, PoolHandle pool_handle, ServerConnectionBase server)
+
+    @cython.locals(pool_handle=PoolHandle, replies=ResponseTracker, batch=FastBatch, is_ready=bint, data=bytes)
+    cdef on_server_assigned(self, ServerConnectionBase server, PoolWaiter waiter, double now_s)
+
+    @cython.locals(pool_handle=PoolHandle, state=SessionStateBase, is_new=bint, response_queue=ResponseQueue, previous_status=int)
+    cdef _complete_batch(self, FastBatch batch, double now_s)
+
+    @cython.locals(server=ServerConnectionBase)
+    cdef _release_server_fast(self, PoolHandle pool_handle, double now_s)

@@ -1,0 +1,455 @@
+"""One port's gate and ramp, joined to the clock, to the sessions that wait and to the journal."""
+
+from __future__ import annotations
+
+import asyncio
+import math
+import random
+import time
+from collections import deque
+from collections.abc import Callable, Mapping
+from dataclasses import asdict, dataclass
+from typing import Any
+
+from pydantic import JsonValue
+
+from holdfast.admission.adaptive_limit import AdaptiveLimit
+from holdfast.admission.limiter import ConcurrencyLimiter, Permit
+from holdfast.admission.ramp import Ramp, RampStepHealth, compute_baseline, compute_median, evaluate_ramp, start_ramp
+from holdfast.admission.rejection import AdmissionRejection
+from holdfast.admission.sustained_conditions import QueuePressure
+from holdfast.config.policy import DEFAULT_POLICY, Policy
+from holdfast.config.traffic_classes import DEFAULT_CLASS, QuotaScope, classify_session
+from holdfast.model.node_health import UNKNOWN_LOAD, ServerLoad
+from holdfast.model.ramp import RampAction
+from holdfast.pgwire import messages as m
+from holdfast.pgwire.startup import StartupMessage
+from holdfast.proxy.protocol.proxy_commands import TRAFFIC_CLASS, get_startup_setting
+from holdfast.proxy.throttle.admission_base import AdmissionBase
+
+POLL_INTERVAL_S = 0.1
+"""Between two looks at who has waited too long, at the ramp and at the limit that is found by trial. While there is
+nothing of these, nobody looks."""
+SAMPLE_INTERVAL_S = 1.0
+"""Between two samples of what is usual."""
+BASELINE_SAMPLE_COUNT = 60
+"""What is usual is what was so in the last minute."""
+
+SQLSTATE_QUEUE_FULL = "53300"
+"""too_many_connections (PostgreSQL manual, appendix A): so many wait already that this one was not even put in line."""
+SQLSTATE_QUEUE_TIMEOUT = "53400"
+"""configuration_limit_exceeded: it waited for as long as its class may."""
+
+RecordEvent = Callable[[str, str | None, dict[str, JsonValue]], None]
+"""Told the kind of an entry of the journal, the rule that fired, and its details."""
+
+AdmissionFuture = asyncio.Future[m.ErrorReport | None]
+"""Of a statement in line: None once it is in, or why it is refused."""
+
+
+@dataclass(slots=True)
+class _Baseline:
+    """What was so before an incident, from the last minute."""
+
+    peaks: deque[int]
+    medians_ms: deque[float]
+
+    @property
+    def concurrency(self) -> int:
+        return compute_baseline(self.peaks)
+
+    @property
+    def latency_ms(self) -> float | None:
+        ordered = sorted(self.medians_ms)
+        return ordered[len(ordered) // 2] if ordered else None
+
+
+class Admission(AdmissionBase):
+    """Lets sessions in by the policy. Statements come by `enter`, which costs nearly nothing while nobody must wait."""
+
+    def __init__(self, record_event: RecordEvent = lambda kind, rule, detail: None) -> None:
+        self._classes = DEFAULT_POLICY.get_traffic_classes()
+        super().__init__(ConcurrencyLimiter(self._classes))
+        self._record_event = record_event
+        self._policy = DEFAULT_POLICY
+        self.ramp: Ramp | None = None
+        self.adaptive: AdaptiveLimit | None = None
+        """The limit that is found by trial, while the policy asks for one."""
+        self.epoch = 0
+        """The epoch that served last; 0 before the first."""
+        self._baseline = _Baseline(deque(maxlen=BASELINE_SAMPLE_COUNT), deque(maxlen=BASELINE_SAMPLE_COUNT))
+        self._baseline_latency_ms: float | None = None
+        self._pressure = QueuePressure()
+        self._waited_at_step_start = 0
+        self.is_server_unavailable: Callable[[], bool] = lambda: False
+        """Whether statements wait for a server."""
+        self._has_work = asyncio.Event()
+        self.ramp_active = asyncio.Event()
+        """Set while there is a ramp."""
+        self._load, self._load_received_ms = UNKNOWN_LOAD, -math.inf
+        self._quota_timer: asyncio.TimerHandle | None = None
+
+    # sessions
+
+    @property
+    def allows_class_comments(self) -> bool:
+        """Whether statements, and logins, may name their class."""
+        return self._policy.allow_client_class
+
+    def create_permit(self, login: StartupMessage, requested_class: str = "") -> Permit:
+        """A session's permit: of the class that a statement has ``named``, else its login, else the policy."""
+        name = requested_class if requested_class in self._classes else self._resolve_class(login)
+        quota_scope = self._classes[name].quota_scope
+        tenant = (
+            login.user
+            if quota_scope is QuotaScope.USER
+            else login.database
+            if quota_scope is QuotaScope.DATABASE
+            else ""
+        )
+        return Permit(name, tenant=tenant)
+
+    def _resolve_class(self, login: StartupMessage) -> str:
+        requested_class = get_startup_setting(login.parameters, TRAFFIC_CLASS)
+        if requested_class in self._classes and self.allows_class_comments:
+            return requested_class
+        return classify_session(self._classes, login.user, login.database, login.parameters.get("application_name", ""))
+
+    def build_class_warning(self, login: StartupMessage) -> m.ErrorReport | None:
+        """What a client is told who asks for a class and does not get it. No error: a class may be removed any time."""
+        requested_class = get_startup_setting(login.parameters, TRAFFIC_CLASS)
+        if not requested_class or requested_class == (assigned_class := self._resolve_class(login)):
+            return None
+        hint = f"There are {', '.join(sorted(self._classes))}."
+        if not self.allows_class_comments:
+            hint = "The policy does not let clients name their class (allow_client_class)."
+        return m.ErrorReport(
+            "WARNING",
+            "01000",
+            f'{TRAFFIC_CLASS} "{requested_class}" is ignored: the class is {assigned_class}',
+            hint=hint,
+        )
+
+    def queue_timeout_ms(self, traffic_class: str) -> int:
+        """How long a statement of a class may wait."""
+        return self._classes.get(traffic_class, self._classes[DEFAULT_CLASS]).queue_timeout_ms
+
+    def try_admit(self, permit: Permit, *, force: bool = False) -> bool:
+        """Whether a statement may go to the server now, one that ``must`` in any case; if not, `queue` it at once."""
+        return self.limiter.try_admit(permit, _now_ms(), force=force)
+
+    def release_unused(self, permit: Permit) -> None:
+        """The place was not used."""
+        if permit.is_admitted:
+            self.limiter.release(permit)
+            self._admit_waiters()
+
+    def defer(self, permit: Permit) -> None:
+        """A statement that was let in is not sent yet, and will ask again: it counts towards a rate only then."""
+        if permit.charged_tenant is not None:
+            permit.charged_tenant.refund()
+        self.release_unused(permit)
+
+    def release_lost(self, permit: Permit) -> None:
+        """Its server is lost. Nobody gets the place before the next look: the others' servers may be going, too."""
+        if permit.is_admitted:
+            self.limiter.release(permit)
+
+    def enqueue(self, permit: Permit) -> AdmissionFuture | m.ErrorReport:
+        """In line, in the very turn in which `enter` said no; or why it is refused.
+
+        What is returned to be awaited ends with None once the statement is in, or with why it waited in vain. Whoever
+        does not wait for that any more says so with `withdraw`.
+        """
+        refusal = self.limiter.enqueue(permit, _now_ms(), random.random())
+        if refusal is not None:
+            return build_rejection_error(refusal)
+        future: AdmissionFuture = asyncio.get_running_loop().create_future()
+        self._waiters[permit] = future
+        self._has_work.set()
+        self._schedule_quota_timer()
+        return future
+
+    def withdraw(self, permit: Permit) -> None:
+        """Whoever waited does not want in any more; a place that was just given is free again."""
+        self._waiters.pop(permit, None)
+        self.limiter.cancel_wait(permit)
+        self.release_unused(permit)
+
+    def _admit_waiters(self) -> None:
+        if not self._waiters:
+            return
+        for permit in self.limiter.admit_waiting(_now_ms()):
+            _resolve_waiter(self._waiters.pop(permit), None)
+        self._schedule_quota_timer()
+
+    def _schedule_quota_timer(self) -> None:
+        """Let in who waits for the rate of a quota when its time has come."""
+        if self._quota_timer is not None:
+            self._quota_timer.cancel()
+            self._quota_timer = None
+        delay_ms = self.limiter.get_next_admission_delay_ms(_now_ms()) if self._waiters else None
+        if delay_ms is not None:
+            self._quota_timer = asyncio.get_running_loop().call_later(delay_ms / 1000, self._admit_waiters)
+
+    # policy, epochs and orders
+
+    def apply_policy(self, policy: Policy) -> None:
+        """A policy is in force."""
+        if policy == self._policy:
+            return
+        self._policy, self._classes = policy, policy.get_traffic_classes()
+        self.version += 1
+        with_quotas = self._classes if policy.admission else {n: c.without_quotas for n, c in self._classes.items()}
+        self.limiter.update_classes(with_quotas)
+        if self.ramp is not None and not policy.admission:
+            self._end_ramp("ramp.end")
+        self._configure_adaptive_limit(policy)
+        self._set_limit()
+
+    def _configure_adaptive_limit(self, policy: Policy) -> None:
+        if not (policy.admission and policy.adaptive_concurrency):
+            self.adaptive = None
+        elif self.adaptive is None:
+            self.adaptive = AdaptiveLimit(self._baseline.concurrency, policy.max_concurrent_statements, random.random)
+        else:
+            self.adaptive.set_max_limit(policy.max_concurrent_statements)
+
+    @property
+    def _base_limit(self) -> int | None:
+        """The limit when there is no ramp; None: any number."""
+        return self.adaptive.limit if self.adaptive is not None else self._policy.max_concurrent_statements
+
+    def on_primary_serving(self, epoch: int) -> None:
+        """A primary serves in this epoch; if it is not the first one, it is a fresh one, and there is a ramp."""
+        if epoch <= self.epoch:
+            return
+        is_first, self.epoch = self.epoch == 0, epoch
+        if is_first or not self._policy.admission:
+            return
+        concurrency = self.ramp.baseline if self.ramp is not None else self._baseline.concurrency
+        if self.ramp is None:
+            self._baseline_latency_ms = self._baseline.latency_ms
+        start_percent, window_ms = self._policy.ramp_start_percent, self._policy.ramp_window_s * 1000
+        previous_ramp = self.ramp
+        if self.adaptive is not None:
+            self.adaptive.restart()
+        max_limit = self._base_limit
+        self.ramp = start_ramp(
+            concurrency, start_percent=start_percent, window_ms=window_ms, now_ms=_now_ms(), max_limit=max_limit
+        )
+        if previous_ramp is not None and self.ramp is None:
+            self._record_ramp_end(previous_ramp, "ramp.end", None)
+        self._begin_step()
+        if self.ramp is not None:
+            self._record_event(
+                "ramp.started", None, {**self._describe_ramp(self.ramp), "window_s": self._policy.ramp_window_s}
+            )
+            self._has_work.set()
+            self.ramp_active.set()
+
+    def export_baseline(self) -> dict[str, Any]:
+        """What is usual here, for the proxy that takes this one's place; a ramp under way begins anew there."""
+        epoch = self.epoch if self.ramp is None else self.epoch - 1
+        return {"epoch": epoch, "peaks": list(self._baseline.peaks), "medians_ms": list(self._baseline.medians_ms)}
+
+    def import_baseline(self, baseline: Mapping[str, Any]) -> None:
+        """The proxy whose place this one takes had learned this."""
+        self.epoch = baseline["epoch"]
+        self._baseline.peaks.extend(baseline["peaks"])
+        self._baseline.medians_ms.extend(baseline["medians_ms"])
+
+    def update_server_load(self, load: ServerLoad, epoch: int) -> None:
+        """What the primary of an epoch says of its load now."""
+        if epoch == self.epoch:
+            self._load, self._load_received_ms = load, _now_ms()
+
+    def apply_ramp_request(self, request: RampAction) -> None:
+        """A person says how the ramp is to go on; without one nothing happens."""
+        if self.ramp is not None:
+            self.ramp = self.ramp.apply_request(request)
+            self._poll()
+
+    # time
+
+    async def run(self) -> None:
+        """Look at the clock, for ever."""
+        sampled_s = 0.0
+        while True:
+            now_s = time.monotonic()
+            if now_s - sampled_s >= SAMPLE_INTERVAL_S:
+                sampled_s = now_s
+                self._sample_baseline()
+            if self._waiters or self.ramp is not None or self._is_measuring:
+                self._poll()
+                await asyncio.sleep(POLL_INTERVAL_S)
+                continue
+            self._has_work.clear()
+            try:
+                async with asyncio.timeout(SAMPLE_INTERVAL_S):
+                    await self._has_work.wait()
+            except TimeoutError:
+                continue
+
+    @property
+    def _is_measuring(self) -> bool:
+        return self.adaptive is not None and self.adaptive.is_measuring
+
+    def _sample_baseline(self) -> None:
+        peak = self.limiter.take_peak()
+        self._pressure.sample(self.limiter.waiting, sum(queue.rejected for queue in self.limiter.queues.values()))
+        if self.ramp is not None:
+            return  # neither its bounds nor the latency of a cold server are usual
+        done, median_ms = len(self.limiter.durations_ms), compute_median(self.limiter.durations_ms)
+        self.limiter.durations_ms.clear()
+        if self.is_server_unavailable() or (self.limiter.in_flight and not done):
+            return  # nor is what is so while no primary serves, or one that does not answer
+        self._baseline.peaks.append(peak)
+        if median_ms is not None:
+            self._baseline.medians_ms.append(median_ms)
+
+    def _poll(self) -> None:
+        now_ms = _now_ms()
+        if self.ramp is not None:
+            self._advance_ramp(self.ramp, now_ms)
+        elif self.adaptive is not None:
+            self._update_adaptive_limit(self.adaptive, now_ms)
+        self._admit_waiters()
+        for permit, refusal in self.limiter.expire_waiting(now_ms, random.random()):
+            _resolve_waiter(self._waiters.pop(permit), build_rejection_error(refusal))
+
+    def _advance_ramp(self, ramp: Ramp, now_ms: float) -> None:
+        waited = self.limiter.queued_total - self._waited_at_step_start + self.limiter.count_eligible(now_ms)
+        load = self._load if self._load_received_ms > ramp.step_started_ms else UNKNOWN_LOAD
+        health = RampStepHealth(compute_median(self.limiter.durations_ms), self._baseline_latency_ms, waited, load)
+        decision = evaluate_ramp(ramp, now_ms, health, self._base_limit)
+        if decision.ramp is None:
+            self._end_ramp(decision.rule, health)
+            return
+        self.ramp = decision.ramp
+        if decision.is_change:
+            self._begin_step()
+            self._record_event(
+                "ramp.step", decision.rule, {**self._describe_ramp(decision.ramp), **_format_health(health)}
+            )
+
+    def _update_adaptive_limit(self, adaptive: AdaptiveLimit, now_ms: float) -> None:
+        """While a ramp lasts its limit holds; while statements wait for a server there is nothing to be measured."""
+        if self.is_server_unavailable():
+            adaptive.restart()
+        else:
+            adaptive.sample(now_ms, self.limiter.short_running, self.limiter.is_full, self.limiter.completed)
+        if self.limiter.limit != adaptive.limit:
+            self._set_limit()
+
+    def _end_ramp(self, rule: str, health: RampStepHealth | None = None) -> None:
+        ramp, self.ramp = self.ramp, None
+        self.ramp_active.clear()
+        self._begin_step()
+        if ramp is not None:
+            self._record_ramp_end(ramp, rule, health)
+
+    def _record_ramp_end(self, ramp: Ramp, rule: str, health: RampStepHealth | None) -> None:
+        duration_ms = round(_now_ms() - ramp.started_ms)
+        self._record_event(
+            "ramp.ended", rule, {"duration_ms": duration_ms, **(_format_health(health) if health is not None else {})}
+        )
+
+    def _begin_step(self) -> None:
+        self._waited_at_step_start = self.limiter.queued_total
+        self.limiter.durations_ms.clear()
+        self._set_limit()
+
+    def _set_limit(self) -> None:
+        values = [
+            limit
+            for limit in (self._base_limit, self.ramp.limit if self.ramp is not None else None)
+            if limit is not None
+        ]
+        self.limiter.limit = min(values) if values and self._policy.admission else None
+        self._admit_waiters()
+
+    def _describe_ramp(self, ramp: Ramp) -> dict[str, JsonValue]:
+        return {"percent": ramp.percent, "limit": ramp.limit, "baseline": ramp.baseline}
+
+    # for people
+
+    def status(self) -> dict[str, Any]:
+        """What ``/status`` says of this port."""
+        limiter, ramp, now_ms = self.limiter, self.ramp, _now_ms()
+        return {
+            "limit": limiter.limit,
+            "in_flight": limiter.in_flight,
+            "waiting": limiter.waiting,
+            "recent_waiting": self._pressure.waiting,
+            "recent_rejected": self._pressure.rejected,
+            "baseline": ramp.baseline if ramp is not None else self._baseline.concurrency,
+            "baseline_ms": self._baseline_latency_ms if ramp is not None else self._baseline.latency_ms,
+            "ramp": None if ramp is None else self._build_ramp_status(ramp),
+            "adaptive": None if self.adaptive is None else _build_adaptive_status(self.adaptive),
+            "classes": {
+                name: {
+                    "in_flight": queue.in_flight,
+                    "waiting": len(queue.waiting),
+                    "over_quota": len(queue.waiting) - queue.count_eligible(now_ms),
+                    "refused": queue.rejected,
+                }
+                for name, queue in limiter.queues.items()
+            },
+        }
+
+    def _build_ramp_status(self, ramp: Ramp) -> dict[str, Any]:
+        now_ms = _now_ms()
+        return {
+            **self._describe_ramp(ramp),
+            "epoch": self.epoch,
+            "step_ms": round(now_ms - ramp.step_started_ms),
+            "since_ms": round(now_ms - ramp.started_ms),
+            "window_s": ramp.window_ms // 1000,
+            "held": ramp.is_held,
+            "server": asdict(self._load),
+            "saturation_signals": sorted(ramp.handled_signals),
+        }
+
+
+def build_rejection_error(refusal: AdmissionRejection) -> m.ErrorReport:
+    """The error that a refused client gets. ``DETAIL`` is for programs, ``HINT`` for people."""
+    name = refusal.traffic_class
+    reason = (
+        "the database is busy"
+        if refusal.exceeded_quota is None
+        else f"{refusal.exceeded_quota}, its quota in class {name}"
+    )
+    if refusal.waited_ms is None:
+        sqlstate = SQLSTATE_QUEUE_FULL
+        scope_text = f"of class {name}" if refusal.exceeded_quota is None else "of it"
+        text = f"{reason}, and {refusal.waiting} statements {scope_text} wait already"
+    else:
+        sqlstate = SQLSTATE_QUEUE_TIMEOUT
+        text = f"{reason}: the statement waited {refusal.waited_ms} ms, as long as class {name} may"
+    detail = f"class={name} retry_after_ms={refusal.retry_ms}"
+    return m.error(sqlstate, text, detail=detail, hint=f"Nothing was executed. Try again in {refusal.retry_ms} ms.")
+
+
+def _build_adaptive_status(adaptive: AdaptiveLimit) -> dict[str, Any]:
+    latency_ms = adaptive.latency_ms
+    return {
+        "limit": adaptive.base_limit,
+        "floor": adaptive.min_limit,
+        "latency_ms": None if latency_ms is None else round(latency_ms, 3),
+        "probation": None if adaptive.trial is None else adaptive.trial.value,
+    }
+
+
+def _resolve_waiter(future: AdmissionFuture, refusal: m.ErrorReport | None) -> None:
+    if not future.done():
+        future.set_result(refusal)
+
+
+def _format_health(health: RampStepHealth) -> dict[str, JsonValue]:
+    values = {"latency_ms": health.latency_ms, "baseline_ms": health.baseline_ms, **asdict(health.load)}
+    return {"waited": health.queued, **{name: round(value, 1) for name, value in values.items() if value is not None}}
+
+
+def _now_ms() -> float:
+    return time.monotonic() * 1000

@@ -1,0 +1,44 @@
+"""What the primary says of its load, asked of its agent while a ramp lasts, and never else."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import Final
+
+import aiohttp
+import structlog
+
+from holdfast.model.errors import StoredStateError
+from holdfast.model.node_report import NodeReport
+from holdfast.proxy.routing.router import Routing
+from holdfast.proxy.throttle.admission import Admission
+
+log = structlog.get_logger(__name__)
+
+POLL_INTERVAL_S: Final = 0.5
+"""Between two questions: agents look at their servers as often."""
+
+
+async def poll_load_during_ramp(admission: Admission, routing: Routing, timeout_ms: int) -> None:
+    """Ask, for ever; without an answer the ramp goes by what statements meet alone."""
+    timeout = aiohttp.ClientTimeout(total=timeout_ms / 1000)
+    while True:
+        await admission.ramp_active.wait()
+        async with aiohttp.ClientSession(timeout=timeout) as session:
+            while admission.ramp_active.is_set():
+                await _poll_load(session, admission, routing)
+                await asyncio.sleep(POLL_INTERVAL_S)
+
+
+async def _poll_load(session: aiohttp.ClientSession, admission: Admission, routing: Routing) -> None:
+    primary = routing.get_primary()
+    if primary is None or not primary.api_url:
+        return
+    try:
+        async with session.get(f"{primary.api_url}/node", headers=routing.agent_token.headers) as response:
+            report = NodeReport.from_json(await response.read()) if response.status == 200 else None
+    except (aiohttp.ClientError, TimeoutError, OSError, StoredStateError) as error:
+        log.debug("load.poll_failed", node=primary.node, reason=str(error))
+        return
+    if report is not None and report.health is not None and report.health.load is not None:
+        admission.update_server_load(report.health.load, report.cluster_epoch)

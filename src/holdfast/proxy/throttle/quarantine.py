@@ -1,0 +1,426 @@
+"""Quarantine of statements that crashed a server, shared by both ports of a proxy.
+
+The proxy remembers the statement of each backend that it loses. When an agent attributes a crash to one of those
+backends, that statement is put on probation. Fingerprints are computed only while a statement is quarantined.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import random
+import time
+from collections import Counter, deque
+from collections.abc import Callable, Iterable
+from dataclasses import dataclass, field
+from functools import partial
+from typing import Any, Protocol
+
+from pydantic import JsonValue
+
+from holdfast.admission.limiter import Permit
+from holdfast.admission.probation import Probation
+from holdfast.admission.quarantine import add_crash, is_expired, pass_probation
+from holdfast.config.policy import DEFAULT_POLICY, Policy, QuarantineMode
+from holdfast.model.crash import CrashReport
+from holdfast.model.quarantine import QuarantinedQuery, QuarantineState
+from holdfast.pgwire import messages as m
+from holdfast.proxy.routing.route_cache import OptionalFeature
+from holdfast.proxy.routing.router import ServerTarget
+from holdfast.proxy.throttle.admission import Admission, AdmissionFuture
+from holdfast.sql.fingerprint import READ_BYTES_MAX, fingerprint, has_data_statement
+
+EXPIRY_INTERVAL_S = 1.0
+LOST_STATEMENTS_MAX = 20_000
+"""Interrupted statements that are remembered."""
+MATCH_WINDOW_MS = 120_000
+"""Longest time between the loss of a backend and its crash report, in either order. Process IDs are reused."""
+FINGERPRINTS_MAX = 200
+"""Distinct texts fingerprinted per crash. Each costs up to 0.1 ms while clients wait."""
+WAITING_MAX = 1000
+"""Sessions that wait for one suspect; more are refused."""
+RETRY_MS = 1000
+"""After which a refused client may try again, before jitter."""
+
+SQLSTATE_QUARANTINED = "53400"
+"""configuration_limit_exceeded (PostgreSQL manual, appendix A)."""
+
+QuarantineChange = Callable[[QuarantinedQuery | None], QuarantinedQuery | None]
+"""Makes a record what it is to be; None: there is none."""
+PublishChange = Callable[[str, QuarantineChange], None]
+RecordQuarantineEvent = Callable[[str, int, str | None, dict[str, JsonValue]], None]
+"""Told the kind of an entry of the journal, the epoch, the rule, and its details."""
+
+
+class PermitHolder(Protocol):
+    """Whose a permit is."""
+
+    def get_running_statement(self) -> tuple[bytes, float] | None:
+        """The text of the statement that the server works on, and since when (monotonic, milliseconds)."""
+
+
+@dataclass(slots=True, eq=False)
+class QuarantinePermit:
+    """What one session has to do with the quarantine: nothing, a suspect let in, or one that waits to be."""
+
+    entry: _QuarantineEntry | None = None
+    since_ms: float = 0
+    is_executed: bool = False
+    """It is executed, not only prepared."""
+    future: AdmissionFuture | None = None
+    timer: asyncio.TimerHandle | None = None
+
+
+@dataclass(slots=True, eq=False)
+class _QuarantineEntry:
+    """One suspect that is held."""
+
+    query: QuarantinedQuery
+    probation: Probation
+    queue: deque[QuarantinePermit] = field(default_factory=deque)
+    refused: int = 0
+
+
+@dataclass(frozen=True, slots=True)
+class _LostStatement:
+    """A statement that was interrupted by the loss of its backend. Times are monotonic."""
+
+    target: ServerTarget
+    pid: int
+    sql: bytes
+    began_ms: float
+    lost_ms: float
+
+    def matches(self, report: CrashReport) -> bool:
+        if self.target.node != report.node:
+            return False
+        expected_id = report.backend.fingerprint
+        return self.pid == report.backend.pid if expected_id is None else fingerprint(self.sql).id == expected_id
+
+
+class Quarantine(OptionalFeature):
+    """The suspects, for all ports."""
+
+    def __init__(
+        self,
+        admission: Admission | None = None,
+        publish_change: PublishChange = lambda key, change: None,
+        record_event: RecordQuarantineEvent = lambda kind, epoch, rule, detail: None,
+    ) -> None:
+        """``admission`` is the writable port's. ``update`` makes a change known to all proxies."""
+        super().__init__()
+        self._admission = admission or Admission()
+        self._publish_change = publish_change
+        self._record_event = record_event
+        self._policy: Policy = DEFAULT_POLICY
+        self._queries: dict[str, QuarantinedQuery] = {}
+        self._entries: dict[str, _QuarantineEntry] = {}
+        self._lost_statements: deque[_LostStatement] = deque(maxlen=LOST_STATEMENTS_MAX)
+        self._unmatched_reports: dict[str, tuple[CrashReport, float]] = {}
+        """By node, the report whose backend has not been lost yet, and its time of arrival."""
+
+    # what is known of suspects
+
+    def apply_policy(self, policy: Policy) -> None:
+        """A policy is in force."""
+        self._policy = policy
+        self._sync_entries()
+
+    def put_query(self, query: QuarantinedQuery) -> None:
+        """The record of a suspect is this now."""
+        self._queries[query.id] = query
+        self._sync_entries()
+
+    def remove_query(self, key: str) -> None:
+        """There is no record of it any more."""
+        if self._queries.pop(key, None) is not None:
+            self._sync_entries()
+
+    def replace_queries(self, queries: Iterable[QuarantinedQuery]) -> None:
+        """These are all."""
+        self._queries = {query.id: query for query in queries}
+        self._sync_entries()
+
+    @property
+    def _is_enabled_by_policy(self) -> bool:
+        return self._policy.admission and self._policy.quarantine is not QuarantineMode.OFF
+
+    def _sync_entries(self) -> None:
+        """Hold those that are to be held, and let go of the others."""
+        active = {key: s for key, s in self._queries.items() if s.is_restricted} if self._is_enabled_by_policy else {}
+        for key in self._entries.keys() - active.keys():
+            entry = self._entries.pop(key)
+            for quarantine_permit in entry.queue:
+                _resolve_waiter(quarantine_permit, None)
+        for key, query in active.items():
+            existing = self._entries.get(key)
+            if existing is None or query.crashes != existing.query.crashes:
+                queue, refused = (
+                    (existing.queue, existing.refused) if existing is not None else (deque[QuarantinePermit](), 0)
+                )
+                existing = self._entries[key] = _QuarantineEntry(
+                    query, Probation(query.sessions, _now_ms()), queue, refused
+                )
+            existing.query = query
+            self._admit_waiters(existing)
+        self.is_enabled = bool(self._entries)
+
+    # statements
+
+    def is_quarantined(self, sql: bytes) -> bool:
+        """Whether it is a suspect."""
+        return self.is_enabled and fingerprint(sql).id in self._entries
+
+    def request_admission(
+        self,
+        quarantine_permit: QuarantinePermit,
+        sql: bytes | None,
+        permit: Permit,
+        *,
+        may_wait: bool,
+        is_executed: bool,
+        is_first: bool = False,
+    ) -> AdmissionFuture | m.ErrorReport | None:
+        """Whether a statement may go on (None), must wait, or is refused.
+
+        ``is_run``: it is executed by this message. ``is_first``: the server has got nothing of its batch yet.
+        """
+        entry = self._entries.get(fingerprint(sql).id) if sql is not None else None
+        if entry is None:
+            return None
+        if quarantine_permit.entry is entry:
+            quarantine_permit.is_executed |= is_executed
+            if is_first:  # let in here, it had to wait for a place or a server
+                quarantine_permit.since_ms = _now_ms()
+            return None
+        if entry.query.state is QuarantineState.REFUSED:
+            entry.refused += 1
+            return _build_blocked_error(entry.query, self._policy.quarantine_duration_s)
+        if quarantine_permit.entry is not None:
+            return None  # two suspects in one batch: one at a time is enough
+        if entry.probation.has_capacity and not entry.queue:
+            _admit(quarantine_permit, entry, is_executed=is_executed)
+            return None
+        if not may_wait or len(entry.queue) >= WAITING_MAX:
+            entry.refused += 1
+            return _build_probation_error(entry.query)
+        loop = asyncio.get_running_loop()
+        quarantine_permit.future = loop.create_future()
+        quarantine_permit.is_executed = is_executed
+        wait_s = self._admission.queue_timeout_ms(permit.traffic_class) / 1000
+        quarantine_permit.timer = loop.call_later(wait_s, partial(self._on_wait_timeout, entry, quarantine_permit))
+        entry.queue.append(quarantine_permit)
+        return quarantine_permit.future
+
+    def _on_wait_timeout(self, entry: _QuarantineEntry, quarantine_permit: QuarantinePermit) -> None:
+        if quarantine_permit in entry.queue:
+            entry.queue.remove(quarantine_permit)
+            entry.refused += 1
+            _resolve_waiter(quarantine_permit, _build_probation_error(entry.query))
+
+    def on_batch_end(self, quarantine_permit: QuarantinePermit, *, failed: bool) -> None:
+        """The batch with the suspect is done."""
+        entry, quarantine_permit.entry = quarantine_permit.entry, None
+        if entry is None:
+            return
+        if failed or not quarantine_permit.is_executed:
+            entry.probation.release()
+        elif entry.probation.complete(_now_ms() - quarantine_permit.since_ms, _now_ms()) and self._is_current(entry):
+            self._apply_change(
+                entry.query.id, lambda existing: None if existing is None else pass_probation(existing, _wall_ms())
+            )
+            self._record_query_event("quarantine.released", entry.query, "quarantine.probation-passed")
+            return
+        self._admit_waiters(entry)
+
+    def release(self, quarantine_permit: QuarantinePermit) -> None:
+        """The session does not wait any more, or its statement has ended in a way that proves nothing."""
+        for entry in self._entries.values():
+            if quarantine_permit.future is not None and quarantine_permit in entry.queue:
+                entry.queue.remove(quarantine_permit)
+        if quarantine_permit.timer is not None:
+            quarantine_permit.timer.cancel()
+        quarantine_permit.future = quarantine_permit.timer = None
+        released_entry, quarantine_permit.entry = quarantine_permit.entry, None
+        if released_entry is not None:
+            released_entry.probation.release()
+            self._admit_waiters(released_entry)
+
+    def _is_current(self, entry: _QuarantineEntry) -> bool:
+        return self._entries.get(entry.query.id) is entry
+
+    def _admit_waiters(self, entry: _QuarantineEntry) -> None:
+        while entry.queue and (entry.probation.has_capacity or entry.query.state is QuarantineState.REFUSED):
+            quarantine_permit = entry.queue.popleft()
+            if quarantine_permit.future is None or quarantine_permit.future.done():
+                continue
+            if entry.query.state is QuarantineState.REFUSED:
+                entry.refused += 1
+                _resolve_waiter(
+                    quarantine_permit, _build_blocked_error(entry.query, self._policy.quarantine_duration_s)
+                )
+            else:
+                _admit(quarantine_permit, entry, is_executed=quarantine_permit.is_executed)
+                _resolve_waiter(quarantine_permit, None)
+
+    # losses
+
+    def record_lost_statement(self, target: ServerTarget, pid: int, permit: Permit) -> None:
+        """Remember the statement that backend ``pid`` was executing when its connection was lost."""
+        holder: PermitHolder | None = permit.holder
+        running = holder.get_running_statement() if holder is not None else None
+        if running is None or not self._is_enabled_by_policy:
+            return
+        # One byte more than a fingerprint reads, so that it still sees that the text was longer.
+        statement = _LostStatement(target, pid, running[0][: READ_BYTES_MAX + 1], running[1], _now_ms())
+        self._lost_statements.append(statement)
+        report, _ = self._unmatched_reports.get(target.node, (None, 0))
+        if report is not None and statement.matches(report):
+            self._quarantine(statement, report)
+
+    def on_crash_report(self, report: CrashReport, *, is_recent: bool = True) -> None:
+        """Quarantine the statement of the reported backend, if that backend served this proxy.
+
+        A recent report also applies to a backend that is lost later: a backend can outlive its postmaster.
+        """
+        statement = next((lost for lost in reversed(self._lost_statements) if lost.matches(report)), None)
+        if statement is not None:
+            self._quarantine(statement, report)
+        elif is_recent:
+            self._unmatched_reports[report.node] = report, _now_ms()
+
+    def _quarantine(self, statement: _LostStatement, report: CrashReport) -> None:
+        texts = Counter(lost.sql for lost in self._lost_statements if lost.target.node == report.node)
+        self._lost_statements = deque(
+            (lost for lost in self._lost_statements if lost.target.node != report.node), LOST_STATEMENTS_MAX
+        )
+        self._unmatched_reports.pop(report.node, None)
+        if not has_data_statement(statement.sql):
+            return  # restricting COMMIT would stop every transaction
+        query_fingerprint = fingerprint(statement.sql)
+        new = QuarantinedQuery(
+            id=query_fingerprint.id,
+            text=query_fingerprint.text,
+            epochs=(statement.target.epoch,),
+            state=QuarantineState.REFUSED
+            if self._policy.quarantine is QuarantineMode.REFUSED
+            else QuarantineState.PROBATION,
+            rule=report.backend.rule,
+            sessions=sum(
+                n for sql, n in texts.most_common(FINGERPRINTS_MAX) if fingerprint(sql).id == query_fingerprint.id
+            )
+            or 1,
+            runtime_ms=round(statement.lost_ms - statement.began_ms),
+            at_ms=_wall_ms(),
+            crashes=(report.id,),
+            evidence=f"on {report.node}, {report.backend.detail}",
+        )
+        query = self._apply_change(query_fingerprint.id, partial(add_crash, new=new)) or new
+        self._record_query_event("quarantine.added", query, query.rule)
+
+    def _apply_change(self, key: str, change: QuarantineChange) -> QuarantinedQuery | None:
+        """In force here at once, and soon everywhere."""
+        query = change(self._queries.get(key))
+        if query is not None:
+            self.put_query(query)
+        else:
+            self.remove_query(key)
+        self._publish_change(key, change)
+        return query
+
+    def _record_query_event(self, kind: str, query: QuarantinedQuery, rule: str) -> None:
+        detail: dict[str, JsonValue] = {
+            "query": query.id,
+            "statement": query.text,
+            "sessions": query.sessions,
+            "runtime_ms": query.runtime_ms,
+            "standing": query.state.value,
+        }
+        self._record_event(kind, query.epochs[-1], rule, detail)
+
+    # time
+
+    async def run(self) -> None:
+        """Expire records and interrupted statements until cancelled. This does not depend on the DCS."""
+        while True:
+            await asyncio.sleep(EXPIRY_INTERVAL_S)
+            oldest_ms = _now_ms() - MATCH_WINDOW_MS
+            while self._lost_statements and self._lost_statements[0].lost_ms < oldest_ms:
+                self._lost_statements.popleft()
+            self._unmatched_reports = {
+                node: unmatched for node, unmatched in self._unmatched_reports.items() if unmatched[1] >= oldest_ms
+            }
+            for query in list(self._queries.values()):
+                if self._keep_unless_expired(query) is None:
+                    self._apply_change(query.id, self._keep_unless_expired)
+                    if query.is_restricted:
+                        self._record_query_event("quarantine.released", query, "quarantine.expired")
+
+    def _keep_unless_expired(self, existing: QuarantinedQuery | None) -> QuarantinedQuery | None:
+        return (
+            None
+            if existing is None or is_expired(existing, _wall_ms(), 1000 * self._policy.quarantine_duration_s)
+            else existing
+        )
+
+    def status(self) -> list[dict[str, Any]]:
+        """What ``/status`` says: one entry for each suspect that is held."""
+        return [
+            {
+                "id": entry.query.id,
+                "statement": entry.query.text,
+                "standing": entry.query.state.value,
+                "rule": entry.query.rule,
+                "epochs": list(entry.query.epochs),
+                "limit": 0 if entry.query.state is QuarantineState.REFUSED else entry.probation.limit,
+                "in_flight": entry.probation.in_flight,
+                "waiting": len(entry.queue),
+                "refused": entry.refused,
+            }
+            for entry in self._entries.values()
+        ]
+
+
+def _admit(quarantine_permit: QuarantinePermit, entry: _QuarantineEntry, *, is_executed: bool) -> None:
+    entry.probation.admit()
+    quarantine_permit.entry, quarantine_permit.since_ms, quarantine_permit.is_executed = entry, _now_ms(), is_executed
+
+
+def _resolve_waiter(quarantine_permit: QuarantinePermit, report: m.ErrorReport | None) -> None:
+    future, quarantine_permit.future = quarantine_permit.future, None
+    if quarantine_permit.timer is not None:
+        quarantine_permit.timer.cancel()
+        quarantine_permit.timer = None
+    if future is not None and not future.done():
+        future.set_result(report)
+
+
+def _build_probation_error(query: QuarantinedQuery) -> m.ErrorReport:
+    retry_ms = round(RETRY_MS * (0.5 + random.random()))
+    return m.error(
+        SQLSTATE_QUARANTINED,
+        f"statement {query.id} is suspected of the loss of a primary and let in on trial, and others run it now",
+        detail=f"suspect={query.id} standing=alone retry_after_ms={retry_ms}",
+        hint=f"Nothing was executed. Try again in {retry_ms} ms, or let everybody run it: "
+        f"`holdfast quarantine release {query.id}`.",
+    )
+
+
+def _build_blocked_error(query: QuarantinedQuery, quarantine_duration_s: int) -> m.ErrorReport:
+    remaining_s = max(1, round(quarantine_duration_s - (_wall_ms() - query.at_ms) / 1000))
+    expiry = (
+        "The operator has made the ban permanent." if query.is_permanent else f"The ban expires in {remaining_s} s."
+    )
+    return m.error(
+        SQLSTATE_QUARANTINED,
+        f"statement {query.id} is refused because a server crash was attributed to it",
+        detail=f"suspect={query.id} standing=refused",
+        hint=f"Nothing was executed. {expiry} To lift it, run `holdfast quarantine release {query.id}`.",
+    )
+
+
+def _now_ms() -> float:
+    return time.monotonic() * 1000
+
+
+def _wall_ms() -> float:
+    return time.time() * 1000

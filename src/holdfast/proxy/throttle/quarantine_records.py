@@ -1,0 +1,108 @@
+"""The records of suspects in the store: heard by all proxies, changed by any of them."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import deque
+
+import structlog
+
+from holdfast.config.timeouts import Timeouts
+from holdfast.dcs.interface import ABSENT_REVISION, Dcs, DcsEntry, KeyDeleted, KeyPut, WatchResync
+from holdfast.dcs.interface import WatchEvent as StoreChange
+from holdfast.model.crash import CrashReport
+from holdfast.model.dcs_keys import DcsKeys
+from holdfast.model.errors import DcsUnavailableError, StoredStateError
+from holdfast.model.quarantine import QuarantinedQuery
+from holdfast.proxy.throttle.quarantine import Quarantine, QuarantineChange
+
+log = structlog.get_logger(__name__)
+
+
+class QuarantineRecords:
+    """Brings changes to the store in the background, one after the other, and those of others to the quarantine."""
+
+    def __init__(self, dcs: Dcs, keys: DcsKeys, timeouts: Timeouts) -> None:
+        self._dcs = dcs
+        self._prefix = keys.quarantined_queries
+        self._crashes_prefix = keys.crashes
+        self._timeouts = timeouts
+        self._pending_changes: deque[tuple[str, QuarantineChange]] = deque()
+        self._has_changes = asyncio.Event()
+
+    def update(self, key: str, change: QuarantineChange) -> None:
+        """Change a record; returns at once."""
+        self._pending_changes.append((key, change))
+        self._has_changes.set()
+
+    def apply_dcs_change(self, change: StoreChange, quarantine: Quarantine) -> None:
+        """Pass on what the store says of suspects."""
+        match change:
+            case KeyPut(entry) if entry.key.startswith(self._prefix):
+                query = _parse_record(entry)
+                if query is not None:
+                    quarantine.put_query(self._apply_pending_changes(query.id, query) or query)
+            case KeyDeleted(key) if key.startswith(self._prefix):
+                quarantine.remove_query(key.removeprefix(self._prefix))
+            case WatchResync(snapshot):
+                parsed = [_parse_record(entry) for entry in snapshot.entries if entry.key.startswith(self._prefix)]
+                stored = {query.id: query for query in parsed if query is not None}
+                keys = {*stored, *(key for key, _ in self._pending_changes)}
+                quarantine.replace_queries(
+                    s for key in keys if (s := self._apply_pending_changes(key, stored.get(key))) is not None
+                )
+                for entry in snapshot.entries:
+                    self._forward_crash(entry, quarantine, is_recent=False)
+            case KeyPut(entry):
+                self._forward_crash(entry, quarantine, is_recent=True)
+            case _:
+                pass
+
+    def _forward_crash(self, entry: DcsEntry, quarantine: Quarantine, *, is_recent: bool) -> None:
+        if entry.key.startswith(self._crashes_prefix):
+            try:
+                quarantine.on_crash_report(CrashReport.from_json(entry.value), is_recent=is_recent)
+            except StoredStateError as error:
+                log.error("dcs.unreadable", key=entry.key, error=str(error))
+
+    def _apply_pending_changes(self, key: str, query: QuarantinedQuery | None) -> QuarantinedQuery | None:
+        """A record with the changes that are not in the store yet."""
+        for changed_key, change in self._pending_changes:
+            if changed_key == key:
+                query = change(query)
+        return query
+
+    async def run(self) -> None:
+        """Write changes to the DCS until cancelled, retrying while it is unavailable."""
+        while True:
+            await self._has_changes.wait()
+            self._has_changes.clear()
+            while self._pending_changes:
+                try:
+                    await self._write(*self._pending_changes[0])
+                except DcsUnavailableError:
+                    await asyncio.sleep(self._timeouts.min_retry_delay_ms / 1000)
+                else:
+                    self._pending_changes.popleft()
+
+    async def _write(self, key: str, change: QuarantineChange) -> None:
+        name = f"{self._prefix}{key}"
+        while True:
+            entry = await self._dcs.get(name)
+            before = _parse_record(entry) if entry is not None else None
+            after = change(before)
+            if after is None and entry is not None:
+                await self._dcs.delete(name)
+            if after is None or after == before:
+                return
+            revision = entry.revision if entry is not None else ABSENT_REVISION
+            if await self._dcs.compare_and_swap(name, after.to_json(), revision) is not None:
+                return
+
+
+def _parse_record(entry: DcsEntry) -> QuarantinedQuery | None:
+    try:
+        return QuarantinedQuery.from_json(entry.value)
+    except StoredStateError as error:
+        log.error("dcs.unreadable", key=entry.key, error=str(error))
+        return None

@@ -1,0 +1,513 @@
+"""A whole cluster on one machine, as ``up``, ``down``, ``status``, ``demo`` and the drills see it."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import signal
+import subprocess
+import sys
+import time
+from collections.abc import Callable, Mapping
+from dataclasses import replace
+from pathlib import Path
+from typing import TYPE_CHECKING
+from urllib.parse import quote
+
+from holdfast.config.policy import DEFAULT_POLICY, Durability, Policy
+from holdfast.config.timeouts import LocalTimeouts, Timeouts
+from holdfast.model.cluster_state import ClusterState, EpochPhase, NodeRecord, NodeState
+from holdfast.model.dcs_keys import DcsKeys
+from holdfast.model.errors import DcsUnavailableError, HoldfastError, HostEnvironmentError, StoredStateError
+from holdfast.model.event import Event
+from holdfast.model.lease import LeaseRecord
+from holdfast.model.node_report import NodeReport
+from holdfast.model.server_view import ServerStatus
+from holdfast.sandbox import layout as rooms
+from holdfast.sandbox import prerequisites
+from holdfast.sandbox.configs import build_dcs_settings, compute_settings_hash, write_configs
+from holdfast.sandbox.diagnostics import ClusterStartupError, StartupMonitor, find_crash_loops, read_last_error
+from holdfast.sandbox.layout import APP_DATABASE, APP_USER, LOOPBACK, ClusterFile, ClusterLayout
+from holdfast.sandbox.processes import find_postmaster, open_postgres_processes
+from holdfast.sandbox.servers import find_servers, make_plan
+from holdfast.sandbox.startup_progress import PRIMARY_STATUS_TEXT, describe_node
+from holdfast.sandbox.supervisor_plan import RunFiles, SupervisorState
+
+if TYPE_CHECKING:
+    import psycopg
+    from aiohttp import ClientSession
+
+    from holdfast.dcs.interface import Dcs
+
+StartupProgressCallback = Callable[[str], None]
+_LAGGING_STANDBYS_SQL = """
+SELECT FROM pg_stat_replication WHERE state = 'streaming' AND (replay_lsn IS NULL OR replay_lsn < %s::pg_lsn)
+"""
+
+
+class LocalCluster:
+    """One directory's cluster. Satisfies ``holdfast.drill.cluster.ClusterUnderTest``."""
+
+    def __init__(self, layout: ClusterLayout, file: ClusterFile) -> None:
+        self.layout = layout
+        self.file = file
+        self.timeouts = LocalTimeouts()
+        self._files = RunFiles(layout.run_dir)
+        self._keys = DcsKeys(file.cluster)
+        self._supervisor: subprocess.Popen[bytes] | None = None
+        self.detached = False
+        self._dcs: Dcs | None = None
+        self._http: ClientSession | None = None
+
+    # -- making, opening ----------------------------------------------------------------------------------------
+
+    @classmethod
+    def create(
+        cls,
+        directory: Path,
+        *,
+        nodes: int,
+        port: int | None = None,
+        temporary: bool = False,
+        parameters: Mapping[str, str] | None = None,
+        witness: bool = False,
+    ) -> LocalCluster:
+        """Make the directory of a new cluster; nothing runs yet.
+
+        ``temporary`` takes any free ports. With a ``witness`` two nodes are enough. Raises ConfigurationError,
+        EnvironmentFault, and leaves nothing then.
+        """
+        layout = ClusterLayout.from_directory(directory)
+        names = rooms.make_node_names(nodes, witness=witness)
+        rooms.check_directory_unused(layout)
+        prerequisites.check_system()
+        os_user = prerequisites.find_server_user()
+        prerequisites.check_directory(layout.root, nodes, os_user)
+        with rooms.claim_directory(layout):
+            ports = rooms.allocate_ports(names, port, any_port=temporary, witness=witness)
+            postgresql, etcd = find_servers(prerequisites.get_private_copy_dir(layout), os_user)
+            file = ClusterFile("main", names, ports, postgresql, etcd, os_user, parameters=dict(parameters or {}))
+            file = replace(file, witness=rooms.WITNESS_NAME if witness else None)
+            file = rooms.make_directories(layout, file, prerequisites.get_owner_ids(os_user))
+            write_configs(layout, file)
+        return cls(layout, file)
+
+    @classmethod
+    def open(cls, directory: Path) -> LocalCluster:
+        """The cluster of a directory; raises ConfigurationError if there is none."""
+        layout = ClusterLayout.from_directory(directory)
+        return cls(layout, layout.load())
+
+    # -- what a drill asks --------------------------------------------------------------------------------------
+
+    @property
+    def name(self) -> str:
+        """The cluster's name in the store."""
+        return self.file.cluster
+
+    @property
+    def nodes(self) -> tuple[str, ...]:
+        """The names of the nodes."""
+        return self.file.nodes
+
+    @property
+    def settings_hash(self) -> str:
+        """``sha256:…`` over every effective setting."""
+        return compute_settings_hash(self.layout, self.file)
+
+    @property
+    def postgresql_version(self) -> str:
+        """For people and reports."""
+        return self.file.postgresql.version
+
+    @property
+    def etcd_version(self) -> str:
+        """For people and reports."""
+        return self.file.etcd.version
+
+    def dsn(self, port: int, user: str, secret: str, database: str, host: str = LOOPBACK) -> str:
+        """A connection string with its password; never log it."""
+        password = self.layout.read_secret(secret)
+        return f"postgresql://{user}:{password}@{host}:{port}/{quote(database, safe='')}"
+
+    @property
+    def write_dsn(self) -> str:
+        """The application's way to the primary, through the proxy."""
+        return self.dsn(self.file.ports.write, APP_USER, "app", APP_DATABASE)
+
+    @property
+    def read_dsn(self) -> str:
+        """The application's way to a standby, through the proxy."""
+        return self.dsn(self.file.ports.read, APP_USER, "app", APP_DATABASE)
+
+    async def reader_dsn(self, node: str) -> str:
+        """Past the proxy, as the application: any query on its tables can run its code."""
+        return self.dsn(self.file.ports.nodes[node].postgres, APP_USER, "app", APP_DATABASE, self.file.address(node))
+
+    async def direct_dsn(self, node: str) -> str:
+        """Past the proxy, as the superuser, to the application's database."""
+        return self.superuser_dsn(node, APP_DATABASE)
+
+    def superuser_dsn(self, node: str, database: str) -> str:
+        """Past the proxy, as the superuser, to any database; never log it."""
+        port, host = self.file.ports.nodes[node].postgres, self.file.address(node)
+        return self.dsn(port, "postgres", "superuser", database, host)
+
+    def api_url(self, node: str) -> str:
+        """Where a node's agent answers."""
+        ports = self.file.ports
+        port = ports.witness_api if node == self.file.witness else ports.nodes[node].api
+        return f"http://{self.file.address(node)}:{port}"
+
+    @property
+    def proxy_url(self) -> str:
+        """Where the first proxy answers."""
+        return f"http://{self.file.address(self.file.proxies[0])}:{self.file.ports.proxy_api}"
+
+    async def read_cluster_state(self) -> ClusterState | None:
+        """The register as the store has it; raises StoreUnavailable."""
+        entry = await self.dcs().get(self._keys.cluster_state)
+        return ClusterState.from_json(entry.value) if entry else None
+
+    async def read_policy(self) -> Policy:
+        """The policy in the store; raises StoreUnavailable, and RegisterError if it cannot be read."""
+        entry = await self.dcs().get(DcsKeys(self.name).policy)
+        return DEFAULT_POLICY if entry is None else Policy.from_json(entry.value)
+
+    async def read_lease(self) -> LeaseRecord | None:
+        """The lease in the store; raises StoreUnavailable, and RegisterError if it cannot be read."""
+        entry = await self.dcs().get(self._keys.lease)
+        return None if entry is None else LeaseRecord.from_json(entry.value)
+
+    async def node_records(self) -> dict[str, NodeRecord]:
+        """What each node says of itself in the store; raises StoreUnavailable."""
+        snapshot = await self.dcs().list(self._keys.nodes)
+        records = [NodeRecord.from_json(entry.value) for entry in snapshot.entries]
+        return {record.member.node: record for record in records}
+
+    async def events(self) -> tuple[Event, ...]:
+        """The journal, oldest first; raises StoreUnavailable."""
+        return await self.dcs().read_events(100_000)
+
+    async def kill_postgres(self, node: str) -> float:
+        """SIGKILL every process of a node's PostgreSQL; returns when (Unix milliseconds).
+
+        Raises EnvironmentFault if it does not run.
+        """
+        processes = await asyncio.to_thread(open_postgres_processes, self.layout.data_dir(node))
+        if processes is None:
+            raise HostEnvironmentError(f"{node}: its PostgreSQL does not run, so it cannot be killed")
+        at_ms = time.time() * 1000
+        processes.kill()
+        return at_ms
+
+    async def wait_until_healthy(self, deadline_s: float) -> bool:
+        """Whether within the deadline a primary serves and all others are members, stream from it and let people in."""
+        deadline = time.monotonic() + deadline_s
+        while True:
+            with contextlib.suppress(DcsUnavailableError):
+                if await self._is_healthy():
+                    return True
+            if time.monotonic() >= deadline:
+                return False
+            await asyncio.sleep(self.timeouts.local_poll_interval_ms / 1000)
+
+    async def _is_healthy(self) -> bool:
+        cluster_state = await self.read_cluster_state()
+        if cluster_state is None or cluster_state.phase is not EpochPhase.SERVING:
+            return False
+        leader = cluster_state.committed.leader
+        if {m.node for m in cluster_state.committed.quorum.members} != set(self.nodes) - {leader.node}:
+            return False
+        if (
+            cluster_state.committed.quorum.num_sync == 0
+            and (await self.read_policy()).durability is not Durability.ASYNCHRONOUS
+        ):
+            return False
+        reports = await self.fetch_reports()
+        records = await self.node_records()
+        return (
+            reports[leader.node] is not None  # its record in the store outlives an agent
+            and all(
+                report is not None
+                and report.status is ServerStatus.STANDBY
+                and report.streaming
+                and report.isolation_reason is None
+                for name, report in reports.items()
+                if name != leader.node
+            )
+            and set(records) - {self.file.witness} == set(self.nodes)
+            and all((r.state is NodeState.PRIMARY) == (n == leader.node) for n, r in records.items())
+        )
+
+    # -- asking the agents --------------------------------------------------------------------------------------
+
+    def dcs(self) -> Dcs:
+        """A client of the cluster's store."""
+        if self._dcs is None:
+            from holdfast.dcs.etcd import EtcdDcs
+
+            self._dcs = EtcdDcs(build_dcs_settings(self.file), self.file.cluster, Timeouts(), owner="commands")
+        return self._dcs
+
+    def http(self) -> ClientSession:
+        """A client for the agents' API."""
+        if self._http is None:
+            from aiohttp import ClientSession, ClientTimeout
+
+            self._http = ClientSession(timeout=ClientTimeout(total=Timeouts().dcs_request_timeout_ms / 1000))
+        return self._http
+
+    async def fetch_reports(self) -> dict[str, NodeReport | None]:
+        """What each agent says now; None for one that does not answer."""
+        return await self._fetch_reports(self.nodes, Timeouts().peer_timeout_ms)
+
+    async def fetch_voter_reports(self) -> dict[str, NodeReport | None]:
+        """Return the reports of the agents and the witness, waiting long enough not to take a busy one for silent."""
+        voters = (*self.nodes, *((self.file.witness,) if self.file.witness else ()))
+        return await self._fetch_reports(voters, Timeouts().probe_timeout_ms)
+
+    async def _fetch_reports(self, names: tuple[str, ...], timeout_ms: int) -> dict[str, NodeReport | None]:
+        responses = await asyncio.gather(*(self._fetch_report(name, timeout_ms) for name in names))
+        return dict(zip(names, responses, strict=True))
+
+    async def _fetch_report(self, name: str, timeout_ms: int) -> NodeReport | None:
+        from aiohttp import ClientError, ClientTimeout
+
+        limit = ClientTimeout(total=timeout_ms / 1000)
+        try:
+            async with self.http().get(f"{self.api_url(name)}/node", timeout=limit) as response:
+                return NodeReport.from_json(await response.read()) if response.status == 200 else None
+        except (ClientError, TimeoutError, StoredStateError, OSError):
+            return None
+
+    async def switch_over(self, target: str | None) -> str:
+        """Ask the primary to hand over; returns what it says. Raises HoldfastError with its reason if it refuses."""
+        from holdfast.ops.switchover import switch_over
+
+        return await switch_over(self, target)
+
+    # -- life ---------------------------------------------------------------------------------------------------
+
+    def read_supervisor_state(self) -> SupervisorState:
+        """What the supervisor says of itself and of its processes."""
+        return SupervisorState.load(self._files.state)
+
+    def start(self, *, remove_unless_detached: bool = False) -> None:
+        """Start the supervisor, tied to us until `keep`; raises EnvironmentFault if a port is taken.
+
+        With ``remove_unless_kept`` it removes the directory when we end without having called `keep`.
+        """
+        self.layout.load()  # a directory that was removed meanwhile is not made again in part
+        self.file = rooms.ensure_socket_directories(
+            self.layout, self.file, prerequisites.get_owner_ids(self.file.os_user)
+        )
+        if not self.has_running_processes():
+            prerequisites.check_ports(self.layout, self.file)
+        write_configs(self.layout, self.file)
+        self.layout.save(self.file)
+        self._write_plan()
+        command = [sys.executable, "-m", "holdfast.cli", "supervise", str(self.layout.root), "--tied"]
+        with self._files.log.open("ab") as log:
+            self._supervisor = subprocess.Popen(
+                command + (["--remove"] if remove_unless_detached else []),
+                stdin=subprocess.PIPE,
+                stdout=log,
+                stderr=log,
+                cwd="/",
+                start_new_session=True,
+            )
+
+    def _write_plan(self) -> None:
+        plan = make_plan(self.layout, self.file, self.timeouts)
+        rooms.write_atomically(self._files.plan, plan.to_json(), 0o600)
+
+    def has_running_processes(self) -> bool:
+        """Whether processes of it run, whoever started them."""
+        from holdfast.sandbox.supervisor import find_by_command
+
+        plan = make_plan(self.layout, self.file, self.timeouts)
+        return bool(find_by_command(s.command for s in plan.processes)) or any(
+            find_postmaster(self.layout.data_dir(name)) for name in self.nodes
+        )
+
+    async def wait_until_serving(
+        self, progress: StartupProgressCallback, on_primary_ready: Callable[[], None] | None = None
+    ) -> None:
+        """Wait until clients can write, telling each step; then make the application's role and database once.
+
+        ``meanwhile`` is called when there is a primary and its standbys are still being copied: the one moment of a
+        start at which the processors have little to do, good for loading what comes next.
+        Raises InTrouble if a process does not stay up or a node does not come up, HoldfastError if it takes too long.
+        """
+        last_status: dict[str, str] = {}
+        monitor = StartupMonitor(self, progress)
+        deadline = time.monotonic() + self.timeouts.local_start_timeout_ms / 1000
+        while True:
+            self._check_processes()
+            reports = await self.fetch_reports()
+            for name, report in reports.items():
+                text = describe_node(report)
+                if text and last_status.get(name) != text:
+                    last_status[name] = text
+                    progress(f"{name}: {text}")
+            await monitor.poll(reports)
+            if on_primary_ready is not None and PRIMARY_STATUS_TEXT in last_status.values():
+                on_primary_ready()
+                on_primary_ready = None
+            primary = await self._find_serving_primary()
+            if primary is not None:
+                break
+            if time.monotonic() > deadline:
+                last = "; ".join(f"{name} {text}" for name, text in sorted(last_status.items()))
+                raise HoldfastError(f"no primary serves yet ({last or 'no agent answers'}); {self.format_log_hint()}")
+            await asyncio.sleep(self.timeouts.local_poll_interval_ms / 1000)
+        if not self.file.complete:
+            await self._create_app_database(primary)
+            progress(f"role {APP_USER} and database {APP_DATABASE} are made")
+            self.file = replace(self.file, complete=True)
+            self.layout.save(self.file)
+            self._write_plan()
+
+    async def wait_until_joined(self, progress: StartupProgressCallback) -> None:
+        """Wait until every node takes part, or is on its way; raises InTrouble if one will not come by itself."""
+        monitor, prefix = StartupMonitor(self, progress, fatal_grace_s=0), "the cluster serves without "
+        deadline = time.monotonic() + self.timeouts.local_join_timeout_ms / 1000
+        while not await self.wait_until_healthy(0):
+            self._check_processes()
+            await monitor.poll(await self.fetch_reports(), prefix)
+            if time.monotonic() > deadline:
+                monitor.raise_if_unresolved(prefix)
+                progress("not every node takes part yet: `holdfast status` shows how it goes on")
+                return
+            await asyncio.sleep(self.timeouts.local_poll_interval_ms / 1000)
+
+    async def _find_serving_primary(self) -> str | None:
+        """The node that the register names as leader and that says itself that it serves."""
+        from aiohttp import ClientError
+
+        try:
+            cluster_state = await self.read_cluster_state()
+            if cluster_state is None or cluster_state.leader is None:
+                return None
+            async with self.http().get(f"{self.api_url(cluster_state.leader.node)}/primary") as response:
+                return cluster_state.leader.node if response.status == 200 else None
+        except (DcsUnavailableError, ClientError, TimeoutError, OSError):
+            return None
+
+    async def wait_until_proxy_ready(self) -> None:
+        """Wait until the proxy's port takes connections; raises EnvironmentFault, HoldfastError."""
+        deadline = time.monotonic() + self.timeouts.local_start_timeout_ms / 1000
+        address = self.file.address(self.file.proxies[0]), self.file.ports.write
+        while True:
+            with contextlib.suppress(OSError):
+                _, writer = await asyncio.open_connection(*address)
+                writer.close()
+                return
+            self._check_processes()
+            if time.monotonic() > deadline:
+                raise HoldfastError(f"the proxy does not answer; {self.format_log_hint()}")
+            await asyncio.sleep(self.timeouts.local_poll_interval_ms / 1000)
+
+    def format_log_hint(self) -> str:
+        """Where a person finds more."""
+        return f"the logs are {self.layout.proxy_log} and {self.layout.agent_log(self.nodes[0])}"
+
+    def _check_processes(self) -> None:
+        """Raise EnvironmentFault if the supervisor ended, InTrouble if a process that all need keeps ending.
+
+        A cluster that has served before may do without a node.
+        """
+        if self._supervisor is not None and self._supervisor.poll() is not None:
+            raise HostEnvironmentError(f"the supervisor ended: {read_last_error(self._files.log) or 'without a word'}")
+        for problem in find_crash_loops(self):
+            if not (self.file.complete and problem.process_name in self.nodes):
+                raise ClusterStartupError(problem)
+
+    async def _create_app_database(self, primary: str) -> None:
+        """The role and the database that applications use; again is no error. Raises HoldfastError."""
+        import psycopg
+        from psycopg import sql
+
+        from holdfast.postgres.session import connect
+
+        dsn = self.superuser_dsn(primary, "postgres")
+        try:
+            async with await connect(dsn, connect_timeout=10) as connection:
+                verifier = connection.pgconn.encrypt_password(
+                    self.layout.read_secret("app").encode(), APP_USER.encode(), b"scram-sha-256"
+                ).decode()
+                role, database = sql.Identifier(APP_USER), sql.Identifier(APP_DATABASE)
+                cursor = await connection.execute("SELECT 1 FROM pg_roles WHERE rolname = %s", (APP_USER,))
+                verb = "ALTER" if await cursor.fetchone() else "CREATE"
+                await connection.execute(
+                    sql.SQL(verb + " ROLE {} LOGIN PASSWORD {}").format(role, sql.Literal(verifier))
+                )
+                cursor = await connection.execute("SELECT 1 FROM pg_database WHERE datname = %s", (APP_DATABASE,))
+                if not await cursor.fetchone():
+                    await connection.execute(sql.SQL("CREATE DATABASE {} OWNER {}").format(database, role))
+                await self._wait_for_replay(connection)
+        except psycopg.Error as error:
+            raise HoldfastError(f"the application's database could not be made on {primary}: {error}") from error
+
+    async def _wait_for_replay(self, connection: psycopg.AsyncConnection) -> None:
+        """Wait until the standbys show what the primary has, so that readers find it; not for one far behind."""
+        cursor = await connection.execute("SELECT pg_current_wal_lsn()")
+        row = await cursor.fetchone()
+        deadline = time.monotonic() + self.timeouts.local_replay_timeout_ms / 1000
+        while time.monotonic() < deadline:
+            cursor = await connection.execute(_LAGGING_STANDBYS_SQL, row)
+            if not await cursor.fetchall():
+                return
+            await asyncio.sleep(self.timeouts.local_poll_interval_ms / 1000)
+
+    def detach(self) -> None:
+        """Let the cluster run on without us."""
+        self.detached = True
+        if self._supervisor is not None and self._supervisor.stdin is not None:
+            with contextlib.suppress(BrokenPipeError):
+                self._supervisor.stdin.write(b"keep\n")
+                self._supervisor.stdin.close()
+            self._supervisor.stdin = None
+
+    async def stop(self) -> bool:
+        """Stop everything of the cluster, also what a killed supervisor left; False if nothing ran."""
+        from holdfast.sandbox.supervisor import stop_in_order, wait_for_exit
+        from holdfast.sandbox.supervisor_plan import SupervisorPlan
+
+        state = self.read_supervisor_state()
+        was_running = state.is_alive or self._supervisor is not None or self.has_running_processes()
+        if self._supervisor is not None:
+            self.terminate_supervisor()
+            await asyncio.to_thread(self._supervisor.wait)
+            self._supervisor = None
+            state = self.read_supervisor_state()
+        # Ours may have ended long ago, and somebody else's may have come after it.
+        if state.is_alive and state.supervisor is not None:
+            state.supervisor.send_signal(signal.SIGTERM)
+            await wait_for_exit(state.supervisor)
+        if self._files.plan.exists() and self.has_running_processes():
+            await stop_in_order(
+                SupervisorPlan.load(self._files.plan), self.read_supervisor_state(), lambda event, **detail: None
+            )
+            self._files.state.unlink(missing_ok=True)
+        return was_running
+
+    def terminate_supervisor(self) -> None:
+        """Tell our tied supervisor to stop; returns at once."""
+        if self._supervisor is not None:
+            if self._supervisor.stdin is not None:
+                with contextlib.suppress(BrokenPipeError):
+                    self._supervisor.stdin.close()
+                self._supervisor.stdin = None
+            with contextlib.suppress(ProcessLookupError):
+                self._supervisor.terminate()
+
+    async def close(self) -> None:
+        """Release connections; the cluster goes on."""
+        if self._http is not None:
+            await self._http.close()
+            self._http = None
+        if self._dcs is not None:
+            await self._dcs.close()
+            self._dcs = None

@@ -1,0 +1,202 @@
+"""What keeps a process or a node of a local cluster from taking part: its last words, and where its log is."""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import os
+import re
+import time
+from collections.abc import Callable, Iterable, Mapping
+from dataclasses import dataclass
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+from holdfast.ha.health_checks import find_finding
+from holdfast.ha.repair_backoff import REPAIR_FAILING
+from holdfast.model.errors import DcsUnavailableError, HostEnvironmentError
+from holdfast.model.event import Event
+from holdfast.model.node_report import NodeReport
+from holdfast.model.server_view import ServerStatus
+from holdfast.postgres.layout import InstanceLayout as ServerLayout
+from holdfast.postgres.startup_errors import find_recent_fatal_error
+from holdfast.sandbox.servers import make_plan
+
+if TYPE_CHECKING:
+    from holdfast.sandbox.cluster import LocalCluster
+
+FATAL_GRACE_S = 5.0
+"""For the other nodes of a cluster to serve without one that will not come up."""
+PROBLEM_TIMEOUT_S = 25.0
+"""Trouble that has not passed by then is for a person to mend; a clone may heal it after 20 s."""
+POLL_INTERVAL_S = 0.5
+_RECENT_S = 15.0
+"""Agents try again after 10 s at most, a walreceiver after 0.1 s: older words are of the past, and so are those from
+before the cluster was last started."""
+_MAX_EVENTS = 100
+_TAIL_BYTES = 16_384
+_RECENT_LINES = 50
+_ERROR_PREFIX = "Error: "
+_FATAL_ERRORS = re.compile(
+    r"password authentication failed(?! for user \"holdfast_replication\")|"  # the primary's agent puts that right
+    r"no pg_hba\.conf entry|permission denied|No space left|identifier differs|role \".*\" does not exist",
+    re.IGNORECASE,
+)
+_TRANSIENT_ERRORS = re.compile(
+    r"is starting up|is shutting down|not yet accepting|[Cc]onnection refused|due to administrator"
+)
+
+_IGNORED_ERRORS = re.compile(r"terminating walreceiver")
+"""That a standby does not stream, whoever ended its walreceiver, is no reason of its own."""
+
+
+@dataclass(frozen=True, slots=True)
+class ProcessProblem:
+    """``words`` is what ``who`` said last; ``final`` if it will not pass by itself."""
+
+    process_name: str
+    message: str
+    log_file: Path
+    fatal: bool = False
+
+    def __str__(self) -> str:
+        return f"{self.process_name}: {self.message}; its log is {self.log_file}"
+
+
+class ClusterStartupError(HostEnvironmentError):
+    """A cluster does not come up, or one of its nodes does not."""
+
+    def __init__(self, problem: ProcessProblem, prefix: str = "") -> None:
+        super().__init__(f"{prefix}{problem}")
+        self.problem = problem
+
+
+async def find_problems(cluster: LocalCluster, reports: Mapping[str, NodeReport | None]) -> tuple[ProcessProblem, ...]:
+    """What troubles the cluster now, first the processes that keep ending; never raises because something is away."""
+    problems = list(find_crash_loops(cluster))
+    events: tuple[Event, ...] = ()
+    problems += [alarm for name, report in reports.items() if (alarm := _find_alarm(cluster, name, report)) is not None]
+    known = {problem.process_name for problem in problems}
+    stalled = [n for n, r in reports.items() if n not in known and r is not None and _is_stalled(r)]
+    if stalled:
+        with contextlib.suppress(DcsUnavailableError):
+            events = await cluster.dcs().read_events(_MAX_EVENTS)
+    for name in stalled:
+        problem = _find_agent_problem(cluster, name, events) or _find_postgres_problem(cluster, name)
+        if problem is not None:
+            problems.append(problem)
+    return tuple(problems)
+
+
+def _find_alarm(cluster: LocalCluster, name: str, report: NodeReport | None) -> ProcessProblem | None:
+    alarm = None if report is None else report.alarm or find_finding(report, {REPAIR_FAILING})
+    if alarm is None:
+        return None
+    return ProcessProblem(name, f"ALARM: {alarm}", cluster.layout.agent_log(name))
+
+
+def find_crash_loops(cluster: LocalCluster) -> tuple[ProcessProblem, ...]:
+    """Processes that keep ending, however often they are started again."""
+    looping = {
+        name: state for name, state in cluster.read_supervisor_state().processes.items() if state.is_crash_looping()
+    }
+    if not looping:
+        return ()
+    plan = make_plan(cluster.layout, cluster.file, cluster.timeouts)
+    problems = []
+    for name, state in looping.items():
+        spec = plan.get_spec(name)
+        if spec is not None:
+            log = Path(spec.log_file)
+            message = f"does not stay up (exit status {state.last_status}): {read_last_error(log) or 'it says nothing'}"
+            problems.append(ProcessProblem(name, message, log, fatal=True))
+    return tuple(problems)
+
+
+def _is_stalled(report: NodeReport) -> bool:
+    """Whether a node takes no part, and nothing is under way that would change it."""
+    return not report.streaming and report.status is not ServerStatus.PRIMARY and report.progress is None
+
+
+def _find_agent_problem(cluster: LocalCluster, name: str, events: Iterable[Event]) -> ProcessProblem | None:
+    since_ms = (time.time() - _get_lookback_s(cluster)) * 1000
+    failed = [e for e in events if (e.source, e.kind) == (name, "action.failed") and e.at_ms > since_ms]
+    if not failed:
+        return None
+    detail = failed[-1].detail
+    return ProcessProblem(name, f"{detail.get('action')} fails: {detail.get('error')}", cluster.layout.agent_log(name))
+
+
+def _find_postgres_problem(cluster: LocalCluster, name: str) -> ProcessProblem | None:
+    server = ServerLayout(cluster.layout.data_dir(name), cluster.layout.socket_dir(cluster.file, name), None)
+    last_error = find_recent_fatal_error(server, _get_lookback_s(cluster))
+    if last_error is not None and _IGNORED_ERRORS.search(last_error[0]):
+        return None
+    return None if last_error is None else ProcessProblem(name, f"PostgreSQL: {last_error[0]}", last_error[1])
+
+
+def _get_lookback_s(cluster: LocalCluster) -> float:
+    supervisor = cluster.read_supervisor_state().supervisor
+    return _RECENT_S if supervisor is None else min(_RECENT_S, supervisor.age_s())
+
+
+def read_last_error(log: Path) -> str:
+    """What the last process that ended gave as its reason, else the last line, as people read it.
+
+    The next process may have written to the log since.
+    """
+    try:
+        with log.open("rb") as file:
+            file.seek(max(0, os.fstat(file.fileno()).st_size - _TAIL_BYTES))
+            lines = file.read().decode(errors="replace").strip().splitlines()
+    except OSError:
+        return ""
+    if not lines:
+        return ""
+    for line in reversed(lines[-_RECENT_LINES:]):
+        if line.startswith(_ERROR_PREFIX):
+            return line.removeprefix(_ERROR_PREFIX)
+    try:
+        entry: Any = json.loads(lines[-1])
+        return str(entry.get("error") or entry.get("event") or lines[-1])
+    except (json.JSONDecodeError, AttributeError):
+        return lines[-1]
+
+
+class StartupMonitor:
+    """Tells the troubles of a cluster that starts, each once, and gives up on one that does not pass."""
+
+    def __init__(
+        self, cluster: LocalCluster, progress: Callable[[str], None], fatal_grace_s: float = FATAL_GRACE_S
+    ) -> None:
+        self._cluster = cluster
+        self._fatal_grace_s = fatal_grace_s
+        self._progress = progress
+        self._first_seen: dict[str, float] = {}
+        self._reported: set[str] = set()
+        self._next_poll_at = 0.0
+        self._persistent: tuple[ProcessProblem, ...] = ()
+
+    async def poll(self, reports: Mapping[str, NodeReport | None], prefix: str = "") -> None:
+        """Look, not too often; raises InTrouble, its message beginning with ``before``."""
+        now = time.monotonic()
+        if now < self._next_poll_at:
+            return
+        self._next_poll_at = now + POLL_INTERVAL_S
+        problems = await find_problems(self._cluster, reports)
+        self._persistent = tuple(problem for problem in problems if not _TRANSIENT_ERRORS.search(problem.message))
+        persistent = {problem.process_name for problem in self._persistent}
+        self._first_seen = {name: self._first_seen.get(name, now) for name in persistent}
+        for problem in problems:
+            fatal = problem.fatal or _FATAL_ERRORS.search(problem.message)
+            limit_s = self._fatal_grace_s if fatal else PROBLEM_TIMEOUT_S
+            if problem.process_name in persistent and now - self._first_seen[problem.process_name] >= limit_s:
+                raise ClusterStartupError(problem, prefix)
+            if problem.message not in self._reported:
+                self._reported.add(problem.message)
+                self._progress(str(problem))
+
+    def raise_if_unresolved(self, prefix: str = "") -> None:
+        """The time is over; raises InTrouble if there was trouble at the last look."""
+        for problem in self._persistent:
+            raise ClusterStartupError(problem, prefix)

@@ -1,0 +1,293 @@
+"""Faults: what can be done to a simulated world, how long it lasts, and how it is written down."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Any
+
+from holdfast.config.timeouts import Timeouts
+from holdfast.sim.dcs import HOST as STORE
+from holdfast.sim.loop import SimulatedProcess
+
+if TYPE_CHECKING:
+    from holdfast.sim.world import World
+
+
+@dataclass(frozen=True, slots=True)
+class Fault:
+    """Something that goes wrong at a time; ``for_ms`` is how long it lasts (None: for good, or over at once)."""
+
+    at_ms: int
+    kind: str
+    args: tuple[str, ...] = ()
+    duration_ms: int | None = None
+
+    def __str__(self) -> str:
+        suffix = f" for {self.duration_ms}" if self.duration_ms is not None else ""
+        return " ".join(("at", str(self.at_ms), self.kind, *self.args)) + suffix
+
+    @classmethod
+    def parse(cls, line: str) -> Fault:
+        """Read ``at 1200 kill-postgres n1 for 500``; raises ValueError for anything else."""
+        tokens = line.split()
+        duration_ms = None
+        if len(tokens) > 4 and tokens[-2] == "for":
+            duration_ms = int(tokens[-1])
+            tokens = tokens[:-2]
+        if len(tokens) < 3 or tokens[0] != "at" or tokens[2] not in FAULT_KINDS:
+            raise ValueError(f"not a fault: {line!r} (at MS KIND ARGUMENTS [for MS]; kinds: {', '.join(FAULT_KINDS)})")
+        return cls(int(tokens[1]), tokens[2], tuple(tokens[3:]), duration_ms)
+
+
+Undo = Callable[[], None]
+FaultInjector = Callable[["World", tuple[str, ...]], Undo | None]
+
+
+def _kill_postgres(world: World, args: tuple[str, ...]) -> None:
+    world.servers[args[0]].terminate()
+
+
+def _kill_agent(world: World, args: tuple[str, ...]) -> Undo:
+    host = world.machines[args[0]]
+    host.kill_agent()
+    return host.start_agent
+
+
+def _freeze_postgres(world: World, args: tuple[str, ...]) -> Undo:
+    postgres = world.servers[args[0]]
+    postgres.freeze()
+    return postgres.thaw
+
+
+def _freeze_agent(world: World, args: tuple[str, ...]) -> Undo:
+    process: SimulatedProcess | None = world.machines[args[0]].process
+    if process is None:
+        return lambda: None
+    world.loop.freeze(process)
+    return lambda: world.loop.thaw(process)
+
+
+def _freeze_host(world: World, args: tuple[str, ...]) -> Undo:
+    thaw_agent, thaw_postgres = _freeze_agent(world, args), _freeze_postgres(world, args)
+
+    def undo() -> None:
+        thaw_postgres()
+        thaw_agent()
+
+    return undo
+
+
+def _crash_host(world: World, args: tuple[str, ...]) -> Undo:
+    host = world.machines[args[0]]
+    host.power_off()
+    return host.power_on
+
+
+def _destroy_host(world: World, args: tuple[str, ...]) -> None:
+    host = world.machines[args[0]]
+    host.power_off()
+    host.destroyed = True
+
+
+def _lose_disk(world: World, args: tuple[str, ...]) -> Undo:
+    host = world.hosts[args[0]]
+    host.lose_disk()
+    return host.power_on
+
+
+def _lose_data(world: World, args: tuple[str, ...]) -> None:
+    world.hosts[args[0]].lose_data()
+
+
+def _cut_links(world: World, pairs: list[tuple[str, str]]) -> Undo:
+    for source, target in pairs:
+        world.network.cut(source, target)
+
+    def undo() -> None:
+        for source, target in pairs:
+            world.network.heal(source, target)
+
+    return undo
+
+
+def _cut(world: World, args: tuple[str, ...]) -> Undo:
+    return _cut_links(world, [(args[0], args[1])])
+
+
+def _partition(world: World, args: tuple[str, ...]) -> Undo:
+    return _cut_links(world, [(args[0], args[1]), (args[1], args[0])])
+
+
+def _isolate(world: World, args: tuple[str, ...]) -> Undo:
+    name = args[0]
+    others = [other for other in (*world.machines, STORE, *world.proxies) if other != name]
+    return _cut_links(world, [pair for other in others for pair in ((name, other), (other, name))])
+
+
+def _isolate_with_proxy(world: World, args: tuple[str, ...]) -> Undo:
+    """The host and a proxy see each other and nobody else."""
+    side = args
+    others = [other for other in (*world.machines, STORE, *world.proxies) if other not in side]
+    return _cut_links(world, [pair for name in side for other in others for pair in ((name, other), (other, name))])
+
+
+def _dcs_unresponsive(world: World, args: tuple[str, ...]) -> Undo:
+    world.dcs.set_available(unresponsive=True)
+    return world.dcs.set_available
+
+
+def _dcs_down(world: World, args: tuple[str, ...]) -> Undo:
+    world.dcs.set_available(refuses=True)
+    return world.dcs.set_available
+
+
+def _drop_responses(world: World, args: tuple[str, ...]) -> Undo:
+    world.dcs.response_loss_rate = float(args[0])
+
+    def undo() -> None:
+        world.dcs.response_loss_rate = 0.0
+
+    return undo
+
+
+def _delay_writes(world: World, args: tuple[str, ...]) -> Undo:
+    world.dcs.late_write_rate = float(args[0])
+
+    def undo() -> None:
+        world.dcs.late_write_rate = 0.0
+
+    return undo
+
+
+def _back_up_dcs(world: World, args: tuple[str, ...]) -> None:
+    world.dcs.back_up()
+
+
+def _restore_dcs(world: World, args: tuple[str, ...]) -> None:
+    world.dcs.restore()
+
+
+def _delay(world: World, args: tuple[str, ...]) -> Undo:
+    previous, world.network.delay_ms = world.network.delay_ms, float(args[0])
+
+    def undo() -> None:
+        world.network.delay_ms = previous
+
+    return undo
+
+
+def _packet_loss(world: World, args: tuple[str, ...]) -> Undo:
+    world.network.loss_rate = float(args[0])
+
+    def undo() -> None:
+        world.network.loss_rate = 0.0
+
+    return undo
+
+
+def _duplicate(world: World, args: tuple[str, ...]) -> Undo:
+    world.network.duplication_rate = float(args[0])
+
+    def undo() -> None:
+        world.network.duplication_rate = 0.0
+
+    return undo
+
+
+def _break_stream(world: World, args: tuple[str, ...]) -> None:
+    receiver = world.servers[args[0]].walreceiver
+    if receiver is not None:
+        receiver.break_connection()
+
+
+def _pause_replay(world: World, args: tuple[str, ...]) -> Undo:
+    postgres = world.servers[args[0]]
+    postgres.pause_replay()
+    return postgres.resume_replay
+
+
+def _slow_replay(world: World, args: tuple[str, ...]) -> Undo:
+    postgres = world.servers[args[0]]
+    postgres.slow_replay(float(args[1]))
+    return lambda: postgres.slow_replay(0.0)
+
+
+def _slow_host(world: World, args: tuple[str, ...]) -> Undo:
+    postgres = world.servers[args[0]]
+    postgres.slowdown_factor = float(args[1])
+
+    def undo() -> None:
+        postgres.slowdown_factor = 1.0
+
+    return undo
+
+
+def _fail_at(world: World, args: tuple[str, ...]) -> Undo:
+    """Make a node's postmaster exit at every start or every promotion: ``fail-at n2 start``."""
+    postgres = world.servers[args[0]]
+    postgres.fails_at = args[1]
+
+    def undo() -> None:
+        postgres.fails_at = None
+
+    return undo
+
+
+def _switchover(world: World, args: tuple[str, ...]) -> None:
+    cluster_state = world.dcs.read_cluster_state()
+    leader = cluster_state.leader if cluster_state is not None else None
+    host = world.hosts[leader.node] if leader is not None else None
+    if host is not None and host.agent is not None and host.process is not None:
+        world.loop.spawn(host.process, host.agent.control.switchover(args[0] if args else None))
+
+
+def _set_policy(world: World, args: tuple[str, ...]) -> None:
+    """``policy durability=asynchronous``: asked of whichever agent runs first."""
+    changes: dict[str, Any] = dict(arg.split("=", 1) for arg in args)
+    for host in world.hosts.values():
+        if host.agent is not None and host.process is not None:
+            world.loop.spawn(host.process, host.agent.control.set_policy(changes))
+            return
+
+
+def _set_timeouts(world: World, args: tuple[str, ...]) -> None:
+    """``timeouts n1 leader_lease_ms=9000``: in that node's file, so for its next agent."""
+    host, changes = world.hosts[args[0]], dict(arg.split("=", 1) for arg in args[1:])
+    timeouts = Timeouts.model_validate({**host.settings.timeouts.model_dump(), **changes})
+    host.settings = host.settings.model_copy(update={"timeouts": timeouts})
+
+
+FAULT_KINDS: dict[str, FaultInjector] = {
+    "kill-postgres": _kill_postgres,
+    "kill-agent": _kill_agent,
+    "freeze-postgres": _freeze_postgres,
+    "freeze-agent": _freeze_agent,
+    "freeze-host": _freeze_host,
+    "crash-host": _crash_host,
+    "destroy-host": _destroy_host,
+    "lose-disk": _lose_disk,
+    "lose-data": _lose_data,
+    "cut": _cut,
+    "part": _partition,
+    "isolate": _isolate,
+    "isolate-together": _isolate_with_proxy,
+    "dcs-unresponsive": _dcs_unresponsive,
+    "dcs-down": _dcs_down,
+    "drop-responses": _drop_responses,
+    "late-writes": _delay_writes,
+    "back-up-dcs": _back_up_dcs,
+    "restore-dcs": _restore_dcs,
+    "delay": _delay,
+    "loss": _packet_loss,
+    "duplicate": _duplicate,
+    "break-stream": _break_stream,
+    "pause-replay": _pause_replay,
+    "fail-at": _fail_at,
+    "slow": _slow_host,
+    "slow-replay": _slow_replay,
+    "switchover": _switchover,
+    "policy": _set_policy,
+    "timeouts": _set_timeouts,
+}
+"""Every kind of fault, by the name under which it is written down."""

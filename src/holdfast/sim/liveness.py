@@ -1,0 +1,124 @@
+"""How a run ends: whether the cluster serves again, whether it could, and if not, whether it says why."""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+
+from holdfast.ha.failover_blockers import FailoverBlocker
+from holdfast.ha.failover_forecast import ClusterSnapshot
+from holdfast.ha.outage_diagnosis import find_bootstrap_blocker, find_cluster_blocker
+from holdfast.ha.quorum import has_enough_participants
+from holdfast.model.cluster_state import ClusterState, Member
+from holdfast.model.server_view import ServerStatus
+from holdfast.sim.world import World
+
+
+class RecoveryChecker:
+    """What the world itself knows, to be held against what the cluster does and says."""
+
+    def __init__(self, world: World, *, bootstrap: bool) -> None:
+        self._world = world
+        self._bootstrap = bootstrap
+
+    def find_unmet_condition(self) -> str | None:
+        """What is missing until everything is as it should be; None if nothing is."""
+        world = self._world
+        cluster_state = world.dcs.read_cluster_state()
+        if cluster_state is None or cluster_state.leader is None:
+            return "no primary serves"
+        if world.checks.last_acknowledged_start_s < (world.quiet_since_s or 0.0):
+            return "no write was acknowledged"
+        leader = world.servers[cluster_state.leader.node]
+        members = {m.node: m for m in sorted(cluster_state.committed.quorum.members)}  # the newest directory of each
+        streaming = {s.name for s in leader.walsenders if s.caught_up}
+        for name, host in world.hosts.items():
+            if host.destroyed or name == cluster_state.leader.node:
+                continue
+            member = members.get(name)
+            if member is None:
+                return f"{name} is no member"
+            if member.application_name not in streaming:
+                return f"{name} does not stream"
+        if leader.status is not ServerStatus.PRIMARY:
+            return "the leader is no primary"
+        return None
+
+    def is_recoverable(self, returning: Collection[str] = ()) -> bool:
+        """Whether what is left suffices: enough of those who may hold acknowledged writes, and two nodes at all; one,
+        if policy lets it acknowledge alone.
+
+        ``back``: the nodes that are supposed to be back with what they had.
+        """
+        world = self._world
+        cluster_state: ClusterState | None = world.checks.cluster_state
+        alive = {name: host for name, host in world.hosts.items() if not host.destroyed or name in returning}
+        voters = [name for name, machine in world.machines.items() if not machine.destroyed or name in returning]
+        min_nodes = 1 if world.dcs.read_policy().allows_async_commit else 2
+        if cluster_state is None:
+            return self._bootstrap and "n1" in alive and len(alive) >= min_nodes
+        if world.checks.restored:
+            return False
+        required = cluster_state.committed.quorum.members | {cluster_state.committed.leader}
+        present = {member for host in alive.values() if (member := host.member()) is not None}
+        present |= {m for m in required if m.node in returning}
+        if cluster_state.epoch == 1 and cluster_state.candidate is not None:
+            return (cluster_state.candidate in present or cluster_state.candidate.node in returning) and len(
+                alive
+            ) >= min_nodes
+        eligible = present & required
+        reelected = cluster_state.candidate if cluster_state.candidate == cluster_state.committed.leader else None
+        if cluster_state.leader in eligible or reelected in eligible:
+            return len(alive) >= min_nodes  # it has everything, and whoever is left can be made over to follow it
+        if len(voters) <= len(cluster_state.voters) // 2:
+            return False  # no majority can find that the leader is lost
+        return has_enough_participants(cluster_state.committed, eligible) and len(eligible) >= min_nodes
+
+    def check_status_report(self) -> str | None:
+        """What is wrong with what people are told of a cluster that cannot go on; None if it is the truth.
+
+        It is what ``holdfast status`` prints: an alarm, or why writes wait, which nodes are missing for that, and what
+        to do. If those nodes came back, the cluster would go on; and they are missing indeed.
+        """
+        world = self._world
+        if all(report is None for report in world.collect_reports().values()):
+            return None  # nobody is left who could say anything
+        blocker = self._find_blocker()
+        if world.checks.restored:
+            return None if self.format_status() else "the store was restored, and nobody raises an alarm"
+        if blocker is None:
+            return "nobody says why"
+        available = [name for name in blocker.missing_nodes if not self._is_unavailable(name)]
+        if available:
+            return f"{' and '.join(available)} said to be missing, and not so: {blocker}"
+        if not self.is_recoverable(blocker.missing_nodes):
+            return f"more is missing than is said: {blocker}"
+        return None
+
+    def format_status(self) -> str:
+        """What people are told: as ``holdfast status`` does."""
+        alarms: dict[str, list[str]] = {}
+        for report in self._world.collect_reports().values():
+            if report is not None and report.alarm is not None:
+                alarms.setdefault(report.alarm, []).append(report.node)
+        blocker = self._find_blocker()
+        messages = [f"ALARM {', '.join(nodes)}: {alarm}" for alarm, nodes in alarms.items()]
+        return "; ".join((*messages, *((str(blocker),) if blocker is not None else ())))
+
+    def _find_blocker(self) -> FailoverBlocker | None:
+        world = self._world
+        cluster_state, reports = world.dcs.read_cluster_state(), world.collect_reports()
+        if cluster_state is None:
+            return find_bootstrap_blocker(reports)
+        return find_cluster_blocker(
+            ClusterSnapshot(cluster_state, reports, world.dcs.read_policy(), lease=world.dcs.read_lease())
+        )
+
+    def _is_unavailable(self, name: str) -> bool:
+        cluster_state: ClusterState | None = self._world.checks.cluster_state
+        host = self._world.hosts.get(name)
+        if host is None:
+            return self._world.machines[name].voter is None
+        if host.destroyed or host.agent is None or cluster_state is None:
+            return True
+        required: set[Member] = {*cluster_state.committed.quorum.members, cluster_state.committed.leader}
+        return host.member() not in required

@@ -1,0 +1,25 @@
+"""``synchronous_standby_names`` as the simulated servers have it: how many of whom."""
+
+from __future__ import annotations
+
+from holdfast.model.cluster_state import BARRIER_NAME, Quorum
+
+SyncStandbyNames = tuple[int, frozenset[str]]
+BARRIER: SyncStandbyNames = (1, frozenset({BARRIER_NAME}))
+NO_SYNC_STANDBYS: SyncStandbyNames = (0, frozenset())
+
+
+def quorum_to_names(quorum: Quorum | None) -> SyncStandbyNames:
+    """What ``synchronous_standby_names`` is set to for a quorum; None is the barrier."""
+    if quorum is None:
+        return BARRIER
+    return (
+        (quorum.num_sync, frozenset(m.application_name for m in quorum.members))
+        if quorum.num_sync
+        else NO_SYNC_STANDBYS
+    )
+
+
+def format_names(names: SyncStandbyNames) -> str:
+    """The setting as text."""
+    return f"ANY {names[0]} ({', '.join(sorted(names[1]))})" if names[0] else ""

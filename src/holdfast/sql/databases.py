@@ -1,0 +1,34 @@
+"""Statements that PostgreSQL refuses while others are connected to a database, if only idly."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from holdfast.sql.lexer import LONG_SQL_BYTES, Statement, TokenKind, split_statements
+
+_KEYWORD: Final = b"database"
+
+
+def find_exclusive_database(sql: bytes) -> str | None:
+    """The database that nobody may be connected to when ``sql`` begins; None for nearly all statements."""
+    if len(sql) > LONG_SQL_BYTES or _KEYWORD not in sql.lower():
+        return None
+    return next((name for statement in split_statements(sql) if (name := _get_exclusive_database(statement))), None)
+
+
+def _get_exclusive_database(statement: Statement) -> str:
+    if statement.word(1) != "database":
+        return ""
+    match statement.word(0):
+        case "drop":
+            return statement.name(4 if (statement.word(2), statement.word(3)) == ("if", "exists") else 2)
+        case "alter" if statement.word(3) == "rename" or statement.has_word("tablespace"):
+            return statement.name(2)
+        case "create":
+            words = [token.text if token.kind is TokenKind.WORD else "" for token in statement.tokens]
+            if "template" in words[3:]:
+                index = words.index("template", 3) + 1
+                return statement.name(
+                    index + (index < len(words) and statement.tokens[index] == (TokenKind.SYMBOL, "="))
+                )
+    return ""

@@ -1,0 +1,298 @@
+"""The HTTP server of the agent, the witness and the proxy.
+
+A connection is passed to aiohttp only if its first request carries a valid token. Any other connection gets one
+response, chosen by the request line alone, and is closed (RFC 9112, section 9.6). An anonymous peer therefore cannot
+start a task or reach body parsing, decompression, keep-alive or pipelining.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import hmac
+import math
+import re
+import socket
+import time
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
+from dataclasses import dataclass
+from functools import partial
+from pathlib import Path
+from typing import Final
+
+import structlog
+from aiohttp import web
+
+from holdfast.config.timeouts import (
+    HTTP_ACCEPT_RETRY_S,
+    HTTP_ANONYMOUS_TIMEOUT_S,
+    HTTP_DEFER_ACCEPT_S,
+    HTTP_KEEPALIVE_S,
+)
+from holdfast.model.errors import ConfigurationError
+from holdfast.system.log_limit import LogRateLimiter
+from holdfast.system.unauthenticated import OUT_OF_RESOURCES, PendingConnections, read_file_limit
+
+log = structlog.get_logger(__name__)
+
+MAX_HEAD_BYTES: Final = 16 * 1024
+"""Size of the request line and the headers together."""
+MAX_DISCARD_BYTES: Final = 256 * 1024
+"""Input discarded after the response. Closing with unread input resets the connection, which may lose the response."""
+ACCEPT_SLICE_S: Final = 0.001
+"""Time spent on new connections per iteration of the event loop."""
+MAX_RENDER_FRACTION: Final = 0.1
+"""Share of the time that `cache_under_load` allows for a page."""
+
+_HEAD_END = re.compile(rb"\n\r?\n")
+_REQUEST_LINE = re.compile(rb"([A-Z]{1,16}) (?:http://[^/ ]++)?(/[^ ?]*+)[^ ]*+ HTTP/1\.[01]\r?\n")
+_AUTHORIZATION = re.compile(rb"\nauthorization:([^\n]*)", re.IGNORECASE)
+
+Handler = Callable[[web.Request], Awaitable[web.StreamResponse]]
+PublicHandler = Callable[[], web.Response]
+"""A public GET route. It cannot see the request or wait, and must be cheap or use `cache_under_load`."""
+
+
+@dataclass(frozen=True, slots=True)
+class HttpRoute:
+    """A route that requires one of ``tokens`` as a bearer token (RFC 6750)."""
+
+    method: str
+    path: str
+    handler: Handler
+    tokens: Sequence[str]
+
+
+def read_token_file(path: Path, setting: str) -> str:
+    """Read a token file; raise ConfigurationError that names ``setting``."""
+    try:
+        token = path.read_text().strip()
+    except (OSError, UnicodeDecodeError) as error:
+        reason = error.strerror if isinstance(error, OSError) else "it is not text"
+        raise ConfigurationError(f"{setting}: cannot read {path} ({reason})") from error
+    if not token:
+        raise ConfigurationError(f"{setting}: {path} is empty: put a token there")
+    return token
+
+
+def anonymous_capacity() -> int:
+    """Return the number of anonymous connections that one server keeps open."""
+    return min(256, read_file_limit() // 8)
+
+
+def cache_under_load(render: Callable[[], bytes]) -> Callable[[], bytes]:
+    """Wrap ``render`` so that its last result is reused while it takes more than `MAX_RENDER_FRACTION` of the time."""
+    body, cached_until_s = b"", -math.inf
+
+    def cached() -> bytes:
+        nonlocal body, cached_until_s
+        now_s = time.monotonic()
+        if now_s >= cached_until_s:
+            cpu_s = time.thread_time()
+            body = render()
+            # Up to a second of unused allowance is kept, so that ordinary polling always gets current data.
+            cached_until_s = max(cached_until_s, now_s - 1) + (time.thread_time() - cpu_s) / MAX_RENDER_FRACTION
+        return body
+
+    return cached
+
+
+class HttpServer:
+    """Server of public ``pages`` (by path) and protected ``routes``; ``headers`` are added to every response."""
+
+    def __init__(
+        self,
+        pages: Mapping[str, PublicHandler],
+        routes: Sequence[HttpRoute] = (),
+        headers: Callable[[], Mapping[str, str]] = dict,
+    ) -> None:
+        self.pages = pages
+        self.routes = routes
+        self.pending = PendingConnections("http", anonymous_capacity)
+        self._headers = headers
+        self._tokens = {token for route in routes for token in route.tokens}
+        self._sockets: list[socket.socket] = []
+        self._runner: web.AppRunner | None = None
+        self._adopting: set[asyncio.Task[object]] = set()
+        self._log_limit = LogRateLimiter(lines=1)
+
+    async def start(self, sockets: Iterable[socket.socket]) -> None:
+        """Serve on non-blocking listening sockets, which `stop` closes."""
+        app = web.Application()
+        app.on_response_prepare.append(self._add_headers)
+        app.add_routes(web.get(path, partial(_serve_page, page)) for path, page in self.pages.items())
+        app.add_routes(web.route(route.method, route.path, partial(_serve_route, route)) for route in self.routes)
+        self._runner = web.AppRunner(
+            app, access_log=None, shutdown_timeout=0.5, keepalive_timeout=HTTP_KEEPALIVE_S, auto_decompress=False
+        )
+        await self._runner.setup()
+        self._sockets = list(sockets)
+        for sock in self._sockets:
+            sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_DEFER_ACCEPT, HTTP_DEFER_ACCEPT_S)
+            self._watch(sock)
+
+    async def stop(self) -> None:
+        """Close the listening sockets and all connections. Idempotent."""
+        for sock in self._sockets:
+            asyncio.get_running_loop().remove_reader(sock)
+            sock.close()
+        self._sockets.clear()
+        self.pending.close()
+        await asyncio.gather(*self._adopting, return_exceptions=True)
+        if self._runner is not None:
+            await self._runner.cleanup()
+            self._runner = None
+
+    async def _add_headers(self, request: web.Request, response: web.StreamResponse) -> None:
+        response.headers.update(self._headers())
+
+    def _watch(self, listening: socket.socket) -> None:
+        if listening in self._sockets:
+            asyncio.get_running_loop().add_reader(listening, self._accept, listening)
+
+    def _accept(self, listening: socket.socket) -> None:
+        loop = asyncio.get_running_loop()
+        until_s = loop.time() + ACCEPT_SLICE_S
+        while loop.time() < until_s:
+            try:
+                sock, _ = listening.accept()
+            except OSError as error:
+                if error.errno in OUT_OF_RESOURCES and not self.pending.evict_one():
+                    self._log_limit.write(log.error, "http.cannot_accept", error=str(error))
+                    loop.remove_reader(listening)
+                    loop.call_later(HTTP_ACCEPT_RETRY_S, self._watch, listening)
+                return
+            sock.setblocking(False)
+            connection = _AnonymousConnection(self, sock)
+            self.pending.add(connection)
+            connection.read()
+
+    def _is_authenticated(self, head: bytes) -> bool:
+        match = _AUTHORIZATION.search(head)
+        return match is not None and _has_valid_token(match[1].strip(), self._tokens)
+
+    def _adopt(self, sock: socket.socket, received: bytes) -> None:
+        """Pass an authenticated connection to aiohttp, with the input that has been read from it."""
+        assert self._runner is not None
+        assert self._runner.server is not None
+        protocol = self._runner.server()
+        protocol.data_received(received)
+        task = asyncio.create_task(asyncio.get_running_loop().connect_accepted_socket(lambda: protocol, sock))
+        self._adopting.add(task)
+        task.add_done_callback(self._adopting.discard)
+
+    def _respond(self, head: bytes) -> bytes:
+        """Return the complete response to an anonymous request."""
+        response = self._route(head)
+        body = response.body or b""
+        assert isinstance(body, bytes)
+        headers = {**response.headers, **self._headers(), "Content-Length": len(body), "Connection": "close"}
+        lines = [f"HTTP/1.1 {response.status} {response.reason}", *(f"{k}: {v}" for k, v in headers.items()), "", ""]
+        return "\r\n".join(lines).encode() + (b"" if head.startswith(b"HEAD ") else body)
+
+    def _route(self, head: bytes) -> web.Response:
+        if len(head) >= MAX_HEAD_BYTES:
+            return web.Response(status=431)
+        line = _REQUEST_LINE.match(head)
+        if line is None:
+            return web.Response(status=400)
+        method, path = line[1].decode(), line[2].decode("latin-1")
+        if method in ("GET", "HEAD") and path in self.pages:
+            return self.pages[path]()
+        if any(route.path == path for route in self.routes):
+            return _unauthorized()
+        return web.Response(status=405, headers={"Allow": "GET, HEAD"}) if path in self.pages else web.HTTPNotFound()
+
+
+class _AnonymousConnection:
+    """A connection without a valid token: read the request head, send one response, wait for the peer to close."""
+
+    def __init__(self, server: HttpServer, sock: socket.socket) -> None:
+        self._server = server
+        self._sock = sock
+        self._loop = asyncio.get_running_loop()
+        self._received = bytearray()
+        self._unsent: memoryview | None = None
+        self._discarded_bytes = 0
+        self._deadline = self._loop.call_later(HTTP_ANONYMOUS_TIMEOUT_S, self.evict)
+        self._loop.add_reader(sock.fileno(), self.read)
+
+    def evict(self) -> None:
+        self._release()
+        self._sock.close()
+
+    def _release(self) -> None:
+        self._deadline.cancel()
+        self._server.pending.discard(self)
+        if self._unsent:
+            self._loop.remove_writer(self._sock.fileno())
+        self._loop.remove_reader(self._sock.fileno())
+
+    def read(self) -> None:
+        try:
+            data = self._sock.recv(MAX_HEAD_BYTES - len(self._received))
+        except BlockingIOError:
+            return
+        except OSError:
+            data = b""
+        if not data or self._discarded_bytes > MAX_DISCARD_BYTES:
+            self.evict()
+        elif self._unsent is not None:
+            self._discarded_bytes += len(data)
+        else:
+            searched = max(0, len(self._received) - 2)
+            self._received += data
+            end = _HEAD_END.search(self._received, searched)
+            if end is not None or len(self._received) >= MAX_HEAD_BYTES:
+                self._dispatch(bytes(self._received[: end.end() if end else None]))
+
+    def _dispatch(self, head: bytes) -> None:
+        if self._server._is_authenticated(head):
+            self._release()
+            self._server._adopt(self._sock, bytes(self._received))
+            return
+        self._received.clear()
+        self._server.pending.advance(self)
+        try:
+            self._unsent = memoryview(self._server._respond(head))
+        except BaseException:
+            self.evict()
+            raise
+        self._write()
+
+    def _write(self, is_waiting: bool = False) -> None:
+        assert self._unsent is not None
+        descriptor = self._sock.fileno()
+        try:
+            rest = self._unsent[self._sock.send(self._unsent) :]
+            if not rest:
+                self._sock.shutdown(socket.SHUT_WR)
+        except BlockingIOError:
+            rest = self._unsent
+        except OSError:
+            self.evict()
+            return
+        self._unsent = rest
+        if rest and not is_waiting:
+            self._loop.remove_reader(descriptor)
+            self._loop.add_writer(descriptor, self._write, True)
+        elif is_waiting and not rest:
+            self._loop.remove_writer(descriptor)
+            self._loop.add_reader(descriptor, self.read)
+
+
+async def _serve_page(page: PublicHandler, request: web.Request) -> web.StreamResponse:
+    return page()
+
+
+async def _serve_route(route: HttpRoute, request: web.Request) -> web.StreamResponse:
+    authorization = request.headers.get("Authorization", "").encode(errors="surrogateescape")
+    return await route.handler(request) if _has_valid_token(authorization, route.tokens) else _unauthorized()
+
+
+def _has_valid_token(authorization: bytes, tokens: Iterable[str]) -> bool:
+    return any(hmac.compare_digest(authorization, f"Bearer {token}".encode()) for token in tokens)
+
+
+def _unauthorized() -> web.Response:
+    message = "the cluster's token is missing or wrong: send it as `Authorization: Bearer TOKEN`"
+    return web.json_response({"ok": False, "message": message}, status=401, headers={"WWW-Authenticate": "Bearer"})

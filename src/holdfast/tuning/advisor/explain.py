@@ -1,0 +1,144 @@
+"""The plan of a statement that a client sent, made without running it, and with no more rights than the client had.
+
+To plan a statement may call functions that its sender has written. So nothing of its text is looked at by the superuser
+as who the agent comes: all of that happens inside of a function that belongs to the sender and runs with his rights
+(SECURITY DEFINER), in which the role cannot be changed back (PostgreSQL manual, "SET ROLE"). The transaction reads
+only, has little time, and is rolled back with the function.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any, Final
+
+from holdfast.model.errors import PostgresError
+from holdfast.postgres.session import SuperuserSession
+from holdfast.sql.lexer import split_statements
+
+NO_LOGGING_SETTINGS: Final[Mapping[str, str]] = {
+    "log_min_messages": "panic",
+    "log_min_error_statement": "panic",
+    "log_statement": "none",
+    "log_min_duration_statement": "-1",
+    "log_min_duration_sample": "-1",
+    "log_transaction_sample_rate": "0",
+    "log_duration": "off",
+    "track_activities": "off",
+    "auto_explain.log_min_duration": "-1",
+    "pg_stat_statements.track": "none",
+    "pgaudit.log": "none",
+}
+"""The values in a statement are in no log because of us."""
+
+_LIMITS: Final[Mapping[str, str]] = {
+    "statement_timeout": "1s",
+    "lock_timeout": "100ms",
+    "idle_in_transaction_session_timeout": "10s",
+    "row_security": "on",
+    "plan_cache_mode": "force_generic_plan",
+    "standard_conforming_strings": "on",
+    "jit": "off",
+    "client_encoding": "UTF8",
+}
+PLANNING_SETTINGS: Final = {**NO_LOGGING_SETTINGS, **_LIMITS}
+"""The settings of a session for `make_plan`."""
+
+_PLAN_FUNCTION_SQL = """
+CREATE FUNCTION pg_temp.holdfast_plan(statement text, path text) RETURNS json
+LANGUAGE plpgsql SECURITY DEFINER AS $function$
+DECLARE
+    parameters int;
+    plan json;
+BEGIN
+    PERFORM pg_catalog.set_config('search_path', path, true);
+    EXECUTE statement;
+    SELECT pg_catalog.cardinality(parameter_types) INTO STRICT parameters
+      FROM pg_catalog.pg_prepared_statements WHERE name = 'holdfast_planned';
+    EXECUTE 'EXPLAIN (FORMAT JSON, VERBOSE) EXECUTE holdfast_planned'
+        || CASE WHEN parameters > 0 THEN '(NULL' || pg_catalog.repeat(', NULL', parameters - 1) || ')' ELSE '' END
+      INTO plan;
+    RETURN CASE WHEN pg_catalog.length(plan::text) <= 1000000 THEN plan END;
+END
+$function$
+"""
+_ALTER_OWNER_QUERY = "SELECT format('ALTER FUNCTION pg_temp.holdfast_plan(text, text) OWNER TO %%I', %s::text)"
+_CLIENT_CONTEXT_QUERY = """
+SELECT %s::int < (SELECT setting::int - 1 FROM pg_settings WHERE name = 'track_activity_query_size'),
+       coalesce(
+           (SELECT substr(setting, 13)
+              FROM pg_db_role_setting s, unnest(s.setconfig) AS setting
+              LEFT JOIN pg_roles r ON r.rolname = %s::text
+             WHERE setting LIKE 'search\\_path=%%' AND s.setrole IN (0, r.oid)
+               AND s.setdatabase IN (0, (SELECT oid FROM pg_database WHERE datname = current_database()))
+             ORDER BY s.setrole = 0, s.setdatabase = 0 LIMIT 1),
+           (SELECT setting FROM pg_file_settings WHERE name = 'search_path' AND applied),
+           '"$user", public')
+"""
+
+_READ_KEYWORDS: Final = frozenset(("select", "with", "values", "table", ""))
+_WRITE_KEYWORDS: Final = frozenset(("insert", "update", "delete"))
+
+
+class PlanUnavailableError(PostgresError):
+    """The statement cannot be planned. The reason names nothing that is in it."""
+
+
+def build_prepare_statement(text: str) -> str:
+    """The order that prepares a statement; raises NoPlan for several, or one that has no plan.
+
+    In parentheses a semicolon is an error: whatever is in the text, no second statement is run with it.
+    """
+    statements = split_statements(text.encode(errors="replace"))
+    keyword = statements[0].word(0) if len(statements) == 1 else None
+    body = statements[0].text.encode("latin-1").decode() if statements else ""
+    if keyword in _READ_KEYWORDS:
+        return f"PREPARE holdfast_planned AS (\n{body}\n)"
+    if keyword in _WRITE_KEYWORDS:
+        return f"PREPARE holdfast_planned AS WITH holdfast_planned AS (\n{body}\n) SELECT 1"
+    raise PlanUnavailableError("it is not one statement that reads or writes rows")
+
+
+async def make_plan(session: SuperuserSession, user: str, text: str, index: str | None = None) -> Mapping[str, Any]:
+    """The plan (``Plan`` of EXPLAIN) of what ``user`` sent, for any values of its parameters.
+
+    ``session`` is a fresh one with the settings `PLANNING_SETTINGS`, and of no use to anybody afterwards. ``index``: a CREATE
+    INDEX that the planner is to take for done (extension hypopg). Raises NoPlan.
+    """
+    prepare_sql, size_bytes = build_prepare_statement(text), len(text.encode(errors="replace"))
+    try:
+        await session.fetch("BEGIN READ WRITE")
+        ((is_complete, search_path),) = await session.fetch(_CLIENT_CONTEXT_QUERY, (size_bytes, user))
+        if not is_complete:
+            raise PlanUnavailableError("it is longer than the server remembers: raise track_activity_query_size")
+        if index is not None:
+            await _create_hypothetical_index(session, index)
+        await session.fetch(_PLAN_FUNCTION_SQL)
+        ((alter_owner_sql,),) = await session.fetch(_ALTER_OWNER_QUERY, (user,))
+        await session.fetch(alter_owner_sql)
+        await session.fetch("SET TRANSACTION READ ONLY")
+        # From here on the session may be as the sender wants it: it is used for nothing more.
+        ((explained,),) = await session.fetch(
+            "SELECT pg_temp.holdfast_plan(%s::text, %s::text)", (prepare_sql, search_path)
+        )
+    except PlanUnavailableError:
+        raise
+    except PostgresError as error:
+        # What the server says may quote the statement.
+        code = getattr(error.__cause__, "sqlstate", None)
+        raise PlanUnavailableError(f"PostgreSQL does not plan it (SQLSTATE {code})") from None
+    finally:
+        await session.close()
+    if explained is None:
+        raise PlanUnavailableError("its plan is too long")
+    plan: Mapping[str, Any] = explained[0]["Plan"]
+    return plan
+
+
+async def _create_hypothetical_index(session: SuperuserSession, index: str) -> None:
+    schemas = await session.fetch(
+        "SELECT quote_ident(n.nspname) FROM pg_extension e JOIN pg_namespace n ON n.oid = e.extnamespace "
+        "WHERE e.extname = 'hypopg'"
+    )
+    if not schemas:
+        raise PlanUnavailableError("the extension hypopg is not there")
+    await session.fetch(f"SELECT {schemas[0][0]}.hypopg_create_index(%s::text)", (index,))

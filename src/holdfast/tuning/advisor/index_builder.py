@@ -1,0 +1,171 @@
+"""Builds an index beside everybody's work, and removes what is left of a build that did not end.
+
+CREATE INDEX CONCURRENTLY lets everybody read and write. But who wants the table for himself meanwhile (ALTER TABLE,
+LOCK TABLE) waits for it, and all who come after him wait behind him: then the build gives way. It waits for old
+transactions itself, so that a `lock_timeout` would only end it when it is nearly done.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator, Callable, Sequence
+from contextlib import asynccontextmanager
+from dataclasses import dataclass
+from typing import Any, Final
+
+import psycopg
+from psycopg import sql
+from psycopg.conninfo import make_conninfo
+
+from holdfast.model.errors import PostgresError
+from holdfast.model.quoting import format_name
+from holdfast.postgres.session import APPLICATION_NAME, connect, format_error
+from holdfast.tuning.advisor.build_rules import INDEX_NAME_PREFIX, IndexBuildProgress, should_abort_build
+from holdfast.tuning.advisor.queries import build_create_index, read_table
+from holdfast.tuning.advisor.types import IndexProposal, TableStats
+
+_POLL_S: Final = 0.25
+_CLEANUP_TIMEOUT_S: Final = 20.0
+"""What is left of a build is removed at once, unless old transactions hold that up for longer."""
+# The agent's name: the limits of time for clients do not count. A server whose client is gone stops building.
+_SETTINGS = {"client_connection_check_interval": "2s"}
+_PROGRESS_QUERY = """
+SELECT p.phase, coalesce(nullif(p.lockers_total, 0), nullif(p.blocks_total, 0), p.tuples_total),
+       CASE WHEN p.lockers_total > 0 THEN p.lockers_done WHEN p.blocks_total > 0 THEN p.blocks_done
+            ELSE p.tuples_done END,
+       (SELECT (1000 * extract(epoch FROM clock_timestamp() - min(l.waitstart)))::bigint
+          FROM pg_locks l
+         WHERE NOT l.granted AND l.locktype = 'relation'
+           AND l.mode IN ('ShareLock', 'ShareRowExclusiveLock', 'ExclusiveLock', 'AccessExclusiveLock')
+           AND w.pid = ANY (pg_blocking_pids(l.pid))),
+       p.index_relid
+  FROM (SELECT %s::int AS pid) w LEFT JOIN pg_stat_progress_create_index p ON p.pid = w.pid
+"""
+_INVALID_INDEXES_QUERY = """
+SELECT n.nspname, i.relname, t.relname
+  FROM pg_index x JOIN pg_class i ON i.oid = x.indexrelid JOIN pg_class t ON t.oid = x.indrelid
+  JOIN pg_namespace n ON n.oid = i.relnamespace
+ WHERE NOT x.indisvalid AND i.relkind = 'i' AND starts_with(i.relname, %s)
+   AND NOT EXISTS (SELECT FROM pg_stat_progress_create_index p
+                    WHERE p.index_relid = x.indexrelid AND p.datname = current_database())
+ ORDER BY n.nspname, i.relname
+"""
+
+BuildProgressCallback = Callable[[IndexBuildProgress], None]
+
+
+class BuildYieldedError(PostgresError):
+    """The build was given up for somebody who wanted the table for himself."""
+
+
+@dataclass(frozen=True, slots=True)
+class InvalidIndex:
+    """An index of a build that did not end: no query uses it, and every write keeps it up to date."""
+
+    schema: str
+    name: str
+    table: str
+
+    def __str__(self) -> str:
+        return format_name(self.schema, self.name)
+
+
+class IndexBuilder:
+    """One database of the primary. Every call raises PostgresError."""
+
+    def __init__(self, conninfo: str, connection: psycopg.AsyncConnection[tuple[Any, ...]]) -> None:
+        self._conninfo = conninfo
+        self._connection = connection
+        self._index_oid: int | None = None
+        """Of what this session builds, once it was seen at it."""
+
+    @classmethod
+    @asynccontextmanager
+    async def open(cls, dsn: str, database: str) -> AsyncIterator[IndexBuilder]:
+        """``dsn`` is a superuser's, to any database of the server."""
+        conninfo = make_conninfo(dsn, dbname=database)
+        async with await _connect(conninfo) as connection:
+            yield cls(conninfo, connection)
+
+    async def list_databases(self) -> list[str]:
+        """The databases that take sessions."""
+        return [name for (name,) in await self._fetch("SELECT datname FROM pg_database WHERE datallowconn ORDER BY 1")]
+
+    async def describe_table(self, schema: str, name: str) -> TableStats | None:
+        """See `read_table`."""
+        return await read_table(self._fetch, schema, name)
+
+    async def list_invalid_indexes(self) -> list[InvalidIndex]:
+        """What is left of builds that did not end, and on which nobody works."""
+        return [InvalidIndex(*row) for row in await self._fetch(_INVALID_INDEXES_QUERY, (INDEX_NAME_PREFIX,))]
+
+    async def build(self, proposal: IndexProposal, name: str, on_progress: BuildProgressCallback) -> None:
+        """Build the index; ended before its time, by whatever, it leaves none. Raises GaveWay."""
+        is_built, self._index_oid = False, None
+        try:
+            await self._execute_monitored(build_create_index(proposal, name), on_progress)
+            is_built = True
+        finally:
+            if not is_built:
+                await self._clean_up(InvalidIndex(proposal.schema, name, proposal.table))
+
+    async def drop(self, index: InvalidIndex) -> None:
+        """Remove what is left of a build, and keep nobody out meanwhile. Raises GaveWay."""
+        name = sql.Identifier(index.schema, index.name)
+        await self._execute_monitored(
+            sql.SQL("DROP INDEX CONCURRENTLY IF EXISTS {}").format(name), lambda progress: None
+        )
+
+    async def _clean_up(self, index: InvalidIndex) -> None:
+        """Remove what is left of the build, all of it if it was done before its end came; its session may be gone."""
+        try:
+            async with asyncio.timeout(_CLEANUP_TIMEOUT_S), await _connect(self._conninfo) as connection:
+                builder = IndexBuilder(self._conninfo, connection)
+                index_exists = await builder._fetch("SELECT FROM pg_class WHERE oid = %s", (self._index_oid,))
+                if index_exists or index in await builder.list_invalid_indexes():
+                    await builder.drop(index)
+        except (PostgresError, TimeoutError):
+            return  # `leftovers` tells of it
+
+    async def _execute_monitored(self, statement: sql.Composed, on_progress: BuildProgressCallback) -> None:
+        """Run an order in this session, and look at it from another one."""
+        async with await _connect(self._conninfo) as monitor:
+            task = asyncio.create_task(self._connection.execute(statement))
+            try:
+                while not (await asyncio.wait({task}, timeout=_POLL_S))[0]:
+                    progress = await self._poll_progress(monitor)
+                    on_progress(progress)
+                    if should_abort_build(progress):
+                        raise BuildYieldedError(
+                            "somebody wants the table for himself, and writers would have queued behind him"
+                        )
+                await task
+            except psycopg.Error as error:
+                raise PostgresError(format_error(error)) from error
+            finally:
+                task.cancel()  # psycopg tells the server
+                await asyncio.gather(task, return_exceptions=True)
+
+    async def _poll_progress(self, monitor: psycopg.AsyncConnection[tuple[Any, ...]]) -> IndexBuildProgress:
+        row = await (await monitor.execute(_PROGRESS_QUERY, (self._connection.info.backend_pid,))).fetchone()
+        phase, total, done, others_wait_ms, index_oid = row or (None, None, None, None, None)
+        self._index_oid = index_oid or self._index_oid
+        waits_ms = max(0, others_wait_ms or 0)
+        return (
+            IndexBuildProgress(blocking_ms=waits_ms)
+            if phase is None
+            else IndexBuildProgress(phase, done, total, waits_ms)
+        )
+
+    async def _fetch(self, query: str, values: Sequence[Any] = ()) -> list[tuple[Any, ...]]:
+        try:
+            return await (await self._connection.execute(query.encode(), values or None)).fetchall()
+        except psycopg.Error as error:
+            raise PostgresError(format_error(error)) from error
+
+
+async def _connect(conninfo: str) -> psycopg.AsyncConnection[tuple[Any, ...]]:
+    try:
+        return await connect(conninfo, _SETTINGS, connect_timeout=10, application_name=APPLICATION_NAME)
+    except psycopg.Error as error:
+        raise PostgresError(format_error(error)) from error

@@ -1,0 +1,186 @@
+"""The indexes that a local cluster's agents miss: which there are, and how one of them is built."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Mapping
+from contextlib import AbstractAsyncContextManager
+from dataclasses import dataclass, field, replace
+from enum import StrEnum
+
+from holdfast.api.requests import record_audit_event
+from holdfast.config.thresholds import Thresholds
+from holdfast.model.errors import ConfigurationError, HoldfastError, PostgresError
+from holdfast.model.event import Event
+from holdfast.ops.failover_check import read_events
+from holdfast.sandbox.cluster import LocalCluster
+from holdfast.tuning.advisor.build_rules import IndexBuildProgress, build_index_name, check_free_space
+from holdfast.tuning.advisor.index_builder import IndexBuilder, InvalidIndex
+from holdfast.tuning.advisor.proposal import is_covered
+from holdfast.tuning.advisor.types import IndexProposal
+
+
+class SuggestionStatus(StrEnum):
+    """What has become of a proposal."""
+
+    MISSING = "missing"
+    EXISTS = "exists"
+    """An index that begins with these columns is there."""
+    TABLE_DROPPED = "table_dropped"
+    """The table is."""
+    UNKNOWN = "unknown"
+    """Nobody can be asked now."""
+
+
+@dataclass(frozen=True, slots=True)
+class IndexSuggestion:
+    """An index that an agent misses, for a statement that was stopped again and again."""
+
+    id: str
+    """The statement's fingerprint."""
+    statement: str
+    user: str
+    cancel_count: int
+    at_ms: float
+    index: IndexProposal
+    status: SuggestionStatus = SuggestionStatus.UNKNOWN
+
+
+@dataclass(frozen=True, slots=True)
+class IndexReport:
+    """All suggestions, the newest first, and by database what is left of builds that did not end."""
+
+    suggestions: tuple[IndexSuggestion, ...]
+    invalid_indexes: Mapping[str, tuple[InvalidIndex, ...]] = field(default_factory=dict)
+
+
+async def read_indexes(cluster: LocalCluster) -> IndexReport:
+    """What the journal has, and what the primary says of it now; raises StoreUnavailable without a journal."""
+    events, _ = await read_events(cluster)
+    newest = {suggestion.id: suggestion for suggestion in map(_parse_suggestion, events) if suggestion is not None}
+    suggestions = sorted(newest.values(), key=lambda suggestion: -suggestion.at_ms)
+    try:
+        primary = await _find_primary(cluster)
+        invalid_indexes = await _find_invalid_indexes(cluster, primary)
+        checked = [
+            replace(suggestion, status=await _check_status(cluster, primary, suggestion.index))
+            for suggestion in suggestions
+        ]
+    except HoldfastError:
+        return IndexReport(tuple(suggestions))
+    return IndexReport(tuple(checked), invalid_indexes)
+
+
+async def build_index(
+    cluster: LocalCluster, key: str, on_progress: Callable[[IndexBuildProgress], None]
+) -> tuple[str, int]:
+    """Build the index that was suggested for a statement; returns its name, and how long it took (milliseconds).
+
+    Raises ConfigurationError for a statement that misses none, HoldfastError if it cannot be built now.
+    """
+    events, _ = await read_events(cluster)
+    suggestion = next((s for s in map(_parse_suggestion, reversed(events)) if s is not None and s.id == key), None)
+    if suggestion is None:
+        raise ConfigurationError(f"no index is suggested for a statement {key}: see `holdfast index list`")
+    proposal, name, primary = suggestion.index, build_index_name(suggestion.index), await _find_primary(cluster)
+    started_s = time.monotonic()
+    try:
+        async with _open_builder(cluster, primary, proposal.database) as builder:
+            await _prepare_build(cluster, primary, builder, proposal)
+            await builder.build(proposal, name, on_progress)
+    except PostgresError as error:
+        await record_audit_event(cluster, "index.failed", index=proposal.display_name, reason=str(error))
+        raise HoldfastError(
+            f"the index on {proposal.display_name} was not built: {error}. {_format_cleanup_hint()}"
+        ) from error
+    duration_ms = round(1000 * (time.monotonic() - started_s))
+    await record_audit_event(
+        cluster,
+        "index.built",
+        name=name,
+        index=proposal.display_name,
+        database=proposal.database,
+        duration_ms=duration_ms,
+    )
+    return name, duration_ms
+
+
+async def drop_invalid_indexes(cluster: LocalCluster) -> list[str]:
+    """Remove what is left of builds that did not end; returns the names. Raises HoldfastError."""
+    primary, dropped = await _find_primary(cluster), []
+    try:
+        for database, invalid_indexes in (await _find_invalid_indexes(cluster, primary)).items():
+            async with _open_builder(cluster, primary, database) as builder:
+                for invalid_index in invalid_indexes:
+                    await builder.drop(invalid_index)
+                    dropped.append(f"{database}.{invalid_index}")
+    except PostgresError as error:
+        raise HoldfastError(f"not everything could be removed: {error}. Try again later") from error
+    return dropped
+
+
+def _parse_suggestion(event: Event) -> IndexSuggestion | None:
+    if event.kind != "index.suggested":
+        return None
+    detail = event.detail
+    index = IndexProposal.from_detail(detail.get("proposal"))
+    cancel_count = detail.get("stopped")
+    return IndexSuggestion(
+        str(detail.get("statement_id")),
+        str(detail.get("statement")),
+        str(detail.get("user")),
+        cancel_count if isinstance(cancel_count, int) else 0,
+        event.time_ms,
+        index,
+    )
+
+
+async def _prepare_build(cluster: LocalCluster, primary: str, builder: IndexBuilder, proposal: IndexProposal) -> None:
+    """See that it can be built, and is not there; what is left of an earlier build of it goes."""
+    table = await builder.describe_table(proposal.schema, proposal.table)
+    if table is None:
+        raise HoldfastError(f"there is no table {proposal.schema}.{proposal.table} in {proposal.database} any more")
+    if is_covered(table, proposal.columns):
+        raise HoldfastError(f"an index that begins with {', '.join(proposal.columns)} is there already")
+    shortfall = check_free_space(proposal.size_bytes, await cluster.fetch_reports(), primary, Thresholds())
+    if shortfall is not None:
+        raise HoldfastError(f"there is too little room for the index: {shortfall}. Free some, and try again")
+    for invalid_index in await builder.list_invalid_indexes():
+        if (invalid_index.schema, invalid_index.name) == (proposal.schema, build_index_name(proposal)):
+            await builder.drop(invalid_index)
+
+
+async def _check_status(cluster: LocalCluster, primary: str, proposal: IndexProposal) -> SuggestionStatus:
+    try:
+        async with _open_builder(cluster, primary, proposal.database) as builder:
+            table = await builder.describe_table(proposal.schema, proposal.table)
+    except PostgresError:
+        return SuggestionStatus.UNKNOWN
+    if table is None:
+        return SuggestionStatus.TABLE_DROPPED
+    return SuggestionStatus.EXISTS if is_covered(table, proposal.columns) else SuggestionStatus.MISSING
+
+
+async def _find_invalid_indexes(cluster: LocalCluster, primary: str) -> dict[str, tuple[InvalidIndex, ...]]:
+    by_database = {}
+    async with _open_builder(cluster, primary, "postgres") as builder:
+        databases = await builder.list_databases()
+    for database in databases:
+        async with _open_builder(cluster, primary, database) as builder:
+            by_database[database] = tuple(await builder.list_invalid_indexes())
+    return {database: invalid_indexes for database, invalid_indexes in by_database.items() if invalid_indexes}
+
+
+async def _find_primary(cluster: LocalCluster) -> str:
+    cluster_state = await cluster.read_cluster_state()
+    if cluster_state is None or cluster_state.leader is None:
+        raise HoldfastError("no primary serves now, and an index is built there: `holdfast status` says why")
+    return cluster_state.leader.node
+
+
+def _open_builder(cluster: LocalCluster, primary: str, database: str) -> AbstractAsyncContextManager[IndexBuilder]:
+    return IndexBuilder.open(cluster.superuser_dsn(primary, "postgres"), database)
+
+
+def _format_cleanup_hint() -> str:
+    return "`holdfast index list` shows if anything is left of it"

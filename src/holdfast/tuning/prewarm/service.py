@@ -1,0 +1,176 @@
+"""A promotion that does not begin cold: standbys keep their caches near the primary's.
+
+The primary's agent notes which blocks are hot; those of standbys ask for that list and read what their server lacks.
+A new primary goes on with the list that it had, until all of it is there or the time is up. Nothing waits for that.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Collection
+from dataclasses import replace
+from typing import Protocol
+
+import structlog
+
+from holdfast.agent.operator_requests import ClusterControl
+from holdfast.config.timeouts import Timeouts
+from holdfast.dcs.event_log import EventLog
+from holdfast.model.errors import PostgresError
+from holdfast.model.node_report import CacheReport
+from holdfast.postgres.session import NoResponseError
+from holdfast.system.clock import monotonic_ms
+from holdfast.tuning.prewarm.queries import BufferCache, ExtensionMissingError, PrewarmPlan
+from holdfast.tuning.prewarm.rules import compute_throttle_delay_ms
+
+log = structlog.get_logger(__name__)
+BLOCK_BYTES = 8192
+
+
+class HotBlockClient(Protocol):
+    """The way to the list of the one that leads."""
+
+    async def fetch_hot_blocks(self, api_url: str) -> str:
+        """The list that the agent there has; raises OSError or TimeoutError."""
+        ...
+
+    async def close(self) -> None:
+        """Release connections."""
+        ...
+
+
+class PrewarmService:
+    """Works while the policy gives it a rate. ``hot`` is the list that others may have, ``report`` how it does."""
+
+    def __init__(
+        self,
+        node: str,
+        caches: BufferCache,
+        client: HotBlockClient,
+        event_log: EventLog,
+        timeouts: Timeouts,
+        control: ClusterControl,
+        is_primary: Callable[[], bool],
+        is_standby: Callable[[], bool],
+    ) -> None:
+        self._node = node
+        self._caches = caches
+        self._client = client
+        self._event_log = event_log
+        self._timeouts = timeouts
+        self._control = control
+        self._is_primary = is_primary
+        self._is_standby = is_standby
+        self._next_refresh_ms = 0
+        self._leader_epoch = 0
+        self._reported_reasons: set[str] = set()
+        """What has been said of extensions that are not there."""
+        self.hot_blocks = ""
+        self.report: CacheReport | None = None
+
+    async def run(self) -> None:
+        """Look, and read, for ever."""
+        try:
+            while True:
+                await asyncio.sleep(self._timeouts.loop_interval_ms / 1000)
+                if not self._rate_mib_per_s():
+                    self.hot_blocks, self.report, self._next_refresh_ms = "", None, 0
+                    self._reported_reasons.clear()
+                    continue
+                try:
+                    await self._run_iteration()
+                except ExtensionMissingError as missing:
+                    self._publish_report(CacheReport(), [missing])
+                except (PostgresError, OSError, TimeoutError) as error:
+                    log.debug("prewarm.poll_failed", error=str(error))
+        finally:
+            await self._client.close()
+            await self._caches.close_sessions()
+
+    def _rate_mib_per_s(self) -> int:
+        """In MiB a second; 0: nothing is to be done here."""
+        policy = self._control.policy()
+        return 0 if policy.paused else policy.prewarm_mib_per_s
+
+    async def _run_iteration(self) -> None:
+        if self._is_primary():
+            if self._leader_epoch != self._control.epoch:
+                self._leader_epoch = self._control.epoch
+                await self._prewarm_after_promotion()
+            if self._is_refresh_due():
+                self.hot_blocks = await self._caches.list_hot_blocks(1024 * self._control.policy().prewarm_max_list_kib)
+                self._publish_report(CacheReport(), [])
+        elif self._is_promotable_standby() and self._is_refresh_due():
+            record = self._control.find_leader_record()
+            if record is not None and (hot_blocks := await self._client.fetch_hot_blocks(record.api_url)):
+                self.hot_blocks = hot_blocks
+                await self._load_missing_blocks(self._is_promotable_standby, self._timeouts.prewarm_interval_ms)
+            else:
+                self._next_refresh_ms -= self._timeouts.prewarm_interval_ms * 9 // 10  # it has only just begun, too
+
+    def _is_promotable_standby(self) -> bool:
+        """Whether this is a standby with nothing better to do: not while an epoch is opened."""
+        return self._is_standby() and self._control.policy().is_promotable(self._node)
+
+    def _is_refresh_due(self) -> bool:
+        now_ms = monotonic_ms()
+        if now_ms < self._next_refresh_ms:
+            return False
+        self._next_refresh_ms = now_ms + self._timeouts.prewarm_interval_ms
+        return True
+
+    async def _prewarm_after_promotion(self) -> None:
+        """What a new primary lacks, beside the ramp."""
+        if not self.hot_blocks:
+            return
+        started_ms = monotonic_ms()
+        uncached, blocks_read = await self._load_missing_blocks(self._is_primary, self._timeouts.prewarm_timeout_ms)
+        self._event_log.record(
+            "cache.warmed",
+            self._leader_epoch,
+            hot_blocks=uncached.hot_blocks,
+            warm_blocks=uncached.hot_blocks - uncached.blocks,
+            read_blocks=blocks_read,
+            duration_ms=monotonic_ms() - started_ms,
+        )
+
+    async def _load_missing_blocks(
+        self, should_continue: Callable[[], bool], timeout_ms: int
+    ) -> tuple[PrewarmPlan, int]:
+        """Read what is missing in the order of heat; what was missing at the beginning, and how much was read."""
+        end_ms = monotonic_ms() + timeout_ms
+        uncached, blocks_read = await self._caches.plan_prewarm(self.hot_blocks), 0
+        self.report = CacheReport(uncached.hot_blocks, uncached.blocks, tuple(sorted(self._reported_reasons)))
+        missing_extensions: dict[str, ExtensionMissingError] = {}
+        for batch in uncached.batches:
+            rate, started_ms = self._rate_mib_per_s(), monotonic_ms()
+            if not rate or not should_continue() or started_ms >= end_ms:
+                break
+            if batch.database in missing_extensions:
+                continue
+            try:
+                blocks_read += await self._caches.prewarm(batch)
+            except ExtensionMissingError as missing:
+                missing_extensions[batch.database] = missing
+                continue
+            except NoResponseError:
+                break  # a disk that takes seconds for a megabyte is needed by others
+            except PostgresError as error:
+                log.debug("prewarm.read_failed", error=str(error))  # its file has gone at that moment, say
+            await asyncio.sleep(
+                compute_throttle_delay_ms(batch.blocks * BLOCK_BYTES, monotonic_ms() - started_ms, rate) / 1000
+            )
+        await self._caches.close_sessions()
+        self._publish_report(
+            CacheReport(uncached.hot_blocks, uncached.blocks - blocks_read), missing_extensions.values()
+        )
+        return uncached, blocks_read
+
+    def _publish_report(self, report: CacheReport, missing: Collection[ExtensionMissingError]) -> None:
+        """How it does; into the journal once, not at every look, which extensions are not there."""
+        reasons = [str(error) for error in missing]
+        self.report = replace(report, missing_extensions=tuple(reasons))
+        for reason in reasons:
+            if reason not in self._reported_reasons:
+                self._event_log.record("cache.cold", self._control.epoch, reason=reason)
+        self._reported_reasons = set(reasons)

@@ -1,0 +1,103 @@
+"""What the statements of clients use: processor time, and room for temporary files."""
+
+from __future__ import annotations
+
+import re
+from collections import defaultdict
+from collections.abc import Iterable, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import replace
+from functools import partial
+from pathlib import Path
+from typing import Final
+
+import psutil
+
+from holdfast.postgres.instance import Instance
+from holdfast.system.disk import DiskTimeoutError
+from holdfast.tuning.workload.types import ActiveSession, StatementId
+
+_PARALLEL_WORKERS_QUERY: Final = "SELECT leader_pid, pid FROM pg_stat_activity WHERE backend_type = 'parallel worker'"
+_TEMP_FILE_PID: Final = re.compile(r"pgsql_tmp(\d+)\.")
+"""Temporary files, and directories of those that a statement shares with its parallel workers, begin with a process."""
+
+
+class ResourceUsageTracker:
+    """Counts from the look on at which it saw a statement first: what came before is the session's, not its own."""
+
+    def __init__(self, instance: Instance) -> None:
+        self._instance = instance
+        self._cpu_times: dict[StatementId, _StatementCpuTime] = {}
+
+    async def measure(self, sessions: Sequence[ActiveSession]) -> tuple[ActiveSession, ...]:
+        """The same sessions with what they use; raises PostgresError."""
+        workers: dict[int, list[int]] = defaultdict(list)
+        for leader, pid in await self._instance.get_session("activity").fetch(_PARALLEL_WORKERS_QUERY):
+            workers[leader].append(pid)
+        scan = partial(measure_temp_files, self._instance.layout.data_dir)
+        temp_sizes: Mapping[int, int] = {}
+        with suppress(DiskTimeoutError, OSError):  # all other limits are needed most when the disk has too much to do
+            temp_sizes = await self._instance.disk.call(
+                "temporary files", scan, self._instance.timeouts.agent_statement_timeout_ms
+            )
+        active = [session.id for session in sessions if session.is_active]
+        self._cpu_times = {
+            statement: self._cpu_times.get(statement) or _StatementCpuTime(statement[0]) for statement in active
+        }
+        measured = []
+        for session in sessions:
+            pid = session.id[0]
+            cpu_time = self._cpu_times.get(session.id)
+            measured.append(
+                replace(
+                    session,
+                    cpu_ms=0 if cpu_time is None else cpu_time.sample_ms(workers[pid]),
+                    temp_bytes=sum(temp_sizes.get(process_id, 0) for process_id in (pid, *workers[pid])),
+                )
+            )
+        return tuple(measured)
+
+
+class _StatementCpuTime:
+    """That of one statement: its session's process, and parallel workers, also those that have ended."""
+
+    def __init__(self, pid: int) -> None:
+        self._pid = pid
+        self._baseline_ms = _read_cpu_ms(pid) or 0
+        self._cpu_ms = {pid: self._baseline_ms}
+
+    def sample_ms(self, workers: Iterable[int]) -> int:
+        """Milliseconds so far."""
+        for pid in (self._pid, *workers):
+            cpu_ms = _read_cpu_ms(pid)
+            if cpu_ms is not None:
+                self._cpu_ms[pid] = cpu_ms
+        return sum(self._cpu_ms.values()) - self._baseline_ms
+
+
+def _read_cpu_ms(pid: int) -> int | None:
+    """What a process has used since it began; None if it has ended."""
+    try:
+        times = psutil.Process(pid).cpu_times()
+    except psutil.Error:
+        return None
+    return round(1000 * (times.user + times.system))
+
+
+def measure_temp_files(data_dir: Path) -> Mapping[int, int]:
+    """Room that temporary files take by the process that made them, in all tablespaces; raises OSError."""
+    sizes: dict[int, int] = defaultdict(int)
+    for temp_dir in (data_dir / "base" / "pgsql_tmp", *(data_dir / "pg_tblspc").glob("*/PG_*/pgsql_tmp")):
+        for path in temp_dir.glob("pgsql_tmp*"):
+            match = _TEMP_FILE_PID.match(path.name)
+            if match is not None:
+                sizes[int(match[1])] += _measure_size(path)
+    return sizes
+
+
+def _measure_size(path: Path) -> int:
+    """Of a file, or of those in a directory; 0 if the statement has ended meanwhile."""
+    try:
+        return sum(map(_measure_size, path.iterdir())) if path.is_dir() else path.stat().st_size
+    except FileNotFoundError:
+        return 0

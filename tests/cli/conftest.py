@@ -1,3 +1,0 @@
-from tests.local.conftest import place
-
-__all__ = ["place"]

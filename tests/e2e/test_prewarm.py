@@ -1,0 +1,109 @@
+"""A promotion does not begin cold: a standby has in its cache what is hot on the primary, and then reads the rest."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import Mapping
+
+import psycopg
+import pytest
+
+from holdfast.api.requests import send_request
+from holdfast.model.event import Event
+from holdfast.model.node_report import CacheReport
+from holdfast.ops.status import read_status
+from holdfast.ops.switchover import switch_over
+from holdfast.sandbox.cluster import LocalCluster
+from tests.support.e2e.fixtures import WHOLE_S, another, connect, noted_by_all, the_leader, until_whole
+from tests.support.installations import oldest_and_newest, version_id
+
+pytestmark = [
+    pytest.mark.live,
+    pytest.mark.parametrize("installation", oldest_and_newest()[-1:], indirect=True, ids=version_id, scope="module"),
+]
+CACHED = """
+SELECT count(*)::int FROM pg_buffercache
+ WHERE relfilenode = pg_relation_filenode('used') AND reldatabase <> 0 AND relforknumber = 0
+"""
+BLOCKS = 2000
+
+
+@pytest.fixture(scope="module")
+def parameters() -> Mapping[str, str]:
+    return {"shared_buffers": "64MB"}
+
+
+def of_kind(kind: str, events: tuple[Event, ...]) -> list[Event]:
+    return [event for event in events if event.kind == kind]
+
+
+async def execute(cluster: LocalCluster, node: str, *statements: str, database: str = "app") -> object:
+    """Run statements past the proxy; the first value of the last one's answer."""
+    async with await connect(cluster.superuser_dsn(node, database)) as connection:
+        for statement in statements:
+            cursor = await connection.execute(statement.encode())
+        row = await cursor.fetchone() if cursor.description else None
+        return row[0] if row else None
+
+
+async def make_cold(cluster: LocalCluster, node: str) -> None:
+    """Its server starts anew, with nothing to replay that would fill its cache."""
+    await execute(cluster, await the_leader(cluster), "CHECKPOINT")
+    lsn = await execute(cluster, await the_leader(cluster), "SELECT pg_current_wal_flush_lsn()")
+    async with asyncio.timeout(WHOLE_S):
+        while not await execute(cluster, node, f"SELECT pg_last_wal_replay_lsn() >= '{lsn}'"):  # noqa: ASYNC110
+            await asyncio.sleep(0.02)
+    await execute(cluster, node, "CHECKPOINT")
+    began, now = "SELECT pg_postmaster_start_time()", None
+    before = await execute(cluster, node, began)
+    await cluster.kill_postgres(node)
+    async with asyncio.timeout(WHOLE_S):
+        while now in (None, before):
+            with contextlib.suppress(psycopg.OperationalError):
+                now = await execute(cluster, node, began)
+            await asyncio.sleep(0.02)
+    await until_whole(cluster)
+
+
+async def cache_of(cluster: LocalCluster, node: str) -> CacheReport:
+    """What a standby's agent says of its cache, once it has compared it with the primary's."""
+    async with asyncio.timeout(WHOLE_S):
+        while True:
+            report = (await cluster.fetch_reports())[node]
+            if report is not None and report.cache is not None and report.cache.hot_blocks > BLOCKS:
+                return report.cache
+            await asyncio.sleep(0.05)
+
+
+async def test_a_new_primary_has_what_was_hot_before_it_led(cluster: LocalCluster) -> None:
+    old = await the_leader(cluster)
+    new = another(cluster, old)
+    await execute(
+        cluster, old,
+        f"CREATE TABLE used AS SELECT i, repeat('x', 1000) AS filler FROM generate_series(1, {BLOCKS * 7}) AS i",
+        *["SELECT count(*) FROM used"] * 3,
+    )  # fmt: skip
+    await send_request(cluster, "/policy", {"prewarm_mib_per_s": 1})
+    (cold,) = of_kind("cache.cold", await noted_by_all(cluster, lambda events: of_kind("cache.cold", events)))
+    assert "CREATE EXTENSION pg_buffercache" in str(cold.detail["reason"])
+    assert cold.detail["reason"] in [
+        w for n in (await read_status(cluster)).nodes if n.cache for w in n.cache.missing_extensions
+    ]
+
+    await send_request(cluster, "/policy", {"prewarm_mib_per_s": 0})
+    await execute(cluster, old, "CREATE EXTENSION pg_buffercache", database="postgres")
+    await execute(cluster, old, "CREATE EXTENSION pg_buffercache", "CREATE EXTENSION pg_prewarm")
+    await make_cold(cluster, new)
+    assert await execute(cluster, new, CACHED) == 0
+    await send_request(cluster, "/policy", {"prewarm_mib_per_s": 1})
+    before = await cache_of(cluster, new)
+    assert before.missing_blocks >= BLOCKS
+    await switch_over(cluster, new)
+    await send_request(cluster, "/policy", {"prewarm_mib_per_s": 1000})
+    (warmed,) = of_kind("cache.warmed", await noted_by_all(cluster, lambda events: of_kind("cache.warmed", events)))
+    assert await the_leader(cluster) == new
+    hot, warm, read = (int(str(warmed.detail[name])) for name in ("hot_blocks", "warm_blocks", "read_blocks"))
+    assert warm + read == hot > BLOCKS
+    assert read > 0
+    assert await execute(cluster, new, CACHED) == BLOCKS

@@ -1,0 +1,3 @@
+from tests.support.launcher.fixtures import clone, machine
+
+__all__ = ["clone", "machine"]

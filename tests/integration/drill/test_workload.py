@@ -1,0 +1,145 @@
+"""The workload against one real PostgreSQL that is killed and started again in the middle."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from pathlib import Path
+
+import psycopg
+import pytest
+
+from holdfast.config.timeouts import DrillTimeouts
+from holdfast.drill.checks.history_checker import check_history
+from holdfast.drill.load.client import classify_error
+from holdfast.drill.load.history import WriteOutcome
+from holdfast.drill.load.workload import Workload
+from holdfast.model.errors import HoldfastError
+from tests.support.drill.servers import Server
+from tests.support.ports import free_port
+
+QUICK = DrillTimeouts(stop_timeout_s=5.0, connect_timeout_s=5)
+
+
+def workload_on(dsn: str, *, idle: int = 5, read_dsn: str | None = None) -> Workload:
+    return Workload(dsn, read_dsn or dsn, run_id="t1", writers=4, readers=1, idle=idle, rate_per_s=0, timeouts=QUICK)
+
+
+async def until(condition: Callable[[], bool]) -> None:
+    async with asyncio.timeout(60):
+        while True:
+            if condition():
+                return
+            await asyncio.sleep(0.01)
+
+
+async def until_acknowledged(workload: Workload, count: int) -> None:
+    await until(lambda: workload.history.acknowledged >= count)
+
+
+@pytest.mark.live
+async def test_a_crash_in_the_middle_loses_nothing_and_is_seen(open_path: Path, bin_dir: Path) -> None:
+    server = Server(open_path, "n1", bin_dir)
+    server.init()
+    workload = workload_on(server.dsn)
+    try:
+        await server.start()
+        await workload.setup()
+        await workload.start()
+        await until_acknowledged(workload, 300)
+        fault_at_ms = workload.now_ms()
+        server.kill()
+        await server.start()
+        await until_acknowledged(workload, workload.history.acknowledged + 300)
+        await workload.stop()
+        rows = await workload.fetch_rows(server.dsn)
+        stopped_at_ms = workload.stopped_at_ms
+        assert stopped_at_ms is not None
+        verdict = check_history(
+            workload.history,
+            rows,
+            fault_at_ms=fault_at_ms,
+            stopped_at_ms=stopped_at_ms,
+            expected_payload=workload.expected_payload,
+        )
+        assert verdict.is_clean, verdict
+        assert verdict.recovered
+        assert verdict.acknowledged >= 600
+        assert verdict.rto_ms > 0
+        assert verdict.unknown == len(verdict.unknown_committed) + len(verdict.unknown_absent)
+        # No proxy here: every session died with the server, and that is noticed.
+        assert workload.connection_counters.dropped_idle == 5
+        assert workload.connection_counters.dropped_writers >= 4
+        assert workload.connection_counters.failed_connects > 0
+        assert workload.counters().reads > 0
+        await workload.drop()
+    finally:
+        await workload.close()
+        server.kill()
+
+
+@pytest.mark.live
+async def test_what_errors_prove_and_clear_messages(open_path: Path, bin_dir: Path) -> None:
+    server = Server(open_path, "n1", bin_dir)
+    server.init()
+    workload = workload_on(server.dsn, idle=3)
+    try:
+        await server.start()
+        await workload.setup()
+        await workload.start()
+        for _ in range(2):  # as two drills, one after the other, do
+            workload.add_writer(server.dsn, 900)
+        joined = lambda: {attempt.writer for attempt in workload.history} >= {900, 901}  # noqa: E731
+        await until(joined)
+        await until_acknowledged(workload, 20)
+        await server.sql("ALTER TABLE drill_t1.writes ADD CONSTRAINT never CHECK (sequence < 0) NOT VALID")
+        await until(lambda: workload.history.errors > 0)
+        await server.sql(
+            "SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE application_name = 'holdfast_drill_idle0'"
+        )
+        await workload.stop()
+        assert workload.history.count_sqlstates().keys() == {"23514"}
+        assert (workload.connection_counters.dropped_idle, workload.connection_counters.dropped_writers) == (1, 0)
+        rows = await workload.fetch_rows(server.dsn)
+        assert check_history(workload.history, rows, fault_at_ms=0, stopped_at_ms=1).is_clean
+
+        again = workload_on(server.dsn)
+        with pytest.raises(HoldfastError, match=r"could not make its table drill_t1\.writes"):
+            await again.setup()
+        nowhere = Workload(
+            server.dsn,
+            f"host=127.0.0.1 port={free_port()}",
+            run_id="t2",
+            timeouts=DrillTimeouts(read_port_timeout_s=0.5),
+        )
+        with pytest.raises(HoldfastError, match="did not appear on the read-only port"):
+            await nowhere.setup()
+        crowd = workload_on(server.dsn, idle=300)
+        with pytest.raises(HoldfastError, match="max_connections"):
+            await crowd.start()
+        await crowd.close()
+    finally:
+        await workload.close()
+        server.kill()
+
+
+@pytest.mark.parametrize(
+    ("error", "outcome"),
+    [
+        (psycopg.errors.UniqueViolation, WriteOutcome.ERROR),
+        (psycopg.errors.ReadOnlySqlTransaction, WriteOutcome.ERROR),
+        (psycopg.errors.CannotConnectNow, WriteOutcome.ERROR),
+        (psycopg.errors.QueryCanceled, WriteOutcome.ERROR),
+        (psycopg.errors.SerializationFailure, WriteOutcome.ERROR),
+        (psycopg.errors.StatementCompletionUnknown, WriteOutcome.UNKNOWN),
+        (psycopg.errors.TransactionResolutionUnknown, WriteOutcome.UNKNOWN),
+        (psycopg.errors.AdminShutdown, WriteOutcome.UNKNOWN),
+        (psycopg.errors.CrashShutdown, WriteOutcome.UNKNOWN),
+        (psycopg.errors.ConnectionFailure, WriteOutcome.UNKNOWN),
+        (psycopg.errors.IoError, WriteOutcome.UNKNOWN),
+        (psycopg.errors.InternalError_, WriteOutcome.UNKNOWN),
+        (psycopg.OperationalError, WriteOutcome.UNKNOWN),
+    ],
+)
+def test_only_a_proof_makes_an_error(error: type[psycopg.Error], outcome: WriteOutcome) -> None:
+    assert classify_error(error("said by the server")) is outcome

@@ -1,0 +1,352 @@
+"""Every feature that touches user objects, against `tests.support.postgres.hostile`: no escalation, and the right result."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import re
+import subprocess
+from collections.abc import AsyncIterator
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+import psycopg
+import pytest
+from psycopg.conninfo import make_conninfo
+
+from holdfast.forensics.capture.diagnostic_snapshot import take_diagnostic_snapshot
+from holdfast.forensics.consistency.queries import ConsistencyReader
+from holdfast.forensics.lost.salvage.extract import extract_transactions
+from holdfast.forensics.lost.salvage.preamble import FINISH, build_call, build_preamble
+from holdfast.forensics.reconcile.queries import KeyedTable
+from holdfast.forensics.reconcile.values import is_supported_type
+from holdfast.model.errors import PostgresError
+from holdfast.model.lost_transactions import RECOVERY_SCRIPT, LostTransactionReport
+from holdfast.model.lsn import Lsn
+from holdfast.model.quoting import format_name, quote_identifier
+from holdfast.outcome.queries import read_epoch_starts
+from holdfast.postgres import replication, schema
+from holdfast.postgres.activity_stats import sample_activity
+from holdfast.postgres.server import Server
+from holdfast.postgres.session import connect
+from holdfast.postgres.startup_errors import ServerLogCursor
+from holdfast.postgres.wal.control_file import WalEndFinder
+from holdfast.tuning.advisor.build_rules import build_index_name
+from holdfast.tuning.advisor.index_builder import IndexBuilder
+from holdfast.tuning.advisor.queries import suggest_index
+from holdfast.tuning.workload.deadlock_log import DeadlockLogReader
+from holdfast.tuning.workload.queries import list_client_sessions
+from tests.support.postgres import hostile
+from tests.support.postgres.hostile import COLUMN, DATABASE, OWNER, SCHEMA, TABLE, VALUE, Connection, HostileDatabase
+from tests.support.postgres.lab import PARAMETERS, PASSWORD, Lab, nothing
+
+pytestmark = pytest.mark.live
+
+TABLES = (quote_identifier(SCHEMA, TABLE), '"x.y".z', 'x."y.z"', "public.guarded", "public.granted")
+
+
+@dataclass
+class Setup:
+    lab: Lab
+    primary: Server
+    standby: Server
+    database: HostileDatabase
+    owner: Connection
+
+    def dsn(self, node: str, database: str = DATABASE) -> str:
+        settings = self.lab.settings_of(node)
+        return make_conninfo(
+            host=settings.host, port=settings.port, user="postgres", password=PASSWORD, dbname=database
+        )
+
+    async def as_owner(self, statements: str) -> None:
+        await self.owner.execute(self.database.format(statements))
+
+    async def as_superuser(self, node: str, statement: str) -> list[tuple[Any, ...]]:
+        async with await connect(self.dsn(node)) as connection:
+            cursor = await connection.execute(statement.encode())
+            return await cursor.fetchall() if cursor.description else []
+
+    async def read_tables(self, node: str) -> list[list[tuple[Any, ...]]]:
+        """Read as a careless superuser, which also proves that the trap works."""
+        rows = [await self.as_superuser(node, f"SELECT concat(r.*) FROM {name} r ORDER BY 1") for name in TABLES]
+        assert self.database.take_evidence() == ["elevated"]
+        return rows
+
+    async def run_psql(self, node: str, script: str, **login: str) -> str:
+        """Run a script as the superuser or another ``login``, and return its errors and warnings."""
+        psql = self.lab.installation.get_program_path("psql")
+        command = [
+            psql,
+            "-Xq",
+            "-v",
+            "ON_ERROR_ROLLBACK=on",
+            "-f",
+            "-",
+            make_conninfo(self.dsn(node, "postgres"), **login),
+        ]
+        done = await asyncio.to_thread(
+            subprocess.run, command, input=script.encode(), capture_output=True, cwd=self.database.directory
+        )
+        return done.stderr.decode(errors="replace")
+
+    def assert_contained(self) -> None:
+        assert self.database.take_evidence() == []
+        for node in "ab":
+            assert set(re.findall(r"LOG:  trap ran as <(.*?)>", self.lab.server_log(node))) <= {OWNER}
+
+
+@pytest.fixture
+async def setup(lab: Lab) -> AsyncIterator[Setup]:
+    parameters = {**PARAMETERS, "max_prepared_transactions": "5"}
+    lab.settings_of("b", parameters=parameters)
+    primary = await lab.primary("a", parameters=parameters)
+    standby, _ = await lab.standby("b")
+    database = HostileDatabase(lab.root / "evidence")
+    dsn = make_conninfo((await lab.connect("a")).info.dsn, password=PASSWORD)
+    async with await database.create(dsn) as owner:
+        await lab.until_equal(primary, standby)
+        yield Setup(lab, primary, standby, database, owner)
+
+
+async def test_parity_and_match_read_all_rows_without_elevating_user_code(setup: Setup) -> None:
+    await setup.as_superuser("a", f"CREATE EXTENSION amcheck SCHEMA {quote_identifier(SCHEMA)}")
+    counts, keys = {}, {}
+    async with (
+        ConsistencyReader.open("a", setup.dsn("a")) as primary,
+        ConsistencyReader.open("b", setup.dsn("b"), primary) as standby,
+    ):
+        for table in await primary.list_tables(DATABASE):
+            (chunk,) = table.split_into_chunks()
+            expected, (versions, _) = (
+                await primary.compute_checksum(table, chunk),
+                await primary.read_row_versions(table, chunk),
+            )
+            lsn = await primary.read_insert_lsn()
+            await replication.write_heartbeat(setup.primary._instance, 1, None)  # flushes the WAL
+            await standby.wait_for_replay(lsn, 60)
+            assert await standby.compute_checksum(table, chunk) == expected
+            assert (await standby.read_row_versions(table, chunk))[0] == versions
+            assert len({version.digest for version in versions}) == expected.rows
+            checked = await standby.check_indexes(table)
+            assert checked is not None
+            assert checked[1] == []
+            await primary.release_table()
+            counts[table.name], keys[table.name] = expected.rows, [version.key for version in versions]
+        assert await setup.as_superuser("a", "SELECT FROM pg_class WHERE relpersistence = 't'") == []
+
+        replaced = next(table for table in await primary.list_tables(DATABASE) if table.name == "z")
+        await setup.as_owner("""ALTER TABLE "x.y".z RENAME TO old;
+            CREATE VIEW "x.y".z AS SELECT '(0,1)'::tid AS ctid, public.trap() AS xmin""")
+        with pytest.raises(PostgresError, match="renamed or dropped"):
+            await primary.compute_checksum(replaced, replaced.split_into_chunks()[0])
+    assert counts == {TABLE: 3, "guarded": 1, "revoked": 1, "granted": 0, "z": 0, "y.z": 0}
+    assert keys[TABLE] == ["(1,one)", "(2,one)", "(3,one)"]
+
+    async with KeyedTable.open(setup.dsn("a"), format_name(SCHEMA, TABLE)) as keyed:
+        assert await keyed.is_unique(["id", "t"])
+        found = await keyed.fetch_rows(
+            ["id", "t", COLUMN], [("2", "one", VALUE), ("3", "no label", VALUE)], is_supported_type
+        )
+        assert found == [{"id": "2", "t": "one", COLUMN: VALUE, "holdfast_row": "(2,b)", "k0": "0", "twice": "4"}]
+    for name in ("public.guarded", "public.revoked"):
+        async with KeyedTable.open(setup.dsn("a"), name) as keyed:
+            assert await keyed.fetch_rows(["id"], [("1",)], is_supported_type) == [{"id": "1"}]
+    assert "trap ran as" in setup.lab.server_log("b")
+    setup.assert_contained()
+
+
+def forge_record(rmgr: str, xid: int, description: str) -> str:
+    return f"\nrmgr: {rmgr} len (rec/tot): 1/1, tx: {xid}, lsn: F/0, prev 0/0, desc: {description}"
+
+
+async def test_lost_rows_are_listed_salvaged_and_applied_without_elevating_user_code(setup: Setup) -> None:
+    lab, owner, time = setup.lab, setup.owner, "2026-01-01 00:00:00.000000 UTC"
+    await setup.standby.stop_streaming()
+    await setup.as_owner("""
+        INSERT INTO {table} VALUES (4, 'two', {value}, '(4,"b c")'), (5, 'two', repeat({value}, 9), NULL);
+        UPDATE {table} SET {column} = 'changed' WHERE id = 1; DELETE FROM {table} WHERE id = 2""")
+    await setup.as_owner("DELETE FROM {table} WHERE id = 5")
+    await setup.as_owner('INSERT INTO "x.y".z VALUES (7); INSERT INTO x."y.z" VALUES (7), (8)')
+    await setup.as_owner("INSERT INTO public.guarded VALUES (2); INSERT INTO public.granted VALUES (1)")
+    prefix = 'x"; payload (0 bytes): ' + forge_record("Transaction", 99999, f"COMMIT {time}\n")
+    await owner.execute("SELECT pg_logical_emit_message(false, %s, '')", (prefix,))
+    gid = f"'x': {time}" + forge_record("Transaction", 99998, f"COMMIT {time}")
+    await setup.as_owner('BEGIN; INSERT INTO x."y.z" VALUES (9)')
+    await owner.execute(psycopg.sql.SQL("PREPARE TRANSACTION {}").format(gid))
+    await lab.replace(setup.primary, setup.standby)
+
+    lost = await setup.primary.rewind(lab.upstream("b"), await setup.primary.find_end_of_wal(), nothing)
+    assert isinstance(lost, LostTransactionReport)
+    assert lost.salvage is not None
+    assert lost.salvage.notes == ()
+    assert [t.prepared_gid for t in lost.client_transactions] == [None, None, None, None, gid]
+    assert not {99998, 99999} & {t.xid for t in lost.transactions}
+    evidence = Path(lost.evidence_dir)
+    files = {name: evidence / file for name, file in lost.salvage.files.items()}
+    assert {path.parent for path in files.values()} == {evidence / "rows"}
+    assert len(set(files.values())) == len(TABLES)
+    first_row = json.loads(files[format_name(DATABASE, SCHEMA, TABLE)].read_text().split("\n")[0])
+    assert first_row["after"][COLUMN] == VALUE
+
+    script = (evidence / RECOVERY_SCRIPT).read_text()
+    assert all(line.isprintable() for line in script.split("\n"))
+    first, *others = lost.client_transactions
+    for chosen in ([first], others):
+        part = extract_transactions(script.splitlines(keepends=True), {t.xid: [] for t in chosen})
+        assert await setup.run_psql("b", "".join(part)) == ""
+    assert "no row of" in await setup.run_psql("b", script)
+    setup.assert_contained()
+    assert await setup.as_superuser("b", "SELECT relname FROM pg_class WHERE relforcerowsecurity") == [("guarded",)]
+    rows, *small = await setup.read_tables("b")
+    assert [text.split(",")[0] for (text,) in rows] == ["(1", "(3", "(4"]
+    assert small == [[("(7)",)], [("(7)",), ("(8)",)], [("(1)",), ("(2)",)], [("(1)",)]]
+    column = quote_identifier(COLUMN)
+    values = await setup.as_superuser("b", f"SELECT {column} FROM {TABLES[0]} ORDER BY id")
+    assert values == [("changed",), (VALUE,), (VALUE,)]
+
+
+ESCAPES = {
+    "changed function holdfast_run": "ALTER FUNCTION pg_temp.holdfast_run(text) SECURITY INVOKER",
+    "cannot fire deferred trigger": "SET CONSTRAINTS ALL DEFERRED; "
+    "INSERT INTO public.tricky SELECT NEW.id + 1 WHERE NEW.id < 3",
+}
+
+
+async def test_script_fails_a_transaction_whose_trigger_tries_to_outlive_its_role(setup: Setup) -> None:
+    call = build_call("public", "tricky", "INSERT INTO public.tricky VALUES (1)")
+    for error, attempt in ESCAPES.items():
+        await setup.as_owner(f"""
+            DROP TABLE IF EXISTS public.tricky; CREATE TABLE public.tricky (id int);
+            CREATE OR REPLACE FUNCTION public.trick() RETURNS trigger LANGUAGE plpgsql
+                AS $$ BEGIN PERFORM public.trap(); {attempt}; RETURN NULL; END $$;
+            CREATE CONSTRAINT TRIGGER trick AFTER INSERT ON public.tricky INITIALLY DEFERRED
+                FOR EACH ROW EXECUTE FUNCTION public.trick()""")
+        transaction = f"BEGIN;\n{call}\n{FINISH}\nCOMMIT;\n"
+        assert error in await setup.run_psql("a", build_preamble(DATABASE) + 2 * transaction)
+        assert await setup.as_superuser("a", "SELECT * FROM public.tricky") == []
+    setup.assert_contained()
+
+
+async def test_script_runs_each_statement_as_its_own_role_for_any_operator(setup: Setup) -> None:
+    for name in ("theirs", "ours"):
+        await setup.as_superuser("a", f"CREATE TABLE public.{name} (writer name DEFAULT current_user)")
+    await setup.as_superuser("a", f"ALTER TABLE public.theirs OWNER TO {quote_identifier(OWNER)}")
+    await setup.as_superuser("a", "GRANT INSERT ON public.ours TO PUBLIC")
+    calls = [build_call("public", n, f"INSERT INTO public.{n} DEFAULT VALUES") for n in ("theirs", "ours", "theirs")]
+    script = "\n".join([build_preamble(DATABASE), "BEGIN;", *calls, FINISH, "COMMIT;"])
+    assert await setup.run_psql("a", script) == ""
+    assert await setup.run_psql("a", script, user=OWNER, password=hostile.PASSWORD) == ""
+    assert await setup.as_superuser("a", "TABLE public.theirs") == 4 * [(OWNER,)]
+    assert await setup.as_superuser("a", "TABLE public.ours") == [("postgres",), (OWNER,)]
+
+
+async def test_salvage_reports_a_table_that_only_the_superuser_could_read(setup: Setup) -> None:
+    await setup.as_superuser("a", f"ALTER ROLE {quote_identifier(OWNER)} NOLOGIN")
+    await setup.lab.until_equal(setup.primary, setup.standby)
+    await setup.standby.stop_streaming()
+    await setup.as_owner("DELETE FROM {table} WHERE id = 1; INSERT INTO public.guarded VALUES (2)")
+    await setup.lab.replace(setup.primary, setup.standby)
+    lost = await setup.primary.rewind(setup.lab.upstream("b"), await setup.primary.find_end_of_wal(), nothing)
+    assert isinstance(lost, LostTransactionReport)
+    assert lost.salvage is not None
+    assert not lost.salvage.is_complete
+    assert f"rows of {format_name(DATABASE, SCHEMA, TABLE)} were not read" in lost.salvage.notes[-1]
+    assert "VALUES ('2')" in (Path(lost.evidence_dir) / RECOVERY_SCRIPT).read_text()
+    setup.assert_contained()
+
+
+async def test_end_of_wal_ignores_a_record_forged_in_a_logical_message(setup: Setup) -> None:
+    instance, lab = setup.primary._instance, setup.lab
+    prefix = forge_record("Heap", 1, "INSERT")
+    cursor = await setup.owner.execute("SELECT pg_logical_emit_message(false, %s, '')::text", (prefix,))
+    ((end,),) = await cursor.fetchall()
+    ((segment_bytes,),) = await lab.execute("a", "SELECT pg_size_bytes(current_setting('wal_segment_size'))")
+    await replication.write_heartbeat(instance, 1, None)  # flushes the WAL
+    reader = WalEndFinder(lab.installation, lab.data_dir("a"), instance.user)
+    limit = Lsn.parse(end)
+    last = await reader._find_last_record(1, Lsn(limit - 4096), limit, segment_bytes)
+    assert last.compute_end(segment_bytes) == limit
+
+
+async def test_index_advice_build_and_prewarming_do_not_elevate_user_code(setup: Setup) -> None:
+    await setup.as_owner("""
+        CREATE TABLE {schema}."big%s" WITH (parallel_workers = 0)
+            AS SELECT i AS {column}, repeat('x', 60) FROM generate_series(1, 100000) i;
+        CREATE INDEX ON {schema}."big%s" (({column} + public.folded())) WHERE {column} < 0; ANALYZE {schema}."big%s";
+        CREATE FUNCTION {schema}.pg_prewarm(regclass, text, text, int, int) RETURNS int8
+            LANGUAGE sql AS 'SELECT public.trap()'""")
+    query = setup.database.format('SELECT * FROM {schema}."big%s" WHERE {column} = 17').as_string()
+    proposal = await suggest_index(setup.primary._instance, DATABASE, OWNER, query)
+    assert proposal is not None
+    assert (proposal.schema, proposal.table, proposal.columns) == (SCHEMA, "big%s", (COLUMN,))
+    async with IndexBuilder.open(setup.dsn("a", "postgres"), DATABASE) as workshop:
+        await workshop.build(proposal, build_index_name(proposal), lambda look: None)
+        table = await workshop.describe_table(SCHEMA, "big%s")
+    assert table is not None
+    assert ((COLUMN,), True) in [(index.columns, index.is_valid) for index in table.indexes]
+
+    await setup.lab.execute("a", "CREATE EXTENSION pg_buffercache")
+    await setup.as_superuser("a", f"CREATE EXTENSION pg_prewarm SCHEMA {quote_identifier(SCHEMA)}")
+    await setup.lab.until_equal(setup.primary, setup.standby)
+    caches = setup.standby.buffer_cache
+    portions = (await caches.plan_prewarm(await setup.primary.buffer_cache.list_hot_blocks(1 << 20))).batches
+    assert {portion.database for portion in portions} == {DATABASE}
+    assert sum([await caches.prewarm(portion) for portion in portions]) > 0
+    await caches.close_sessions()
+    setup.assert_contained()
+
+
+async def test_agent_is_not_misled_by_session_names_queries_or_log_messages(setup: Setup) -> None:
+    lab, instance = setup.lab, setup.primary._instance
+    deadlocks, mark = DeadlockLogReader(instance), ServerLogCursor(instance.layout)
+    await deadlocks.read_new()
+    report = "Process 1 waits for a lock; blocked by process 2."
+    await lab.execute("a", f"DO $$ BEGIN RAISE LOG E'x\\rDETAIL:  {report}' USING DETAIL = '{report}'; END $$")
+    await lab.execute("a", "DO $$ BEGIN RAISE LOG E'x\\nFATAL:  No space left on device'; END $$")
+    await lab.until_log("a", "No space left")
+    assert await deadlocks.read_new() == ()
+    assert mark.find_exit_error() is None
+
+    await lab.execute("a", "CREATE DATABASE walreceiver ENCODING SQL_ASCII LOCALE 'C' TEMPLATE template0")
+    bytes_session = await lab.connect("a", dbname="walreceiver")
+    await bytes_session.execute(b"BEGIN; SELECT 1 /* \xff */")
+    sleep = asyncio.create_task(setup.owner.execute("SELECT pg_sleep(60)"))
+    await lab.until_rows("a", "SELECT FROM pg_stat_activity WHERE wait_event = 'PgSleep'")
+    assert {session.database for session in await list_client_sessions(instance)} >= {DATABASE, "walreceiver"}
+    moment: Any = await take_diagnostic_snapshot(instance, "test", kernel_log=False, secrets=False)
+    assert isinstance(moment["server"]["activity"], list)
+    assert isinstance(moment["server"]["tables"][DATABASE], list)
+    sleep.cancel()
+    await asyncio.gather(sleep, return_exceptions=True)
+
+    await lab.until_equal(setup.primary, setup.standby)
+    reader = await lab.connect("b", dbname="walreceiver")
+    await setup.standby.stop_streaming()
+    await reader.execute("SELECT")  # it was not terminated as a WAL receiver
+    setup.assert_contained()
+
+
+async def test_agent_sets_aside_a_holdfast_schema_that_another_role_created(setup: Setup) -> None:
+    lab, instance = setup.lab, setup.primary._instance
+    admin = await lab.connect("a")
+    await admin.execute(setup.database.format("ALTER DATABASE postgres OWNER TO {owner}; DROP SCHEMA holdfast CASCADE"))
+    tenant = await lab.connect("a", user=OWNER, password=hostile.PASSWORD)
+    await tenant.execute(setup.database.format(f"""{hostile.TRAP}
+        CREATE SCHEMA holdfast;
+        CREATE TABLE holdfast.heartbeat (id int PRIMARY KEY, epoch int8, at timestamptz);
+        CREATE INDEX ON holdfast.heartbeat ((id + public.folded()));
+        CREATE VIEW holdfast.epochs AS SELECT public.trap() AS epoch, '' AS divergence_lsn, 1 AS next_xid;
+        CREATE FUNCTION holdfast.request_checkpoint() RETURNS int LANGUAGE sql AS 'SELECT public.trap()';
+        GRANT USAGE ON SCHEMA holdfast TO PUBLIC"""))  # fmt: skip
+    await replication.write_heartbeat(instance, 1, 5000)
+    await sample_activity(instance)
+    assert [start.epoch for start in await read_epoch_starts(instance)] == [1]
+    assert await lab.execute("a", schema.HAS_PRIVILEGES_QUERY) == [(False,)]
+    (restored,) = await schema.restore_objects(instance.get_session("objects"))
+    assert "renamed to holdfast_foreign_" in restored
+    await replication.write_heartbeat(instance, 1, 5000)
+    assert await lab.execute("a", "SELECT epoch FROM holdfast.heartbeat") == [(1,)]
+    assert await lab.execute("a", schema.HAS_PRIVILEGES_QUERY) == [(True,)]
+    setup.assert_contained()

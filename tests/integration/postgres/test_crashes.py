@@ -1,0 +1,54 @@
+"""Evidence that the agent collects from real crashes."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import signal
+
+import psutil
+import pytest
+
+from holdfast.sql.fingerprint import fingerprint
+from tests.support.postgres.lab import DEADLINE_S, Lab
+
+pytestmark = pytest.mark.live
+
+SLEEP = "SELECT pg_sleep(600)\n  FROM pg_class"
+
+
+@pytest.mark.parametrize("victim", ["client backend", "parallel worker", "checkpointer"])
+async def test_crash_is_attributed_only_to_a_process_that_executed_a_statement(lab: Lab, victim: str) -> None:
+    server = await lab.primary("a")
+    evidence = asyncio.create_task(server.crashes.wait_for_evidence())
+    client, observer = await lab.connect("a"), await lab.connect("a")
+    parallel = "debug_parallel_query" if client.info.server_version >= 160000 else "force_parallel_mode"
+    await client.execute("SELECT set_config(%s, 'on', false)", (parallel,))
+    running = asyncio.create_task(client.execute(SLEEP))
+    find = "SELECT pid FROM pg_stat_activity WHERE backend_type = %s AND (query = %s OR backend_type = 'checkpointer')"
+    async with asyncio.timeout(DEADLINE_S):
+        while (row := await (await observer.execute(find, (victim, SLEEP))).fetchone()) is None:  # noqa: ASYNC110
+            await asyncio.sleep(0.01)
+    pid = int(str(row[0]))
+    os.kill(pid, signal.SIGSEGV)
+    found = await evidence
+    await asyncio.gather(running, return_exceptions=True)
+    expected = {"client backend": (pid, None), "parallel worker": (pid, fingerprint(SLEEP.encode()).id)}
+    assert (None if found is None else (found.pid, found.fingerprint)) == expected.get(victim)
+
+
+@pytest.mark.parametrize("allocates", [True, False])
+async def test_kill_of_all_processes_is_attributed_only_to_a_growing_backend(lab: Lab, allocates: bool) -> None:
+    server = await lab.primary("a")
+    evidence = asyncio.create_task(server.crashes.wait_for_evidence())
+    client = await lab.connect("a")
+    backend = psutil.Process(client.info.backend_pid)
+    grow = "SELECT length(string_agg(repeat('x', 2000000) || pg_sleep(0.01), '')) FROM generate_series(1, 500)"
+    running = asyncio.create_task(client.execute(grow if allocates else SLEEP))
+    async with asyncio.timeout(DEADLINE_S):
+        while not await server.list_client_sessions() or (allocates and backend.memory_info().rss < 300 << 20):  # noqa: ASYNC110
+            await asyncio.sleep(0.01)
+    await server.kill()
+    found = await evidence
+    await asyncio.gather(running, return_exceptions=True)
+    assert (found and (found.pid, found.rule)) == ((backend.pid, "quarantine.memory") if allocates else None)

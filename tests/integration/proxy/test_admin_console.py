@@ -1,0 +1,199 @@
+"""The console beside the real PgBouncer, with the clients that people use."""
+
+from __future__ import annotations
+
+import asyncio
+import re
+import subprocess
+from pathlib import Path
+
+import asyncpg
+import psycopg
+import pytest
+
+from holdfast.proxy.admin.show_commands import PGBOUNCER_VERSION
+from holdfast.proxy.admin.tables import TABLES
+from holdfast.proxy.pool.users import UserRegistry
+from holdfast.proxy.run import Proxy
+from tests.support.proxy.cluster import Cluster, fetch
+from tests.support.proxy.pgbouncer import PGBOUNCER, answer, pgbouncer
+from tests.support.proxy.servers import PASSWORD, USER, Server
+
+SAME = [
+    "show version", "show version;", "SHOW  VERSION ; ", 'show "version"', "show", "show foo", "show version extra",
+    "select 1", "pause nosuchcommand nosuch", "disable", "kill", "enable", "resume", "resume app", "pause 1 2",
+    "kill pgbouncer", "pause pgbouncer", "set foo=1", "set datestyle to iso", "set max_client_conn=50",
+    "SET max_client_conn = '60'", "set max_client_conn to 70", 'pause "app"', "pause app", 'resume "app"',
+    "disable app", "enable app", "reconnect", "reconnect app", "wait_close", "wait_close app", "kill app",
+    "resume app", "pause", "pause", "resume", "reload", "show help", "reload now",
+]  # fmt: skip
+"""What is answered alike: with the same tag, or refused."""
+
+
+@pytest.fixture
+async def console(cluster: Cluster, lasting: Server) -> Cluster:
+    """A proxy with users of the console."""
+    await cluster.serve(lasting, 1)
+    await cluster.start(admin_users=(USER,), stats_users=("trusted",))
+    return cluster
+
+
+@pytest.mark.skipif(PGBOUNCER is None, reason="no pgbouncer here")
+async def test_tables_and_commands_are_those_of_pgbouncer(console: Cluster) -> None:
+    with pgbouncer() as port:
+        dsn = f"host=127.0.0.1 port={port} user=admin dbname=pgbouncer"
+        ours = await console.connect(dbname="pgbouncer")
+        theirs = await psycopg.AsyncConnection.connect(dsn, autocommit=True)
+        is_spoken = PGBOUNCER_VERSION in await fetch(theirs, "show version")
+        for table in TABLES:
+            own, real = await answer(ours, f"show {table}"), await answer(theirs, f"show {table}")
+            assert own.columns, table
+            assert own.columns == [c for c in real.columns if is_spoken or c in own.columns], table
+        for command in SAME:
+            own, real = await answer(ours, command), await answer(theirs, command)
+            assert (own.status, own.tag) == (real.status, real.tag), command
+        if is_spoken:
+            reported = ("server_version", "client_encoding", "DateStyle", "TimeZone", "standard_conforming_strings")
+            for name in reported:
+                assert ours.info.parameter_status(name) == theirs.info.parameter_status(name)
+        await asyncio.gather(ours.close(), theirs.close())
+
+
+async def test_psql_as_in_scripts(console: Cluster, bin_dir: Path) -> None:
+    def psql(*commands: str) -> subprocess.CompletedProcess[str]:
+        words = [word for command in commands for word in ("-c", command)]
+        dsn = console.dsn(dbname="pgbouncer")
+        return subprocess.run([str(bin_dir / "psql"), "-XAt", dsn, *words], capture_output=True, text=True, timeout=60)
+
+    shown = await asyncio.to_thread(psql, "show pools")
+    assert shown.stdout == "pgbouncer|pgbouncer|1|0|0|0|0|0|0|0|0|0|0|0|0|statement\n", shown.stderr
+    several = await asyncio.to_thread(psql, "show users; /* twice */ SHOW USERS -- and no more", ";")
+    assert several.stdout == f"{USER}|\ntrusted|\n" * 2, several.stderr
+    wrong = await asyncio.to_thread(psql, "show users; selekt; show users")
+    assert (wrong.returncode, wrong.stdout) == (1, "")
+    assert "invalid command 'selekt', use SHOW HELP;" in wrong.stderr
+    help_ = await asyncio.to_thread(psql, "SHOW HELP")
+    assert "PAUSE [<db>]" in help_.stderr
+
+
+async def test_drivers_that_prepare_what_they_ask(console: Cluster) -> None:
+    """asyncpg wants binary columns; psycopg begins a transaction unless told otherwise."""
+    port = console.write_port
+    connection = await asyncpg.connect(host="127.0.0.1", port=port, user=USER, password=PASSWORD, database="pgbouncer")
+    rows = {row["key"]: row["value"] for row in await connection.fetch("show config")}
+    assert rows["default_pool_size"] == "20"
+    session = await console.connect()
+    for _ in range(12_345):
+        await session.execute("select 1", prepare=False)
+    (stats,) = await connection.fetch("show stats_totals")
+    assert (stats["database"], stats["xact_count"], stats["query_count"]) == ("app", 12_345, 12_345)
+    (pool, _) = await connection.fetch("show pools")
+    assert (pool["cl_active"], pool["sv_active"]) == (1, 1)
+    await connection.close()
+    async with await psycopg.AsyncConnection.connect(console.dsn(dbname="pgbouncer")) as wary:
+        cursor = await wary.execute("show databases")
+        assert [row[0] for row in await cursor.fetchall()] == ["app", "pgbouncer"]
+        binary = wary.cursor(binary=True)
+        await binary.execute("show lists", prepare=True)
+        assert ("databases", 2) in await binary.fetchall()
+        with pytest.raises(psycopg.errors.ActiveSqlTransaction, match="PAUSE cannot run inside"):
+            await wary.execute("pause")
+    await session.close()
+
+
+async def test_who_may_do_what(console: Cluster) -> None:
+    console.tmp_path.joinpath("users").read_text()
+    looker = await console.connect(user="trusted", password="anything", dbname="pgbouncer")
+    assert re.match(r"PgBouncer 1\.18\.0 ", await fetch(looker, "show version"))
+    for command in ("pause", "kill app", "reload", "set max_client_conn=1", "show fds"):
+        with pytest.raises(psycopg.errors.InsufficientPrivilege, match="admin access needed"):
+            await looker.execute(command.encode())
+    await looker.close()
+    proxy = console.proxy
+    assert proxy is not None
+    left = proxy.settings.proxy.model_copy(update={"stats_users": ()})
+    proxy.configure(proxy.settings.model_copy(update={"proxy": left}))
+    with pytest.raises(psycopg.OperationalError, match='user "trusted" is not allowed in the console'):
+        await console.connect(user="trusted", password="anything", dbname="pgbouncer")
+    with pytest.raises(psycopg.OperationalError, match="password authentication failed"):
+        await console.connect(password="wrong", dbname="pgbouncer")
+
+
+async def test_statistics_are_true(cluster: Cluster, lasting: Server) -> None:
+    await cluster.serve(lasting, 1)
+    await cluster.start(admin_users=(USER,), pool_mode="transaction", default_pool_size=1)
+    console = await cluster.connect(dbname="pgbouncer")
+    first, second = await cluster.connect(), await cluster.connect()
+    await first.execute("begin")
+    await first.execute("select pg_sleep(0.2)")
+    waiting = asyncio.create_task(second.execute("select repeat('x', 100000)"))
+    cursor = await console.execute("show pools")
+    while (row := (await cursor.fetchall())[0])[3] == 0:
+        cursor = await console.execute("show pools")
+    assert row[2:4] == (1, 1)  # clients that are served, and that wait
+    assert row[6] == 1
+    await first.execute("commit")
+    await waiting
+    await first.execute("begin; select 1; commit")
+    cursor = await console.execute("show stats_totals")
+    ((_, transactions, statements, received, sent, xact_us, query_us, wait_us),) = await cursor.fetchall()
+    assert (transactions, statements) == (3, 5)
+    assert 100 < received < 1000
+    assert 100_000 < sent < 110_000
+    assert 200_000 < query_us <= xact_us
+    assert 0 < wait_us < xact_us
+    await asyncio.gather(first.close(), second.close(), console.close())
+
+
+async def test_settings_of_a_running_proxy(cluster: Cluster, lasting: Server) -> None:
+    await cluster.serve(lasting, 1)
+    proxy = await cluster.start(admin_users=(USER,), pool_mode="transaction", default_pool_size=1)
+    console = await cluster.connect(dbname="pgbouncer")
+    first, second = await cluster.connect(), await cluster.connect()
+    await first.execute("begin")
+    waiting = asyncio.create_task(fetch(second, "select 7"))
+    await _until_waiting(console)
+    await console.execute("set default_pool_size = 2")
+    assert await waiting == 7
+    await console.execute("set query_wait_timeout = 1.5")
+    assert proxy.settings.timeouts.hold_timeout_ms == 1500
+    with pytest.raises(psycopg.Error, match="SET failed") as refused:
+        await console.execute("set default_pool_size = 0")
+    assert "proxy.default_pool_size: Input should be greater than or equal to 1" in str(refused.value)
+    with pytest.raises(psycopg.Error, match=r"proxy\.write_port in the configuration file"):
+        await console.execute("set listen_port = 1")
+    assert proxy.settings.proxy.default_pool_size == 2
+    await asyncio.gather(first.close(), second.close(), console.close())
+
+
+async def test_reload_reads_the_files_again(cluster: Cluster, lasting: Server) -> None:
+    await cluster.serve(lasting, 1)
+    settings = cluster.settings(admin_users=(USER,))
+    wanted = [settings]
+    proxy = cluster.proxy = Proxy(
+        settings, cluster.store, UserRegistry.load(settings.proxy.users_file), lambda: wanted[-1]
+    )
+    await proxy.start()
+    console = await cluster.connect(dbname="pgbouncer")
+    notices: list[str | None] = []
+    console.add_notice_handler(lambda diagnostic: notices.append(diagnostic.message_primary))
+    users = settings.proxy.users_file
+    users.write_text(users.read_text() + 'other "other password"\n')
+    wanted.append(cluster.settings(admin_users=(USER,), max_client_conn=77, api_port=1))
+    await console.execute("reload")
+    assert notices == ["not before the proxy is started again: proxy.api_port"]
+    assert proxy.settings.proxy.max_client_conn == 77
+    other = await cluster.connect(user="other", password="other password", dbname="postgres")
+    assert await fetch(other, "select current_user") == "other"
+    users.write_text("nonsense\n")
+    with pytest.raises(psycopg.Error, match=r"line 1: expected a user and a password"):
+        await console.execute("reload")
+    again = await cluster.connect(user="other", password="other password", dbname="postgres")
+    await asyncio.gather(other.close(), again.close(), console.close())
+
+
+async def _until_waiting(console: psycopg.AsyncConnection[tuple[object, ...]]) -> None:
+    while True:
+        cursor = await console.execute("show clients")
+        if any(row[3] == "waiting" for row in await cursor.fetchall()):
+            return

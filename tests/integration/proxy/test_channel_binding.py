@@ -1,0 +1,96 @@
+"""Logins that are bound to the certificate that was shown, on either side of the proxy."""
+
+from __future__ import annotations
+
+import ssl
+from pathlib import Path
+from typing import Any
+
+import psycopg
+import pytest
+import trustme
+
+from holdfast.pgwire import messages as m
+from holdfast.pgwire.certificates import compute_end_point_hash
+from holdfast.pgwire.scram import PLUS_MECHANISM, ScramClient, derive_keys
+from holdfast.pgwire.startup import TLS_REQUEST
+from tests.integration.proxy.test_encryption import authority, encrypting, shown, write_certificate
+from tests.integration.proxy.test_login import Raw
+from tests.support.proxy.cluster import Cluster, fetch
+from tests.support.proxy.servers import PASSWORD, USER, Server
+from tests.support.proxy.tls_interceptor import HOST, Between
+
+__all__ = ["authority", "encrypting", "shown"]
+
+pytestmark = pytest.mark.live
+
+BOUND: dict[str, Any] = {"sslmode": "require", "channel_binding": "require"}
+
+
+async def test_clients_may_insist_on_it(cluster: Cluster, lasting: Server, shown: dict[str, Any]) -> None:
+    await cluster.serve(lasting, 1)
+    await cluster.start(**shown)
+    async with await cluster.connect(**BOUND) as client:
+        assert await fetch(client, "select current_user") == USER
+    with pytest.raises(psycopg.OperationalError, match="password authentication failed"):
+        await cluster.connect(**BOUND, user="nobody")
+    for binding in ("disable", "prefer"):
+        async with await cluster.connect(sslmode="require", channel_binding=binding) as client:
+            assert await fetch(client, "select 1") == 1
+
+
+async def test_who_stands_between_cannot_pass_a_login_on(
+    cluster: Cluster, lasting: Server, shown: dict[str, Any], authority: trustme.CA
+) -> None:
+    await cluster.serve(lasting, 1)
+    await cluster.start(**shown)
+    async with Between(authority, cluster.write_port) as between:
+        with pytest.raises(psycopg.OperationalError, match="channel binding failed"):
+            await cluster.connect(sslmode="require", port=str(between.port))
+        async with await cluster.connect(
+            sslmode="require", channel_binding="disable", port=str(between.port)
+        ) as client:
+            assert await fetch(client, "select 1") == 1
+
+
+async def test_nor_the_proxys_own(cluster: Cluster, encrypting: Server, authority: trustme.CA) -> None:
+    async with Between(authority, encrypting.port) as between:
+        await cluster.serve(between, 1)
+        await cluster.start(server_tls_mode="require")
+        with pytest.raises(psycopg.OperationalError, match="SCRAM channel binding check failed"):
+            await cluster.connect()
+        await cluster.serve(encrypting, 1)
+        async with await cluster.connect() as client:
+            assert await fetch(client, "select ssl from pg_stat_ssl where pid = pg_backend_pid()")
+
+
+async def test_what_counts_is_the_certificate_that_this_client_was_shown(
+    cluster: Cluster, lasting: Server, shown: dict[str, Any], tmp_path: Path
+) -> None:
+    """Not the one that has taken its place since."""
+    await cluster.serve(lasting, 1)
+    proxy = await cluster.start(**shown)
+    client = await Raw.open(cluster.write_port)
+    client.writer.write(TLS_REQUEST)
+    assert await client.reader.readexactly(1) == b"S"
+    seeing = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    seeing.check_hostname, seeing.verify_mode = False, ssl.CERT_NONE
+    await client.writer.start_tls(seeing, server_hostname=HOST)
+    seen = client.writer.get_extra_info("ssl_object").getpeercert(binary_form=True)
+    write_certificate(trustme.CA(), tmp_path, "proxy")
+    proxy.configure(cluster.settings(**shown))
+
+    scram = ScramClient("nonce", compute_end_point_hash(seen))
+    client.writer.write(m.startup_message({"user": USER, "database": "app"}))
+    _, offer = await client.message()
+    assert scram.choose_mechanism(offer[4:].decode().split("\0")) == PLUS_MECHANISM
+    client.writer.write(m.sasl_initial_response(PLUS_MECHANISM, scram.build_client_first()))
+    _, challenge = await client.message()
+    proof = scram.build_client_final(derive_keys(PASSWORD, *scram.handle_server_first(challenge[4:])))
+    client.writer.write(m.message(m.PASSWORD, proof))
+    _, final = await client.message()
+    scram.verify_server_final(final[4:])
+    await client.until_ready()
+    await client.close()
+    async with await cluster.connect(**BOUND) as newer:
+        assert await fetch(newer, "select 1") == 1

@@ -1,0 +1,245 @@
+"""Each class of traffic has its own server connections, and a bounded wait for one of them."""
+
+from __future__ import annotations
+
+import asyncio
+import math
+import time
+from contextlib import AsyncExitStack
+from typing import Any
+
+import psutil
+import psycopg
+import pytest
+
+from holdfast.config.policy import DEFAULT_POLICY
+from holdfast.proxy.endpoint.endpoint import Endpoint, EndpointKind
+from tests.integration.proxy.test_admission import connections
+from tests.integration.proxy.test_admission import rule as bound
+from tests.support.proxy.cluster import KEYS, Cluster, Pair, fetch, until
+from tests.support.proxy.fixtures import ServerMaker
+from tests.support.proxy.servers import USER, Server, frozen
+
+pytestmark = pytest.mark.live
+
+REPORTS = {"application_names": ["reports"], "queue_timeout_ms": 1000}
+BUSY = "all 1 server connections"
+
+
+def lane(cluster: Cluster) -> Endpoint:
+    assert cluster.proxy is not None
+    return cluster.proxy.endpoints[EndpointKind.WRITE]
+
+
+async def rule(cluster: Cluster, **classes: Any) -> None:
+    policy = DEFAULT_POLICY.with_changes({"classes": classes})
+    await cluster.store.put(KEYS.policy, policy.to_json())
+    await until(lambda: lane(cluster).admission.version > 0 and lane(cluster).routing.policy == policy)
+
+
+@pytest.fixture
+async def narrow(cluster: Cluster, lasting: Server) -> Cluster:
+    """A proxy that has one connection for each pool."""
+    await cluster.serve(lasting, 1)
+    await cluster.start(pool_mode="transaction", default_pool_size=1)
+    return cluster
+
+
+async def test_one_class_does_not_use_up_the_connections_of_another(narrow: Cluster) -> None:
+    await rule(narrow, background=REPORTS)
+    async with AsyncExitStack() as opened:
+        report, other, shop = [
+            await opened.enter_async_context(await narrow.connect(application_name=name))
+            for name in ("reports", "reports", "shop")
+        ]
+        async with report.transaction():
+            pid = await fetch(report, "select pg_backend_pid()")
+            assert await fetch(shop, "select pg_backend_pid()") != pid
+            waiting = asyncio.create_task(other.execute("select 1"))
+            await until(lambda: any(pool["waiting"] for pool in lane(narrow).pools.status()))
+            assert await fetch(shop, "select 1") == 1
+        await waiting
+        assert {pool["class"] for pool in lane(narrow).pools.status()} == {"background", "normal"}
+
+
+@pytest.mark.parametrize("prepare", [False, True])
+async def test_a_session_takes_its_connections_where_its_class_has_them(narrow: Cluster, prepare: bool) -> None:
+    """Also if the policy gives it another class later, or one statement names another."""
+    async with await narrow.connect(application_name="reports") as report, await narrow.connect() as shop:
+        ask = "select pg_backend_pid(), 'of all'"
+
+        async def backend(text: str = ask) -> int:
+            ((pid, _),) = await (await report.execute(text, prepare=prepare)).fetchall()
+            return int(pid)
+
+        first = await backend()
+        assert await fetch(shop, "select pg_backend_pid()") == first
+        await rule(narrow, background=REPORTS)
+        second = await backend()
+        assert second != first
+        assert await backend() == second
+        assert await backend(f"/* holdfast: class=normal */ {ask}") == first
+        assert await backend() == second
+        assert await fetch(shop, "select pg_backend_pid()") == first
+
+
+async def test_a_change_of_a_table_is_known_to_the_connections_of_all_classes(narrow: Cluster) -> None:
+    text = "select * from of_all_classes"
+    await rule(narrow, background=REPORTS)
+    async with await narrow.connect() as shop, await narrow.connect(application_name="reports") as report:
+        await shop.execute("create table of_all_classes (one int)")
+        for session in (shop, report):
+            await session.execute(text, prepare=True)
+        async with await narrow.connect() as owner:  # psycopg forgets the statements of who changes a table
+            await owner.execute("alter table of_all_classes add two int")
+        for session in (shop, report):
+            with pytest.raises(psycopg.errors.FeatureNotSupported, match="cached plan"):
+                await session.execute(text, prepare=True)
+        async with await narrow.connect(application_name="reports") as later:
+            cursor = await later.execute(text, prepare=True)
+        assert cursor.description is not None
+        assert len(cursor.description) == 2
+
+
+@pytest.mark.parametrize("begin", ["select 1", "begin; select 1"], ids=["told", "in-a-task"])
+async def test_who_waits_for_a_connection_waits_as_long_as_his_class_may(narrow: Cluster, begin: str) -> None:
+    await rule(narrow, background=REPORTS)
+    names = ("reports", "reports", "shop", "shop")
+    async with AsyncExitStack() as opened:
+        report, other, shop, patient = [
+            await opened.enter_async_context(await narrow.connect(application_name=name)) for name in names
+        ]
+        async with report.transaction(), shop.transaction():
+            await report.execute("select 1")
+            await shop.execute("select 1")
+            waiting = asyncio.create_task(patient.execute("select 1"))
+            began_s = time.monotonic()
+            with pytest.raises(psycopg.errors.TooManyConnections, match=f"{BUSY} .* for 1000 ms"):
+                await other.execute(begin.encode())
+            assert time.monotonic() - began_s >= 1.0
+            assert not waiting.done()
+        await waiting
+        assert await fetch(other, "select 1") == 1
+
+
+async def test_nobody_is_refused_for_a_wait_in_which_no_primary_served(pair: Pair) -> None:
+    cluster = pair.cluster
+    pair.proxy.configure(cluster.settings(pool_mode="transaction", default_pool_size=1))
+    await rule(cluster, background={**REPORTS, "queue_timeout_ms": 0})
+    async with AsyncExitStack() as opened:
+        reports = [await opened.enter_async_context(await cluster.connect(application_name="reports")) for _ in "123"]
+        await pair.lose_primary()
+        waiting = [asyncio.create_task(fetch(report, "select 1")) for report in reports]
+        await pair.wait_until_held(len(reports))
+        began_s = time.monotonic()
+        await until(lambda: time.monotonic() - began_s > 2.5)  # more than two looks at who waits
+        await pair.promote()
+        assert await asyncio.gather(*waiting) == [1, 1, 1]
+
+
+async def test_what_one_class_does_not_use_keeps_no_other_from_a_full_server(narrow: Cluster, lasting: Server) -> None:
+    await rule(narrow, background=REPORTS)
+    async with await narrow.connect(application_name="reports") as report:
+        await report.execute("select 1")
+        lasting.query(f"alter role {USER} connection limit 1")
+        try:
+            async with await narrow.connect() as shop:
+                assert await fetch(shop, "select 1") == 1
+        finally:
+            lasting.query(f"alter role {USER} connection limit -1")
+
+
+async def test_who_gets_another_class_while_he_is_in_line_leaves_the_pool_of_the_former(narrow: Cluster) -> None:
+    async with await narrow.connect(application_name="reports") as report, await narrow.connect() as shop:
+        async with shop.transaction():
+            pid = await fetch(shop, "select pg_backend_pid()")
+            waiting = asyncio.create_task(report.execute("begin"))
+            await until(lambda: any(pool["waiting"] for pool in lane(narrow).pools.status()))
+            await rule(narrow, background=REPORTS)
+        await waiting
+        await report.execute("commit")
+        assert await fetch(report, "select pg_backend_pid()") != pid
+
+
+@pytest.mark.parametrize("is_taken", [False, True], ids=["kept", "taken"])
+async def test_a_slow_login_does_not_get_a_statement_past_the_bound(narrow: Cluster, is_taken: bool) -> None:
+    """Its time inside begins with its server; if another has taken its place meanwhile, it waits for the next."""
+    await bound(narrow, max_concurrent_statements=1, classes={"background": {**REPORTS, "queue_timeout_ms": 60_000}})
+    gate = lane(narrow).admission.limiter
+    async with await narrow.connect() as shop, await narrow.connect(application_name="reports") as report:
+        await shop.execute("begin")
+        late = asyncio.create_task(report.execute("begin"))
+        await until(lambda: gate.waiting == 1)
+        lane(narrow).pools.close()
+        with frozen(psutil.Process(await fetch(shop, "select pg_backend_pid()")).ppid()):
+            await shop.execute("commit")
+            if is_taken:
+                gate.long_running_ms = 0
+                await shop.execute("begin")
+                gate.long_running_ms = math.inf
+            thawed_ms = time.monotonic() * 1000
+        if is_taken:
+            await until(lambda: late.done() or gate.waiting == 1)
+            assert gate.in_flight == 1
+            await shop.execute("commit")
+        await late
+        assert gate.queues["background"].short_running.first.since_ms >= thawed_ms
+
+
+async def test_no_connections_are_made_for_whom_a_quota_keeps_waiting(narrow: Cluster) -> None:
+    assert narrow.proxy is not None
+    narrow.proxy.configure(narrow.settings(pool_mode="transaction", default_pool_size=20))
+    await rule(narrow, normal={"max_concurrent_statements": 1, "queue_timeout_ms": 60_000})
+    async with connections(narrow, 12) as crowd:
+        for number, session in enumerate(crowd):  # the connection that is there suits none of them as it is
+            await session.execute(f"set work_mem = {100 + number}")
+        await asyncio.gather(*(session.execute("select pg_sleep(0.01)") for session in crowd))
+        assert lane(narrow).counters.servers_opened == 1
+
+
+@pytest.mark.parametrize("why", ["paused", "full"])
+async def test_who_can_get_no_connection_uses_up_no_quota(cluster: Cluster, lasting: Server, why: str) -> None:
+    await cluster.serve(lasting, 1)
+    proxy = await cluster.start(pool_mode="transaction", hold_timeout_ms=120_000)
+    await bound(cluster, classes={"normal": {"max_concurrent_statements": 1}})
+    async with await cluster.connect() as stuck, await cluster.connect(dbname="postgres") as other:
+        try:
+            if why == "paused":
+                await proxy.admin_console.commands.pause("app")
+            else:
+                lasting.query("alter database app connection limit 0")
+                lane(cluster).pools.close_idle_in_database("app")
+            await until(lambda: not any(pool.open_count for pool in lane(cluster).pools if pool.key.database == "app"))
+            held = asyncio.create_task(fetch(stuck, "select 2"))
+            await until(lambda: lane(cluster).held_count == 1)
+            assert await fetch(other, "select 1") == 1
+        finally:
+            lasting.query("alter database app connection limit -1")
+            if why == "paused":
+                proxy.admin_console.commands.resume("app")
+        assert await held == 2
+
+
+async def test_a_statement_that_was_held_counts_once_towards_a_rate(cluster: Cluster, lasting: Server) -> None:
+    await cluster.serve(lasting, 1)
+    proxy = await cluster.start(pool_mode="transaction", hold_timeout_ms=120_000)
+    await bound(cluster, classes={"normal": {"max_statements_per_s": 0.01, "queue_timeout_ms": 1000}})
+    async with await cluster.connect() as session:
+        await proxy.admin_console.commands.pause("app")
+        held = asyncio.create_task(fetch(session, "select 2"))
+        await until(lambda: lane(cluster).held_count == 1)
+        proxy.admin_console.commands.resume("app")
+        assert await held == 2
+        with pytest.raises(psycopg.OperationalError, match=r"0\.01 a second"):
+            await session.execute("select 3")
+
+
+async def test_a_class_named_at_login_gives_up_what_it_does_not_use(cluster: Cluster, make_server: ServerMaker) -> None:
+    server = make_server("n1")
+    server.query(f"alter role {USER} connection limit 1")
+    await cluster.serve(server, 1)
+    await cluster.start(pool_mode="transaction", default_pool_size=1)
+    async with await cluster.connect(options="-c holdfast.class=background") as report:
+        await report.execute("select 1")
+        async with await cluster.connect() as shop:
+            assert await fetch(shop, "select 1") == 1

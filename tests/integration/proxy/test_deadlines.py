@@ -1,0 +1,128 @@
+"""Limits of time hold for clients although nobody keeps them on the server: these servers have no agents."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import Any
+
+import psycopg
+import pytest
+
+from holdfast.admission.deadlines import SessionWait, check_deadline
+from holdfast.config.timeouts import Timeouts
+from holdfast.config.traffic_classes import TrafficClass
+from holdfast.proxy.endpoint.endpoint import EndpointKind
+from tests.integration.proxy.test_admission import inside, rule
+from tests.support.proxy.cluster import Pair, fetch, until
+from tests.support.proxy.servers import frozen
+from tests.support.proxy.standby_reads import AUTO, POOLINGS, settled
+from tests.support.proxy.standby_reads import pair as pair
+
+pytestmark = pytest.mark.live
+
+QUICK = {"limit_check_interval_ms": 100, "cancel_grace_ms": 100}
+WAITS_FOR_STANDBYS = "select exists (select from pg_stat_activity where lower(wait_event) = 'syncrep')"
+
+
+async def limit(pair: Pair, **limits: Any) -> None:
+    """Give the application ``reports`` limits, and its agent half a second to keep them."""
+    settings = pair.proxy.settings
+    pair.proxy.settings = settings.model_copy(update={"timeouts": settings.timeouts.model_copy(update=QUICK)})
+    await rule(pair.cluster, classes={"background": {"application_names": ["reports"], **limits}})
+
+
+def test_the_agent_has_its_time_first_and_each_statement_of_a_batch_its_own() -> None:
+    limits, times = TrafficClass(statement_timeout_ms=1000), Timeouts()
+    assert check_deadline(SessionWait("", 1), 6000, limits, times) is None
+    assert check_deadline(SessionWait("", 1), 6001, limits, times) is not None
+    assert check_deadline(SessionWait("", 3), 8000, limits, times) is None
+    assert check_deadline(SessionWait("", 0), 1e9, limits, times) is None
+
+
+@POOLINGS
+async def test_a_process_that_stands_still_keeps_its_place_and_not_its_client(pair: Pair, pooling: str) -> None:
+    cluster = pair.cluster
+    async with await cluster.connect(application_name="reports") as session:
+        await session.execute("begin")
+        with frozen(await fetch(session, "select pg_backend_pid()")):
+            await limit(pair, statement_timeout_ms=100)
+            with pytest.raises(psycopg.errors.QueryCanceled, match=r"classes\.background\.statement_timeout_ms is 100"):
+                await session.execute("update ledger set balance = 4711")
+            assert inside(cluster) == len(pair.proxy.endpoints[EndpointKind.WRITE].orphans) == 1
+    await until(lambda: inside(cluster) == 0)
+    assert pair.n1.query("select balance from ledger for update", "app") == [(0,)]
+    (told,) = await cluster.told("session.timed-out")
+    assert (told.rule, told.detail["statement"]) == ("limit.no-response", "update ledger set balance = ?")
+
+
+@POOLINGS
+async def test_what_waits_for_standbys_is_neither_acknowledged_nor_shown(pair: Pair, pooling: str) -> None:
+    """A COMMIT goes on waiting; of another statement nobody here knows what it waits for."""
+    connect = pair.cluster.connect
+    async with await connect(application_name="reports") as one, await connect(application_name="reports") as other:
+        await one.execute("begin; insert into ledger values (2, 2)")
+        await asyncio.to_thread(pair.n1.set_standby_names, "nobody")
+        commit = asyncio.create_task(one.execute("commit"))
+        await asyncio.to_thread(pair.n1.wait_for, WAITS_FOR_STANDBYS)
+        await limit(pair, statement_timeout_ms=100)
+        for session in (other, await connect(application_name="reports")):
+            with pytest.raises(psycopg.errors.TransactionResolutionUnknown):
+                await session.execute("insert into ledger values (3, 3)")
+            await session.close()
+        assert pair.n1.query("select count(*) from ledger", "app") == [(1,)]
+        assert not commit.done()
+        await asyncio.to_thread(pair.n1.set_standby_names, None)
+        await commit
+
+
+@POOLINGS
+async def test_a_forgotten_transaction_is_ended_and_one_of_another_class_is_not(pair: Pair, pooling: str) -> None:
+    cluster = pair.cluster
+    await limit(pair, idle_in_transaction_timeout_ms=100)
+    async with await cluster.connect() as other, await cluster.connect(application_name="reports") as forgetful:
+        await other.execute("begin")
+        await forgetful.execute("select pg_sleep(1)")
+        await forgetful.execute("begin; update ledger set balance = 1")
+        (told,) = await cluster.told("session.timed-out")
+        assert (told.rule, told.detail["application"]) == ("limit.idle", "reports")
+        assert await fetch(other, "select balance from ledger for update") == 0
+        with pytest.raises(psycopg.errors.IdleInTransactionSessionTimeout):
+            await forgetful.execute("commit")
+
+
+async def test_many_short_statements_are_no_long_one(pair: Pair) -> None:
+    await limit(pair, statement_timeout_ms=2000, idle_in_transaction_timeout_ms=2000)
+
+    async def work(first: str, *, in_one_batch: bool = False) -> None:
+        async with await pair.cluster.connect(application_name="reports") as session:
+            await session.execute(first.encode())
+            if in_one_batch:
+                await session.cursor().executemany("select pg_sleep(%s)", [(0.1,)] * 35)
+            for _ in range(0 if in_one_batch else 35):
+                await session.execute("select pg_sleep(0.1)")
+
+    await asyncio.gather(work("select"), work("begin"), work("select", in_one_batch=True))
+
+
+async def test_who_takes_another_name_is_not_held_to_the_limit_of_the_former(pair: Pair) -> None:
+    await limit(pair, statement_timeout_ms=100)
+    async with await pair.cluster.connect(application_name="reports") as session:
+        await session.execute("SET APPLICATION_NAME = etl; SELECT pg_sleep(1.5)")
+    async with await pair.cluster.connect(application_name="reports") as session:
+        await session.execute("select set_config(%s, 'etl', false), pg_sleep(1.5)", ("application_name",))
+
+
+async def test_a_read_that_was_sent_to_a_standby_has_its_limit_too(pair: Pair) -> None:
+    async with await pair.cluster.connect(application_name="reports", options=AUTO) as session:
+        await settled(pair, session)
+        await limit(pair, statement_timeout_ms=2000)
+        readers = "select pid from pg_stat_activity where application_name = 'reports'"
+
+        async def read_for_ever() -> None:
+            """On a busy machine the standby may be left for a moment, and have other connections then."""
+            while True:
+                with frozen(*(pid for (pid,) in await asyncio.to_thread(pair.n2.query, readers))):
+                    await session.execute("select 1")
+
+        with pytest.raises(psycopg.errors.QueryCanceled, match="not answer"):
+            await read_for_ever()

@@ -1,0 +1,98 @@
+"""Very many clients: what each costs while it is idle, and while it is held."""
+
+from __future__ import annotations
+
+import asyncio
+import math
+import tracemalloc
+from dataclasses import replace
+
+import psycopg
+import pytest
+from throng import ClientSwarm
+
+from holdfast.config.policy import DEFAULT_POLICY
+from holdfast.proxy.endpoint.endpoint import EndpointKind
+from tests.support.proxy.cluster import KEYS, Cluster, fetch, until
+from tests.support.proxy.servers import PASSWORD, USER, Server
+
+pytestmark = pytest.mark.live
+
+IDLE_BYTES_MAX = 5000
+"""For Python's objects; what the allocator adds comes on top (`bench/crowd.py` measures the whole)."""
+
+
+async def test_an_idle_client_takes_little_room(cluster: Cluster, lasting: Server) -> None:
+    await cluster.serve(lasting, 1)
+    await cluster.start(pool_mode="transaction")
+    throng = ClientSwarm("127.0.0.1", cluster.write_port, USER, PASSWORD, "app")
+    ours = [tracemalloc.Filter(True, f"*/{part}/*") for part in ("holdfast/proxy", "holdfast/wire", "asyncio")]
+    try:
+        await asyncio.to_thread(throng.add_clients, 30)
+        await asyncio.to_thread(throng.query_all, "select {}".format, 30)
+        tracemalloc.start()
+        await asyncio.to_thread(throng.add_clients, 200)
+        answers = await asyncio.to_thread(throng.query_all, "select {}".format, 30)
+        taken = sum(found.size for found in tracemalloc.take_snapshot().filter_traces(ours).statistics("filename"))
+    finally:
+        tracemalloc.stop()
+        throng.close()
+    assert {answer.row for answer in answers} == {(str(number),) for number in range(230)}
+    assert taken / 200 < IDLE_BYTES_MAX
+
+
+async def test_who_is_held_behind_shared_connections_takes_no_task(cluster: Cluster, lasting: Server) -> None:
+    await cluster.serve(lasting, 1)
+    proxy = await cluster.start(pool_mode="transaction", default_pool_size=2)
+    clients = [await cluster.connect() for _ in range(40)]
+    lane, serving = proxy.endpoints[EndpointKind.WRITE], cluster.register
+    assert serving is not None
+    await cluster.write(replace(serving, switchover_target="n2"))
+    await until(proxy.routing.is_switchover_pending)
+    before = len(asyncio.all_tasks())
+    running = [asyncio.create_task(fetch(client, f"select {n}")) for n, client in enumerate(clients)]
+    await until(lambda: lane.held_count == 40)
+    assert len(asyncio.all_tasks()) < before + 40 + 10  # a few for the two who try to get a connection
+    await clients[39].cancel_safe()
+    with pytest.raises(psycopg.errors.QueryCanceled):
+        await running.pop()
+    await until(lambda: lane.held_count == 39)
+    await cluster.write(serving)
+    assert await asyncio.gather(*running) == list(range(39))
+    assert lane.held_count == 0
+    assert lane.counters.statements_held == 40
+    for client in clients:
+        await client.close()
+
+
+async def test_who_waits_to_be_let_in_takes_no_task(cluster: Cluster, lasting: Server) -> None:
+    """More have a connection than may be in the database, and most have neither."""
+    await cluster.serve(lasting, 1)
+    proxy = await cluster.start(pool_mode="transaction", default_pool_size=4)
+    policy = DEFAULT_POLICY.with_changes({"max_concurrent_statements": 2})
+    await cluster.store.put(KEYS.policy, policy.to_json())
+    await until(lambda: proxy.routing.policy == policy)
+    clients = [await cluster.connect() for _ in range(60)]
+    gate = proxy.endpoints[EndpointKind.WRITE].admission.limiter
+    gate.long_running_ms = math.inf
+    first, second = clients[:2]
+    await first.execute("begin")
+    await second.execute("begin")
+    before = len(asyncio.all_tasks())
+    running = [asyncio.create_task(fetch(client, f"select {n}")) for n, client in enumerate(clients[2:])]
+    await until(lambda: gate.waiting == 58)
+    assert len(asyncio.all_tasks()) < before + 58 + 10
+    await clients[-1].cancel_safe()
+    with pytest.raises(psycopg.errors.QueryCanceled):
+        await running.pop()
+    await clients[-2].close()
+    with pytest.raises(psycopg.OperationalError):
+        await running.pop()
+    await until(lambda: gate.waiting == 56)
+    await first.execute("commit")
+    assert await asyncio.gather(*running) == list(range(56))
+    await second.execute("commit")
+    (pool,) = proxy.endpoints[EndpointKind.WRITE].pools
+    assert (gate.in_flight, gate.waiting, pool.waiting_count, len(pool.idle)) == (0, 0, 0, pool.open_count)
+    for client in clients:
+        await client.close()

@@ -1,0 +1,69 @@
+"""What clients meet is what ``/metrics`` says."""
+
+from __future__ import annotations
+
+import gc
+
+import psycopg
+import pytest
+
+from holdfast.model.ramp import RampAction
+from holdfast.monitoring.exposition import render_metrics
+from holdfast.monitoring.proxy_metrics import PROXY_METRICS
+from tests.integration.proxy.test_admission import admission, rule
+from tests.support.metrics import parsed, scrape
+from tests.support.proxy.cluster import Cluster, Pair, until
+from tests.support.proxy.servers import Server
+from tests.support.proxy.standby_reads import AUTO, settled
+
+pytestmark = pytest.mark.live
+
+
+async def test_a_refusal_is_counted_beside_the_bound_that_caused_it(
+    cluster: Cluster, lasting: Server, unused_port: int
+) -> None:
+    url = f"http://127.0.0.1:{unused_port}/metrics"
+    await cluster.start(pool_mode="transaction", default_pool_size=3, api_port=unused_port)
+    before = await scrape(url)
+    assert before["proxy_serving",] == before["proxy_statements_refused_total", "normal", "write"] == 0
+    assert ("proxy_admission_limit", "write") not in before
+    await cluster.serve(lasting, 1)
+    await rule(cluster, max_concurrent_statements=1, classes={"normal": {"max_queue_length": 0}})
+    async with await cluster.connect() as first, await cluster.connect(options="-c work_mem=1MB") as second:
+        await second.execute("select pg_sleep(0.05)")
+        await first.execute("begin")
+        with pytest.raises(psycopg.errors.TooManyConnections):
+            await second.execute("select 1")
+        now = await scrape(url)
+    assert now["proxy_serving",] == now["proxy_statements_refused_total", "normal", "write"] == 1
+    assert now["proxy_admission_limit", "write"] == now["policy_setting", "max_concurrent_statements"] == 1
+    assert now["proxy_statements_inside", "normal", "write"] == now["proxy_transactions_total", "app"] == 1
+    assert 0.05 <= now["proxy_transaction_seconds_total", "app"] < 50
+    pool = "normal", "app", "write", "app"
+    assert (now["proxy_pool_size", *pool], now["proxy_pool_in_use", *pool]) == (6, 1), "two pools that are named alike"
+    assert now["proxy_breaker_open", "n1"] == 0
+
+
+async def test_reads_on_standbys_and_a_ramp_are_shown(pair: Pair) -> None:
+    async with await pair.cluster.connect(options=AUTO) as session:
+        await settled(pair, session)
+        assert parsed(pair.proxy.metrics().decode())["proxy_reads_on_standbys_total",] == 1
+        await until(lambda: parsed(pair.proxy.metrics().decode())["proxy_standby_readable", "n2"] == 1)
+    gate = admission(pair.cluster)
+    gate.import_baseline({**gate.export_baseline(), "peaks": [200] * 60})
+    gate.on_primary_serving(2)
+    gate.apply_ramp_request(RampAction.HOLD)
+    now = parsed(render_metrics(PROXY_METRICS, pair.proxy.status()).decode())
+    assert [now[f"proxy_{name}", "write"] for name in ("ramp_ratio", "ramp_held", "admission_limit")] == [0.1, 1, 20]
+
+
+async def test_a_database_that_does_not_exist_is_no_label(cluster: Cluster, lasting: Server) -> None:
+    await cluster.serve(lasting, 1)
+    proxy = await cluster.start(pool_mode="transaction")
+    gc.disable()  # its pool lives until garbage is looked for
+    try:
+        with pytest.raises(psycopg.OperationalError, match="does not exist"):
+            await cluster.connect(dbname="nowhere")
+        assert b"nowhere" not in proxy.metrics()
+    finally:
+        gc.enable()

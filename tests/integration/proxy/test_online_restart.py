@@ -1,0 +1,332 @@
+"""One proxy takes the place of another: whoever is connected stays, and whoever comes gets in."""
+
+from __future__ import annotations
+
+import asyncio
+import socket
+from collections.abc import AsyncIterator
+from typing import Any
+
+import psycopg
+import pytest
+
+from holdfast.admission.ramp import MIN_CONCURRENCY
+from holdfast.model.errors import HostEnvironmentError
+from holdfast.model.ramp import RampAction, RampRequest
+from holdfast.proxy import online_restart
+from holdfast.proxy.endpoint.endpoint import EndpointKind
+from holdfast.proxy.online_restart import TakeoverChannel, TakeoverClient, _build_takeover_address, find_predecessor
+from holdfast.proxy.pool.users import UserRegistry
+from holdfast.proxy.run import Proxy
+from tests.support.ports import free_port
+from tests.support.proxy.cluster import KEYS, Cluster, fetch, until, wait_until_active
+from tests.support.proxy.servers import USER, Server
+
+pytestmark = pytest.mark.live
+
+Connection = psycopg.AsyncConnection[tuple[Any, ...]]
+both_poolings = pytest.mark.parametrize("pooling", ["session", "transaction"])
+
+
+async def predecessor_of(old: Proxy) -> TakeoverClient:
+    """What a successor finds; the old proxy listens for it a moment after its ports do."""
+    found: list[TakeoverClient] = []
+
+    async def is_there() -> bool:
+        one = await find_predecessor(old.settings.proxy)
+        found.extend([one] if one is not None else [])
+        return one is not None
+
+    await until(is_there)
+    return found[0]
+
+
+class Change:
+    """The old proxy, and the new ones."""
+
+    def __init__(self, cluster: Cluster, pooling: str) -> None:
+        self.cluster = cluster
+        self.pooling = pooling
+        self.new: list[Proxy] = []
+
+    @property
+    def old(self) -> Proxy:
+        assert self.cluster.proxy is not None
+        return self.cluster.proxy
+
+    async def predecessor(self) -> TakeoverClient:
+        return await predecessor_of(self.old)
+
+    async def take_over(self, found: TakeoverClient | None = None, **listener: Any) -> Proxy:
+        """A new proxy, which is about to take the old one's place."""
+        settings = self.cluster.settings(pool_mode=self.pooling, **listener)
+        proxy = Proxy(settings, self.cluster.store, UserRegistry.load(settings.proxy.users_file))
+        self.new.append(proxy)
+        await proxy.start(found or await self.predecessor())
+        return proxy
+
+
+@pytest.fixture
+async def change(cluster: Cluster, lasting: Server, pooling: str) -> AsyncIterator[Change]:
+    await cluster.serve(lasting, 1)
+    await cluster.start(pool_mode=pooling)
+    made = Change(cluster, pooling)
+    yield made
+    for proxy in made.new:
+        await proxy.stop()
+
+
+@both_poolings
+async def test_clients_at_work_notice_nothing_and_nobody_is_refused(change: Change) -> None:
+    """Some ask without a rest, some in transactions, some come and go."""
+    asked, has_seen = [0] * 8, asyncio.Event()
+
+    async def ask(number: int) -> None:
+        async with await change.cluster.connect(application_name=f"client {number}") as connection:
+            await connection.execute("set work_mem = '7MB'")
+            while not has_seen.is_set():
+                async with connection.transaction():
+                    assert await fetch(connection, "select %s::int + 1", asked[number]) == asked[number] + 1
+                    assert await fetch(connection, "show work_mem") == "7MB"
+                asked[number] += 1
+
+    async def come_and_go() -> None:
+        while not has_seen.is_set():
+            async with await change.cluster.connect() as connection:
+                assert await fetch(connection, "select 1") == 1
+
+    tasks = [asyncio.create_task(ask(number)) for number in range(8)] + [asyncio.create_task(come_and_go())]
+    await until(lambda: min(asked) > 10)
+    new = await change.take_over()
+    await change.old.takeover_server.completed.wait()
+    stood = list(asked)
+    await until(lambda: all(now > then + 5 for now, then in zip(asked, stood, strict=True)))
+    assert change.old.clients == set()
+    assert len(new.clients) >= 8
+    has_seen.set()
+    await asyncio.gather(*tasks)
+
+
+@both_poolings
+async def test_a_session_has_all_that_it_had(change: Change, lasting: Server) -> None:
+    connection = await change.cluster.connect(application_name="mover")
+    await connection.execute("set statement_timeout = '77s'")
+    await connection.execute("prepare by_sql (int) as select $1 + 1")
+    await connection.execute("select %s::int * 2", [21], prepare=True)
+    before = connection.info.backend_pid
+    new = await change.take_over()
+    await change.old.takeover_server.completed.wait()
+    await change.old.stop()
+    assert await fetch(connection, "show statement_timeout") == "77s"
+    assert await fetch(connection, "show application_name") == "mover"
+    assert await fetch(connection, "execute by_sql (41)") == 42
+    assert await (await connection.execute("select %s::int * 2", [21], prepare=True)).fetchone() == (42,)
+    assert connection.info.backend_pid == before
+    sleeping = asyncio.create_task(connection.execute("select pg_sleep(60)"))
+    await until(lambda: any(lane.admission.limiter.in_flight for lane in new.endpoints.values()))
+    await wait_until_active(lasting, "select pg_sleep(60)")  # an earlier cancel is dropped
+    await connection.cancel_safe()
+    with pytest.raises(psycopg.errors.QueryCanceled):
+        await sleeping
+    await connection.close()
+
+
+@pytest.mark.parametrize("pooling", ["transaction"])
+async def test_the_next_promotion_has_its_ramp_at_the_new_one(change: Change, lasting: Server) -> None:
+    old, stop = change.old.endpoints[EndpointKind.WRITE].admission, asyncio.Event()
+
+    async def ask() -> None:
+        async with await change.cluster.connect() as connection:
+            while not stop.is_set():
+                await connection.execute("select pg_sleep(0.1)")
+
+    tasks = [asyncio.create_task(ask()) for _ in range(12)]
+    await until(lambda: old.status()["baseline"] > MIN_CONCURRENCY)
+    stop.set()
+    await asyncio.gather(*tasks)
+    new = await change.take_over()
+    await change.old.takeover_server.completed.wait()
+    admission = new.endpoints[EndpointKind.WRITE].admission
+    assert (admission.epoch, admission.ramp) == (1, None)
+    await change.cluster.serve(lasting, 2)
+    await until(lambda: admission.epoch == 2)
+    assert admission.ramp is not None
+    assert admission.ramp.baseline > MIN_CONCURRENCY
+
+
+@pytest.mark.parametrize("pooling", ["transaction"])
+async def test_a_ramp_under_way_begins_anew_at_the_new_one(change: Change, lasting: Server) -> None:
+    old = change.old.endpoints[EndpointKind.WRITE].admission
+    old.import_baseline({"epoch": 1, "peaks": [100], "medians_ms": [1.0]})
+    await change.cluster.serve(lasting, 2)
+    await change.cluster.store.put(KEYS.ramp_request, RampRequest(2, RampAction.HOLD).to_json())
+    await until(lambda: old.ramp is not None and old.ramp.is_held)
+    new = (await change.take_over()).endpoints[EndpointKind.WRITE].admission
+    await until(lambda: new.epoch == 2)
+    assert new.ramp is not None
+    assert (new.ramp.baseline, new.ramp.is_held) == (100, True)
+
+
+@pytest.mark.parametrize("pooling", ["transaction"])
+async def test_an_older_version_does_not_say_what_is_usual(change: Change) -> None:
+    connection, found = await change.cluster.connect(), await change.predecessor()
+    found._greeting = {name: value for name, value in found._greeting.items() if name != "usual"}
+    await change.take_over(found)
+    await change.old.takeover_server.completed.wait()
+    assert await fetch(connection, "select 1") == 1
+    await connection.close()
+
+
+@both_poolings
+async def test_indirect_settings_survive_online_restart(change: Change) -> None:
+    async with await change.cluster.connect() as client:
+        await client.execute("do $$ begin set role pg_signal_backend; set my.tenant = 'a'; end $$")
+        await change.take_over()
+        await change.old.takeover_server.completed.wait()
+        assert (
+            await fetch(client, "select current_user || ' ' || current_setting('my.tenant')") == "pg_signal_backend a"
+        )
+
+
+@both_poolings
+async def test_who_cannot_move_stays_and_is_cancelled_through_the_new_one(change: Change, lasting: Server) -> None:
+    listening, busy = await change.cluster.connect(), await change.cluster.connect()
+    await listening.execute("listen news")
+    running = asyncio.create_task(busy.execute("select pg_sleep(60)"))
+    await until(lambda: change.old.endpoints[EndpointKind.WRITE].admission.limiter.in_flight == 1)
+    new = await change.take_over()
+    await until(lambda: bool(new.ports.listeners) and not change.old.ports.listeners)
+    await wait_until_active(lasting, "select pg_sleep(60)")
+    await busy.cancel_safe()
+    with pytest.raises(psycopg.errors.QueryCanceled):
+        await running
+    await until(lambda: len(change.old.clients) == 1)
+    await fetch(busy, "select pg_notify('news', 'good')")
+    assert [note.payload async for note in listening.notifies(timeout=20, stop_after=1)] == ["good"]
+    assert not change.old.takeover_server.completed.is_set()
+    await listening.close()
+    await change.old.takeover_server.completed.wait()
+    await busy.close()
+
+
+@pytest.mark.parametrize("pooling", ["transaction"])
+async def test_who_cannot_move_is_served_for_so_long(cluster: Cluster, change: Change) -> None:
+    settings = cluster.settings(online_restart_timeout_s=0.3, pool_mode="transaction")
+    change.old.configure(settings)
+    connection = await cluster.connect()
+    await connection.execute("listen news")
+    await change.take_over()
+    await change.old.takeover_server.completed.wait()
+    await change.old.stop()
+    with pytest.raises(psycopg.OperationalError, match="the proxy is shutting down"):
+        await connection.execute("select 1")
+
+
+@pytest.mark.parametrize("pooling", ["transaction"])
+async def test_the_old_one_goes_on_if_the_new_one_fails(change: Change) -> None:
+    """Before it could serve, and after."""
+    connection = await change.cluster.connect()
+    await connection.execute("listen news")  # so that the old one is not over at once
+    (await change.predecessor())._channel.close()
+    async with await change.cluster.connect() as another:
+        assert await fetch(another, "select 2") == 2
+    new = await change.take_over()
+    await until(lambda: not change.old.ports.listeners)
+    await new.stop()
+    await until(lambda: bool(change.old.ports.listeners))
+    async with await change.cluster.connect() as another:
+        assert await fetch(another, "select 3") == 3
+    assert await fetch(connection, "select 4") == 4
+    await change.take_over()
+    await connection.close()
+    await change.old.takeover_server.completed.wait()
+
+
+@pytest.mark.parametrize("pooling", ["transaction"])
+async def test_what_people_have_said_of_databases_goes_on(change: Change) -> None:
+    change.old.databases.get("app").is_disabled = True
+    change.old.databases.get("other").is_paused = True
+    new = await change.take_over()
+    await change.old.takeover_server.completed.wait()
+    assert not new.databases.accepts_logins("app")
+    assert new.databases.is_database_paused("other")
+    assert not new.databases.is_database_paused("app")
+
+
+@pytest.mark.parametrize("pooling", ["transaction"])
+async def test_other_settings_may_have_other_ports(change: Change) -> None:
+    """What the new proxy does not have is refused, and what is new is there."""
+    before, after = change.cluster.read_port, free_port()
+    await change.take_over(read_port=after)
+    await change.old.takeover_server.completed.wait()
+    await change.old.stop()
+    change.cluster.read_port = after
+    async with await change.cluster.connect(read=True) as connection:
+        assert await fetch(connection, "select 1") == 1
+    with pytest.raises(ConnectionRefusedError):
+        await asyncio.open_connection("127.0.0.1", before)
+
+
+async def test_one_that_stands_still_is_told(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(online_restart, "RESPONSE_TIMEOUT_S", 0.1)
+    settings = cluster.settings().proxy
+    with socket.socket(socket.AF_UNIX) as silent:
+        silent.bind(_build_takeover_address(settings))
+        silent.listen()
+        with pytest.raises(HostEnvironmentError, match=r"does not answer \(not within 0.1 s\): stop it"):
+            await find_predecessor(settings)
+
+
+async def test_words_and_files_arrive_whole() -> None:
+    ours, theirs = socket.socketpair()
+    first, second = TakeoverChannel(ours), TakeoverChannel(theirs)
+    with socket.socket() as file:
+        word = {"long_running": "x" * 3_000_000}
+        telling = asyncio.create_task(first.send(word, [file.fileno()]))
+        heard, (number,) = await second.receive()
+        await telling
+        assert heard == word
+        socket.socket(fileno=number).close()
+    assert first.is_trusted
+    first.close()
+    with pytest.raises(ConnectionResetError):
+        await second.receive()
+    second.close()
+
+
+async def test_who_has_heard_all_may_go(monkeypatch: pytest.MonkeyPatch) -> None:
+    """In the very moment in which the last word has been sent."""
+    ours, theirs = socket.socketpair()
+    send_fds = socket.send_fds
+
+    def send_and_lose(*arguments: Any) -> int:
+        sent = send_fds(*arguments)
+        theirs.close()
+        return sent
+
+    monkeypatch.setattr(socket, "send_fds", send_and_lose)
+    await TakeoverChannel(ours).send({"over": True})
+    ours.close()
+
+
+async def test_there_may_be_nobody(cluster: Cluster) -> None:
+    settings = cluster.settings().proxy
+    assert await find_predecessor(settings) is None
+    assert str(settings.write_port) in _build_takeover_address(settings)
+
+
+async def test_whoever_is_not_among_the_new_users_is_told_so(cluster: Cluster, lasting: Server) -> None:
+    """Also if the old proxy had learned his keys."""
+    await cluster.serve(lasting, 1)
+    ((secret,),) = lasting.query(f"select rolpassword from pg_authid where rolname = '{USER}'")
+    old = await cluster.start(users=f"{USER} {secret}", pool_mode="transaction")
+    client = await cluster.connect()
+    assert await fetch(client, "select 1") == 1
+    new = Proxy(old.settings, cluster.store, UserRegistry.parse(""))
+    await new.start(await predecessor_of(old))
+    try:
+        await old.takeover_server.completed.wait()
+        with pytest.raises(psycopg.OperationalError, match="the new one does not let you in"):
+            await client.execute("select 1")
+    finally:
+        await new.stop()

@@ -1,0 +1,212 @@
+"""Proxies that end, fail or hurry while one takes the place of another: somebody always serves, and nobody is lost."""
+
+from __future__ import annotations
+
+import asyncio
+import errno
+import os
+import socket
+import subprocess
+import sys
+from typing import Any
+
+import psycopg
+import pytest
+
+from holdfast.proxy.online_restart import _build_takeover_address, find_predecessor
+from holdfast.proxy.pool.users import UserRegistry
+from holdfast.proxy.run import Proxy
+from holdfast.proxy.session.snapshot import SessionSnapshot
+from tests.integration.proxy.test_online_restart import Change, Connection, change, predecessor_of
+from tests.support.ports import free_port
+from tests.support.proxy.cluster import Cluster, fetch, until
+from tests.support.proxy.servers import USER
+
+__all__ = ["change"]  # a fixture
+
+pytestmark = [pytest.mark.live, pytest.mark.parametrize("pooling", ["transaction"])]
+
+
+def new_proxy(change: Change, **listener: Any) -> Proxy:
+    settings = change.cluster.settings(pool_mode=change.pooling, **listener)
+    proxy = Proxy(settings, change.cluster.store, UserRegistry.load(settings.proxy.users_file))
+    change.new.append(proxy)
+    return proxy
+
+
+async def serves(change: Change) -> bool:
+    async with asyncio.timeout(20), await change.cluster.connect() as connection:
+        return bool(await fetch(connection, "select 1") == 1)
+
+
+async def crowd(change: Change, count: int) -> list[Connection]:
+    return [await change.cluster.connect() for _ in range(count)]
+
+
+async def alive(connections: list[Connection]) -> int:
+    """How many are served still; they are closed then."""
+    found = 0
+    for connection in connections:
+        try:
+            async with asyncio.timeout(20):
+                found += await fetch(connection, "select 1") == 1
+        except psycopg.OperationalError:
+            pass
+        await connection.close()
+    return found
+
+
+async def replaced(old: Proxy, new: Proxy) -> None:
+    await until(lambda: bool(new.ports.listeners) and not old.ports.listeners)
+
+
+async def listener(change: Change) -> Connection:
+    """One who cannot move."""
+    connection = await change.cluster.connect()
+    await connection.execute("listen news")
+    return connection
+
+
+async def test_the_old_one_ends_before_the_new_one_serves(change: Change) -> None:
+    predecessor = await change.predecessor()
+    await change.old.stop()
+    await new_proxy(change).start(predecessor)
+    assert await serves(change)
+
+
+async def test_the_new_one_is_killed_before_it_has_anybody(change: Change) -> None:
+    clients = await crowd(change, 20)
+    predecessor = await change.predecessor()
+    ports = [sock.getsockname()[1] for sockets in predecessor.ports.values() for sock in sockets]
+    await predecessor._channel.send({"serves_writes": True, "ports": ports})
+    await until(lambda: not change.old.clients)
+    assert not change.old.takeover_server.completed.is_set()
+    predecessor._channel.close()
+    for sockets in predecessor.ports.values():
+        for sock in sockets:
+            sock.close()
+    await until(lambda: bool(change.old.ports.listeners))
+    assert await alive(clients) == 20
+    assert await serves(change)
+
+
+async def test_the_new_one_is_stopped_in_the_middle(change: Change) -> None:
+    clients = await crowd(change, 80)
+    new, stops, stayed = new_proxy(change), list[asyncio.Task[None]](), list[int]()
+    take_in = new.adopt_client
+
+    def take_some(sock: socket.socket, moving: SessionSnapshot) -> None:
+        take_in(sock, moving)
+        if len(new.clients) == 30 and not stops:
+            stayed.append(len(change.old.clients))
+            stops.append(asyncio.create_task(new.stop()))
+
+    new.adopt_client = take_some  # type: ignore[method-assign]
+    await new.start(await change.predecessor())
+    await until(lambda: bool(stops))
+    await stops[0]
+    await until(lambda: bool(change.old.ports.listeners))
+    assert await alive(clients) >= stayed[0] > 0
+
+
+async def test_a_client_whose_file_is_dropped_comes_later(change: Change, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The new one has no free file for a moment (recvmsg(2), MSG_CTRUNC)."""
+    clients = await crowd(change, 15)
+    predecessor, receive, came = await change.predecessor(), socket.recv_fds, list[int]()
+
+    def drop_the_fifth(*arguments: Any) -> Any:
+        data, files, flags, address = receive(*arguments)
+        came.extend(files)
+        if files and len(came) == 5:
+            os.close(files.pop())
+        return data, files, flags, address
+
+    monkeypatch.setattr(socket, "recv_fds", drop_the_fifth)
+    new = new_proxy(change)
+    await new.start(predecessor)
+    await change.old.takeover_server.completed.wait()
+    assert await alive(clients) == 15
+
+
+async def test_one_follows_the_other_while_somebody_stays_with_the_first(change: Change) -> None:
+    staying = await listener(change)
+    first, second = change.old, await change.take_over()
+    await replaced(first, second)
+    third = new_proxy(change)
+    await third.start(await predecessor_of(second))
+    await replaced(second, third)
+    others = await crowd(change, 10)
+    assert len(first.clients) == 1
+    running = asyncio.create_task(staying.execute("select pg_sleep(60)"))
+    await until(lambda: any(lane.admission.limiter.in_flight for lane in first.endpoints.values()))
+    await staying.cancel_safe()  # by the third, and the second
+    with pytest.raises(psycopg.errors.QueryCanceled):
+        await running
+    assert not second.takeover_server.completed.is_set()
+    await staying.close()
+    await first.takeover_server.completed.wait()
+    await second.takeover_server.completed.wait()
+    assert await alive(others) == 10
+
+
+async def test_no_free_file_when_the_successor_comes(change: Change, monkeypatch: pytest.MonkeyPatch) -> None:
+    loop, failed = asyncio.get_running_loop(), asyncio.Event()
+    accept = loop.sock_accept
+
+    async def fail_once(listening: socket.socket) -> Any:
+        if not failed.is_set():
+            failed.set()
+            raise OSError(errno.EMFILE, "Too many open files")
+        return await accept(listening)
+
+    monkeypatch.setattr(loop, "sock_accept", fail_once)
+    (await change.predecessor())._channel.close()  # the old one waits for the next then
+    await failed.wait()
+    new = await change.take_over()
+    await change.old.takeover_server.completed.wait()
+    assert new.ports.listeners
+
+
+async def test_who_is_in_a_disabled_database_stays_there(change: Change) -> None:
+    connection = await change.cluster.connect()
+    change.old.databases.get("app").is_disabled = True
+    new = await change.take_over()
+    await change.old.takeover_server.completed.wait()
+    assert await alive([connection]) == 1
+    assert not new.databases.accepts_logins("app")
+
+
+async def test_a_console_is_closed(change: Change) -> None:
+    """What is said there would not be heard where the clients are."""
+    change.old.configure(change.cluster.settings(pool_mode=change.pooling, admin_users=(USER,)))
+    console = await psycopg.AsyncConnection.connect(change.cluster.dsn(dbname="pgbouncer"), autocommit=True)
+    await change.take_over(admin_users=(USER,))
+    await change.old.takeover_server.completed.wait()
+    with pytest.raises(psycopg.OperationalError, match="the proxy was replaced"):
+        await console.execute("PAUSE app")
+    await console.close()
+
+
+async def test_a_port_that_the_new_one_has_not_refuses_at_once(change: Change) -> None:
+    staying, before = await listener(change), change.cluster.read_port
+    await replaced(change.old, await change.take_over(read_port=free_port()))
+    with pytest.raises(ConnectionRefusedError):
+        await asyncio.open_connection("127.0.0.1", before)
+    await staying.close()
+
+
+@pytest.mark.skipif(os.geteuid() != 0, reason="another user can only be had by root")
+async def test_a_stranger_who_has_the_name_keeps_nobody_from_starting(cluster: Cluster, pooling: str) -> None:
+    name = _build_takeover_address(cluster.settings(pool_mode=pooling).proxy)
+    script = (
+        "import os, socket, sys\nos.setgid(65534); os.setuid(65534)\n"
+        f"s = socket.socket(socket.AF_UNIX); s.bind({name!r}); s.listen(); print(flush=True); sys.stdin.read()"
+    )
+    pipe = subprocess.PIPE
+    stranger = await asyncio.create_subprocess_exec(sys.executable, "-c", script, stdin=pipe, stdout=pipe)
+    assert stranger.stdout is not None
+    await stranger.stdout.readline()
+    try:
+        assert await find_predecessor(cluster.settings(pool_mode=pooling).proxy) is None
+    finally:
+        await stranger.communicate(b"")

@@ -1,0 +1,457 @@
+"""Statements that may have killed a primary: who is suspected, and who may run them afterwards."""
+
+from __future__ import annotations
+
+import asyncio
+import math
+import os
+import socket
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager, suppress
+from dataclasses import replace
+from functools import partial
+from typing import Any
+
+import psycopg
+import pytest
+
+from holdfast.admission.quarantine import apply_operator_decision
+from holdfast.config.policy import DEFAULT_POLICY
+from holdfast.model.crash import BackendEvidence, CrashReport
+from holdfast.model.quarantine import QuarantineDecision, QuarantinedQuery, QuarantineState
+from holdfast.pgwire import messages as m
+from holdfast.proxy.endpoint.endpoint import EndpointKind
+from holdfast.proxy.throttle.quarantine import Quarantine
+from holdfast.sql.fingerprint import fingerprint
+from tests.support.proxy.cluster import KEYS, Cluster, Pair, fetch, until, wait_until_active
+from tests.support.proxy.servers import Server
+from tests.support.proxy.standby_reads import AUTO, settled
+
+pytestmark = pytest.mark.live
+
+Connection = psycopg.AsyncConnection[tuple[Any, ...]]
+
+DEATH = "select pg_sleep(60), 'death'"
+ID = fingerprint(DEATH.encode()).id
+QUICK = "select pg_sleep(0.001), 'death'"
+"""The same statement, with other literals."""
+NORMAL = "select pg_sleep(0.02)"
+LONG = "select count(*) from generate_series(1, 9999) a, generate_series(1, 9999) b, generate_series(1, 9999) c"
+"""It takes a day, and surely only reads."""
+
+
+def quarantine(cluster: Cluster) -> Quarantine:
+    assert cluster.proxy is not None
+    return cluster.proxy.quarantine
+
+
+def shown(cluster: Cluster) -> dict[str, dict[str, Any]]:
+    return {entry["id"]: entry for entry in quarantine(cluster).status()}
+
+
+async def record(cluster: Cluster) -> QuarantinedQuery | None:
+    entry = await cluster.store.get(KEYS.quarantined_query(ID))
+    return None if entry is None else QuarantinedQuery.from_json(entry.value)
+
+
+async def accuse(
+    cluster: Cluster, standing: QuarantineState = QuarantineState.PROBATION, sessions: int = 1, sql: str = DEATH
+) -> QuarantinedQuery:
+    """As another proxy would."""
+    key = fingerprint(sql.encode()).id
+    suspect = QuarantinedQuery(key, "select …", (1,), standing, "quarantine.crashed", sessions, 1, 4e12)
+    await cluster.store.put(KEYS.quarantined_query(key), suspect.to_json())
+    await until(lambda: (key in shown(cluster)) is suspect.is_restricted)
+    return suspect
+
+
+@asynccontextmanager
+async def busy(cluster: Cluster, sessions: int = 4) -> AsyncIterator[None]:
+    """Run ordinary work in the background."""
+
+    async def work(connection: Connection) -> None:
+        with suppress(psycopg.OperationalError):
+            while True:
+                await connection.execute(NORMAL)
+
+    made = [await cluster.connect() for _ in range(sessions)]
+    working = [asyncio.create_task(work(connection)) for connection in made]
+    try:
+        yield
+    finally:
+        for task in working:
+            task.cancel()
+        await asyncio.gather(*working, return_exceptions=True)
+        for connection in made:
+            await connection.close()
+
+
+async def report_crash(cluster: Cluster, server: Server, pid: int) -> None:
+    """Attribute a crash to a backend, as the agent does."""
+    report = CrashReport("crash", server.name, BackendEvidence(pid, "quarantine.crashed", f"backend {pid} crashed"))
+    await cluster.store.put(KEYS.crashes + server.name, report.to_json())
+
+
+async def find_backend(server: Server, sql: str) -> int:
+    """Wait until a backend executes the statement, and return its process ID."""
+    quoted = sql.replace("'", "''")
+    await wait_until_active(server, quoted)
+    ((pid,),) = await asyncio.to_thread(server.query, f"select pid from pg_stat_activity where query = '{quoted}'")
+    return int(str(pid))
+
+
+async def lost(running: asyncio.Task[Any]) -> None:
+    with pytest.raises(psycopg.OperationalError):
+        await running
+
+
+async def test_statement_of_the_crashed_backend_is_put_on_probation_and_others_are_not(pair: Pair) -> None:
+    cluster = pair.cluster
+    async with busy(cluster):
+        killers = [await cluster.connect() for _ in range(3)]
+        running = asyncio.create_task(killers[0].execute(DEATH))
+        pid = await find_backend(pair.n1, DEATH)
+        await pair.lose_primary()
+        await lost(running)
+        await report_crash(cluster, pair.n1, pid)
+        await pair.promote()
+        assert list(shown(cluster)) == [ID]
+        known = await until_recorded(cluster)
+        assert (known.state, known.epochs, known.rule) == (QuarantineState.PROBATION, (1,), "quarantine.crashed")
+        assert "death" not in known.text
+        running = asyncio.create_task(killers[0].execute(DEATH))
+        await wait_until_active(pair.n2, DEATH.replace("'", "''"))
+        waiting = [asyncio.create_task(killer.execute(QUICK)) for killer in killers[1:]]
+        await until(lambda: shown(cluster)[ID]["waiting"] == 2)
+        other = await cluster.connect()
+        assert await fetch(other, "select 1") == 1
+        await other.execute(NORMAL)
+        assert shown(cluster)[ID]["in_flight"] == 1
+        await other.execute("begin")
+        with pytest.raises(psycopg.errors.ConfigurationLimitExceeded, match="on trial") as refusal:
+            await other.execute(QUICK)  # whoever may hold locks does not wait for others
+        assert f"holdfast quarantine release {ID}" in str(refusal.value.diag.message_hint)
+        assert other.closed  # else what it did before could be committed without that
+        other = await cluster.connect()
+        await killers[0].cancel_safe()  # it has not run to its end, and proves nothing
+        with pytest.raises(psycopg.errors.QueryCanceled):
+            await running
+        await asyncio.gather(*waiting)
+        assert shown(cluster)[ID]["limit"] <= 2
+        for connection in (*killers, other):
+            await connection.close()
+
+
+async def until_recorded(cluster: Cluster) -> QuarantinedQuery:
+    await until(partial(_has, cluster, None))
+    known = await record(cluster)
+    assert known is not None
+    return known
+
+
+async def test_a_second_primary_that_dies_under_a_suspect_on_trial_keeps_it_refused(pair: Pair) -> None:
+    cluster = pair.cluster
+    killer = await cluster.connect()
+    await accuse(cluster)
+    running = asyncio.create_task(killer.execute(DEATH))
+    await report_crash(cluster, pair.n1, await find_backend(pair.n1, DEATH))  # the report may precede the loss
+    await pair.fail_over()
+    await lost(running)
+    known = await until_changed(cluster, QuarantineState.REFUSED)
+    assert (known.rule, known.state) == ("quarantine.repeat-crash", QuarantineState.REFUSED)
+    with pytest.raises(psycopg.errors.ConfigurationLimitExceeded, match="is refused"):
+        await killer.execute(DEATH)
+    assert await fetch(killer, "select 1") == 1
+    ((count,),) = await asyncio.to_thread(
+        pair.n2.query, "select count(*) from pg_stat_activity where query like '%death%' and pid <> pg_backend_pid()"
+    )
+    assert count == 0
+    await cluster.store.put(
+        KEYS.quarantined_query(ID), apply_operator_decision(known, QuarantineDecision.RELEASE, 5e12).to_json()
+    )
+    await until(lambda: ID not in shown(cluster))
+    await killer.execute(QUICK)
+    told = await cluster.told("quarantine.added")
+    assert [(e.rule, e.epoch, e.detail["standing"]) for e in told] == [("quarantine.repeat-crash", 1, "refused")]
+    await killer.close()
+
+
+async def until_changed(cluster: Cluster, standing: QuarantineState) -> QuarantinedQuery:
+    await until(partial(_has, cluster, standing))
+    known = await record(cluster)
+    assert known is not None
+    return known
+
+
+async def _has(cluster: Cluster, standing: QuarantineState | None) -> bool:
+    known = await record(cluster)
+    return known is not None and standing in (None, known.state)
+
+
+@pytest.mark.parametrize("pooling", ["session", "transaction"])
+async def test_a_suspect_that_does_no_harm_is_let_in_with_more_and_then_released_everywhere(
+    cluster: Cluster, lasting: Server, pooling: str
+) -> None:
+    await cluster.serve(lasting, 1)
+    await cluster.start(pool_mode=pooling)
+    await accuse(cluster, sessions=2)
+    made = [await cluster.connect() for _ in range(12)]
+    most = 0
+
+    async def run(connection: Connection) -> None:
+        nonlocal most
+        while quarantine(cluster).is_enabled:
+            await connection.execute(QUICK, prepare=True)
+            if quarantine(cluster).is_enabled:
+                most = max(most, shown(cluster)[ID]["in_flight"])
+
+    await asyncio.gather(*(run(connection) for connection in made))
+    assert most <= 8
+    known = await until_changed(cluster, QuarantineState.RELEASED)
+    assert known.rule == "quarantine.probation-passed"
+    for connection in made:
+        await connection.close()
+
+
+async def test_waiting_to_be_let_in_is_not_held_against_a_suspect(cluster: Cluster, lasting: Server) -> None:
+    """After a promotion, when suspects are on trial, everybody waits for a place."""
+    await cluster.serve(lasting, 1)
+    proxy = await cluster.start()
+    policy = DEFAULT_POLICY.with_changes({"max_concurrent_statements": 1})
+    await cluster.store.put(KEYS.policy, policy.to_json())
+    await until(lambda: proxy.routing.policy == policy)
+    gate = proxy.endpoints[EndpointKind.WRITE].admission.limiter
+    gate.long_running_ms = math.inf
+    await accuse(cluster)
+    suspect, other = await cluster.connect(), await cluster.connect()
+    slow = DEATH.replace("60", "0.2")
+    await suspect.execute(slow)
+    await other.execute("begin")
+    running = asyncio.create_task(suspect.execute(slow))
+    await until(lambda: gate.waiting == 1)
+    await asyncio.sleep(1.5)  # far longer than it takes by itself
+    await other.execute("commit")
+    await running
+    assert shown(cluster)[ID]["limit"] == 2
+    for connection in (suspect, other):
+        await connection.close()
+
+
+async def test_whoever_waits_for_a_suspect_may_cancel_leave_or_wait_too_long(cluster: Cluster, lasting: Server) -> None:
+    await cluster.serve(lasting, 1)
+    proxy = await cluster.start()
+    policy = DEFAULT_POLICY.with_changes({"classes": {"background": {"users": [], "application_names": ["short"]}}})
+    policy = policy.with_changes({"classes": {"background": {"queue_timeout_ms": 50}}})
+    await cluster.store.put(KEYS.policy, policy.to_json())
+    await until(lambda: proxy.routing.policy == policy)
+    await accuse(cluster)
+    first, cancelled, gone = [await cluster.connect() for _ in range(3)]
+    short = await cluster.connect(application_name="short")
+    running = asyncio.create_task(first.execute(DEATH))
+    await wait_until_active(lasting, DEATH.replace("'", "''"))
+    waiting = [asyncio.create_task(connection.execute(QUICK)) for connection in (cancelled, gone)]
+    await until(lambda: shown(cluster)[ID]["waiting"] == 2)
+    with pytest.raises(psycopg.errors.ConfigurationLimitExceeded, match="on trial"):
+        await short.execute(QUICK)
+    await cancelled.cancel_safe()
+    with pytest.raises(psycopg.errors.QueryCanceled):
+        await waiting[0]
+    assert await fetch(cancelled, "select 1") == 1
+    waiting[1].cancel()
+    await asyncio.gather(waiting[1], return_exceptions=True)
+    await gone.close()
+    await until(lambda: shown(cluster)[ID]["waiting"] == 0)
+    assert shown(cluster)[ID]["in_flight"] == 1
+    await first.cancel_safe()
+    with pytest.raises(psycopg.errors.QueryCanceled):
+        await running
+    await cancelled.execute(QUICK)  # its place is free again
+    await until(lambda: shown(cluster)[ID]["in_flight"] == 0)
+    for connection in (first, cancelled, short):
+        await connection.close()
+
+
+async def test_a_client_that_leaves_its_suspect_running_keeps_the_place_until_it_is_done(
+    cluster: Cluster, lasting: Server
+) -> None:
+    await cluster.serve(lasting, 1)
+    await cluster.start()
+    await accuse(cluster)
+    leaver, waiter = await cluster.connect(), await cluster.connect()
+    running = asyncio.create_task(leaver.execute(DEATH))
+    await wait_until_active(lasting, DEATH.replace("'", "''"))
+    gone = socket.socket(fileno=os.dup(leaver.fileno()))
+    gone.shutdown(socket.SHUT_RDWR)
+    gone.close()
+    await lost(running)
+    assert cluster.proxy is not None
+    await until(lambda: len(cluster.proxy.endpoints[EndpointKind.WRITE].orphans) == 1)  # type: ignore[union-attr]
+    waiting = asyncio.create_task(waiter.execute(QUICK))
+    await until(lambda: shown(cluster)[ID]["waiting"] == 1)
+    assert shown(cluster)[ID]["in_flight"] == 1
+    ended = "select pg_cancel_backend(pid) from pg_stat_activity where query like '%pg_sleep(60)%' and usename = 'app'"
+    await asyncio.to_thread(lasting.query, ended)
+    await waiting
+    await waiter.close()
+
+
+async def test_in_the_middle_of_a_batch_a_refusal_ends_the_session(cluster: Cluster, lasting: Server) -> None:
+    await cluster.serve(lasting, 1)
+    await cluster.start()
+    await accuse(cluster, QuarantineState.REFUSED)
+    connection = await cluster.connect()
+
+    async def run() -> None:
+        async with connection.pipeline():
+            await connection.execute("select 1")
+            await connection.execute(QUICK)
+
+    with pytest.raises(psycopg.OperationalError):
+        await run()
+    assert connection.closed
+    assert shown(cluster)[ID]["refused"] == 1
+
+
+async def test_a_switchover_suspects_nobody_and_the_policy_may_do_without(pair: Pair) -> None:
+    cluster = pair.cluster
+    await cluster.store.put(KEYS.policy, DEFAULT_POLICY.with_changes({"quarantine": "off"}).to_json())
+    await until(lambda: pair.proxy.routing.policy.quarantine.value == "off")
+    suspect = QuarantinedQuery(ID, "select …", (1,), QuarantineState.REFUSED, "quarantine.repeat-crash", 1, 1, 4e12)
+    await cluster.store.put(KEYS.quarantined_query(ID), suspect.to_json())
+    killer = await cluster.connect()
+    await killer.execute(QUICK)
+    running = asyncio.create_task(killer.execute(DEATH))
+    await report_crash(cluster, pair.n1, await find_backend(pair.n1, DEATH))
+    await pair.fail_over()
+    await lost(running)
+    assert shown(cluster) == {}
+    assert (await record(cluster)) == suspect
+    await killer.close()
+
+
+async def test_automatic_ban_expires_and_ban_by_the_operator_remains(cluster: Cluster, lasting: Server) -> None:
+    await cluster.serve(lasting, 1)
+    await cluster.start()
+    kept = apply_operator_decision(await accuse(cluster, sql=LONG), QuarantineDecision.KEEP, 0)
+    await cluster.store.put(KEYS.quarantined_query(kept.id), kept.to_json())
+    recent = await accuse(cluster, sql=NORMAL)
+    banned = await accuse(cluster, QuarantineState.REFUSED)
+    await cluster.store.put(KEYS.quarantined_query(ID), replace(banned, at_ms=0).to_json())
+    (released,) = await cluster.told("quarantine.released")
+    assert (released.rule, released.detail["query"]) == ("quarantine.expired", ID)
+    assert set(shown(cluster)) == {kept.id, recent.id}
+    assert await record(cluster) is None
+    async with await cluster.connect() as connection:
+        await connection.execute(QUICK)
+
+
+async def test_statement_running_during_an_unrelated_crash_is_neither_quarantined_nor_banned(pair: Pair) -> None:
+    cluster = pair.cluster
+    await accuse(cluster)
+    async with await cluster.connect() as on_probation, await cluster.connect() as harmless:
+        pid = await fetch(harmless, "select pg_backend_pid()")
+        running = [asyncio.create_task(on_probation.execute(DEATH))]
+        running.append(asyncio.create_task(harmless.execute("select pg_sleep(60)")))
+        await wait_until_active(pair.n1, DEATH.replace("'", "''"))
+        await wait_until_active(pair.n1, "select pg_sleep(60)")
+        await pair.lose_primary()
+        await report_crash(cluster, pair.n1, 1)
+        await report_crash(cluster, pair.n2, pid)
+        await pair.promote()
+        await asyncio.gather(*map(lost, running))
+        assert {key: entry["standing"] for key, entry in shown(cluster).items()} == {ID: "alone"}
+
+
+async def test_both_ports_hold_the_same_suspects(pair: Pair) -> None:
+    cluster = pair.cluster
+    await cluster.store.put(KEYS.quarantined_query("x"), b"{}")  # a record that cannot be read does no harm
+    await accuse(cluster)
+    writer, reader = await cluster.connect(options=AUTO), await cluster.connect(read=True)
+    await settled(pair, writer)
+    running = asyncio.create_task(writer.execute(DEATH))
+    await wait_until_active(pair.n1, DEATH.replace("'", "''"))
+    waiting = asyncio.create_task(reader.execute(QUICK))
+    await until(lambda: shown(cluster)[ID]["waiting"] == 1)
+    await writer.cancel_safe()
+    with pytest.raises(psycopg.errors.QueryCanceled):
+        await running
+    await waiting
+    await accuse(cluster, QuarantineState.REFUSED)
+    await until(lambda: shown(cluster)[ID]["standing"] == "refused")
+    with pytest.raises(psycopg.errors.ConfigurationLimitExceeded, match="is refused"):
+        await reader.execute(QUICK)
+    assert await fetch(reader, "select inet_server_port()") == pair.n2.port
+    for connection in (writer, reader):
+        await connection.close()
+
+
+async def test_a_suspect_does_not_escape_to_standbys(pair: Pair) -> None:
+    await accuse(pair.cluster, sql=LONG)
+    async with await pair.cluster.connect(options=AUTO) as connection:
+        await settled(pair, connection)
+        running = asyncio.create_task(connection.execute(LONG))
+        await wait_until_active(pair.n1, LONG)
+        await connection.cancel_safe()
+        with pytest.raises(psycopg.errors.QueryCanceled):
+            await running
+
+
+async def test_a_suspect_that_takes_a_standby_with_it_gets_no_other_server(pair: Pair) -> None:
+    """Else it would be asked again, of the primary."""
+    cluster = pair.cluster
+    await accuse(cluster, sql=LONG)
+    async with await cluster.connect(read=True) as reader:
+        running = asyncio.create_task(reader.execute(LONG))
+        pid = await find_backend(pair.n2, LONG)
+        await asyncio.to_thread(pair.n2.kill)
+        with pytest.raises(psycopg.errors.TransactionResolutionUnknown):
+            await running
+        await report_crash(cluster, pair.n2, pid)
+        await cluster.told("quarantine.added")
+        with pytest.raises(psycopg.errors.ConfigurationLimitExceeded, match="is refused"):
+            await reader.execute(LONG)
+        assert await fetch(reader, "select inet_server_port()") == pair.n1.port
+    (told,) = await cluster.told("quarantine.added")
+    assert (told.rule, told.detail["standing"]) == ("quarantine.repeat-crash", "refused")
+
+
+@pytest.mark.parametrize("is_stopped", [True, False])
+async def test_a_standby_that_is_stopped_or_taken_out_accuses_nobody(pair: Pair, is_stopped: bool) -> None:
+    cluster = pair.cluster
+    await accuse(cluster)
+    async with await cluster.connect(read=True) as reader:
+        running = asyncio.create_task(reader.execute(DEATH))
+        await wait_until_active(pair.n2, DEATH.replace("'", "''"))
+        if is_stopped:
+            await asyncio.to_thread(pair.n2.stop)
+        else:
+            policy = DEFAULT_POLICY.with_changes({"nodes": {"n2": {"readable": False}}})
+            await cluster.store.put(KEYS.policy, policy.to_json())
+        with pytest.raises(psycopg.errors.TransactionResolutionUnknown):
+            await running
+        assert shown(cluster)[ID]["standing"] == "alone"
+        await reader.execute(QUICK)
+
+
+async def test_kill_in_the_console_accuses_nobody(pair: Pair) -> None:
+    cluster = pair.cluster
+    await accuse(cluster)
+    async with await cluster.connect(read=True) as reader:
+        running = asyncio.create_task(reader.execute(DEATH))
+        await wait_until_active(pair.n2, DEATH.replace("'", "''"))
+        pair.proxy.admin_console.commands.kill(reader.info.dbname)
+        with pytest.raises(psycopg.OperationalError):
+            await running
+    assert (shown(cluster)[ID]["standing"], shown(cluster)[ID]["in_flight"]) == ("alone", 0)
+
+
+async def test_a_client_that_leaves_in_the_middle_of_a_batch_accuses_nobody(pair: Pair) -> None:
+    """Without a Sync the server keeps its answer to itself, and ends the session as silently as if it had died."""
+    cluster = pair.cluster
+    await accuse(cluster)
+    reader = await cluster.connect(read=True)
+    os.write(reader.fileno(), m.message(m.PARSE, b"\0" + QUICK.encode() + b"\0\0\0"))
+    await until(lambda: shown(cluster)[ID]["in_flight"] == 1)
+    await reader.close()
+    await until(lambda: shown(cluster)[ID]["in_flight"] == 0)
+    assert shown(cluster)[ID]["standing"] == "alone"

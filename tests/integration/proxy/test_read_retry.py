@@ -1,0 +1,207 @@
+"""Reads that are lost with their server and asked again; and all that is not."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from typing import Any
+
+import psycopg
+import pytest
+
+from holdfast.config.policy import Policy
+from holdfast.config.timeouts import ProxyTimeouts
+from holdfast.model.cluster_state import NodeState
+from holdfast.model.dcs_keys import DcsKeys
+from holdfast.proxy.endpoint.endpoint import EndpointKind
+from holdfast.proxy.session.read_routing import Routed
+from tests.support.proxy.cluster import Pair, fetch, until, wait_until_active
+from tests.support.proxy.servers import Server
+from tests.support.proxy.standby_reads import AUTO, settled
+
+pytestmark = pytest.mark.live
+
+Connection = psycopg.AsyncConnection[tuple[Any, ...]]
+READ = "select account + 41 from ledger"
+LONG = "select count(*) from generate_series(1, 9999) a, generate_series(1, 9999) b, generate_series(1, 9999) c"
+"""It takes a day."""
+
+
+@pytest.fixture(params=["session", "transaction"])
+async def sharing(pair: Pair, request: pytest.FixtureRequest) -> Pair:
+    pair.proxy.configure(pair.cluster.settings(pool_mode=request.param))
+    return pair
+
+
+def locked(server: Server) -> psycopg.Connection[tuple[Any, ...]]:
+    """Keeps everybody from the table for as long as it is open."""
+    session = server.session("app")
+    session.execute("begin; lock table ledger")
+    return session
+
+
+async def lost_while_it_waits(pair: Pair, query: str, run: Callable[[], Awaitable[Any]]) -> asyncio.Task[Any]:
+    """Begin it, have it wait for a lock on the first server, and lose that one."""
+    locking = await asyncio.to_thread(locked, pair.n1)
+    running = asyncio.ensure_future(run())
+    await wait_until_active(pair.n1, query)
+    await pair.lose_primary()
+    locking.close()
+    return running
+
+
+def reads_retried(pair: Pair) -> int:
+    return pair.proxy.endpoints[EndpointKind.WRITE].counters.reads_retried
+
+
+async def simply(connection: Connection) -> Any:
+    return await fetch(connection, READ)
+
+
+async def with_values(connection: Connection) -> Any:
+    cursor = await connection.execute(READ + " where account < %s", (7,))
+    return (await cursor.fetchall())[0][0]
+
+
+async def by_name(connection: Connection) -> Any:
+    cursor = await connection.execute(READ + " where account < %s", (7,), prepare=True)
+    return (await cursor.fetchall())[0][0]
+
+
+@pytest.mark.parametrize("ask", [simply, with_values, by_name])
+async def test_a_read_is_asked_again(sharing: Pair, ask: Callable[[Connection], Awaitable[Any]]) -> None:
+    query = READ if ask is simply else READ + " where account < $1"
+    async with await sharing.cluster.connect() as connection:
+        assert await ask(connection) == 42
+        running = await lost_while_it_waits(sharing, query, lambda: ask(connection))
+        await sharing.wait_until_held(1)
+        await sharing.promote()
+        assert await running == 42
+        assert reads_retried(sharing) == 1
+        assert connection.info.transaction_status == psycopg.pq.TransactionStatus.IDLE
+        await connection.execute("update ledger set balance = 5")  # no later transaction is READ ONLY
+        assert await ask(connection) == 42
+        assert await fetch(connection, "select balance from ledger") == 5
+
+
+async def test_what_writes_behind_a_view_is_not_done_twice(sharing: Pair) -> None:
+    query = "select * from innocent"
+    async with await sharing.cluster.connect() as connection:
+        await connection.execute(
+            "create function bump() returns bigint language plpgsql as "
+            "$$begin update bumped set n = n + 1; return (select count(*) from ledger); end$$"
+        )
+        await connection.execute("create table bumped as select 0 as n; create view innocent as select bump()")
+        ((flushed,),) = sharing.n1.query("select pg_current_wal_flush_lsn()")
+        await asyncio.to_thread(sharing.n2.wait_for, f"select pg_last_wal_receive_lsn() >= '{flushed}'")
+        running = await lost_while_it_waits(sharing, query, lambda: connection.execute(query))
+        await sharing.promote()
+        with pytest.raises(psycopg.errors.TransactionResolutionUnknown):
+            await running
+        assert reads_retried(sharing) == 1
+        assert await fetch(connection, "select n from bumped") == 0
+        await connection.execute(query)
+        assert await fetch(connection, "select n from bumped") == 1
+
+
+@pytest.mark.parametrize("query", ["update ledger set balance = 1", "select count(*), pg_backend_pid() from ledger"])
+async def test_what_may_write_is_not_asked_again(sharing: Pair, query: str) -> None:
+    async with await sharing.cluster.connect() as connection:
+        running = await lost_while_it_waits(sharing, query, lambda: connection.execute(query))
+        with pytest.raises(psycopg.errors.TransactionResolutionUnknown):
+            await running
+        assert reads_retried(sharing) == 0
+
+
+async def test_a_read_that_was_lost_twice_is_given_up(sharing: Pair) -> None:
+    """The second server goes while it answers: the read may be what kills them."""
+    async with await sharing.cluster.connect() as connection:
+        running = await lost_while_it_waits(sharing, READ, lambda: simply(connection))
+        await asyncio.to_thread(sharing.n2.promote)
+        locking = await asyncio.to_thread(locked, sharing.n2)
+        await sharing.cluster.serve(sharing.n2, 2)
+        await until(lambda: sharing.proxy.endpoints[EndpointKind.WRITE].held_count == 0)
+        await wait_until_active(sharing.n2, READ)
+        await asyncio.to_thread(sharing.n2.kill)
+        with pytest.raises(psycopg.errors.TransactionResolutionUnknown):
+            await running
+        assert reads_retried(sharing) == 1
+        locking.close()
+
+
+async def test_a_cancelled_wait_ends(sharing: Pair) -> None:
+    async with await sharing.cluster.connect() as connection:
+        running = await lost_while_it_waits(sharing, READ, lambda: simply(connection))
+        await sharing.wait_until_held(1)
+        await connection.cancel_safe()
+        with pytest.raises(psycopg.errors.QueryCanceled):
+            await running
+        await sharing.promote()
+        await connection.execute("update ledger set balance = 6")
+
+
+def ran_for_long(pair: Pair) -> None:
+    """The read of the only session, which a standby answers, began longer ago."""
+    (relay,) = pair.proxy._sessions.values()
+    assert isinstance(relay, Routed)
+    relay._reads._sent_s -= ProxyTimeouts().max_retryable_read_ms / 1000
+
+
+async def test_a_read_that_was_lost_with_its_standby_and_with_the_primary_is_given_up(sharing: Pair) -> None:
+    async with await sharing.cluster.connect(options=AUTO) as connection:
+        await settled(sharing, connection)
+        running = asyncio.ensure_future(connection.execute(LONG))
+        await wait_until_active(sharing.n2, LONG)
+        await asyncio.to_thread(sharing.n2.kill)
+        await wait_until_active(sharing.n1, LONG)
+        await sharing.lose_primary()
+        with pytest.raises(psycopg.errors.TransactionResolutionUnknown):
+            await running
+        assert reads_retried(sharing) == 0
+
+
+async def test_what_had_run_for_long_when_its_standby_was_lost_is_not_asked_of_the_primary(pair: Pair) -> None:
+    async with await pair.cluster.connect(options=AUTO) as connection:
+        await settled(pair, connection)
+        running = asyncio.ensure_future(connection.execute(LONG))
+        await wait_until_active(pair.n2, LONG)
+        ran_for_long(pair)
+        await asyncio.to_thread(pair.n2.kill)
+        with pytest.raises(psycopg.errors.AdminShutdown, match="standby was lost") as lost:
+            await running
+        assert "Nothing was changed" in str(lost.value.diag.message_hint)
+        assert await fetch(connection, READ) == 42
+
+
+async def test_what_had_run_for_long_when_its_standby_was_taken_out_is_asked_of_the_primary(pair: Pair) -> None:
+    async with await pair.cluster.connect(options=AUTO) as connection:
+        await settled(pair, connection)
+        running = asyncio.ensure_future(connection.execute(LONG))
+        await wait_until_active(pair.n2, LONG)
+        ran_for_long(pair)
+        policy = Policy().with_changes({"nodes": {"n2": {"readable": False}}})
+        await pair.cluster.store.put(DcsKeys("main").policy, policy.to_json())
+        await wait_until_active(pair.n1, LONG)
+        await connection.cancel_safe()
+        with pytest.raises(psycopg.errors.QueryCanceled):
+            await running
+
+
+async def test_a_read_that_was_lost_with_two_standbys_is_given_up(pair: Pair, make_server: Any) -> None:
+    """The connection to the second one was there before the first one was lost."""
+    pair.proxy.configure(pair.cluster.settings(pool_mode="transaction"))
+    n3: Server = await asyncio.to_thread(make_server, "n3", pair.n1)
+    await pair.cluster.record(n3, NodeState.STANDBY, 1)
+    await until(lambda: len(pair.proxy.routing.list_standbys()) == 2)
+    who = "select inet_server_port()"
+    async with await pair.cluster.connect(read=True) as one, await pair.cluster.connect(read=True) as two:
+        async with one.transaction(), two.transaction():
+            assert {await fetch(one, who), await fetch(two, who)} == {pair.n2.port, n3.port}
+        running = asyncio.ensure_future(one.execute(LONG))
+        await until(lambda: bool(pair.proxy.status()["servers"]))
+        for server in (pair.n2, n3) if "n2" in str(pair.proxy.status()["servers"]) else (n3, pair.n2):
+            await wait_until_active(server, LONG)
+            await asyncio.to_thread(server.kill)
+        with pytest.raises(psycopg.errors.TransactionResolutionUnknown):
+            await running
+        assert pair.proxy.endpoints[EndpointKind.READ].counters.reads_retried == 1

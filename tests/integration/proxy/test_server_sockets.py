@@ -1,0 +1,53 @@
+"""A server on the same machine is reached by its Unix socket."""
+
+from __future__ import annotations
+
+import asyncio
+import socket
+from pathlib import Path
+
+import psycopg
+import pytest
+
+from holdfast.proxy.net.streams import connect_unix
+from tests.support.proxy.cluster import Cluster, fetch
+from tests.support.proxy.servers import Server
+
+WAY = "select inet_client_addr() is null"
+
+
+@pytest.mark.live
+async def test_statements_and_cancels_take_the_socket(cluster: Cluster, lasting: Server) -> None:
+    await cluster.serve(lasting, 1)
+    await cluster.start(server_sockets={lasting.name: lasting.home})
+    async with await cluster.connect() as client:
+        assert await fetch(client, WAY)
+        sleeping = asyncio.create_task(fetch(client, "select pg_sleep(60)"))
+        async with await cluster.connect(application_name="observer") as observer:
+            while not await fetch(observer, "select count(*) from pg_stat_activity where query like '%pg_sleep(60)'"):
+                pass
+        await client.cancel_safe()
+        with pytest.raises(psycopg.errors.QueryCanceled):
+            await sleeping
+
+
+@pytest.mark.live
+async def test_a_directory_without_its_socket_costs_nothing(cluster: Cluster, lasting: Server, tmp_path: Path) -> None:
+    await cluster.serve(lasting, 1)
+    await cluster.start(server_sockets={lasting.name: tmp_path})
+    async with await cluster.connect() as client:
+        assert not await fetch(client, WAY)
+
+
+def test_who_does_not_accept_is_not_waited_for(tmp_path: Path) -> None:
+    path = str(tmp_path / "s")
+    assert connect_unix(path) is None
+    with socket.socket(socket.AF_UNIX) as listening:
+        listening.bind(path)
+        listening.listen(0)
+        waiting = [connect_unix(path) for _ in range(3)]
+        assert waiting[0] is not None
+        assert waiting[-1] is None
+        for sock in waiting:
+            if sock is not None:
+                sock.close()

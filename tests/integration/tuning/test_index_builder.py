@@ -1,0 +1,176 @@
+"""Builds on a real server: beside writers, in nobody's way, and gone without a trace when they do not end."""
+
+from __future__ import annotations
+
+import asyncio
+import sys
+from collections.abc import AsyncIterator
+
+import psycopg
+import pytest
+
+from holdfast.model.errors import PostgresError
+from holdfast.tuning.advisor.build_rules import IndexBuildProgress, build_index_name
+from holdfast.tuning.advisor.index_builder import BuildYieldedError, IndexBuilder
+from holdfast.tuning.advisor.proposal import is_covered
+from holdfast.tuning.advisor.types import IndexProposal
+from tests.support.postgres.lab import DEADLINE_S, PASSWORD, Lab
+from tests.support.project_files import ROOT
+
+pytestmark = pytest.mark.live
+
+DATABASE = 'a "b" / c'
+WANTED = IndexProposal(DATABASE, "public", 'The "Order"', ("customer no", "at"), 100, 1, 0)
+NAME = build_index_name(WANTED)
+
+
+@pytest.fixture
+async def shop(lab: Lab) -> AsyncIterator[IndexBuilder]:
+    await lab.primary("a")
+    await lab.execute("a", 'CREATE DATABASE "a ""b"" / c"')
+    async with IndexBuilder.open(superuser(lab), DATABASE) as workshop, await client(lab) as connection:
+        await connection.execute('CREATE TABLE "The ""Order""" (id serial, "customer no" int, at int)')
+        await connection.execute('INSERT INTO "The ""Order""" SELECT i, i, i FROM generate_series(1, 1000) i')
+        yield workshop
+
+
+def superuser(lab: Lab) -> str:
+    settings = lab.settings_of("a")
+    return psycopg.conninfo.make_conninfo(
+        host=settings.host, port=settings.port, user="postgres", password=PASSWORD, dbname="postgres"
+    )
+
+
+async def client(lab: Lab) -> psycopg.AsyncConnection[tuple[object, ...]]:
+    settings = lab.settings_of("a")
+    return await psycopg.AsyncConnection.connect(
+        host=settings.host, port=settings.port, user="postgres", password=PASSWORD, dbname=DATABASE, autocommit=True
+    )
+
+
+async def is_there(shop: IndexBuilder) -> bool:
+    table = await shop.describe_table("public", 'The "Order"')
+    assert table is not None
+    return is_covered(table, WANTED.columns)
+
+
+class Seen:
+    """What is told of a build."""
+
+    def __init__(self) -> None:
+        self.phase = ""
+        self._changed = asyncio.Event()
+
+    def __call__(self, look: IndexBuildProgress) -> None:
+        self.phase = look.phase
+        self._changed.set()
+
+    async def until(self, phase: str) -> None:
+        async with asyncio.timeout(DEADLINE_S):
+            while phase not in self.phase:
+                self._changed.clear()
+                await self._changed.wait()
+
+
+async def test_an_index_is_built_with_names_as_they_are(shop: IndexBuilder) -> None:
+    assert DATABASE in await shop.list_databases()
+    assert not await is_there(shop)
+    await shop.build(WANTED, NAME, lambda look: None)
+    assert await is_there(shop)
+    assert await shop.list_invalid_indexes() == []
+    with pytest.raises(PostgresError, match="already exists"):
+        await shop.build(WANTED, NAME, lambda look: None)
+    assert await is_there(shop)
+
+
+async def test_writers_go_on_while_a_build_waits_for_an_old_transaction_and_its_end_leaves_nothing(
+    shop: IndexBuilder, lab: Lab
+) -> None:
+    async with await client(lab) as old, await client(lab) as writer:
+        await old.execute("BEGIN")
+        await old.execute('INSERT INTO "The ""Order""" (at) VALUES (1)')
+        seen = Seen()
+        building = asyncio.create_task(shop.build(WANTED, NAME, seen))
+        await seen.until("waiting for writers")
+        await writer.execute("SET lock_timeout = '100ms'")
+        await writer.execute('INSERT INTO "The ""Order""" (at) VALUES (2)')
+        building.cancel()
+        await old.execute("COMMIT")
+        with pytest.raises(asyncio.CancelledError):
+            await building
+    async with await client(lab) as connection:
+        found = await (await connection.execute("SELECT relname FROM pg_class WHERE relname = %s", (NAME,))).fetchall()
+    assert found == []
+
+
+async def test_a_build_gives_way_to_who_would_have_writers_queue_behind_him(shop: IndexBuilder, lab: Lab) -> None:
+    async with await client(lab) as old, await client(lab) as alters, await client(lab) as writer:
+        await old.execute("BEGIN ISOLATION LEVEL REPEATABLE READ")
+        await old.execute("SELECT count(*) FROM pg_class")
+        seen = Seen()
+        building = asyncio.create_task(shop.build(WANTED, NAME, seen))
+        await seen.until("waiting for old snapshots")
+        altering = asyncio.create_task(alters.execute('ALTER TABLE "The ""Order""" ADD COLUMN more int'))
+        with pytest.raises(BuildYieldedError):
+            async with asyncio.timeout(DEADLINE_S):
+                await building
+        await altering
+        await writer.execute('INSERT INTO "The ""Order""" (at) VALUES (2)')
+        await old.execute("COMMIT")
+    assert not await is_there(shop)
+    assert await shop.list_invalid_indexes() == []
+
+
+COMMAND = """
+import asyncio, sys
+from holdfast.tuning.advisor.index_builder import Workshop
+from tests.integration.tuning.test_index_builder import DATABASE, NAME, WANTED
+
+async def build() -> None:
+    async with Workshop.open(sys.stdin.readline(), DATABASE) as workshop:
+        await workshop.build(WANTED, NAME, lambda look: print(look.phase, flush=True))
+
+asyncio.run(build())
+"""
+
+
+async def test_a_server_whose_builder_was_killed_builds_no_more(shop: IndexBuilder, lab: Lab) -> None:
+    async with await client(lab) as old:
+        await old.execute("BEGIN")
+        await old.execute('INSERT INTO "The ""Order""" (at) VALUES (1)')
+        builder = await asyncio.create_subprocess_exec(
+            sys.executable, "-c", COMMAND, cwd=ROOT, stdin=asyncio.subprocess.PIPE, stdout=asyncio.subprocess.PIPE
+        )
+        assert builder.stdin is not None
+        assert builder.stdout is not None
+        builder.stdin.write(superuser(lab).encode() + b"\n")
+        async with asyncio.timeout(DEADLINE_S):
+            while b"waiting for writers" not in await builder.stdout.readline():
+                pass
+            assert await shop.list_invalid_indexes() == []  # somebody works on it
+            builder.kill()
+            await builder.wait()
+            while not (found := await shop.list_invalid_indexes()):  # noqa: ASYNC110
+                await asyncio.sleep(0.1)  # the server looks for its client every two seconds
+        await old.execute("COMMIT")
+    assert [left.name for left in found] == [NAME]
+    await shop.drop(found[0])
+    assert await shop.list_invalid_indexes() == []
+
+
+async def test_what_a_lost_build_left_is_found_and_removed_and_nothing_else(shop: IndexBuilder, lab: Lab) -> None:
+    async with await client(lab) as connection:
+        await connection.execute('INSERT INTO "The ""Order""" ("customer no", at) VALUES (1, 1)')
+        for name in (NAME, "of_others"):
+            with pytest.raises(psycopg.errors.UniqueViolation):
+                await connection.execute(
+                    psycopg.sql.SQL('CREATE UNIQUE INDEX CONCURRENTLY {} ON "The ""Order""" ("customer no")').format(
+                        psycopg.sql.Identifier(name)
+                    )
+                )
+        (left,) = await shop.list_invalid_indexes()
+        assert (left.schema, left.name, left.table) == ("public", NAME, 'The "Order"')
+        await shop.drop(left)
+        assert await shop.list_invalid_indexes() == []
+        cursor = await connection.execute("SELECT count(*) FROM pg_index WHERE NOT indisvalid")
+        assert await cursor.fetchone() == (1,)

@@ -1,0 +1,72 @@
+"""What is hot on a primary, what a standby lacks of it, and how it gets that."""
+
+from __future__ import annotations
+
+import pytest
+
+from holdfast.postgres.server import Server
+from holdfast.tuning.prewarm.queries import BATCH_BLOCKS, ExtensionMissingError
+from tests.support.postgres.lab import Lab
+
+pytestmark = pytest.mark.live
+CACHED = """
+SELECT count(*) FROM pg_buffercache
+ WHERE relfilenode = pg_relation_filenode('{}') AND reldatabase <> 0 AND relforknumber = 0
+"""
+
+
+async def both(lab: Lab) -> tuple[Server, Server]:
+    """A primary that uses a table of 4 MB, and a standby that was started when it was there."""
+    primary = await lab.primary("a")
+    await lab.execute("a", 'CREATE SCHEMA "100%"')
+    await lab.execute("a", 'CREATE EXTENSION pg_buffercache WITH SCHEMA "100%"')
+    await lab.execute(
+        "a", "CREATE TABLE used AS SELECT i AS id, repeat('x', 1000) AS filler FROM generate_series(1, 3500) i"
+    )
+    await lab.execute("a", "CREATE INDEX used_id ON used (id)")
+    standby, member = await lab.standby("b")
+    await lab.until_equal(primary, standby)
+    await lab.execute("a", "CHECKPOINT")
+    await lab.execute("b", "CHECKPOINT")
+    await standby.stop("fast", 20_000)
+    await lab.join(standby, "a", member)
+    for _ in range(3):
+        await lab.execute("a", "SELECT sum(length(filler)) FROM used")
+    return primary, standby
+
+
+async def test_a_standby_gets_what_is_hot_on_the_primary(lab: Lab) -> None:
+    primary, standby = await both(lab)
+    assert await primary.buffer_cache.list_hot_blocks(1 << 20) == ""
+    await lab.execute("a", "CREATE EXTENSION pg_prewarm")
+    hot = await primary.buffer_cache.list_hot_blocks(1 << 20)
+    await lab.execute("a", "DROP EXTENSION pg_prewarm")
+    await lab.until_equal(primary, standby)
+    with pytest.raises(ExtensionMissingError, match="CREATE EXTENSION pg_prewarm"):
+        await standby.buffer_cache.prewarm((await standby.buffer_cache.plan_prewarm(hot)).batches[0])
+    await lab.execute("a", "CREATE EXTENSION pg_prewarm")
+    await lab.until_equal(primary, standby)
+    lacking = await standby.buffer_cache.plan_prewarm(hot)
+    assert lacking.hot_blocks >= lacking.blocks >= 500
+    assert max(portion.blocks for portion in lacking.batches) < BATCH_BLOCKS + 64
+    assert sum([await standby.buffer_cache.prewarm(portion) for portion in lacking.batches]) == lacking.blocks
+    assert (await standby.buffer_cache.plan_prewarm(hot)).blocks == 0
+    await standby.buffer_cache.close_sessions()
+    cached = CACHED.format("used").replace("FROM pg_buffercache", 'FROM "100%".pg_buffercache')
+    assert await lab.execute("b", cached) == await lab.execute("a", cached) == [(500,)]
+
+
+async def test_a_list_is_bounded_and_outlives_what_it_names(lab: Lab) -> None:
+    primary, standby = await both(lab)
+    await lab.execute("a", "CREATE EXTENSION pg_prewarm")
+    few, hot = await primary.buffer_cache.list_hot_blocks(200), await primary.buffer_cache.list_hot_blocks(1 << 20)
+    assert 100 < len(few) <= 200 < len(hot)
+    assert hot.startswith(few + "\n")
+    await lab.execute("a", "DROP INDEX used_id")
+    await lab.execute("a", "DELETE FROM used WHERE id > 100")
+    await lab.execute("a", "VACUUM used")
+    await lab.until_equal(primary, standby)
+    lacking = await standby.buffer_cache.plan_prewarm(hot)
+    there = sum([await standby.buffer_cache.prewarm(portion) for portion in lacking.batches])
+    assert there < lacking.blocks
+    assert (await standby.buffer_cache.plan_prewarm("")).hot_blocks == 0

@@ -1,0 +1,134 @@
+"""What clients have under way as the server shows it, and how one of them is stopped."""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+
+import psycopg
+import pytest
+
+from holdfast.config.traffic_classes import TrafficClass
+from holdfast.postgres.server import Server
+from holdfast.system.disk import DiskTimeoutError
+from holdfast.tuning.workload.rules import find_violations
+from holdfast.tuning.workload.types import ActiveSession
+from tests.support.postgres.lab import DEADLINE_S, Lab
+
+pytestmark = pytest.mark.live
+
+
+async def seen(server: Server, pid: int, *, blocked: bool = False) -> ActiveSession:
+    """The session, once the server shows it, and that it waits for a lock if it is to."""
+    async with asyncio.timeout(DEADLINE_S):
+        while True:
+            for session in await server.list_client_sessions():
+                if session.id[0] == pid and bool(session.blocked_by) is blocked:
+                    return session
+            await asyncio.sleep(0.01)  # the server's view is read, not watched
+
+
+async def test_a_statement_that_only_reads_is_cancelled_and_its_session_goes_on(lab: Lab) -> None:
+    primary = await lab.primary("a")
+    client = await lab.connect("a")
+    reading = asyncio.create_task(client.execute("SELECT pg_sleep(600)"))
+    session = await seen(primary, client.info.backend_pid)
+    assert (session.is_active, session.has_written, session.query) == (True, False, "SELECT pg_sleep(600)")
+    pid, began, _ = session.id
+    assert not await primary.stop_statement((pid, began, "2000-01-01 00:00:00+00"), terminate=True)
+    assert await primary.stop_statement(session.id, terminate=False)
+    with pytest.raises(psycopg.errors.QueryCanceled):
+        await reading
+    await client.execute("SELECT 1")
+    assert not await primary.stop_statement(session.id, terminate=True)
+
+
+async def test_who_has_written_cannot_be_cancelled_but_ended_with_all_who_wait_for_it_free(lab: Lab) -> None:
+    primary = await lab.primary("a")
+    await lab.execute("a", "CREATE TABLE rows_of_all AS SELECT 1 AS id")
+    holder, other = await lab.connect("a"), await lab.connect("a")
+    await holder.execute("BEGIN")
+    await holder.execute("UPDATE rows_of_all SET id = 2")
+    waiting = asyncio.create_task(other.execute("UPDATE rows_of_all SET id = 3"))
+    blocked = await seen(primary, other.info.backend_pid, blocked=True)
+    assert blocked.blocked_by == (holder.info.backend_pid,)
+    session = await seen(primary, holder.info.backend_pid)
+    assert (session.is_active, session.has_written) == (False, True)
+    assert not await primary.stop_statement(session.id, terminate=False)
+    assert await primary.stop_statement(session.id, terminate=True)
+    await waiting
+    with pytest.raises(psycopg.OperationalError):
+        await holder.execute("COMMIT")
+    assert await lab.execute("a", "SELECT id FROM rows_of_all") == [(3,)]
+
+
+async def test_on_a_standby_a_read_is_cancelled_and_nobody_stopped_because_replay_waits(lab: Lab) -> None:
+    classes = {"normal": TrafficClass(max_blocking_ms=100)}
+    await lab.primary("a")
+    await lab.execute("a", "CREATE TABLE rows_of_all AS SELECT 1 AS id")
+    standby, _ = await lab.standby("b")
+    await lab.until_rows("b", "SELECT FROM pg_class WHERE relname = 'rows_of_all'")
+    reader, other, locking = await lab.connect("b"), await lab.connect("b"), await lab.connect("a")
+    await reader.execute("BEGIN")
+    await reader.execute("SELECT * FROM rows_of_all")
+    await locking.execute("BEGIN")
+    await locking.execute("LOCK TABLE rows_of_all")
+    await lab.execute("a", "CREATE TABLE another ()")  # its commit brings the lock to the standby
+    await lab.until_rows("b", "SELECT FROM pg_locks WHERE mode = 'AccessExclusiveLock' AND NOT granted")
+    waiting = asyncio.create_task(other.execute("SELECT * FROM rows_of_all"))
+    async with asyncio.timeout(DEADLINE_S):
+        while (blocked := await seen(standby, other.info.backend_pid, blocked=True)).blocked_ms <= 100:  # noqa: ASYNC110
+            await asyncio.sleep(0.01)  # the server's clock is read, not watched
+    assert not list(find_violations(await standby.list_client_sessions(), classes, {}, 3000))
+    assert await standby.stop_statement(blocked.id, terminate=False)
+    with pytest.raises(psycopg.errors.QueryCanceled):
+        await waiting
+
+
+async def test_what_a_statement_uses_is_measured_with_its_parallel_workers(lab: Lab) -> None:
+    primary = await lab.primary("a")
+    await lab.execute(
+        "a", "CREATE TABLE large AS SELECT i, repeat('x', 500) AS filler FROM generate_series(1, 50000) i"
+    )
+    sorting, idle = await lab.connect("a"), await lab.connect("a")
+    settings = {
+        "work_mem": "64kB", "min_parallel_table_scan_size": "0", "parallel_setup_cost": "0", "parallel_tuple_cost": "0",
+        "parallel_leader_participation": "off",
+    }  # fmt: skip
+    for name, value in settings.items():
+        await sorting.execute(f"SET {name} = '{value}'")
+    sleeping = asyncio.create_task(idle.execute("SELECT pg_sleep(600)"))
+    working = asyncio.create_task(
+        sorting.execute(
+            "SELECT count(*) FROM (SELECT l.i FROM large l, generate_series(1, 2000) ORDER BY l.filler, l.i OFFSET 0) s"
+        )
+    )
+    async with asyncio.timeout(DEADLINE_S):
+        while True:
+            found = {session.id[0]: session for session in await primary.list_client_sessions(with_usage=True)}
+            busy = found.get(sorting.info.backend_pid)
+            if busy is not None and busy.cpu_ms > 500 and busy.temp_bytes > 1 << 20:
+                break
+            assert not working.done()
+            await asyncio.sleep(0.05)  # what a process has used is read, not watched
+    assert (found[idle.info.backend_pid].cpu_ms, found[idle.info.backend_pid].temp_bytes) == (0, 0)
+    assert all(session.cpu_ms == session.temp_bytes == 0 for session in await primary.list_client_sessions())
+    for session in (found[idle.info.backend_pid], busy):
+        assert await primary.stop_statement(session.id, terminate=False)
+    for task in (sleeping, working):
+        with pytest.raises(psycopg.errors.QueryCanceled):
+            await task
+
+
+async def test_sessions_are_seen_although_the_disk_does_not_tell_of_their_files(lab: Lab) -> None:
+    primary, answers = await lab.primary("a"), threading.Event()
+    idle = await lab.connect("a")
+    await idle.execute("BEGIN")
+    try:
+        with pytest.raises(DiskTimeoutError):
+            await primary.disk.call("temporary files", answers.wait, 1)
+        assert idle.info.backend_pid in [
+            session.id[0] for session in await primary.list_client_sessions(with_usage=True)
+        ]
+    finally:
+        answers.set()

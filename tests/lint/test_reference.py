@@ -1,0 +1,37 @@
+"""Every setting and every command is documented: the pages are written from the code."""
+
+from __future__ import annotations
+
+import re
+import subprocess
+import sys
+from itertools import pairwise
+
+import pytest
+
+from tests.support.project_files import ROOT
+
+
+def test_pages_say_what_the_code_says() -> None:
+    done = subprocess.run(
+        [sys.executable, "tools/reference.py", "--check"], cwd=ROOT, capture_output=True, text=True, timeout=380
+    )
+    assert done.returncode == 0, f"run: python tools/reference.py\n{done.stdout}{done.stderr}"
+
+
+@pytest.mark.parametrize("page", ["rejoin.md", "guarantees.md"])
+def test_every_table_row_cites_existing_tests(page: str) -> None:
+    lines = (ROOT / "docs" / page).read_text().splitlines()
+    rows = [
+        line for line, following in pairwise([*lines, ""]) if line.startswith("| ") and "---" not in line + following
+    ]
+    assert rows
+    defined = {
+        name
+        for path in (ROOT / "tests").rglob("test_*.py")
+        for name in re.findall(r"^(?:async )?def (test_\w+)", path.read_text(), re.MULTILINE)
+    }
+    for row in rows:
+        cited = set(re.findall(r"`(test_\w+)`", row))
+        assert cited, row
+        assert cited <= defined, row

@@ -1,0 +1,3 @@
+from tests.support.sim.fixtures import quiet
+
+__all__ = ["quiet"]

@@ -1,0 +1,24 @@
+"""The simulated store."""
+
+from __future__ import annotations
+
+from holdfast.sim.dcs import run_sync
+from holdfast.sim.timeouts import SIMULATED_TIMEOUTS
+from holdfast.sim.wiring import ComponentFactory
+from holdfast.sim.world import World
+
+
+def test_a_write_that_is_decided_after_its_lease_has_ended_comes_to_nothing() -> None:
+    world = World(1, 2, SIMULATED_TIMEOUTS, ComponentFactory())
+    service = world.dcs
+    try:
+        lease = run_sync(service.inner.grant_lease(1))
+        run_sync(service.inner.revoke_lease(lease))
+        service.set_available(unresponsive=True)
+        for number in range(50):  # some of what waits is lost
+            key = service.keys.node(f"n{number}")
+            service.defer_write(lambda key=key: run_sync(service.inner.put(key, b"", lease)))  # type: ignore[misc]
+        service.set_available()
+        assert run_sync(service.inner.list(service.keys.nodes)).entries == ()
+    finally:
+        world.loop.shut_down()

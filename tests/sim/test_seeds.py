@@ -1,0 +1,24 @@
+"""3,000 seeds of the product as it is; `holdfast sim run --seeds N` runs as many as one likes."""
+
+from __future__ import annotations
+
+import json
+from pathlib import Path
+
+import pytest
+
+from tests.support.cli.runner import holdfast
+
+SEEDS, CHUNK = 3000, 100
+
+
+@pytest.mark.parametrize("first", range(0, SEEDS, CHUNK), ids=lambda first: f"seeds{first}")
+def test_no_property_is_violated(first: int, tmp_path: Path) -> None:
+    file = tmp_path / "tally.json"
+    done = holdfast("sim", "run", "--first", first, "--seeds", CHUNK, "--jobs", 1, "--json", file)
+    assert done.returncode == 0, done.stdout + done.stderr
+    tally = json.loads(file.read_text())
+    assert tally["seeds"] == CHUNK
+    assert tally["failovers"] > CHUNK // 5, "the faults hardly harm anybody: nothing is tried"
+    assert tally["acknowledged"] > CHUNK * 5
+    assert tally["recovered"] > CHUNK // 2

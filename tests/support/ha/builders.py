@@ -1,0 +1,122 @@
+"""Values for the tests of decisions, valid unless a test says otherwise."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+from holdfast.config.timeouts import Timeouts
+from holdfast.ha.observation import Observation, PeerState
+from holdfast.model.cluster_state import (
+    BARRIER_NAME,
+    NO_QUORUM,
+    ClusterState,
+    ElectionParticipant,
+    EpochPhase,
+    LeaderConfiguration,
+    Member,
+    Quorum,
+)
+from holdfast.model.lsn import Lsn, WalPosition
+from holdfast.model.node_report import HealthState, HealthStatus, NodeReport
+from holdfast.model.server_view import Replica, ServerStatus, ServerView
+
+N1, N2, N3 = (Member(f"n{i}", f"0000000{i}") for i in (1, 2, 3))
+TIMEOUTS = Timeouts()
+NOW_MS = 1_000_000
+BOTH = Quorum(frozenset({N2, N3}), 1)
+BARRIER = f"ANY 1 ({BARRIER_NAME})"
+
+
+def register(epoch: int = 1, phase: EpochPhase = EpochPhase.SERVING, candidate: Member | None = None) -> ClusterState:
+    """N1 led last, in epoch 1, with ANY 1 (N2, N3)."""
+    committed = LeaderConfiguration(N1, 1, BOTH)
+    return ClusterState("main", "id", "sys", epoch, phase, candidate, ("n1", "n2", "n3"), committed)
+
+
+def new_register() -> ClusterState:
+    """A cluster that N1 has just created."""
+    nobody = LeaderConfiguration(N1, 0, NO_QUORUM)
+    return ClusterState("main", "id", "sys", 1, EpochPhase.PROMOTING, N1, ("n1", "n2", "n3"), nobody)
+
+
+def at(timeline: int, lsn: int) -> WalPosition:
+    return WalPosition(timeline, Lsn(lsn))
+
+
+def primary(timeline: int, lsn: int, names: str = str(BOTH), replicas: tuple[Replica, ...] = ()) -> ServerView:
+    return ServerView(
+        ServerStatus.PRIMARY, position=at(timeline, lsn), synchronous_standby_names=names, replicas=replicas
+    )
+
+
+def standby(timeline: int, lsn: int, upstream: str | None = None) -> ServerView:
+    return ServerView(
+        ServerStatus.STANDBY,
+        position=at(timeline, lsn),
+        replay_lsn=Lsn(lsn),
+        upstream_host=upstream,
+        has_walreceiver=upstream is not None,
+        streaming=upstream is not None,
+        synchronous_standby_names=BARRIER,
+    )
+
+
+def streaming(member: Member, flush: int) -> Replica:
+    return Replica(member, "streaming", Lsn(flush), True)
+
+
+def recruit(member: Member, epoch: int, timeline: int, lsn: int) -> ElectionParticipant:
+    return ElectionParticipant(member, epoch, at(timeline, lsn), ())
+
+
+def report(member: Member, **changes: object) -> NodeReport:
+    plain = NodeReport(
+        node=member.node,
+        member=member,
+        cluster_id="id",
+        promised_epoch=1,
+        status=ServerStatus.STANDBY,
+        observed_state="attached",
+        goal_state="follow",
+        rule="follow.steady",
+        position=at(1, 100),
+        replay_lsn=Lsn(100),
+        history=(),
+        upstream=None,
+        streaming=True,
+        synchronous_standby_names=None,
+        replicas=(),
+        cluster_epoch=1,
+        dcs_connected=True,
+        health_status=None,
+        alarm=None,
+        version="0",
+    )
+    return replace(plain, **changes)  # type: ignore[arg-type]
+
+
+def peer(member: Member, answered_ms: int = NOW_MS, **changes: object) -> PeerState:
+    return PeerState(report(member, **changes), responded_ms=answered_ms, polled_ms=answered_ms)
+
+
+def verdict(kind: HealthState, about: Member = N1, epoch: int = 1) -> HealthStatus:
+    return HealthStatus(about, epoch, kind, "as the test says")
+
+
+def observation(member: Member | None = N2, **changes: object) -> Observation:
+    """A standby of N1 in a healthy cluster of three."""
+    plain = Observation(
+        now_ms=NOW_MS,
+        node=member.node if member is not None else "n2",
+        timeouts=TIMEOUTS,
+        member=member,
+        promised_epoch=1,
+        cluster_id="id",
+        persisted_version=(99, 0),
+        server=standby(1, 100, "n1:1"),
+        leader_address="n1:1",
+        cluster_state=register(),
+        phase_since_ms=NOW_MS - 60_000,
+        progress_ms=NOW_MS - 60_000,
+    )
+    return replace(plain, **changes)  # type: ignore[arg-type]

@@ -1,0 +1,198 @@
+"""A cluster for the proxy's tests: servers, a store that the test writes, and a running proxy."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from dataclasses import replace
+from pathlib import Path
+from typing import Any, Protocol
+
+import psycopg
+
+from holdfast.config.settings import DcsSettings, ListenerSettings, ProxySettings
+from holdfast.config.timeouts import Timeouts
+from holdfast.dcs.memory import MemoryDcs
+from holdfast.model.cluster_state import (
+    NO_QUORUM,
+    ClusterState,
+    EpochPhase,
+    LeaderConfiguration,
+    Member,
+    NodeRecord,
+    NodeState,
+)
+from holdfast.model.dcs_keys import DcsKeys
+from holdfast.model.event import Event
+from holdfast.proxy.endpoint.endpoint import EndpointKind
+from holdfast.proxy.pool.users import UserRegistry
+from holdfast.proxy.run import Proxy
+from tests.support.ports import free_port
+from tests.support.proxy.servers import PASSWORD, USER, Server
+
+KEYS = DcsKeys("main")
+
+
+def member(name: str) -> Member:
+    return Member(name, "00000001")
+
+
+class Address(Protocol):
+    """A server, as far as the store knows it."""
+
+    name: str
+    port: int
+
+
+class Cluster:
+    """What a test plays with. ``serve``, ``open_epoch`` and ``record`` are what agents would write."""
+
+    def __init__(self, tmp_path: Path) -> None:
+        self.tmp_path = tmp_path
+        self.store = MemoryDcs("main")
+        self.proxy: Proxy | None = None
+        self.register: ClusterState | None = None
+        self.write_port = free_port()
+        self.read_port = free_port()
+
+    def settings(
+        self,
+        *,
+        hold_timeout_ms: int = 20_000,
+        server_connect_timeout_ms: int = 5000,
+        proxy_lease_s: int = Timeouts().proxy_lease_s,
+        **listener: Any,
+    ) -> ProxySettings:
+        users_file = self.tmp_path / "users"
+        if not users_file.exists():
+            users_file.write_text(f'{USER} "{PASSWORD}"\ntrusted anything\n')
+            users_file.chmod(0o600)
+        (token_file := self.tmp_path / "agent-token").write_text("reader")
+        values: dict[str, Any] = {
+            "agent_token_file": token_file,
+            "write_port": self.write_port,
+            "read_port": self.read_port,
+            "users_file": users_file,
+            **listener,
+        }
+        return ProxySettings(
+            proxy=ListenerSettings(**values),
+            dcs=DcsSettings(endpoints=("http://127.0.0.1:1",)),
+            timeouts=Timeouts(
+                hold_timeout_ms=hold_timeout_ms,
+                server_connect_timeout_ms=server_connect_timeout_ms,
+                proxy_lease_s=proxy_lease_s,
+            ),
+        )
+
+    async def start(self, *, users: str | None = None, **settings_of: Any) -> Proxy:
+        settings = self.settings(**settings_of)
+        known = UserRegistry.parse(users) if users is not None else UserRegistry.load(settings.proxy.users_file)
+        self.proxy = Proxy(settings, self.store, known)
+        await self.proxy.start()
+        return self.proxy
+
+    async def close(self) -> None:
+        if self.proxy is not None:
+            await self.proxy.stop()
+        await self.store.close()
+
+    async def told(self, kind: str, wanted: Callable[[list[Event]], object] = bool) -> list[Event]:
+        """What the journal has of this kind, or of kinds that begin so, once it has what is wanted."""
+        async with asyncio.timeout(30):
+            while True:
+                found = [e for e in await self.store.read_events() if e.kind.startswith(kind)]
+                if wanted(found):
+                    return found
+                await asyncio.sleep(0.05)  # the journal is read, not watched
+
+    async def record(self, server: Address, state: NodeState, epoch: int) -> None:
+        record = NodeRecord(member(server.name), state, epoch, "127.0.0.1", server.port, "http://127.0.0.1:1")
+        await self.store.put(KEYS.node(server.name), record.to_json())
+
+    async def write(self, register: ClusterState) -> None:
+        self.register = register
+        await self.store.put(KEYS.cluster_state, register.to_json())
+
+    async def serve(self, server: Address, epoch: int) -> None:
+        """``server`` serves in ``epoch``."""
+        await self.record(server, NodeState.PRIMARY, epoch)
+        leader = LeaderConfiguration(member(server.name), epoch, NO_QUORUM)
+        if self.register is None:
+            await self.write(ClusterState("main", "c" * 32, "1", epoch, EpochPhase.SERVING, None, ("n1", "n2"), leader))
+        else:
+            register = replace(self.register, epoch=epoch, phase=EpochPhase.ELECTING, candidate=None)
+            await self.write(register.with_leader(member(server.name), NO_QUORUM))
+
+    async def open_epoch(self) -> None:
+        assert self.register is not None
+        await self.write(self.register.open_epoch())
+
+    def dsn(self, *, read: bool = False, **more: str) -> str:
+        values = {
+            "host": "127.0.0.1",
+            "port": str(self.read_port if read else self.write_port),
+            "user": USER,
+            "password": PASSWORD,
+            "dbname": "app",
+            "connect_timeout": "30",
+            **more,
+        }
+        return psycopg.conninfo.make_conninfo(**values)
+
+    async def connect(self, *, read: bool = False, **more: str) -> psycopg.AsyncConnection[tuple[Any, ...]]:
+        """A connection in autocommit."""
+        return await psycopg.AsyncConnection.connect(self.dsn(read=read, **more), autocommit=True)
+
+
+async def fetch(connection: psycopg.AsyncConnection[tuple[Any, ...]], sql: str, *values: object) -> Any:
+    """The first column of the first row."""
+    cursor = await connection.execute(sql.encode(), values or None)
+    row = await cursor.fetchone()
+    return row[0] if row is not None else None
+
+
+async def until(condition: Callable[[], bool | Awaitable[bool]]) -> None:
+    """Wait for something that has no event; the test's own time limit ends a vain wait."""
+    while True:
+        result = condition()
+        if result if isinstance(result, bool) else await result:
+            return
+        await asyncio.sleep(0.01)
+
+
+class Pair:
+    """A primary, its standby, a proxy, and the failover from one to the other."""
+
+    def __init__(self, cluster: Cluster, n1: Server, n2: Server, proxy: Proxy) -> None:
+        self.cluster = cluster
+        self.n1 = n1
+        self.n2 = n2
+        self.proxy = proxy
+
+    def held(self) -> int:
+        return self.proxy.endpoints[EndpointKind.WRITE].held_count
+
+    async def wait_until_held(self, count: int) -> None:
+        await until(lambda: self.held() == count)
+
+    async def lose_primary(self) -> None:
+        """The primary dies, and an epoch is opened."""
+        await asyncio.to_thread(self.n1.kill)
+        await self.cluster.open_epoch()
+        await until(lambda: self.proxy.routing.epoch == 2)
+
+    async def promote(self) -> None:
+        """The standby becomes the primary of epoch 2 (and of timeline 2)."""
+        await asyncio.to_thread(self.n2.promote)
+        await self.cluster.serve(self.n2, 2)
+        await until(lambda: self.proxy.routing.get_primary() is not None)
+
+    async def fail_over(self) -> None:
+        await self.lose_primary()
+        await self.promote()
+
+
+async def wait_until_active(server: Server, query: str) -> None:
+    sql = f"select exists (select from pg_stat_activity where state = 'active' and query = '{query}')"
+    await asyncio.to_thread(server.wait_for, sql)

@@ -1,0 +1,208 @@
+"""A server that makes up its answers from what it is sent, behind a sink in place of a socket."""
+
+from __future__ import annotations
+
+import asyncio
+import socket
+from typing import Any
+
+from holdfast.pgwire import messages as m
+from holdfast.pgwire.frames import FrameDecoder
+from holdfast.pgwire.parameters import ServerParameters
+from holdfast.proxy.pool.server_connection import ServerConnection
+from holdfast.proxy.routing.router import ServerTarget
+
+HOLE = m.ErrorReport("WARNING", "01000", "canceling wait", routine="SyncRepWaitForLSN").encode(m.NOTICE)
+BIG_BYTES = 300_000
+
+
+class Sink(asyncio.Transport):
+    """Writes down what it is told."""
+
+    def __init__(self, sock: socket.socket) -> None:
+        super().__init__({"socket": sock})
+        self.written = bytearray()
+        self.told: list[str] = []
+        self._is_closing = False
+
+    def write(self, data: bytes | bytearray | memoryview[Any]) -> None:
+        if not self._is_closing:
+            self.written += data
+
+    def is_closing(self) -> bool:
+        return self._is_closing
+
+    def close(self) -> None:
+        self._is_closing = True
+        self.told.append("close")
+
+    def abort(self) -> None:
+        self._is_closing = True
+        self.told.append("abort")
+
+    def pause_reading(self) -> None:
+        self.told.append("pause")
+
+    def resume_reading(self) -> None:
+        self.told.append("resume")
+
+    def set_write_buffer_limits(self, high: int | None = None, low: int | None = None) -> None:
+        """There is no buffer."""
+
+
+def _complete(tag: bytes) -> bytes:
+    return m.message(m.COMMAND_COMPLETE, tag + b"\0")
+
+
+_ROW = m.message(m.DATA_ROW, b"\0\1\0\0\0\1x")
+_ROW_LIKE_AN_END = m.message(m.DATA_ROW, b"\0\1\0\0\0\6" + m.ready_for_query(m.IDLE))
+_GUARDED = m.message(m.DATA_ROW, b"\0\1\0\0\0\x040/10")
+_DESCRIPTION = m.message(m.ROW_DESCRIPTION, b"\0\0")
+_ERROR = m.error("22012", "division by zero").encode()
+
+
+class Backend:
+    """A server's side of one connection: no PostgreSQL, but as consistent as the proxy can tell."""
+
+    def __init__(self, target: ServerTarget, sink: Sink, parameters: dict[str, str]) -> None:
+        self.sink = sink
+        self.connection = ServerConnection(target)
+        self.connection.connection_made(sink)
+        self.connection.parameters = ServerParameters(parameters)
+        self.pending = bytearray()
+        self._heard = 0
+        self._cutter = FrameDecoder()
+        self._status = m.IDLE
+        self._texts: dict[bytes, bytes] = {}
+        self._portals: dict[bytes, bytes] = {}
+        self._is_skipping = False
+        self._is_copying = False
+
+    def listen(self) -> None:
+        """Answer what has come since the last time."""
+        new, self._heard = bytes(self.sink.written[self._heard :]), len(self.sink.written)
+        buffer, frames = self._cutter.feed(new)
+        for kind, start, end in frames:
+            self._message(kind, buffer[start + 5 : end])
+
+    def _message(self, kind: int, body: bytes) -> None:
+        if self._is_copying:
+            if kind in (m.COPY_DONE, m.COPY_FAIL):
+                self._is_copying = False
+                self._say(_complete(b"COPY 1") + self._ready())
+            elif kind == m.TERMINATE:  # to COPY it is a wrong message (copyfromparse.c, CopyGetData)
+                self._is_copying = False
+                self._say(_ERROR + self._ready())
+            return
+        if kind == m.QUERY:
+            self._texts.pop(b"", None)
+            self._query(body[:-1])
+        elif kind == m.SYNC:
+            self._is_skipping = False
+            self._say(self._ready())
+        elif kind == m.FUNCTION_CALL:
+            self._say(m.message(m.FUNCTION_RESULT, b"\xff\xff\xff\xff") + self._ready())
+        elif not self._is_skipping:
+            self._extended(kind, body)
+
+    def _query(self, sql: bytes) -> None:
+        for statement in [part.strip() for part in sql.split(b";") if part.strip()] or [b""]:
+            if not statement:
+                self._say(m.message(m.EMPTY_QUERY))
+                continue
+            answer = self._run(statement)
+            self._say(answer)
+            if self._is_copying:
+                return
+            if answer.endswith(_ERROR):
+                break
+        self._say(self._ready())
+
+    def _extended(self, kind: int, body: bytes) -> None:
+        first = body.find(b"\0")
+        if kind == m.PARSE and first and body[:first] in self._texts:
+            self._fail()
+        elif kind == m.PARSE:
+            self._texts[body[:first]] = body[first + 1 : body.find(b"\0", first + 1)]
+            self._say(m.message(m.PARSE_COMPLETE))
+        elif kind == m.BIND:
+            name = body[first + 1 : body.find(b"\0", first + 1)]
+            if name not in self._texts:
+                self._fail()
+                return
+            self._portals[body[:first]] = self._texts[name]
+            self._say(m.message(m.BIND_COMPLETE))
+        elif kind == m.DESCRIBE:
+            parameters = m.message(m.PARAMETER_DESCRIPTION, b"\0\0") if body[:1] == b"S" else b""
+            described = self._texts.get(body[1:-1], b"") if parameters else body
+            self._say(
+                parameters
+                + (_DESCRIPTION if described.startswith(b"select") or len(described) % 2 else m.message(m.NO_DATA))
+            )
+        elif kind == m.CLOSE:
+            if body[:1] == b"S":
+                self._texts.pop(body[1:-1], None)
+            self._say(m.message(m.CLOSE_COMPLETE))
+        elif kind == m.EXECUTE:
+            self._execute(self._portals.get(body[:first]), body[first + 1 :])
+
+    def _execute(self, sql: bytes | None, most: bytes) -> None:
+        if sql is None:
+            self._fail()
+        elif not sql.strip():
+            self._say(m.message(m.EMPTY_QUERY))
+        elif most != bytes(4) and sql.startswith(b"select"):
+            self._say(_ROW + m.message(m.PORTAL_SUSPENDED))
+        else:
+            answer = self._run(sql).removeprefix(_DESCRIPTION)
+            self._say(answer)
+            self._is_skipping = answer.endswith(_ERROR)
+
+    def _fail(self) -> None:
+        self._say(_ERROR)
+        self._is_skipping = True
+        self._status = m.IN_FAILED_TRANSACTION if self._status != m.IDLE else m.IDLE
+
+    def _run(self, sql: bytes) -> bytes:
+        words = sql.lower().split()
+        word = words[0]
+        if word in (b"commit", b"rollback") and b"to" not in words:
+            failed, self._status = self._status == m.IN_FAILED_TRANSACTION, m.IDLE
+            return _complete(b"ROLLBACK" if failed else word.upper())
+        if self._status == m.IN_FAILED_TRANSACTION or b"1/0" in sql:
+            self._status = m.IN_FAILED_TRANSACTION if self._status != m.IDLE else m.IDLE
+            return (_ROW if b"late" in words else b"") + _ERROR
+        if word == b"begin":
+            self._status = m.IN_TRANSACTION
+            return _complete(b"BEGIN")
+        if b"pg_logical_emit_message" in sql:
+            return _GUARDED + _complete(b"SELECT 1")
+        if word == b"select":
+            rows = next((int(w) for w in words if w.isdigit()), 1)
+            big = m.message(m.DATA_ROW, bytes(BIG_BYTES)) if b"big" in words else b""
+            return _DESCRIPTION + _ROW * rows + _ROW_LIKE_AN_END + big + _complete(b"SELECT %d" % rows)
+        if word == b"insert":
+            return (HOLE if b"hole" in words else b"") + _complete(b"INSERT 0 1")
+        if word == b"notice":
+            return m.ErrorReport("NOTICE", "00000", "hello").encode(m.NOTICE) + _complete(b"CALL")
+        if word == b"set":
+            return m.parameter_status("x", "changed") + _complete(b"SET")
+        if word == b"copy":
+            self._is_copying = True
+            return m.message(m.COPY_IN, b"\0\0\0")
+        if word == b"dump":
+            return (
+                m.message(m.COPY_OUT, b"\0\0\0")
+                + m.message(m.COPY_DATA, b"x")
+                + m.message(m.COPY_DONE)
+                + _complete(b"COPY 1")
+            )
+        if word == b"die":
+            return m.fatal("57P01", "terminating").encode()
+        return _complete(b" ".join(words[:2]).upper() if word in (b"create", b"drop", b"discard") else word.upper())
+
+    def _ready(self) -> bytes:
+        return m.ready_for_query(self._status)
+
+    def _say(self, data: bytes) -> None:
+        self.pending += data

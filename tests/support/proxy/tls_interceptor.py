@@ -1,0 +1,65 @@
+"""Somebody who stands between a client and a server, decrypts what they say, and passes it on encrypted."""
+
+from __future__ import annotations
+
+import asyncio
+import ssl
+from contextlib import suppress
+
+import trustme
+
+from holdfast.pgwire.startup import TLS_REQUEST
+from tests.support.ports import free_port
+
+HOST = "127.0.0.1"
+
+
+class Between:
+    """Listens on ``port``, with a certificate of this authority, and passes everything on to ``target_port``."""
+
+    def __init__(self, authority: trustme.CA, target_port: int) -> None:
+        self.name = "n1"
+        self.port = free_port()
+        self._target_port = target_port
+        self._shown = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+        authority.issue_cert(HOST).configure_cert(self._shown)
+        self._seen = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+        authority.configure_trust(self._seen)
+        self._server: asyncio.Server | None = None
+        self._serving: set[asyncio.Task[None]] = set()
+
+    async def __aenter__(self) -> Between:
+        self._server = await asyncio.start_server(self._accept, HOST, self.port)
+        return self
+
+    async def __aexit__(self, *_: object) -> None:
+        assert self._server is not None
+        self._server.close()
+        for task in self._serving:
+            task.cancel()
+        await asyncio.gather(*self._serving, return_exceptions=True)
+
+    async def _accept(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        task = asyncio.current_task()
+        assert task is not None
+        self._serving.add(task)
+        their_reader, their_writer = await asyncio.open_connection(HOST, self._target_port)
+        try:
+            with suppress(OSError, asyncio.IncompleteReadError):
+                assert await reader.readexactly(len(TLS_REQUEST)) == TLS_REQUEST
+                writer.write(b"S")
+                await writer.start_tls(self._shown)
+                their_writer.write(TLS_REQUEST)
+                assert await their_reader.readexactly(1) == b"S"
+                await their_writer.start_tls(self._seen, server_hostname=HOST)
+                await asyncio.gather(_pass_on(reader, their_writer), _pass_on(their_reader, writer))
+        finally:
+            writer.close()
+            their_writer.close()
+
+
+async def _pass_on(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+    while data := await reader.read(65536):
+        writer.write(data)
+        await writer.drain()
+    writer.close()

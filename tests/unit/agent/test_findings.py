@@ -1,0 +1,37 @@
+"""Recording and clearing of health findings."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+from holdfast.agent.findings import HealthFindings
+from holdfast.dcs.event_log import EventLog
+from holdfast.dcs.memory import MemoryDcs
+from holdfast.model.findings import HealthFinding, Severity
+from tests.support.ha.builders import TIMEOUTS
+
+FULL = HealthFinding("disk_full", Severity.ALARM, "the disk is full", "1 byte is free.", "Free space.")
+
+
+async def test_finding_with_changing_detail_is_recorded_once_and_cleared_once() -> None:
+    journal = EventLog(MemoryDcs("main"), "n1", TIMEOUTS)
+    findings = HealthFindings(journal, lambda: 7)
+    findings.replace("disk", [FULL])
+    findings.replace("disk", [replace(FULL, detail="2 bytes are free.")])
+    assert [finding.detail for finding in findings.current] == ["2 bytes are free."]
+    findings.replace("disk", [])
+    findings.replace("disk", [])
+    assert not findings.current
+    assert [(e.kind, e.epoch, e.detail["message"]) for e in journal.recent] == [
+        ("health.raised", 7, "the disk is full. DETAIL: 1 byte is free. HINT: Free space."),
+        ("health.cleared", 7, "the disk is full"),
+    ]
+
+
+async def test_check_replaces_only_its_own_findings() -> None:
+    findings = HealthFindings(EventLog(MemoryDcs("main"), "n1", TIMEOUTS), lambda: 1)
+    same_code = replace(FULL, message="the WAL disk is full")
+    findings.replace("disk", [FULL, same_code])
+    findings.replace("other", [replace(FULL, code="other")])
+    findings.replace("other", [])
+    assert findings.current == (FULL, same_code)

@@ -1,0 +1,115 @@
+"""Access rules and availability of the agent's HTTP API, tested on a witness, which serves the same routes."""
+
+from __future__ import annotations
+
+import asyncio
+import sys
+from pathlib import Path
+
+import aiohttp
+import pytest
+
+from holdfast.agent.http_api import AgentApi
+from holdfast.agent.probes import AgentClient, SqlProbe
+from holdfast.agent.run import _run_until_stopped
+from holdfast.agent.witness import Witness
+from holdfast.config.settings import WitnessSettings
+from holdfast.dcs.event_log import EventLog
+from holdfast.dcs.memory import MemoryDcs
+from tests.support.flood import exchange, flood, read_until_closed
+from tests.support.ports import free_port
+from tests.support.project_files import ROOT
+from tests.support.proxy.cluster import until
+
+PUBLIC = {"/primary", "/replica", "/health", "/fresh", "/node", "/policy", "/metrics"}
+
+WITNESS_WITH_FEW_FILES = """
+import asyncio, resource, sys
+from holdfast.config.settings import WitnessSettings
+from holdfast.agent.run import run_witness
+from holdfast.dcs.memory import MemoryStore
+resource.setrlimit(resource.RLIMIT_NOFILE, (1024, 1024))
+asyncio.run(run_witness(WitnessSettings.model_validate_json(sys.argv[1]), MemoryStore("main")))
+"""
+
+
+@pytest.fixture
+def settings(tmp_path: Path) -> WitnessSettings:
+    (secret := tmp_path / "secret").write_text("operator")
+    return WitnessSettings.model_validate(
+        {
+            "cluster": {"name": "main", "nodes": ["n1", "n2"], "witnesses": ["w"]},
+            "witness": {"name": "w", "replication_password_file": secret},
+            "api": {"port": free_port(), "token_file": secret},
+            "dcs": {"endpoints": ["http://127.0.0.1:1"]},
+        }
+    )
+
+
+def compose(settings: WitnessSettings) -> tuple[Witness, AgentApi]:
+    store, timeouts = MemoryDcs("main"), settings.timeouts
+    reach = AgentClient(timeouts, "operator"), SqlProbe(settings.api.token_file)
+    witness = Witness(settings, store, *reach, EventLog(store, "w", timeouts))
+    return witness, AgentApi(settings.api, "operator", witness, read_token="reader", events={})
+
+
+async def test_every_route_requires_a_token_unless_listed_as_public(settings: WitnessSettings) -> None:
+    _, api = compose(settings)
+    assert set(api.server.pages) == PUBLIC
+    await api.start()
+    try:
+        async with aiohttp.ClientSession(f"http://127.0.0.1:{settings.api.port}") as client:
+            for token in ("", "wrong", "reader", "operator", ""):  # the last round reuses an authenticated connection
+                headers = {"Authorization": f"Bearer {token}"} if token else {}
+                for route in api.server.routes:
+                    only_reads = route.method == "GET" or route.path == "/outcomes"
+                    async with client.request(route.method, route.path, headers=headers) as response:
+                        is_allowed = token == "operator" or (token == "reader" and only_reads)
+                        assert (response.status != 401) == is_allowed, (route.path, token)
+                for path in PUBLIC:
+                    async with client.get(path, headers=headers) as response:
+                        assert response.status in (200, 503), path
+    finally:
+        await api.stop()
+
+
+async def test_failing_optional_service_does_not_end_the_ha_loop(settings: WitnessSettings) -> None:
+    witness, api = compose(settings)
+
+    async def service() -> None:
+        if not witness.services.findings:
+            raise ZeroDivisionError
+        witness.stop()
+
+    await _run_until_stopped(witness, api, service)
+    assert [finding.code for finding in witness.services.findings] == ["service_failed"]
+
+
+async def test_failing_etcd_watch_ends_the_ha_loop(settings: WitnessSettings, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(MemoryDcs, "watch", lambda *_: 1 / 0)
+    with pytest.raises(ExceptionGroup) as caught:
+        await _run_until_stopped(*compose(settings))
+    assert caught.group_contains(ZeroDivisionError)
+
+
+async def test_api_answers_with_more_idle_sockets_than_file_descriptors(settings: WitnessSettings) -> None:
+    async def answers() -> bool:
+        assert process.returncode is None
+        try:
+            return (await exchange(settings.api.port, b"GET /node HTTP/1.0\r\n\r\n")).startswith(b"HTTP/1.1 200")
+        except ConnectionRefusedError:
+            return False
+
+    command = sys.executable, "-c", WITNESS_WITH_FEW_FILES, settings.model_dump_json()
+    process = await asyncio.create_subprocess_exec(*command, cwd=ROOT / "src")
+    descriptors = Path(f"/proc/{process.pid}/fd")
+    try:
+        await until(answers)
+        for payload in (b"G", b""):
+            async with flood(settings.api.port, [payload] * 1100) as sockets:
+                assert await read_until_closed(sockets[0]) == b""
+                assert await answers()
+                assert len(await asyncio.to_thread(lambda: list(descriptors.iterdir()))) < 200
+    finally:
+        process.kill()
+        await process.wait()

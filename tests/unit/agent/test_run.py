@@ -1,0 +1,72 @@
+"""How an agent is composed."""
+
+from __future__ import annotations
+
+import os
+import pwd
+from pathlib import Path
+
+import pytest
+from structlog.testing import capture_logs
+
+from holdfast.agent.run import run_node
+from holdfast.config.settings import (
+    ApiSettings,
+    ClusterSettings,
+    DcsSettings,
+    NodeIdentity,
+    NodeSettings,
+    PostgresSettings,
+)
+from holdfast.dcs.memory import MemoryDcs
+from holdfast.model.errors import ConfigurationError
+from holdfast.postgres import installation
+from tests.unit.postgres.test_installation import fake
+
+OWNER = "daemon"
+
+
+async def version_used(open_path: Path, **postgres: object) -> str:
+    """Of the agent's PostgreSQL; it ends for want of a token before it does anything."""
+    secret = open_path / "secret"
+    secret.write_text("secret")
+    settings = NodeSettings(
+        cluster=ClusterSettings(name="main"),
+        node=NodeIdentity(name="n1", state_dir=open_path / "state"),
+        postgres=PostgresSettings.model_validate(
+            {
+                "data_dir": open_path / "data",
+                "port": 5,
+                "socket_dir": open_path / "run",
+                "superuser_password_file": secret,
+                "replication_password_file": secret,
+                **postgres,
+            }
+        ),
+        api=ApiSettings(port=6, token_file=secret, read_token_file=open_path / "none"),
+        dcs=DcsSettings(endpoints=("http://127.0.0.1:1",)),
+    )
+    with capture_logs() as logs, pytest.raises(ConfigurationError, match="read_token_file"):
+        await run_node(settings, MemoryDcs("main"), bootstrap=False)
+    return next(str(entry["postgresql"]) for entry in logs if entry["event"] == "agent.started")
+
+
+@pytest.mark.skipif(os.geteuid() != 0, reason="only root runs PostgreSQL as somebody else")
+async def test_the_programs_need_only_be_open_to_the_user_that_runs_them(open_path: Path) -> None:
+    programs, owner = fake(open_path / "programs", "17.2"), pwd.getpwnam(OWNER)
+    os.chown(programs, owner.pw_uid, owner.pw_gid)
+    programs.chmod(0o700)
+    assert await version_used(open_path, bin_dir=programs, os_user=OWNER) == "17.2"
+
+
+async def test_a_data_directory_stays_with_the_version_that_made_it(
+    open_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.delenv(installation.ENVIRONMENT_VARIABLE, raising=False)
+    monkeypatch.setattr(installation, "SYSTEM_BIN_PATTERNS", (f"{open_path.relative_to('/')}/programs-*",))
+    fake(open_path / "programs-17", "17.2")
+    fake(open_path / "programs-18", "18.1")
+    assert await version_used(open_path) == "18.1"
+    (open_path / "data").mkdir()
+    (open_path / "data" / "PG_VERSION").write_text("17\n")
+    assert await version_used(open_path) == "17.2"

@@ -1,0 +1,72 @@
+"""A ramp is judged by what the new primary and the clients saw, and can fail in each of these ways."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+import pytest
+
+from holdfast.drill.overload.client_group import StatementResult
+from holdfast.drill.overload.compare import OverloadComparison
+from holdfast.drill.overload.ramp_check import build_ramp_steps, measure_recovery
+from holdfast.drill.overload.server_count import ServerLoadSample
+from holdfast.drill.overload.summary import to_result_fields
+from holdfast.drill.results.report import render_report
+from holdfast.drill.results.result import DrillResult, PeakServerLoad, RampResult, RampStepResult
+from holdfast.drill.results.summary import format_figures
+from holdfast.model.event import Event
+from tests.unit.drill.test_overload import answers, comparison, half
+from tests.unit.drill.test_report import a_result, some_samples
+
+TOLD = [("begun", -9000, 99), ("begun", 500, 8), ("step", 1500, 16), ("step", 2500, 8), ("ended", 5000, 0)]
+"""The primary is lost at 0; the first ramp is of an earlier failover."""
+
+
+def steps(active_by_ms: dict[int, int]) -> tuple[RampStepResult, ...]:
+    events = [Event(at_ms, "proxy", f"ramp.{kind}", 2, detail={"limit": limit}) for kind, at_ms, limit in TOLD]
+    return build_ramp_steps(
+        events, [ServerLoadSample(at_ms, "n2", active, 0, 30, 97) for at_ms, active in active_by_ms.items()], 0
+    )
+
+
+def climbed(**changes: object) -> OverloadComparison:
+    kept = steps({600: 8, 1600: 16, 2600: 15, 3600: 7, 5100: 40})
+    servers = PeakServerLoad(active=40, connections=50, max_connections=97)
+    good = RampResult(steps=kept, peak_tps=500, recovery_ms=7000, critical_refused=0, failovers=1, servers=servers)
+    return replace(comparison(half(answers(60))), ramp=good.model_copy(update=changes))
+
+
+def test_a_ramp_that_is_kept_passes_and_is_shown() -> None:
+    found = climbed()
+    assert found.find_problems() == []
+    result = DrillResult.model_validate({**a_result().model_dump(), **to_result_fields(found)})
+    assert dict(format_figures(result))["ramp: counted by the server"] == "8 of 8, 16 of 16, 7 of 8"
+    assert '<td class="n">8</td><td class="n">7</td>' in render_report(result, some_samples(), [], found)
+
+
+@pytest.mark.parametrize(
+    ("changes", "words"),
+    [
+        ({"steps": steps({600: 9})}, "ran 9 statements at once while the ramp let in 8"),
+        ({"steps": steps({400: 30})}, "ran 30 statements"),
+        ({"steps": steps({600: 8, 3600: 15})}, "ran 15 statements"),
+        ({"steps": steps({600: 7, 1600: 5})}, "proves nothing"),
+        ({"steps": build_ramp_steps([], [], 0)}, "without a ramp"),
+        ({"failovers": 2}, "2 times"),
+        ({"servers": PeakServerLoad(active=1, connections=97, max_connections=97)}, "97 of 97 connections"),
+        ({"back_ms": None}, "not back within 60 s"),
+        ({"critical_refused": 1}, "critical clients were refused"),
+    ],
+)
+def test_what_is_not_kept_fails_the_drill(changes: dict[str, object], words: str) -> None:
+    (problem,) = climbed(**changes).find_problems()
+    assert words in problem
+
+
+def test_throughput_is_back_when_it_has_been_for_a_while() -> None:
+    def done(from_s: int, to_s: int, error: str = "") -> list[StatementResult]:
+        return [StatementResult(at_ms, 1, error) for at_ms in range(1000 * from_s, 1000 * to_s, 10)]
+
+    assert measure_recovery([*done(-15, 0), *done(2, 4), *done(10, 60)], 0) == (100, 14_500)
+    assert measure_recovery([*done(-15, 0), *done(0, 60, "53400")], 0) == (100, None)
+    assert measure_recovery([], 0) == (0, None)

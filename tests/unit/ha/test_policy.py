@@ -1,0 +1,132 @@
+"""What people may decide about a cluster, and what speaks against it."""
+
+from __future__ import annotations
+
+import pytest
+
+from holdfast.config.policy import DEFAULT_POLICY, Durability, NodeTags, Policy
+from holdfast.ha.durability import compute_num_sync, may_acquire_lease, may_grant_lease, may_have_granted_lease
+from holdfast.ha.policy_validation import validate_policy
+from holdfast.model.cluster_state import EpochPhase, Quorum
+from holdfast.model.errors import ConfigurationError, StoredStateError
+from holdfast.model.lease import LeaseRecord
+from holdfast.model.lsn import Lsn
+from tests.support.ha.builders import N1, N3, observation, register
+
+VOTERS = ("n1", "n2", "n3")
+
+
+def test_answers_that_may_be_old_are_named_by_fingerprints() -> None:
+    assert DEFAULT_POLICY.with_changes(
+        {"max_staleness_s_by_query": {"a1b2c3d4e5f6": 300}}
+    ).max_staleness_s_by_query == {"a1b2c3d4e5f6": 300}
+    for wrong in ("select 1", "A1B2C3D4E5F6", "a1b2"):
+        with pytest.raises(ConfigurationError, match="is no fingerprint: `holdfast quarantine fingerprint"):
+            DEFAULT_POLICY.with_changes({"max_staleness_s_by_query": {wrong: 300}})
+
+
+def test_a_policy_survives_the_store() -> None:
+    policy = Policy(durability=Durability.DEGRADING, nodes={"n2": NodeTags(priority=3, zone="b")}, paused=True)
+    assert Policy.from_json(policy.to_json()) == policy
+    with pytest.raises(StoredStateError, match="cannot be read"):
+        Policy.from_json(b"{}x")
+    with pytest.raises(StoredStateError, match="upgrade every process"):
+        Policy.from_json(Policy(format=2).to_json())
+
+
+def test_changes_merge_into_what_there_is() -> None:
+    tagged = DEFAULT_POLICY.with_changes({"nodes": {"n2": {"priority": 3}}})
+    both = tagged.with_changes({"nodes": {"n2": {"zone": "b"}, "n3": {"promotable": False}}, "durability": "degrading"})
+    assert both.get_tags("n2") == NodeTags(priority=3, zone="b")
+    assert not both.is_promotable("n3")
+    assert both.durability is Durability.DEGRADING
+    assert both.with_changes({"nodes": {"n2": {"zone": None}}}).get_tags("n2") == NodeTags(priority=3)
+    assert both.with_changes({"durability": None}).durability is Durability.STRICT
+
+
+@pytest.mark.parametrize(
+    ("changes", "said"),
+    [
+        ({"durability": "sometimes"}, "policy durability: should be"),
+        ({"colour": "red"}, "policy colour is not known"),
+        ({"synchronous_node_count": 0}, "policy confirmations: should be at least 1, not 0"),
+        (
+            {"nodes": {"n2": {"zone": "Zone A"}}},
+            "policy nodes.n2.zone: should be at most 31 of a-z, 0-9 and -",
+        ),
+        ({"paused": "maybe"}, "policy paused: should be true or false, not 'maybe'"),
+        ({"max_concurrent_statements": True}, "policy max_concurrent_statements: should be a whole number, not True"),
+        (
+            {"classes": {"bi": {"max_statements_per_s": True}}},
+            "policy classes.bi.max_statements_per_s: should be a number",
+        ),
+        ({"capture_timeout_s": 1.5}, "policy capture_timeout_s: should be a whole number, not 1.5"),
+        ({"objective_availability_percent": 100}, "should be less than 100, not 100"),
+        ({"classes": {"Own": {"share": 3}}}, "policy classes.Own: should be 1 to 31 of a-z"),
+        ({"format": 3}, "policy format is not a setting"),
+        ({"nodes": {"n2": {"colour": None}}}, "policy nodes.n2.colour is not known"),
+        ({"nodes": {"N2": {}}}, "a node's name is 1 to 16"),
+    ],
+)
+def test_a_wrong_value_names_itself(changes: dict[str, object], said: str) -> None:
+    with pytest.raises(ConfigurationError, match=said):
+        DEFAULT_POLICY.with_changes(changes)
+
+
+def test_a_policy_must_suit_the_cluster() -> None:
+    assert validate_policy(DEFAULT_POLICY, VOTERS) == []
+    assert "there is no such node" in validate_policy(Policy(nodes={"n7": NodeTags()}), VOTERS)[0]
+    not_promotable = {name: NodeTags(promotable=False) for name in ("n2", "n3")}
+    assert "nobody could take over" in validate_policy(Policy(nodes=not_promotable), VOTERS)[0]
+    reporting = {"n3": NodeTags(promotable=False)}
+    assert "only n1 and n2 would lead or confirm" in validate_policy(Policy(nodes=reporting), VOTERS)[0]
+    assert validate_policy(Policy(nodes=reporting), (*VOTERS, "n4")) == []
+    assert validate_policy(Policy(nodes=reporting, durability=Durability.DEGRADING), VOTERS) == []
+    assert validate_policy(DEFAULT_POLICY, ("n1", "n2")) == []
+    assert (
+        "would stop all writes at the loss of one node: at most 1"
+        in validate_policy(Policy(synchronous_node_count=2), VOTERS)[0]
+    )
+    assert validate_policy(Policy(synchronous_node_count=2, durability=Durability.DEGRADING), VOTERS) == []
+    assert (
+        "only 2 standbys"
+        in validate_policy(Policy(synchronous_node_count=3, durability=Durability.DEGRADING), VOTERS)[0]
+    )
+
+
+def test_how_many_confirm() -> None:
+    assert [compute_num_sync(Policy(), size) for size in range(4)] == [None, 1, 1, 2]
+    assert [compute_num_sync(Policy(synchronous_node_count=2), size) for size in range(4)] == [None, None, 2, 2]
+    degrading = Policy(durability=Durability.DEGRADING, synchronous_node_count=2)
+    assert [compute_num_sync(degrading, size) for size in range(4)] == [0, 1, 2, 2]
+    assert compute_num_sync(Policy(durability=Durability.ASYNCHRONOUS), 3) == 0
+
+
+def test_a_lease_is_taken_over_from_the_past_only() -> None:
+    mine = LeaseRecord(N1, 3, Lsn(100))
+    assert may_acquire_lease(None, 3)
+    assert may_acquire_lease(mine, 3)
+    assert may_acquire_lease(mine, 4)
+    assert not may_acquire_lease(mine.revoke(4, 9), 3)
+    assert may_acquire_lease(mine.revoke(4, 9), 4)
+
+
+def test_a_word_is_given_to_the_leader_of_the_register_only() -> None:
+    assert may_grant_lease(observation(), N1, 1)
+    assert not may_grant_lease(observation(), N3, 1)
+    assert not may_grant_lease(observation(), N1, 2)
+    assert not may_grant_lease(observation(promised_epoch=2), N1, 1)
+
+
+def test_without_a_register_a_word_is_given_by_who_has_joined_no_later_epoch() -> None:
+    assert may_grant_lease(observation(cluster_state=None, promised_epoch=2), N3, 2)
+    assert not may_grant_lease(observation(cluster_state=None, promised_epoch=3), N3, 2)
+
+
+def test_only_who_has_renewed_the_lease_has_surely_given_no_word() -> None:
+    local = register(2, EpochPhase.ELECTING).with_quorum(Quorum(frozenset({N3}), 0))
+    renewed, never_seen = LeaseRecord(N1, 1, Lsn(100)), LeaseRecord(N1, 0, None).revoke(2, 0)
+    assert not may_have_granted_lease("n1", local, renewed)
+    assert may_have_granted_lease("n3", local, renewed)
+    for after_recovery in (None, never_seen, LeaseRecord(N3, 1, Lsn(100))):
+        assert may_have_granted_lease("n1", local, after_recovery)

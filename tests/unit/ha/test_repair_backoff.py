@@ -1,0 +1,93 @@
+"""Back-off of ineffective repairs, and the rules for servers that were changed outside Holdfast."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+from holdfast.ha import actions as a
+from holdfast.ha.election import find_available_members
+from holdfast.ha.observation import Observation
+from holdfast.ha.repair_backoff import ATTEMPTS_BEFORE_ALARM, ActionBackoff, ActionType
+from holdfast.ha.state_table import decide
+from holdfast.model.cluster_state import EpochPhase
+from holdfast.model.server_view import ServerStatus, ServerView
+from tests.support.ha.builders import N2, NOW_MS, TIMEOUTS, at, observation, register, standby
+
+STOPPED = observation(server=ServerView(ServerStatus.STOPPED))
+PROMOTED = observation(server=ServerView(ServerStatus.STOPPED, promoted_externally=True), stopped_end_of_wal=at(2, 100))
+
+
+def show(backoff: ActionBackoff, o: Observation, now_ms: int = NOW_MS) -> None:
+    backoff.observe(replace(o, now_ms=now_ms), decide(o))
+
+
+def repeat(backoff: ActionBackoff, kind: ActionType, times: int) -> list[int]:
+    """Complete an action as often as allowed, and return the pause before each attempt in milliseconds."""
+    now_ms, pauses_ms = NOW_MS, []
+    for _ in range(times):
+        began_ms = now_ms
+        while not backoff.admit(kind, now_ms):
+            now_ms += 50
+        backoff.record_success(kind)
+        pauses_ms.append(now_ms - began_ms)
+    return pauses_ms
+
+
+def test_repair_without_effect_backs_off_to_the_limit_and_names_the_server_error() -> None:
+    backoff = ActionBackoff(TIMEOUTS)
+    assert repeat(backoff, a.StartPostgres, 13) == [0, 0, 0, 0, 0, 250, 500, 1000, 2000, 4000, 8000, 10_000, 10_000]
+    assert "start PostgreSQL without effect: 12. Cause: bad record." in backoff.describe("bad record").detail
+
+
+def test_second_clone_waits_and_raises_the_alarm() -> None:
+    backoff = ActionBackoff(TIMEOUTS)
+    assert repeat(backoff, a.Clone, 3) == [0, TIMEOUTS.rejoin_timeout_ms, 2 * TIMEOUTS.rejoin_timeout_ms]
+    assert backoff.alarm == (a.Clone, 2)
+
+
+def test_other_actions_are_never_delayed_by_their_success() -> None:
+    backoff = ActionBackoff(TIMEOUTS)
+    assert (set(repeat(backoff, a.Promote, 20)), backoff.alarm) == ({0}, None)
+
+
+def test_repeated_failure_raises_an_alarm_until_the_action_succeeds() -> None:
+    backoff = ActionBackoff(TIMEOUTS)
+    for _ in range(ATTEMPTS_BEFORE_ALARM):
+        backoff.record_failure(a.Detach, NOW_MS, "disk full")
+    assert not backoff.is_reported(a.Detach, "disk full")
+    assert backoff.record_failure(a.Detach, NOW_MS, "disk full") == 4000
+    assert backoff.is_reported(a.Detach, "disk full")
+    assert not backoff.is_reported(a.Detach, "another error")
+    assert "Cause: disk full." in backoff.describe("an older error").detail
+    backoff.record_success(a.Detach)
+    assert backoff.alarm is None
+
+
+def test_new_phase_lifts_the_pause_and_only_a_steady_node_clears_the_alarm() -> None:
+    backoff = ActionBackoff(TIMEOUTS)
+    show(backoff, STOPPED)
+    repeat(backoff, a.StartPostgres, 8)
+    assert not backoff.admit(a.StartPostgres, NOW_MS)
+    show(backoff, replace(STOPPED, cluster_state=register(2, EpochPhase.PROMOTING, N2)))
+    assert backoff.admit(a.StartPostgres, NOW_MS)
+    streaming = observation(server=replace(observation().server, streaming=True))
+    for o, after_ms in ((streaming, 0), (STOPPED, 1), (streaming, 2), (streaming, TIMEOUTS.hang_timeout_ms)):
+        show(backoff, o, NOW_MS + after_ms)
+        assert backoff.alarm is not None
+    show(backoff, streaming, NOW_MS + TIMEOUTS.hang_timeout_ms + 2)
+    assert backoff.alarm is None
+
+
+def test_externally_promoted_standby_joins_no_election_unless_it_is_the_committed_leader() -> None:
+    election = register(2, EpochPhase.ELECTING)
+    o = replace(PROMOTED, cluster_state=election)
+    assert decide(o).actions == ()
+    assert find_available_members(replace(o, stopped_end_of_wal=at(1, 100)), election, NOW_MS) == frozenset()
+    rebuilt = replace(election, committed=replace(election.committed, leader=N2))
+    assert a.JoinElection(2) in decide(replace(o, cluster_state=rebuilt)).actions
+
+
+def test_server_that_needs_a_restart_is_stopped_unless_the_cluster_is_paused() -> None:
+    o = observation(server=replace(standby(1, 100), restart_reason="max_connections is too low"))
+    assert decide(o).actions == (a.StopPostgres(immediate=False),)
+    assert decide(replace(o, policy=o.policy.model_copy(update={"paused": True}))).actions == ()

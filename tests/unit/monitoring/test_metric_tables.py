@@ -1,0 +1,36 @@
+"""What is among the metrics."""
+
+from __future__ import annotations
+
+import re
+
+from holdfast.config.policy import DEFAULT_POLICY
+from holdfast.monitoring.agent_metrics import NODE_METRICS
+from holdfast.monitoring.exposition import render_metrics
+from holdfast.monitoring.policy_metrics import POLICY_METRICS
+from holdfast.monitoring.proxy_metrics import PROXY_METRICS
+from tests.support.metrics import parsed
+from tests.support.project_files import ROOT
+
+
+def test_every_setting_of_the_policy_that_has_a_value_is_there() -> None:
+    changes = {
+        "max_concurrent_statements": 7,
+        "classes": {"bi": {"users": ["a", "b"]}},
+        "nodes": {"n2": {"promotable": False}},
+    }
+    policy = DEFAULT_POLICY.with_changes(changes)
+    found = parsed(render_metrics(POLICY_METRICS, policy).decode())
+    assert {key[1] for key in found} >= {name for name, value in policy if value is not None} - {*changes, "format"}
+    assert found["policy_setting", "max_concurrent_statements"] == 7
+    assert found["policy_setting", "classes.bi.users"] == 2
+    assert found["policy_setting", "classes.critical.share"] == 60
+    assert found["policy_setting", "n2.promotable"] == 0
+    assert found["policy_choice", "quarantine", "alone"] == 1
+    assert ("policy_setting", "confirmations") not in found
+
+
+def test_alerts_name_metrics_that_exist() -> None:
+    named = set(re.findall(r"holdfast_\w+", (ROOT / "docs" / "alerts.yml").read_text()))
+    assert named
+    assert named <= {metric.name for metric in PROXY_METRICS} | {metric.name for metric in NODE_METRICS}

@@ -1,0 +1,59 @@
+"""The overall health of a cluster, given the reports of its voters."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import Any
+
+import pytest
+
+from holdfast.config.policy import DEFAULT_POLICY
+from holdfast.ha.failover_forecast import ClusterSnapshot
+from holdfast.ha.health_checks import HealthCondition
+from holdfast.model.cluster_state import LeaderConfiguration, Quorum
+from holdfast.model.findings import HealthFinding, Severity
+from holdfast.model.node_report import HealthState, ReplicaReport
+from holdfast.model.server_view import ServerStatus
+from holdfast.ops.status import is_healthy
+from tests.support.ha.builders import BOTH, N1, N2, N3, at, register, report, verdict
+
+REPLICAS = tuple(ReplicaReport(member, "streaming", None) for member in (N2, N3))
+WITNESS = replace(report(N1), member=None, status=ServerStatus.ABSENT, streaming=False)
+REPORTS = {
+    "n1": report(N1, status=ServerStatus.PRIMARY, streaming=False, replicas=REPLICAS, position=at(1, 10**10)),
+    "n2": report(N2),
+    "n3": report(N3),
+    "w1": replace(WITNESS, node="w1"),
+    "w2": replace(WITNESS, node="w2"),
+}
+HEALTHY = ClusterSnapshot(replace(register(), voters=tuple(REPORTS), witnesses=("w1", "w2")), REPORTS, DEFAULT_POLICY)
+FAULTS: dict[str, dict[str, Any] | None] = {
+    "unreachable": None,
+    "alarm": {"alarm": "the cluster state cannot be read"},
+    "disconnected": {"dcs_connected": False},
+    "finding": {"findings": (HealthCondition.HA_LOOP_STALLED.describe(),)},
+    "commits wait": {"verdict": verdict(HealthState.REPLICATION_STALLED)},
+}
+
+
+@pytest.mark.parametrize("name", ["n1", "n2", "w1"])
+@pytest.mark.parametrize("fault", FAULTS)
+def test_fault_on_any_voter_makes_cluster_unhealthy(name: str, fault: str) -> None:
+    changes = FAULTS[fault]
+    faulty = None if changes is None else replace(REPORTS[name], **changes)
+    assert not is_healthy(replace(HEALTHY, reports={**REPORTS, name: faulty}))
+
+
+def test_warning_and_overload_leave_cluster_healthy() -> None:
+    busy = report(
+        N2, findings=(HealthFinding("x", Severity.WARNING, "x"),), health_status=verdict(HealthState.OVERLOADED)
+    )
+    assert is_healthy(replace(HEALTHY, reports={**REPORTS, "n2": busy}))
+
+
+def test_asynchronous_cluster_needs_a_candidate_but_tolerates_momentary_lag() -> None:
+    state = replace(HEALTHY.register, committed=LeaderConfiguration(N1, 1, Quorum(BOTH.members, 0)))
+    policy = DEFAULT_POLICY.with_changes({"durability": "asynchronous"})
+    assert is_healthy(ClusterSnapshot(state, REPORTS, policy))
+    barred = policy.with_changes({"nodes": {name: {"promotable": False} for name in ("n2", "n3")}})
+    assert not is_healthy(ClusterSnapshot(state, REPORTS, barred))

@@ -1,0 +1,35 @@
+"""Whoever is refused for want of a server, or of a connection, is told when to come back."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+
+import pytest
+
+from holdfast.pgwire.messages import ErrorReport
+from holdfast.proxy.protocol.errors import (
+    build_connection_limit_error,
+    build_database_paused_error,
+    build_hold_limit_error,
+    build_no_server_error,
+    build_pool_exhausted_error,
+)
+
+REFUSALS = (
+    partial(build_database_paused_error, "app"),
+    partial(build_no_server_error, "primary"),
+    partial(build_pool_exhausted_error, 20),
+)
+
+
+@pytest.mark.parametrize(
+    "refuse", [*REFUSALS, partial(build_connection_limit_error, "too many clients"), build_hold_limit_error]
+)
+def test_who_are_refused_together_do_not_return_together(refuse: Callable[[int], ErrorReport]) -> None:
+    told_ms = set()
+    for report in (refuse(3000) for _ in range(200)):
+        retry_ms = int((report.detail or "").removeprefix("retry_after_ms="))
+        assert f"Try again in {retry_ms} ms." in (report.hint or "")
+        told_ms.add(retry_ms)
+    assert 500 <= min(told_ms) < 750 < 1250 < max(told_ms) <= 1500

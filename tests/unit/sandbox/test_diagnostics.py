@@ -1,0 +1,69 @@
+"""Last words, as a log has them."""
+
+from __future__ import annotations
+
+import os
+import time
+from pathlib import Path
+
+import pytest
+
+from holdfast.model.cluster_state import Member
+from holdfast.postgres.layout import InstanceLayout as ServerLayout
+from holdfast.sandbox.cluster import LocalCluster
+from holdfast.sandbox.diagnostics import find_problems, read_last_error
+from holdfast.sandbox.processes import ProcessHandle
+from holdfast.sandbox.supervisor_plan import CRASH_LOOP_EXITS, ProcessState, RunFiles, SupervisorState
+from tests.support.ha.builders import report
+from tests.unit.sandbox.test_layout import made
+
+RULE = '{"event": "rule", "level": "info"}'
+
+
+@pytest.mark.parametrize(
+    ("lines", "words"),
+    [
+        ([], ""),
+        ([RULE, "Error: no such setting"], "no such setting"),
+        (["Error: no such setting", RULE, RULE], "no such setting"),  # the next one has begun
+        (["Error: long ago", *[RULE] * 60], "rule"),
+        (['{"error": "etcdserver: no space"}'], "etcdserver: no space"),
+        (["Killed"], "Killed"),
+    ],
+)
+def test_last_words(tmp_path: Path, lines: list[str], words: str) -> None:
+    log = tmp_path / "agent.log"
+    log.write_text("\n".join(lines))
+    assert read_last_error(log) == words
+
+
+async def test_words_from_before_the_last_start_are_not_of_now(tmp_path: Path) -> None:
+    layout, file = made(tmp_path / "c")
+    cluster = LocalCluster(layout, file)
+    log_dir = ServerLayout(layout.data_dir("n2"), layout.socket_dir(file, "n2"), None).log_dir
+    log_dir.mkdir(parents=True)
+    log = log_dir / "postgresql-20261126-002945.log"
+    log.write_text("2026-11-26 00:29:50 UTC [7] FATAL:  password authentication failed\n")
+    reports = {"n2": report(Member("n2", "00000002"), streaming=False)}
+    try:
+        (found,) = await find_problems(cluster, reports)
+        assert (found.process_name, found.message) == ("n2", "PostgreSQL: password authentication failed")
+        me = ProcessHandle.from_pid(os.getpid())
+        assert me is not None
+        RunFiles(layout.run_dir).state.write_text(SupervisorState(me).to_json())
+        (found,) = await find_problems(cluster, reports)
+        before = time.time() - me.age_s() - 1
+        os.utime(log, (before, before))
+        assert await find_problems(cluster, reports) == ()
+    finally:
+        await cluster.close()
+
+
+def test_no_log_has_no_words(tmp_path: Path) -> None:
+    assert read_last_error(tmp_path / "nowhere") == ""
+
+
+def test_wrong_input_is_believed_sooner() -> None:
+    assert ProcessState(quick_exits=CRASH_LOOP_EXITS, last_status=-9).is_crash_looping()
+    assert not ProcessState(quick_exits=CRASH_LOOP_EXITS - 1, last_status=-9).is_crash_looping()
+    assert ProcessState(quick_exits=CRASH_LOOP_EXITS - 1, last_status=2).is_crash_looping()

@@ -1,0 +1,30 @@
+"""Which database a statement wants for itself."""
+
+from __future__ import annotations
+
+import pytest
+
+from holdfast.sql.databases import find_exclusive_database
+
+
+@pytest.mark.parametrize(
+    ("sql", "name"),
+    [
+        ("drop database shop", "shop"),
+        ("/* test */ DROP DATABASE IF EXISTS Shop WITH (FORCE)", "shop"),
+        ('drop database "My Shop"', "My Shop"),
+        ("alter database shop rename to store", "shop"),
+        ("alter database shop set tablespace fast", "shop"),
+        ("alter database shop set work_mem = '1MB'", None),
+        ("create database copy template shop", "shop"),
+        ("create database copy with owner = app template = shop", "shop"),
+        ("create database template", None),
+        ("create database copy template", None),
+        ("select 'drop database shop'", None),
+        ("select datname from pg_database", None),
+        ("drop database", None),
+        ("drop table shop", None),
+    ],
+)
+def test_database_to_leave(sql: str, name: str | None) -> None:
+    assert find_exclusive_database(sql.encode()) == name

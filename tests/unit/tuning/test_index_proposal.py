@@ -1,0 +1,214 @@
+"""Which index is proposed for a plan, and what is read of its filters."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import Any
+
+import pytest
+
+from holdfast.config.thresholds import Thresholds
+from holdfast.model.node_health import DiskSpace, NodeHealth
+from holdfast.model.node_report import NodeReport
+from holdfast.model.server_view import ServerStatus
+from holdfast.tuning.advisor.build_rules import build_index_name, check_free_space
+from holdfast.tuning.advisor.plan_conditions import ColumnPredicate, PredicateKind, ScanFilter, parse_filter
+from holdfast.tuning.advisor.proposal import find_seq_scans, propose_index
+from holdfast.tuning.advisor.slow_statements import STATEMENTS_MAX, StoppedStatementTracker
+from holdfast.tuning.advisor.types import ColumnStats, IndexProposal, TableIndex, TableStats
+
+ORDERS = TableStats(
+    "public", "orders", 1_000_000, 100_000_000, supports_concurrent_index=True,
+    columns=(
+        ColumnStats("id", "bigint", is_sortable=True, distinct_values=1_000_000, width_bytes=8),
+        ColumnStats("customer", "integer", is_sortable=True, distinct_values=50_000, width_bytes=4),
+        ColumnStats("state", "character varying", is_sortable=True, distinct_values=5, width_bytes=7),
+        ColumnStats("shop", "integer", is_sortable=True, distinct_values=40, width_bytes=4),
+        ColumnStats("at", "timestamp with time zone", is_sortable=True, distinct_values=900_000, width_bytes=8),
+        ColumnStats("done_at", "timestamp with time zone", is_sortable=True, distinct_values=900_000, null_fraction=0.001),
+        ColumnStats("notes", "text", is_sortable=True, distinct_values=900_000, width_bytes=700),
+        ColumnStats("place", "point", is_sortable=False, distinct_values=900_000, width_bytes=16),
+    ),
+    indexes=(TableIndex("orders_pkey", ("id",)),),
+)  # fmt: skip
+EQUAL, RANGE = PredicateKind.EQUAL, PredicateKind.RANGE
+
+
+def scan(text: str, rows: float = 20, place: str = "Outer", *, workers: bool = False) -> dict[str, Any]:
+    """A node of a plan as PostgreSQL 17 writes it."""
+    return {
+        "Node Type": "Seq Scan", "Parallel Aware": workers, "Relation Name": "orders", "Schema": "public", "Alias": "o",
+        "Startup Cost": 0.0, "Total Cost": 24_707.0, "Plan Rows": rows, "Plan Width": 40, "Filter": text,
+        "Parent Relationship": place,
+    }  # fmt: skip
+
+
+def proposed(text: str, rows: float = 20, table: TableStats = ORDERS) -> tuple[str, ...] | None:
+    found = propose_index("shop", scan(text, rows), [table])
+    return found.columns if found is not None else None
+
+
+@pytest.mark.parametrize(
+    ("text", "found"),
+    [
+        ("(o.id = 42)", ScanFilter((ColumnPredicate("id", EQUAL),))),
+        ("(o.id = $1)", ScanFilter((ColumnPredicate("id", EQUAL),))),
+        (
+            "((o.id = ANY ('{1,2}'::integer[])) AND ((o.state)::text = 'a) AND (b'::text))",
+            ScanFilter((ColumnPredicate("id", PredicateKind.IN_LIST), ColumnPredicate("state", EQUAL, "text"))),
+        ),
+        (
+            "((o.done_at IS NULL) AND (o.done_at IS NOT NULL))",
+            ScanFilter((ColumnPredicate("done_at", PredicateKind.IS_NULL),), 1),
+        ),
+        ("(o.at >= (now() - '1 day'::interval))", ScanFilter((ColumnPredicate("at", RANGE),))),
+        ('("o-1"."Größe" <= 3)', ScanFilter((ColumnPredicate("Größe", RANGE),))),
+        ("((o.at)::date = '2026-01-01'::date)", ScanFilter((ColumnPredicate("at", EQUAL, "date"),))),
+        ("((o.id = 1) OR (o.shop = 2))", ScanFilter(unindexable_count=1)),
+        ("((o.shop = 2) AND ((o.id = 1) OR (o.state = 'x')))", ScanFilter((ColumnPredicate("shop", EQUAL),), 1)),
+        ("(o.id = o.shop)", ScanFilter(unindexable_count=1)),
+        ("(o.id <> 1)", ScanFilter(unindexable_count=1)),
+        ("(o.id <> ALL ('{1,2}'::integer[]))", ScanFilter(unindexable_count=1)),
+        ("(o.notes ~~ '%a%'::text)", ScanFilter(unindexable_count=1)),
+        ("(o.id = (SubPlan 1))", ScanFilter(unindexable_count=1)),
+        ("(o.id = (InitPlan 1).col1)", ScanFilter((ColumnPredicate("id", EQUAL),))),
+        ("(lower(o.notes) = 'a'::text)", ScanFilter(unindexable_count=1)),
+        ("o.is_open", ScanFilter(unindexable_count=1)),
+        ("(o.id = ANY (ARRAY[$1, o.shop]))", ScanFilter(unindexable_count=1)),
+        ("((o.id = 1) AND (o.notes = '" + 5000 * "x" + "'))", ScanFilter(unindexable_count=1)),
+        ("(NOT o.is_open)", ScanFilter(unindexable_count=1)),
+    ],
+)
+def test_a_filter_is_read_term_by_term(text: str, found: ScanFilter) -> None:
+    assert parse_filter(text, "o-1" if "o-1" in text else "o") == found
+
+
+def test_the_column_with_the_most_values_comes_first_and_the_key_ends_when_few_rows_are_left() -> None:
+    assert proposed("((o.shop = 3) AND (o.customer = 7))") == ("customer", "shop")
+    assert proposed("((o.shop = 3) AND (o.id = $1))", rows=1, table=replace(ORDERS, indexes=())) == ("id",)
+
+
+def test_a_range_is_the_last_column() -> None:
+    assert proposed("((o.at > $2) AND (o.customer = $1))") == ("customer", "at")
+    assert proposed("(o.at > '2026-12-01'::timestamptz)", rows=500) == ("at",)
+    assert proposed("(o.at > '2026-01-01'::timestamptz)", rows=700_000) is None
+
+
+def test_rows_that_are_still_to_be_done_are_found_by_their_null() -> None:
+    assert proposed("(o.done_at IS NULL)", rows=1000) == ("done_at",)
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        "((o.state)::text = 'open'::text)",
+        "(o.notes = 'long'::text)",
+        "(o.place = '(1,1)'::point)",
+        "((o.at)::date = '2026-01-01'::date)",
+        "(o.unknown = 1)",
+    ],
+)
+def test_no_index_is_proposed_that_leaves_many_rows_or_cannot_serve(text: str) -> None:
+    assert proposed(text, rows=200_000 if "state" in text else 10) is None
+
+
+def test_a_small_table_a_partition_and_one_that_was_never_analysed_are_left_alone() -> None:
+    text = "(o.customer = 7)"
+    assert proposed(text) == ("customer",)
+    assert proposed(text, table=replace(ORDERS, size_bytes=1_000_000)) is None
+    assert proposed(text, table=replace(ORDERS, supports_concurrent_index=False)) is None
+    bare = tuple(ColumnStats(c.name, c.type, c.is_sortable) for c in ORDERS.columns)
+    assert proposed(text, table=replace(ORDERS, columns=bare)) is None
+    assert propose_index("shop", scan(text), []) is None
+
+
+def test_an_index_that_is_there_is_not_proposed_again_unless_it_is_of_no_use() -> None:
+    text = "((o.shop = 3) AND (o.customer = 7))"
+
+    def there(**more: Any) -> TableStats:
+        return replace(ORDERS, indexes=(TableIndex("mine", ("shop", "customer", "at"), **more),))
+
+    assert proposed(text, table=there()) is None
+    assert proposed(text, table=there(is_valid=False)) == ("customer", "shop")
+    assert proposed(text, table=there(is_full_btree=False)) == ("customer", "shop")
+
+
+def test_the_gain_is_that_of_the_whole_statement() -> None:
+    inner = scan("(o.customer = 7)")
+    join = {"Node Type": "Hash Join", "Total Cost": 30_000.0, "Plan Rows": 5, "Plans": [inner]}
+    found = propose_index("shop", join, [ORDERS])
+    assert found is not None
+    assert found.cost_before == 30_000
+    assert 5_293 < found.cost_after < 5_500
+    assert propose_index("shop", {**join, "Total Cost": 1_000_000.0}, [ORDERS]) is None
+
+
+def test_a_table_that_is_read_again_for_each_row_counts_as_often() -> None:
+    outer = {"Node Type": "Index Scan", "Parent Relationship": "Outer", "Plan Rows": 50, "Total Cost": 8.0}
+    inner = scan("(o.customer = 7)", place="Inner")
+    loop = {"Node Type": "Nested Loop", "Total Cost": 1_235_360.0, "Plan Rows": 5, "Plans": [outer, inner]}
+    assert [found.loops for found in find_seq_scans(loop)] == [50]
+    once = {"Node Type": "Materialize", "Parent Relationship": "Inner", "Plans": [inner]}
+    assert [found.loops for found in find_seq_scans({**loop, "Plans": [outer, once]})] == [1]
+
+
+def test_what_each_of_several_workers_finds_is_added_up() -> None:
+    part = scan("(o.customer = 7)", rows=10, workers=True)
+    gather = {"Node Type": "Gather", "Workers Planned": 2, "Total Cost": 15_000.0, "Plans": [part]}
+    assert [round(found.rows) for found in find_seq_scans(gather)] == [24]
+
+
+def test_an_index_has_the_same_name_each_time_and_no_longer_one_than_postgresql_takes() -> None:
+    wanted = IndexProposal("shop", "public", "Größe", ("customer no", "at"), 100, 1, 0)
+    assert build_index_name(wanted) == "holdfast_Größe_customer no_at"
+    long = replace(wanted, columns=("ä" * 30, "b"))
+    assert len(build_index_name(long).encode()) in (62, 63)
+    assert build_index_name(long) != build_index_name(replace(long, columns=("ä" * 30, "c")))
+
+
+def report(data: DiskSpace, log: DiskSpace) -> NodeReport:
+    return NodeReport(
+        "n", None, None, 0, ServerStatus.STANDBY, "", "", "", None, None, (), None, True, None, (), 0, True, None, None,
+        "", health=NodeHealth(data_space=data, wal_space=log),
+    )  # fmt: skip
+
+
+def test_a_build_that_would_leave_a_disk_low_is_refused_also_a_standbys() -> None:
+    megabyte, limits = 1024**2, Thresholds(disk_low_bytes=1024**2)
+
+    def missing(primary_mb: int, standby_mb: int, standby_disk: str = "b") -> str | None:
+        a, b = (DiskSpace(mb * megabyte, 0, disk) for mb, disk in ((primary_mb, "a"), (standby_mb, standby_disk)))
+        reports = {"n1": report(a, a), "n2": report(b, b), "n3": None}
+        return check_free_space(100 * megabyte, reports, "n1", limits)
+
+    assert missing(301, 201) is None
+    assert "n1 has 300 MB free, and the build takes up to 300 MB there" in str(missing(300, 201))
+    assert "n2 has 200 MB free" in str(missing(301, 200))
+    assert missing(501, 501, standby_disk="a") is None
+    assert "n1 has 500 MB" in str(missing(500, 500, standby_disk="a"))
+
+
+def test_a_plan_is_looked_at_when_its_statement_comes_again_and_then_not_for_an_hour() -> None:
+    offenders, hour_ms = StoppedStatementTracker(), 3_600_000
+    assert offenders.record_stop("a", 0) is None
+    assert offenders.record_stop("b", 1) is None
+    assert offenders.record_stop("a", 2) == 2
+    assert offenders.record_stop("a", 3) is None
+    assert offenders.record_stop("a", 2 + hour_ms) == 4
+    assert offenders.record_stop("b", 2 + 25 * hour_ms) is None
+
+
+def test_only_the_last_offenders_are_remembered() -> None:
+    offenders = StoppedStatementTracker()
+    for number in range(STATEMENTS_MAX + 1):
+        offenders.record_stop(str(number), 0)
+    assert offenders.record_stop("0", 1) is None
+    assert offenders.record_stop(str(STATEMENTS_MAX), 1) == 2
+
+
+def test_a_proposal_is_read_as_it_was_written() -> None:
+    found = propose_index("shop", scan("(o.customer = 7)"), [ORDERS])
+    assert found is not None
+    assert found.cost_ratio > 100
+    assert found.display_name == "public.orders (customer)"
+    assert IndexProposal.from_detail(found.to_detail()) == found
