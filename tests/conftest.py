@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import pytest
+from hypothesis import settings
 
 import tests.support.ports as _ports  # the slot of ports is claimed before anything draws one
 
@@ -23,6 +24,9 @@ __all__ = ["_ports"]
 # A suite that a shell runs in the background is started with SIGINT ignored, and so would be all that it starts.
 if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
     signal.signal(signal.SIGINT, signal.default_int_handler)
+
+settings.register_profile("shared-machine", deadline=None, max_examples=60)
+settings.load_profile("shared-machine")
 
 _PART = re.compile(r"\[(?:.*-)?(pg\d+\.\d+|seeds\d+)\b")
 

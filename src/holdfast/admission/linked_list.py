@@ -56,7 +56,7 @@ class LinkedList:
         if first is None:
             self.last = node
         else:
-            first.before = node
+            first.prev_node = node
         self.first = node
         self.length += 1
 
@@ -72,6 +72,6 @@ class LinkedList:
         if next_node is None:
             self.last = prev_node
         else:
-            next_node.before = prev_node
+            next_node.prev_node = prev_node
         node.linked_list = node.prev_node = node.next_node = None
         self.length -= 1

@@ -334,7 +334,7 @@ class AgentApi:
         if duration_ms > MAX_LEASE_MS:
             raise ConfigurationError(f"for_ms: no lease is longer than {MAX_LEASE_MS}")
         granted = self._backend.grant_lease(leader, epoch, duration_ms)
-        return granted, "promised" if granted else "this node knows of another leader or epoch"
+        return granted, "promised_epoch" if granted else "this node knows of another leader or epoch"
 
 
 def _build_error_response(error: HoldfastError) -> web.Response:

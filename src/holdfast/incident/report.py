@@ -77,7 +77,7 @@ def render_incident_html(
     """The page as text; ``accounts`` are the lists of lost transactions that belong to the incident."""
     phases = [_PhaseRow(i, p.name, p.ms, p.description) for i, p in enumerate(incident.phases, 1)]
     lost = _build_lost_rows(lost_reports)
-    return compile_template(read_resource("holdfast.pages", "incident.html.j2")).render(
+    return compile_template(read_resource("holdfast.incident", "incident.html.j2")).render(
         i=incident,
         cluster=cluster,
         ended=incident.history.serving_ms is not None,

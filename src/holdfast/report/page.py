@@ -41,7 +41,7 @@ def read_asset(package: str, *path: str) -> Markup:
 
 def read_stylesheet() -> Markup:
     """The style sheet of all pages."""
-    return read_asset("holdfast.pages", "style.css")
+    return read_asset("holdfast.report", "style.css")
 
 
 def format_code_spans(text: str) -> Markup:

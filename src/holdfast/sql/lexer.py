@@ -29,7 +29,7 @@ _TOKEN = re.compile(
   | (?P<parameter>\$\d+)
   | (?P<word>[A-Za-z_\x80-\xff][A-Za-z_0-9$\x80-\xff]*)
   | (?P<number>\.?\d[\w.]*)
-  | (?P<sign>.)
+  | (?P<symbol>.)
     """,
     re.VERBOSE | re.DOTALL,
 )

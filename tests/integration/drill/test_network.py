@@ -20,7 +20,7 @@ ROOT = Path(__file__).parents[3]
 @pytest.mark.live
 def test_hosts_and_cables() -> None:
     environment = {**os.environ, "PYTHONPATH": f"{ROOT}"}
-    trial = [sys.executable, str(Path(__file__).with_name("network_trial.py"))]
+    trial = [sys.executable, str(Path(__file__).with_name("network_probe.py"))]
     done = subprocess.run(trial, env=environment, capture_output=True, text=True, timeout=150, check=False)
     assert done.returncode == 0, done.stderr
     found = json.loads(done.stdout)

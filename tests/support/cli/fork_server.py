@@ -19,7 +19,7 @@ import sys
 import time
 
 REQUEST_BYTES_MAX = 1 << 17
-OWN = "holdfast.testing"
+OWN = "holdfast.sim"
 """The simulator, which only one command needs."""
 
 

@@ -21,7 +21,7 @@ DEADLINE_S = 300
 def _template() -> socket.socket:
     """Where `template` takes requests; it ends with this process."""
     mine, its = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
-    script = Path(__file__).with_name("template.py")
+    script = Path(__file__).with_name("fork_server.py")
     with its:
         subprocess.Popen([sys.executable, script, str(its.fileno())], pass_fds=[its.fileno()], stdin=subprocess.DEVNULL)
     return mine

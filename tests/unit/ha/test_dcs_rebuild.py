@@ -16,7 +16,7 @@ ALARM = "there is no register although this node has promised an epoch"
 
 
 def node(member: object, **changes: object) -> NodeReport:
-    return report(member, **{"alarm": ALARM, "promised": 4, "system_identifier": "sys", **changes})  # type: ignore[arg-type]
+    return report(member, **{"alarm": ALARM, "promised_epoch": 4, "system_identifier": "sys", **changes})  # type: ignore[arg-type]
 
 
 LEADING = node(

@@ -284,7 +284,7 @@ HANDED_OVER = replace(register(), switchover_target="n2").open_switchover_epoch(
 
 def test_a_leader_that_handed_over_starts_when_it_takes_nothing_from_the_barrier() -> None:
     start, grace_ms = a.StartPostgres(standby=True), 2 * TIMEOUTS.election_grace_ms
-    stopped: dict[str, object] = {"server": STOPPED, "own_end": at(1, 100), "promised": 1}
+    stopped: dict[str, object] = {"server": STOPPED, "own_end": at(1, 100), "promised_epoch": 1}
     early = NOW_MS - grace_ms + 1
     assert acts(observation(N1, cluster_state=HANDED_OVER, phase_since_ms=early, **stopped)) == (
         a.PersistPromisedEpoch(2),

@@ -56,7 +56,7 @@ class PoolHandle:
                 idle.append(server)
                 server = self.pool.peek_at(now_s)
                 return server if server is not None and self.has_session_state(state, server) else None
-            server = server.before
+            server = server.prev_node
         return None
 
     def has_session_state(self, state: SessionState, server: ServerConnection) -> bool:

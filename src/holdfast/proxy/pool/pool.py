@@ -208,7 +208,7 @@ class Pool:
         while self.idle.length:
             server = self._next_idle()
             idle_handler = server.idle_handler
-            is_intact = server.is_connected() and (idle_handler.cutter is None or idle_handler.cutter.is_empty)
+            is_intact = server.is_connected() and (idle_handler.parser is None or idle_handler.parser.is_empty)
             if is_intact and self._is_usable(server, now_s):
                 return server
             if is_intact and not self.rules.has_better_target(server):
@@ -300,14 +300,16 @@ class Pool:
             session = waiter.session
             if session is not None:  # it may have been served since: somebody else's leaving can do that
                 self._wait_queue.remove(waiter)
-                session.waited_in_vain()
+                session.on_wait_timeout()
 
     def time_out_waiters(self, cutoff_s: float) -> None:
         """Nobody who is in line since then waits any longer."""
         for waiter in list(self._wait_queue):
-            if waiter.since_s < cutoff_s and waiter.row is self._wait_queue:  # another one's end may have served it
+            if (
+                waiter.since_s < cutoff_s and waiter.linked_list is self._wait_queue
+            ):  # another one's end may have served it
                 self._wait_queue.remove(waiter)
-                waiter.give_up()
+                waiter.time_out()
 
     def remove_waiter(self, waiter: PoolWaiter) -> None:
         """Nobody waits in this place any more."""
@@ -387,19 +389,19 @@ class Pool:
             while self._wait_queue.length:
                 waiter = self._wait_queue.first
                 self._wait_queue.remove(waiter)
-                if not waiter.is_over():
-                    waiter.give(server, monotonic_s)
+                if not waiter.is_done():
+                    waiter.assign(server, monotonic_s)
                     return
         idle_handler = server.idle_handler
         if idle_handler is None:
             idle_handler = server.idle_handler = IdleConnectionHandler(server)
-        idle_handler.since_s, idle_handler.cutter = now_s, None
+        idle_handler.idle_since_s, idle_handler.parser = now_s, None
         server.attach_handler(idle_handler)
         self.idle.append(server)
 
     def serve_waiters(self) -> None:
         """What may not be used before may be used now: hand it to those who wait."""
-        while any(not waiter.is_over() for waiter in self._wait_queue) and (server := self.acquire_idle()) is not None:
+        while any(not waiter.is_done() for waiter in self._wait_queue) and (server := self.acquire_idle()) is not None:
             self.put(server)
 
     def close_idle(self, should_close: Callable[[ServerConnection], bool]) -> None:
@@ -416,7 +418,10 @@ class Pool:
             self._size += 1
             self.offer_free_slots()
         for server in list(self.idle):
-            if now_s - server.rest.since_s > limits.idle_timeout_s or now_s - server.opened_s > limits.lifetime_s:
+            if (
+                now_s - server.idle_handler.idle_since_s > limits.idle_timeout_s
+                or now_s - server.opened_s > limits.lifetime_s
+            ):
                 self.idle.remove(server)
                 server.close()
 
@@ -429,7 +434,7 @@ class Pool:
         while self._wait_queue.length and self.open_count < self._size:
             waiter = self._wait_queue.first
             self._wait_queue.remove(waiter)
-            if not waiter.is_over():
+            if not waiter.is_done():
                 self.open_count += 1
                 waiter.assign_to_task(None)
 

@@ -141,8 +141,10 @@ class StandbyPools:
         if sum(p.open_count for p in pools) < pool.limits.size:
             return True
         if not pool.open_count:
-            unused = min((p.idle.first for p in pools if p.idle), key=lambda s: s.rest.since_s, default=None)
-            if unused is not None and self._clock() - unused.rest.since_s >= RECLAIM_IDLE_S:
+            unused = min(
+                (p.idle.first for p in pools if p.idle), key=lambda s: s.idle_handler.idle_since_s, default=None
+            )
+            if unused is not None and self._clock() - unused.idle_handler.idle_since_s >= RECLAIM_IDLE_S:
                 for other in pools:
                     other.close_idle(lambda server: server is unused)
         return False
