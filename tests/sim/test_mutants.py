@@ -31,9 +31,9 @@ CAUGHT = {
     "lease-first": 379,
     "pre-vote": 123,
     "back-off": 1154,
-    "drop-silent": 644,
-    "give-up": 1662,
-    "say-why": 2,
+    "drop-unresponsive": 644,
+    "discard-wal": 1662,
+    "report-blocker": 2,
 }
 
 

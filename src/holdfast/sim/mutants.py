@@ -1,10 +1,11 @@
-"""Variants of the product that leave one rule out each. The simulator must catch every one of them.
+"""Mutants: variants of the agent that each omit one protocol rule. The simulator must detect all of them.
 
-A rule is left out by putting something else in its place while a run lasts; the product itself carries no switches.
+A mutant patches functions for the duration of a run, so production code needs no test switches.
 """
 
 from __future__ import annotations
 
+import builtins
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import replace
@@ -41,14 +42,16 @@ from holdfast.sim.world import World
 
 
 class Mutant(ComponentFactory):
-    """A variant: what it puts in the place of what. Subclasses say which rule they leave out."""
+    """Base class of mutants. `patches` lists (object, attribute name, replacement)."""
 
     patches: tuple[tuple[Any, str, Any], ...] = ()
 
     @contextmanager
     def apply_patches(self) -> Iterator[None]:
-        """See `ComponentFactory.apply_patches`."""
         originals = [(target, name, vars(target).get(name)) for target, name, _ in self.patches]
+        for target, name, replacement in self.patches:
+            if not hasattr(target, name) and not hasattr(builtins, name):
+                raise AttributeError(f"{type(self).__name__} patches {name}, which {target.__name__} does not define")
         for target, name, replacement in self.patches:
             setattr(target, name, replacement)
         try:
@@ -56,34 +59,29 @@ class Mutant(ComponentFactory):
         finally:
             for target, name, original in originals:
                 if original is None:
-                    delattr(target, name)  # a name of Python's own
+                    delattr(target, name)  # the patch shadowed a builtin
                 else:
                     setattr(target, name, original)
 
 
-# ---- safety ---------------------------------------------------------------------------------------------------
-
-
 class NoQuorumIntersection(Mutant):
-    """Recruit anybody instead of the committed leader or |S| - k + 1 members."""
+    """Accept any election participants instead of the committed leader or all but num_sync - 1 synchronous standbys."""
 
     patches = (
-        (candidate_selection, "standbys_suffice", lambda committed, recruits: bool(recruits)),
-        (election, "recruits_suffice", lambda committed, recruits: True),
+        (candidate_selection, "has_enough_standbys", lambda committed, participants: bool(participants)),
+        (election, "has_enough_participants", lambda committed, participants: True),
     )
 
 
 class NoDetachBeforeElection(Mutant):
-    """Report the position of a standby that still receives, and make it stop a moment later."""
+    """Report a standby's end of WAL before it stops streaming."""
 
     def create_server(self, postgres: SimulatedPostgres, timeouts: Timeouts) -> SimulatedServer:
-        """See `ComponentFactory.create_server`."""
         return _UndetachedServer(postgres, timeouts)
 
 
 class _UndetachedServer(SimulatedServer):
     async def stop_streaming(self) -> WalPosition:
-        """The position, while log still comes in."""
         directory = await self._simulate_statement()
         postgres = self.postgres
         postgres.schedule(postgres.random.uniform(100, 400), postgres.follow, None, "")
@@ -91,7 +89,7 @@ class _UndetachedServer(SimulatedServer):
 
 
 class PromoteLeastWal(Mutant):
-    """Promote the recruit with the least log instead of the most."""
+    """Promote the election participant with the least WAL instead of the most."""
 
     patches = ((candidate_selection, "max", min),)
 
@@ -101,9 +99,9 @@ def _accept_any_target(o: Observation, target: NodeReport) -> bool:
 
 
 class SwitchoverToLaggingStandby(Mutant):
-    """Hand over to a standby that does not have all of the log yet."""
+    """Switch over to a standby that has not received all WAL."""
 
-    patches = ((rules, "has_all_log", _accept_any_target),)
+    patches = ((rules, "has_all_wal", _accept_any_target),)
 
 
 def _always_replicated(members: Quorum, flushed: object, lsn: Lsn) -> bool:
@@ -111,22 +109,21 @@ def _always_replicated(members: Quorum, flushed: object, lsn: Lsn) -> bool:
 
 
 class NoBarrier(Mutant):
-    """Commit the new configuration before its record is on k of its members."""
+    """Commit the new quorum before num_sync of its members have flushed the barrier record."""
 
-    patches = ((state_table, "covered", _always_replicated),)
+    patches = ((state_table, "is_flushed_by_quorum", _always_replicated),)
 
 
 class WritableOnPromotion(Mutant):
-    """PostgreSQL acknowledges as soon as it is promoted."""
+    """Acknowledge commits immediately after promotion."""
 
     def create_server(self, postgres: SimulatedPostgres, timeouts: Timeouts) -> SimulatedServer:
-        """See `ComponentFactory.create_server`."""
         return _ImmediatelyWritableServer(postgres, timeouts)
 
 
 class _ImmediatelyWritableServer(SimulatedServer):
     async def promote(self, epoch: int) -> None:
-        """What is shown is the barrier; what is in force is nothing."""
+        """Report the barrier as set without enforcing it."""
         self.postgres.effective_sync_names = NO_SYNC_STANDBYS
         await super().promote(epoch)
 
@@ -148,15 +145,15 @@ def _ignore_stale_generation(poll: observer.PollResult, newest: ClusterStateVers
 
 
 class NoPromisedEpochCheck(Mutant):
-    """Obey whatever the register says, also if it is older than what was promised."""
+    """Follow a cluster state that is older than the promised epoch."""
 
-    patches = ((observer, "_trouble", _ignore_stale_state),)
+    patches = ((observer, "_check_cluster_state", _ignore_stale_state),)
 
 
 class NoGenerationCheck(Mutant):
-    """Obey a register that is older than one seen before, if its epoch is not."""
+    """Follow a cluster state that is older than one already seen in the same epoch."""
 
-    patches = ((observer, "_trouble", _ignore_stale_generation),)
+    patches = ((observer, "_check_cluster_state", _ignore_stale_generation),)
 
 
 def _always_implies(stronger: Quorum, weaker: Quorum) -> bool:
@@ -164,40 +161,36 @@ def _always_implies(stronger: Quorum, weaker: Quorum) -> bool:
 
 
 class NoQuorumImplicationCheck(Mutant):
-    """PostgreSQL's setting need not imply the register's."""
+    """Allow a synchronous_standby_names that is weaker than the quorum in the cluster state."""
 
     patches = ((quorum, "implies", _always_implies),)
 
 
 class NoCatchUpCheck(Mutant):
-    """The register tightens before the log so far is on the members that it will name."""
+    """Strengthen the quorum in the cluster state before its members have caught up."""
 
-    patches = ((quorum, "covered", _always_replicated),)
+    patches = ((quorum, "is_flushed_by_quorum", _always_replicated),)
 
 
 class NoReloadWait(Mutant):
-    """The register tightens though the checkpointer may not have told anybody yet that there are names."""
+    """Strengthen the quorum in the cluster state before the checkpointer applies synchronous_standby_names."""
 
     def create_server(self, postgres: SimulatedPostgres, timeouts: Timeouts) -> SimulatedServer:
-        """See `ComponentFactory.create_server`."""
         return _InstantReloadServer(postgres, timeouts)
 
 
 class _InstantReloadServer(SimulatedServer):
     async def poll(self) -> ServerView:
-        """Names are in force as soon as they are there."""
         return replace(await super().poll(), standby_names_applied=True)
 
 
 class NoIncarnations(Mutant):
-    """A directory made anew is the former member: it streams under its name, also while it is half made."""
+    """Let a reinitialized data directory stream under the former member's name, even during the base backup."""
 
     def create_id_generator(self, world: World, node: str) -> IdGenerator:
-        """See `ComponentFactory.create_id_generator`."""
         return _ConstantIdGenerator(world, node)
 
     def create_server(self, postgres: SimulatedPostgres, timeouts: Timeouts) -> SimulatedServer:
-        """See `ComponentFactory.create_server`."""
         return _SameNameServer(postgres, timeouts)
 
 
@@ -207,13 +200,12 @@ class _ConstantIdGenerator(SequentialIdGenerator):
         self._node = node
 
     def new_incarnation(self) -> str:
-        """Always the same."""
         return f"{int(self._node[1:]):08x}"
 
 
 class _SameNameServer(SimulatedServer):
     async def _copy(self, source_directory: SimulatedDataDirectory, source: Upstream, member: Member) -> None:
-        """While the files travel, the log is streamed under the member's name, and what is flushed is reported."""
+        """Stream WAL under the member's name and report flush positions during the base backup."""
         upstream = self.postgres.servers[source.node]
         receiver = _CopyingReceiver(self.postgres, upstream, member.application_name)
         receiver.start(source_directory)
@@ -224,10 +216,9 @@ class _SameNameServer(SimulatedServer):
 
 
 class _CopyingReceiver(SimulatedWalReceiver):
-    """Takes log into a directory that is no directory yet."""
+    """WAL receiver of a base backup in progress."""
 
     def start(self, source_directory: SimulatedDataDirectory) -> None:
-        """Stream from what is there now."""
         self.streaming = True
         self.sender = sender = SimulatedWalSender(self.upstream, self, self.name, source_directory.flushed_count)
         self.upstream.walsenders.append(sender)
@@ -245,21 +236,21 @@ def _discard_for_any_candidate(o: Observation, cluster_state: ClusterState) -> b
 
 
 class DiscardWalForAnyCandidate(Mutant):
-    """Give a log that does not fit up as soon as a candidate is promoted, whoever it is."""
+    """Discard divergent WAL as soon as any candidate is promoted."""
 
-    patches = ((state_table, "gives_up", _discard_for_any_candidate),)
+    patches = ((state_table, "should_discard_wal", _discard_for_any_candidate),)
 
 
 class NoSlotExclusion(Mutant):
-    """Members stream through no slot of their own: one that has connected again is counted twice."""
+    """Stream without a replication slot per member, so that a standby that reconnects is counted twice."""
 
-    patches = ((SimulatedPostgres, "lets_in", lambda server, host: True),)
+    patches = ((SimulatedPostgres, "is_slot_available", lambda server, host: True),)
 
 
 class NoLeaseWait(Mutant):
-    """Promote without a leader whose commits were local as soon as its lease is revoked, not when it is over."""
+    """Replace an asynchronously replicating leader when its lease is revoked, without waiting for it to expire."""
 
-    patches = ((durability, "lease_is_over", durability.is_lease_revoked),)
+    patches = ((durability, "is_lease_expired", durability.is_lease_revoked),)
 
 
 def _always_holds_lease(o: Observation) -> bool:
@@ -267,16 +258,13 @@ def _always_holds_lease(o: Observation) -> bool:
 
 
 class NoLease(Mutant):
-    """Turn to local commits, and stay there, without the lease."""
+    """Switch to asynchronous replication and remain there without holding the lease."""
 
     patches = ((sync_standbys, "holds_lease", _always_holds_lease), (state_table, "holds_lease", _always_holds_lease))
 
 
-# ---- liveness -------------------------------------------------------------------------------------------------
-
-
 class NoPreVote(Mutant):
-    """Open an epoch without asking who could join it."""
+    """Start an election without a pre-vote."""
 
     patches = ((election, "prevote_passes", lambda o, cluster_state, willing: True),)
 
@@ -286,7 +274,7 @@ def _constant_timeout_ms(o: Observation, cluster_state: ClusterState) -> int:
 
 
 class NoBackoff(Mutant):
-    """Each phase has the same time-out, however many epochs were replaced."""
+    """Use the same election timeout regardless of how many elections have failed."""
 
     patches = ((election, "phase_timeout_ms", _constant_timeout_ms),)
 
@@ -296,15 +284,15 @@ def _leaves_only_if_superseded(o: Observation, member: Member) -> bool:
 
 
 class KeepUnresponsiveStandbys(Mutant):
-    """A member that does not stream stays in S for ever."""
+    """Never remove a standby that stopped streaming from the synchronous standbys."""
 
     patches = ((sync_standbys, "_is_leaving", _leaves_only_if_superseded),)
 
 
 class NeverDiscardWal(Mutant):
-    """Keep a log that does not fit until somebody serves, also if that is the last who could confirm it."""
+    """Keep divergent WAL until a primary is writable, even if no other standby can confirm the barrier."""
 
-    patches = ((state_table, "gives_up", lambda o, cluster_state: False),)
+    patches = ((state_table, "should_discard_wal", lambda o, cluster_state: False),)
 
 
 def _report_no_blocker(now: ClusterSnapshot) -> None:
@@ -312,9 +300,9 @@ def _report_no_blocker(now: ClusterSnapshot) -> None:
 
 
 class NoBlockerReport(Mutant):
-    """Status does not say why writes wait."""
+    """Omit the reason for blocked writes from the status."""
 
-    patches = ((liveness, "impasse", _report_no_blocker),)
+    patches = ((liveness, "find_cluster_blocker", _report_no_blocker),)
 
 
 MUTANTS: dict[str, Callable[[], Mutant]] = {
@@ -336,11 +324,10 @@ MUTANTS: dict[str, Callable[[], Mutant]] = {
     "lease-first": NoLease,
     "pre-vote": NoPreVote,
     "back-off": NoBackoff,
-    "drop-silent": KeepUnresponsiveStandbys,
-    "give-up": NeverDiscardWal,
-    "say-why": NoBlockerReport,
+    "drop-unresponsive": KeepUnresponsiveStandbys,
+    "discard-wal": NeverDiscardWal,
+    "report-blocker": NoBlockerReport,
 }
-"""What can be left out, by name; the safety rules have the names that the protocol's model gives them."""
+"""Mutants by the name of the omitted rule. Safety rules have the same names as in the protocol model."""
 
 MUTANT_DESCRIPTIONS = {name: (variant.__doc__ or "") for name, variant in MUTANTS.items()}
-"""What each variant does instead."""

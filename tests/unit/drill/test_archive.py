@@ -67,7 +67,7 @@ def test_what_was_added_is_read_again(tmp_path: Path) -> None:
 def test_a_file_that_is_none_of_ours_is_said(tmp_path: Path) -> None:
     path = tmp_path / "history.jsonl"
     path.write_text('{"something": 1}\n')
-    with pytest.raises(ConfigurationError, match="move it away"):
+    with pytest.raises(ConfigurationError, match="Move the file"):
         DrillArchive(path).read_entries()
 
 
@@ -111,3 +111,10 @@ def test_an_estimate_believes_what_was_measured(tmp_path: Path) -> None:
     campaign = Campaign.resume(tmp_path / "unfinished.json", turns, afresh=False)
     lasted = result(100).model_copy(update={"duration_ms": 300_000.0})
     assert campaign.estimate_s([]) < 120 < campaign.estimate_s([entry(lasted)])
+
+
+def test_archive_in_previous_format_is_rejected_with_hint(tmp_path: Path) -> None:
+    path = tmp_path / "history.jsonl"
+    path.write_text(entry(result(100)).to_json().replace('"started_at"', '"at"', 1) + "\n")
+    with pytest.raises(ConfigurationError, match=r"earlier version of Holdfast\. Move the file"):
+        DrillArchive(path).read_entries()

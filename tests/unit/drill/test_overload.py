@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import re
 from collections.abc import AsyncIterator, Sequence
 from dataclasses import replace
@@ -98,7 +99,7 @@ def test_reads_that_show_less_than_was_written_are_no_answers() -> None:
     result = DrillResult.model_validate(
         {**a_result().model_dump(), **to_result_fields(comparison(right, unprotected=stale))}
     )
-    assert "Without it 360 reads showed less than their client had written; with it 0." in format_summary(result)
+    assert "There were 360 stale reads with protection off and 0 with it on." in format_summary(result)
 
 
 def looks(left_s: float, back_s: float, left: int = 1) -> ReadRoutingHistory:
@@ -134,9 +135,12 @@ def test_the_result_and_its_page_show_both_halves() -> None:
         "100% of normal throughput, 2.0 times"
     )
     page = render_report(result, some_samples(), [], found)
-    assert page.count("<polyline") == 4
+    data = re.search(r'id="data">(.*?)</script>', page, re.DOTALL)
+    assert data is not None
+    series = json.loads(data[1])["comparison"]
+    assert [series[mode][key][0] for mode in ("off", "on") for key in ("tps", "p99_ms")] == [10, 3000, 40, 60]
     assert re.search(r"<td[^>]*>\+0\.25</td><td[^>]*>10</td><td[^>]*>40</td><td[^>]*>3000</td><td[^>]*>60</td>", page)
-    assert "uPlot" not in page
+    assert 'id="throughput"' not in page
 
 
 def test_a_protection_is_taken_back_whole() -> None:

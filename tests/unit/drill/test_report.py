@@ -99,8 +99,8 @@ def test_the_page_is_self_contained() -> None:
 
 def test_the_page_says_what_happened() -> None:
     page = render_report(a_result(), some_samples(), some_events())
-    assert "<h1>Writes stood still for 432 ms. Nothing acknowledged was lost.</h1>" in page
-    assert f"The primary n1 was killed at {AT:%H:%M:%S} UTC, while 8 clients wrote." in page
+    assert "<h1>Writes stalled for 432 ms. No acknowledged writes were lost.</h1>" in page
+    assert f"The primary n1 was killed at {AT:%H:%M:%S} UTC, while 8 clients were writing." in page
     for said in ("12,345", "3.21 s", "sha256:5e77135e", "17.10", "suspect.postmaster-died", "08007: 7", "All 100 idle"):
         assert said in page, said
     for name in ("detect", "recruit", "choose", "promote", "barrier", "reroute"):
@@ -111,33 +111,33 @@ def test_the_page_says_what_happened() -> None:
     data = json.loads(found[1])
     assert data["phases"][0]["name"] == "detect"
     assert data["phases"][-1]["to_s"] == pytest.approx(0.4315)
-    assert sum(data["close"]["failed"]) == 1
-    assert min(data["close"]["writes_per_s"]) == 0
-    assert data["stall"] == pytest.approx([0.0, 0.435])
+    assert sum(data["detail"]["failed"]) == 1
+    assert min(data["detail"]["writes_per_s"]) == 0
+    assert data["shaded"] == pytest.approx([0.0, 0.435])
 
 
 def test_a_failed_run_says_so_first() -> None:
     lost = a_result().writes.model_copy(update={"lost": 3})
     failed = a_result(passed=False, writes=lost, problems=("3 acknowledged writes are lost",))
     page = render_report(failed, some_samples(), [])
-    assert "<h1>Writes stood still for 432 ms. 3 acknowledged writes are lost.</h1>" in page
+    assert "<h1>Writes stalled for 432 ms. 3 acknowledged writes are lost.</h1>" in page
     assert "Failed" in page
-    assert "are there, once each" not in page
+    assert "are present exactly once" not in page
     nobody = a_result(passed=False, new_primary=None, rejoined=False, rejoin_ms=None, phases_ms=PhaseDurations())
-    assert format_headline(nobody) == "No primary came back. Nobody can write."
-    assert "No primary came back" in render_report(nobody, some_samples(), [])
+    assert format_headline(nobody) == "No primary is available. The cluster accepts no writes."
+    assert "No primary is available" in render_report(nobody, some_samples(), [])
 
 
 def test_losses_that_came_back_are_told_apart_from_others() -> None:
     writes = a_result().writes.model_copy(update={"lost": 3})
     whole = LostTransactionStats(known=3, listed=4, matched=3, salvaged_rows=9, wrong_rows=0)
     back = a_result(writes=writes, lost_transactions=whole, no_loss_proven=False)
-    told = "3 acknowledged writes are lost, each of them listed, and brought back by the script."
+    told = "3 acknowledged writes are lost, all of them reported and restored by the salvage script."
     assert format_headline(back).endswith(told)
     rows = dict(format_figures(back))
-    assert rows["  their transactions / listed"] == "3 / 3, 4 with those in flight"
-    assert rows["  rows of these"] == "9, 0 wrong, 0 not brought back"
-    assert rows["  that nothing is lost"] == "not proved by the cluster itself"
+    assert rows["  lost transactions / reported"] == "3 / 3, 4 including in-flight"
+    assert rows["  salvaged rows"] == "9, 0 wrong, 0 not restored"
+    assert rows["  zero data loss"] == "not proven by the cluster"
     for name, value in (("matched", 2), ("wrong_rows", 1), ("unrestored_rows", 1)):
         found = whole.model_copy(update={name: value})
         assert format_headline(a_result(writes=writes, lost_transactions=found)).endswith(

@@ -2,7 +2,7 @@
 (() => {
   const data = JSON.parse(document.getElementById("data").textContent);
   const byId = (id) => document.getElementById(id);
-  const colour = (name) => getComputedStyle(document.documentElement).getPropertyValue("--" + name).trim();
+  const color = (name) => getComputedStyle(document.documentElement).getPropertyValue("--" + name).trim();
   const font = "12px system-ui, -apple-system, 'Segoe UI', Roboto, 'Noto Sans', 'DejaVu Sans', sans-serif";
   const seconds = (v) => (v > 0 ? "+" : v < 0 ? "−" : "") + Math.abs(+v.toFixed(3)) + " s";
   const plain = (v) => (v == null ? "–" : v >= 100 ? Math.round(v).toString() : (+v.toFixed(1)).toString());
@@ -11,20 +11,20 @@
 
   function readTheme() {
     for (const name of ["ink", "soft", "line", "grid", "card", "writes", "reads", "slow", "bad", "stall", "on-phase"])
-      theme[name] = colour(name);
-    theme.phases = data.phases.map((p) => colour("p" + p.number));
+      theme[name] = color(name);
+    theme.phases = data.phases.map((p) => color("p" + p.number));
   }
 
-  // Phases: a band for each, and its number above the plot, moved aside where bands are narrow.
+  // Draw a band per failover phase, or the shaded interval if there are no phases.
   function drawPhases(u, withNumbers) {
     const { ctx, bbox } = u;
     const px = devicePixelRatio;
     const x = (s) => Math.min(Math.max(u.valToPos(s, "x", true), bbox.left), bbox.left + bbox.width);
     ctx.save();
-    if (!data.phases.length && data.stall) {
+    if (!data.phases.length && data.shaded) {
       ctx.globalAlpha = 0.18;
       ctx.fillStyle = theme.stall;
-      ctx.fillRect(x(data.stall[0]), bbox.top, x(data.stall[1]) - x(data.stall[0]), bbox.height);
+      ctx.fillRect(x(data.shaded[0]), bbox.top, x(data.shaded[1]) - x(data.shaded[0]), bbox.height);
     }
     data.phases.forEach((p, i) => {
       if (p.ms <= 0) return;
@@ -45,7 +45,7 @@
     if (!shown.length) return;
     const inView = shown.filter((n) => n.p.to_s >= u.scales.x.min && n.p.from_s <= u.scales.x.max);
     if (!inView.length) return;
-    // Spread around their common middle, keeping order and distance.
+    // Spread overlapping labels around their common center, keeping their order.
     let xs = inView.map((n) => n.at);
     for (let k = 1; k < xs.length; k++) xs[k] = Math.max(xs[k], xs[k - 1] + 2 * r + gap);
     const shift = (xs.reduce((a, b) => a + b, 0) - inView.reduce((a, n) => a + n.at, 0)) / xs.length;
@@ -117,9 +117,9 @@
     ctx.save();
     ctx.strokeStyle = theme.bad;
     ctx.lineWidth = 2 * px;
-    data.close.failed.forEach((n, i) => {
+    data.detail.failed.forEach((n, i) => {
       if (!n) return;
-      const x = u.valToPos(data.close.at_s[i], "x", true), y = bbox.top + bbox.height - 9 * px, d = 4 * px;
+      const x = u.valToPos(data.detail.at_s[i], "x", true), y = bbox.top + bbox.height - 9 * px, d = 4 * px;
       if (x < bbox.left || x > bbox.left + bbox.width) return;
       ctx.beginPath();
       ctx.moveTo(x - d, y - d); ctx.lineTo(x + d, y + d);
@@ -136,63 +136,78 @@
   const decades = (u, ticks) => ticks.map((v) => (Math.abs(Math.log10(v) % 1) < 1e-9 ? v : null));
   const stepped = uPlot.paths.stepped({ align: 1 });
 
-  // A step from each bucket's beginning to its end.
+  // Convert bucket midpoints to bucket edges for a step chart.
   function steps(series) {
     const half = series.bucket_ms / 2000, last = series.at_s.length - 1;
-    const whole = (ys) => [...ys, ys[last]];
-    return [[...series.at_s.map((x) => x - half), series.at_s[last] + half], whole(series.writes_per_s), whole(series.reads_per_s)];
+    const extend = (ys) => [...ys, ys[last]];
+    return [[...series.at_s.map((x) => x - half), series.at_s[last] + half], extend(series.writes_per_s), extend(series.reads_per_s)];
   }
 
   function readout(u) {
-    const c = data.close, i = u.cursor.idx == null ? null : Math.min(Math.max(u.cursor.idx - 1, 0), c.at_s.length - 1);
-    byId("readout").textContent = i == null ? "Point at a chart to read its figures." :
+    const c = data.detail, i = u.cursor.idx == null ? null : Math.min(Math.max(u.cursor.idx - 1, 0), c.at_s.length - 1);
+    byId("readout").textContent = i == null ? "Hover over a chart to see its values." :
       `${seconds(c.at_s[i])}: ${plain(c.writes_per_s[i])} writes/s, ${plain(c.reads_per_s[i])} reads/s, ` +
-      `middle wait ${plain(c.latency_p50_ms[i])} ms, longest ${plain(c.latency_max_ms[i])} ms` +
+      `median latency ${plain(c.latency_p50_ms[i])} ms, maximum ${plain(c.latency_max_ms[i])} ms` +
       (c.failed[i] ? `, ${c.failed[i]} not acknowledged` : "");
+  }
+
+  const width = (id) => Math.max(260, byId(id).clientWidth);
+  const rateScale = { range: (u, a, b) => [0, Math.max(10, b * 1.12)] };
+  const logAxis = () => axis({ size: 46, filter: decades, grid: { stroke: () => theme.grid, width: 1, filter: decades },
+    values: (u, ticks) => ticks.map((v) => (v == null ? "" : String(v))) });
+
+  function buildComparison({ off, on }) {
+    for (const [key, y, yAxis] of [["tps", rateScale, axis({ size: 46 })], ["p99_ms", { distr: 3, log: 10 }, logAxis()]])
+      charts.push(new uPlot({
+        legend: { show: false }, cursor: { show: false }, width: width(key), height: 200, padding: [8, 20, 0, 0],
+        scales: { x: { time: false }, y }, axes: [xAxis(), yAxis],
+        series: [{}, { stroke: theme.bad, width: 2, dash: [5, 4], points: { show: false } },
+          { stroke: theme.writes, width: 3, points: { show: false } }],
+        hooks: { drawAxes: [(u) => drawPhases(u, false)] },
+      }, [off.at_s, off[key], on[key]], byId(key)));
   }
 
   function build() {
     charts.forEach((u) => u.destroy());
     charts = [];
     readTheme();
-    const width = (id) => Math.max(260, byId(id).clientWidth);
-    const close = data.close, whole = data.whole;
-    const sync = { key: "close" };
+    if (data.comparison) return buildComparison(data.comparison);
+    const detail = data.detail, overview = data.overview;
+    const sync = { key: "detail" };
     const common = { legend: { show: false }, cursor: { sync, points: { size: 7 }, y: false, drag: { x: true, y: false } } };
-    const closeSteps = steps(close), xs = closeSteps[0];
+    const detailSteps = steps(detail), xs = detailSteps[0];
     const range = [xs[0], xs[xs.length - 1]];
     const fill = (name, alpha) => name + alpha;
     charts.push(new uPlot({
       ...common, width: width("throughput"), height: 270, padding: [44, 20, 0, 0],
-      scales: { x: { time: false, range: (u, a, b) => [a ?? range[0], b ?? range[1]] }, y: { range: (u, a, b) => [0, Math.max(10, b * 1.12)] } },
+      scales: { x: { time: false, range: (u, a, b) => [a ?? range[0], b ?? range[1]] }, y: rateScale },
       axes: [xAxis(), axis({ size: 46 })],
       series: [{}, { stroke: theme.writes, width: 2.25, fill: fill(theme.writes, "22"), paths: stepped, points: { show: false } },
         { stroke: theme.reads, width: 1.75, dash: [6, 5], points: { show: false } }],
       hooks: { drawAxes: [(u) => drawPhases(u, true)], draw: [drawFailed] },
-    }, closeSteps, byId("throughput")));
+    }, detailSteps, byId("throughput")));
     charts.push(new uPlot({
       ...common, width: width("latency"), height: 200, padding: [8, 20, 0, 0],
       scales: { x: { time: false, range: (u, a, b) => [a ?? range[0], b ?? range[1]] }, y: { distr: 3, log: 10 } },
-      axes: [xAxis(), axis({ size: 46, filter: decades, grid: { stroke: () => theme.grid, width: 1, filter: decades },
-        values: (u, ticks) => ticks.map((v) => (v == null ? "" : String(v))) })],
+      axes: [xAxis(), logAxis()],
       series: [{}, { stroke: theme.writes, width: 2, points: { show: false } },
         { stroke: theme.slow, width: 1.25, dash: [2, 3], points: { show: true, size: 5, fill: theme.slow } }],
       hooks: { drawAxes: [(u) => drawPhases(u, false)], setCursor: [readout] },
-    }, [[range[0], ...close.at_s, range[1]], [null, ...close.latency_p50_ms, null], [null, ...close.latency_max_ms, null]], byId("latency")));
+    }, [[range[0], ...detail.at_s, range[1]], [null, ...detail.latency_p50_ms, null], [null, ...detail.latency_max_ms, null]], byId("latency")));
     charts.push(new uPlot({
       legend: { show: false }, cursor: { show: false }, width: width("overview"), height: 190, padding: [44, 20, 0, 0],
-      scales: { x: { time: false }, y: { range: (u, a, b) => [0, Math.max(10, b * 1.12)] } },
+      scales: { x: { time: false }, y: rateScale },
       axes: [xAxis(), axis({ size: 46 })],
       series: [{}, { stroke: theme.writes, width: 2, fill: fill(theme.writes, "22"), paths: stepped, points: { show: false } },
         { stroke: theme.reads, width: 1.5, dash: [6, 5], points: { show: false } }],
       hooks: { drawAxes: [(u) => drawPhases(u, false)], draw: [drawMarks] },
-    }, steps(whole), byId("overview")));
+    }, steps(overview), byId("overview")));
+    readout(charts[1]);
   }
 
   let pending = 0;
   const rebuild = () => { cancelAnimationFrame(pending); pending = requestAnimationFrame(build); };
   build();
-  readout(charts[1]);
   addEventListener("resize", rebuild);
   matchMedia("(prefers-color-scheme: dark)").addEventListener("change", rebuild);
   addEventListener("beforeprint", build);

@@ -1,4 +1,4 @@
-"""A comparison in the result, in words and as what charts are drawn from."""
+"""Conversion of an overload comparison to result fields and chart series."""
 
 from __future__ import annotations
 
@@ -6,15 +6,14 @@ from typing import Any
 
 from holdfast.drill.overload.client_group import UNFINISHED, StatementResult, percentile
 from holdfast.drill.overload.compare import OverloadComparison, OverloadTrial
-from holdfast.drill.results.result import CriticalClientStats
-from holdfast.drill.results.result import OverloadTrialResult as HalfResult
+from holdfast.drill.results.result import CriticalClientStats, OverloadTrialResult
 
 BUCKET_MS = 500.0
-"""Fine enough to see a pause, coarse enough for a percentile."""
+"""Bucket width: short enough to show a stall, long enough to compute a percentile."""
 
 
 def to_result_fields(comparison: OverloadComparison) -> dict[str, Any]:
-    """The fields of the drill's result."""
+    """Return the `DrillResult` fields that describe the comparison."""
     protection = dict(comparison.scenario.protected_policy)
     return {
         "capacity_tps": None if comparison.capacity_tps is None else round(comparison.capacity_tps, 1),
@@ -26,7 +25,9 @@ def to_result_fields(comparison: OverloadComparison) -> dict[str, Any]:
     }
 
 
-def _build_trial_result(comparison: OverloadComparison, trial: OverloadTrial, policy: dict[str, Any]) -> HalfResult:
+def _build_trial_result(
+    comparison: OverloadComparison, trial: OverloadTrial, policy: dict[str, Any]
+) -> OverloadTrialResult:
     tps_ratio, p99_ratio = comparison.ratios(trial)
     stats = trial.steady_stats
     critical = CriticalClientStats(
@@ -39,11 +40,11 @@ def _build_trial_result(comparison: OverloadComparison, trial: OverloadTrial, po
         p50_ms=round(stats.p50_ms, 1),
         p99_ms=round(stats.p99_ms, 1),
     )
-    return HalfResult(critical=critical, policy=policy, servers=trial.servers, others_tps=trial.others_tps)
+    return OverloadTrialResult(critical=critical, policy=policy, servers=trial.servers, others_tps=trial.others_tps)
 
 
 def build_time_series(trial: OverloadTrial, from_s: float, to_s: float) -> dict[str, list[Any]]:
-    """Payments a second and their 99th percentile, in buckets; seconds count from the beginning of the trouble."""
+    """Return throughput and p99 latency of the critical clients per bucket, relative to the start of the overload."""
     count = int((to_s - from_s) * 1000 / BUCKET_MS)
     buckets: list[list[StatementResult]] = [[] for _ in range(count)]
     for result in trial.results:

@@ -1,10 +1,11 @@
-"""What drills found, kept: one line of JSON each, oldest first."""
+"""Archive of drill results: one JSON object per line, oldest first."""
 
 from __future__ import annotations
 
 import fcntl
 import json
 import os
+import statistics
 from collections.abc import Iterable
 from dataclasses import asdict, dataclass
 from pathlib import Path
@@ -19,7 +20,7 @@ NOT_RUN = "not run"
 
 @dataclass(frozen=True, slots=True)
 class ArchiveEntry:
-    """One run: its result, or why the fault could not be injected."""
+    """One run: its result, or in `not_run` the reason why the fault could not be injected."""
 
     drill: str
     seed: int
@@ -28,33 +29,30 @@ class ArchiveEntry:
     not_run: str | None = None
 
     def to_json(self) -> str:
-        """One line."""
         data = {**asdict(self), "result": None if self.result is None else self.result.model_dump(mode="json")}
         return json.dumps(data)
 
     @classmethod
     def from_json(cls, line: str) -> ArchiveEntry:
-        """Read the stored form; raises ValueError, KeyError, TypeError."""
+        """Parse one line of the archive. Raises `ValueError`, `KeyError` or `TypeError` if it is malformed."""
         raw = json.loads(line)
         raw_result = raw["result"]
         result = None if raw_result is None else DrillResult.model_validate(raw_result)
         return cls(raw["drill"], int(raw["seed"]), raw["started_at"], result, raw["not_run"])
 
     def to_run_dict(self) -> dict[str, Any]:
-        """For the list of runs in a JSON file."""
+        """Return the entry as it appears in the list of runs in JSON output."""
         if self.result is not None:
             return self.result.model_dump(mode="json")
         return {"drill": self.drill, "seed": self.seed, "passed": False, "injected": False, "not_run": self.not_run}
 
 
 class DrillArchive:
-    """A file of entries."""
-
     def __init__(self, path: Path) -> None:
         self.path = path
 
     def add(self, entry: ArchiveEntry) -> None:
-        """Append one; raises EnvironmentFault."""
+        """Append an entry and sync the file. Raises `HostEnvironmentError`."""
         try:
             self.path.parent.mkdir(parents=True, exist_ok=True)
             with self.path.open("a", encoding="utf-8") as file:
@@ -63,29 +61,31 @@ class DrillArchive:
                 file.flush()
                 os.fsync(file.fileno())
         except OSError as error:
-            raise HostEnvironmentError(
-                f"the drill's history cannot be written to {self.path}: {error.strerror}"
-            ) from error
+            raise HostEnvironmentError(f"could not write drill archive {self.path}: {error.strerror}") from error
 
     def read_entries(self) -> list[ArchiveEntry]:
-        """All of them, oldest first; raises ConfigurationError if the file is none of ours."""
+        """Return all entries, oldest first.
+
+        Raises `ConfigurationError` if the file is unreadable or in another format.
+        """
         try:
             lines = self.path.read_text(encoding="utf-8").splitlines()
         except FileNotFoundError:
             return []
         except (OSError, UnicodeDecodeError) as error:
-            raise ConfigurationError(f"--report: {self.path} cannot be read: {error}") from error
+            raise ConfigurationError(f"could not read drill archive {self.path}: {error}") from error
         try:
             return [ArchiveEntry.from_json(line) for line in lines if line.strip()]
         except (ValueError, KeyError, TypeError) as error:
             raise ConfigurationError(
-                f"{self.path} is no history of drills that this version can read ({error}): move it away"
+                f"could not read drill archive {self.path}: the file is damaged or was written by an earlier version "
+                "of Holdfast. Move the file or delete it; the next drill starts a new archive"
             ) from error
 
 
 @dataclass(frozen=True, slots=True)
 class DrillSummary:
-    """What all runs of one drill under the same settings found."""
+    """Aggregate of all runs of one drill with the same settings."""
 
     drill: str
     settings: str
@@ -100,11 +100,11 @@ class DrillSummary:
     errors: int
     dropped: int
     phases_ms: dict[str, float]
-    """The median of each part."""
+    """Median duration of each failover phase."""
 
 
 def summarize(entries: Iterable[ArchiveEntry]) -> list[DrillSummary]:
-    """One row for each drill and settings, in the order of their first run."""
+    """Return one summary per drill and settings hash, in order of first run."""
     groups: dict[tuple[str, str], list[ArchiveEntry]] = {}
     not_run_counts: dict[str, int] = {}
     for entry in entries:
@@ -131,7 +131,8 @@ def _summarize_group(name: str, settings: str, group: list[ArchiveEntry], not_ru
         return None if None in known else sum(value for value in known if value is not None)
 
     phases = {
-        phase: _median([dict(r.phases_ms.in_order())[phase] for r in results]) for phase, _ in _get_phases(results)
+        phase: statistics.median(getattr(r.phases_ms, phase) for r in results)
+        for phase, _ in results[0].phases_ms.in_order()
     }
     return DrillSummary(
         drill=name,
@@ -139,7 +140,7 @@ def _summarize_group(name: str, settings: str, group: list[ArchiveEntry], not_ru
         runs=len(results),
         passed=sum(result.passed for result in results),
         not_run=not_run,
-        median_stall_ms=_median(stalls),
+        median_stall_ms=statistics.median(stalls),
         worst_stall_ms=max(stalls),
         lost=total(result.writes.lost for result in results),
         duplicated=total(result.writes.duplicated for result in results),
@@ -150,21 +151,10 @@ def _summarize_group(name: str, settings: str, group: list[ArchiveEntry], not_ru
     )
 
 
-def _get_phases(results: list[DrillResult]) -> list[tuple[str, float]]:
-    return results[0].phases_ms.in_order()
-
-
-def _median(values: list[float]) -> float:
-    ordered = sorted(values)
-    middle = len(ordered) // 2
-    return ordered[middle] if len(ordered) % 2 else (ordered[middle - 1] + ordered[middle]) / 2
-
-
 HEADINGS = ("drill", "runs", "passed", "median", "worst", "lost", "dup.", "stale", "errors", "dropped")
 
 
 def format_cells(row: DrillSummary) -> tuple[str, ...]:
-    """A row of the table, as text."""
 
     def known(value: int | None) -> str:
         return "?" if value is None else format_count(value)
@@ -184,27 +174,21 @@ def format_cells(row: DrillSummary) -> tuple[str, ...]:
 
 
 def format_table(rows: Iterable[DrillSummary]) -> list[str]:
-    """The table's lines for a terminal of 80 columns or more."""
-    lines = [HEADINGS, *map(format_cells, rows)]
-    widths = [max(len(line[i]) for line in lines) for i in range(len(HEADINGS))]
-
-    def line_of(line: tuple[str, ...]) -> str:
-        first, *rest = zip(line, widths, strict=True)
-        return "  ".join([first[0].ljust(first[1]), *(text.rjust(width) for text, width in rest)]).rstrip()
-
-    return [line_of(line) for line in lines]
+    return _align([HEADINGS, *map(format_cells, rows)])
 
 
 def format_phase_table(rows: Iterable[DrillSummary]) -> list[str]:
-    """Where the time of each failover went: medians of the parts."""
+    """Format the median duration of each failover phase, per drill."""
     shown = [row for row in rows if any(row.phases_ms.values())]
     if not shown:
         return []
     names = list(shown[0].phases_ms)
-    lines = [("where the time went", *names)]
+    lines = [("failover phases", *names)]
     lines += [(row.drill, *(format_duration(row.phases_ms[name]) for name in names)) for row in shown]
-    widths = [max(len(line[i]) for line in lines) for i in range(len(names) + 1)]
-    return [
-        "  ".join([line[0].ljust(widths[0]), *(t.rjust(w) for t, w in zip(line[1:], widths[1:], strict=True))])
-        for line in lines
-    ]
+    return _align(lines)
+
+
+def _align(lines: list[tuple[str, ...]]) -> list[str]:
+    """Align the first column left and the others right."""
+    first_width, *widths = (max(map(len, column)) for column in zip(*lines, strict=True))
+    return ["  ".join([first.ljust(first_width), *map(str.rjust, rest, widths)]).rstrip() for first, *rest in lines]

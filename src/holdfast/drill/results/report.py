@@ -1,4 +1,4 @@
-"""The page that a drill leaves behind: one file that opens without a network, for a person at three in the morning."""
+"""HTML report of a drill: a single file that needs no network access."""
 
 from __future__ import annotations
 
@@ -10,8 +10,8 @@ from typing import NamedTuple
 from markupsafe import Markup
 
 from holdfast import __version__
-from holdfast.drill.overload.chart import build_overload_chart
-from holdfast.drill.overload.compare import OverloadComparison
+from holdfast.drill.overload.compare import LEAD_IN_S, SETTLE_S, OverloadComparison
+from holdfast.drill.overload.summary import build_time_series
 from holdfast.drill.results.result import CriticalClientStats, DrillResult, WriteStats
 from holdfast.drill.results.series import DrillChartData, DrillSeries
 from holdfast.drill.results.summary import format_headline, format_summary
@@ -22,7 +22,7 @@ from holdfast.model.formatting import format_count, format_duration
 from holdfast.report.page import compile_template, read_asset, read_resource, read_stylesheet, write_report_file
 
 EVENTS_BEFORE_MS = 2000.0
-"""How much of the journal before the fault the timeline shows."""
+"""Time before the fault from which the timeline shows events."""
 
 
 class _SummaryTile(NamedTuple):
@@ -55,39 +55,35 @@ def write_report(
     events: Sequence[Event],
     comparison: OverloadComparison | None = None,
 ) -> None:
-    """Write the page for one run, whole or not at all; raises EnvironmentFault.
-
-    ``events`` is the journal of the run, in any order; ``compared`` what a drill of overload measured.
-    """
+    """Write the report atomically. `events` may be in any order. Raises `HostEnvironmentError`."""
     write_report_file(path, render_report(result, samples, events, comparison))
 
 
 def render_report(
     result: DrillResult, samples: DrillChartData, events: Sequence[Event], comparison: OverloadComparison | None = None
 ) -> str:
-    """The page as text."""
     phases = [_PhaseRow(i, n, ms, PHASE_DESCRIPTIONS[n]) for i, (n, ms) in enumerate(result.phases_ms.in_order(), 1)]
     total_ms = sum(phase.ms for phase in phases)
-    lines = format_summary(result)
+    overload, overload_data = (None, None) if comparison is None else _build_comparison(comparison)
     return compile_template(read_resource("holdfast.drill", "assets", "report.html.j2")).render(
         r=result,
         version=__version__,
         headline=format_headline(result),
-        story=lines,
+        summary=format_summary(result),
         tiles=_build_tiles(result),
         phases=phases,
         total_ms=total_ms,
         samples=samples,
-        picture=None if comparison is None else build_overload_chart(comparison),
-        close_rows=_build_series_rows(samples.detail),
+        comparison=overload,
+        detail_rows=_build_series_rows(samples.detail),
         chart_text=_describe_detail_chart(result, samples),
-        whole_text=_describe_overview_chart(samples, _fault_label(result)),
+        overview_text=_describe_overview_chart(samples, _fault_label(result)),
         timeline=_build_timeline(result, samples, events, total_ms),
         figures=_build_figures(result),
-        data=_build_chart_data(result, samples, phases, total_ms),
+        data=overload_data or _build_chart_data(result, samples, phases, total_ms),
         css=read_stylesheet(),
         js=_asset("report.js"),
-        moment=_fault_label(result),
+        fault_label=_fault_label(result),
         uplot_css=_asset("uPlot.min.css"),
         uplot_js=_asset("uPlot.iife.min.js"),
         uplot_license=_asset("uPlot.LICENSE.txt"),
@@ -95,8 +91,7 @@ def render_report(
 
 
 def _fault_label(result: DrillResult) -> str:
-    """What the times are counted from."""
-    return "fault" if result.fault else "kill"
+    return "fault" if result.fault else "crash"
 
 
 def _asset(name: str) -> Markup:
@@ -107,7 +102,7 @@ def _build_tiles(result: DrillResult) -> list[_SummaryTile]:
     if result.protected is not None and result.unprotected is not None:
         return _build_comparison_tiles(result.protected.critical, result.unprotected.critical, result.writes)
     writes, connections = result.writes, result.connections
-    lost = "not known" if writes.lost is None else format_count(writes.lost)
+    lost = "unknown" if writes.lost is None else format_count(writes.lost)
     rejoin = "no" if result.rejoin_ms is None else format_duration(result.rejoin_ms)
     return [
         _SummaryTile("Longest stall", format_duration(result.rto_ms), "without an acknowledged write"),
@@ -118,9 +113,9 @@ def _build_tiles(result: DrillResult) -> list[_SummaryTile]:
             f"of {format_count(connections.idle)}",
         ),
         _SummaryTile(
-            "Cluster whole again" if result.failovers == 0 else f"{result.old_primary} back as a standby",
+            "Cluster healthy again" if result.failovers == 0 else f"{result.old_primary} back as a standby",
             rejoin,
-            "by itself" if result.rejoined else "see the problems",
+            "automatically" if result.rejoined else "see the problems above",
         ),
     ]
 
@@ -128,28 +123,36 @@ def _build_tiles(result: DrillResult) -> list[_SummaryTile]:
 def _build_comparison_tiles(
     on: CriticalClientStats, off: CriticalClientStats, writes: WriteStats
 ) -> list[_SummaryTile]:
-    lost = "not known" if writes.lost is None else format_count(writes.lost)
+    lost = "unknown" if writes.lost is None else format_count(writes.lost)
     return [
         _SummaryTile("Throughput kept", f"{on.tps_ratio:.0%}", f"with protection off {off.tps_ratio:.0%}"),
-        _SummaryTile("Slowest hundredth", f"{on.p99_ratio:.1f} × normal", f"with protection off {off.p99_ratio:.1f} ×"),
+        _SummaryTile("p99 latency", f"{on.p99_ratio:.1f} × normal", f"with protection off {off.p99_ratio:.1f} ×"),
         _SummaryTile("Stale reads", format_count(on.stale), f"with protection off {format_count(off.stale)}")
         if on.stale or off.stale
         else _SummaryTile(
-            "Critical statements refused", format_count(on.refused), f"with protection off {format_count(off.refused)}"
+            "Critical statements rejected", format_count(on.refused), f"with protection off {format_count(off.refused)}"
         ),
         _SummaryTile("Acknowledged writes lost", lost, f"of {format_count(writes.acknowledged)}"),
     ]
 
 
-def _build_series_rows(series: DrillSeries) -> list[tuple[str, ...]]:
-    def cell(value: float | None) -> str:
-        return "–" if value is None else f"{value:g}"
+def _build_comparison(comparison: OverloadComparison) -> tuple[dict[str, object], dict[str, object]]:
+    """Return the template variables and the chart data of an overload comparison."""
+    to_s = comparison.scenario.duration_s
+    off, on = (build_time_series(trial, -LEAD_IN_S, to_s) for trial in (comparison.unprotected, comparison.protected))
+    columns = zip(off["at_s"], off["tps"], on["tps"], off["p99_ms"], on["p99_ms"], strict=True)
+    rows = [(f"{at_s:+.2f}", *map(_format_cell, values)) for at_s, *values in columns]
+    data: dict[str, object] = {"comparison": {"off": off, "on": on}, "phases": [], "shaded": (SETTLE_S, to_s)}
+    return {"unit": comparison.scenario.unit, "rows": rows}, data
 
+
+def _format_cell(value: float | None) -> str:
+    return "–" if value is None else f"{value:g}"
+
+
+def _build_series_rows(series: DrillSeries) -> list[tuple[str, ...]]:
     columns = (series.writes_per_s, series.reads_per_s, series.latency_p50_ms, series.latency_max_ms, series.failed)
-    return [
-        (f"{at_s:+.3f}", *(cell(value) for value in values))
-        for at_s, *values in zip(series.at_s, *columns, strict=True)
-    ]
+    return [(f"{at_s:+.3f}", *map(_format_cell, values)) for at_s, *values in zip(series.at_s, *columns, strict=True)]
 
 
 def _describe_detail_chart(result: DrillResult, samples: DrillChartData) -> str:
@@ -157,18 +160,17 @@ def _describe_detail_chart(result: DrillResult, samples: DrillChartData) -> str:
     before = [n for at_s, n in zip(detail.at_s, detail.writes_per_s, strict=True) if at_s < 0]
     baseline = sum(before) / len(before) if before else 0.0
     return (
-        f"Two charts over time. Acknowledged writes run at about {baseline:.0f} a second, fall to nothing "
+        f"Two charts over time. Acknowledged writes run at about {baseline:.0f} per second, drop to zero "
         f"at the {_fault_label(result)}, and resume after {format_duration(result.rto_ms)}. "
-        "The longest wait of a write peaks at the end of the stall. "
-        "Numbered bands mark the parts of the failover listed above."
+        "Write latency peaks at the end of the stall. Numbered bands mark the failover phases listed above."
     )
 
 
 def _describe_overview_chart(samples: DrillChartData, fault_label: str) -> str:
     overview = samples.overview
     return (
-        f"Acknowledged writes a second from {overview.at_s[0]:.1f} s to {overview.at_s[-1]:.1f} s relative to the {fault_label}, "
-        f"with the {fault_label}, the new primary and the return of the old one marked."
+        f"Acknowledged writes per second from {overview.at_s[0]:.1f} s to {overview.at_s[-1]:.1f} s relative to the "
+        f"{fault_label}. Markers show the {fault_label}, the promotion and the rejoin of the old primary."
     )
 
 
@@ -190,8 +192,8 @@ def _build_timeline(
     rows.append(
         entry(
             fault_ms,
-            "the drill",
-            result.fault or f"killed the whole PostgreSQL of {result.old_primary} (SIGKILL)",
+            "drill",
+            result.fault or f"killed all PostgreSQL processes on {result.old_primary} (SIGKILL)",
             None,
             "",
             True,
@@ -211,39 +213,39 @@ def _build_figures(result: DrillResult) -> list[list[tuple[str, str]]]:
     writes, reads, connections, cluster = result.writes, result.reads, result.connections, result.cluster
 
     def known(value: int | None) -> str:
-        return "not known" if value is None else format_count(value)
+        return "unknown" if value is None else format_count(value)
 
     sqlstates = ", ".join(f"{name}: {count}" for name, count in writes.sqlstates.items()) or "none"
     agree = ", ".join(f"{node} {'yes' if same else 'NO'}" for node, same in result.standbys_consistent.items())
     return [
         [
             ("Longest stall", format_duration(result.rto_ms)),
-            ("Available", f"{100 * result.availability:.2f} %"),
+            ("Availability", f"{100 * result.availability:.2f} %"),
             ("Writes acknowledged", format_count(writes.acknowledged)),
             ("… of these lost", known(writes.lost)),
-            ("Rows there twice", known(writes.duplicated)),
-            ("Rows with other content", known(writes.altered)),
-            ("Rows there despite an error", known(writes.false_errors)),
+            ("Duplicate rows", known(writes.duplicated)),
+            ("Rows with wrong content", known(writes.altered)),
+            ("Rows committed despite an error", known(writes.false_errors)),
             ("Writes that failed", format_count(writes.errors)),
             ("Writes with unknown outcome", format_count(writes.unknown)),
             ("… found committed", known(writes.unknown_committed)),
             ("Not acknowledged: in flight / later", f"{writes.failed_in_flight} / {writes.failed_later}"),
-            ("How writes ended otherwise", sqlstates),
+            ("Write errors by SQLSTATE", sqlstates),
         ],
         [
             ("Reads answered / failed", f"{format_count(reads.answered)} / {format_count(reads.errors)}"),
             ("Connections dropped: writers", f"{connections.dropped_writers} of {connections.clients}"),
             ("… readers", format_count(connections.dropped_readers)),
             ("… idle sessions", f"{connections.dropped_idle} of {connections.idle}"),
-            ("Same rows on the standbys", agree or "not compared"),
+            ("Standbys match the primary", agree or "not compared"),
             ("Old and new primary", f"{result.old_primary} → {result.new_primary or 'none'}"),
-            ("Old primary back after", "not" if result.rejoin_ms is None else format_duration(result.rejoin_ms)),
+            ("Old primary rejoined after", "never" if result.rejoin_ms is None else format_duration(result.rejoin_ms)),
             ("Cluster", f"{cluster.nodes} nodes, {cluster.durability}"),
             ("PostgreSQL, etcd", f"{cluster.postgresql}, {cluster.etcd}"),
             ("Load", f"{connections.clients} writers, {result.rate_per_s:g} writes/s"),
             ("Seed", str(result.seed)),
-            (f"The {_fault_label(result)} itself took", format_duration(result.injection_ms)),
-            ("The drill took", format_duration(result.duration_ms)),
+            ("Fault injection time", format_duration(result.injection_ms)),
+            ("Drill duration", format_duration(result.duration_ms)),
         ],
     ]
 
@@ -251,7 +253,6 @@ def _build_figures(result: DrillResult) -> list[list[tuple[str, str]]]:
 def _build_chart_data(
     result: DrillResult, samples: DrillChartData, phases: list[_PhaseRow], total_ms: float
 ) -> dict[str, object]:
-    """What the charts are drawn from."""
     bands: list[dict[str, object]] = []
     at_s = 0.0
     for phase in phases if total_ms > 0 else []:
@@ -262,14 +263,14 @@ def _build_chart_data(
         {"at_s": 0.0, "label": "fault" if result.fault else f"{result.old_primary} killed"}
     ]
     if result.new_primary is not None and total_ms > 0:
-        marks.append({"at_s": total_ms / 1000, "label": f"{result.new_primary} serves"})
+        marks.append({"at_s": total_ms / 1000, "label": f"{result.new_primary} writable"})
     if result.rejoin_ms is not None and result.new_primary != result.old_primary:
-        marks.append({"at_s": result.rejoin_ms / 1000, "label": f"{result.old_primary} is back"})
+        marks.append({"at_s": result.rejoin_ms / 1000, "label": f"{result.old_primary} rejoined"})
     return {
-        "close": asdict(samples.detail),
-        "whole": asdict(samples.overview),
+        "detail": asdict(samples.detail),
+        "overview": asdict(samples.overview),
         "phases": bands,
         "marks": marks,
-        "stall": samples.stall_s,
+        "shaded": samples.stall_s,
         "stall_text": f"no write acknowledged for {format_duration(result.rto_ms)}",
     }

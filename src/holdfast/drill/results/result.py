@@ -1,4 +1,4 @@
-"""What a drill found, as the object that ``--json`` writes. Durations are milliseconds."""
+"""Result of a drill, as printed by ``--json``. Durations are in milliseconds."""
 
 from __future__ import annotations
 
@@ -16,8 +16,6 @@ class _ResultModel(BaseModel):
 
 
 class DrillClusterInfo(_ResultModel):
-    """The cluster that was tried."""
-
     nodes: int
     durability: str
     postgresql: str
@@ -25,7 +23,7 @@ class DrillClusterInfo(_ResultModel):
 
 
 class PhaseDurations(_ResultModel):
-    """How long each part of the failover took; a part whose end nobody recorded is 0."""
+    """Duration of each failover phase; 0 if no event marks the end of the phase."""
 
     detect: NonNegativeFloat = 0.0
     recruit: NonNegativeFloat = 0.0
@@ -35,12 +33,12 @@ class PhaseDurations(_ResultModel):
     reroute: NonNegativeFloat = 0.0
 
     def in_order(self) -> list[tuple[str, float]]:
-        """Name and duration of each, in order of time."""
+        """Return (name, duration) pairs in chronological order."""
         return [(name, getattr(self, name)) for name in PHASES]
 
 
 class WriteStats(_ResultModel):
-    """What became of the writes. ``lost`` and those after it are None if no primary was there to be asked."""
+    """Write outcomes. Counts that require the final table check are None if no primary was available."""
 
     acknowledged: int
     lost: int | None
@@ -53,42 +51,42 @@ class WriteStats(_ResultModel):
     read_then_lost: int | None = None
     unknown_committed: int | None = None
     lost_async: int | None = None
-    """Missing, of sessions that had lowered synchronous_commit."""
+    """Lost writes of sessions that had lowered synchronous_commit."""
     failed_in_flight: int = 0
     failed_later: int = 0
     sqlstates: dict[str, int] = {}
 
 
 class LostTransactionStats(_ResultModel):
-    """The list of what was lost, and the rows of it, held against what the clients know."""
+    """Comparison of the cluster's lost transaction report with the clients' records."""
 
     known: int
-    """Transactions that their clients were told of (committed, or prepared), and that the new primary does not have."""
+    """Transactions acknowledged as committed or prepared that are missing on the new primary."""
     listed: int
-    """Transactions in the list, those included whose clients got no answer."""
+    """Transactions in the report, including those whose client received no response."""
     matched: int
-    """Known ones that are listed: must be all of them."""
+    """Known lost transactions that are in the report. Must equal `known`."""
     salvaged_rows: int
-    """Rows of the listed ones that were read, or rather what was done to them."""
+    """Row changes extracted for the reported transactions."""
     wrong_rows: int
-    """Rows that differ from what a client wrote, are missing, or were written by nobody: must be 0."""
+    """Salvaged rows that are missing, differ from the client's, or were written by no client. Must be 0."""
     unexpected: int = 0
-    """Listed ones that no client knows of: must be 0."""
+    """Reported transactions that no client issued. Must be 0."""
     unrestored_rows: int = 0
-    """Rows that the script, read and run by the drill, did not bring back: must be 0."""
+    """Rows still missing after the drill ran the salvage script. Must be 0."""
     kinds: dict[str, int] = {}
-    """The lost ones of the clients that keep books, by what they did."""
+    """Lost transactions of the ledger clients, by kind of transaction."""
 
 
 class DrillReadStats(_ResultModel):
-    """What became of the reads on the read-only port."""
+    """Read outcomes on the read-only port."""
 
     answered: int
     errors: int
 
 
 class DrillConnectionStats(_ResultModel):
-    """What became of the client connections; ``dropped`` counts all that were closed on their client."""
+    """Client connection counts. `dropped` is the total of connections that the client did not close itself."""
 
     clients: int
     idle: int
@@ -100,16 +98,16 @@ class DrillConnectionStats(_ResultModel):
 
 
 class CriticalClientStats(_ResultModel):
-    """What the critical clients felt in one half of a drill of overload, when the trouble had lasted for a while."""
+    """Steady-state statistics of the critical clients in one trial of an overload drill."""
 
     tps_ratio: NonNegativeFloat
-    """Throughput, relative to what it was without the trouble."""
+    """Throughput relative to the baseline before the overload."""
     p99_ratio: NonNegativeFloat
-    """The same of the 99th percentile of the time that they waited."""
+    """99th percentile latency relative to the baseline."""
     refused: int
-    """Statements that were not done since the trouble began."""
+    """Statements rejected since the overload began."""
     stale: int = 0
-    """Reads that showed less than their client had written, since then."""
+    """Reads since the overload began that missed the client's own earlier write."""
     failovers: int
     tps: NonNegativeFloat
     p50_ms: NonNegativeFloat
@@ -117,61 +115,60 @@ class CriticalClientStats(_ResultModel):
 
 
 class PeakServerLoad(_ResultModel):
-    """The most that any server had at once, by its own count."""
+    """Highest load on any server, as reported by the server."""
 
     active: int
-    """Statements of the drill's load."""
+    """Concurrent statements of the drill's clients."""
     connections: int
     max_connections: int
-    """So many there may be, but for superusers."""
+    """Connection limit for roles other than superusers."""
 
     @property
     def is_full(self) -> bool:
-        """Whether one more client would have been refused."""
         return self.connections >= self.max_connections
 
     def __str__(self) -> str:
         return (
-            f"a server itself counted at most {self.active} statements of clients at once, and {self.connections} of "
+            f"peak server load was {self.active} concurrent client statements and {self.connections} of "
             f"{self.max_connections} connections"
         )
 
 
 class RampStepResult(_ResultModel):
-    """What a proxy said that it lets in, from so long after the loss of the primary."""
+    """Concurrency limit that the proxy reported from `after_ms` after the primary failed."""
 
     after_ms: float
     limit: int
     peak_active: int | None
-    """The most that the new primary ran at once meanwhile, without long ones; None: it was not asked in that time."""
+    """Peak concurrency on the new primary during the step, excluding long statements; None if it was not sampled."""
 
 
 class RampResult(_ResultModel):
-    """The loss of a primary that does all it can, with no bound in the policy: the ramp alone protects the next one."""
+    """Failover at full load with no concurrency limit in the policy, so that only the ramp protects the new primary."""
 
     steps: tuple[RampStepResult, ...]
     peak_tps: NonNegativeFloat
-    """Of all clients, before the loss."""
+    """Throughput of all clients before the failure."""
     recovery_ms: NonNegativeFloat | None
-    """After the loss, when they had had 90 % of that for five seconds; None: not within a minute."""
+    """Time until throughput had been at 90 % of `peak_tps` for five seconds; None if that took over a minute."""
     critical_refused: int
     failovers: int
     servers: PeakServerLoad
 
 
 class OverloadTrialResult(_ResultModel):
-    """A drill of overload tries the same load twice, without protection and with it."""
+    """One of the two trials of an overload drill: protection off or on."""
 
     critical: CriticalClientStats
     policy: dict[str, JsonValue]
-    """What `holdfast policy set` was told."""
+    """Policy of the trial, in the format of `holdfast policy set`."""
     servers: PeakServerLoad | None = None
     others_tps: NonNegativeFloat | None = None
-    """What those who are not critical got done meanwhile: it is they who pay for the protection."""
+    """Throughput of the non-critical clients, which bear the cost of the protection."""
 
 
 class DrillResult(_ResultModel):
-    """One run. The keys of the first block are fixed; tools of others read them."""
+    """Result of one run. The fields up to `report` are a stable interface for external tools."""
 
     drill: str
     seed: int
@@ -187,57 +184,55 @@ class DrillResult(_ResultModel):
     rejoined: bool
     rejoin_ms: NonNegativeFloat | None
     report: str | None
-    """The page of the run, if one was written."""
+    """Path of the HTML report, if one was written."""
     incident_reports: tuple[str, ...] = ()
-    """The page of each failover that it caused, as `holdfast incident report` writes it."""
+    """Paths of the incident reports, one per failover."""
 
     problems: tuple[str, ...] = ()
-    """Why it did not pass, a sentence each; empty if it passed."""
+    """Reasons why the run failed; empty if it passed."""
     variants: tuple[str, ...] = ()
-    """What made this run harder than the plain one."""
+    """Stress conditions that were applied."""
     reads: DrillReadStats = DrillReadStats(answered=0, errors=0)
     availability: float = Field(1.0, ge=0, le=1)
     standbys_consistent: dict[str, bool] = {}
-    """Whether each standby ended with the very rows of the primary."""
+    """Per standby, true if it ended with the same rows as the primary."""
     started_at: datetime
     fault_at: datetime
     duration_ms: NonNegativeFloat = 0.0
     rate_per_s: float = 0.0
     fault: str = ""
-    """What was broken, as a sentence; empty for the plain kill of the primary's PostgreSQL."""
+    """Description of the fault; empty for the default crash of the primary's PostgreSQL."""
     injected: bool = True
-    """Whether it was seen from outside that the fault was there; a drill that could not be tried is *not run*."""
+    """True if the fault was confirmed from outside the cluster. Otherwise the drill counts as not run."""
     evidence: tuple[str, ...] = ()
-    """What was seen of each step, and when, relative to the first."""
+    """Observations for each step, with times relative to the first fault."""
     failovers: int | None = None
-    """How many new epochs served."""
+    """Number of new epochs that became writable."""
     stale_reads: int | None = None
-    """Reads on the writable port that went back in time: must be 0."""
+    """Reads on the read-write port that returned outdated data. Must be 0."""
     split_brain_writes: int | None = None
-    """Acknowledgements that prove two leaders at once: must be 0."""
+    """Acknowledged writes that prove that two primaries were active at once. Must be 0."""
     primary_reads: int = 0
-    """Reads on the writable port that were answered."""
+    """Successful reads on the read-write port."""
     primary_read_errors: int = 0
     lost_transactions: LostTransactionStats | None = None
-    """None for a drill that may lose nothing."""
+    """None for drills that allow no data loss."""
     no_loss_proven: bool | None = None
-    """Whether the cluster itself says so (`holdfast lost show`): must not be true if something is lost. None: it was
-    not asked, or did not answer."""
+    """True if `holdfast lost show` proves that nothing was lost; None if unknown. Must not be true after a loss."""
     capacity_tps: NonNegativeFloat | None = None
-    """Of a drill of overload: what the server did at most. Critical clients ask for 30 % of it."""
+    """Measured server capacity in an overload drill. The critical clients' load is 30 % of it."""
     unprotected: OverloadTrialResult | None = None
     protected: OverloadTrialResult | None = None
     ramp: RampResult | None = None
     injection_ms: NonNegativeFloat = 0.0
-    """How long the injection itself took; it is part of every time that is counted from the fault."""
+    """Duration of the fault injection, which is included in every time measured from the fault."""
 
     def to_json(self) -> str:
-        """The object, indented, with a newline at the end."""
         return self.model_dump_json(indent=2) + "\n"
 
 
 def find_rejoin_time_ms(events: Sequence[Event], node: str, *, epoch_before: int) -> float | None:
-    """When the journal says that ``node`` was back as a standby, or None."""
+    """Return the time of the event that records `node` rejoining as a standby, or None."""
     for event in events:
         is_rejoin = event.kind == "node.rejoined" and event.epoch > epoch_before
         if is_rejoin and event.detail.get("node", event.source) == node:

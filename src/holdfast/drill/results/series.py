@@ -1,4 +1,4 @@
-"""The history of a run as points over time, for the charts. Times are seconds relative to the fault."""
+"""Time series of a run for the report's charts. Times are seconds relative to the fault."""
 
 from __future__ import annotations
 
@@ -9,19 +9,19 @@ from dataclasses import dataclass
 from holdfast.drill.load.history import ClientHistory, WriteOutcome
 
 BUCKET_MS = 50.0
-"""Fine enough to show a stall of a few hundred milliseconds; about 20 writes each at the default rate."""
+"""Short enough to show a stall of a few hundred milliseconds; about 20 writes at the default rate."""
 
 OVERVIEW_BUCKET_MS = 250.0
 
 BEFORE_MS = 1200.0
-"""How much of the time before the fault the close-up shows."""
+"""Time before the fault that the detail chart includes."""
 
 
 @dataclass(frozen=True, slots=True)
 class DrillSeries:
-    """One point per bucket, at the bucket's middle. Latencies are None where nothing was answered.
+    """One point per bucket, at its midpoint.
 
-    A write stands where it was answered, with the time that its client waited for it.
+    A write counts in the bucket in which it completed. Latencies are None for buckets without acknowledged writes.
     """
 
     bucket_ms: float
@@ -35,17 +35,16 @@ class DrillSeries:
 
 @dataclass(frozen=True, slots=True)
 class DrillChartData:
-    """A close-up of the failover and the whole run."""
+    """Series for the failover in detail and for the entire run."""
 
     fault_at_ms: float
     detail: DrillSeries
     overview: DrillSeries
     stall_s: tuple[float, float]
-    """Where the longest interval without an acknowledged write lies."""
+    """Start and end of the longest interval without an acknowledged write."""
 
     @classmethod
     def from_history(cls, history: ClientHistory, *, fault_at_ms: float, stopped_at_ms: float) -> DrillChartData:
-        """Sort a history into buckets."""
         ends_ms = history.acknowledged_at_ms()
         first_ms = ends_ms[0] if ends_ms else fault_at_ms
         stalled_ms, resumed_ms = _find_longest_stall_ms(ends_ms, fault_at_ms, stopped_at_ms)
@@ -60,7 +59,6 @@ class DrillChartData:
 
 
 def _find_longest_stall_ms(ends_ms: Sequence[float], fault_at_ms: float, stopped_at_ms: float) -> tuple[float, float]:
-    """Where the longest interval without an acknowledgement after the fault begins and ends."""
     points = [fault_at_ms, *(at_ms for at_ms in ends_ms if at_ms > fault_at_ms), stopped_at_ms]
     return max(itertools.pairwise(points), key=lambda gap: gap[1] - gap[0])
 
