@@ -1,4 +1,4 @@
-"""What happened in each change of leadership, told from the journal: who saw what, who did what, by which rule."""
+"""Reconstruction of failovers and switchovers from the event log, and the text of each kind of event."""
 
 from __future__ import annotations
 
@@ -15,14 +15,14 @@ from holdfast.model.event import Event
 from holdfast.model.node_report import HealthState
 
 MAX_ONSET_LOOKBACK_MS = 600_000
-"""How long before an epoch was opened a verdict or a hand-over may have begun and still belong to it."""
+"""Maximum time by which a health status change or switchover request may precede the election that it caused."""
 
 _HEALTHY = {HealthState.HEALTHY.value, HealthState.UNKNOWN.value}
 
 
 @dataclass(frozen=True, slots=True)
 class HistoryEntry:
-    """One thing that happened. ``offset_ms`` counts from the first line; ``why`` is what its rule is for."""
+    """One event of a failover. ``offset_ms`` is relative to the first entry."""
 
     at_ms: float
     offset_ms: int
@@ -36,7 +36,7 @@ class HistoryEntry:
 
 @dataclass(frozen=True, slots=True)
 class FailoverHistory:
-    """One change of leadership. Times are milliseconds after its first sign; None: it has not come to that."""
+    """One failover or switchover. Milestones are in milliseconds after ``began_at_ms``, or None if not reached."""
 
     switchover: bool
     epoch: int
@@ -52,27 +52,25 @@ class FailoverHistory:
 
     @property
     def headline(self) -> str:
-        """The story in one sentence."""
-        what = "switchover" if self.switchover else "failover"
+        kind = "switchover" if self.switchover else "failover"
         if self.new_primary is None or self.serving_ms is None:
-            return f"A {what} away from {self.old_primary or 'a lost primary'} has not ended yet (epoch {self.epoch})."
-        took = f"{self.serving_ms} ms after its first sign"
-        return f"The last {what}: {self.new_primary} took over from {self.old_primary or '?'} in epoch {self.epoch}, {took}."
+            return f"A {kind} from {self.old_primary or 'a failed primary'} is in progress (epoch {self.epoch})."
+        change = f"{self.new_primary} took over from {self.old_primary or '?'} in epoch {self.epoch}"
+        return f"Last {kind}: {change}, after {self.serving_ms} ms."
 
 
 def find_last_failover(events: Sequence[Event]) -> FailoverHistory | None:
-    """The last change of leadership in a journal (oldest first); None if there has been none."""
     failovers = find_failovers(events)
     return failovers[-1] if failovers else None
 
 
 def find_failovers(events: Sequence[Event]) -> tuple[FailoverHistory, ...]:
-    """Every change of leadership in a journal, oldest first."""
+    """Return all failovers and switchovers, oldest first."""
     return tuple(history for history, _ in split_by_failover(events))
 
 
 def split_by_failover(events: Sequence[Event]) -> tuple[tuple[FailoverHistory, tuple[Event, ...]], ...]:
-    """The stories, each with its part of the journal: from its first sign until that of the next."""
+    """Return each failover with all events from its start until the start of the next one."""
     ordered = sort_causally(events)
     starts = list(_find_failover_starts(ordered))
     ends = [*(onset for _, _, onset in starts[1:]), len(ordered)][: len(starts)]
@@ -84,9 +82,9 @@ def split_by_failover(events: Sequence[Event]) -> tuple[tuple[FailoverHistory, t
 
 
 def _find_failover_starts(ordered: Sequence[Event]) -> Iterator[tuple[Event | None, int, int]]:
-    """Of each change: who served before, where an epoch was opened for it, and where its first sign is.
+    """Yield, per failover, the previous primary's event and the indexes of ``epoch.opened`` and of the onset.
 
-    An epoch that had to be replaced before it served belongs to the change that it began.
+    An epoch that was superseded before it accepted writes does not start another failover.
     """
     previous_serving: Event | None = None
     start, is_open = 0, False
@@ -99,14 +97,14 @@ def _find_failover_starts(ordered: Sequence[Event]) -> Iterator[tuple[Event | No
 
 
 def _find_onset(events: Sequence[Event], start: int, opened: int) -> int:
-    """The first sign: where the row of doubts began that ended in the opening; else the opening itself."""
+    """Return the index at which the run of unhealthy statuses before the election began, or else ``opened``."""
     onset, max_lookback_ms = opened, float(MAX_ONSET_LOOKBACK_MS)
     for i in range(opened - 1, start - 1, -1):
         event = events[i]
         if events[opened].time_ms - event.time_ms > max_lookback_ms or event.kind == "node.rejoined":
             break
         if event.kind == "failover.approved":
-            max_lookback_ms = math.inf  # a person may take any time
+            max_lookback_ms = math.inf  # manual approval has no time limit
         if event.kind == "health_status.changed" and event.detail.get("verdict") in _HEALTHY:
             break
         if event.kind in ("health_status.changed", "switchover.started"):
@@ -176,18 +174,18 @@ def _build_entry(event: Event, began_at_ms: float) -> HistoryEntry:
 
 
 def format_event(event: Event) -> str:
-    """An entry of the journal as a sentence without its subject; of a kind that has none, its details."""
+    """Return the event as a sentence whose implied subject is its source. Unknown kinds list their details."""
     fields = _TemplateFields(event)
     template = _FAILOVER_TEMPLATES.get(event.kind) or _OTHER_TEMPLATES.get(event.kind)
     if template is not None:
         return template.format_map(fields)
     excluded = ("author", "address", "origin", "readings", "symptoms", "traffic")
     text = ", ".join(f"{name} {value}" for name, value in event.detail.items() if name not in excluded)
-    return f"{text}{fields['by_whom']}".strip()
+    return f"{text}{fields['requested_by']}".strip()
 
 
 def format_event_with_kind(event: Event) -> str:
-    """The same, where nothing else names the kind."""
+    """Format the event like `format_event`, but prefix kinds that have no template with their name."""
     text = format_event(event)
     if event.kind in _FAILOVER_TEMPLATES or event.kind in _OTHER_TEMPLATES:
         return text
@@ -203,7 +201,7 @@ def _format_reading(reading: JsonValue) -> str:
 
 
 def format_policy_changes(changes: Mapping[str, JsonValue], prefix: str = "") -> str:
-    """A change of the policy: ``durability = degrading, nodes.n2.priority = 10``."""
+    """Format a policy change, such as ``durability = degrading, nodes.n2.priority = 10``."""
     parts = []
     for name, value in changes.items():
         if isinstance(value, dict):
@@ -214,126 +212,128 @@ def format_policy_changes(changes: Mapping[str, JsonValue], prefix: str = "") ->
 
 
 def _format_setting(value: JsonValue) -> str:
-    """As people set it."""
     if isinstance(value, bool):
         return str(value).lower()
     return "unset" if value is None else str(value)
 
 
 class _TemplateFields(dict[str, str]):
-    """What an entry of the journal has, for the sentences below; what it lacks reads as "?"."""
+    """Event details and derived values for the templates below. A missing field is rendered as "?"."""
 
     def __init__(self, event: Event) -> None:
         super().__init__({k: str(v) for k, v in event.detail.items() if not isinstance(v, list | dict)})
         self["epoch"] = str(event.epoch)
-        self["started_as"] = "a standby" if event.detail.get("standby") else "a primary, closed"
+        self["started_as"] = "a standby" if event.detail.get("standby") else "a primary, not yet writable"
         origin = f", from {self['origin']}" if "origin" in self else ""
-        self["by_whom"] = f" by {self['author']}{origin} ({self['address']})" if "author" in self else ""
-        waited = f"; {self['waiting']} waited for its locks, first {self['longest_blocked']}"
-        self["who_waited"] = waited if "longest_blocked" in self else ""
+        self["requested_by"] = f" by {self['author']}{origin} ({self['address']})" if "author" in self else ""
+        blocked = f"; {self['waiting']} waited for its locks, the longest waiter being {self['longest_blocked']}"
+        self["blocked_sessions"] = blocked if "longest_blocked" in self else ""
         changes = event.detail.get("changes")
         self["changed"] = format_policy_changes(changes) if isinstance(changes, dict) else "?"
-        self["how"] = "at once (fenced)" if event.detail.get("immediate") else "in good order"
+        self["shutdown_mode"] = "immediate shutdown, fenced" if event.detail.get("immediate") else "clean shutdown"
 
     def __missing__(self, key: str) -> str:
         return "?"
 
 
 _FAILOVER_TEMPLATES = {
-    "health_status.changed": "holds {about} for {verdict}: {evidence}",
-    "primary.symptoms_detected": "noted what its PostgreSQL did, because {why}",
-    "switchover.started": "was asked to hand over to {target}{by_whom}",
-    "policy.changed": "was given another policy{by_whom}: {changed}",
-    "switchover.cancelled": "gave the hand-over up",
+    "health_status.changed": "considers {about} {verdict}: {evidence}",
+    "primary.symptoms_detected": "recorded a diagnostic snapshot of PostgreSQL because {reason}",
+    "switchover.started": "was asked to switch over to {target}{requested_by}",
+    "policy.changed": "received a policy change{requested_by}: {changed}",
+    "switchover.cancelled": "cancelled the switchover",
     "epoch.opened": "opened epoch {epoch}: {reason}",
-    "election.joined": "joined epoch {epoch}, following nobody; its log ends at {position} of timeline {timeline}",
+    "election.joined": "joined the election for epoch {epoch}; its WAL ends at {position} on timeline {timeline}",
     "candidate.chosen": "chose {candidate}: {reason}",
-    "primary.promoted": "has left recovery on timeline {epoch}; it acknowledges nothing yet",
-    "epoch.serving": "passed the barrier and serves: commits need {quorum}",
-    "postgres.stopped": "stopped its PostgreSQL {how}",
-    "postgres.killed": "killed its PostgreSQL",
-    "postgres.started": "started its PostgreSQL as {started_as}",
+    "primary.promoted": "was promoted on timeline {epoch}; commits are not acknowledged yet",
+    "epoch.serving": "passed the barrier and accepts writes; commits need {quorum}",
+    "postgres.stopped": "stopped PostgreSQL ({shutdown_mode})",
+    "postgres.killed": "killed PostgreSQL",
+    "postgres.started": "started PostgreSQL as {started_as}",
     "postgres.adopted": "adopted a PostgreSQL server that was started outside Holdfast",
     "upstream.set": "follows {upstream}",
-    "rewind.started": "takes back its log beyond the fork (it ended at {end}), with {source} as the source",
+    "rewind.started": "started pg_rewind from {source}; local WAL ended at {end}",
     "rewind.failed": "could not rewind: {reason}",
-    "rewind.done": "has rewound its directory, and is the new member {incarnation}",
-    "clone.started": "copies the data of {source}",
-    "clone.done": "has a copy of {source}'s data, and is the new member {incarnation}",
-    "walsender.ended": "ended a broken connection of {node}, which kept it from connecting again",
+    "rewind.done": "finished pg_rewind; new incarnation {incarnation}",
+    "clone.started": "started cloning {source}",
+    "clone.done": "finished cloning {source}; new incarnation {incarnation}",
+    "walsender.ended": "terminated a stale WAL sender that prevented {node} from reconnecting",
     "objects.restored": "restored {objects}",
-    "role.restored": "gave {role} the password of its file again: somebody had changed it, or its right to log in",
-    "walsender.killed": "killed a connection of {node} that stood still, while every commit waited for standbys",
-    "node.rejoined": "is back: it streams from {upstream}",
-    "clients.held": "had {held} statements wait, the longest for {longest_ms} ms; {refused} of them were refused, "
-    "{unknown} have an unknown outcome, and {undone} transactions were undone",
-    "crash.attributed": "attributes the crash to a backend: {evidence}",
-    "quarantine.added": "suspects {suspect} of it, in flight in {sessions} sessions, for {ran_ms} ms at most "
-    "({standing} from now on): {statement}",
-    "quarantine.released": "lets everybody run {suspect} again: {statement}",
-    "quarantine.reviewed": "passes a word on suspect {suspect} on{by_whom}: {verdict}",
-    "breaker.opened": "only probes {node} now: {failures} connections in a row came to nothing",
-    "breaker.closed": "uses {node} again, after {duration_ms} ms",
-    "pool.nearly-full": "has had {percent} % of the {places} connections of {user} in {database} in use for ten "
-    "seconds ({port} port); {waiting} sessions wait for one",
-    "pool.recovered": "has connections of {user} in {database} to spare again ({port} port)",
-    "outcomes.unknown": "names the clients of transactions that their server took with it: {unknown} with an unknown "
-    "outcome, {undone} undone",
-    "session.cancelled": "cancelled a statement of {user} in {database}, after {spent_ms} ms: {statement}{who_waited}",
-    "session.ended": "ended a session of {user} in {database}, after {spent_ms} ms; its last statement: {statement}"
-    "{who_waited}",
-    "session.timed-out": "gave up a session of {user} in {database} that its server had not stopped, after {spent_ms} "
-    "ms; its statement: {statement}",
-    "index.suggested": "misses an index on {index}, with which {statement_id} of {user} in {database} would cost "
-    "{gain} times less ({how}): {statement}",
-    "index.built": "built {name}, an index on {index}, in {duration_ms} ms{by_whom}",
-    "index.failed": "did not build an index on {index}{by_whom}: {reason}",
-    "session.deadlock": "says who was in a deadlock: {user} in {database} lost ({statement}), and the others went on "
-    "({others})",
-    "ramp.started": "lets {limit} statements in at once, {percent} % of the usual {usual}: the new primary is cold",
-    "ramp.step": "lets {limit} statements in at once, {percent} % of the usual {usual}; {waited} had to wait before",
-    "ramp.ended": "lets everybody in again, after {duration_ms} ms",
-    "cache.warmed": "had {warm_blocks} of the {hot_blocks} blocks in its cache that had been hot before, and read "
-    "{read_blocks} of the others in {duration_ms} ms",
-    "cache.cold": "cannot keep its cache warm: {reason}",
-    "ramp.requested": "passes an order for the ramp on{by_whom}: {order}",
-    "wal.analyzed": "found {transactions} transactions ({lost_bytes} bytes) in its log beyond the fork at {fork}",
-    "capture.done": "was captured before it was touched: {files} files, {bytes} bytes, in {duration_ms} ms ({directory})",
-    "capture.partial": "was captured before it was touched, and not all of it: {files} files, {bytes} bytes, in "
-    "{duration_ms} ms ({directory}); missing is {missing}",
-    "capture.failed": "could not be captured before it was touched: {reason}",
-    "capture.sent": "sent its capture to {to}: {files} files in {duration_ms} ms",
-    "capture.upload_failed": "could not send its capture to {to}, and tries again later: {reason}",
-    "snapshot.done": "ran the command for a snapshot of its volume: {outcome}",
+    "role.restored": "restored role {role} from its password file: its password or LOGIN attribute had been changed",
+    "walsender.killed": "killed the stalled WAL sender of {node} while commits were waiting for standbys",
+    "node.rejoined": "rejoined and streams from {upstream}",
+    "clients.held": "held {held} statements for up to {longest_ms} ms; {refused} were refused, {unknown} have an "
+    "unknown outcome, and {undone} transactions were rolled back",
+    "crash.attributed": "attributed the crash to a backend: {evidence}",
+    "quarantine.added": "quarantined query {query} ({standing}), which was running in {sessions} sessions for up to "
+    "{runtime_ms} ms at the crash: {statement}",
+    "quarantine.released": "released query {query} from quarantine: {statement}",
+    "quarantine.reviewed": "received a review of quarantined query {query}{requested_by}: {verdict}",
+    "breaker.opened": "opened the circuit breaker for {node} after {failures} consecutive connection failures",
+    "breaker.closed": "closed the circuit breaker for {node} after {duration_ms} ms",
+    "pool.nearly-full": "has used {percent} % of the {places} pool connections of {user} in {database} for ten "
+    "seconds ({port} port); {waiting} sessions are waiting",
+    "pool.recovered": "has free pool connections for {user} in {database} again ({port} port)",
+    "outcomes.unknown": "reported transactions interrupted by a server failure: {unknown} with an unknown outcome, "
+    "{undone} rolled back",
+    "session.cancelled": "cancelled a statement of {user} in {database} after {elapsed_ms} ms: {statement}"
+    "{blocked_sessions}",
+    "session.ended": "terminated a session of {user} in {database} after {elapsed_ms} ms; last statement: {statement}"
+    "{blocked_sessions}",
+    "session.timed-out": "closed a session of {user} in {database} after {elapsed_ms} ms because the server had not "
+    "stopped it; statement: {statement}",
+    "index.suggested": "suggested an index on {index}, which would make {statement_id} of {user} in {database} "
+    "{gain} times cheaper ({how}): {statement}",
+    "index.built": "built index {name} on {index} in {duration_ms} ms{requested_by}",
+    "index.failed": "could not build an index on {index}{requested_by}: {reason}",
+    "session.deadlock": "reported a deadlock: the transaction of {user} in {database} was aborted ({statement}); "
+    "other statements: {others}",
+    "ramp.started": "started the ramp at {limit} concurrent statements, {percent} % of the baseline of {baseline}",
+    "ramp.step": "set the limit to {limit} concurrent statements, {percent} % of the baseline of {baseline}; "
+    "{waited} were queued in the previous step",
+    "ramp.ended": "ended the ramp after {duration_ms} ms",
+    "cache.warmed": "had {warm_blocks} of {hot_blocks} hot blocks in its cache and prewarmed {read_blocks} more in "
+    "{duration_ms} ms",
+    "cache.cold": "cannot prewarm its cache: {reason}",
+    "ramp.requested": "received a ramp request{requested_by}: {order}",
+    "wal.analyzed": "found {transactions} transactions ({lost_bytes} bytes of WAL) after the divergence point "
+    "{divergence_lsn}",
+    "capture.done": "took a capture: {files} files, {bytes} bytes, in {duration_ms} ms ({directory})",
+    "capture.partial": "took a partial capture: {files} files, {bytes} bytes, in {duration_ms} ms ({directory}); "
+    "missing: {missing}",
+    "capture.failed": "could not take a capture: {reason}",
+    "capture.sent": "uploaded its capture to {target}: {files} files in {duration_ms} ms",
+    "capture.upload_failed": "could not upload its capture to {target} and will retry: {reason}",
+    "snapshot.done": "ran the volume snapshot command: {outcome}",
     "durability.weakened": "found weakened durability: {reason}",
-    "wal.analysis_failed": "could not list what lies in its log beyond the fork: {reason}",
-    "rows.salvaged": "read {rows} rows of lost transactions",
-    "rows.partially_salvaged": "read {rows} rows of lost transactions, and not all: {missing}",
-    "failover.approved": "has a person's approval for the failover{by_whom}",
-    "isolation.started": "let {kept_out} into its PostgreSQL no more, by {measures}",
-    "isolation.lifted": "lets others in again ({measures}): {reason}",
-    "isolation.failed": "could not {order} its isolation by {measure}: {reason}",
+    "wal.analysis_failed": "could not analyze its divergent WAL: {reason}",
+    "rows.salvaged": "salvaged {rows} rows of lost transactions",
+    "rows.partially_salvaged": "salvaged {rows} rows of lost transactions; missing: {missing}",
+    "failover.approved": "received approval for the failover{requested_by}",
+    "isolation.started": "blocked connections to PostgreSQL from {blocked}, using {measures}",
+    "isolation.lifted": "lifted its isolation ({measures}): {reason}",
+    "isolation.failed": "could not {order} its isolation using {measure}: {reason}",
     "isolation.command": "ran the command to {order} the isolation of {node}: {outcome}",
     "fence.done": "ran the fencing command against {node}: {outcome}",
-    "parity.checked": "compared what standbys have with the primary's{by_whom}: {outcome}",
-    "incident.reported": "wrote the report of incident {incident}{by_whom}",
-    "cluster.started": "started the cluster{by_whom}",
-    "cluster.stopped": "stopped the cluster{by_whom}",
+    "parity.checked": "compared the standbys with the primary{requested_by}: {outcome}",
+    "incident.reported": "wrote the report of incident {incident}{requested_by}",
+    "cluster.started": "started the cluster{requested_by}",
+    "cluster.stopped": "stopped the cluster{requested_by}",
     "hook.done": "ran the hook for {role}: {outcome}",
-    "alarm": "raises an alarm: {reason}",
-    "violation": "met what no rule covers, and fenced itself: {reason}",
+    "alarm": "raised an alarm: {reason}",
+    "violation": "reached a state that no rule covers and fenced itself: {reason}",
 }
-"""What each kind of entry means, to somebody who has not read the protocol. Kinds that are not here are left out."""
+"""Message templates by event kind. Only these kinds appear in a failover history."""
 _OTHER_TEMPLATES = {
-    "waiting": "waits: {reason}",
-    "cluster.created": "made the cluster, with {node} as its first primary",
-    "switchover.scheduled": "was told to plan a hand-over to {target}{by_whom}",
-    "switchover.unscheduled": "gave the planned hand-over up{by_whom}",
-    "switchover.missed": "did not hand over as planned: {reason}",
-    "switchover.refused": "did not hand over as planned: {reason}",
-    "quorum.dcs": "put into the register that commits need {quorum}",
-    "lease.revoked": "took back the lease of {holder}",
-    "quorum.postgres": "waits for {quorum} before it acknowledges",
+    "waiting": "is waiting: {reason}",
+    "cluster.created": "created the cluster with {node} as the primary",
+    "switchover.scheduled": "was asked to schedule a switchover to {target}{requested_by}",
+    "switchover.unscheduled": "cancelled the scheduled switchover{requested_by}",
+    "switchover.missed": "missed the scheduled switchover: {reason}",
+    "switchover.refused": "refused the scheduled switchover: {reason}",
+    "quorum.dcs": "recorded in the cluster state that commits need {quorum}",
+    "lease.revoked": "revoked the lease of {holder}",
+    "quorum.postgres": "configured PostgreSQL to wait for {quorum} at commit",
     "agent.stopped": "stopped",
 }
-"""The same of entries that are part of no story, for those who read the whole journal."""
+"""Message templates of the kinds that appear only in the full event log."""
