@@ -1,9 +1,10 @@
-"""Building a wheel: the proxy is compiled into it where Cython, a C compiler and Python's headers are there."""
+"""Hatchling hook that compiles the proxy into the wheel, and falls back to pure Python without a C compiler."""
 
 from __future__ import annotations
 
+import shutil
 import sys
-from importlib.util import find_spec
+import tempfile
 from pathlib import Path
 from typing import Any
 
@@ -15,20 +16,26 @@ from tools.compile import CompileError, compile_modules
 
 
 class CompileHook(BuildHookInterface):  # type: ignore[misc]
-    """Run by hatchling; `pip install --no-build-isolation .` builds with the Cython of the environment."""
+    """Build hook that works on a copy of the sources, so that no extension module remains in the clone."""
 
     PLUGIN_NAME = "custom"
 
     def initialize(self, version: str, build_data: dict[str, Any]) -> None:
-        """Before the wheel is put together."""
-        if version == "editable" or find_spec("Cython") is None:
+        self._scratch = tempfile.TemporaryDirectory()
+        if version == "editable":
             return
-        root = Path(self.root, "src")
+        root = Path(self._scratch.name, "src")
+        shutil.copytree(Path(self.root, "src"), root, ignore=shutil.ignore_patterns("*.so", "__pycache__"))
         try:
-            compiled = compile_modules(root)
-        except CompileError as reason:
-            self.app.display_warning(f"the proxy is not compiled: {reason}")
+            extensions = compile_modules(root)
+        except CompileError as error:
+            self.app.display_warning(
+                f"could not compile the proxy, so it will use about 2.5 times the CPU time: {error}"
+            )
             return
         build_data["pure_python"] = False
         build_data["infer_tag"] = True
-        build_data["artifacts"] += [str(path.relative_to(self.root)) for path in compiled]
+        build_data["force_include"] |= {str(path): str(path.relative_to(root)) for path in extensions}
+
+    def finalize(self, version: str, build_data: dict[str, Any], artifact_path: str) -> None:
+        self._scratch.cleanup()

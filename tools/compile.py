@@ -43,7 +43,7 @@ MODULES = (
     "holdfast/proxy/net/reactor",
     "holdfast/proxy/pool/handle",
 )
-INSTRUMENTED_PACKAGES = ("core/admission", "wire", "proxy")
+INSTRUMENTED_PACKAGES = ("admission", "pgwire", "sql", "proxy")
 """Rooms whose modules are compiled to be counted."""
 INLINE_MODULES = ("holdfast/proxy/net/syscalls", "holdfast/pgwire/headers")
 """These have their bodies in C in their .pxd files, and are no modules of their own."""
@@ -77,7 +77,7 @@ def compiled_name(module: str) -> str:
 def list_instrumented_modules(root: Path) -> list[str]:
     """Those of `MODULES`, and all others in the rooms of `INSTRUMENTED_PACKAGES`."""
     paths = [
-        path for package in INSTRUMENTED_PACKAGES for path in sorted((root / "holdfast" / package).glob("[!_]*.py"))
+        path for package in INSTRUMENTED_PACKAGES for path in sorted((root / "holdfast" / package).rglob("[!_]*.py"))
     ]
     modules = dict.fromkeys([*MODULES, *(str(path.relative_to(root).with_suffix("")) for path in paths)])
     return [module for module in modules if module not in INLINE_MODULES]

@@ -40,7 +40,11 @@ sys.path[:0] = [str(ROOT / "src"), str(ROOT)]
 # Compiled modules look for it when they are loaded, and Atheris takes the one that is there.
 ctypes.CDLL(str(Path(atheris.path()) / "ubsan_with_fuzzer.so"), ctypes.RTLD_GLOBAL)
 
-with atheris.instrument_imports(include=["holdfast.wire", "holdfast.proxy"]):
+from tools.launcher import build_cache  # noqa: E402
+
+build_cache.uninstall()  # the instrumented modules are beside their sources
+
+with atheris.instrument_imports(include=["holdfast.pgwire", "holdfast.sql", "holdfast.proxy"]):
     from holdfast.admission.linked_list import LinkedList
     from holdfast.model.errors import ProtocolViolationError
     from holdfast.pgwire import messages as m

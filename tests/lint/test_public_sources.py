@@ -12,7 +12,7 @@ import pytest
 
 from tests.support.project_files import ROOT, project_files, relative
 
-LOCKS = ("requirements.lock", "requirements-dev.lock")
+LOCKS = ("requirements.lock", "requirements-dev.lock", "requirements-build.lock")
 PUBLIC = {"https://pypi.org/simple", "https://files.pythonhosted.org"}
 # Spelt with a group each, so that this file does not name what it forbids.
 MACHINE_PATH = re.compile(r"(?<![\w.~*/}-])/(?:(?:work)|(?:root)|(?:home)|(?:opt)|(?:Users))/\w")

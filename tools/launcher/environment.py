@@ -8,12 +8,13 @@ import time
 ROOT = os.path.dirname(os.path.dirname(os.path.dirname(os.path.realpath(__file__))))
 MARKER = "holdfast-environment.json"  # written last: an environment without it is half-made
 FORMAT = "2"  # change it when the launcher makes environments differently
-RUN, DEV = "run", "dev"
-LOCKS = {RUN: "requirements.lock", DEV: "requirements-dev.lock"}
+RUN, DEV, BUILD = "run", "dev", "build"
+LOCKS = {RUN: "requirements.lock", DEV: "requirements-dev.lock", BUILD: "requirements-build.lock"}
 
 SERVERS = {"postgresql": "HOLDFAST_PG_BINDIR", "etcd": "HOLDFAST_ETCD"}
 """What Holdfast starts, and the variables that name another one."""
 SERVER_COMMANDS = ("demo", "drill", "test", "up")  # the commands that start them
+PROXY_COMMANDS = ("demo", "drill", "proxy", "up")  # the commands that start a proxy
 PROGRAMS_DIR = "programs"  # beside the environments, so that a new one finds what was fetched for the last
 PROGRAMS_LINK = "holdfast-programs"  # to that, in each environment: the product looks there
 SERVER_PATHS_FILE = "found"  # in FETCHED: a line for each server with its name and path

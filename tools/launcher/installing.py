@@ -14,6 +14,7 @@ import sys
 import time
 
 from tools.launcher.environment import (
+    BUILD,
     LOCKS,
     MARKER,
     PROGRAMS_DIR,
@@ -239,12 +240,14 @@ def populate_environment(env: str, kind: str, python: str, installer: "tuple[str
     shutil.rmtree(env, ignore_errors=True)
     for step, command in install_commands(env, kind, python, installer):
         run_step(step, command, lock_fd)
-    code = "import aiohttp, click, psycopg, pydantic, sysconfig; print(sysconfig.get_path('purelib'))"
+    packages = "Cython" if kind == BUILD else "aiohttp, click, psycopg, pydantic"
+    code = f"import {packages}, sysconfig; print(sysconfig.get_path('purelib'))"
     site = capture_output([python_path(env), "-c", code])
     if not site:
         raise InstallError("checking the packages", capture_output([python_path(env), "-c", code], errors=True))
     with open(os.path.join(site, "holdfast.pth"), "w", encoding="utf-8") as stream:
-        stream.write(os.path.join(ROOT, "src") + "\n")
+        stream.write(os.path.join(ROOT, "src") + "\nimport _holdfast_build_cache; _holdfast_build_cache.install()\n")
+    os.symlink(os.path.join(ROOT, "tools/launcher/build_cache.py"), os.path.join(site, "_holdfast_build_cache.py"))
     os.symlink(os.path.join(os.pardir, PROGRAMS_DIR), os.path.join(env, PROGRAMS_LINK))
     metadata = {"python": python, "installer": installer[0], "lock": LOCKS[kind]}
     with open(os.path.join(env, MARKER + ".new"), "w", encoding="utf-8") as stream:

@@ -15,6 +15,10 @@ from tests.support.launcher.fixtures import Clone, Machine, write_program
 from tools.launcher.installing import InstallError
 from tools.launcher.servers import fetch_from_conda, postgresql_packages, wrap_postgresql
 
+NO_COMPILER = (
+    "holdfast: the proxy runs uncompiled, which takes about 2.5 times the CPU time: no C compiler was found. "
+    "On Debian, install gcc and python3-dev\n"
+)
 NOTES = "import json, sys; open({log!r}, 'a').write(json.dumps(sys.argv[1:]) + '\\n')\n"
 APT_GET = """
 if "download" in sys.argv:
@@ -82,14 +86,14 @@ def test_what_the_machine_has_is_not_fetched(clone: Clone, fetchers: Fetchers, m
     fetchers.install_apt(OFFLINE)
     machine.install_etcd("3.5.21")
     assert "etcd" not in clone.run("demo").errors
-    assert clone.run("demo").errors == ""
+    assert clone.run("demo").errors == NO_COMPILER
     assert fetchers.asked() == []
     (machine.bin / "etcd").unlink()
     assert "no usable etcd" in clone.run("demo").errors, "it was taken away"
     assert fetchers.asked()
     (machine.bin / "apt-get").unlink()
     assert "that takes apt-get, or one of micromamba, mamba, conda" in clone.run("demo").errors
-    assert clone.run("demo", HOLDFAST_ETCD="/somewhere/etcd").errors == "", "another was named"
+    assert clone.run("demo", HOLDFAST_ETCD="/somewhere/etcd").errors == NO_COMPILER, "another was named"
 
 
 def test_a_missing_one_is_fetched_once(clone: Clone, fetchers: Fetchers) -> None:
@@ -98,7 +102,7 @@ def test_a_missing_one_is_fetched_once(clone: Clone, fetchers: Fetchers) -> None
     assert version_of(etcd_of(clone)) == "etcd Version: 3.4.23"
     assert [words[-2:] for words in fetchers.asked()] == [["download", "etcd-server"]]
     assert sorted(path.name for path in (clone.programs / "etcd").iterdir()) == ["bin", "usr"]
-    assert clone.run("demo").errors == ""
+    assert clone.run("demo").errors == NO_COMPILER
 
     lock = clone.root / "requirements.lock"
     lock.write_text(lock.read_text() + "\n# newer\n")
@@ -145,7 +149,7 @@ def test_conda_forge_serves_where_the_distribution_does_not(clone: Clone, fetche
     _, conda = fetchers.asked()
     assert conda[-4:] == ["--override-channels", "--channel", "conda-forge", "etcd"]
     assert sorted(path.name for path in clone.programs.iterdir()) == ["etcd", "found"]
-    assert clone.run("demo").errors == ""
+    assert clone.run("demo").errors == NO_COMPILER
 
 
 def test_a_weak_one_of_the_system_is_replaced_by_a_better_one_only(
@@ -155,7 +159,7 @@ def test_a_weak_one_of_the_system_is_replaced_by_a_better_one_only(
     fetchers.install_conda("micromamba", "3.4.16")
     assert "can lose consistency when it is killed" in clone.run("status").errors
     assert not (clone.programs / "etcd").exists()
-    assert clone.run("demo").errors == "", "once is enough"
+    assert clone.run("demo").errors == NO_COMPILER, "once is enough"
     (clone.programs / "found").unlink()
     fetchers.install_conda("micromamba", "3.6.7")
     clone.run("demo")

@@ -25,7 +25,12 @@ from tools.compile import (
 ROOT = Path(__file__).resolve().parents[3]
 _FAST = "tests/unit/proxy/test_fast_path.py::test_the_fast_way_does_what_the_full_way_does"
 TESTS = (
-    *("tests/wire", "tests/unit/proxy/test_streams.py", "tests/unit/proxy/test_tls.py"),
+    *(
+        "tests/unit/pgwire",
+        "tests/unit/proxy/protocol",
+        "tests/unit/proxy/test_streams.py",
+        "tests/unit/proxy/test_tls.py",
+    ),
     *(f"{_FAST}[session-]", f"{_FAST}[transaction-guarded]"),  # of these the sources have more
 )
 
@@ -70,7 +75,7 @@ def test_a_module_that_counts_its_branches_works_without_anybody_who_looks(tmp_p
             pytest.skip("no GCC 12 here")
         raise
     words = "from holdfast.wire import frames as f; assert f.__file__.endswith('.so'), f.__file__"
-    _run(sources, "-c", f"{words}; assert f.FrameCutter().feed(bytes((90, 0, 0, 0, 5, 73)))[1]")
+    _run(sources, "-c", f"{words}; assert f.FrameDecoder().feed(bytes((90, 0, 0, 0, 5, 73)))[1]")
 
 
 def test_what_is_missing_is_named(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

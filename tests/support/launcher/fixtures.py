@@ -37,12 +37,12 @@ LOCKED: dict[str, dict[str, tuple[str, ...]]] = {  # per lock: what it locks, as
     },
 }
 FINDERS = (
-    "local/inventory.py",
+    "sandbox/inventory.py",
     "model/errors.py",
-    "postgres/account.py",
+    "system/account.py",
     "postgres/installation.py",
-    "store/etcd_installation.py",
-    "store/etcd_version.py",
+    "sandbox/etcd_installation.py",
+    "dcs/etcd_version.py",
 )
 """Of the package: what ./holdfast asks which servers there are."""
 
@@ -184,7 +184,8 @@ def clone(tmp_path: Path, machine: Machine) -> Clone:
     for directory in (root / "tools", root / "src/holdfast/cli", wheels, home):
         directory.mkdir(parents=True)
     shutil.copy(REPOSITORY / "holdfast", root)
-    shutil.copy(REPOSITORY / "tools/__init__.py", root / "tools")
+    for name in ("__init__.py", "compile.py"):
+        shutil.copy(REPOSITORY / "tools" / name, root / "tools")
     shutil.copytree(
         REPOSITORY / "tools/launcher", root / "tools/launcher", ignore=shutil.ignore_patterns("__pycache__")
     )
