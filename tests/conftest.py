@@ -1,4 +1,4 @@
-"""For all tests."""
+"""Test tiers, distribution over worker processes, and fixtures for all tests."""
 
 from __future__ import annotations
 
@@ -14,51 +14,94 @@ from typing import TYPE_CHECKING, Any
 import pytest
 from hypothesis import settings
 
-import tests.support.ports as _ports  # the slot of ports is claimed before anything draws one
+from tools.launcher import build_cache
+
+build_cache.uninstall()  # tests patch the sources; the processes that they start use the compiled proxy
+
+import tests.support.ports as _ports  # noqa: E402 - claims a port range before any test allocates a port
+from tests.support.installations import oldest_and_newest, version_id  # noqa: E402
 
 if TYPE_CHECKING:
     from xdist.scheduler import LoadScopeScheduling
 
 __all__ = ["_ports"]
 
-# A suite that a shell runs in the background is started with SIGINT ignored, and so would be all that it starts.
+# A shell starts background jobs with SIGINT ignored, and child processes would inherit that.
 if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
     signal.signal(signal.SIGINT, signal.default_int_handler)
 
 settings.register_profile("shared-machine", deadline=None, max_examples=60)
 settings.load_profile("shared-machine")
 
-_PART = re.compile(r"\[(?:.*-)?(pg\d+\.\d+|seeds\d+)\b")
+_TESTS = Path(__file__).parent
+_FAST_TIERS = ("lint", "unit", "sim")
+_DEFAULT_TIERS = (*_FAST_TIERS, "integration", "e2e")
+_SHARD = re.compile(r"\[(?:.*-)?(pg\d+\.\d+|seeds\d+)\b")
+
+
+def pytest_addoption(parser: pytest.Parser) -> None:
+    group = parser.getgroup("tiers")
+    group.addoption("--fast", action="store_true", help="Run only tests that need no server: lint, unit and sim.")
+    group.addoption("--all", action="store_true", help="Also run the extended tier and the older PostgreSQL version.")
+
+
+def pytest_configure(config: pytest.Config) -> None:
+    if config.getoption("fast") and config.getoption("all"):
+        raise pytest.UsageError("--fast and --all exclude each other")
+
+
+def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
+    """Skip the directories of other tiers. pytest does not call this hook for paths on the command line."""
+    if collection_path.parent != _TESTS or config.getoption("all"):
+        return None
+    return collection_path.name not in (_FAST_TIERS if config.getoption("fast") else _DEFAULT_TIERS) or None
+
+
+def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
+    """Deselect extended cases, and run slow tests first so that the workers finish at about the same time."""
+    if not config.getoption("all"):
+        older = {version_id(installation) for installation in oldest_and_newest()[:-1]}
+        is_fast = config.getoption("fast")
+        deselected = [
+            item
+            for item in items
+            if item.get_closest_marker("extended")
+            or _find_shard(item.nodeid) in older
+            or (is_fast and item.get_closest_marker("live"))
+        ]
+        config.hook.pytest_deselected(items=deselected)
+        excluded = set(deselected)
+        items[:] = [item for item in items if item not in excluded]
+    items.sort(key=lambda item: item.get_closest_marker("live") is None)
 
 
 @pytest.hookimpl(optionalhook=True)
 def pytest_xdist_auto_num_workers(config: pytest.Config) -> int:
-    """The whole suite runs in two processes, a part of it that was named in this one."""
-    whole = config.args_source is not pytest.Config.ArgsSource.ARGS
-    return 2 if whole and len(os.sched_getaffinity(0)) > 1 else 0
+    """Use two workers for whole tiers, and none for paths on the command line."""
+    is_whole_tier = config.args_source is not pytest.Config.ArgsSource.ARGS
+    return 2 if is_whole_tier and len(os.sched_getaffinity(0)) > 1 else 0
 
 
 @pytest.hookimpl(optionalhook=True)
 def pytest_xdist_make_scheduler(config: pytest.Config, log: Any) -> LoadScopeScheduling:
-    """A file, and a PostgreSQL version in it, goes to one process: its tests share servers. Seeds share nothing."""
+    """Send the tests of one file and PostgreSQL version to one worker, because they share servers."""
     from xdist.scheduler import LoadScopeScheduling
 
-    class ByFileAndPart(LoadScopeScheduling):  # type: ignore[misc]  # xdist has no types
+    class ByFileAndShard(LoadScopeScheduling):  # type: ignore[misc]  # xdist has no types
         def _split_scope(self, nodeid: str) -> str:
-            part = _PART.search(nodeid)
-            return nodeid.split("::", 1)[0] + (part[1] if part else "")
+            return nodeid.split("::", 1)[0] + _find_shard(nodeid)
 
-    return ByFileAndPart(config, log)
+    return ByFileAndShard(config, log)
 
 
-def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """What takes long comes first, so that neither of two processes has much left when the other is done."""
-    items.sort(key=lambda item: item.get_closest_marker("live") is None)
+def _find_shard(nodeid: str) -> str:
+    match = _SHARD.search(nodeid)
+    return match[1] if match else ""
 
 
 @pytest.fixture
 def open_path() -> Iterator[Path]:
-    """A directory that every user may enter (pytest's own is closed to others)."""
+    """Yield a directory that every OS user can enter, unlike ``tmp_path``."""
     path = Path(tempfile.mkdtemp(prefix="holdfast-open-"))
     path.chmod(0o755)
     yield path

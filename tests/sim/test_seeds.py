@@ -10,9 +10,10 @@ import pytest
 from tests.support.cli.runner import holdfast
 
 SEEDS, CHUNK = 3000, 100
+FIRST_SEEDS = [0, *(pytest.param(first, marks=pytest.mark.extended) for first in range(CHUNK, SEEDS, CHUNK))]
 
 
-@pytest.mark.parametrize("first", range(0, SEEDS, CHUNK), ids=lambda first: f"seeds{first}")
+@pytest.mark.parametrize("first", FIRST_SEEDS, ids=lambda first: f"seeds{first}")
 def test_no_property_is_violated(first: int, tmp_path: Path) -> None:
     file = tmp_path / "tally.json"
     done = holdfast("sim", "run", "--first", first, "--seeds", CHUNK, "--jobs", 1, "--json", file)

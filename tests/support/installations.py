@@ -45,7 +45,7 @@ def readable(installation: Installation) -> Installation:
 def any_bin_dir() -> Path | None:
     """The programs for tests that try one version only."""
     found = oldest_and_newest()
-    return readable(found[0]).bin_dir if found else None
+    return readable(found[-1]).bin_dir if found else None
 
 
 def version_id(installation: Installation) -> str:

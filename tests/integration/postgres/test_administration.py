@@ -161,11 +161,10 @@ async def test_new_cluster_has_no_objects_with_system_oids(lab: Lab) -> None:
     assert await lab.execute("a", query) == [(True,)]
 
 
+@pytest.mark.parametrize("installation", oldest_and_newest()[:1], indirect=True, ids=["oldest"], scope="session")
 async def test_cluster_with_system_oids_is_migrated_and_passes_pg_upgrade(
     lab: Lab, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    if lab.installation.version != oldest_and_newest()[0].version:
-        pytest.skip("upgrades from the oldest version")
     monkeypatch.setattr(bootstrap, "_skip_system_oids", lambda instance: asyncio.sleep(0))
     monkeypatch.setattr(lab, "_template", None)
     primary = await lab.primary("a")

@@ -41,9 +41,9 @@ with_oldest_and_newest = pytest.mark.parametrize(
 )
 
 
-@pytest.fixture(scope="session", params=oldest_and_newest()[:1], ids=version_id)
+@pytest.fixture(scope="session", params=oldest_and_newest()[-1:], ids=version_id)
 def bin_dir(request: pytest.FixtureRequest) -> Path:
-    """The oldest PostgreSQL; what depends on the server most is tried with the newest, too."""
+    """Return the newest PostgreSQL. Version-dependent tests add the oldest with `with_oldest_and_newest`."""
     return readable(request.param).bin_dir
 
 
