@@ -11,14 +11,13 @@ import structlog
 
 from holdfast.agent.coordinator import ActionHandlers, Coordinator
 from holdfast.agent.dcs_cache import DcsCache
-from holdfast.agent.dependencies import LocalServer
+from holdfast.agent.dependencies import CaptureHooks, LocalServer
 from holdfast.agent.observer import Observer
 from holdfast.agent.peers import PeerMonitor
 from holdfast.agent.persistent_state import IdGenerator, PersistentState, PersistentStateStore
 from holdfast.config.settings import NodeSettings
 from holdfast.dcs.event_log import EventLog
 from holdfast.dcs.interface import ABSENT_REVISION, Dcs
-from holdfast.forensics.capture.service import CaptureManager
 from holdfast.ha import actions as a
 from holdfast.ha.observation import Observation
 from holdfast.model.capture import CaptureTrigger
@@ -37,7 +36,6 @@ from holdfast.model.lost_transactions import LostTransactionReport, WalAnalysisF
 from holdfast.model.lsn import WalPosition
 from holdfast.model.server_view import Upstream
 from holdfast.system.clock import monotonic_ms
-from holdfast.system.services import OptionalServices
 
 log = structlog.get_logger(__name__)
 
@@ -57,7 +55,7 @@ class ActionExecutor(Coordinator):
         observer: Observer,
         event_log: EventLog,
         on_done: Callable[[], None],
-        services: OptionalServices,
+        capture: CaptureHooks,
     ) -> None:
         self._settings = settings
         self._timeouts = settings.timeouts
@@ -67,7 +65,7 @@ class ActionExecutor(Coordinator):
         self._state_store = state_store
         self._id_generator = id_generator
         self._observer = observer
-        self.capture_manager = CaptureManager(settings, server, event_log, services)
+        self._capture = capture
         self._on_done = on_done
         self._job: asyncio.Task[None] | None = None
         self._detached_position: WalPosition | None = None
@@ -164,7 +162,7 @@ class ActionExecutor(Coordinator):
                 await self._clone_from(source, rule)
                 return
             await self._server.set_incarnation(incarnation)
-            self.capture_manager.reset()
+            self._capture.reset()
             self._observer.on_rewound()
             self._event_log.record("rewind.done", o.promised_epoch, rule, incarnation=incarnation)
 
@@ -205,13 +203,13 @@ class ActionExecutor(Coordinator):
 
     async def _ensure_captured(self, action: a.Action, trigger: CaptureTrigger, rule: str, o: Observation) -> bool:
         """Whether the directory has been captured; else that is begun. A recruit it can be all the while."""
-        if not self.capture_manager.is_due(trigger, o):
+        if not self._capture.is_due(trigger, o):
             return True
-        if self.capture_manager.delays_clients(o):
+        if self._capture.delays_clients(o):
             await self.cancel_job()
         self._start_job(
             action,
-            self.capture_manager.capture(trigger, o, rule, self._report_progress),
+            self._capture.capture(trigger, o, rule, self._report_progress),
             rebuilding=False,
             completes=False,
         )
@@ -231,7 +229,7 @@ class ActionExecutor(Coordinator):
         await self._server.clone(source, Member(self._node, incarnation), self._report_progress)
         await self._server.set_incarnation(incarnation)
         self._observer.on_cloned()
-        self.capture_manager.reset()
+        self._capture.reset()
         self._event_log.record("clone.done", cluster_state.epoch, rule, source=source.node, incarnation=incarnation)
 
     async def _assign_new_incarnation(self) -> str:
@@ -243,10 +241,10 @@ class ActionExecutor(Coordinator):
 
     async def _start(self, action: a.StartPostgres, rule: str, o: Observation) -> bool:
         follows = action.standby and o.leader_or_candidate != o.member
-        if follows and self.capture_manager.is_due(CaptureTrigger.START, o) and await self._server.is_crashed_primary():
+        if follows and self._capture.is_due(CaptureTrigger.START, o) and await self._server.is_crashed_primary():
             await self._ensure_captured(action, CaptureTrigger.START, rule, o)
             return False
-        if self.capture_manager.in_progress:  # clients wait for this start
+        if self._capture.in_progress:  # clients wait for this start
             await self.cancel_job()
         self._observer.on_starting(monotonic_ms())
         await self._server.start(standby=action.standby)
@@ -257,7 +255,7 @@ class ActionExecutor(Coordinator):
     def on_server_started(self) -> None:
         """Discard what was known about the stopped data directory."""
         self._observer.on_started()
-        self.capture_manager.reset()
+        self._capture.reset()
         self._start_count += 1
 
     async def _stop(self, action: a.StopPostgres, rule: str, o: Observation) -> bool:

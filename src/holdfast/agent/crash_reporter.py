@@ -3,13 +3,11 @@
 from __future__ import annotations
 
 import secrets
-from collections.abc import Callable
 from dataclasses import dataclass
 
 import structlog
 
-from holdfast.dcs.event_log import EventLog
-from holdfast.dcs.interface import Dcs
+from holdfast.api.service import AgentContext
 from holdfast.model.crash import CrashReport
 from holdfast.model.dcs_keys import DcsKeys
 from holdfast.model.errors import DcsUnavailableError
@@ -22,22 +20,20 @@ log = structlog.get_logger(__name__)
 class CrashReporter:
     """Optional service of the agent of ``node``."""
 
-    node: str
+    agent: AgentContext
     monitor: CrashMonitor
-    dcs: Dcs
-    keys: DcsKeys
-    event_log: EventLog
-    epoch: Callable[[], int]
 
     async def run(self) -> None:
         """Publish a `CrashReport` for each crash that can be attributed to a backend, until cancelled."""
+        agent, node = self.agent, self.agent.settings.node.name
+        key = DcsKeys(agent.settings.cluster.name).crashes + node
         while True:
             backend = await self.monitor.wait_for_evidence()
             if backend is None:
                 continue
-            self.event_log.record("crash.attributed", self.epoch(), backend.rule, evidence=backend.detail)
-            report = CrashReport(secrets.token_hex(8), self.node, backend)
+            agent.event_log.record("crash.attributed", agent.epoch, backend.rule, evidence=backend.detail)
+            report = CrashReport(secrets.token_hex(8), node, backend)
             try:
-                await self.dcs.put(f"{self.keys.crashes}{self.node}", report.to_json())
+                await agent.dcs.put(key, report.to_json())
             except DcsUnavailableError as error:
                 log.warning("crash.not-published", error=str(error))

@@ -7,128 +7,107 @@ from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass
 from typing import Literal, Protocol
 
-from pydantic import JsonValue
-
 from holdfast.agent.persistent_state import IdGenerator, PersistentStateStore
 from holdfast.agent.probes import PeerClient, SessionProbe
+from holdfast.api.service import AgentContext
 from holdfast.dcs.event_log import EventLog
 from holdfast.dcs.interface import Dcs
-from holdfast.model.capture import CaptureManifest, CaptureRequest
+from holdfast.ha.observation import Observation
+from holdfast.model.capture import CaptureTrigger
 from holdfast.model.cluster_state import Member, Quorum
 from holdfast.model.lost_transactions import LostTransactionReport, WalAnalysisFailure
 from holdfast.model.lsn import Lsn, TimelineHistory, WalPosition
 from holdfast.model.node_health import ActivityStats, HostResources
 from holdfast.model.server_view import ServerView, Upstream, WalSender
+from holdfast.postgres.rejoin import ProgressCallback
 
 
-class LocalServer(Protocol):
-    """What an agent asks of its PostgreSQL; `holdfast.postgres.server.Server` says what each call does and raises."""
-
-    @property
-    def exited(self) -> asyncio.Event: ...  # noqa: D102
-
-    def read_incarnation(self) -> str | None: ...  # noqa: D102
-
-    async def set_incarnation(self, incarnation: str) -> None: ...  # noqa: D102
-
-    def get_system_identifier(self) -> str | None: ...  # noqa: D102
-
-    async def initialize(self) -> None: ...  # noqa: D102
-
-    async def start(self, *, standby: bool) -> None: ...  # noqa: D102
-
-    async def adopt(self) -> bool: ...  # noqa: D102
-
-    async def stop(self, mode: Literal["fast", "immediate"], deadline_ms: int) -> None: ...  # noqa: D102
-
-    async def kill(self) -> None: ...  # noqa: D102
-
-    async def arm_watchdog(self, deadline_ms: int, lease_id: str) -> None: ...  # noqa: D102
-
-    async def read_watchdog_deadline(self) -> tuple[int, str] | None: ...  # noqa: D102
-
-    async def disarm_watchdog(self) -> None: ...  # noqa: D102
-
-    async def poll(self) -> ServerView: ...  # noqa: D102
-
-    async def find_server_error(self) -> str | None: ...  # noqa: D102
-
-    async def find_end_of_wal(self) -> WalPosition: ...  # noqa: D102
-
-    async def stop_streaming(self) -> WalPosition: ...  # noqa: D102
+class ServerLifecycle(Protocol):
+    """The data directory, the postmaster and its lease watchdog."""
 
     @property
-    def last_receive_ms(self) -> int | None: ...  # noqa: D102
-
-    async def follow(self, upstream: Upstream, member: Member) -> None: ...  # noqa: D102
-
-    async def promote(self, epoch: int) -> None: ...  # noqa: D102
-
-    async def set_quorum(self, quorum: Quorum | None) -> None: ...  # noqa: D102
-
-    async def write_epoch_record(self, epoch: int) -> Lsn: ...  # noqa: D102
-
-    async def write_heartbeat(self, epoch: int, deadline_ms: int | None = None) -> None: ...  # noqa: D102
-
-    async def write_quorum_heartbeat(self, epoch: int) -> None: ...  # noqa: D102
-
-    async def sample_activity(self) -> ActivityStats: ...  # noqa: D102
-
-    async def probe_storage(self) -> None: ...  # noqa: D102
-
-    def read_completed_writes(self) -> int | None: ...  # noqa: D102
-
-    def read_timeslice_counts(self) -> dict[int, int] | None: ...  # noqa: D102
-
-    def read_postmaster_runnable_ms(self) -> float | None: ...  # noqa: D102
-
-    async def sample_resources(self) -> HostResources: ...  # noqa: D102
-
-    async def read_flush_lsn(self) -> Lsn: ...  # noqa: D102
-
-    async def checkpoint(self) -> None: ...  # noqa: D102
-
-    async def count_active_transactions(self) -> int: ...  # noqa: D102
-
-    async def read_timeline_history(self, timeline: int) -> TimelineHistory: ...  # noqa: D102
-
-    async def ensure_slots(self, nodes: Collection[str]) -> None: ...  # noqa: D102
-
-    async def advance_slots(self, flushed: Mapping[str, Lsn]) -> None: ...  # noqa: D102
-
-    async def list_walsenders(self) -> Mapping[str, WalSender]: ...  # noqa: D102
-
-    async def terminate_walsender(self, node: str, sender: WalSender) -> None: ...  # noqa: D102
-
-    async def kill_walsender(self, sender: WalSender) -> None: ...  # noqa: D102
-
-    async def record_diagnostic_snapshot(self, reason: str) -> Mapping[str, JsonValue]: ...  # noqa: D102
-
-    async def is_crashed_primary(self) -> bool: ...  # noqa: D102
-
-    async def capture(  # noqa: D102
-        self, request: CaptureRequest, progress: Callable[[str, float | None], None]
-    ) -> CaptureManifest | None: ...
-
-    async def rewind(  # noqa: D102
-        self, source: Upstream, local_end: WalPosition, progress: Callable[[str, float | None], None]
+    def exited(self) -> asyncio.Event: ...
+    def read_incarnation(self) -> str | None: ...
+    async def set_incarnation(self, incarnation: str) -> None: ...
+    def get_system_identifier(self) -> str | None: ...
+    async def initialize(self) -> None: ...
+    async def start(self, *, standby: bool) -> None: ...
+    async def adopt(self) -> bool: ...
+    async def stop(self, mode: Literal["fast", "immediate"], deadline_ms: int) -> None: ...
+    async def kill(self) -> None: ...
+    async def checkpoint(self) -> None: ...
+    async def arm_watchdog(self, deadline_ms: int, lease_id: str) -> None: ...
+    async def read_watchdog_deadline(self) -> tuple[int, str] | None: ...
+    async def disarm_watchdog(self) -> None: ...
+    async def is_crashed_primary(self) -> bool: ...
+    async def rewind(
+        self, source: Upstream, local_end: WalPosition, progress: ProgressCallback
     ) -> LostTransactionReport | WalAnalysisFailure | None: ...
+    async def clone(self, source: Upstream, member: Member, progress: ProgressCallback) -> None: ...
+    async def close(self) -> None: ...
 
-    async def clone(  # noqa: D102
-        self, source: Upstream, member: Member, progress: Callable[[str, float | None], None]
+
+class ServerReplication(Protocol):
+    """Streaming, promotion, synchronous standbys and replication slots."""
+
+    @property
+    def last_receive_ms(self) -> int | None: ...
+    async def find_end_of_wal(self) -> WalPosition: ...
+    async def read_flush_lsn(self) -> Lsn: ...
+    async def read_timeline_history(self, timeline: int) -> TimelineHistory: ...
+    async def stop_streaming(self) -> WalPosition: ...
+    async def follow(self, upstream: Upstream, member: Member) -> None: ...
+    async def promote(self, epoch: int) -> None: ...
+    async def set_quorum(self, quorum: Quorum | None) -> None: ...
+    async def write_epoch_record(self, epoch: int) -> Lsn: ...
+    async def ensure_slots(self, nodes: Collection[str]) -> None: ...
+    async def advance_slots(self, flushed: Mapping[str, Lsn]) -> None: ...
+    async def list_walsenders(self) -> Mapping[str, WalSender]: ...
+    async def terminate_walsender(self, node: str, sender: WalSender) -> None: ...
+    async def kill_walsender(self, sender: WalSender) -> None: ...
+
+
+class ServerHealth(Protocol):
+    """Status queries, heartbeats and host measurements."""
+
+    async def poll(self) -> ServerView: ...
+    async def find_server_error(self) -> str | None: ...
+    async def write_heartbeat(self, epoch: int, deadline_ms: int | None = None) -> None: ...
+    async def write_quorum_heartbeat(self, epoch: int) -> None: ...
+    async def sample_activity(self) -> ActivityStats: ...
+    async def count_active_transactions(self) -> int: ...
+    async def probe_storage(self) -> None: ...
+    def read_completed_writes(self) -> int | None: ...
+    def read_timeslice_counts(self) -> dict[int, int] | None: ...
+    def read_postmaster_runnable_ms(self) -> float | None: ...
+    async def sample_resources(self) -> HostResources: ...
+
+
+class LocalServer(ServerLifecycle, ServerReplication, ServerHealth, Protocol):
+    """The PostgreSQL server that the HA loop manages."""
+
+
+class CaptureHooks(Protocol):
+    """The calls by which the HA loop has a failed data directory captured before it modifies it."""
+
+    in_progress: bool
+
+    def observe(self, o: Observation) -> None: ...
+    def is_due(self, trigger: CaptureTrigger, o: Observation) -> bool: ...
+    def delays_clients(self, o: Observation) -> bool: ...
+    async def capture(
+        self, trigger: CaptureTrigger, o: Observation, rule: str, report_progress: ProgressCallback
     ) -> None: ...
-
-    async def close(self) -> None: ...  # noqa: D102
+    def reset(self) -> None: ...
+    async def close(self) -> None: ...
 
 
 class AccessControl(Protocol):
     """Whom PostgreSQL lets in; `holdfast.postgres.server.Server` says what each call does and raises."""
 
-    def set_isolation(self, hba_rules: Collection[str] | None) -> None: ...  # noqa: D102
-
-    async def apply_isolation(self) -> None: ...  # noqa: D102
-
-    async def is_crashed_primary(self) -> bool: ...  # noqa: D102
+    def set_isolation(self, hba_rules: Collection[str] | None) -> None: ...
+    async def apply_isolation(self) -> None: ...
+    async def is_crashed_primary(self) -> bool: ...
 
 
 @dataclass(frozen=True, slots=True)
@@ -142,5 +121,6 @@ class AgentDependencies:
     state_store: PersistentStateStore
     event_log: EventLog
     id_generator: IdGenerator
+    create_capture_hooks: Callable[[AgentContext], CaptureHooks]
     access_control: AccessControl | None = None
     """None: this node is never cut off."""

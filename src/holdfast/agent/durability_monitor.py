@@ -10,8 +10,8 @@ import structlog
 from holdfast.agent.ha_loop import Agent
 from holdfast.config.timeouts import Timeouts
 from holdfast.dcs.event_log import EventLog
-from holdfast.forensics.lost.loss_proof import UNLOGGED_TABLES
 from holdfast.model.errors import HoldfastError
+from holdfast.model.findings import UNLOGGED_TABLES
 from holdfast.postgres.durability import WEAKENING_CODES, DurabilityCheck
 
 log = structlog.get_logger(__name__)

@@ -26,6 +26,7 @@ from holdfast.agent.reporting import build_node_record, build_node_report
 from holdfast.agent.slots import SlotManager
 from holdfast.agent.status_changes import HealthStatusRecorder
 from holdfast.agent.switchover_scheduler import SwitchoverScheduler
+from holdfast.config.policy import Policy
 from holdfast.config.settings import NodeSettings
 from holdfast.ha import actions as a
 from holdfast.ha.durability import commits_asynchronously, may_grant_lease
@@ -64,14 +65,13 @@ class Agent:
 
     def __init__(self, settings: NodeSettings, dependencies: AgentDependencies, *, bootstrap: bool) -> None:
         name, timeouts = settings.node.name, settings.timeouts
-        self._settings = settings
+        self.settings = settings
         self._timeouts = timeouts
         self._server = dependencies.server
-        self._dcs = dependencies.dcs
+        self.dcs = dependencies.dcs
         self._wake = asyncio.Event()
         self._stopping = False
         keys = DcsKeys(settings.cluster.name)
-        self._keys = keys
         self._state_store = dependencies.state_store
         self._id_generator = dependencies.id_generator
         self._observer = Observer(name, timeouts, settings.thresholds)
@@ -80,14 +80,15 @@ class Agent:
             name, timeouts, dependencies.peer_client, lambda: self._dcs_cache.nodes, self._wake.set
         )
         self._probe = PrimaryProbe(dependencies.sql_probe, timeouts)
-        self._health_monitor = HealthMonitor(dependencies.server, timeouts, self.serves_writes, self._current_epoch)
-        self._event_log = dependencies.event_log
-        self.findings = HealthFindings(dependencies.event_log, self._current_epoch)
+        self._health_monitor = HealthMonitor(dependencies.server, timeouts, self.serves_writes, lambda: self.epoch)
+        self.event_log = dependencies.event_log
+        self.findings = HealthFindings(dependencies.event_log, lambda: self.epoch)
         self.services = OptionalServices(timeouts, lambda failed: self.findings.replace("services", failed))
         self._publisher = NodePublisher(dependencies.dcs, keys, timeouts)
+        self._capture = dependencies.create_capture_hooks(self)
         self._executor = ActionExecutor(
             settings, dependencies.server, dependencies.dcs, self._dcs_cache, self._peers, self._state_store, self._id_generator,
-            self._observer, self._event_log, self._wake.set, self.services,
+            self._observer, self.event_log, self._wake.set, self._capture,
         )  # fmt: skip
         self._executor.bootstrapping = bootstrap
         self._lease_keeper = LeaseKeeper(
@@ -138,7 +139,7 @@ class Agent:
     async def prepare(self) -> None:
         """Read the promise, pick up a server left running; raises ConfigurationError, EnvironmentFault."""
         self._watchdog.check()
-        self._state_store.load(self._settings.cluster.name)
+        self._state_store.load(self.settings.cluster.name)
         self._ever_started = await self._server.adopt()
         await self._lease_keeper.adopt()
         await self._isolation.prepare()
@@ -153,16 +154,16 @@ class Agent:
         """Observe, decide and apply until `stop`; raises ConfigurationError or EnvironmentFault before the start."""
         async with asyncio.TaskGroup() as group:
             tasks = (
-                self._dcs_cache.run, self._peers.run, self._event_log.run, self._publisher.run, self._health_monitor.run,
+                self._dcs_cache.run, self._peers.run, self.event_log.run, self._publisher.run, self._health_monitor.run,
                 self._lease_keeper.run, self._switchover_scheduler.run, self._hooks.run, self._watchdog.run, self._slot_manager.run,
             )  # fmt: skip
-            optional = self._event_log.run, self._switchover_scheduler.run, self._hooks.run
+            optional = self.event_log.run, self._switchover_scheduler.run, self._hooks.run
             helper_tasks = [group.create_task(self.services.run(run) if run in optional else run()) for run in tasks]
-            helper_tasks.append(group.create_task(self._probe.run(self._find_leader_record, self._wake.set)))
+            helper_tasks.append(group.create_task(self._probe.run(self._find_probe_target, self._wake.set)))
             try:
                 # For ever only if there is a server to look after.
                 limit_ms = None if self._ever_started else self._timeouts.dcs_startup_timeout_ms
-                endpoints = self._settings.dcs.endpoints
+                endpoints = self.settings.dcs.endpoints
                 await self._dcs_cache.wait_for_dcs(endpoints, limit_ms, self._wake, lambda: self._stopping)
                 self._watchdog.on_dcs_connected()
                 while not self._stopping:
@@ -185,7 +186,7 @@ class Agent:
 
     async def _shut_down(self) -> None:
         await self._executor.cancel_job()
-        self._event_log.record("agent.stopped", self._current_epoch())
+        self.event_log.record("agent.stopped", self.epoch)
         lease_task = asyncio.create_task(self._lease_keeper.run())  # a clean stop may take longer than a lease
         try:
             if self._dcs_cache.synced.is_set() and not self._dcs_cache.policy.paused:  # else it may be paused
@@ -195,8 +196,8 @@ class Agent:
             lease_task.cancel()
             await self._fencing.close()
             await self._isolation.close()
-            await self._executor.capture_manager.close()
-            await self._event_log.flush()
+            await self._capture.close()
+            await self.event_log.flush()
             await self._publisher.withdraw()
             await self._server.close()
 
@@ -222,7 +223,7 @@ class Agent:
         self._backoff.observe(o, decision)
         self._record_decision(decision, o)
         self._health_recorder.record(o.health_status)
-        self._executor.capture_manager.observe(o)
+        self._capture.observe(o)
         self._isolation.observe(o)
         self._update_role(o)
         if o.state_problem is None:
@@ -246,8 +247,8 @@ class Agent:
         self._manage_lease(decision, o)
         if acted:
             self._wake.set()
-        epoch = self._current_epoch() if self.serves_writes() or self.serves_reads() else 0
-        self._publisher.publish(build_node_record(self._settings, o, epoch))
+        epoch = self.epoch if self.serves_writes() or self.serves_reads() else 0
+        self._publisher.publish(build_node_record(self.settings, o, epoch))
         await self._slot_manager.ensure(o)
         await self._report_repairs(o)
 
@@ -281,9 +282,9 @@ class Agent:
         cause = None if isinstance(error, DcsUnavailableError) else str(error)  # etcd has an alarm of its own
         delay_ms = self._backoff.record_failure(kind, monotonic_ms(), cause)
         if not is_reported:
-            self._event_log.record(
+            self.event_log.record(
                 "action.failed",
-                self._current_epoch(),
+                self.epoch,
                 rule,
                 action=kind.__name__,
                 error=str(error),
@@ -312,7 +313,7 @@ class Agent:
     async def _fence(self, o: Observation, violation: ProtocolViolationError) -> None:
         if self._executor.alarm != str(violation):
             self._executor.alarm = str(violation)
-            self._event_log.record("violation", o.promised_epoch, None, reason=str(violation))
+            self.event_log.record("violation", o.promised_epoch, None, reason=str(violation))
         if o.server.status in (ServerStatus.PRIMARY, ServerStatus.UNRESPONSIVE):
             await self._server.stop("immediate", self._timeouts.fence_timeout_ms)
 
@@ -356,7 +357,7 @@ class Agent:
         self._slot_manager.on_server_started()
         self._lease_keeper.on_server_started()
         self._ever_started = self._directory_unverified = True
-        self._event_log.record("postgres.adopted", self._current_epoch())
+        self.event_log.record("postgres.adopted", self.epoch)
         o = self._last_observation
         if o is None or o.member is None or o.cluster_state is None or o.cluster_state.leader != o.member:
             return
@@ -428,7 +429,7 @@ class Agent:
         if cluster_state is None or persistent_state is None or persistent_state.incarnation is None:
             return None
         return self._lease_keeper.expires_at_ms(
-            Member(self._settings.node.name, persistent_state.incarnation), cluster_state.epoch
+            Member(self.settings.node.name, persistent_state.incarnation), cluster_state.epoch
         )
 
     def grant_lease(self, leader: Member, epoch: int, duration_ms: int) -> bool:
@@ -439,12 +440,12 @@ class Agent:
         self._lease_grant.grant(duration_ms)
         return True
 
-    def _find_leader_record(self) -> NodeRecord | None:
+    def _find_probe_target(self) -> NodeRecord | None:
         cluster_state = self._dcs_cache.cluster_state
         if cluster_state is None:
             return None
         leader = cluster_state.candidate if cluster_state.phase is EpochPhase.PROMOTING else cluster_state.leader
-        if leader is None or leader.node == self._settings.node.name:
+        if leader is None or leader.node == self.settings.node.name:
             return None
         return self._dcs_cache.nodes.get(leader.node)
 
@@ -485,7 +486,7 @@ class Agent:
         if attached and decision.goal_state is GoalState.FOLLOW and self._streaming_from != o.leader_or_candidate:
             self._streaming_from = o.leader_or_candidate
             upstream = o.leader_or_candidate.node if o.leader_or_candidate else None
-            self._event_log.record("node.rejoined", self._current_epoch(), decision.rule.id, upstream=upstream)
+            self.event_log.record("node.rejoined", self.epoch, decision.rule.id, upstream=upstream)
         elif not attached and decision.observed_state is not ObservedState.UNRESPONSIVE:
             self._streaming_from = None
 
@@ -495,11 +496,11 @@ class Agent:
         if status is not ServerStatus.UNRESPONSIVE:
             self._runs_primary = status is ServerStatus.PRIMARY
         if self.serves_writes():
-            self._hooks.set_role("primary", self._current_epoch())
+            self._hooks.set_role("primary", self.epoch)
         elif status is ServerStatus.STANDBY:
-            self._hooks.set_role("standby", self._current_epoch())
+            self._hooks.set_role("standby", self.epoch)
         elif status in (ServerStatus.STOPPED, ServerStatus.ABSENT):
-            self._hooks.set_role("stopped", self._current_epoch())
+            self._hooks.set_role("stopped", self.epoch)
 
     def _log_coordination(self, coordination: CoordinationDecision, o: Observation) -> None:
         if coordination.actions:
@@ -507,12 +508,20 @@ class Agent:
 
     # ---- what others are told ---------------------------------------------------------------------------------
 
-    def _current_epoch(self) -> int:
-        return self._dcs_cache.cluster_state.epoch if self._dcs_cache.cluster_state is not None else 0
+    @property
+    def epoch(self) -> int:
+        return self.control.epoch
+
+    @property
+    def policy(self) -> Policy:
+        return self._dcs_cache.policy
+
+    def find_leader_record(self) -> NodeRecord | None:
+        return self.control.find_leader_record()
 
     def recent_events(self) -> tuple[Event, ...]:
         """What this agent noted lately, oldest first."""
-        return tuple(self._event_log.recent)
+        return tuple(self.event_log.recent)
 
     @property
     def observation(self) -> Observation | None:
@@ -583,6 +592,6 @@ class Agent:
         """The node now."""
         health, identifier = self._health_monitor.get_health(), self._server.get_system_identifier()
         return build_node_report(
-            self._settings.node.name, self._last_observation, self._decision, self._dcs_cache, self._executor, health, identifier,
+            self.settings.node.name, self._last_observation, self._decision, self._dcs_cache, self._executor, health, identifier,
             self._isolation.description, self.cache_report(), self.findings.current,
         )  # fmt: skip

@@ -12,7 +12,7 @@ from typing import Final
 
 import structlog
 
-from holdfast.agent.dependencies import LocalServer
+from holdfast.agent.dependencies import ServerHealth
 from holdfast.config.timeouts import Timeouts
 from holdfast.model.errors import PostgresError
 from holdfast.model.lsn import WalPosition
@@ -173,7 +173,7 @@ class HealthMonitor:
     """The vitals of one node. ``serves`` tells whether its server acknowledges commits as a primary."""
 
     def __init__(
-        self, server: LocalServer, timeouts: Timeouts, serves_writes: Callable[[], bool], epoch: Callable[[], int]
+        self, server: ServerHealth, timeouts: Timeouts, serves_writes: Callable[[], bool], epoch: Callable[[], int]
     ) -> None:
         self._server = server
         self._timeouts = timeouts

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import json
 from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 from functools import partial
@@ -11,30 +10,20 @@ from typing import Any, Protocol
 from aiohttp import web
 
 from holdfast.agent.operator_requests import CURRENT_REQUESTER, NOT_READY_MESSAGE, ClusterControl
+from holdfast.api.service import NotPrimaryError, ServiceRoute, build_error_response
 from holdfast.config.settings import ApiSettings
 from holdfast.config.timeouts import MAX_LEASE_MS
 from holdfast.ha.health_checks import STALE_DATA, HealthCondition, find_finding
-from holdfast.model.capture import CaptureManifest
 from holdfast.model.cluster_state import Member
-from holdfast.model.commit_token import (
-    TokenQuery,
-    TokenResult,
-    parse_token,
-    parse_token_queries,
-    serialize_token_results,
-)
-from holdfast.model.errors import ConfigurationError, HoldfastError, HostEnvironmentError, StoredStateError
+from holdfast.model.errors import ConfigurationError, HoldfastError, HostEnvironmentError
 from holdfast.model.event import Event, HlcTimestamp
-from holdfast.model.lost_transactions import LostTransactionReport
 from holdfast.model.node_report import NodeReport
-from holdfast.model.outcome import AppTokenQuery, OutcomeResult, parse_epoch, parse_lsn, parse_xid
 from holdfast.model.replication_progress import ReplicationProgress
 from holdfast.model.requester import CLOCK_HEADER, ORIGIN_HEADER, USER_HEADER, Requester
 from holdfast.model.scheduled_switchover import PlannedSwitchover
 from holdfast.monitoring.agent_metrics import NODE_METRICS, NodeMetricsSource
 from holdfast.monitoring.exposition import HEADERS, render_metrics
 from holdfast.monitoring.policy_metrics import POLICY_METRICS
-from holdfast.outcome.service import NotPrimaryError
 from holdfast.system.http_server import Handler, HttpRoute, HttpServer, PublicHandler, cache_under_load
 from holdfast.system.sockets import LISTEN_BACKLOG, listen
 
@@ -87,22 +76,6 @@ ControlResult = tuple[bool, str]
 ControlHandler = Callable[[dict[str, Any]], Awaitable[ControlResult]]
 
 
-class OutcomeResolver(Protocol):
-    """Says what became of transactions; each call raises HoldfastError where it cannot."""
-
-    async def resolve_xid(self, xid: int, epoch: int | None) -> OutcomeResult:
-        """Of one transaction: by its id and, if it is known, the epoch in which a client wrote it."""
-        ...
-
-    async def resolve_application_token(self, lookup: AppTokenQuery) -> OutcomeResult:
-        """Of the one that an application gave a token."""
-        ...
-
-    async def resolve_tokens(self, lookups: Sequence[TokenQuery]) -> tuple[TokenResult, ...]:
-        """Of many with tokens of the proxy."""
-        ...
-
-
 class AgentApi:
     """``/primary``, ``/replica`` and ``/health`` answer 200 or 503; orders, and what tells of clients, need a token."""
 
@@ -111,37 +84,28 @@ class AgentApi:
         settings: ApiSettings,
         token: str,
         backend: ApiBackend,
-        lost_reports: Callable[[], list[LostTransactionReport]] = list,
-        resolver: OutcomeResolver | None = None,
-        captures: Callable[[], list[CaptureManifest]] = list,
-        clock: Callable[[], HlcTimestamp] | None = None,
-        read_token: str | None = None,
-        hot_blocks: Callable[[], str] = str,
+        routes: Sequence[ServiceRoute],
         *,
         events: Mapping[str, int],
+        clock: Callable[[], HlcTimestamp] | None = None,
+        read_token: str | None = None,
         progress: Callable[[], Awaitable[ReplicationProgress]] | None = None,
     ) -> None:
-        """``accounts`` reads what was lost with divergent logs of this node; called in a thread.
+        """Create the server without listening.
 
-        ``finder`` says what became of transactions; None: there is no PostgreSQL here.
-        ``captures`` reads what was taken of this node; called in a thread. ``moment`` is the clock that answers carry.
-        ``hot`` is the list of hot blocks that standbys ask for. ``events`` counts what is noted, by kind.
-        ``progress`` samples replication for proxies that verify commits.
-        ``token`` is the cluster's; with ``read_token`` one may read what tells of clients, too, and give no orders.
+        ``token`` authorizes every route, ``read_token`` only those that change nothing. ``events`` holds event counts
+        by kind. ``clock`` timestamps responses. ``progress`` samples replication for proxies that verify commits.
         """
         self._settings = settings
         self._token = token
         self._read_tokens = (token,) if read_token is None else (token, read_token)
         self._backend = backend
-        self._read_lost_reports = lost_reports
-        self._resolver = resolver
-        self._read_captures = captures
         self._clock = clock
-        self._get_hot_blocks = hot_blocks
         self._sample_replication = progress
         self._event_counts = events
         self._exposition = cache_under_load(self._render_metrics)
-        self.server = HttpServer(self._list_pages(), self._list_routes(), self._clock_headers)
+        service_routes = [HttpRoute(*route, self._read_tokens) for route in routes]
+        self.server = HttpServer(self._list_pages(), self._list_routes() + service_routes, self._clock_headers)
 
     def _list_pages(self) -> dict[str, PublicHandler]:
         """Return the routes that need no token. They only report state that is in memory."""
@@ -161,11 +125,6 @@ class AgentApi:
         return [
             HttpRoute("GET", "/events", self._handle_events, read_tokens),
             HttpRoute("GET", "/replication", self._handle_replication, read_tokens),
-            HttpRoute("GET", "/lost", self._handle_lost, read_tokens),
-            HttpRoute("GET", "/captures", self._handle_captures, read_tokens),
-            HttpRoute("GET", "/hot", self._handle_hot_blocks, read_tokens),
-            HttpRoute("GET", "/outcome", self._handle_outcome, read_tokens),
-            HttpRoute("POST", "/outcomes", self._handle_token_outcomes, read_tokens),
             HttpRoute("POST", "/switchover", self._wrap_control_handler(self._handle_switchover), operator_tokens),
             HttpRoute("POST", "/policy", self._wrap_control_handler(control.set_policy), operator_tokens),
             HttpRoute("POST", "/approve", self._wrap_control_handler(self._handle_approve), operator_tokens),
@@ -216,65 +175,13 @@ class AgentApi:
         lines = b"\n".join(event.to_json() for event in self._backend.recent_events())
         return web.Response(body=lines, content_type="application/x-ndjson")
 
-    async def _handle_lost(self, request: web.Request) -> web.StreamResponse:
-        try:
-            lost_reports = await asyncio.to_thread(self._read_lost_reports)
-        except (StoredStateError, OSError) as error:
-            raise web.HTTPInternalServerError(text=f"{error}\n") from error
-        body = b"[" + b",".join(a.to_json() for a in lost_reports) + b"]"
-        return web.Response(body=body, content_type="application/json")
-
-    async def _handle_captures(self, request: web.Request) -> web.StreamResponse:
-        captures = await asyncio.to_thread(self._read_captures)
-        body = b"[" + b",".join(c.to_json() for c in captures) + b"]"
-        return web.Response(body=body, content_type="application/json")
-
-    async def _handle_hot_blocks(self, request: web.Request) -> web.StreamResponse:
-        return web.Response(text=self._get_hot_blocks())
-
-    async def _handle_outcome(self, request: web.Request) -> web.StreamResponse:
-        """400 for what cannot be asked, 421 on a node that does not lead, 503 where nobody can tell now."""
-        try:
-            result = await self._resolve_outcome(request.query)
-        except HoldfastError as error:
-            return _build_error_response(error)
-        return web.Response(body=result.to_json(), content_type="application/json")
-
-    async def _resolve_outcome(self, query: Mapping[str, str]) -> OutcomeResult:
-        epoch_text, lsn = query.get("epoch"), query.get("lsn")
-        epoch = None if epoch_text is None else parse_epoch(epoch_text)
-        if ("xid" in query) == ("token" in query) or ("xid" in query and lsn is not None):
-            raise ConfigurationError(
-                "ask for /outcome?xid=XID or /outcome?token=TOKEN, with &epoch=N if the epoch is known; with a token "
-                "&lsn=LSN may say where it was written"
-            )
-        xid = parse_xid(query["xid"]) if "xid" in query else None
-        lookup = None if xid is not None else AppTokenQuery(parse_token(query["token"]), epoch, parse_lsn(lsn))
-        if self._resolver is None:
-            raise NotPrimaryError("a witness has no transactions: ask the agent of the primary")
-        if lookup is not None:
-            return await self._resolver.resolve_application_token(lookup)
-        assert xid is not None
-        return await self._resolver.resolve_xid(xid, epoch)
-
-    async def _handle_token_outcomes(self, request: web.Request) -> web.StreamResponse:
-        """The same for a list of questions about tokens."""
-        try:
-            lookups = parse_token_queries(await request.read())
-            if self._resolver is None:
-                raise NotPrimaryError("a witness has no transactions: ask the agent of the primary")
-            results = await self._resolver.resolve_tokens(lookups)
-        except HoldfastError as error:
-            return _build_error_response(error)
-        return web.Response(body=serialize_token_results(results), content_type="application/json")
-
     async def _handle_replication(self, request: web.Request) -> web.StreamResponse:
         try:
             if self._sample_replication is None:
                 raise NotPrimaryError("a witness has no WAL: ask the agent of the primary")
             progress = await self._sample_replication()
         except HoldfastError as error:
-            return _build_error_response(error)
+            return build_error_response(error)
         return web.json_response(text=progress.model_dump_json())
 
     def _handle_fresh(self) -> web.Response:
@@ -335,11 +242,6 @@ class AgentApi:
             raise ConfigurationError(f"for_ms: no lease is longer than {MAX_LEASE_MS}")
         granted = self._backend.grant_lease(leader, epoch, duration_ms)
         return granted, "promised_epoch" if granted else "this node knows of another leader or epoch"
-
-
-def _build_error_response(error: HoldfastError) -> web.Response:
-    status = {ConfigurationError: 400, NotPrimaryError: 421}.get(type(error), 503)
-    return web.json_response({"ok": False, "message": str(error)}, status=status)
 
 
 def _identify_requester(request: web.Request) -> Requester:

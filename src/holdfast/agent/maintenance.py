@@ -7,9 +7,7 @@ from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from typing import Final
 
-from holdfast.agent.findings import HealthFindings
-from holdfast.config.timeouts import Timeouts
-from holdfast.dcs.event_log import EventLog
+from holdfast.agent.ha_loop import Agent
 from holdfast.model.errors import PostgresError
 from holdfast.model.findings import HealthFinding, Severity
 from holdfast.postgres.maintenance import ServerRepairs
@@ -29,12 +27,8 @@ _HBA_EDITED: Final = HealthFinding(
 class UpkeepService:
     """Runs each repair once per ``role_check_interval_ms``. ``serves`` tells whether the node is a writable primary."""
 
-    upkeep: ServerRepairs
-    event_log: EventLog
-    findings: HealthFindings
-    timeouts: Timeouts
-    serves_writes: Callable[[], bool]
-    epoch: Callable[[], int]
+    agent: Agent
+    repairs: ServerRepairs
 
     async def run(self) -> None:
         """Run until cancelled."""
@@ -55,28 +49,28 @@ class UpkeepService:
                 failures += 1
                 if failures >= FAILURE_REPORT_THRESHOLD:
                     findings = [HealthFinding("upkeep_failed", Severity.WARNING, f"could not {purpose}", str(error))]
-            self.findings.replace(purpose, findings)
-            await asyncio.sleep(self.timeouts.role_check_interval_ms / 1000)
+            self.agent.findings.replace(purpose, findings)
+            await asyncio.sleep(self.agent.settings.timeouts.role_check_interval_ms / 1000)
 
     async def _restore_objects(self) -> None:
-        await self.upkeep.restore_slots()
-        if self.serves_writes() and (restored := await self.upkeep.restore_objects()):
-            self.event_log.record("objects.restored", self.epoch(), None, objects="; ".join(restored))
+        await self.repairs.restore_slots()
+        if self.agent.serves_writes() and (restored := await self.repairs.restore_objects()):
+            self.agent.event_log.record("objects.restored", self.agent.epoch, None, objects="; ".join(restored))
 
     async def _unblock_archiver(self) -> None:
-        if self.serves_writes():
-            await self.upkeep.unblock_archiver()
+        if self.agent.serves_writes():
+            await self.repairs.unblock_archiver()
 
     async def _check_external_changes(self) -> None:
-        await self.upkeep.check_shutdown()
-        self.findings.replace("pg_hba.conf", [_HBA_EDITED] if await self.upkeep.check_hba() else [])
-        self.findings.replace("parameters", await self.upkeep.check_parameters())
+        await self.repairs.check_shutdown()
+        self.agent.findings.replace("pg_hba.conf", [_HBA_EDITED] if await self.repairs.check_hba() else [])
+        self.agent.findings.replace("parameters", await self.repairs.check_parameters())
 
     async def _check_files(self) -> None:
         detail = "Base backups of this node fail. The agent sets the file aside while another node rejoins."
         hint = "Move the file out of the server's directories, or change its owner."
         findings = [
             HealthFinding("unreadable_file", Severity.WARNING, f'PostgreSQL cannot read "{path}"', detail, hint)
-            for path in await self.upkeep.check_files()
+            for path in await self.repairs.check_files()
         ]
-        self.findings.replace("unreadable files", findings)
+        self.agent.findings.replace("unreadable files", findings)

@@ -1,59 +1,41 @@
-"""The agent of a primary gives Holdfast's roles their passwords back when somebody has changed them."""
+"""Service that restores Holdfast's database roles after they were changed outside Holdfast."""
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
-from typing import Protocol
 
 import structlog
 
-from holdfast.config.timeouts import Timeouts
-from holdfast.dcs.event_log import EventLog
+from holdfast.agent.ha_loop import Agent
 from holdfast.model.errors import ConfigurationError, PostgresError
+from holdfast.postgres.server import Server
 from holdfast.postgres.session import AgentAuthenticationError
 
 log = structlog.get_logger(__name__)
 
 
-class RoleServer(Protocol):
-    """`holdfast.postgres.server.Server` says what the call does and raises."""
-
-    async def restore_roles(self, *, is_primary: bool) -> tuple[str, ...]: ...  # noqa: D102
-
-
 class RoleRepairService:
-    """Looks again and again.
+    """Periodic check of the roles and their passwords.
 
-    It mends them while this node ``leads``, also before it serves, for others have to follow it first. At any time it
-    sees to it that the agent itself gets in: one that cannot look at its server does not even know that it leads.
+    The leader repairs them even before it accepts writes, because standbys must connect first. Every node restores its
+    own agent's access: an agent that cannot query its server cannot find out that it is the leader.
     """
 
-    def __init__(
-        self,
-        server: RoleServer,
-        event_log: EventLog,
-        timeouts: Timeouts,
-        is_leader: Callable[[], bool],
-        epoch: Callable[[], int],
-    ) -> None:
+    def __init__(self, agent: Agent, server: Server) -> None:
+        self._agent = agent
         self._server = server
-        self._event_log = event_log
-        self._timeouts = timeouts
-        self._is_leader = is_leader
-        self._epoch = epoch
 
     async def run(self) -> None:
-        """Look, for ever."""
-        last_error = ""
+        """Check until cancelled."""
+        agent, last_error = self._agent, ""
         while True:
-            leads = self._is_leader()
+            is_leader = agent.control.is_leader()
             try:
-                for role in await self._server.restore_roles(is_primary=leads):
-                    self._event_log.record("role.restored", self._epoch(), None, role=role)
+                for role in await self._server.restore_roles(is_primary=is_leader):
+                    agent.event_log.record("role.restored", agent.epoch, None, role=role)
                 last_error = ""
             except (PostgresError, ConfigurationError) as error:
-                if (leads or isinstance(error, AgentAuthenticationError)) and str(error) != last_error:
+                if (is_leader or isinstance(error, AgentAuthenticationError)) and str(error) != last_error:
                     log.warning("roles.check_failed", error=str(error))
                     last_error = str(error)
-            await asyncio.sleep(self._timeouts.role_check_interval_ms / 1000)
+            await asyncio.sleep(agent.settings.timeouts.role_check_interval_ms / 1000)

@@ -20,20 +20,25 @@ from holdfast.agent.persistent_state import IdGenerator, PersistentStateFile
 from holdfast.agent.probes import AgentClient, SqlProbe
 from holdfast.agent.role_passwords import RoleRepairService
 from holdfast.agent.witness import Witness
+from holdfast.api.service import ServiceRoute
 from holdfast.config.settings import ApiSettings, NodeSettings, WitnessSettings
 from holdfast.dcs.event_log import EventLog
 from holdfast.dcs.interface import Dcs
+from holdfast.forensics.capture import service as capture
+from holdfast.forensics.capture.manager import CaptureCollector
 from holdfast.forensics.capture.repository import read_captures
+from holdfast.forensics.lost import service as lost
 from holdfast.forensics.lost.accounting import read_lost_transaction_reports
-from holdfast.model.dcs_keys import DcsKeys
+from holdfast.model.capture import CaptureManifest
 from holdfast.model.errors import ConfigurationError, HoldfastError
-from holdfast.outcome.service import OutcomeService
+from holdfast.model.lost_transactions import LostTransactionReport
+from holdfast.outcome import service as outcome
 from holdfast.postgres.installation import find_installation
 from holdfast.postgres.layout import InstanceLayout
 from holdfast.postgres.server import Server
 from holdfast.system.http_server import read_token_file
 from holdfast.tuning.advisor.service import IndexAdvisor
-from holdfast.tuning.prewarm.service import PrewarmService
+from holdfast.tuning.prewarm import service as prewarm
 from holdfast.tuning.workload.deadlock_service import DeadlockMonitor
 from holdfast.tuning.workload.service import ClassLimitEnforcer
 
@@ -48,78 +53,69 @@ async def run_node(settings: NodeSettings, dcs: Dcs, *, bootstrap: bool) -> None
     token = read_token_file(settings.api.token_file, "api.token_file")
     name = settings.node.name
     server, version = _create_server(settings)
+    instance = server.instance
+    collector = CaptureCollector(instance, settings.capture)
     dependencies = AgentDependencies(
         server=server,
         dcs=dcs,
         peer_client=AgentClient(settings.timeouts, token, dcs.clock.observe),
         sql_probe=SqlProbe(settings.postgres.replication_password_file),
         state_store=PersistentStateFile(
-            settings.node.state_dir, server.disk, settings.timeouts.agent_statement_timeout_ms
+            settings.node.state_dir, instance.disk, settings.timeouts.agent_statement_timeout_ms
         ),
         event_log=EventLog(dcs, settings.node.name, settings.timeouts),
         id_generator=IdGenerator(),
+        create_capture_hooks=lambda agent: capture.CaptureManager(agent, collector),
         access_control=server,
     )
     agent = Agent(settings, dependencies, bootstrap=bootstrap)
     await agent.prepare()
     log.info("agent.started", node=settings.node.name, postgresql=version)
     lost_reports = partial(read_lost_transaction_reports, settings.node.state_dir)
-    keys = DcsKeys(settings.cluster.name)
-    captures = partial(read_captures, server.captures_dir, name)
-    outcomes = OutcomeService(settings.node.name, server, dcs, keys, settings.timeouts, lost_reports, token)
-    control = agent.control
-    advisor = IndexAdvisor(
-        server, dependencies.event_log, settings.timeouts, agent.serves_writes, lambda: control.epoch
+    outcomes = outcome.OutcomeService(agent, instance, lost_reports, token)
+    advisor = IndexAdvisor(agent, instance)
+    warmer = prewarm.PrewarmService(agent, instance, AgentClient(settings.timeouts, token))
+    agent.cache_report = lambda: warmer.report
+    services = (
+        ClassLimitEnforcer(agent, instance, advisor.on_statement_stopped),
+        advisor,
+        DeadlockMonitor(agent, instance),
+        RoleRepairService(agent, server),
+        UpkeepService(agent, server.repairs),
+        warmer,
+        HealthChecker(settings, agent, dcs, server.sample_health),
+        CrashReporter(agent, server.crashes),
+        DurabilityMonitor(server.durability, agent, agent.event_log, settings.timeouts),
     )
-    limits = ClassLimitEnforcer(
-        server, dependencies.event_log, settings.timeouts, agent.enforces_limits, control.policy, lambda: control.epoch,
-        advisor.on_statement_stopped,
-    )  # fmt: skip
-    deadlocks = DeadlockMonitor(
-        server, dependencies.event_log, settings.timeouts, agent.serves_writes, lambda: control.epoch
-    )
-    roles = RoleRepairService(
-        server, dependencies.event_log, settings.timeouts, control.is_leader, lambda: control.epoch
-    )
-    crashes = CrashReporter(name, server.crashes, dcs, keys, dependencies.event_log, lambda: control.epoch)
-    upkeep = UpkeepService(
-        server.repairs,
-        dependencies.event_log,
-        agent.findings,
-        settings.timeouts,
-        agent.serves_writes,
-        lambda: control.epoch,
-    )
-    client = AgentClient(settings.timeouts, token)
-    prewarm = PrewarmService(
-        name,
-        server.buffer_cache,
-        client,
-        dependencies.event_log,
-        settings.timeouts,
-        control,
-        agent.serves_writes,
-        agent.serves_reads,
-    )
-    health = HealthChecker(settings, agent, dcs, server.sample_health)
-    durability = DurabilityMonitor(server.durability, agent, dependencies.event_log, settings.timeouts)
-    agent.cache_report = lambda: prewarm.report
     try:
-        sample = server.commit_waits.sample
-        api_args = lost_reports, outcomes, captures, dcs.clock.tick, _load_read_token(settings.api)
         api = AgentApi(
             settings.api,
             token,
             agent,
-            *api_args,
-            lambda: prewarm.hot_blocks,
-            events=dependencies.event_log.counts,
-            progress=sample,
+            build_service_routes(lost_reports, partial(read_captures, collector.directory, name), outcomes, warmer),
+            events=agent.event_log.counts,
+            clock=dcs.clock.tick,
+            read_token=_load_read_token(settings.api),
+            progress=server.commit_waits.sample,
         )
-        services = limits, advisor, deadlocks, roles, upkeep, prewarm, health, crashes, durability
         await _run_until_stopped(agent, api, *(service.run for service in services))
     finally:
         await outcomes.close()
+
+
+def build_service_routes(
+    lost_reports: Callable[[], list[LostTransactionReport]] = list,
+    captures: Callable[[], list[CaptureManifest]] = list,
+    outcomes: outcome.OutcomeService | None = None,
+    warmer: prewarm.PrewarmService | None = None,
+) -> list[ServiceRoute]:
+    """Return the HTTP routes of all features. The defaults are for a witness, which serves the same paths."""
+    return [
+        *lost.build_routes(lost_reports),
+        *capture.build_routes(captures),
+        *prewarm.build_routes(warmer),
+        *outcome.build_routes(outcomes),
+    ]
 
 
 def _create_server(settings: NodeSettings) -> tuple[Server, str]:
@@ -133,7 +129,7 @@ def _create_server(settings: NodeSettings) -> tuple[Server, str]:
     name, state_dir, postgres = settings.node.name, settings.node.state_dir, settings.postgres
     major = InstanceLayout(postgres.data_dir, postgres.socket_dir, None).read_major_version()
     installation = find_installation(postgres.bin_dir, state_dir / "postgresql", postgres.os_user, major)
-    server = Server(postgres, name, installation, settings.timeouts, state_dir, settings.capture)
+    server = Server(postgres, name, installation, settings.timeouts, state_dir, lost.report_lost_transactions)
     return server, ".".join(map(str, installation.version))
 
 
@@ -146,7 +142,15 @@ async def run_witness(settings: WitnessSettings, dcs: Dcs) -> None:
     witness = Witness(settings, dcs, client, sql_probe, event_log)
     log.info("witness.started", name=settings.witness.name)
     read_token = _load_read_token(settings.api)
-    api = AgentApi(settings.api, token, witness, clock=dcs.clock.tick, read_token=read_token, events=event_log.counts)
+    api = AgentApi(
+        settings.api,
+        token,
+        witness,
+        build_service_routes(),
+        clock=dcs.clock.tick,
+        read_token=read_token,
+        events=event_log.counts,
+    )
     await _run_until_stopped(witness, api, HealthChecker(settings, witness, dcs).run)
 
 

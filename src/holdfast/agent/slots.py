@@ -7,7 +7,7 @@ from collections.abc import Callable
 
 import structlog
 
-from holdfast.agent.dependencies import LocalServer
+from holdfast.agent.dependencies import ServerReplication
 from holdfast.agent.peers import PeerMonitor
 from holdfast.config.timeouts import Timeouts
 from holdfast.dcs.event_log import EventLog
@@ -32,7 +32,7 @@ class SlotManager:
 
     def __init__(
         self,
-        server: LocalServer,
+        server: ServerReplication,
         timeouts: Timeouts,
         peers: PeerMonitor,
         event_log: EventLog,

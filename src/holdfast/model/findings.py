@@ -5,6 +5,11 @@ from __future__ import annotations
 from dataclasses import dataclass
 from enum import StrEnum
 
+UNLOGGED_TABLES = "unlogged_tables"
+"""Code of the only durability finding that also means data loss in a switchover."""
+LOW_MEMORY_PERCENT = 5.0
+"""Available memory, as a percentage of the total, below which a host counts as out of memory."""
+
 
 class Severity(StrEnum):
     """Effect of a finding on the health of the cluster."""

@@ -3,60 +3,52 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
-from typing import Protocol
 
 import aiohttp
+from aiohttp import web
 from pydantic import TypeAdapter, ValidationError
 
-from holdfast.config.timeouts import Timeouts
-from holdfast.dcs.interface import APPENDS_PER_TRIM, MAX_EVENTS, Dcs
+from holdfast.api.service import AgentContext, NotPrimaryError, ServiceRoute, build_error_response
+from holdfast.dcs.interface import APPENDS_PER_TRIM, MAX_EVENTS
 from holdfast.model.cluster_state import ClusterState, NodeRecord
-from holdfast.model.commit_token import TokenQuery, TokenResult
+from holdfast.model.commit_token import (
+    TokenQuery,
+    TokenResult,
+    parse_token,
+    parse_token_queries,
+    serialize_token_results,
+)
 from holdfast.model.dcs_keys import DcsKeys
-from holdfast.model.errors import HoldfastError
+from holdfast.model.errors import ConfigurationError, HoldfastError
 from holdfast.model.lost_transactions import LostTransactionReport
-from holdfast.model.lsn import Lsn, TimelineHistory
-from holdfast.model.outcome import AppTokenQuery, EpochStart, OutcomeResult, TransactionOutcome, XactStatus
+from holdfast.model.outcome import (
+    AppTokenQuery,
+    OutcomeResult,
+    TransactionOutcome,
+    XactStatus,
+    parse_epoch,
+    parse_lsn,
+    parse_xid,
+)
 from holdfast.outcome.application_token_rules import (
     MAX_RESOLVED_TRANSACTIONS,
-    AppTokenScan,
     decide_absent,
     decide_matched,
     find_token_matches,
     plan_app_token_scan,
 )
-from holdfast.outcome.commit_token_rules import TokenEvidence, TokenScan, WalRange, decide_token, plan_token_scan
+from holdfast.outcome.commit_token_rules import TokenEvidence, decide_token, plan_token_scan
+from holdfast.outcome.queries import read_next_xid, read_transaction_status
 from holdfast.outcome.rules import OutcomeEvidence, decide_outcome
+from holdfast.outcome.token_queries import find_application_token, find_running_sessions, find_tokens
+from holdfast.postgres.activity_stats import write_quorum_heartbeat
+from holdfast.postgres.epochs import read_epoch_starts
+from holdfast.postgres.instance import Instance
+from holdfast.postgres.replication import read_flush_lsn, read_timeline_history
 
 _LOST_REPORTS_ADAPTER = TypeAdapter(tuple[LostTransactionReport, ...])
-
-
-class NotPrimaryError(HoldfastError):
-    """Another node leads, and can tell; the message names it."""
-
-
-class OutcomeSource(Protocol):
-    """What is asked of the primary's server; `holdfast.postgres.server.Server` says what each call raises."""
-
-    async def read_transaction_status(self, xid: int) -> XactStatus: ...  # noqa: D102
-
-    async def read_epoch_starts(self) -> tuple[EpochStart, ...]: ...  # noqa: D102
-
-    async def read_timeline_history(self, timeline: int) -> TimelineHistory: ...  # noqa: D102
-
-    async def write_quorum_heartbeat(self, epoch: int) -> None: ...  # noqa: D102
-
-    async def read_flush_lsn(self) -> Lsn: ...  # noqa: D102
-
-    async def find_running_sessions(self, pids: Collection[int]) -> frozenset[int]: ...  # noqa: D102
-
-    async def find_tokens(self, wal_range: WalRange, wanted: Collection[str]) -> TokenScan: ...  # noqa: D102
-
-    async def find_application_token(self, wal_range: WalRange, token: str) -> AppTokenScan: ...  # noqa: D102
-
-    async def read_next_xid(self) -> int: ...  # noqa: D102
 
 
 class OutcomeService:
@@ -64,20 +56,17 @@ class OutcomeService:
 
     def __init__(
         self,
-        node: str,
-        server: OutcomeSource,
-        dcs: Dcs,
-        keys: DcsKeys,
-        timeouts: Timeouts,
+        agent: AgentContext,
+        instance: Instance,
         lost_reports: Callable[[], list[LostTransactionReport]],
         token: str,
     ) -> None:
-        """``accounts`` reads the lists of this node; called in a thread. ``token`` opens those of the others."""
-        self._node = node
-        self._server = server
-        self._dcs = dcs
-        self._keys = keys
-        self._timeouts = timeouts
+        """Use ``lost_reports``, in a thread, for this node's reports, and ``token`` to fetch those of other nodes."""
+        self._node = agent.settings.node.name
+        self._instance = instance
+        self._dcs = agent.dcs
+        self._keys = DcsKeys(agent.settings.cluster.name)
+        self._timeouts = agent.settings.timeouts
         self._read_lost_reports = lost_reports
         self._headers = {"Authorization": f"Bearer {token}"}
         self._lock = asyncio.Lock()
@@ -109,17 +98,17 @@ class OutcomeService:
     async def _resolve_application_token(self, lookup: AppTokenQuery) -> OutcomeResult:
         current_epoch = await self._read_leader_epoch()
         starts, history = (
-            await self._server.read_epoch_starts(),
-            await self._server.read_timeline_history(current_epoch),
+            await read_epoch_starts(self._instance),
+            await read_timeline_history(self._instance, current_epoch),
         )
-        end_lsn = await self._server.read_flush_lsn()
+        end_lsn = await read_flush_lsn(self._instance)
         start_lsns = {start.epoch: start.divergence_lsn for start in starts}
         wal_ranges = plan_app_token_scan(lookup, current_epoch, history, end_lsn, start_lsns)
-        matches = {s.timeline: await self._server.find_application_token(s, lookup.token) for s in wal_ranges}
+        matches = {s.timeline: await find_application_token(self._instance, s, lookup.token) for s in wal_ranges}
         events = await self._dcs.read_events(MAX_EVENTS + APPENDS_PER_TRIM)
         lost_reports, unreachable = await self._fetch_lost_reports()
         first_xids = {start.epoch: start.next_xid for start in starts}
-        occurrences = find_token_matches(lookup, matches, lost_reports, first_xids, await self._server.read_next_xid())
+        occurrences = find_token_matches(lookup, matches, lost_reports, first_xids, await read_next_xid(self._instance))
         results = []
         for occurrence in occurrences[-MAX_RESOLVED_TRANSACTIONS:]:
             evidence = replace(await self._collect_evidence(occurrence.xid), events=events)
@@ -149,15 +138,15 @@ class OutcomeService:
         """In this order: sessions that have ended by now have no commit that is not confirmed, and read, after that."""
         current_epoch = await self._read_leader_epoch()
         pids = {lookup.pid for lookup in lookups if lookup.epoch == current_epoch}
-        running = await self._server.find_running_sessions(pids) if pids else frozenset()
+        running = await find_running_sessions(self._instance, pids) if pids else frozenset()
         is_confirmed = await self._is_confirmed(current_epoch)
-        history = await self._server.read_timeline_history(current_epoch)
-        starts = {start.epoch: start.divergence_lsn for start in await self._server.read_epoch_starts()}
-        end_lsn = await self._server.read_flush_lsn()
+        history = await read_timeline_history(self._instance, current_epoch)
+        starts = {start.epoch: start.divergence_lsn for start in await read_epoch_starts(self._instance)}
+        end_lsn = await read_flush_lsn(self._instance)
         matches = {}
         for epoch, wal_range in plan_token_scan(lookups, current_epoch, history, end_lsn, starts).items():
             tokens = [lookup.token for lookup in lookups if lookup.epoch == epoch]
-            matches[epoch] = await self._server.find_tokens(wal_range, tokens)
+            matches[epoch] = await find_tokens(self._instance, wal_range, tokens)
         if await self._read_leader_epoch() != current_epoch:
             raise HoldfastError("the primary was replaced meanwhile: ask again")
         evidence = TokenEvidence(current_epoch, history, is_confirmed, running, matches)
@@ -171,10 +160,10 @@ class OutcomeService:
 
     async def _collect_evidence(self, xid: int) -> OutcomeEvidence:
         current_epoch = await self._read_leader_epoch()
-        status = await self._server.read_transaction_status(xid)
+        status = await read_transaction_status(self._instance, xid)
         starts, history = (
-            await self._server.read_epoch_starts(),
-            await self._server.read_timeline_history(current_epoch),
+            await read_epoch_starts(self._instance),
+            await read_timeline_history(self._instance, current_epoch),
         )
         is_confirmed = status is XactStatus.COMMITTED and await self._is_confirmed(current_epoch)
         lost_reports, unreachable = await self._fetch_lost_reports()
@@ -201,7 +190,7 @@ class OutcomeService:
             await asyncio.wait({self._confirm_task}, timeout=deadline_s)
             if not self._confirm_task.done():
                 return False
-        self._confirm_task = asyncio.create_task(self._server.write_quorum_heartbeat(epoch))
+        self._confirm_task = asyncio.create_task(write_quorum_heartbeat(self._instance, epoch))
         await asyncio.wait({self._confirm_task}, timeout=deadline_s)
         if not self._confirm_task.done():
             return False
@@ -224,3 +213,39 @@ class OutcomeService:
                 except (aiohttp.ClientError, TimeoutError, OSError, ValidationError):
                     unreachable.append(other.member.node)
         return tuple(lost_reports), tuple(unreachable)
+
+
+def build_routes(service: OutcomeService | None) -> list[ServiceRoute]:
+    """Return ``GET /outcome`` and ``POST /outcomes``. ``service`` is None on a witness."""
+
+    def require_service() -> OutcomeService:
+        if service is None:
+            raise NotPrimaryError("a witness has no transactions: ask the agent of the primary")
+        return service
+
+    async def resolve(query: Mapping[str, str]) -> OutcomeResult:
+        epoch, lsn = parse_epoch(query["epoch"]) if "epoch" in query else None, query.get("lsn")
+        if ("xid" in query) == ("token" in query) or ("xid" in query and lsn is not None):
+            raise ConfigurationError(
+                "invalid parameters: use /outcome?xid=XID[&epoch=N] or /outcome?token=TOKEN[&epoch=N][&lsn=LSN]"
+            )
+        if "xid" in query:
+            xid = parse_xid(query["xid"])
+            return await require_service().resolve_xid(xid, epoch)
+        lookup = AppTokenQuery(parse_token(query["token"]), epoch, parse_lsn(lsn))
+        return await require_service().resolve_application_token(lookup)
+
+    async def handle_one(request: web.Request) -> web.Response:
+        try:
+            return web.json_response(body=(await resolve(request.query)).to_json())
+        except HoldfastError as error:
+            return build_error_response(error)
+
+    async def handle_many(request: web.Request) -> web.Response:
+        try:
+            lookups = parse_token_queries(await request.read())
+            return web.json_response(body=serialize_token_results(await require_service().resolve_tokens(lookups)))
+        except HoldfastError as error:
+            return build_error_response(error)
+
+    return [ServiceRoute("GET", "/outcome", handle_one), ServiceRoute("POST", "/outcomes", handle_many)]

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import structlog
 
-from holdfast.forensics.lost.salvage.directory_copy import run_in_thread
 from holdfast.model.errors import ConfigurationError, HoldfastError, HostEnvironmentError, PostgresError
 from holdfast.postgres.config import REPLICATION_ROLE, read_secret
 from holdfast.postgres.instance import Instance
@@ -13,6 +12,7 @@ from holdfast.postgres.programs import ProgramResult, run_program
 from holdfast.postgres.schema import BOOTSTRAP_SQL, FIRST_NORMAL_OID
 from holdfast.postgres.startup_errors import classify_log_error
 from holdfast.postgres.volumes import Volumes, discard_staging, install_staged, is_empty, prepare_staging
+from holdfast.system.threads import run_in_thread
 
 _log = structlog.get_logger(__name__)
 

@@ -11,13 +11,19 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
+import structlog
+
 from holdfast.admission.crash_attribution import GROWTH_BYTES, MemoryHistory, find_crashed_backend
-from holdfast.forensics.capture.symptoms import LOW_MEMORY_PERCENT
 from holdfast.model.crash import BackendEvidence
+from holdfast.model.errors import PostgresError
+from holdfast.model.findings import LOW_MEMORY_PERCENT
 from holdfast.postgres.instance import Instance
 from holdfast.postgres.process import Postmaster, read_child_titles
 from holdfast.postgres.startup_errors import ServerLogCursor
+from holdfast.postgres.wal.control_file import read_control
 from holdfast.system.disk import DiskTimeoutError
+
+_log = structlog.get_logger(__name__)
 
 POLL_S: Final = 0.04
 """Interval between reads of the host's memory use. A backend can allocate 1 GiB per second."""
@@ -42,7 +48,7 @@ class CrashMonitor:
     async def wait_for_evidence(self) -> BackendEvidence | None:
         """Wait until the running postmaster, or the next one, exits. Return the responsible backend, if any."""
         instance = self._instance
-        while not instance.running:  # noqa: ASYNC110 - the instance has no event for a start
+        while not instance.running:  # noqa: ASYNC110
             await asyncio.sleep(POLL_S)
         postmaster, log = instance.require_postmaster(), instance.log_cursor
         by_memory = await self._sample_until_exit(postmaster)
@@ -101,3 +107,17 @@ def _read_counters(file: str, *names: str) -> list[int]:
     with suppress(OSError):
         fields = Path("/proc", file).read_text().replace(":", " ").split()
     return [int(fields[fields.index(name) + 1]) if name in fields else 0 for name in names]
+
+
+async def is_crashed_primary(instance: Instance) -> bool:
+    """Return whether the stopped data directory is that of a primary that was not shut down, and no base backup."""
+    layout = instance.layout
+    if instance.running or not layout.is_complete():
+        return False
+    try:
+        control = await read_control(instance.installation, layout.data_dir, instance.user)
+    except PostgresError as error:
+        _log.warning("could not read the control file", node=instance.node, error=str(error))
+        return False
+    is_base_backup = await asyncio.to_thread((layout.data_dir / "backup_label").exists)
+    return control.state in ("in production", "in crash recovery") and not is_base_backup

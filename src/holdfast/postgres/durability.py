@@ -7,9 +7,8 @@ import re
 from pathlib import Path
 from typing import Final
 
-from holdfast.forensics.lost.loss_proof import UNLOGGED_TABLES
 from holdfast.model.errors import PostgresError
-from holdfast.model.findings import HealthFinding, Severity
+from holdfast.model.findings import UNLOGGED_TABLES, HealthFinding, Severity
 from holdfast.postgres.commit_waits import IMPOSTORS_QUERY, CommitWaitMonitor
 from holdfast.postgres.instance import Instance
 from holdfast.sql.commit_settings import HIDES_WARNINGS, SKIPS_WAIT, scan_settings

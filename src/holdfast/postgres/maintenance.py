@@ -9,9 +9,9 @@ from functools import partial
 from pathlib import Path
 
 from holdfast.model.findings import HealthFinding
-from holdfast.outcome import queries
 from holdfast.postgres import foreign_files, replication, schema
 from holdfast.postgres.config import BARRIER, HbaState
+from holdfast.postgres.epochs import restore_epoch_records
 from holdfast.postgres.instance import Instance
 from holdfast.postgres.overrides import find_masked_parameters
 from holdfast.postgres.process import PidFile
@@ -50,7 +50,7 @@ class ServerRepairs:
         session = self._instance.get_session("objects", settings=schema.NO_LOCK_WAIT)
         return (
             await schema.restore_objects(session)
-            or await queries.restore_epoch_records(self._instance)
+            or await restore_epoch_records(self._instance)
             or await schema.migrate_oids(session)
         )
 

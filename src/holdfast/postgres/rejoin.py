@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import re
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable
 from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
@@ -15,8 +15,6 @@ import psycopg
 import structlog
 from psycopg.conninfo import make_conninfo
 
-from holdfast.forensics.lost.accounting import build_lost_transaction_report
-from holdfast.forensics.lost.salvage.directory_copy import run_in_thread
 from holdfast.model.cluster_state import Member
 from holdfast.model.errors import ConfigurationError, HostEnvironmentError, PostgresError
 from holdfast.model.lost_transactions import LostTransactionReport, WalAnalysisFailure
@@ -37,6 +35,7 @@ from holdfast.postgres.volumes import Volumes
 from holdfast.postgres.wal.control_file import read_control
 from holdfast.postgres.wal.timelines import format_history_name, parse_history, read_history
 from holdfast.system.files import remove_durably, write_durably
+from holdfast.system.threads import run_in_thread
 
 _log = structlog.get_logger(__name__)
 
@@ -66,8 +65,18 @@ class RewindSource:
     flush_lsn: Lsn
 
 
+BeforeRewind = Callable[
+    [Instance, WalPosition, RewindSource, str, ProgressCallback], Awaitable[LostTransactionReport | WalAnalysisFailure]
+]
+"""Hook that examines divergent WAL before the data directory is modified. The string is a conninfo for the source."""
+
+
 async def rewind(
-    instance: Instance, source: Upstream, local_end: WalPosition, progress: ProgressCallback
+    instance: Instance,
+    source: Upstream,
+    local_end: WalPosition,
+    progress: ProgressCallback,
+    before_rewind: BeforeRewind | None,
 ) -> LostTransactionReport | WalAnalysisFailure | None:
     """Rewind the stopped directory to ``source``. See ``Server.rewind``."""
     instance.require_stopped()
@@ -91,7 +100,7 @@ async def rewind(
         return None
     await instance.kill_orphans()
     async with instance.prevent_postmaster_start() as killed_pids, _authorize_source(instance, source) as conninfo:
-        report = await _report_lost_transactions(instance, local_end, source_state, conninfo, progress)
+        report = await before_rewind(instance, local_end, source_state, conninfo, progress) if before_rewind else None
         try:
             result = await _run_rewind(instance, source, conninfo, local_end, progress)
         except OSError as error:
@@ -157,19 +166,6 @@ async def _finish_recovery(instance: Instance, local_end: WalPosition, progress:
     result = await run_program(instance.installation, command, instance.user, stdin="", working_dir=layout.agent_dir)
     if result.status != 0:
         raise PostgresError(f"recovery before the rewind failed, a clone is needed: {result.last_error}")
-
-
-async def _report_lost_transactions(
-    instance: Instance, local_end: WalPosition, source_state: RewindSource, conninfo: str, progress: ProgressCallback
-) -> LostTransactionReport | WalAnalysisFailure:
-    """Evidence first; but a node that cannot be captured (its disk is full, say) is brought back all the same."""
-    try:
-        return await build_lost_transaction_report(
-            instance, local_end, source_state.timeline, source_state.history, conninfo, progress
-        )
-    except (PostgresError, HostEnvironmentError, OSError) as error:
-        _log.error("wal.analysis_failed", node=instance.node, error=str(error))
-        return WalAnalysisFailure(str(error))
 
 
 def _require_same_promotion(instance: Instance, source_state: RewindSource, local_end: WalPosition) -> None:

@@ -8,16 +8,17 @@ import os
 import re
 import signal
 from collections.abc import Collection, Mapping
+from functools import partial
 
 import structlog
 
 from holdfast.model.cluster_state import Member, Quorum
 from holdfast.model.errors import PostgresError
-from holdfast.model.lsn import Lsn, WalPosition
+from holdfast.model.lsn import Lsn, TimelineHistory, WalPosition
 from holdfast.model.server_view import Upstream, WalSender
-from holdfast.outcome.queries import record_epoch_start
 from holdfast.postgres.activity_stats import HEARTBEAT_SQL, LOCAL_ROW
 from holdfast.postgres.config import BARRIER, SLOT_PREFIX, RuntimeConfig, get_slot_name
+from holdfast.postgres.epochs import record_epoch_start
 from holdfast.postgres.instance import Instance
 from holdfast.postgres.poll import ServerPoll, find_wal_position, has_managed_upstream, poll_server
 from holdfast.postgres.process import read_child_titles
@@ -25,7 +26,7 @@ from holdfast.postgres.schema import NO_LOCK_WAIT, commit_with_fallback
 from holdfast.postgres.session import APPLICATION_NAME
 from holdfast.postgres.standby_record import clear_record
 from holdfast.postgres.wal.retention import REWIND_SLOT
-from holdfast.postgres.wal.timelines import write_placeholders
+from holdfast.postgres.wal.timelines import read_history, write_placeholders
 
 _log = structlog.get_logger(__name__)
 _POLL_S = 0.003
@@ -318,3 +319,12 @@ async def kill_walsender(instance: Instance, sender: WalSender) -> None:
 def _require_standby(poll: ServerPoll) -> None:
     if not poll.is_standby:
         raise PostgresError("the server is a primary, not a standby")
+
+
+async def read_timeline_history(instance: Instance, timeline: int) -> TimelineHistory:
+    """Read the local history file of ``timeline``. Raises PostgresError if there is none."""
+    find = partial(read_history, instance.layout.wal_dir, timeline)
+    history = await instance.disk.call("history", find, instance.timeouts.agent_statement_timeout_ms)
+    if history is None:
+        raise PostgresError(f"there is no history file of timeline {timeline} in {instance.layout.wal_dir}")
+    return history

@@ -26,6 +26,7 @@ from holdfast.config.settings import (
 )
 from holdfast.config.timeouts import Timeouts
 from holdfast.dcs.event_log import EventLog
+from holdfast.forensics.capture.service import CaptureManager
 from holdfast.model.cluster_state import Member, NodeRecord
 from holdfast.model.event import HlcTimestamp
 from holdfast.model.node_report import NodeReport
@@ -34,6 +35,7 @@ from holdfast.sim.dcs import SimulatedDcsClient
 from holdfast.sim.loop import wait_with_timeout
 from holdfast.sim.machine import SimulatedMachine, VoterProcess
 from holdfast.sim.postgres import SimulatedPostgres
+from holdfast.sim.server import SimulatedCollector
 
 if TYPE_CHECKING:
     from holdfast.sim.world import World
@@ -99,6 +101,7 @@ class SimulatedHost(SimulatedMachine):
             state_store=world.factory.create_state_store(self),
             event_log=TraceEventLog(self, dcs, timeouts),
             id_generator=world.factory.create_id_generator(world, self.name),
+            create_capture_hooks=lambda agent: CaptureManager(agent, SimulatedCollector()),
         )
         self.agent = agent = Agent(self.settings, dependencies, bootstrap=bootstrap)
         agent.services.propagates = True

@@ -10,7 +10,7 @@ from typing import Literal
 from pydantic import JsonValue
 
 from holdfast.config.timeouts import Timeouts
-from holdfast.model.capture import CaptureManifest, CaptureRequest
+from holdfast.model.capture import CaptureRequest
 from holdfast.model.cluster_state import Member, Quorum
 from holdfast.model.errors import PostgresError
 from holdfast.model.lsn import Lsn, TimelineHistory, WalPosition, is_on_history
@@ -354,19 +354,9 @@ class SimulatedServer:
 
     # ---- evidence ---------------------------------------------------------------------------------------------
 
-    async def record_diagnostic_snapshot(self, reason: str) -> Mapping[str, JsonValue]:
-        """See `Server.note_moment`: there is nothing to be seen."""
-        return {}
-
     async def is_crashed_primary(self) -> bool:
         """See `Server.has_failed`: nothing is captured here before a start."""
         return False
-
-    async def capture(
-        self, request: CaptureRequest, progress: Callable[[str, float | None], None]
-    ) -> CaptureManifest | None:
-        """See `Server.capture`: there are no files here that anybody would look at."""
-        return None
 
     # ---- rejoin -----------------------------------------------------------------------------------------------
 
@@ -462,6 +452,16 @@ class SimulatedServer:
     def _require_status(self, status: ServerStatus) -> None:
         if self.postgres.status is not status:
             raise PostgresError(f"the server is {self.postgres.status.value}, not {status.value}")
+
+
+class SimulatedCollector:
+    """An `EvidenceCollector` that finds nothing to capture, because a simulated node has no files."""
+
+    async def record_diagnostic_snapshot(self, reason: str) -> Mapping[str, JsonValue]:
+        return {}
+
+    async def take_capture(self, request: CaptureRequest, progress: Callable[[str, float | None], None]) -> None:
+        return None
 
 
 def create_initial_directory(system_identifier: str, incarnation: str | None = None) -> SimulatedDataDirectory:

@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+import fcntl
 import os
 import tempfile
 from pathlib import Path
 
 from holdfast.system.account import OsUser
+
+_FICLONE = 0x40049409  # ioctl_ficlone(2)
 
 
 def write_durably(path: Path, data: bytes | str, owner: OsUser | None, mode: int = 0o600) -> None:
@@ -86,3 +89,23 @@ def sync_directory(path: Path) -> None:
         os.fsync(descriptor)
     finally:
         os.close(descriptor)
+
+
+def supports_reflink(source: Path, probe: Path) -> bool:
+    """Return whether a copy of ``source`` at ``probe`` can share its blocks. ``probe`` is created and removed."""
+    try:
+        with source.open("rb") as original, probe.open("wb") as copy:
+            return try_reflink(original.fileno(), copy.fileno())
+    except OSError:
+        return False
+    finally:
+        probe.unlink(missing_ok=True)
+
+
+def try_reflink(original: int, copy: int) -> bool:
+    """Make the file descriptor ``copy`` share the blocks of ``original``; return False if that is unsupported."""
+    try:
+        fcntl.ioctl(copy, _FICLONE, original)
+    except OSError:
+        return False
+    return True

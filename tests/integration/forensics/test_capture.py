@@ -57,7 +57,7 @@ SEGMENT_BYTES = 16 * 1024 * 1024
 
 
 def captures(server: Server, **settings: object) -> CaptureCollector:
-    return CaptureCollector(server._instance, CaptureSettings.model_validate(settings))
+    return CaptureCollector(server.instance, CaptureSettings.model_validate(settings))
 
 
 def file_of_fork(taken: CaptureManifest) -> str:

@@ -25,9 +25,9 @@ from holdfast.model.errors import PostgresError
 from holdfast.model.lost_transactions import RECOVERY_SCRIPT, LostTransactionReport
 from holdfast.model.lsn import Lsn
 from holdfast.model.quoting import format_name, quote_identifier
-from holdfast.outcome.queries import read_epoch_starts
 from holdfast.postgres import replication, schema
 from holdfast.postgres.activity_stats import sample_activity
+from holdfast.postgres.epochs import read_epoch_starts
 from holdfast.postgres.server import Server
 from holdfast.postgres.session import connect
 from holdfast.postgres.startup_errors import ServerLogCursor
@@ -35,6 +35,7 @@ from holdfast.postgres.wal.control_file import WalEndFinder
 from holdfast.tuning.advisor.build_rules import build_index_name
 from holdfast.tuning.advisor.index_builder import IndexBuilder
 from holdfast.tuning.advisor.queries import suggest_index
+from holdfast.tuning.prewarm.queries import BufferCache
 from holdfast.tuning.workload.deadlock_log import DeadlockLogReader
 from holdfast.tuning.workload.queries import list_client_sessions
 from tests.support.postgres import hostile
@@ -124,7 +125,7 @@ async def test_parity_and_match_read_all_rows_without_elevating_user_code(setup:
                 await primary.read_row_versions(table, chunk),
             )
             lsn = await primary.read_insert_lsn()
-            await replication.write_heartbeat(setup.primary._instance, 1, None)  # flushes the WAL
+            await replication.write_heartbeat(setup.primary.instance, 1, None)  # flushes the WAL
             await standby.wait_for_replay(lsn, 60)
             assert await standby.compute_checksum(table, chunk) == expected
             assert (await standby.read_row_versions(table, chunk))[0] == versions
@@ -258,7 +259,7 @@ async def test_salvage_reports_a_table_that_only_the_superuser_could_read(setup:
 
 
 async def test_end_of_wal_ignores_a_record_forged_in_a_logical_message(setup: Setup) -> None:
-    instance, lab = setup.primary._instance, setup.lab
+    instance, lab = setup.primary.instance, setup.lab
     prefix = forge_record("Heap", 1, "INSERT")
     cursor = await setup.owner.execute("SELECT pg_logical_emit_message(false, %s, '')::text", (prefix,))
     ((end,),) = await cursor.fetchall()
@@ -278,7 +279,7 @@ async def test_index_advice_build_and_prewarming_do_not_elevate_user_code(setup:
         CREATE FUNCTION {schema}.pg_prewarm(regclass, text, text, int, int) RETURNS int8
             LANGUAGE sql AS 'SELECT public.trap()'""")
     query = setup.database.format('SELECT * FROM {schema}."big%s" WHERE {column} = 17').as_string()
-    proposal = await suggest_index(setup.primary._instance, DATABASE, OWNER, query)
+    proposal = await suggest_index(setup.primary.instance, DATABASE, OWNER, query)
     assert proposal is not None
     assert (proposal.schema, proposal.table, proposal.columns) == (SCHEMA, "big%s", (COLUMN,))
     async with IndexBuilder.open(setup.dsn("a", "postgres"), DATABASE) as workshop:
@@ -290,8 +291,8 @@ async def test_index_advice_build_and_prewarming_do_not_elevate_user_code(setup:
     await setup.lab.execute("a", "CREATE EXTENSION pg_buffercache")
     await setup.as_superuser("a", f"CREATE EXTENSION pg_prewarm SCHEMA {quote_identifier(SCHEMA)}")
     await setup.lab.until_equal(setup.primary, setup.standby)
-    caches = setup.standby.buffer_cache
-    portions = (await caches.plan_prewarm(await setup.primary.buffer_cache.list_hot_blocks(1 << 20))).batches
+    caches = BufferCache(setup.standby.instance)
+    portions = (await caches.plan_prewarm(await BufferCache(setup.primary.instance).list_hot_blocks(1 << 20))).batches
     assert {portion.database for portion in portions} == {DATABASE}
     assert sum([await caches.prewarm(portion) for portion in portions]) > 0
     await caches.close_sessions()
@@ -299,7 +300,7 @@ async def test_index_advice_build_and_prewarming_do_not_elevate_user_code(setup:
 
 
 async def test_agent_is_not_misled_by_session_names_queries_or_log_messages(setup: Setup) -> None:
-    lab, instance = setup.lab, setup.primary._instance
+    lab, instance = setup.lab, setup.primary.instance
     deadlocks, mark = DeadlockLogReader(instance), ServerLogCursor(instance.layout)
     await deadlocks.read_new()
     report = "Process 1 waits for a lock; blocked by process 2."
@@ -329,7 +330,7 @@ async def test_agent_is_not_misled_by_session_names_queries_or_log_messages(setu
 
 
 async def test_agent_sets_aside_a_holdfast_schema_that_another_role_created(setup: Setup) -> None:
-    lab, instance = setup.lab, setup.primary._instance
+    lab, instance = setup.lab, setup.primary.instance
     admin = await lab.connect("a")
     await admin.execute(setup.database.format("ALTER DATABASE postgres OWNER TO {owner}; DROP SCHEMA holdfast CASCADE"))
     tenant = await lab.connect("a", user=OWNER, password=hostile.PASSWORD)

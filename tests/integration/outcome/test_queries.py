@@ -11,6 +11,8 @@ from holdfast.model.cluster_state import NO_QUORUM
 from holdfast.model.lost_transactions import LostTransactionReport
 from holdfast.model.outcome import EpochStart, XactStatus
 from holdfast.model.server_view import ServerStatus
+from holdfast.outcome.queries import read_transaction_status
+from holdfast.postgres.epochs import read_epoch_starts
 from tests.support.postgres.lab import PARAMETERS, Lab, nothing
 
 pytestmark = pytest.mark.live
@@ -39,7 +41,9 @@ async def test_what_became_of_an_id(lab: Lab) -> None:
     await session.execute("SET ROLE anybody")
     assert await (await session.execute(EPOCH.encode())).fetchall() == [(1,)]
     running = await begun(other)
-    statuses = [await server.read_transaction_status(xid) for xid in (committed, aborted, running, running + 1, 3)]
+    statuses = [
+        await read_transaction_status(server.instance, xid) for xid in (committed, aborted, running, running + 1, 3)
+    ]
     assert statuses == [
         XactStatus.COMMITTED,
         XactStatus.ABORTED,
@@ -47,7 +51,7 @@ async def test_what_became_of_an_id(lab: Lab) -> None:
         XactStatus.FUTURE,
         XactStatus.TOO_OLD,  # frozen when the cluster was made
     ]
-    assert await server.read_transaction_status(2**63 + 5) is XactStatus.FUTURE
+    assert await read_transaction_status(server.instance, 2**63 + 5) is XactStatus.FUTURE
 
 
 async def test_an_epoch_begins_with_the_first_id_that_its_primary_gives_away(lab: Lab) -> None:
@@ -81,7 +85,7 @@ async def test_an_epoch_begins_with_the_first_id_that_its_primary_gives_away(lab
     await new.write_epoch_record(2)
     fork = (await new.read_timeline_history(2))[0].switch_lsn
     assert again == lost
-    assert (await new.read_epoch_starts())[1:] == (EpochStart(2, fork, lost),)
+    assert (await read_epoch_starts(new.instance))[1:] == (EpochStart(2, fork, lost),)
     account = await old.rewind(lab.upstream("b"), await old.find_end_of_wal(), nothing)
     assert isinstance(account, LostTransactionReport)
     assert ([t.xid for t in account.client_transactions], account.next_xid) == ([lost], unheard + 1)

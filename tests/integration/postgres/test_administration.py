@@ -15,6 +15,7 @@ from holdfast.model.errors import PostgresError
 from holdfast.model.server_view import ServerStatus
 from holdfast.postgres import bootstrap
 from holdfast.postgres.config import REPLICATION_ROLE
+from holdfast.postgres.epochs import read_epoch_starts
 from holdfast.postgres.programs import run_program
 from holdfast.postgres.schema import HAS_PRIVILEGES_QUERY
 from holdfast.postgres.server import Server
@@ -67,14 +68,14 @@ async def test_failover_rewind_and_clone_ignore_defaults_and_hardening(lab: Lab)
         lab.settings_of(node, hba=("local all all scram-sha-256",))
     old = await lab.primary("a")
     new, _ = await lab.standby("b")
-    admin = old._instance.get_session("administrator")
+    admin = old.instance.get_session("administrator")
     await admin.fetch(HARDENING)
     for name, value in (DEFAULTS | ({"transaction_timeout": "50"} if lab.installation.major >= 17 else {})).items():
         await admin.fetch(f"ALTER ROLE ALL SET {name} = {value}")
     await repair(old)
     await lab.until_equal(old, new)
     for server in (old, new):
-        await server._instance.close_sessions()
+        await server.instance.close_sessions()
     await new.stop_streaming()
     await assert_commits(old, 1)
     await lab.replace(old, new)
@@ -89,7 +90,7 @@ async def test_failover_rewind_and_clone_ignore_defaults_and_hardening(lab: Lab)
 async def test_heartbeat_commits_and_objects_return_after_maintenance(lab: Lab) -> None:
     primary = await lab.primary("a")
     assert await primary.repairs.restore_objects() == []
-    starts = await primary.read_epoch_starts()
+    starts = await read_epoch_starts(primary.instance)
     async with await lab.connect("a") as admin, admin.transaction():
         await admin.execute("LOCK holdfast.heartbeat, holdfast.epochs")
         await assert_commits(primary, 1)
@@ -120,7 +121,7 @@ async def test_promotion_succeeds_with_schema_dropped_and_catalogs_locked(lab: L
     await lab.until_equal(old, new)
     await new.stop_streaming()
     await lab.replace(old, new)
-    (start,) = await new.read_epoch_starts()
+    (start,) = await read_epoch_starts(new.instance)
     await repair(new)
     assert await lab.execute("b", "SELECT epoch, next_xid::bigint FROM holdfast.epochs") == [(2, start.next_xid)]
     # Rows from another cluster's dump are ignored, and a new agent does not invent the first xid.
@@ -128,7 +129,7 @@ async def test_promotion_succeeds_with_schema_dropped_and_catalogs_locked(lab: L
     restarted = lab.server("b")
     assert await restarted.adopt()
     await restarted.write_epoch_record(2)
-    assert await restarted.read_epoch_starts() == ()
+    assert await read_epoch_starts(restarted.instance) == ()
 
 
 async def test_probe_counts_a_login_that_waits_for_a_catalog_lock_as_an_answer(lab: Lab) -> None:
@@ -176,7 +177,7 @@ async def test_cluster_with_system_oids_is_migrated_and_passes_pg_upgrade(
     assert len(await primary.repairs.restore_objects()) == 2
     assert await primary.repairs.restore_objects() == []
     await primary.stop("fast", 60_000)
-    newest, user, work = readable(oldest_and_newest()[-1]), primary._instance.user, lab.root / "new"
+    newest, user, work = readable(oldest_and_newest()[-1]), primary.instance.user, lab.root / "new"
     make_directory(work, user)
     (lab.data_dir("a") / "pg_hba.conf").write_text("local all all trust\n")
     old, new, port = lab.data_dir("a"), lab.data_dir("new"), free_port()
@@ -199,7 +200,7 @@ async def test_promoted_clone_keeps_archiving_and_overwrites_no_history_file(lab
     command = f"test ! -f {archive}/%f && cp %p {archive}/%f"
     for node in "ab":
         lab.settings_of(node, parameters={**PARAMETERS, "archive_mode": "on", "archive_command": command})
-    make_directory(archive, lab.server("a")._instance.user)
+    make_directory(archive, lab.server("a").instance.user)
     old = await lab.primary("a")
 
     async def promote(server: Server, epoch: int) -> None:

@@ -153,7 +153,7 @@ async def test_a_restart_with_placeholders(lab: Lab) -> None:
     standby, member = await lab.standby("b")
     await standby.stop("fast", 10_000)
     write_placeholders(lab.data_dir("b") / "pg_wal", 5, resolve_os_user(None), archived=False)
-    instance = standby._instance
+    instance = standby.instance
     exited = asyncio.Event()
     postmaster = await instance.spawn(
         RuntimeConfig(BARRIER, lab.upstream("a"), member.application_name, cancel_conflicts=False), exited, standby=True
@@ -183,7 +183,7 @@ async def test_a_revoked_standby_whose_replay_is_paused(lab: Lab) -> None:
     await primary.set_quorum(Quorum(frozenset({member}), 1))
     await lab.execute("b", "SELECT pg_wal_replay_pause()")
     await lab.until_rows("b", "SELECT 1 WHERE pg_get_wal_replay_pause_state() = 'paused'")
-    await standby._instance.apply_config(RuntimeConfig(BARRIER, None, None, cancel_conflicts=True))
+    await standby.instance.apply_config(RuntimeConfig(BARRIER, None, None, cancel_conflicts=True))
     await lab.until(standby, lambda v: v.upstream_host is None)  # each session takes the settings in its own time
     await lab.execute("a", "INSERT INTO t VALUES (1)")
 

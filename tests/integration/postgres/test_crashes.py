@@ -10,6 +10,7 @@ import psutil
 import pytest
 
 from holdfast.sql.fingerprint import fingerprint
+from holdfast.tuning.workload.queries import list_client_sessions
 from tests.support.postgres.lab import DEADLINE_S, Lab
 
 pytestmark = pytest.mark.live
@@ -46,7 +47,7 @@ async def test_kill_of_all_processes_is_attributed_only_to_a_growing_backend(lab
     grow = "SELECT length(string_agg(repeat('x', 2000000) || pg_sleep(0.01), '')) FROM generate_series(1, 500)"
     running = asyncio.create_task(client.execute(grow if allocates else SLEEP))
     async with asyncio.timeout(DEADLINE_S):
-        while not await server.list_client_sessions() or (allocates and backend.memory_info().rss < 300 << 20):  # noqa: ASYNC110
+        while not await list_client_sessions(server.instance) or (allocates and backend.memory_info().rss < 300 << 20):  # noqa: ASYNC110
             await asyncio.sleep(0.01)
     await server.kill()
     found = await evidence

@@ -53,7 +53,7 @@ async def test_weak_settings_raise_alarms_on_postmasters_without_pinned_options(
     weak = {**WEAK, "synchronous_standby_names": ""}
     await alter_system(lab, "a", weak)
     assert await inspect(primary) == {f"{name} is set to '{value}'": Severity.ALARM for name, value in weak.items()}
-    await primary._instance.update_config()
+    await primary.instance.update_config()
     assert await inspect(primary) == {}
 
 

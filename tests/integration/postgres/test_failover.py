@@ -154,9 +154,7 @@ async def test_what_the_agent_reads_itself_gives_way_to_a_promotion(lab: Lab) ->
     standby, _ = await lab.standby("b")
     await lab.execute("a", "CREATE TABLE t AS SELECT generate_series(1, 1000) AS i")
     await lab.until_equal(primary, standby)
-    looking = asyncio.create_task(
-        standby._instance.get_session("caches").fetch("SELECT pg_sleep(60)", deadline_ms=None)
-    )
+    looking = asyncio.create_task(standby.instance.get_session("caches").fetch("SELECT pg_sleep(60)", deadline_ms=None))
     await lab.until_rows("b", "SELECT 1 FROM pg_stat_activity WHERE wait_event = 'PgSleep'")
     await lab.execute("a", "DELETE FROM t")
     await lab.execute("a", "VACUUM t")
@@ -295,7 +293,7 @@ async def test_a_connection_that_is_refused_is_no_stream(lab: Lab) -> None:
     seen = [await stranger.poll() for _ in range(200)]
     assert not any(v.streaming for v in seen)
     async with asyncio.timeout(DEADLINE_S):
-        while "identifier differs" not in str(stranger.find_exit_error()):  # noqa: ASYNC110 - its log, a file
+        while "identifier differs" not in str(stranger.find_exit_error()):  # noqa: ASYNC110
             await asyncio.sleep(0.02)
     await lab.until(stranger, lambda v: v.has_walreceiver)
 

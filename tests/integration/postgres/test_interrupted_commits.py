@@ -215,7 +215,7 @@ async def test_commit_released_by_emptied_standby_names_is_unknown(setup: Setup,
             await setup.lab.execute("a", "SELECT pg_reload_conf()")
             await setup.lab.until_rows("a", f"SELECT 1 {WAITING}", present=False)
             if is_undone:
-                await setup.primary._instance.update_config()
+                await setup.primary.instance.update_config()
 
     setup.limit_hold(500)
     async with await setup.connect() as connection:

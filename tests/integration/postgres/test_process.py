@@ -18,9 +18,11 @@ from holdfast.config.settings import PostgresSettings
 from holdfast.config.timeouts import Timeouts
 from holdfast.model.errors import ConfigurationError, HostEnvironmentError, PostgresError
 from holdfast.model.server_view import ServerStatus
+from holdfast.outcome.queries import read_next_xid
 from holdfast.postgres.config import BARRIER
 from holdfast.postgres.process import PidFile, Postmaster, find_server_processes
 from holdfast.system.disk import DiskTimeoutError
+from holdfast.tuning.workload.queries import list_client_sessions
 from tests.support.postgres.lab import DEADLINE_S, PARAMETERS, Lab
 
 pytestmark = pytest.mark.live
@@ -167,7 +169,7 @@ def remove_socket(lab: Lab) -> None:
 async def test_a_server_whose_socket_was_removed_is_reached_by_its_port(lab: Lab) -> None:
     primary = await lab.primary("a")
     remove_socket(lab)
-    await primary._instance.close_sessions()
+    await primary.instance.close_sessions()
     assert (await primary.poll()).status is ServerStatus.PRIMARY
     agent = lab.server("a")
     assert await agent.adopt()
@@ -180,7 +182,7 @@ async def test_a_server_that_cannot_be_reached_at_all_is_started_anew(lab: Lab) 
     primary = await lab.primary("a", hba=("local all all scram-sha-256",))
     remove_socket(lab)
     assert (await primary.poll()).status is ServerStatus.PRIMARY
-    await primary._instance.close_sessions()
+    await primary.instance.close_sessions()
     assert (await primary.poll()).status is ServerStatus.UNRESPONSIVE
     agent = lab.server("a")
     assert await agent.adopt()
@@ -193,7 +195,7 @@ async def test_a_server_that_cannot_be_reached_at_all_is_started_anew(lab: Lab) 
 async def test_an_agent_started_anew_gets_into_a_server_that_clients_have_filled(lab: Lab) -> None:
     primary = await lab.primary("a", parameters={**PARAMETERS, "max_connections": "24"})
     await lab.execute("a", "CREATE ROLE app LOGIN PASSWORD 'x'")
-    await primary._instance.close_sessions()
+    await primary.instance.close_sessions()
     with contextlib.suppress(psycopg.OperationalError):
         while True:
             await lab.connect("a", user="app", password="x")
@@ -206,8 +208,8 @@ async def test_an_agent_started_anew_gets_into_a_server_that_clients_have_filled
     await agent.write_quorum_heartbeat(1)
     await agent.ensure_slots(["a", "b"])
     await agent.restore_roles(is_primary=True)
-    await agent.list_client_sessions()
-    await agent.read_next_xid()
+    await list_client_sessions(agent.instance)
+    await read_next_xid(agent.instance)
     await agent.checkpoint()
     await agent.apply_isolation()
     await agent.set_quorum(None)

@@ -107,7 +107,7 @@ async def test_a_primary_lost_before_its_first_checkpoint_is_rewound_after_it_wa
     await lab.until(first, lambda v: v.status is ServerStatus.STANDBY)
     await first.stop("fast", 10_000)
     end = await first.find_end_of_wal()
-    control = await read_control(first._instance.installation, lab.data_dir("b"), first._instance.user)
+    control = await read_control(first.instance.installation, lab.data_dir("b"), first.instance.user)
     assert (end.timeline, control.timeline, control.is_shut_down) == (2, 1, True)
     await first.rewind(lab.upstream("c"), end, nothing)
     await lab.join(first, "c", Member("b", new_incarnation()))
@@ -154,17 +154,17 @@ async def test_no_rewind_required_beyond_the_fork_is_an_error(lab: Lab) -> None:
     """pg_rewind believes the source's control file; without the checkpoint of the source it sees one timeline."""
     old, _ = await diverged_pair(lab)
     end = await old.find_end_of_wal()
-    found = await rejoin.inspect_source(old._instance, lab.upstream("b"))
+    found = await rejoin.inspect_source(old.instance, lab.upstream("b"))
     outcome = ProgramResult(0, "", "pg_rewind: no rewind required")
     with pytest.raises(PostgresError, match="clone is needed"):
-        await rejoin.verify_rewound(old._instance, outcome, found, end)
+        await rejoin.verify_rewound(old.instance, outcome, found, end)
 
 
 async def test_a_failed_rewind_leaves_absent_and_a_clone_mends_it(lab: Lab) -> None:
     old, _ = await diverged_pair(lab)
     end = await old.find_end_of_wal()
     wal = lab.data_dir("a") / "pg_wal"
-    control = await read_control(old._instance.installation, lab.data_dir("a"), old._instance.user)
+    control = await read_control(old.instance.installation, lab.data_dir("a"), old.instance.user)
     assert control.timeline == 1
     for segment in wal.glob("0000000100000000*"):
         segment.unlink()
@@ -186,13 +186,13 @@ async def test_what_a_failed_rewind_left_makes_room_for_the_copy_if_the_disk_is_
     old = await lab.primary("a")
     await old.stop("fast", 10_000)
     if is_half_done:
-        old._instance.layout.incomplete_marker.touch()
+        old.instance.layout.incomplete_marker.touch()
     programs = lab.root / "programs"
     programs.mkdir()
     full = programs / "pg_basebackup"
     full.write_text("#!/bin/sh\necho 'pg_basebackup: error: could not write: No space left on device' >&2\nexit 1\n")
     full.chmod(0o755)
-    old._instance.installation = replace(old._instance.installation, bin_dir=programs)
+    old.instance.installation = replace(old.instance.installation, bin_dir=programs)
     with pytest.raises(HostEnvironmentError, match="disk"):
         await old.clone(lab.upstream("b"), Member("a", new_incarnation()), nothing)
     assert (lab.data_dir("a") / "base").exists() is not is_half_done
@@ -255,7 +255,7 @@ async def test_what_a_killed_agent_left_beside_a_server_that_runs_is_removed(lab
     agent = lab.server("a")
     assert await agent.adopt()
     async with asyncio.timeout(DEADLINE_S):
-        while (side / "retired").exists() or (side / "staging").exists():  # noqa: ASYNC110 - beside everything else
+        while (side / "retired").exists() or (side / "staging").exists():  # noqa: ASYNC110
             await asyncio.sleep(0.01)
     assert (await agent.poll()).status is ServerStatus.PRIMARY
 
@@ -403,7 +403,7 @@ async def test_a_tablespace_that_is_not_empty_is_named(lab: Lab) -> None:
     """Which server's files are in it nobody can tell, so that nothing of it is removed."""
     primary = await lab.primary("a")
     space = lab.data_dir("a").parent / "space"
-    make_directory(space, primary._instance.user)
+    make_directory(space, primary.instance.user)
     await (await lab.connect("a")).execute(f"CREATE TABLESPACE elsewhere LOCATION '{space}'".encode())
     standby = lab.server("b")
     with pytest.raises(HostEnvironmentError, match=rf'"{space}" exists but is not empty.* tablespace.* empty it'):

@@ -165,7 +165,7 @@ async def test_nothing_to_rewind_beyond_the_fork_is_an_error_whoever_says_so(lab
         str(old.get_system_identifier()), 2, await new.read_timeline_history(2), await new.read_flush_lsn()
     )
     with pytest.raises(PostgresError, match="sees nothing to rewind although the log ends beyond the fork"):
-        await rejoin.verify_rewound(old._instance, outcome, found, end)
+        await rejoin.verify_rewound(old.instance, outcome, found, end)
 
 
 async def went_on_alone(lab: Lab, *, anchored: bool) -> tuple[Server, Server]:

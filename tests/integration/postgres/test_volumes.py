@@ -24,7 +24,7 @@ async def start_pair(lab: Lab) -> tuple[Server, Server, str]:
     """Return primary a with table t in a tablespace, node b with nothing but its links, and the tablespace's OID."""
     primary = await lab.primary("a")
     for directory in ("a/space", "b/space=1", "b/wal", "b/real/pg_tblspc"):
-        make_directory(lab.root / directory, primary._instance.user)
+        make_directory(lab.root / directory, primary.instance.user)
     await lab.execute("a", f"CREATE TABLESPACE space LOCATION '{lab.root}/a/space'")
     await lab.execute("a", "CREATE TABLE t TABLESPACE space AS SELECT 1 AS i")
     (oid,) = volumes.read_tablespace_links(lab.data_dir("a"))
@@ -75,7 +75,7 @@ async def test_clone_keeps_links_and_foreign_files_after_interruption_and_data_l
     await clone(lab, standby)
     await assert_intact(lab, standby, oid, files)
     with pytest.raises(OSError, match="another program"):  # pg_rewind would delete the other version's files
-        foreign_files.protect_from_rewind(standby._instance.layout, lab.installation.major)
+        foreign_files.protect_from_rewind(standby.instance.layout, lab.installation.major)
 
 
 async def test_rewind_keeps_links_and_foreign_files_despite_permissions_and_connection_limit(lab: Lab) -> None:
@@ -87,9 +87,9 @@ async def test_rewind_keeps_links_and_foreign_files_despite_permissions_and_conn
         await lab.until(server, lambda view: view.status is ServerStatus.STANDBY)
         await server.promote(epoch)
         await lab.until(server, lambda view: view.status is ServerStatus.PRIMARY)
-    await standby._instance.get_session("work").fetch("INSERT INTO public.t VALUES (2)")
+    await standby.instance.get_session("work").fetch("INSERT INTO public.t VALUES (2)")
     await standby.kill()
-    await primary._instance.get_session("work").fetch("ALTER DATABASE postgres CONNECTION LIMIT 0")
+    await primary.instance.get_session("work").fetch("ALTER DATABASE postgres CONNECTION LIMIT 0")
     files = add_files(lab, "b/real/server.key", "b/real/lost+found/1", "b/wal/notes", "b/space=1/notes")
     (lab.data_dir("b") / "pg_ident.conf").chmod(0o400)
     key, unreadable = add_files(lab, "a/data/server.key", "a/data/postgresql.conf.bak")
@@ -98,7 +98,7 @@ async def test_rewind_keeps_links_and_foreign_files_despite_permissions_and_conn
     await lab.make_slots("a")
     assert await primary.repairs.check_files() == [unreadable]
     await standby.rewind(lab.upstream("a"), await standby.find_end_of_wal(), nothing)
-    assert not standby._instance.layout.tool_passfile.exists()
+    assert not standby.instance.layout.tool_passfile.exists()
     await assert_intact(lab, standby, oid, files)
     await primary.repairs.check_files()
     assert unreadable.exists()
@@ -130,7 +130,7 @@ async def test_clone_replaces_contents_of_mount_points(lab: Lab) -> None:
     standby, mounted = lab.server("b"), []
     try:
         for directory in (lab.data_dir("b"), lab.data_dir("b") / "pg_wal"):
-            make_directory(directory, standby._instance.user)
+            make_directory(directory, standby.instance.user)
             if not shutil.which("mount") or not run("mount", "-t", "tmpfs", "tmpfs", directory):
                 pytest.skip("needs the privilege to mount")
             mounted.append(directory)
@@ -138,9 +138,9 @@ async def test_clone_replaces_contents_of_mount_points(lab: Lab) -> None:
         await lab.primary("a")
         for _ in range(2):
             await clone(lab, standby)
-        foreign_files.protect_from_rewind(standby._instance.layout, lab.installation.major)
+        foreign_files.protect_from_rewind(standby.instance.layout, lab.installation.major)
         assert not any(path.exists() for path in files)
-        foreign_files.restore_set_aside(standby._instance.layout, replace=True)
+        foreign_files.restore_set_aside(standby.instance.layout, replace=True)
         assert all(path.exists() for path in files)
         await lab.join(standby, "a", Member("b", new_incarnation()))
     finally:

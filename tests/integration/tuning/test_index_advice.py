@@ -29,7 +29,7 @@ async def shop(lab: Lab) -> Server:
 
 
 async def suggested(server: Server, text: str, user: str = "shop") -> IndexProposal | None:
-    return await suggest_index(server._instance, "postgres", user, text)
+    return await suggest_index(server.instance, "postgres", user, text)
 
 
 def test_one_statement_is_prepared_and_nothing_else() -> None:
@@ -101,7 +101,7 @@ async def test_nothing_that_a_client_sends_is_more_than_not_planned(lab: Lab) ->
     primary = await shop(lab)
     await lab.execute("a", "CREATE DATABASE old ENCODING 'LATIN1' LC_COLLATE 'C' LC_CTYPE 'C' TEMPLATE template0")
     with pytest.raises(PlanUnavailableError):
-        await suggest_index(primary._instance, "old", "postgres", "SELECT '€'")
+        await suggest_index(primary.instance, "old", "postgres", "SELECT '€'")
     nested = f"{'(SELECT * FROM ' * 25}(VALUES (1)) v{') v' * 25}"
     assert await suggested(primary, f"SELECT * FROM {nested}") is None
     many = "SELECT " + ", ".join("(SELECT 1 FROM pg_class WHERE relname = '')" for _ in range(15))

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from holdfast.postgres.server import Server
-from holdfast.tuning.prewarm.queries import BATCH_BLOCKS, ExtensionMissingError
+from holdfast.tuning.prewarm.queries import BATCH_BLOCKS, BufferCache, ExtensionMissingError
 from tests.support.postgres.lab import Lab
 
 pytestmark = pytest.mark.live
@@ -37,36 +37,38 @@ async def both(lab: Lab) -> tuple[Server, Server]:
 
 async def test_a_standby_gets_what_is_hot_on_the_primary(lab: Lab) -> None:
     primary, standby = await both(lab)
-    assert await primary.buffer_cache.list_hot_blocks(1 << 20) == ""
+    source, target = BufferCache(primary.instance), BufferCache(standby.instance)
+    assert await source.list_hot_blocks(1 << 20) == ""
     await lab.execute("a", "CREATE EXTENSION pg_prewarm")
-    hot = await primary.buffer_cache.list_hot_blocks(1 << 20)
+    hot = await source.list_hot_blocks(1 << 20)
     await lab.execute("a", "DROP EXTENSION pg_prewarm")
     await lab.until_equal(primary, standby)
     with pytest.raises(ExtensionMissingError, match="CREATE EXTENSION pg_prewarm"):
-        await standby.buffer_cache.prewarm((await standby.buffer_cache.plan_prewarm(hot)).batches[0])
+        await target.prewarm((await target.plan_prewarm(hot)).batches[0])
     await lab.execute("a", "CREATE EXTENSION pg_prewarm")
     await lab.until_equal(primary, standby)
-    lacking = await standby.buffer_cache.plan_prewarm(hot)
+    lacking = await target.plan_prewarm(hot)
     assert lacking.hot_blocks >= lacking.blocks >= 500
     assert max(portion.blocks for portion in lacking.batches) < BATCH_BLOCKS + 64
-    assert sum([await standby.buffer_cache.prewarm(portion) for portion in lacking.batches]) == lacking.blocks
-    assert (await standby.buffer_cache.plan_prewarm(hot)).blocks == 0
-    await standby.buffer_cache.close_sessions()
+    assert sum([await target.prewarm(portion) for portion in lacking.batches]) == lacking.blocks
+    assert (await target.plan_prewarm(hot)).blocks == 0
+    await target.close_sessions()
     cached = CACHED.format("used").replace("FROM pg_buffercache", 'FROM "100%".pg_buffercache')
     assert await lab.execute("b", cached) == await lab.execute("a", cached) == [(500,)]
 
 
 async def test_a_list_is_bounded_and_outlives_what_it_names(lab: Lab) -> None:
     primary, standby = await both(lab)
+    source, target = BufferCache(primary.instance), BufferCache(standby.instance)
     await lab.execute("a", "CREATE EXTENSION pg_prewarm")
-    few, hot = await primary.buffer_cache.list_hot_blocks(200), await primary.buffer_cache.list_hot_blocks(1 << 20)
+    few, hot = await source.list_hot_blocks(200), await source.list_hot_blocks(1 << 20)
     assert 100 < len(few) <= 200 < len(hot)
     assert hot.startswith(few + "\n")
     await lab.execute("a", "DROP INDEX used_id")
     await lab.execute("a", "DELETE FROM used WHERE id > 100")
     await lab.execute("a", "VACUUM used")
     await lab.until_equal(primary, standby)
-    lacking = await standby.buffer_cache.plan_prewarm(hot)
-    there = sum([await standby.buffer_cache.prewarm(portion) for portion in lacking.batches])
+    lacking = await target.plan_prewarm(hot)
+    there = sum([await target.prewarm(portion) for portion in lacking.batches])
     assert there < lacking.blocks
-    assert (await standby.buffer_cache.plan_prewarm("")).hot_blocks == 0
+    assert (await target.plan_prewarm("")).hot_blocks == 0

@@ -11,6 +11,8 @@ import pytest
 from holdfast.config.traffic_classes import TrafficClass
 from holdfast.postgres.server import Server
 from holdfast.system.disk import DiskTimeoutError
+from holdfast.tuning.workload.queries import list_client_sessions, stop_statement
+from holdfast.tuning.workload.resource_usage import ResourceUsageTracker
 from holdfast.tuning.workload.rules import find_violations
 from holdfast.tuning.workload.types import ActiveSession
 from tests.support.postgres.lab import DEADLINE_S, Lab
@@ -22,7 +24,7 @@ async def seen(server: Server, pid: int, *, blocked: bool = False) -> ActiveSess
     """The session, once the server shows it, and that it waits for a lock if it is to."""
     async with asyncio.timeout(DEADLINE_S):
         while True:
-            for session in await server.list_client_sessions():
+            for session in await list_client_sessions(server.instance):
                 if session.id[0] == pid and bool(session.blocked_by) is blocked:
                     return session
             await asyncio.sleep(0.01)  # the server's view is read, not watched
@@ -35,12 +37,12 @@ async def test_a_statement_that_only_reads_is_cancelled_and_its_session_goes_on(
     session = await seen(primary, client.info.backend_pid)
     assert (session.is_active, session.has_written, session.query) == (True, False, "SELECT pg_sleep(600)")
     pid, began, _ = session.id
-    assert not await primary.stop_statement((pid, began, "2000-01-01 00:00:00+00"), terminate=True)
-    assert await primary.stop_statement(session.id, terminate=False)
+    assert not await stop_statement(primary.instance, (pid, began, "2000-01-01 00:00:00+00"), terminate=True)
+    assert await stop_statement(primary.instance, session.id, terminate=False)
     with pytest.raises(psycopg.errors.QueryCanceled):
         await reading
     await client.execute("SELECT 1")
-    assert not await primary.stop_statement(session.id, terminate=True)
+    assert not await stop_statement(primary.instance, session.id, terminate=True)
 
 
 async def test_who_has_written_cannot_be_cancelled_but_ended_with_all_who_wait_for_it_free(lab: Lab) -> None:
@@ -54,8 +56,8 @@ async def test_who_has_written_cannot_be_cancelled_but_ended_with_all_who_wait_f
     assert blocked.blocked_by == (holder.info.backend_pid,)
     session = await seen(primary, holder.info.backend_pid)
     assert (session.is_active, session.has_written) == (False, True)
-    assert not await primary.stop_statement(session.id, terminate=False)
-    assert await primary.stop_statement(session.id, terminate=True)
+    assert not await stop_statement(primary.instance, session.id, terminate=False)
+    assert await stop_statement(primary.instance, session.id, terminate=True)
     await waiting
     with pytest.raises(psycopg.OperationalError):
         await holder.execute("COMMIT")
@@ -79,8 +81,8 @@ async def test_on_a_standby_a_read_is_cancelled_and_nobody_stopped_because_repla
     async with asyncio.timeout(DEADLINE_S):
         while (blocked := await seen(standby, other.info.backend_pid, blocked=True)).blocked_ms <= 100:  # noqa: ASYNC110
             await asyncio.sleep(0.01)  # the server's clock is read, not watched
-    assert not list(find_violations(await standby.list_client_sessions(), classes, {}, 3000))
-    assert await standby.stop_statement(blocked.id, terminate=False)
+    assert not list(find_violations(await list_client_sessions(standby.instance), classes, {}, 3000))
+    assert await stop_statement(standby.instance, blocked.id, terminate=False)
     with pytest.raises(psycopg.errors.QueryCanceled):
         await waiting
 
@@ -91,6 +93,7 @@ async def test_what_a_statement_uses_is_measured_with_its_parallel_workers(lab: 
         "a", "CREATE TABLE large AS SELECT i, repeat('x', 500) AS filler FROM generate_series(1, 50000) i"
     )
     sorting, idle = await lab.connect("a"), await lab.connect("a")
+    usage = ResourceUsageTracker(primary.instance)
     settings = {
         "work_mem": "64kB", "min_parallel_table_scan_size": "0", "parallel_setup_cost": "0", "parallel_tuple_cost": "0",
         "parallel_leader_participation": "off",
@@ -105,16 +108,18 @@ async def test_what_a_statement_uses_is_measured_with_its_parallel_workers(lab: 
     )
     async with asyncio.timeout(DEADLINE_S):
         while True:
-            found = {session.id[0]: session for session in await primary.list_client_sessions(with_usage=True)}
+            found = {
+                session.id[0]: session for session in await usage.measure(await list_client_sessions(primary.instance))
+            }
             busy = found.get(sorting.info.backend_pid)
             if busy is not None and busy.cpu_ms > 500 and busy.temp_bytes > 1 << 20:
                 break
             assert not working.done()
             await asyncio.sleep(0.05)  # what a process has used is read, not watched
     assert (found[idle.info.backend_pid].cpu_ms, found[idle.info.backend_pid].temp_bytes) == (0, 0)
-    assert all(session.cpu_ms == session.temp_bytes == 0 for session in await primary.list_client_sessions())
+    assert all(session.cpu_ms == session.temp_bytes == 0 for session in await list_client_sessions(primary.instance))
     for session in (found[idle.info.backend_pid], busy):
-        assert await primary.stop_statement(session.id, terminate=False)
+        assert await stop_statement(primary.instance, session.id, terminate=False)
     for task in (sleeping, working):
         with pytest.raises(psycopg.errors.QueryCanceled):
             await task
@@ -126,9 +131,12 @@ async def test_sessions_are_seen_although_the_disk_does_not_tell_of_their_files(
     await idle.execute("BEGIN")
     try:
         with pytest.raises(DiskTimeoutError):
-            await primary.disk.call("temporary files", answers.wait, 1)
+            await primary.instance.disk.call("temporary files", answers.wait, 1)
         assert idle.info.backend_pid in [
-            session.id[0] for session in await primary.list_client_sessions(with_usage=True)
+            session.id[0]
+            for session in await ResourceUsageTracker(primary.instance).measure(
+                await list_client_sessions(primary.instance)
+            )
         ]
     finally:
         answers.set()

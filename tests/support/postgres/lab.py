@@ -18,6 +18,7 @@ import psycopg
 
 from holdfast.config.settings import PostgresSettings
 from holdfast.config.timeouts import Timeouts
+from holdfast.forensics.lost.service import report_lost_transactions
 from holdfast.model.cluster_state import NO_QUORUM, Member, Quorum
 from holdfast.model.server_view import ServerStatus, ServerView, Upstream
 from holdfast.postgres.installation import Installation
@@ -70,7 +71,14 @@ class Lab:
 
     def server(self, node: str, timeouts: Timeouts | None = None, **more: Any) -> Server:
         settings = self.settings_of(node, **more)
-        server = Server(settings, node, self.installation, timeouts or Timeouts(), self.root / node / "state")
+        server = Server(
+            settings,
+            node,
+            self.installation,
+            timeouts or Timeouts(),
+            self.root / node / "state",
+            report_lost_transactions,
+        )
         self.servers.append(server)
         return server
 
@@ -132,7 +140,7 @@ class Lab:
 
     async def make_slots(self, node: str) -> None:
         """The slots through which everybody else streams from a running server."""
-        running = next(s for s in reversed(self.servers) if s._instance.node == node and s._instance.running)
+        running = next(s for s in reversed(self.servers) if s.instance.node == node and s.instance.running)
         await running.ensure_slots(list(self.settings))
 
     async def until(self, server: Server, wanted: Callable[[ServerView], bool]) -> ServerView:

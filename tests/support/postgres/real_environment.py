@@ -95,17 +95,17 @@ class RealPlace(Place):
     async def _delay(self, node: str, delay: str) -> None:
         """A setting that the product allows nobody, so that it has to write it itself."""
         self._fixed["recovery_min_apply_delay"] = delay
-        await self._real(node)._instance.update_config()
+        await self._real(node).instance.update_config()
 
     async def reload_without_upstream(self, node: str) -> None:
-        await self._real(node)._instance.apply_config(RuntimeConfig(BARRIER, None, None, cancel_conflicts=True))
+        await self._real(node).instance.apply_config(RuntimeConfig(BARRIER, None, None, cancel_conflicts=True))
 
     async def receiver(self, node: str) -> object:
         return await self._lab.execute(node, "SELECT pid FROM pg_stat_wal_receiver")
 
     async def was_refused(self, node: str, times: int) -> None:
         async with asyncio.timeout(DEADLINE_S):
-            while self.refusals(node) < times:  # noqa: ASYNC110  # a log file tells nobody that it grows
+            while self.refusals(node) < times:  # a log file tells nobody that it grows  # noqa: ASYNC110
                 await asyncio.sleep(0.01)
 
     def refusals(self, node: str) -> int:

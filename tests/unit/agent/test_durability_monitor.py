@@ -8,8 +8,7 @@ from unittest.mock import Mock
 import pytest
 
 from holdfast.agent.durability_monitor import DurabilityMonitor
-from holdfast.forensics.lost.loss_proof import UNLOGGED_TABLES
-from holdfast.model.findings import HealthFinding, Severity
+from holdfast.model.findings import UNLOGGED_TABLES, HealthFinding, Severity
 
 
 @pytest.mark.parametrize(

@@ -11,7 +11,7 @@ import pytest
 
 from holdfast.agent.http_api import AgentApi
 from holdfast.agent.probes import AgentClient, SqlProbe
-from holdfast.agent.run import _run_until_stopped
+from holdfast.agent.run import _run_until_stopped, build_service_routes
 from holdfast.agent.witness import Witness
 from holdfast.config.settings import WitnessSettings
 from holdfast.dcs.event_log import EventLog
@@ -27,9 +27,9 @@ WITNESS_WITH_FEW_FILES = """
 import asyncio, resource, sys
 from holdfast.config.settings import WitnessSettings
 from holdfast.agent.run import run_witness
-from holdfast.dcs.memory import MemoryStore
+from holdfast.dcs.memory import MemoryDcs
 resource.setrlimit(resource.RLIMIT_NOFILE, (1024, 1024))
-asyncio.run(run_witness(WitnessSettings.model_validate_json(sys.argv[1]), MemoryStore("main")))
+asyncio.run(run_witness(WitnessSettings.model_validate_json(sys.argv[1]), MemoryDcs("main")))
 """
 
 
@@ -50,7 +50,7 @@ def compose(settings: WitnessSettings) -> tuple[Witness, AgentApi]:
     store, timeouts = MemoryDcs("main"), settings.timeouts
     reach = AgentClient(timeouts, "operator"), SqlProbe(settings.api.token_file)
     witness = Witness(settings, store, *reach, EventLog(store, "w", timeouts))
-    return witness, AgentApi(settings.api, "operator", witness, read_token="reader", events={})
+    return witness, AgentApi(settings.api, "operator", witness, build_service_routes(), read_token="reader", events={})
 
 
 async def test_every_route_requires_a_token_unless_listed_as_public(settings: WitnessSettings) -> None:

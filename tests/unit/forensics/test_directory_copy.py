@@ -11,7 +11,9 @@ from pathlib import Path
 import pytest
 
 from holdfast.forensics.lost.salvage import directory_copy
-from holdfast.forensics.lost.salvage.directory_copy import copy_tree, run_in_thread, supports_reflink
+from holdfast.forensics.lost.salvage.directory_copy import copy_tree
+from holdfast.system.files import supports_reflink
+from holdfast.system.threads import run_in_thread
 
 
 async def test_a_tree_is_copied_without_what_is_left_out(tmp_path: Path) -> None:

@@ -7,7 +7,6 @@ from dataclasses import replace
 import pytest
 
 from holdfast.forensics.lost.loss_proof import (
-    UNLOGGED_TABLES,
     assess_losses,
     find_duplicate_reports,
     get_quorums_by_epoch,
@@ -16,6 +15,7 @@ from holdfast.forensics.lost.loss_proof import (
 from holdfast.ha.candidate_selection import ChoiceReason
 from holdfast.model.cluster_state import Member
 from holdfast.model.event import Event
+from holdfast.model.findings import UNLOGGED_TABLES
 from holdfast.model.lost_transactions import LostTransaction, LostTransactionReport, SalvageResult, TupleCounts
 from holdfast.model.lsn import Lsn
 

@@ -9,7 +9,7 @@ from dataclasses import dataclass
 import structlog
 
 from holdfast.agent.dcs_cache import DcsCache
-from holdfast.agent.dependencies import LocalServer
+from holdfast.agent.dependencies import ServerLifecycle
 from holdfast.agent.peers import PeerMonitor
 from holdfast.config.timeouts import Timeouts
 from holdfast.dcs.interface import Dcs, DcsEntry
@@ -60,7 +60,7 @@ class LeaseKeeper:
 
     def __init__(
         self,
-        server: LocalServer,
+        server: ServerLifecycle,
         dcs: Dcs,
         dcs_cache: DcsCache,
         keys: DcsKeys,

@@ -22,21 +22,19 @@ from holdfast.forensics.capture.file_copy import CaptureCancelledError, CaptureW
 from holdfast.forensics.capture.inventory import CaptureWalRange
 from holdfast.forensics.capture.repository import get_captures_dir, prepare_snapshots_dir
 from holdfast.forensics.capture.worker import CaptureJob, CaptureWorker, ProgressCallback, compute_directory_identity
-from holdfast.forensics.lost.accounting import find_divergence_point
 from holdfast.model.capture import CaptureManifest, CaptureRequest, CaptureTrigger
 from holdfast.model.errors import ConfigurationError, HostEnvironmentError, PostgresError
 from holdfast.model.lsn import Lsn, is_on_history
+from holdfast.postgres.crashes import is_crashed_primary
 from holdfast.postgres.instance import Instance
 from holdfast.postgres.wal.control_file import ControlFile, read_control
-from holdfast.postgres.wal.timelines import read_history
+from holdfast.postgres.wal.timelines import find_divergence_point, read_history
 from holdfast.storage.encryption import ENCRYPTED_SUFFIX, Encryptor
 from holdfast.system.files import write_durably
 
 _log = structlog.get_logger(__name__)
 _GRACE_PERIOD_S = 5.0
 """For a thread that is told to stop to come to the end of a chunk; a file system that hangs is waited for no longer."""
-_CRASHED_STATES = frozenset({"in production", "in crash recovery"})
-"""What the control file says of a primary that was not shut down."""
 _DEFAULT_SEGMENT_BYTES = 16 * 1024 * 1024
 
 
@@ -68,15 +66,6 @@ class CaptureCollector:
             raise HostEnvironmentError(f"capture.directory {self.directory} takes nothing: {error}") from error
         return snapshot
 
-    async def is_crashed_primary(self) -> bool:
-        """Whether the stopped directory is a primary's that was not shut down, and no copy that has never run."""
-        layout = self._instance.layout
-        if self._instance.running or not layout.is_complete():
-            return False
-        control = await self._read_control()
-        is_base_backup = await asyncio.to_thread((layout.data_dir / "backup_label").exists)
-        return control is not None and control.state in _CRASHED_STATES and not is_base_backup
-
     async def take_capture(self, request: CaptureRequest, progress: ProgressCallback) -> CaptureManifest | None:
         """Take the stopped directory; None if there is nothing to take. What is there already is returned as it is.
 
@@ -88,7 +77,7 @@ class CaptureCollector:
         if instance.running or layout.incomplete_marker.exists() or not layout.data_dir.exists():
             return None
         control = await self._read_control()
-        if request.trigger is CaptureTrigger.START and not await self.is_crashed_primary():
+        if request.trigger is CaptureTrigger.START and not await is_crashed_primary(instance):
             return None
         incarnation = layout.read_incarnation() or "00000000"
         reason = f"the node is captured before a {request.trigger}"

@@ -3,15 +3,15 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from functools import partial
+from typing import Protocol
 
 import structlog
+from aiohttp import web
 from pydantic import JsonValue
 
-from holdfast.agent.dependencies import LocalServer
-from holdfast.config.settings import NodeSettings
-from holdfast.dcs.event_log import EventLog
+from holdfast.api.service import AgentContext, ServiceRoute
 from holdfast.forensics.capture.rules import detect_primary_failure, is_needed_by_cluster
 from holdfast.forensics.capture.symptoms import detect_symptoms
 from holdfast.forensics.capture.upload import CaptureUploader, create_uploader
@@ -20,7 +20,6 @@ from holdfast.model.capture import CaptureManifest, CaptureRequest, CaptureTrigg
 from holdfast.model.errors import ConfigurationError, HostEnvironmentError, PostgresError
 from holdfast.system.clock import monotonic_ms
 from holdfast.system.commands import run_command
-from holdfast.system.services import OptionalServices
 
 ProgressCallback = Callable[[str, float | None], None]
 log = structlog.get_logger(__name__)
@@ -28,19 +27,25 @@ MIN_DIAGNOSTICS_INTERVAL_MS = 10_000
 """Two moments of one trouble are at least this far apart."""
 
 
+class EvidenceCollector(Protocol):
+    """The file and SQL access of a capture: `CaptureCollector`, or its substitute in the simulator."""
+
+    async def record_diagnostic_snapshot(self, reason: str) -> Mapping[str, JsonValue]: ...
+
+    async def take_capture(self, request: CaptureRequest, progress: ProgressCallback) -> CaptureManifest | None: ...
+
+
 class CaptureManager:
     """Knows whether the stopped directory was captured since somebody last touched it."""
 
-    def __init__(
-        self, settings: NodeSettings, server: LocalServer, event_log: EventLog, services: OptionalServices
-    ) -> None:
-        """Raises ConfigurationError for a destination that cannot be."""
-        self._settings = settings
+    def __init__(self, agent: AgentContext, collector: EvidenceCollector) -> None:
+        """Raise ConfigurationError if the upload destination is invalid."""
+        self._settings = settings = agent.settings
         self._timeouts = settings.timeouts
         self._node = settings.node.name
-        self._server = server
-        self._event_log = event_log
-        self._services = services
+        self._collector = collector
+        self._event_log = agent.event_log
+        self._services = agent.services
         self._uploader = create_uploader(settings.capture, settings.node.state_dir, settings.node.name)
         self._upload_task: asyncio.Task[bool] | None = None
         self._next_upload_ms = 0
@@ -116,7 +121,7 @@ class CaptureManager:
                 snapshot=self._volume_snapshot,
             )
             try:
-                captured = await self._server.capture(request, report_progress)
+                captured = await self._collector.take_capture(request, report_progress)
             except (HostEnvironmentError, ConfigurationError, PostgresError, OSError) as error:
                 if monotonic_ms() + self._timeouts.capture_retry_interval_ms >= deadline_ms:
                     self._event_log.record("capture.failed", epoch, rule, reason=str(error))
@@ -280,7 +285,7 @@ class CaptureManager:
     async def _collect_diagnostics(self, reason: str, epoch: int) -> None:
         try:
             async with self._diagnostics_lock:
-                snapshot = await self._server.record_diagnostic_snapshot(reason)
+                snapshot = await self._collector.record_diagnostic_snapshot(reason)
         except (HostEnvironmentError, PostgresError, OSError) as error:
             log.warning("diagnostics.failed", node=self._node, error=str(error))
             return
@@ -288,3 +293,13 @@ class CaptureManager:
         if symptoms := detect_symptoms(snapshot):
             details: list[JsonValue] = [symptom.to_detail() for symptom in symptoms]
             self._event_log.record("primary.symptoms_detected", epoch, None, reason=reason, symptoms=details)
+
+
+def build_routes(read_captures: Callable[[], list[CaptureManifest]]) -> list[ServiceRoute]:
+    """Return ``GET /captures``, which calls ``read_captures`` in a thread."""
+
+    async def handle(request: web.Request) -> web.Response:
+        captures = await asyncio.to_thread(read_captures)
+        return web.json_response(body=b"[" + b",".join(capture.to_json() for capture in captures) + b"]")
+
+    return [ServiceRoute("GET", "/captures", handle)]

@@ -14,7 +14,9 @@ from itertools import islice
 
 from pydantic import JsonValue
 
+from holdfast.model.findings import LOW_MEMORY_PERCENT
 from holdfast.model.formatting import format_count, format_duration, pluralize
+from holdfast.model.locks import find_root_blockers
 from holdfast.sql.fingerprint import fingerprint
 from holdfast.sql.lexer import TokenKind, split_statements
 
@@ -29,7 +31,6 @@ FULL_SCAN_FRACTION = 0.5
 """A scan that reads this part of a table is a whole one, on the average over all of them."""
 MIN_IO_WAITERS = 3
 """So many statements that wait for the disk, while a checkpoint writes."""
-LOW_MEMORY_PERCENT = 5.0
 MAX_PER_KIND = 3
 """Of one kind no more are told."""
 
@@ -136,19 +137,6 @@ def _detect_lock_queues(activity: Sequence[JsonRow], locks: Sequence[JsonRow]) -
                 SymptomKind.LOCKS,
                 f"{pluralize(count, 'session')} waited behind session {root}{_describe_blocker(sessions.get(root))}",
             )
-
-
-def find_root_blockers(pid: int, waits_for: Mapping[int, Sequence[int]]) -> set[int]:
-    """Those at the head of the queue for locks that ``pid`` stands in; a circle has none."""
-    seen, todo, roots = {pid}, [pid], set()
-    while todo:
-        for blocker in waits_for.get(todo.pop(), ()):
-            if blocker not in waits_for:
-                roots.add(blocker)
-            elif blocker not in seen:
-                seen.add(blocker)
-                todo.append(blocker)
-    return roots
 
 
 def _describe_blocker(row: JsonRow | None) -> str:

@@ -47,7 +47,6 @@ from holdfast.forensics.capture.rules import (
     group_omissions,
     plan_capture,
 )
-from holdfast.forensics.lost.salvage.directory_copy import supports_reflink
 from holdfast.model.capture import (
     CapturedFile,
     CaptureFileKind,
@@ -62,7 +61,7 @@ from holdfast.model.capture import (
 from holdfast.model.errors import PostgresError
 from holdfast.postgres.layout import InstanceLayout, get_free_bytes
 from holdfast.storage.encryption import ENCRYPTED_SUFFIX, Encryptor
-from holdfast.system.files import make_directory, write_durably
+from holdfast.system.files import make_directory, supports_reflink, write_durably
 
 _log = structlog.get_logger(__name__)
 RESERVED_SPACE_BYTES = 256 * 1024 * 1024

@@ -8,7 +8,7 @@ from __future__ import annotations
 import asyncio
 import shutil
 from collections.abc import Callable
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -25,7 +25,7 @@ from holdfast.postgres.instance import Instance
 from holdfast.postgres.layout import get_free_bytes
 from holdfast.postgres.session import connect
 from holdfast.postgres.wal.control_file import build_waldump_arguments, read_control
-from holdfast.postgres.wal.timelines import format_segment_name, read_history
+from holdfast.postgres.wal.timelines import DivergencePoint, find_divergence_point, format_segment_name, read_history
 from holdfast.postgres.wal.waldump import DivergentWalParser
 from holdfast.postgres.wal.waldump_runner import run_waldump
 from holdfast.system.files import write_durably
@@ -46,29 +46,6 @@ SELECT t || '/' || d || '/' || f, current_database(), n.nspname, c.relname
   JOIN pg_class c ON c.oid = pg_filenode_relation(t, f)
   JOIN pg_namespace n ON n.oid = c.relnamespace
 """
-
-
-@dataclass(frozen=True, slots=True)
-class DivergencePoint:
-    """Where the own log left the source's: the timeline whose log is divergent from ``lsn`` on."""
-
-    timeline: int
-    lsn: Lsn
-
-
-def find_divergence_point(
-    local_end: WalPosition, local_history: TimelineHistory, timeline: int, history: TimelineHistory
-) -> DivergencePoint:
-    """Where two logs part; ``own_end`` is not on the other's history."""
-    source_switches = {s.timeline: s.switch_lsn for s in history}
-    if local_end.timeline in source_switches:
-        return DivergencePoint(local_end.timeline, source_switches[local_end.timeline])
-    for switch in reversed(local_history):
-        if switch.timeline in source_switches:
-            return DivergencePoint(local_end.timeline, min(switch.switch_lsn, source_switches[switch.timeline]))
-        if switch.timeline == timeline:
-            return DivergencePoint(local_end.timeline, switch.switch_lsn)
-    raise PostgresError(f"timelines {local_end.timeline} and {timeline} have nothing in common")
 
 
 async def build_lost_transaction_report(

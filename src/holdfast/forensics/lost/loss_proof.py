@@ -9,6 +9,7 @@ from dataclasses import dataclass
 from holdfast.ha.candidate_selection import ChoiceReason
 from holdfast.model.cluster_state import Quorum
 from holdfast.model.event import Event
+from holdfast.model.findings import UNLOGGED_TABLES
 from holdfast.model.lost_transactions import LostTransactionReport
 
 _QUORUM_CAVEAT = (
@@ -20,8 +21,6 @@ NOT_CHECKED = (
     "last seconds), and sequence values used by transactions that did not commit"
 )
 """The part that no accounting can cover."""
-UNLOGGED_TABLES = "unlogged_tables"
-"""The code of the only weakening that also loses data in a switchover."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import re
 from collections.abc import Iterable
+from dataclasses import dataclass
 from pathlib import Path
 
 from holdfast.model.errors import PostgresError
@@ -153,3 +154,26 @@ def locate_lsn(wal_dir: Path, lsn: Lsn, segment_bytes: int) -> tuple[WalPosition
 def truncate_history(timeline: int, history: TimelineHistory) -> TimelineHistory:
     """The part of a history that lies before ``timeline``."""
     return tuple(s for s in history if s.timeline < timeline)
+
+
+@dataclass(frozen=True, slots=True)
+class DivergencePoint:
+    """The start of divergent WAL: the local ``timeline`` differs from the source from ``lsn`` on."""
+
+    timeline: int
+    lsn: Lsn
+
+
+def find_divergence_point(
+    local_end: WalPosition, local_history: TimelineHistory, timeline: int, history: TimelineHistory
+) -> DivergencePoint:
+    """Return where the local WAL, which must have diverged, leaves ``history``. Raises PostgresError."""
+    source_switches = {s.timeline: s.switch_lsn for s in history}
+    if local_end.timeline in source_switches:
+        return DivergencePoint(local_end.timeline, source_switches[local_end.timeline])
+    for switch in reversed(local_history):
+        if switch.timeline in source_switches:
+            return DivergencePoint(local_end.timeline, min(switch.switch_lsn, source_switches[switch.timeline]))
+        if switch.timeline == timeline:
+            return DivergencePoint(local_end.timeline, switch.switch_lsn)
+    raise PostgresError(f"timelines {local_end.timeline} and {timeline} have no common ancestor")

@@ -4,16 +4,16 @@ from __future__ import annotations
 
 import asyncio
 from collections import deque
-from collections.abc import Callable
-from typing import Final, NamedTuple, Protocol
+from typing import Final, NamedTuple
 
 import structlog
 
-from holdfast.config.timeouts import Timeouts
-from holdfast.dcs.event_log import EventLog
+from holdfast.api.service import AgentContext
 from holdfast.model.errors import PostgresError
+from holdfast.postgres.instance import Instance
 from holdfast.sql.fingerprint import Fingerprint, fingerprint
 from holdfast.system.clock import monotonic_ms
+from holdfast.tuning.advisor.queries import suggest_index
 from holdfast.tuning.advisor.slow_statements import STATEMENTS_MAX, StoppedStatementTracker
 from holdfast.tuning.advisor.types import IndexProposal
 from holdfast.tuning.workload.rules import LimitViolation
@@ -24,12 +24,6 @@ MAX_PENDING_PLANS: Final = 20
 """Plans to be looked at; of more the oldest are left out."""
 
 _TRIGGER_RULES: Final = ("limit.statement", "limit.cpu", "limit.blocking")
-
-
-class IndexPlanner(Protocol):
-    """`holdfast.postgres.server.Server` says what the call does and raises."""
-
-    async def suggest_index(self, database: str, user: str, text: str) -> IndexProposal | None: ...  # noqa: D102
 
 
 class _PlanRequest(NamedTuple):
@@ -45,20 +39,10 @@ class _PlanRequest(NamedTuple):
 class IndexAdvisor:
     """Looks at one plan at a time, beside everything else."""
 
-    def __init__(
-        self,
-        server: IndexPlanner,
-        event_log: EventLog,
-        timeouts: Timeouts,
-        serves_writes: Callable[[], bool],
-        epoch: Callable[[], int],
-    ) -> None:
-        """``serves``: as the primary. A standby makes no plan: it takes a function, and that is a write."""
-        self._server = server
-        self._event_log = event_log
-        self._timeouts = timeouts
-        self._serves_writes = serves_writes
-        self._epoch = epoch
+    def __init__(self, agent: AgentContext, instance: Instance) -> None:
+        self._agent = agent
+        self._instance = instance
+        self._timeouts = agent.settings.timeouts
         self._offenders = StoppedStatementTracker()
         self._pending: deque[_PlanRequest] = deque(maxlen=MAX_PENDING_PLANS)
         self._has_pending = asyncio.Event()
@@ -68,7 +52,8 @@ class IndexAdvisor:
     def on_statement_stopped(self, violation: LimitViolation) -> None:
         """Something was stopped; returns at once."""
         session = violation.session
-        if violation.rule not in _TRIGGER_RULES or not session.is_active or not self._serves_writes():
+        # Planning creates a function, which a standby cannot do.
+        if violation.rule not in _TRIGGER_RULES or not session.is_active or not self._agent.serves_writes():
             return
         statement = fingerprint(session.query.encode(errors="replace"))
         cancel_count = self._offenders.record_stop(statement.id, monotonic_ms())
@@ -87,7 +72,7 @@ class IndexAdvisor:
     async def _analyze(self, request: _PlanRequest) -> None:
         try:
             async with asyncio.timeout(self._timeouts.index_advice_timeout_ms / 1000):
-                proposal = await self._server.suggest_index(request.database, request.user, request.text)
+                proposal = await suggest_index(self._instance, request.database, request.user, request.text)
         except (PostgresError, TimeoutError) as error:
             log.info("index.unknown", statement_id=request.fingerprint.id, reason=str(error) or "it took too long")
             return
@@ -109,9 +94,9 @@ class IndexAdvisor:
             self._record_proposal(request, proposal)
 
     def _record_proposal(self, request: _PlanRequest, proposal: IndexProposal) -> None:
-        self._event_log.record(
+        self._agent.event_log.record(
             "index.suggested",
-            self._epoch(),
+            self._agent.epoch,
             statement_id=request.fingerprint.id,
             statement=request.fingerprint.text,
             user=request.user,

@@ -12,12 +12,12 @@ from dataclasses import replace
 from typing import Protocol
 
 import structlog
+from aiohttp import web
 
-from holdfast.agent.operator_requests import ClusterControl
-from holdfast.config.timeouts import Timeouts
-from holdfast.dcs.event_log import EventLog
+from holdfast.api.service import AgentContext, ServiceRoute
 from holdfast.model.errors import PostgresError
 from holdfast.model.node_report import CacheReport
+from holdfast.postgres.instance import Instance
 from holdfast.postgres.session import NoResponseError
 from holdfast.system.clock import monotonic_ms
 from holdfast.tuning.prewarm.queries import BufferCache, ExtensionMissingError, PrewarmPlan
@@ -42,25 +42,11 @@ class HotBlockClient(Protocol):
 class PrewarmService:
     """Works while the policy gives it a rate. ``hot`` is the list that others may have, ``report`` how it does."""
 
-    def __init__(
-        self,
-        node: str,
-        caches: BufferCache,
-        client: HotBlockClient,
-        event_log: EventLog,
-        timeouts: Timeouts,
-        control: ClusterControl,
-        is_primary: Callable[[], bool],
-        is_standby: Callable[[], bool],
-    ) -> None:
-        self._node = node
-        self._caches = caches
+    def __init__(self, agent: AgentContext, instance: Instance, client: HotBlockClient) -> None:
+        self._agent = agent
+        self._timeouts = agent.settings.timeouts
+        self._caches = BufferCache(instance)
         self._client = client
-        self._event_log = event_log
-        self._timeouts = timeouts
-        self._control = control
-        self._is_primary = is_primary
-        self._is_standby = is_standby
         self._next_refresh_ms = 0
         self._leader_epoch = 0
         self._reported_reasons: set[str] = set()
@@ -89,19 +75,19 @@ class PrewarmService:
 
     def _rate_mib_per_s(self) -> int:
         """In MiB a second; 0: nothing is to be done here."""
-        policy = self._control.policy()
+        policy = self._agent.policy
         return 0 if policy.paused else policy.prewarm_mib_per_s
 
     async def _run_iteration(self) -> None:
-        if self._is_primary():
-            if self._leader_epoch != self._control.epoch:
-                self._leader_epoch = self._control.epoch
+        if self._agent.serves_writes():
+            if self._leader_epoch != self._agent.epoch:
+                self._leader_epoch = self._agent.epoch
                 await self._prewarm_after_promotion()
             if self._is_refresh_due():
-                self.hot_blocks = await self._caches.list_hot_blocks(1024 * self._control.policy().prewarm_max_list_kib)
+                self.hot_blocks = await self._caches.list_hot_blocks(1024 * self._agent.policy.prewarm_max_list_kib)
                 self._publish_report(CacheReport(), [])
         elif self._is_promotable_standby() and self._is_refresh_due():
-            record = self._control.find_leader_record()
+            record = self._agent.find_leader_record()
             if record is not None and (hot_blocks := await self._client.fetch_hot_blocks(record.api_url)):
                 self.hot_blocks = hot_blocks
                 await self._load_missing_blocks(self._is_promotable_standby, self._timeouts.prewarm_interval_ms)
@@ -110,7 +96,7 @@ class PrewarmService:
 
     def _is_promotable_standby(self) -> bool:
         """Whether this is a standby with nothing better to do: not while an epoch is opened."""
-        return self._is_standby() and self._control.policy().is_promotable(self._node)
+        return self._agent.serves_reads() and self._agent.policy.is_promotable(self._agent.settings.node.name)
 
     def _is_refresh_due(self) -> bool:
         now_ms = monotonic_ms()
@@ -124,8 +110,10 @@ class PrewarmService:
         if not self.hot_blocks:
             return
         started_ms = monotonic_ms()
-        uncached, blocks_read = await self._load_missing_blocks(self._is_primary, self._timeouts.prewarm_timeout_ms)
-        self._event_log.record(
+        uncached, blocks_read = await self._load_missing_blocks(
+            self._agent.serves_writes, self._timeouts.prewarm_timeout_ms
+        )
+        self._agent.event_log.record(
             "cache.warmed",
             self._leader_epoch,
             hot_blocks=uncached.hot_blocks,
@@ -172,5 +160,14 @@ class PrewarmService:
         self.report = replace(report, missing_extensions=tuple(reasons))
         for reason in reasons:
             if reason not in self._reported_reasons:
-                self._event_log.record("cache.cold", self._control.epoch, reason=reason)
+                self._agent.event_log.record("cache.cold", self._agent.epoch, reason=reason)
         self._reported_reasons = set(reasons)
+
+
+def build_routes(service: PrewarmService | None) -> list[ServiceRoute]:
+    """Return ``GET /hot``, from which standbys fetch the list of hot blocks. ``service`` is None on a witness."""
+
+    async def handle(request: web.Request) -> web.Response:
+        return web.Response(text="" if service is None else service.hot_blocks)
+
+    return [ServiceRoute("GET", "/hot", handle)]

@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from holdfast.config.traffic_classes import TrafficClass, classify_session
-from holdfast.forensics.capture.symptoms import find_root_blockers
+from holdfast.model.locks import find_root_blockers
 from holdfast.tuning.workload.types import ActiveSession, StatementId
 
 RULES: Final = {

@@ -4,50 +4,32 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
-from typing import Any, Protocol
+from typing import Any
 
 import structlog
 
+from holdfast.api.service import AgentContext
 from holdfast.config.policy import Policy
-from holdfast.config.timeouts import Timeouts
-from holdfast.dcs.event_log import EventLog
 from holdfast.model.errors import PostgresError
+from holdfast.postgres.instance import Instance
 from holdfast.system.clock import monotonic_ms
+from holdfast.tuning.workload.queries import list_client_sessions, stop_statement
+from holdfast.tuning.workload.resource_usage import ResourceUsageTracker
 from holdfast.tuning.workload.rules import LimitViolation, find_violations
 from holdfast.tuning.workload.session_labels import describe_session, normalize_statement
-from holdfast.tuning.workload.types import ActiveSession, StatementId
+from holdfast.tuning.workload.types import StatementId
 
 log = structlog.get_logger(__name__)
-
-
-class SessionSource(Protocol):
-    """`holdfast.postgres.server.Server` says what each call does and raises."""
-
-    async def list_client_sessions(self, *, with_usage: bool = False) -> tuple[ActiveSession, ...]: ...  # noqa: D102
-
-    async def stop_statement(self, statement: StatementId, *, terminate: bool) -> bool: ...  # noqa: D102
 
 
 class ClassLimitEnforcer:
     """Looks again and again, while the node ``serves`` and a class has a limit."""
 
-    def __init__(
-        self,
-        server: SessionSource,
-        event_log: EventLog,
-        timeouts: Timeouts,
-        is_enabled: Callable[[], bool],
-        policy: Callable[[], Policy],
-        epoch: Callable[[], int],
-        on_stopped: Callable[[LimitViolation], None] = lambda violation: None,
-    ) -> None:
-        """``stopped`` is told of each that was."""
-        self._server = server
-        self._event_log = event_log
-        self._timeouts = timeouts
-        self._is_enabled = is_enabled
-        self._policy = policy
-        self._epoch = epoch
+    def __init__(self, agent: AgentContext, instance: Instance, on_stopped: Callable[[LimitViolation], None]) -> None:
+        self._agent = agent
+        self._instance = instance
+        self._timeouts = agent.settings.timeouts
+        self._resource_usage = ResourceUsageTracker(instance)
         self._on_stopped = on_stopped
         self._cancelled_at_ms: dict[StatementId, int] = {}
         """When each was cancelled (monotonic)."""
@@ -56,8 +38,8 @@ class ClassLimitEnforcer:
         """Look, for ever."""
         while True:
             await asyncio.sleep(self._timeouts.limit_check_interval_ms / 1000)
-            policy = self._policy()
-            if policy.paused or not policy.has_session_limits or not self._is_enabled():
+            policy = self._agent.policy
+            if policy.paused or not policy.has_session_limits or not self._agent.enforces_limits():
                 self._cancelled_at_ms.clear()
                 continue
             try:
@@ -66,10 +48,10 @@ class ClassLimitEnforcer:
                 log.debug("limits.poll_failed", error=str(error))
 
     async def _enforce(self, policy: Policy) -> None:
-        sessions, now_ms = (
-            await self._server.list_client_sessions(with_usage=policy.has_resource_limits),
-            monotonic_ms(),
-        )
+        sessions = await list_client_sessions(self._instance)
+        if policy.has_resource_limits:
+            sessions = await self._resource_usage.measure(sessions)
+        now_ms = monotonic_ms()
         present = {session.id for session in sessions}
         self._cancelled_at_ms = {
             statement: at_ms for statement, at_ms in self._cancelled_at_ms.items() if statement in present
@@ -78,7 +60,7 @@ class ClassLimitEnforcer:
         grace_ms = self._timeouts.cancel_grace_ms
         for violation in find_violations(sessions, policy.get_traffic_classes(), cancelled_ms, grace_ms):
             statement = violation.session.id
-            if not await self._server.stop_statement(statement, terminate=violation.should_terminate):
+            if not await stop_statement(self._instance, statement, terminate=violation.should_terminate):
                 continue
             if not violation.should_terminate:
                 self._cancelled_at_ms[statement] = now_ms
@@ -93,9 +75,9 @@ class ClassLimitEnforcer:
                 describe_session(s.user, s.database, s.application_name, s.query) for s in violation.longest_blocked
             )
             detail["longest_blocked"] = "; ".join(waiters)
-        self._event_log.record(
+        self._agent.event_log.record(
             "session.ended" if violation.should_terminate else "session.cancelled",
-            self._epoch(),
+            self._agent.epoch,
             violation.rule,
             user=session.user,
             database=session.database,

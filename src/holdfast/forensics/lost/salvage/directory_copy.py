@@ -3,19 +3,14 @@
 from __future__ import annotations
 
 import asyncio
-import fcntl
 import os
 import stat
 import threading
-from collections.abc import Callable, Iterable
+from collections.abc import Iterable
 from pathlib import Path
-from typing import ParamSpec, TypeVar
 
-P = ParamSpec("P")
-T = TypeVar("T")
+from holdfast.system.files import try_reflink
 
-_FICLONE = 0x40049409
-"""ioctl_ficlone(2)."""
 _CHUNK_BYTES = 8 * 1024 * 1024
 
 
@@ -32,35 +27,6 @@ async def copy_tree(source: Path, target: Path, excluded: Iterable[str] = ()) ->
         cancelled.set()
         await asyncio.wait([task])
         raise
-
-
-async def run_in_thread(function: Callable[P, T], *arguments: P.args, **keywords: P.kwargs) -> T:
-    """`asyncio.to_thread` that is not cancelled before the thread has ended: what follows may undo its work."""
-    task = asyncio.ensure_future(asyncio.to_thread(function, *arguments, **keywords))
-    try:
-        return await asyncio.shield(task)
-    except asyncio.CancelledError:
-        await asyncio.wait([task])
-        raise
-
-
-def supports_reflink(source: Path, probe: Path) -> bool:
-    """Whether copies cost no room; ``probe`` is made and removed."""
-    try:
-        with source.open("rb") as original, probe.open("wb") as copy:
-            return _try_reflink(original.fileno(), copy.fileno())
-    except OSError:
-        return False
-    finally:
-        probe.unlink(missing_ok=True)
-
-
-def _try_reflink(original: int, copy: int) -> bool:
-    try:
-        fcntl.ioctl(copy, _FICLONE, original)
-    except OSError:
-        return False
-    return True
 
 
 def _copy_directory(source: Path, target: Path, excluded: frozenset[str], cancelled: threading.Event) -> None:
@@ -87,7 +53,7 @@ def _copy_directory(source: Path, target: Path, excluded: frozenset[str], cancel
 def _copy_file(source: Path, target: Path, cancelled: threading.Event) -> None:
     with source.open("rb") as original, target.open("xb") as copy:
         os.fchmod(copy.fileno(), 0o600)
-        if _try_reflink(original.fileno(), copy.fileno()):
+        if try_reflink(original.fileno(), copy.fileno()):
             return
         while not cancelled.is_set() and os.sendfile(copy.fileno(), original.fileno(), None, _CHUNK_BYTES):
             pass

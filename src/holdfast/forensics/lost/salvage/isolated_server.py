@@ -16,7 +16,7 @@ from typing import Any
 
 import psycopg
 
-from holdfast.forensics.lost.salvage.directory_copy import copy_tree, run_in_thread, supports_reflink
+from holdfast.forensics.lost.salvage.directory_copy import copy_tree
 from holdfast.model.errors import HostEnvironmentError, PostgresError
 from holdfast.model.lsn import Lsn
 from holdfast.postgres.config import MAX_SOCKET_PATH_BYTES
@@ -27,7 +27,8 @@ from holdfast.postgres.recovery_parameters import build_recovery_options
 from holdfast.postgres.session import connect
 from holdfast.postgres.shared_memory import find_mapped_shared_memory, find_orphaned_shared_memory, remove_shared_memory
 from holdfast.postgres.wal.timelines import format_history_name, format_segment_name, is_placeholder, list_timelines
-from holdfast.system.files import make_directory
+from holdfast.system.files import make_directory, supports_reflink
+from holdfast.system.threads import run_in_thread
 
 RESERVED_SPACE_BYTES = 256 * 1024 * 1024
 """What a copy must leave on its file system: the node wants to come back."""
