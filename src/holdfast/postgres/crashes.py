@@ -48,7 +48,7 @@ class CrashMonitor:
     async def wait_for_evidence(self) -> BackendEvidence | None:
         """Wait until the running postmaster, or the next one, exits. Return the responsible backend, if any."""
         instance = self._instance
-        while not instance.running:  # noqa: ASYNC110
+        while not instance.running:  # noqa: ASYNC110 - the instance has no event for a start
             await asyncio.sleep(POLL_S)
         postmaster, log = instance.require_postmaster(), instance.log_cursor
         by_memory = await self._sample_until_exit(postmaster)

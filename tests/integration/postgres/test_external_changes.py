@@ -117,7 +117,7 @@ async def test_server_started_under_the_name_postmaster_is_adopted_and_killed(la
     )
     try:
         async with asyncio.timeout(DEADLINE_S):
-            while not await primary.adopt():  # noqa: ASYNC110
+            while not await primary.adopt():  # noqa: ASYNC110 - a process that has no agent sends no event
                 await asyncio.sleep(0.01)
         await primary.kill()
         assert await process.wait() < 0
@@ -132,7 +132,7 @@ async def test_postmaster_started_during_a_repair_is_killed(lab: Lab) -> None:
     await primary.stop("fast", 60_000)
     await start_externally(lab, "a")
     async with asyncio.timeout(DEADLINE_S), primary.instance.prevent_postmaster_start() as killed:
-        while find_server_processes(lab.data_dir("a")):  # noqa: ASYNC110
+        while find_server_processes(lab.data_dir("a")):  # noqa: ASYNC110 - as above
             await asyncio.sleep(0.01)
     assert len(killed) == 1
 

@@ -293,7 +293,7 @@ async def test_a_connection_that_is_refused_is_no_stream(lab: Lab) -> None:
     seen = [await stranger.poll() for _ in range(200)]
     assert not any(v.streaming for v in seen)
     async with asyncio.timeout(DEADLINE_S):
-        while "identifier differs" not in str(stranger.find_exit_error()):  # noqa: ASYNC110
+        while "identifier differs" not in str(stranger.find_exit_error()):  # noqa: ASYNC110 - its log, a file
             await asyncio.sleep(0.02)
     await lab.until(stranger, lambda v: v.has_walreceiver)
 

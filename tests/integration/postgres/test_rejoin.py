@@ -255,7 +255,7 @@ async def test_what_a_killed_agent_left_beside_a_server_that_runs_is_removed(lab
     agent = lab.server("a")
     assert await agent.adopt()
     async with asyncio.timeout(DEADLINE_S):
-        while (side / "retired").exists() or (side / "staging").exists():  # noqa: ASYNC110
+        while (side / "retired").exists() or (side / "staging").exists():  # noqa: ASYNC110 - beside everything else
             await asyncio.sleep(0.01)
     assert (await agent.poll()).status is ServerStatus.PRIMARY
 
