@@ -48,7 +48,7 @@ async def set_commit_tracking(cluster: LocalCluster, on: bool) -> None:
     refused after the second.
     """
     await send_request(cluster, "/policy", {"commit_tracking": on, "capture_timeout_s": 0, "quarantine": "off"})
-    while (await read_tracking_status(cluster))["on"] is not on:  # noqa: ASYNC110 - the proxy is asked, it does not call
+    while (await read_tracking_status(cluster))["enabled"] is not on:  # noqa: ASYNC110 - the proxy is asked, it does not call
         await asyncio.sleep(0.02)
 
 

@@ -33,7 +33,7 @@ async def guard_of(cluster: LocalCluster) -> dict[str, Any]:
 async def guarded(cluster: LocalCluster) -> None:
     await send_request(cluster, "/policy", {"commit_tracking": True, "capture_timeout_s": 0})
     async with asyncio.timeout(30):
-        while not (await guard_of(cluster))["on"]:  # noqa: ASYNC110 - the proxy is asked, it does not call
+        while not (await guard_of(cluster))["enabled"]:  # noqa: ASYNC110 - the proxy is asked, it does not call
             await asyncio.sleep(0.05)
 
 

@@ -57,7 +57,7 @@ class ClientImpact:
     longest_ms: int
     refused: int
     unknown: int
-    undone: int
+    rolled_back: int
     classes: tuple[ClassImpact, ...] = ()
     """By the class of the sessions; empty if the proxies did not tell."""
     traffic: TrafficSeries | None = None
@@ -199,7 +199,7 @@ def _sum_client_impact(incident_events: Sequence[Event], previous_epoch: int) ->
         longest_ms=max(figures("longest_ms"), default=0),
         refused=sum(figures("refused")),
         unknown=sum(figures("unknown")),
-        undone=sum(figures("undone")),
+        rolled_back=sum(figures("rolled_back")),
         classes=sum_impact_by_class(e.detail.get("classes") for e in held_events),
         traffic=merge_traffic_series(
             c for e in held_events if (c := TrafficSeries.from_detail(e.detail.get("traffic"))) is not None
@@ -257,7 +257,7 @@ def _summarize_clients(impact: ClientImpact | None) -> str:
         for count, label in (
             (impact.refused, "refused"),
             (impact.unknown, "with an unknown outcome"),
-            (impact.undone, "in transactions that were undone"),
+            (impact.rolled_back, "in transactions that were undone"),
         )
         if count
     ]

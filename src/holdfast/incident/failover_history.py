@@ -263,7 +263,7 @@ _FAILOVER_TEMPLATES = {
     "walsender.killed": "killed the stalled WAL sender of {node} while commits were waiting for standbys",
     "node.rejoined": "rejoined and streams from {upstream}",
     "clients.held": "held {held} statements for up to {longest_ms} ms; {refused} were refused, {unknown} have an "
-    "unknown outcome, and {undone} transactions were rolled back",
+    "unknown outcome, and {rolled_back} transactions were rolled back",
     "crash.attributed": "attributed the crash to a backend: {evidence}",
     "quarantine.added": "quarantined query {query} ({standing}), which was running in {sessions} sessions for up to "
     "{runtime_ms} ms at the crash: {statement}",
@@ -271,11 +271,11 @@ _FAILOVER_TEMPLATES = {
     "quarantine.reviewed": "received a review of quarantined query {query}{requested_by}: {verdict}",
     "breaker.opened": "opened the circuit breaker for {node} after {failures} consecutive connection failures",
     "breaker.closed": "closed the circuit breaker for {node} after {duration_ms} ms",
-    "pool.nearly-full": "has used {percent} % of the {places} pool connections of {user} in {database} for ten "
+    "pool.nearly-full": "has used {percent} % of the {size} pool connections of {user} in {database} for ten "
     "seconds ({port} port); {waiting} sessions are waiting",
     "pool.recovered": "has free pool connections for {user} in {database} again ({port} port)",
     "outcomes.unknown": "reported transactions interrupted by a server failure: {unknown} with an unknown outcome, "
-    "{undone} rolled back",
+    "{rolled_back} rolled back",
     "session.cancelled": "cancelled a statement of {user} in {database} after {elapsed_ms} ms: {statement}"
     "{blocked_sessions}",
     "session.ended": "terminated a session of {user} in {database} after {elapsed_ms} ms; last statement: {statement}"

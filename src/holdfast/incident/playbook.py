@@ -352,7 +352,7 @@ def _evaluate_hold(
 ) -> StepStatus:
     began_ms, held_events = context.history.opened_ms, context.find_events("clients.held")
     if held_events:
-        failed = sum(_get_int_detail(e, name) for e in held_events for name in ("refused", "unknown", "undone"))
+        failed = sum(_get_int_detail(e, name) for e in held_events for name in ("refused", "unknown", "rolled_back"))
         longest_ms = max(_get_int_detail(e, "longest_ms") for e in held_events)
         evidence = HoldEvidence(
             _list_sources(held_events), sum(_get_int_detail(e, "held") for e in held_events), failed, longest_ms

@@ -238,7 +238,7 @@ def _render_client_table(attribution: Attribution) -> list[str]:
 def _build_tiles(incident: Incident) -> list[_Tile]:
     impact, stall_ms = incident.impact, incident.stall_ms
     unknown_text = "not known"
-    failed = None if impact is None else impact.refused + impact.unknown + impact.undone
+    failed = None if impact is None else impact.refused + impact.unknown + impact.rolled_back
     return [
         _Tile(
             "Longest stall",

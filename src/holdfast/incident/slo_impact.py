@@ -16,7 +16,7 @@ MONTH_MS: Final = 30 * 24 * 3600 * 1000
 """What an availability objective is counted over."""
 CLASS_TABLE_HEADER: Final = ("class", "held", "refused", "failed", "longest wait", "of the error budget")
 _COMMIT_TIMESTAMP: Final = re.compile(r"\A(\d+)-(\d\d)-(\d\d) (\d\d):(\d\d):(\d\d)(\.\d+)? UTC\Z")
-_COUNTER_NAMES: Final = frozenset(("held", "refused", "unknown", "undone", "longest_ms"))
+_COUNTER_NAMES: Final = frozenset(("held", "refused", "unknown", "rolled_back", "longest_ms"))
 
 
 @dataclass(frozen=True, slots=True)
@@ -27,13 +27,13 @@ class ClassImpact:
     held: int = 0
     refused: int = 0
     unknown: int = 0
-    undone: int = 0
+    rolled_back: int = 0
     longest_ms: int = 0
 
     @property
     def failed(self) -> int:
         """Statements and transactions that were cut off."""
-        return self.unknown + self.undone
+        return self.unknown + self.rolled_back
 
 
 @dataclass(frozen=True, slots=True)
@@ -103,7 +103,7 @@ def sum_impact_by_class(reports: Iterable[JsonValue]) -> tuple[ClassImpact, ...]
                 total.held + current.held,
                 total.refused + current.refused,
                 total.unknown + current.unknown,
-                total.undone + current.undone,
+                total.rolled_back + current.rolled_back,
                 max(total.longest_ms, current.longest_ms),
             )
     return tuple(totals[name] for name in sorted(totals))

@@ -50,13 +50,13 @@ def _sample_breakers(status: ProxyStatus) -> Samples:
 
 def _sample_quarantine(status: ProxyStatus) -> Samples:
     active_states = QuarantineState.PROBATION, QuarantineState.REFUSED
-    return [(state, [s for s in status["quarantine"] if s["standing"] == state]) for state in active_states]
+    return [(state, [s for s in status["quarantine"] if s["state"] == state]) for state in active_states]
 
 
 def _sample_primary_reads(status: ProxyStatus) -> Samples:
     reads = status["reads"]
     return [
-        *((reason, reads[f"on_primary_{reason}"]) for reason in ("written", "none", "busy")),
+        *((reason, reads[f"on_primary_{reason}"]) for reason in ("not_replayed", "no_standby", "busy")),
         ("redone", reads["retried_on_primary"]),
     ]
 
@@ -73,7 +73,7 @@ _global_metric = _metric_factory((), lambda status: [(status,)])
 _hold_metric = _metric_factory(("port",), lambda status: status["held"].items())
 _port_metric = _metric_factory(("port",), lambda status: status["counters"].items())
 _limiter_metric = _metric_factory(("port",), lambda status: status["admission"].items())
-_stale_cache_metric = _metric_factory(("port",), lambda status: status["stale_answers"].items())
+_stale_cache_metric = _metric_factory(("port",), lambda status: status["stale_results"].items())
 _class_metric = _metric_factory(("port", "class"), _sample_classes)
 _pool_metric = _metric_factory(("port", "user", "database", "class"), _sample_pools)
 _database_metric = _metric_factory(("database",), lambda status: status["databases"].items())
@@ -93,13 +93,11 @@ PROXY_METRICS: Final = (
         "transactions_total", "transactions", "Transactions that have ended, without reads_on_standbys_total."
     ),
     _database_metric(
-        "transaction_seconds_total", _seconds_getter("inside_ms"), "The time that they were in the database."
+        "transaction_seconds_total", _seconds_getter("transaction_ms"), "The time that they were in the database."
     ),
-    _database_metric(
-        "wait_seconds_total", _seconds_getter("waited_ms"), "The time that statements waited in the proxy."
-    ),
+    _database_metric("wait_seconds_total", _seconds_getter("wait_ms"), "The time that statements waited in the proxy."),
     _hold_metric("statements_on_hold", int, "Statements that are held because no server is to be had."),
-    _class_metric("statements_in_flight", "inside", "Statements and transactions in the database."),
+    _class_metric("statements_in_flight", "in_flight", "Statements and transactions in the database."),
     _class_metric("statements_waiting", "waiting", "Statements that wait to be let in."),
     _class_metric("statements_over_quota", "over_quota", "Those of them that wait for a quota of their own."),
     _class_metric("statements_held_total", _class_counter("held"), "Statements that were held."),
@@ -113,14 +111,14 @@ PROXY_METRICS: Final = (
     ),
     _class_metric(
         "transactions_rolled_back_total",
-        _class_counter("undone"),
+        _class_counter("rolled_back"),
         "Transactions lost with a server that were not committed.",
     ),
     _port_metric(
         "sessions_timed_out_total", "sessions_timed_out", "Sessions ended for a limit that their server did not keep."
     ),
     _limiter_metric("admission_limit", "limit", "Statements that are let in at once, for whatever reason."),
-    _limiter_metric("admission_baseline", "usual", "Statements that are usually inside at once."),
+    _limiter_metric("admission_baseline", "baseline", "Statements that are usually inside at once."),
     _limiter_metric(
         "adaptive_limit",
         lambda limiter: limiter["adaptive"] and limiter["adaptive"]["limit"],
@@ -145,9 +143,9 @@ PROXY_METRICS: Final = (
     _breaker_metric("breaker_open", lambda breaker: breaker["state"] != "closed", "1 while a server is only probed."),
     _global_metric("breakers_opened_total", "breakers_opened", "How often a breaker has opened."),
     _quarantine_metric("suspects", len, "Statements in quarantine: on trial (alone), or refused."),
-    _stale_cache_metric("stale_results_total", "given", "Older answers that were given because there was no other."),
-    _stale_cache_metric("stale_cache_bytes", "kept_bytes", "Memory that such answers take."),
-    _standby_metric("standby_readable", "read_from", "1 while a standby is near enough to be read from."),
+    _stale_cache_metric("stale_results_total", "hits", "Older answers that were given because there was no other."),
+    _stale_cache_metric("stale_cache_bytes", "size_bytes", "Memory that such answers take."),
+    _standby_metric("standby_readable", "eligible", "1 while a standby is near enough to be read from."),
     _standby_metric("standby_lag_seconds", _seconds_getter("lag_ms"), "How far its replay is behind the primary."),
     _global_metric(
         "reads_on_standbys_total",

@@ -36,12 +36,12 @@ def _describe_breakers(breakers: list[dict[str, Any]]) -> Iterator[str]:
 def _describe_quarantine(queries: list[dict[str, Any]]) -> Iterator[str]:
     for s in queries:
         counts = f"{s['in_flight']} run, {s['waiting']} wait, {s['refused']} refused"
-        yield f"QUARANTINE {s['id']} ({s['standing']}; {counts}): {s['statement']}"
+        yield f"QUARANTINE {s['id']} ({s['state']}; {counts}): {s['statement']}"
 
 
 def _describe_lagging_standbys(standbys: list[dict[str, Any]]) -> Iterator[str]:
     for s in standbys:
-        if s["replay_lsn"] is not None and not s["read_from"] and s["left"]:
+        if s["replay_lsn"] is not None and not s["eligible"] and s["exclusions"]:
             lag = "too far" if s["lag_ms"] is None else f"{s['lag_ms'] / 1000:.1f} s"
             yield f"nobody reads from {s['node']} through the proxy: it is {lag} behind"
 
@@ -67,7 +67,7 @@ def _describe_pool(port: str, pool: dict[str, Any]) -> Iterator[str]:
         return
     waiting_text = f", {pluralize(pool['waiting'], 'session')} in line" if pool["waiting"] else ""
     used = f"{pool['use_percent']} % of its connections in use over {WINDOW_SAMPLES} s{waiting_text}"
-    if pool["short"]:
+    if pool["capped_by_server"]:
         hint = f"the server lets in no more than {pool['open']}: raise its max_connections, or shorten transactions"
     else:
         hint = "raise proxy.default_pool_size if the server bears more, or shorten transactions"

@@ -53,7 +53,7 @@ from holdfast.proxy.net.tls import ServerTls, create_frontend_context
 from holdfast.proxy.online_restart import TakeoverClient, TakeoverServer
 from holdfast.proxy.pool.circuit_breakers import CircuitBreakers
 from holdfast.proxy.pool.databases import DatabaseRegistry
-from holdfast.proxy.pool.registry import PoolLimits
+from holdfast.proxy.pool.pool import PoolLimits
 from holdfast.proxy.pool.server_connection import send_cancel
 from holdfast.proxy.pool.users import UserRegistry
 from holdfast.proxy.ports import ListenPorts
@@ -583,7 +583,7 @@ class Proxy:
             "quarantine": self.quarantine.status(),
             "breakers_opened": self.breakers.opened_count,
             "reads": self.replicas.status(),
-            "stale_answers": {
+            "stale_results": {
                 endpoint_kind.value: endpoint.stale_cache.status() for endpoint_kind, endpoint in self.endpoints.items()
             },
             "durability_opt_outs": self._collect_opt_outs(),

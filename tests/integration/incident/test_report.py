@@ -57,7 +57,7 @@ def test_the_page_says_what_the_incident_says() -> None:
 
 
 def test_each_class_is_in_the_page_and_in_the_markdown_with_what_it_took() -> None:
-    figures: JsonValue = {"held": 12, "refused": 1, "unknown": 2, "undone": 3, "longest_ms": 870}
+    figures: JsonValue = {"held": 12, "refused": 1, "unknown": 2, "rolled_back": 3, "longest_ms": 870}
     told = event(230, "p1", "clients.held", 2, None, held=12, longest_ms=870, classes={"critical": figures})
     objectives = ServiceObjectives(500, 99.95, 0)
     page = render_incident_html(an_incident(told), "shop", objectives=objectives)

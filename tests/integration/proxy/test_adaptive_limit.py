@@ -47,7 +47,7 @@ async def test_the_limit_rises_while_nobody_is_in_the_way_and_falls_where_all_qu
         await until(lambda: settled(served) == MIN_CONCURRENCY)
         status = admission(served).status()
         assert (
-            status["adaptive"]["floor"]
+            status["adaptive"]["min_limit"]
             == MIN_CONCURRENCY
             <= status["adaptive"]["limit"]
             <= status["limit"] + MIN_CONCURRENCY

@@ -39,7 +39,7 @@ async def test_statements_that_waited_for_a_failover_are_told_with_the_longest_w
     assert course is not None
     assert (max(course.held), sum(course.done), sum(course.failed)) == (5, 5, 0)
     assert course.held[-1] == 0, "it ends when all was quiet"
-    figures = {"held": 5, "refused": 0, "unknown": 0, "undone": 0}
+    figures = {"held": 5, "refused": 0, "unknown": 0, "rolled_back": 0}
     assert event.detail == {**figures, "classes": {"normal": {**figures, "longest_ms": longest_ms}}}
     assert isinstance(longest_ms, int)
     assert 200 <= longest_ms <= waited_ms + 1
@@ -79,16 +79,16 @@ async def test_each_class_is_told_of_by_itself(cluster: Cluster, lasting: Server
             await connection.execute("select 1")
         await connection.close()
     assert proxy.endpoints[EndpointKind.WRITE].counters.status()["classes"] == {
-        "critical": {"held": 1, "refused": 1, "unknown": 0, "undone": 0},
-        "background": {"held": 0, "refused": 0, "unknown": 0, "undone": 1},
+        "critical": {"held": 1, "refused": 1, "unknown": 0, "rolled_back": 0},
+        "background": {"held": 0, "refused": 0, "unknown": 0, "rolled_back": 1},
     }
     event = await told(cluster)
     found = event.detail["classes"]
     assert isinstance(found, dict)
-    assert found["background"] == {"held": 0, "refused": 0, "unknown": 0, "undone": 1, "longest_ms": 0}
+    assert found["background"] == {"held": 0, "refused": 0, "unknown": 0, "rolled_back": 1, "longest_ms": 0}
     assert isinstance(found["critical"], dict)
     assert found["critical"]["longest_ms"] == event.detail["longest_ms"]
-    assert (event.detail["held"], event.detail["refused"], event.detail["undone"]) == (1, 1, 1)
+    assert (event.detail["held"], event.detail["refused"], event.detail["rolled_back"]) == (1, 1, 1)
 
 
 async def test_a_proxy_that_stops_tells_what_it_has_not_told_yet(pair: Pair) -> None:
@@ -113,4 +113,4 @@ async def test_what_was_under_way_is_told_by_what_became_of_it(pair: Pair) -> No
         with pytest.raises(psycopg.OperationalError):
             await connection.execute("select 1")
     event = await told(pair.cluster)
-    assert event.detail["undone"] == 1
+    assert event.detail["rolled_back"] == 1

@@ -28,7 +28,7 @@ def test_an_entry_has_room_for_each_kind() -> None:
     owners.add(ALICE, PRIMARY, InterruptedOutcome.UNKNOWN)
     taken = owners.pop_detail()
     assert taken is not None
-    assert (taken["unknown"], taken["undone"], taken["omitted_count"]) == (1, LISTED_CLIENTS_MAX + 5, 5)
+    assert (taken["unknown"], taken["rolled_back"], taken["omitted_count"]) == (1, LISTED_CLIENTS_MAX + 5, 5)
     assert isinstance(taken["clients"], list)
     assert [c["outcome"] for c in taken["clients"] if isinstance(c, dict)].count("unknown") == 1
     assert owners.pop_detail() is None

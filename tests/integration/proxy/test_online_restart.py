@@ -170,7 +170,7 @@ async def test_a_ramp_under_way_begins_anew_at_the_new_one(change: Change, lasti
 @pytest.mark.parametrize("pooling", ["transaction"])
 async def test_an_older_version_does_not_say_what_is_usual(change: Change) -> None:
     connection, found = await change.cluster.connect(), await change.predecessor()
-    found._greeting = {name: value for name, value in found._greeting.items() if name != "usual"}
+    found._greeting = {name: value for name, value in found._greeting.items() if name != "baseline"}
     await change.take_over(found)
     await change.old.takeover_server.completed.wait()
     assert await fetch(connection, "select 1") == 1

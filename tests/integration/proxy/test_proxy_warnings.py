@@ -35,7 +35,7 @@ async def test_a_pool_that_is_nearly_used_up_is_named_until_it_is_not(cluster: C
         assert f"POOL of {USER} in app (class normal, write port): 100 % " in said(proxy)
         assert "over 10 s, 1 session in line; raise proxy.default_pool_size" in said(proxy)
     whose = {"port": "write", "user": USER, "database": "app", "class": "normal"}
-    assert (found.kind, found.detail) == ("pool.nearly-full", {**whose, "percent": 100, "places": 2, "waiting": 1})
+    assert (found.kind, found.detail) == ("pool.nearly-full", {**whose, "percent": 100, "size": 2, "waiting": 1})
     assert await waiting == 1
     told = await cluster.told("pool.", lambda events: len(events) > 1)
     assert [event.kind for event in told] == ["pool.nearly-full", "pool.recovered"]

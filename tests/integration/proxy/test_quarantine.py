@@ -172,7 +172,7 @@ async def test_a_second_primary_that_dies_under_a_suspect_on_trial_keeps_it_refu
     await until(lambda: ID not in shown(cluster))
     await killer.execute(QUICK)
     told = await cluster.told("quarantine.added")
-    assert [(e.rule, e.epoch, e.detail["standing"]) for e in told] == [("quarantine.repeat-crash", 1, "refused")]
+    assert [(e.rule, e.epoch, e.detail["state"]) for e in told] == [("quarantine.repeat-crash", 1, "refused")]
     await killer.close()
 
 
@@ -359,7 +359,7 @@ async def test_statement_running_during_an_unrelated_crash_is_neither_quarantine
         await report_crash(cluster, pair.n2, pid)
         await pair.promote()
         await asyncio.gather(*map(lost, running))
-        assert {key: entry["standing"] for key, entry in shown(cluster).items()} == {ID: "alone"}
+        assert {key: entry["state"] for key, entry in shown(cluster).items()} == {ID: "probation"}
 
 
 async def test_both_ports_hold_the_same_suspects(pair: Pair) -> None:
@@ -377,7 +377,7 @@ async def test_both_ports_hold_the_same_suspects(pair: Pair) -> None:
         await running
     await waiting
     await accuse(cluster, QuarantineState.REFUSED)
-    await until(lambda: shown(cluster)[ID]["standing"] == "refused")
+    await until(lambda: shown(cluster)[ID]["state"] == "refused")
     with pytest.raises(psycopg.errors.ConfigurationLimitExceeded, match="is refused"):
         await reader.execute(QUICK)
     assert await fetch(reader, "select inet_server_port()") == pair.n2.port
@@ -412,7 +412,7 @@ async def test_a_suspect_that_takes_a_standby_with_it_gets_no_other_server(pair:
             await reader.execute(LONG)
         assert await fetch(reader, "select inet_server_port()") == pair.n1.port
     (told,) = await cluster.told("quarantine.added")
-    assert (told.rule, told.detail["standing"]) == ("quarantine.repeat-crash", "refused")
+    assert (told.rule, told.detail["state"]) == ("quarantine.repeat-crash", "refused")
 
 
 @pytest.mark.parametrize("is_stopped", [True, False])
@@ -429,7 +429,7 @@ async def test_a_standby_that_is_stopped_or_taken_out_accuses_nobody(pair: Pair,
             await cluster.store.put(KEYS.policy, policy.to_json())
         with pytest.raises(psycopg.errors.TransactionResolutionUnknown):
             await running
-        assert shown(cluster)[ID]["standing"] == "alone"
+        assert shown(cluster)[ID]["state"] == "probation"
         await reader.execute(QUICK)
 
 
@@ -442,7 +442,7 @@ async def test_kill_in_the_console_accuses_nobody(pair: Pair) -> None:
         pair.proxy.admin_console.commands.kill(reader.info.dbname)
         with pytest.raises(psycopg.OperationalError):
             await running
-    assert (shown(cluster)[ID]["standing"], shown(cluster)[ID]["in_flight"]) == ("alone", 0)
+    assert (shown(cluster)[ID]["state"], shown(cluster)[ID]["in_flight"]) == ("probation", 0)
 
 
 async def test_a_client_that_leaves_in_the_middle_of_a_batch_accuses_nobody(pair: Pair) -> None:
@@ -454,4 +454,4 @@ async def test_a_client_that_leaves_in_the_middle_of_a_batch_accuses_nobody(pair
     await until(lambda: shown(cluster)[ID]["in_flight"] == 1)
     await reader.close()
     await until(lambda: shown(cluster)[ID]["in_flight"] == 0)
-    assert shown(cluster)[ID]["standing"] == "alone"
+    assert shown(cluster)[ID]["state"] == "probation"

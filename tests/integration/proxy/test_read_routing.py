@@ -326,7 +326,7 @@ async def test_a_standby_that_falls_behind_leaves_and_comes_back(pair: Pair) -> 
         assert await fetch(reader, WHO) == pair.n2.port
         status = pair.proxy.status()["reads"]
         assert isinstance(status, dict)
-        assert status["standbys"][0]["left"] == 1
+        assert status["standbys"][0]["exclusions"] == 1
 
 
 @pytest.mark.parametrize("bytes_written", [10, 20_000])

@@ -15,7 +15,8 @@ from holdfast.config.policy import ReadRoute
 from holdfast.model.cluster_state import NodeState
 from holdfast.model.lsn import Lsn
 from holdfast.pgwire import messages as m
-from holdfast.proxy.pool.registry import PoolKey, make_pool_key
+from holdfast.proxy.pool.pool import PoolKey
+from holdfast.proxy.pool.registry import make_pool_key
 from holdfast.proxy.reads.freshness import StandbyEligibility, WalPosition
 from holdfast.proxy.reads.standbys import ReadReplica
 from holdfast.proxy.session.read_routing import Routed

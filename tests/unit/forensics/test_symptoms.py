@@ -147,7 +147,7 @@ def test_what_is_old_or_about_another_one_proposes_nothing() -> None:
 
 
 def test_unknown_outcomes_propose_the_guard_of_commits() -> None:
-    figures = {"held": 1, "longest_ms": 300, "refused": 0, "unknown": 2, "undone": 0}
+    figures = {"held": 1, "longest_ms": 300, "refused": 0, "unknown": 2, "rolled_back": 0}
     told = event(230, "p1", "clients.held", 2, None, **figures)
     (incident,) = build_incidents([CREATED, SERVING, *failover(0, "n1", "n2", 2), told])
     assert "holdfast policy set commit_tracking=true" in [g.command for g in incident.recommendations]

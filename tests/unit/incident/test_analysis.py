@@ -20,7 +20,7 @@ from tests.support.ha.event_histories import CREATED, SERVING, event, failover, 
 
 
 def held(at: int, proxy: str, epoch: int, **figures: int) -> Event:
-    zero = {"held": 0, "longest_ms": 0, "refused": 0, "unknown": 0, "undone": 0}
+    zero = {"held": 0, "longest_ms": 0, "refused": 0, "unknown": 0, "rolled_back": 0}
     return event(at, proxy, "clients.held", epoch, None, **{**zero, **figures})
 
 
@@ -70,7 +70,7 @@ def test_the_time_that_a_person_took_is_a_part_of_its_own() -> None:
 
 
 def test_what_clients_met_is_what_all_proxies_say() -> None:
-    told = [held(250, "p1", 2, held=7, longest_ms=240, undone=2), held(260, "p2", 2, held=3, longest_ms=900, unknown=1)]
+    told = [held(250, "p1", 2, held=7, longest_ms=240, rolled_back=2), held(260, "p2", 2, held=3, longest_ms=900, unknown=1)]
     incident = only([*PLAIN, *told])
     assert incident.impact is not None
     assert (incident.impact.held, incident.impact.longest_ms, incident.stall_ms) == (10, 900, 900)

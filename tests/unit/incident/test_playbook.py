@@ -47,7 +47,7 @@ WHOLE = [
         missing="",
     ),
     event(800, "n1", "wal.analyzed", 2, None, transactions=0, lost_bytes=400, divergence_lsn="0/5000"),
-    event(1300, PROXY, "clients.held", 2, None, held=9, longest_ms=240, refused=0, unknown=1, undone=0),
+    event(1300, PROXY, "clients.held", 2, None, held=9, longest_ms=240, refused=0, unknown=1, rolled_back=0),
     event(5200, PROXY, "ramp.step", 2, "ramp.healthy", percent=50, limit=25, baseline=50, waited=0),
     event(9200, PROXY, "ramp.ended", 2, "ramp.full", duration_ms=8990),
     event(

@@ -60,7 +60,7 @@ def test_what_is_lost_reaches_back_to_the_oldest_commit() -> None:
 
 
 def test_classes_add_up_over_the_proxies() -> None:
-    first: JsonValue = {"critical": {"held": 3, "refused": 1, "unknown": 1, "undone": 2, "longest_ms": 800}}
+    first: JsonValue = {"critical": {"held": 3, "refused": 1, "unknown": 1, "rolled_back": 2, "longest_ms": 800}}
     second: JsonValue = {"critical": {"held": 2, "longest_ms": 900}, "background": {"refused": 7}, "broken": 5}
     found = sum_impact_by_class([first, None, second])
     assert found == (ClassImpact("background", refused=7), ClassImpact("critical", 5, 1, 1, 2, 900))

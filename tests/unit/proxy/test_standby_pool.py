@@ -10,7 +10,8 @@ from collections.abc import AsyncIterator
 import pytest
 
 from holdfast.pgwire import messages as m
-from holdfast.proxy.pool.registry import PoolKey, PoolLimits, make_pool_key
+from holdfast.proxy.pool.pool import PoolKey, PoolLimits
+from holdfast.proxy.pool.registry import make_pool_key
 from holdfast.proxy.pool.server_connection import ServerConnection, ServerRefusedError
 from holdfast.proxy.reads.standby_pool import INITIAL_BACKOFF_S, MAX_BACKOFF_S, RECLAIM_IDLE_S, StandbyPools
 from holdfast.proxy.routing.router import ServerTarget

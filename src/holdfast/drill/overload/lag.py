@@ -218,7 +218,7 @@ async def _poll_standby(context: DrillContext, node: str) -> tuple[ReadRoutingSa
     standbys = (await read_proxy_status(context.namespace_cluster))["reads"]["standbys"]
     for standby in standbys:
         if standby["node"] == node:
-            return ReadRoutingSample(time.time() * 1000, standby["read_from"], standby["left"]), standby["lag_ms"]
+            return ReadRoutingSample(time.time() * 1000, standby["eligible"], standby["exclusions"]), standby["lag_ms"]
     return None
 
 

@@ -11,26 +11,26 @@ import asyncio
 import math
 from collections.abc import Iterator
 from contextlib import contextmanager
-from typing import TYPE_CHECKING, Final
+from typing import Final, Protocol
 
 import structlog
 
+from holdfast.config.settings import ProxySettings
 from holdfast.config.timeouts import ABANDONED_AUTH_QUERY_TIMEOUT_S, ProxyTimeouts
 from holdfast.config.traffic_classes import DEFAULT_CLASS
 from holdfast.model.errors import ConfigurationError
 from holdfast.model.session_options import build_parameters
-from holdfast.proxy.endpoint.holds import HoldFailedError
+from holdfast.pgwire.messages import ErrorReport
+from holdfast.proxy.endpoint.holds import HoldFailedError, ServerRequester
+from holdfast.proxy.endpoint.login_throttle import LoginThrottle
 from holdfast.proxy.net.limits import CONCURRENT_AUTH_QUERIES_MAX
-from holdfast.proxy.pool.registry import PoolKey
+from holdfast.proxy.pool.pool import Pool, PoolKey
+from holdfast.proxy.pool.registry import PoolManager
 from holdfast.proxy.pool.server_connection import ServerConnection, ServerRefusedError, ServerUnavailableError
+from holdfast.proxy.pool.users import UserRegistry
 from holdfast.proxy.protocol.errors import build_auth_query_error
 from holdfast.proxy.protocol.session_state import ReplayStep
 from holdfast.system.log_limit import LogRateLimiter
-
-if TYPE_CHECKING:
-    from holdfast.proxy.endpoint.endpoint import Endpoint
-    from holdfast.proxy.endpoint.login_throttle import LoginThrottle
-    from holdfast.proxy.pool.pool import Pool
 
 log = structlog.get_logger(__name__)
 
@@ -41,13 +41,28 @@ MAX_ATTEMPTS: Final = 3
 _APPLICATION_NAME: Final = "holdfast logins"
 
 
+class ConnectionProvider(Protocol):
+    """The members of `Endpoint` that authentication queries use."""
+
+    settings: ProxySettings
+    users: UserRegistry
+    pools: PoolManager
+
+    @property
+    def kind(self) -> str: ...
+    def can_serve(self) -> bool: ...
+    async def acquire(self, requester: ServerRequester) -> ServerConnection: ...
+    def get_drop_reason(self, server: ServerConnection) -> str | None: ...
+    def record_wait_timeout(self, pool: Pool | None, traffic_class: str) -> ErrorReport: ...
+
+
 class _AuthRequester:
     """Who needs a server for a question (`holds.Wanted`)."""
 
     server: ServerConnection | None = None
     traffic_class: str = DEFAULT_CLASS
 
-    def __init__(self, endpoint: Endpoint) -> None:
+    def __init__(self, endpoint: ConnectionProvider) -> None:
         proxy = endpoint.settings.proxy
         user, database = proxy.auth_user or "", proxy.auth_dbname
         name_parameter = {"application_name": _APPLICATION_NAME}
@@ -80,7 +95,7 @@ class _PendingAuthQuery:
 class AuthQueryRunner:
     """Asks the servers of one port."""
 
-    def __init__(self, endpoint: Endpoint) -> None:
+    def __init__(self, endpoint: ConnectionProvider) -> None:
         self._endpoint = endpoint
         self._unsent: dict[str, _PendingAuthQuery] = {}
         self._requester: _AuthRequester | None = None  # keeps the pool
@@ -205,7 +220,7 @@ class AuthQueryRunner:
 
 
 @contextmanager
-def _abort_on_reroute(endpoint: Endpoint, server: ServerConnection) -> Iterator[None]:
+def _abort_on_reroute(endpoint: ConnectionProvider, server: ServerConnection) -> Iterator[None]:
     """Give a server up once the register says so: one that stands still may never answer."""
     timer: asyncio.TimerHandle | None = None
 

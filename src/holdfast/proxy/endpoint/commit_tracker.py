@@ -100,11 +100,11 @@ class CommitTracker(OptionalFeature):
     def status(self) -> dict[str, object]:
         """For ``/status``."""
         return {
-            "on": self.is_enabled,
+            "enabled": self.is_enabled,
             "commits": self.commits,
             "resolved_committed": self.resolved_committed,
             "resolved_aborted": self.resolved_aborted,
-            "asking": len(self._pending_lookups),
+            "pending_lookups": len(self._pending_lookups),
         }
 
     async def _run_lookups(self) -> None:

@@ -33,8 +33,8 @@ from holdfast.proxy.pool.circuit_breakers import CircuitBreakers
 from holdfast.proxy.pool.counters import EndpointCounters
 from holdfast.proxy.pool.databases import DatabaseRegistry
 from holdfast.proxy.pool.handle import PoolHandle
-from holdfast.proxy.pool.pool import Pool, PoolWaiter
-from holdfast.proxy.pool.registry import PoolLimits, PoolManager, make_pool_key
+from holdfast.proxy.pool.pool import Pool, PoolLimits, PoolWaiter
+from holdfast.proxy.pool.registry import PoolManager, make_pool_key
 from holdfast.proxy.pool.server_connection import (
     ServerConnection,
     ServerFullError,

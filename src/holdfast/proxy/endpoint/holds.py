@@ -13,9 +13,11 @@ from holdfast.proxy.pool.pool import Pool, PoolWaiter, QueuedSession
 from holdfast.proxy.protocol.errors import build_hold_limit_error
 
 if TYPE_CHECKING:
-    from holdfast.proxy.endpoint.endpoint import Endpoint
+    from holdfast.config.settings import ProxySettings
+    from holdfast.proxy.pool.counters import EndpointCounters
     from holdfast.proxy.pool.server_connection import ServerConnection
     from holdfast.proxy.protocol.session_state import ReplayStep
+    from holdfast.proxy.reads.stale_cache import StaleCache
 
 
 FIRST_ATTEMPT_TIMEOUT_S: Final = 0.02
@@ -59,10 +61,21 @@ class ServerRequester(Protocol):
         """No server is to be had for now."""
 
 
+class HoldingEndpoint(Protocol):
+    """The members of `Endpoint` that count and limit held statements."""
+
+    settings: ProxySettings
+    counters: EndpointCounters
+    stale_cache: StaleCache
+    held_count: int
+
+    def can_serve(self) -> bool: ...
+
+
 class StatementHold:
     """Whether one statement counts as held."""
 
-    def __init__(self, endpoint: Endpoint, requester: ServerRequester) -> None:
+    def __init__(self, endpoint: HoldingEndpoint, requester: ServerRequester) -> None:
         self._endpoint = endpoint
         self._requester = requester
         self._traffic_class = requester.traffic_class
@@ -133,7 +146,9 @@ class FirstAttemptLatch:
             done.set()  # not another version's, which may have come meanwhile
 
 
-def hold_in_pool_queue(endpoint: Endpoint, pool: Pool, session: QueuedSession, traffic_class: str) -> PoolWaiter | None:
+def hold_in_pool_queue(
+    endpoint: HoldingEndpoint, pool: Pool, session: QueuedSession, traffic_class: str
+) -> PoolWaiter | None:
     """A place in a pool's line for a session that comes while no server is to be had.
 
     Very many may come, and a task for each would keep the first of them from the new primary. None: this one must wait
@@ -152,7 +167,7 @@ def hold_in_pool_queue(endpoint: Endpoint, pool: Pool, session: QueuedSession, t
     return waiter
 
 
-def release_hold(endpoint: Endpoint, waiter: PoolWaiter, traffic_class: str) -> None:
+def release_hold(endpoint: HoldingEndpoint, waiter: PoolWaiter, traffic_class: str) -> None:
     """Somebody in line is held no longer, whatever became of him."""
     if waiter.is_held:
         waiter.is_held = False

@@ -85,7 +85,7 @@ def _format_counters(counters: ImpactCounters) -> dict[str, JsonValue]:
         "held": counters.held,
         "refused": counters.refused,
         "unknown": counters.unknown,
-        "undone": counters.rolled_back,
+        "rolled_back": counters.rolled_back,
     }
 
 

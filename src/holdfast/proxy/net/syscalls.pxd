@@ -1,4 +1,4 @@
-# The bodies of `syscalls` for compiled modules: libc's own, without the interpreter's detours.
+# Implementation of `syscalls` for compiled modules, which call libc directly.
 
 from cpython.bytearray cimport PyByteArray_AS_STRING, PyByteArray_GET_SIZE
 from cpython.bytes cimport PyBytes_AS_STRING, PyBytes_CheckExact, PyBytes_FromStringAndSize, PyBytes_GET_SIZE

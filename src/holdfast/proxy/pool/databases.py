@@ -79,7 +79,7 @@ class DatabaseRegistry:
 
     def status(self) -> dict[str, dict[str, float]]:
         """For ``/status``: what the sessions of each have had."""
-        fields = "transactions", "inside_ms", "waited_ms"
+        fields = "transactions", "transaction_ms", "wait_ms"
         return {database.name: {name: getattr(database.stats, name) for name in fields} for database in self}
 
     def export_admin_state(self) -> dict[str, list[str]]:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
+from dataclasses import dataclass
 from typing import TYPE_CHECKING, Protocol
 
 from holdfast.admission.linked_list import LinkedList, ListNode
@@ -15,11 +16,34 @@ from holdfast.proxy.net.reactor import DataHandler, Socket
 from holdfast.proxy.routing.route_cache import RouteCache
 
 if TYPE_CHECKING:
-    from holdfast.proxy.pool.registry import PoolKey, PoolLimits
+    from holdfast.config.settings import ProxySettings
     from holdfast.proxy.pool.server_connection import ServerConnection
 
 MIN_QUEUE_CHECK_INTERVAL_S = 0.05
 """Between two looks at how long sessions have been in line, at least."""
+
+
+@dataclass(frozen=True, slots=True)
+class PoolKey:
+    """Startup parameters, other than ``application_name``, that sessions must have in common to share a pool."""
+
+    user: str
+    database: str
+    parameters: frozenset[tuple[str, str]]
+
+
+@dataclass(frozen=True, slots=True)
+class PoolLimits:
+    size: int
+    idle_timeout_s: float
+    lifetime_s: float
+    wait_timeout_s: float
+    """Maximum wait of a `QueuedSession`. Waiting tasks apply their own timeout."""
+
+    @classmethod
+    def from_settings(cls, settings: ProxySettings) -> PoolLimits:
+        proxy, wait_timeout_s = settings.proxy, settings.timeouts.hold_timeout_ms / 1000
+        return cls(proxy.default_pool_size, proxy.server_idle_timeout_s, proxy.server_lifetime_s, wait_timeout_s)
 
 
 class PoolRules(Protocol):

@@ -6,7 +6,6 @@ import asyncio
 import math
 import time
 from collections.abc import Callable, Iterable, Iterator
-from dataclasses import dataclass
 from functools import lru_cache
 from typing import Final, Protocol
 from weakref import WeakValueDictionary
@@ -14,50 +13,17 @@ from weakref import WeakValueDictionary
 from pydantic import JsonValue
 
 from holdfast.admission.sustained_conditions import PoolUtilization
-from holdfast.config.settings import ProxySettings
 from holdfast.config.traffic_classes import DEFAULT_CLASS
-from holdfast.proxy.pool.pool import Pool, PoolRules, PoolWaiter
+from holdfast.proxy.pool.pool import Pool, PoolKey, PoolLimits, PoolRules, PoolWaiter
 from holdfast.proxy.routing.route_cache import RouteCache
-from holdfast.proxy.throttle.admission import RecordEvent
 
 POLL_INTERVAL_S = 1.0
 """Between two looks at how long connections have been there, and how many are in use."""
 
 
-@dataclass(frozen=True, slots=True)
-class PoolKey:
-    """Sessions that log in to servers in the same way, but for their application's name."""
-
-    user: str
-    database: str
-    parameters: frozenset[tuple[str, str]]
-
-
 _PoolId = tuple[PoolKey, str]
-"""A pool's key, and its class of traffic."""
-
-
-@dataclass(frozen=True, slots=True)
-class PoolLimits:
-    """How many connections a pool has, and how long one lives."""
-
-    size: int
-    idle_timeout_s: float
-    lifetime_s: float
-    wait_timeout_s: float
-    """How long a session that is told may be in line."""
-
-    @classmethod
-    def from_settings(cls, settings: ProxySettings) -> PoolLimits:
-        """Those that are configured."""
-        proxy = settings.proxy
-        return cls(
-            proxy.default_pool_size,
-            proxy.server_idle_timeout_s,
-            proxy.server_lifetime_s,
-            settings.timeouts.hold_timeout_ms / 1000,
-        )
-
+"""A pool's key and traffic class."""
+_RecordEvent = Callable[[str, str | None, dict[str, JsonValue]], None]
 
 _UNKNOWN_USAGE: Final = PoolUtilization()
 
@@ -147,7 +113,7 @@ class PoolManager:
         for pool in self:
             pool.close_idle(lambda server: True)
 
-    async def run(self, port: str, record_event: RecordEvent) -> None:
+    async def run(self, port: str, record_event: _RecordEvent) -> None:
         """Look at the clock, for ever; ``tell`` of pools that are nearly full at this port."""
         while True:
             await asyncio.sleep(POLL_INTERVAL_S)
@@ -167,7 +133,7 @@ class PoolManager:
             if pool.waiting_count and now_s - self._available_since_s >= timeout_s:
                 pool.time_out_waiters(now_s - timeout_s)
 
-    def _sample_usage(self, port: str, record_event: RecordEvent) -> None:
+    def _sample_usage(self, port: str, record_event: _RecordEvent) -> None:
         previous, self._usage = self._usage, {}
         for pool in self:
             pool_id = pool.key, pool.traffic_class
@@ -175,7 +141,7 @@ class PoolManager:
             slots = pool.open_count if pool.is_capped_by_server else pool.limits.size
             if usage.sample(pool.open_count - len(pool.idle), slots):
                 kind = "pool.nearly-full" if usage.is_nearly_full else "pool.recovered"
-                detail = {"percent": usage.percent, "places": slots, "waiting": pool.waiting_count}
+                detail = {"percent": usage.percent, "size": slots, "waiting": pool.waiting_count}
                 record_event(kind, None, {"port": port, **_describe_pool(*pool_id), **detail})
         for pool_id, usage in previous.items():  # the last connection has gone, and the pool with it
             if usage.is_nearly_full:
@@ -190,7 +156,7 @@ class PoolManager:
                 "idle": len(pool.idle),
                 "waiting": pool.waiting_count,
                 "size": pool.limits.size,
-                "short": pool.is_capped_by_server,
+                "capped_by_server": pool.is_capped_by_server,
                 "use_percent": usage.percent,
                 "nearly_full": usage.is_nearly_full,
             }

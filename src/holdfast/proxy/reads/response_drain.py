@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from holdfast.model.errors import ProtocolViolationError
-from holdfast.proxy.pool.registry import PoolKey
+from holdfast.proxy.pool.pool import PoolKey
 from holdfast.proxy.pool.server_connection import ServerConnection
 from holdfast.proxy.protocol.standby_read import StandbyResponse
 from holdfast.proxy.reads.standbys import ReadReplica

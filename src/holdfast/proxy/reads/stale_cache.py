@@ -83,7 +83,7 @@ class StaleCache(OptionalFeature):
 
     def status(self) -> dict[str, Any]:
         """What ``/status`` says of this port."""
-        return {"kept": len(self._results), "kept_bytes": self._results.size_bytes, "given": self.hits}
+        return {"entries": len(self._results), "size_bytes": self._results.size_bytes, "hits": self.hits}
 
 
 def _measure_key_bytes(cache_key: tuple[Hashable, ...]) -> int:

@@ -12,8 +12,7 @@ from weakref import WeakKeyDictionary
 import structlog
 
 from holdfast.config.timeouts import ProxyTimeouts
-from holdfast.proxy.pool.pool import Pool
-from holdfast.proxy.pool.registry import PoolKey, PoolLimits
+from holdfast.proxy.pool.pool import Pool, PoolKey, PoolLimits
 from holdfast.proxy.pool.server_connection import ServerConnection, ServerRefusedError, ServerUnavailableError
 
 log = structlog.get_logger(__name__)

@@ -25,7 +25,7 @@ from holdfast.model.lsn import Lsn
 from holdfast.model.node_report import ProxyContactResult
 from holdfast.model.session_options import build_parameters
 from holdfast.proxy.net.reactor import Reactor
-from holdfast.proxy.pool.registry import PoolKey, PoolLimits
+from holdfast.proxy.pool.pool import PoolKey, PoolLimits
 from holdfast.proxy.pool.server_connection import (
     ServerConnection,
     ServerRefusedError,
@@ -461,12 +461,12 @@ class ReadReplicaSet:
             "standbys": [
                 {
                     "node": r.target.node,
-                    "read_from": r.lag_state.is_eligible,
+                    "eligible": r.lag_state.is_eligible,
                     "lag_ms": None if r.lag_state.lag_ms is None else round(r.lag_state.lag_ms),
                     "replay_lsn": None if r.sampler.position is None else str(r.sampler.position),
-                    "left": r.lag_state.exclusion_count,
-                    "served": r.reads_served,
-                    "sessions": self._count_connections(r.target),
+                    "exclusions": r.lag_state.exclusion_count,
+                    "reads": r.reads_served,
+                    "connections": self._count_connections(r.target),
                 }
                 for r in self._members
             ],

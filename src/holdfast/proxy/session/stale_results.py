@@ -11,7 +11,8 @@ from typing import TYPE_CHECKING, Final
 from holdfast.pgwire import messages as m
 from holdfast.pgwire.startup import StartupMessage
 from holdfast.proxy.endpoint.endpoint import Endpoint
-from holdfast.proxy.pool.registry import PoolKey, make_pool_key
+from holdfast.proxy.pool.pool import PoolKey
+from holdfast.proxy.pool.registry import make_pool_key
 from holdfast.proxy.protocol.fast_batch import FastBatch
 from holdfast.proxy.protocol.proxy_commands import get_wait_for_token
 from holdfast.proxy.protocol.stale_reads import READY_BYTES, build_cache_key

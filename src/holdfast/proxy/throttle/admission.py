@@ -435,9 +435,9 @@ def _build_adaptive_status(adaptive: AdaptiveLimit) -> dict[str, Any]:
     latency_ms = adaptive.latency_ms
     return {
         "limit": adaptive.base_limit,
-        "floor": adaptive.min_limit,
+        "min_limit": adaptive.min_limit,
         "latency_ms": None if latency_ms is None else round(latency_ms, 3),
-        "probation": None if adaptive.trial is None else adaptive.trial.value,
+        "trial": None if adaptive.trial is None else adaptive.trial.value,
     }
 
 
@@ -448,7 +448,7 @@ def _resolve_waiter(future: AdmissionFuture, refusal: m.ErrorReport | None) -> N
 
 def _format_health(health: RampStepHealth) -> dict[str, JsonValue]:
     values = {"latency_ms": health.latency_ms, "baseline_ms": health.baseline_ms, **asdict(health.load)}
-    return {"waited": health.queued, **{name: round(value, 1) for name, value in values.items() if value is not None}}
+    return {"queued": health.queued, **{name: round(value, 1) for name, value in values.items() if value is not None}}
 
 
 def _now_ms() -> float:

@@ -1,4 +1,4 @@
-# Types for compiling door.py with Cython (tools/compile.py); the module itself is plain Python.
+# Cython declarations for the module of the same name (see tools/compile.py).
 
 cimport cython
 

@@ -333,7 +333,7 @@ class Quarantine(OptionalFeature):
             "statement": query.text,
             "sessions": query.sessions,
             "runtime_ms": query.runtime_ms,
-            "standing": query.state.value,
+            "state": query.state.value,
         }
         self._record_event(kind, query.epochs[-1], rule, detail)
 
@@ -368,7 +368,7 @@ class Quarantine(OptionalFeature):
             {
                 "id": entry.query.id,
                 "statement": entry.query.text,
-                "standing": entry.query.state.value,
+                "state": entry.query.state.value,
                 "rule": entry.query.rule,
                 "epochs": list(entry.query.epochs),
                 "limit": 0 if entry.query.state is QuarantineState.REFUSED else entry.probation.limit,
@@ -399,7 +399,7 @@ def _build_probation_error(query: QuarantinedQuery) -> m.ErrorReport:
     return m.error(
         SQLSTATE_QUARANTINED,
         f"statement {query.id} is suspected of the loss of a primary and let in on trial, and others run it now",
-        detail=f"suspect={query.id} standing=alone retry_after_ms={retry_ms}",
+        detail=f"query={query.id} state=probation retry_after_ms={retry_ms}",
         hint=f"Nothing was executed. Try again in {retry_ms} ms, or let everybody run it: "
         f"`holdfast quarantine release {query.id}`.",
     )
@@ -413,7 +413,7 @@ def _build_blocked_error(query: QuarantinedQuery, quarantine_duration_s: int) ->
     return m.error(
         SQLSTATE_QUARANTINED,
         f"statement {query.id} is refused because a server crash was attributed to it",
-        detail=f"suspect={query.id} standing=refused",
+        detail=f"query={query.id} state=refused",
         hint=f"Nothing was executed. {expiry} To lift it, run `holdfast quarantine release {query.id}`.",
     )
 
