@@ -1,4 +1,4 @@
-"""What the sessions of each database have had, since the start and in the last minute."""
+"""Totals and one-minute averages for SHOW STATS."""
 
 from __future__ import annotations
 
@@ -11,11 +11,11 @@ from holdfast.admission.limiter import DatabaseStats
 from holdfast.proxy.pool.databases import DatabaseRegistry
 
 PERIOD_S: Final = 60.0
-"""Averages are those of a period that has ended (PgBouncer's stats_period)."""
+"""Averaging period, equivalent to PgBouncer's ``stats_period``."""
 
 
 class StatsCounters(NamedTuple):
-    """In PgBouncer's order; times in microseconds."""
+    """Statistics in PgBouncer's column order."""
 
     transactions: int = 0
     statements: int = 0
@@ -23,12 +23,11 @@ class StatsCounters(NamedTuple):
     sent_bytes: int = 0
     transactions_us: int = 0
     statements_us: int = 0
-    """Without what passed between the statements of a transaction."""
+    """Transaction time excluding time idle in transaction."""
     wait_us: int = 0
 
     @classmethod
     def from_stats(cls, stats: DatabaseStats) -> StatsCounters:
-        """Everything since the start."""
         return cls(
             stats.transactions,
             stats.transactions + stats.inner_statements,
@@ -40,7 +39,7 @@ class StatsCounters(NamedTuple):
         )
 
     def compute_averages(self, before: StatsCounters, elapsed_s: float) -> StatsCounters:
-        """Of what has come on top: counts, bytes and waits per second, the other times per transaction or statement."""
+        """Return averages since ``before``: durations per transaction or statement, and all other values per second."""
         delta = StatsCounters(*(current - previous for current, previous in zip(self, before, strict=True)))
         return StatsCounters(
             round(delta.transactions / elapsed_s),
@@ -54,12 +53,11 @@ class StatsCounters(NamedTuple):
 
 
 def sum_counters(counters: Iterable[StatsCounters]) -> StatsCounters:
-    """Of all databases."""
     return StatsCounters(*map(sum, zip(StatsCounters(), *counters, strict=True)))
 
 
 class StatsAverager:
-    """Looks at the counts once in a period."""
+    """Task that computes averages over the last complete period. They are zero during the first period."""
 
     def __init__(self, databases: DatabaseRegistry) -> None:
         self._databases = databases
@@ -67,16 +65,13 @@ class StatsAverager:
         self._previous_s = time.monotonic()
         self._averages: dict[str, StatsCounters] = {}
         self.overall = StatsCounters()
-        """What all databases together had in the last period."""
 
     async def run(self) -> None:
-        """For ever."""
         while True:
             await asyncio.sleep(PERIOD_S)
             self.sample()
 
     def sample(self) -> None:
-        """A period has ended."""
         now_s = time.monotonic()
         current = {database.name: StatsCounters.from_stats(database.stats) for database in self._databases}
         elapsed_s = max(now_s - self._previous_s, 0.001)
@@ -88,5 +83,4 @@ class StatsAverager:
         self._previous, self._previous_s = current, now_s
 
     def get(self, name: str) -> StatsCounters:
-        """What a database had in the last period; nothing in the first."""
         return self._averages.get(name, StatsCounters())

@@ -1,4 +1,4 @@
-"""What is typed in the console, as values. Nothing here knows what a command does."""
+"""Parser for admin console commands."""
 
 from __future__ import annotations
 
@@ -25,15 +25,13 @@ HELP: Final = """
 	WAIT_CLOSE [<db>]"""
 
 _DATABASE_OPTIONAL: Final = frozenset(("pause", "resume", "reconnect", "wait_close"))
-"""Commands that mean every database if none is named."""
+"""Commands that apply to all databases if none is named."""
 _DATABASE_REQUIRED: Final = frozenset(("disable", "enable", "kill"))
 
 _UNSUPPORTED_HINTS: Final = {
-    "suspend": "PAUSE holds new statements. To replace the proxy, start another one and stop this one: clients connect "
-    "again.",
-    "shutdown": "Stop the process, `holdfast proxy`, with SIGTERM or by the service manager that keeps it.",
+    "suspend": "Use PAUSE to hold new statements, or `holdfast proxy --take-over` to replace the running proxy.",
+    "shutdown": "Stop `holdfast proxy` with SIGTERM or through its service manager.",
 }
-"""What PgBouncer has and a Holdfast proxy does not, and what to do instead."""
 
 _SPACE = r"(?:\s|--[^\n]*(?:\n|\Z)|/\*.*?\*/)"
 _COMMAND = re.compile(rf"{_SPACE}*(?P<verb>\w+)(?P<rest>.*?){_SPACE}*\Z", re.DOTALL)
@@ -44,7 +42,7 @@ _SETTING = re.compile(
 
 
 class ConsoleError(Exception):
-    """The command is not carried out; the report says why, and what to do."""
+    """A console command failed. ``report`` is the error for the client."""
 
     def __init__(self, sqlstate: str, text: str, hint: str | None = None) -> None:
         super().__init__(text)
@@ -53,21 +51,21 @@ class ConsoleError(Exception):
 
 @dataclass(frozen=True, slots=True)
 class ConsoleCommand:
-    """One command: ``verb`` in lower case, and what it is about."""
+    """A parsed command. ``verb`` is in lower case."""
 
     verb: str
     name: str | None = None
-    """Of a table in lower case, of a database or a setting as it was written; None: all."""
+    """The SHOW table in lower case, or the database or setting as written. None stands for all databases."""
     value: str = ""
 
     @property
     def tag(self) -> str:
-        """What CommandComplete says."""
+        """The CommandComplete tag."""
         return f"SET {self.name}={self.value}" if self.verb == "set" else self.verb.upper()
 
 
 def parse_commands(sql: bytes) -> list[ConsoleCommand]:
-    """All commands of one message; raises Refused for one that is none."""
+    """Parse the commands of one query string. Raises `ConsoleError`."""
     return [_parse_command(statement) for statement in split_statements(sql)]
 
 
@@ -78,13 +76,13 @@ def _parse_command(statement: Statement) -> ConsoleCommand:
     try:
         text = statement.text.encode("latin-1").decode()
     except UnicodeDecodeError:
-        raise ConsoleError("22021", "the command is not UTF-8") from None
+        raise ConsoleError("22021", "the command is not valid UTF-8") from None
     match = _COMMAND.match(text)
     verb = match["verb"].lower() if match is not None else ""
     if match is None or not verb:
         raise _build_syntax_error(text)
     if verb in _UNSUPPORTED_HINTS:
-        raise ConsoleError("0A000", f"this console has no {verb.upper()}", _UNSUPPORTED_HINTS[verb])
+        raise ConsoleError("0A000", f"{verb.upper()} is not supported", _UNSUPPORTED_HINTS[verb])
     rest = match["rest"]
     if verb == "set" and (setting := _SETTING.match(rest)) is not None:
         value = setting["value"]
@@ -108,5 +106,5 @@ def _parse_command(statement: Statement) -> ConsoleCommand:
 
 
 def _build_syntax_error(text: str) -> ConsoleError:
-    hint = "This is the console of the proxy: it has no SQL. Connect to a database of the cluster for that."
+    hint = "The admin console does not accept SQL. Connect to another database to run queries."
     return ConsoleError("42601", f"invalid command '{text.strip()[:200]}', use SHOW HELP;", hint)

@@ -1,7 +1,6 @@
 """PAUSE, RESUME, RECONNECT, WAIT_CLOSE, KILL, DISABLE and ENABLE.
 
-What is paused is asked wherever the register is: a new epoch ends no pause, and RESUME lets nobody pass while no
-primary serves.
+A failover does not end a pause, and RESUME does not release statements while there is no primary.
 """
 
 from __future__ import annotations
@@ -17,13 +16,13 @@ from holdfast.proxy.admin.proxy_view import ProxyView
 from holdfast.proxy.admin.show_commands import CONSOLE_DATABASE
 from holdfast.proxy.pool.server_connection import ServerConnection
 
-_KILLED = m.fatal("57P01", "the connection was ended by KILL in the console", hint="Connect again.")
+_KILLED = m.fatal("57P01", "terminating connection due to KILL in the admin console", hint="Reconnect.")
 
 _ServerFilter = Callable[[ServerConnection], bool]
 
 
 class AdminCommands:
-    """Carries them out. A database without a name means all of them."""
+    """Executor of the control commands. A ``name`` of None means all databases; returned strings are client notices."""
 
     def __init__(self, proxy: ProxyView) -> None:
         self._proxy = proxy
@@ -32,10 +31,7 @@ class AdminCommands:
         self._polled = asyncio.Event()
 
     async def run(self) -> None:
-        """For ever: while something is paused or outdated, sessions give up servers as they end what they had begun.
-
-        Also those that were being opened when it was paused.
-        """
+        """Close paused or outdated connections as they become idle, including those still being opened."""
         while True:
             await self._work_pending.wait()
             if self._is_draining():
@@ -51,7 +47,7 @@ class AdminCommands:
         return is_paused or any(server.is_outdated for server in self._get_servers())
 
     def _get_servers(self) -> set[ServerConnection]:
-        """Also those that are on their way to a session."""
+        """Return all server connections, including those not yet attached to a session."""
         open_servers = {server for server in self._databases.connections if server.is_open}
         return open_servers.union(usage.server for usage in self._proxy.servers())
 
@@ -59,7 +55,7 @@ class AdminCommands:
         return server.is_outdated or self._databases.is_database_paused(server.database)
 
     def _drain_servers(self, matches: _ServerFilter) -> int:
-        """How many servers still work; the others are given up, but for those with what cannot be moved."""
+        """Close the matching idle connections that no session is pinned to, and return the number still busy."""
         proxy = self._proxy
         busy = 0
         for session in list(proxy.sessions.values()):
@@ -77,10 +73,8 @@ class AdminCommands:
         while not condition():
             await self._polled.wait()
 
-    # pauses
-
     async def pause(self, name: str | None) -> list[str]:
-        """Let nothing begin, and wait until nothing is under way; returns what the person should know."""
+        """Hold new transactions, and wait until the running ones have finished."""
         if name is None:
             if self._databases.is_paused:
                 raise ConsoleError("55000", "already suspended/paused")
@@ -93,17 +87,16 @@ class AdminCommands:
         self._proxy.notify_availability_changed()
         await self._wait_until(lambda: not (self._is_paused(name) and self._drain_servers(self._build_filter(name))))
         if not self._is_paused(name):
-            return [*notices, "somebody has ended the pause meanwhile"]
+            return [*notices, "another session ran RESUME before the pause completed"]
         pinned = sum(self._build_filter(name)(usage.server) for usage in self._proxy.servers())
         if pinned:
             notices.append(
-                f"{pinned} idle sessions keep their server connections, because they hold what cannot be moved (LISTEN, "
-                "temporary tables, …). SHOW SERVERS lists them, KILL ends them."
+                f"{pinned} idle sessions keep their server connections because of session state such as LISTEN or "
+                "temporary tables. Use SHOW SERVERS to list them or KILL to terminate them."
             )
         return notices
 
     def resume(self, name: str | None) -> None:
-        """End a pause: that of all databases, or that of one."""
         if name is None:
             if not self._databases.is_paused:
                 raise ConsoleError("55000", "pooler is not paused/suspended", self._format_paused_hint())
@@ -111,7 +104,11 @@ class AdminCommands:
         else:
             self._reject_admin_database(name, "resume")
             if not self._databases.get(name).is_paused:
-                hint = "All databases are paused: RESUME without a name." if self._databases.is_paused else None
+                hint = (
+                    "All databases are paused. Run RESUME without a database name."
+                    if self._databases.is_paused
+                    else None
+                )
                 raise ConsoleError("55000", f"database {name} is not paused", hint or self._format_paused_hint())
             self._databases.get(name).is_paused = False
         self._databases.notify_resumed()
@@ -122,27 +119,25 @@ class AdminCommands:
 
     def _format_paused_hint(self) -> str | None:
         names = ", ".join(database.name for database in self._databases if database.is_paused)
-        return f"Paused by name: {names}." if names else None
-
-    # connections
+        return f"Individually paused databases: {names}." if names else None
 
     def reconnect(self, name: str | None) -> None:
-        """Use no server connection any more that is there now, once its session has ended what it had begun."""
+        """Mark the current server connections to be closed as soon as they are idle."""
         for server in filter(self._build_filter(name), self._get_servers()):
             server.is_outdated = True
-            server.opened_s = -math.inf  # its pool closes it when it is given back
+            server.opened_s = -math.inf  # makes the pool close it on release
         self._drain_servers(lambda server: server.is_outdated)
         self._work_pending.set()
 
     async def wait_close(self, name: str | None) -> None:
-        """Until those are closed."""
+        """Wait until the connections marked by RECONNECT are closed."""
         matches = self._build_filter(name)
         await self._wait_until(
             lambda: not any(server.is_outdated and matches(server) for server in self._get_servers())
         )
 
     def kill(self, name: str) -> list[str]:
-        """End all sessions of a database at once, and let nobody in before RESUME."""
+        """Terminate all sessions of a database and pause it."""
         self._reject_admin_database(name, "kill")
         notices = self._warn_if_unknown(name)
         self._databases.get(name).is_paused = True
@@ -156,10 +151,8 @@ class AdminCommands:
         self._drain_servers(self._build_filter(name))
         return notices
 
-    # logins
-
     def disable(self, name: str, *, is_disabled: bool) -> list[str]:
-        """Let nobody new in, or let them in again."""
+        """Reject new logins to a database, or accept them again."""
         self._reject_admin_database(name, "disable" if is_disabled else "enable")
         notices = self._warn_if_unknown(name) if is_disabled else []
         self._databases.get(name).is_disabled = is_disabled
@@ -175,7 +168,7 @@ class AdminCommands:
             raise ConsoleError("55000", f"cannot {verb} admin db: {CONSOLE_DATABASE}")
 
     def _warn_if_unknown(self, name: str | None) -> list[str]:
-        """A proxy knows no list of databases: a name that was mistyped must be noticed all the same."""
+        """Return a notice for a possibly mistyped name. The proxy has no list of databases to check it against."""
         if name is None or any(database.name == name for database in self._databases):
             return []
-        return [f'nobody has used a database "{name}" here yet; upper and lower case differ']
+        return [f'no client has used database "{name}" through this proxy; names are case-sensitive']

@@ -1,4 +1,4 @@
-"""What the console sees of the proxy, and may do there."""
+"""The proxy state and operations available to the admin console."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 
 
 class ServerUsage(NamedTuple):
-    """A server connection, and the session that uses it, if one of the proxy's does."""
+    """A server connection and the client session attached to it, if any."""
 
     server: ServerConnection
     session: Relay | None
@@ -31,7 +31,7 @@ class ServerUsage(NamedTuple):
 
 
 class SocketInfo(NamedTuple):
-    """Both ends of a connection, and how it is encrypted (empty: it is not)."""
+    """The addresses of a connection, and its TLS version and cipher (empty without TLS)."""
 
     address: str | None = None
     port: int = 0
@@ -43,7 +43,7 @@ class SocketInfo(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class ProxyView:
-    """The proxy's parts, as they are at any moment."""
+    """Live references to the proxy's components."""
 
     settings: Callable[[], ProxySettings]
     users: UserRegistry
@@ -55,14 +55,17 @@ class ProxyView:
     clients: Collection[ProxyClient]
     sessions: Mapping[int, Relay]
     notify_availability_changed: Callable[[], None]
-    """What may be used has changed: everybody looks."""
+    """Callback that makes sessions and pools re-evaluate their server connections."""
     configure: Callable[[ProxySettings], list[str]]
-    """Take other settings; returns the names of those that a running proxy does not take. Raises ConfigurationError."""
+    """Callback that applies settings and returns the names of those that need a restart.
+
+    Raises `ConfigurationError`.
+    """
     read_settings: Callable[[], ProxySettings]
-    """Those of the configuration file, as it is now; raises ConfigurationError."""
+    """Callback that reads the configuration file. Raises `ConfigurationError`."""
 
     def servers(self) -> Iterator[ServerUsage]:
-        """All connections to servers that sessions use or may use."""
+        """Yield the attached, pooled, orphaned and standby connections."""
         for session in list(self.sessions.values()):
             if session.server is not None:
                 yield ServerUsage(session.server, session, False)
@@ -74,7 +77,7 @@ class ProxyView:
 
 
 def get_socket_info(transport: asyncio.Transport | None) -> SocketInfo:
-    """Both ends of a connection; nothing is known of one that is closed."""
+    """Return the connection's addresses, or default values if it is closed."""
     sock = transport.get_extra_info("socket") if transport is not None else None
     if transport is None or sock is None:
         return SocketInfo()
@@ -95,5 +98,4 @@ def _format_tls(tls: ssl.SSLObject | None) -> str:
 
 
 def get_unsent_bytes(transport: asyncio.Transport | None) -> int:
-    """What the other side has not taken yet."""
     return transport.get_write_buffer_size() if transport is not None else 0

@@ -1,4 +1,4 @@
-"""One connection to the console. Speaks both ways of asking: the simple Query, and Parse, Bind, Execute."""
+"""Admin console sessions, with support for the simple and the extended query protocol."""
 
 from __future__ import annotations
 
@@ -39,17 +39,16 @@ SERVER_PARAMETERS: Final = {
     "standard_conforming_strings": "on",
     "is_superuser": "on",
 }
-"""What a client is told at its login."""
+"""ParameterStatus values sent at login."""
 
 COMMAND_BYTES_MAX: Final = 64 * 1024
-"""No command is longer."""
 
 _TRANSACTIONS: Final = {"begin": m.IN_TRANSACTION, "commit": m.IDLE, "rollback": m.IDLE}
 _ADMIN_ONLY_TABLES: Final = frozenset(("fds",))
 
 
 class AdminConsole:
-    """What all sessions of the console share."""
+    """State shared by all console sessions."""
 
     def __init__(self, view: ProxyView) -> None:
         self.proxy = view
@@ -61,24 +60,23 @@ class AdminConsole:
     def open_session(
         self, client: ProxyClient, login: StartupMessage, process_id: int, secret: bytes
     ) -> ConsoleSession:
-        """A session for somebody who has proved who he is; raises Refused."""
+        """Open a session for an authenticated user. Raises `ConsoleError` if the user has no console access."""
         proxy = self.proxy.settings().proxy
         is_admin = login.user in proxy.admin_users
         if not is_admin and login.user not in proxy.stats_users:
-            hint = "Users of the console are named in proxy.admin_users and proxy.stats_users."
-            raise ConsoleError("28000", f'user "{login.user}" is not allowed in the console', hint)
+            hint = "Add the user to proxy.admin_users or proxy.stats_users."
+            raise ConsoleError("28000", f'user "{login.user}" is not allowed to use the admin console', hint)
         session = self._sessions[process_id] = ConsoleSession(client, login, self, secret, is_admin=is_admin)
         return session
 
     def cancel(self, process_id: int, secret: bytes) -> None:
-        """Somebody asks to cancel what the session with this key does."""
         session = self._sessions.get(process_id)
         if session is not None and hmac.compare_digest(session.secret, secret):
             session.cancel()
 
 
 class ConsoleSession:
-    """A session. Messages are answered one after the other, since a command may take its time."""
+    """One console session. A task processes its messages in order, because commands such as PAUSE can block."""
 
     waiting_since_s = None
 
@@ -99,10 +97,7 @@ class ConsoleSession:
         self._prepared: dict[bytes, bytes] = {}
         self._portals: dict[bytes, tuple[bytes, tuple[int, ...]]] = {}
 
-    # as any session of a client
-
     def on_client_data(self, data: bytes) -> None:
-        """Take bytes of the client."""
         try:
             buffer, frames = self._decoder.feed(data)
         except ProtocolViolationError as violation:
@@ -113,30 +108,25 @@ class ConsoleSession:
             self._message_task = asyncio.get_running_loop().create_task(self._process_messages())
 
     def on_client_lost(self) -> None:
-        """The client is gone. What it has ordered stays in force; nobody waits for its end any more."""
+        """Stop waiting for the current command. Its effect is not reverted."""
         if self._message_task is not None:
             self._message_task.cancel()
 
     def on_client_backpressure(self, is_backlogged: bool) -> None:
-        """The client reads slowly: it asks for more only when it has read."""
         self._client.pause_reading(is_backlogged)
 
     def terminate(self, report: m.ErrorReport | None) -> None:
-        """Close, after a last word."""
         self.on_client_lost()
         self._client.close(report)
 
     def cancel(self) -> None:
-        """End a command that waits. A PAUSE is taken back, as by PgBouncer."""
+        """Cancel a blocked command. As in PgBouncer, a cancelled PAUSE is reverted."""
         if self._command_task is not None:
             self._command_task.cancel()
 
     @property
     def _is_client_gone(self) -> bool:
-        """Whether nobody hears an answer any more."""
         return self._message_task is None or self._message_task.cancelling() > 0
-
-    # the protocol
 
     async def _process_messages(self) -> None:
         try:
@@ -145,7 +135,7 @@ class ConsoleSession:
         except ProtocolViolationError as violation:
             self._client.close(m.fatal("08P01", str(violation)))
         except BaseException:
-            self._client.abort()  # a client that is told nothing waits for ever
+            self._client.abort()  # otherwise the client would wait forever
             raise
         finally:
             self._message_task = None
@@ -164,7 +154,7 @@ class ConsoleSession:
         elif kind in _EXTENDED_HANDLERS:
             self._is_skipping = not await self._run_handler(lambda: _EXTENDED_HANDLERS[kind](self, body))
         else:
-            raise ProtocolViolationError(f"the console takes no messages of type {chr(kind)!r}")
+            raise ProtocolViolationError(f"the admin console does not support message type {chr(kind)!r}")
 
     async def _run_handler(self, handler: Callable[[], Awaitable[None]]) -> bool:
         try:
@@ -192,7 +182,7 @@ class ConsoleSession:
     async def _handle_bind(self, body: bytes) -> None:
         bind = m.read_bind(body)
         if bind.values:
-            raise ConsoleError("08P01", "commands of the console have no parameters")
+            raise ConsoleError("08P01", "admin console commands do not accept parameters")
         if bind.statement not in self._prepared:
             raise ConsoleError(
                 "26000", f'prepared statement "{bind.statement.decode(errors="replace")}" does not exist'
@@ -220,10 +210,8 @@ class ConsoleSession:
         (self._portals if body[:1] == b"P" else self._prepared).pop(body[1:].rstrip(b"\0"), None)
         self._client.write(m.message(m.CLOSE_COMPLETE))
 
-    # commands
-
     async def _run_command(self, command: ConsoleCommand, formats: tuple[int, ...]) -> bytes:
-        """Carry a command out; returns rows and CommandComplete. Raises Refused."""
+        """Run a command and return its rows and CommandComplete. Raises `ConsoleError`."""
         if command.verb == "show":
             return self._show(command.name or "", formats) + _build_command_complete("SHOW")
         if command.verb in _TRANSACTIONS:
@@ -232,9 +220,9 @@ class ConsoleSession:
         if command.verb == "set" and is_session_setting(command.name or ""):
             return _build_command_complete("SET")
         if not self._is_admin:
-            raise ConsoleError("42501", "admin access needed", "Name the user in proxy.admin_users.")
+            raise ConsoleError("42501", "admin access needed", "Add the user to proxy.admin_users.")
         if self._status != m.IDLE:
-            hint = "Connect in autocommit: the console cannot roll anything back."
+            hint = "Use autocommit mode; console commands cannot be rolled back."
             raise ConsoleError("25001", f"{command.verb.upper()} cannot run inside a transaction block", hint)
         log.info("console.command", user=self.login.user, command=command.tag, database=command.name)
         self._command_task = asyncio.get_running_loop().create_task(self._run_admin_command(command))
@@ -253,7 +241,7 @@ class ConsoleSession:
         if table not in TABLES:
             raise ConsoleError("42601", f"invalid command 'SHOW {table}', use SHOW HELP;")
         if table in _ADMIN_ONLY_TABLES and not self._is_admin:
-            raise ConsoleError("42501", "admin access needed", "Name the user in proxy.admin_users.")
+            raise ConsoleError("42501", "admin access needed", "Add the user to proxy.admin_users.")
         return data_rows(TABLES[table], self._console.show_commands.get_rows(table), formats)
 
     async def _run_admin_command(self, command: ConsoleCommand) -> bytes:
@@ -283,7 +271,7 @@ class ConsoleSession:
             return await self._console.commands.pause(name)
         except asyncio.CancelledError:
             if not self._is_client_gone:
-                with contextlib.suppress(ConsoleError):  # somebody else has resumed it
+                with contextlib.suppress(ConsoleError):  # another session has already resumed it
                     self._console.commands.resume(name)
             raise
 
@@ -292,7 +280,7 @@ class ConsoleSession:
             pending_restart = change(self._console.proxy)
         except ConfigurationError as error:
             raise ConsoleError("F0000", str(error), "Nothing was changed.") from error
-        return [f"not before the proxy is started again: {', '.join(pending_restart)}"] if pending_restart else []
+        return [f"these settings require a proxy restart: {', '.join(pending_restart)}"] if pending_restart else []
 
 
 _EXTENDED_HANDLERS: Final[dict[int, Callable[[ConsoleSession, bytes], Awaitable[None]]]] = {
@@ -313,7 +301,7 @@ def _build_command_complete(tag: str) -> bytes:
 
 
 def _parse_result_formats(bind: bytes) -> tuple[int, ...]:
-    """The formats that a Bind without parameters asks for."""
+    """Return the result format codes of a Bind message that has no parameters."""
     _, offset = m.read_strings(bind, 2)
     (format_count,) = struct.unpack_from("!H", bind, offset)
     offset += 2 + 2 * format_count + 2

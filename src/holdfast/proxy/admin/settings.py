@@ -1,4 +1,4 @@
-"""Other settings for a running proxy: SET and RELOAD."""
+"""Changes to the settings of a running proxy with SET and RELOAD."""
 
 from __future__ import annotations
 
@@ -14,25 +14,23 @@ from holdfast.proxy.admin.proxy_view import ProxyView
 from holdfast.proxy.pool.users import UserRegistry
 
 _RESTART_REQUIRED: Final = {"proxy": ("host", "write_port", "read_port", "api_port")}
-"""What is bound to sockets."""
 _RELOADABLE: Final = {"timeouts": ("hold_timeout_ms",)}
-"""Of sections in which hardly anything can change."""
+"""The only reloadable settings outside the ``proxy`` section."""
 
 _SESSION_SETTINGS: Final = re.compile(
     "application_name|bytea_output|client_(encoding|min_messages)|datestyle|extra_float_digits|intervalstyle|search_path"
     "|standard_conforming_strings|statement_timeout|timezone",
     re.IGNORECASE,
 )
-"""What drivers set in every session, of which nothing here depends."""
+"""Parameters that drivers set in every session. The console accepts and ignores them."""
 
 
 def is_session_setting(name: str) -> bool:
-    """Whether SET means the client's session, not the proxy."""
     return _SESSION_SETTINGS.fullmatch(name) is not None
 
 
 def merge_reloadable(current: ProxySettings, requested: ProxySettings) -> tuple[ProxySettings, list[str]]:
-    """What a running proxy can take of other settings, and the names of those that it cannot."""
+    """Return the settings with the reloadable changes applied, and the names of changes that need a restart."""
     pending_restart: list[str] = []
     sections = {}
     for section in ProxySettings.model_fields:
@@ -50,9 +48,9 @@ def merge_reloadable(current: ProxySettings, requested: ProxySettings) -> tuple[
 
 
 def reload(proxy: ProxyView) -> list[str]:
-    """Read the configuration and the users again; returns the settings that wait for a new start of the proxy.
+    """Reload the configuration and users files, and return the names of changed settings that need a restart.
 
-    Raises ConfigurationError, and changes nothing then.
+    Raises `ConfigurationError` without changing anything.
     """
     settings = proxy.read_settings()
     users = UserRegistry.load(settings.proxy.users_file)
@@ -62,13 +60,13 @@ def reload(proxy: ProxyView) -> list[str]:
 
 
 def apply_setting(settings: ProxySettings, name: str, text: str) -> ProxySettings:
-    """The settings with one of PgBouncer's changed; raises Refused."""
+    """Return the settings with one value, given by its PgBouncer name, changed. Raises `ConsoleError`."""
     mapping = SETTING_MAPPINGS.get(name)
     if mapping is None:
         changeable = ", ".join(sorted(key for key, candidate in SETTING_MAPPINGS.items() if candidate.is_changeable))
-        raise ConsoleError("42704", "SET failed", f"There is no {name} here. What can be set: {changeable}.")
+        raise ConsoleError("42704", "SET failed", f"Unknown setting {name}. Changeable settings: {changeable}.")
     if not mapping.is_changeable:
-        hint = f"Change {mapping.section}.{mapping.name} in the configuration file, and start the proxy again."
+        hint = f"Change {mapping.section}.{mapping.name} in the configuration file and restart the proxy."
         raise ConsoleError("55P02", "SET failed", hint)
     section = getattr(settings, mapping.section)
     try:

@@ -1,4 +1,4 @@
-"""What SHOW answers: one function for each table, whose rows have the columns of `tables`."""
+"""The rows of the SHOW commands. Their columns are defined in `tables`."""
 
 from __future__ import annotations
 
@@ -19,12 +19,12 @@ from holdfast.proxy.admin.tables import ConsoleRow
 from holdfast.proxy.session.session import Relay
 
 CONSOLE_DATABASE: Final = "pgbouncer"
-"""The virtual database, and the user that PgBouncer shows for its pool."""
+"""Name of the virtual database, and of the user shown for its pool."""
 PGBOUNCER_VERSION: Final = "1.18.0"
-"""The version of PgBouncer whose tables these are."""
+"""The PgBouncer version whose output is reproduced."""
 
 _ZERO_SETTINGS: Final = ("max_db_connections", "max_user_connections", "min_pool_size", "reserve_pool_size")
-"""Settings of PgBouncer that are 0 here, which means the same there."""
+"""PgBouncer settings without an equivalent, shown as 0 (disabled)."""
 
 
 @dataclass(slots=True)
@@ -37,37 +37,28 @@ class _PoolRow:
 
 
 class ShowCommands:
-    """Answers from the proxy as it is at the moment."""
-
     def __init__(self, view: ProxyView, averages: StatsAverager) -> None:
         self._proxy = view
         self._averages = averages
 
     def get_rows(self, table: str) -> list[ConsoleRow]:
-        """Those of one of `tables.TABLES`."""
         return list(_SHOW_HANDLERS[table](self))
 
     def show_version(self) -> Iterator[ConsoleRow]:
-        """The first number is the one that monitoring tools look for."""
+        """Yield PgBouncer's version first, because monitoring tools parse it."""
         yield (f"PgBouncer {PGBOUNCER_VERSION} (console of Holdfast {__version__})",)
 
-    # sessions and servers
-
     def show_clients(self) -> Iterator[ConsoleRow]:
-        """Sessions, and those of the console."""
         return (row[:-1] for row in self._build_client_rows("{}"))
 
     def show_servers(self) -> Iterator[ConsoleRow]:
-        """Connections to servers."""
         return (row[:-1] for row in self._build_server_rows("{}"))
 
     def show_sockets(self) -> Iterator[ConsoleRow]:
-        """Both, with what was not sent or not taken yet."""
         for *row, unsent in [*self._build_client_rows("cl_{}"), *self._build_server_rows("sv_{}")]:
             yield (*row, 0, 0, 0, 0, unsent, 0, unsent)
 
     def show_active_sockets(self) -> Iterator[ConsoleRow]:
-        """Those of them that are not idle."""
         return (row for row in self.show_sockets() if row[3] != "sv_idle")
 
     def _build_client_rows(self, state: str) -> Iterator[tuple[object, ...]]:
@@ -104,7 +95,6 @@ class ShowCommands:
             )  # fmt: skip
 
     def show_pools(self) -> Iterator[ConsoleRow]:
-        """By database and user."""
         now_s, pools = time.monotonic(), dict[tuple[str, str], _PoolRow]()
         for session in self._proxy.sessions.values():
             pool = pools.setdefault((session.login.database, session.login.user), _PoolRow())
@@ -130,7 +120,7 @@ class ShowCommands:
         yield (CONSOLE_DATABASE, CONSOLE_DATABASE, max(consoles, 0), *[0] * 12, "statement")
 
     def _count_connecting(self, database: str, user: str) -> int:
-        """Places in pools for which a connection is being made."""
+        """Return the number of pooled connections that are being opened."""
         if self._proxy.databases.is_database_paused(database):
             return 0
         pools = [
@@ -143,7 +133,7 @@ class ShowCommands:
         return max(0, sum(pool.open_count - len(pool.idle) for pool in pools) - used)
 
     def show_fds(self) -> Iterator[ConsoleRow]:
-        """Open connections. Nobody is to take them over: secrets are not shown."""
+        """Yield the open sockets. Secrets are omitted, because PgBouncer's takeover protocol is not supported."""
         for sock in [sock for listener in self._proxy.listeners for sock in listener.sockets]:
             yield (sock.fileno(), "pooler", None, None, *sock.getsockname()[:2], 0, 0, *[None] * 7)
         for session in list(self._proxy.sessions.values()):
@@ -157,10 +147,8 @@ class ShowCommands:
             parameters = server.parameters
             yield _build_fd_row("server", server.user, server.database, server.transport, link, parameters)
 
-    # what there is
-
     def show_databases(self) -> Iterator[ConsoleRow]:
-        """Those that somebody has used, or said something of; any other can be used as well."""
+        """Yield the databases that have been used, paused or disabled. Clients may also connect to others."""
         view, settings = self._proxy, self._proxy.settings().proxy
         connections = Counter(usage.server.database for usage in view.servers())
         primary = view.routing.get_primary()
@@ -172,29 +160,15 @@ class ShowCommands:
                 database.name, host, port, database.name, None, settings.default_pool_size, 0, 0, pool_mode, 0,
                 connections[database.name], int(is_paused), int(database.is_disabled),
             )  # fmt: skip
-        yield (
-            CONSOLE_DATABASE,
-            None,
-            settings.write_port,
-            CONSOLE_DATABASE,
-            CONSOLE_DATABASE,
-            2,
-            0,
-            0,
-            "statement",
-            0,
-            0,
-            0,
-            0,
-        )
+        name = CONSOLE_DATABASE
+        yield (name, None, settings.write_port, name, name, 2, 0, 0, "statement", 0, 0, 0, 0)
 
     def show_users(self) -> Iterator[ConsoleRow]:
-        """Those who may log in."""
         pool_mode_overrides = self._proxy.settings().proxy.pool_mode_overrides
         return ((name, pool_mode_overrides.get(name)) for name in sorted(self._proxy.users))
 
     def show_config(self) -> Iterator[ConsoleRow]:
-        """PgBouncer's settings that have a counterpart; all settings are those of docs/settings.md."""
+        """Yield the settings that have a PgBouncer equivalent, under PgBouncer's names."""
         settings = self._proxy.settings()
         rows: dict[str, ConsoleRow] = {name: (name, "0", "0", "no") for name in _ZERO_SETTINGS}
         for name, mapping in SETTING_MAPPINGS.items():
@@ -203,7 +177,6 @@ class ShowCommands:
         return (rows[name] for name in sorted(rows))
 
     def show_lists(self) -> Iterator[ConsoleRow]:
-        """How many there are of each. Nothing is kept for reuse: nothing is free but connections to servers."""
         view = self._proxy
         logged_in = sum(client.session is not None for client in view.clients)
         servers = Counter(usage.is_idle for usage in view.servers())
@@ -221,35 +194,29 @@ class ShowCommands:
         yield from ((name, 0) for name in ("dns_names", "dns_zones", "dns_queries", "dns_pending"))
 
     def show_mem(self) -> Iterator[ConsoleRow]:
-        """There are no caches of a fixed size here: the memory of the process, in pages, is what can be told."""
+        """Yield the resident memory of the process, since there are no fixed-size caches to report."""
         size = resource.getpagesize()
         pages = int(Path("/proc/self/statm").read_text().split()[1])
         yield ("resident_pages", size, pages, 0, pages * size)
 
     def show_empty(self) -> Iterator[ConsoleRow]:
-        """No names are looked up here that could be kept: nodes tell their addresses."""
+        """Yield no rows, since the proxy has no DNS cache."""
         return iter(())
-
-    # statistics
 
     def _iter_stats(self) -> Iterator[tuple[str, StatsCounters, StatsCounters]]:
         for database in self._proxy.databases:
             yield database.name, StatsCounters.from_stats(database.stats), self._averages.get(database.name)
 
     def show_stats(self) -> Iterator[ConsoleRow]:
-        """Since the start, and averages of the last minute."""
         return ((name, *totals, *averages) for name, totals, averages in self._iter_stats())
 
     def show_stats_totals(self) -> Iterator[ConsoleRow]:
-        """Since the start."""
         return ((name, *totals) for name, totals, _ in self._iter_stats())
 
     def show_stats_averages(self) -> Iterator[ConsoleRow]:
-        """Of the last minute."""
         return ((name, *averages) for name, _, averages in self._iter_stats())
 
     def show_totals(self) -> Iterator[ConsoleRow]:
-        """Of all databases."""
         totals = sum_counters(counters for _, counters, _ in self._iter_stats())
         names = "xact_count", "query_count", "client_bytes", "server_bytes", "xact_time", "query_time", "wait_time"
         yield from zip([f"total_{name}" for name in names], totals, strict=True)
@@ -290,20 +257,8 @@ def _build_fd_row(
     values = [
         parameters.get(name) for name in ("client_encoding", "standard_conforming_strings", "DateStyle", "TimeZone")
     ]
-    return (
-        socket_info.descriptor,
-        task,
-        user,
-        database,
-        socket_info.address,
-        socket_info.port,
-        0,
-        link,
-        *values,
-        None,
-        None,
-        None,
-    )
+    address = socket_info.address, socket_info.port
+    return (socket_info.descriptor, task, user, database, *address, 0, link, *values, None, None, None)
 
 
 def _format_time(at_s: float) -> str:

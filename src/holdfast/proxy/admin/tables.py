@@ -1,4 +1,4 @@
-"""The columns of every SHOW, as PgBouncer 1.18 has them in names, order and types; and rows on the wire."""
+"""Column names, order and types of the SHOW commands in PgBouncer 1.18, and the encoding of their rows."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from holdfast.pgwire import messages as m
 ConsoleRow = Sequence[object]
 
 _TYPES: Final = {"": (25, -1), "i": (23, 4), "l": (20, 8), "n": (1700, -1), "b": (17, -1)}
-"""Object id and size (PostgreSQL's pg_type) of text, int4, int8, numeric and bytea."""
+"""Type OID and length (``pg_type``) of text, int4, int8, numeric and bytea."""
 
 _SOCKET = (
     "type user database state addr port:i local_addr local_port:i connect_time request_time wait:i wait_us:i "
@@ -49,8 +49,6 @@ _COLUMNS: Final = {
 
 
 class ConsoleColumn(NamedTuple):
-    """One column, as a RowDescription tells it."""
-
     name: str
     type_id: int
     size: int
@@ -62,13 +60,13 @@ TABLES: Final = {
     )
     for table, specs in _COLUMNS.items()
 }
-"""By the word after SHOW."""
+"""Columns by SHOW keyword."""
 
 _NUMERIC_BASE: Final = 10_000
 
 
 def row_description(columns: Sequence[ConsoleColumn], formats: Sequence[int] = ()) -> bytes:
-    """RowDescription; ``formats`` as a Bind asked for them."""
+    """Encode a RowDescription message. ``formats`` are the result format codes from Bind."""
     parts = [struct.pack("!H", len(columns))]
     for index, column in enumerate(columns):
         tail = struct.pack("!IHIhih", 0, 0, column.type_id, column.size, -1, _get_format(formats, index))
@@ -77,12 +75,11 @@ def row_description(columns: Sequence[ConsoleColumn], formats: Sequence[int] = (
 
 
 def data_rows(columns: Sequence[ConsoleColumn], rows: Iterable[ConsoleRow], formats: Sequence[int] = ()) -> bytes:
-    """DataRows."""
     return b"".join(_data_row(columns, row, formats) for row in rows)
 
 
 def _get_format(formats: Sequence[int], index: int) -> int:
-    """Of one column: none named is text, one is for all (PostgreSQL manual, "Bind")."""
+    """Return a column's format code. No codes means text, and one code applies to all (PostgreSQL manual, "Bind")."""
     return 0 if not formats else formats[0] if len(formats) == 1 else formats[index]
 
 
@@ -104,7 +101,7 @@ def _encode_binary(column: ConsoleColumn, value: object) -> bytes:
 
 
 def _encode_numeric(value: int) -> bytes:
-    """A whole number that is not negative, as numeric_send writes it: groups of four digits, the highest first."""
+    """Encode a non-negative integer as ``numeric_send`` does: base-10000 digits, most significant first."""
     digits: list[int] = []
     while value:
         value, digit = divmod(value, _NUMERIC_BASE)

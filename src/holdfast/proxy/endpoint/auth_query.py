@@ -1,8 +1,8 @@
-"""Users whom the users file does not name: the servers are asked for their secrets, at every login.
+"""Lookup of credentials with ``proxy.auth_query``, for users that are not in the users file.
 
-At every one, because SCRAM cannot be begun again: who was shown the salt of a former password has failed, however right
-his new one is. All who have come when a question is sent share it. An answer of before counts only while no server
-answers: so a failover does not keep those from logging in who did so lately.
+The query runs at every login, because a SCRAM exchange that began with an outdated salt cannot be restarted. Logins
+that are waiting when the query is sent share its result. Cached credentials are used only if the query cannot run, so
+that recent users can log in during a failover.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ log = structlog.get_logger(__name__)
 Rows = list[list[bytes | None]]
 
 MAX_ATTEMPTS: Final = 3
-"""A question whose server was lost is asked again, but not for ever: it may be what the server died of."""
+"""Attempts per query if the server is lost. The limit exists because the query itself may crash the server."""
 _APPLICATION_NAME: Final = "holdfast logins"
 
 
@@ -57,7 +57,7 @@ class ConnectionProvider(Protocol):
 
 
 class _AuthRequester:
-    """Who needs a server for a question (`holds.Wanted`)."""
+    """The `ServerRequester` of an authentication query."""
 
     server: ServerConnection | None = None
     traffic_class: str = DEFAULT_CLASS
@@ -70,22 +70,19 @@ class _AuthRequester:
         if proxy.auth_query != type(proxy).model_fields["auth_query"].default:
             # The operator's query may use both. The database's owner must not be able to choose the path.
             self.server_parameters |= {"search_path": "pg_catalog,public,pg_temp", "row_security": "on"}
-        # No session's key has a name in it: so none can have left anything on these connections.
+        # Pool keys of client sessions never include application_name, so no client shares these connections.
         self.pool: Pool = endpoint.pools.get(PoolKey(user, database, frozenset(name_parameter.items())))
 
     def get_replay_steps(self, server: ServerConnection) -> list[ReplayStep]:
-        """A connection is used as it is."""
         return []
 
-    def mark_stale(self, names: set[bytes]) -> None:
-        """There are none."""
+    def mark_stale(self, names: set[bytes]) -> None: ...
 
-    def on_hold_started(self) -> None:
-        """A question has no place to give back."""
+    def on_hold_started(self) -> None: ...
 
 
 class _PendingAuthQuery:
-    """Who a user is, for all who want to log in as him."""
+    """A query shared by the concurrent logins of one user."""
 
     task: asyncio.Task[None]
     waiter_count = 0
@@ -93,12 +90,12 @@ class _PendingAuthQuery:
 
 
 class AuthQueryRunner:
-    """Asks the servers of one port."""
+    """Runner of the authentication queries of one endpoint."""
 
     def __init__(self, endpoint: ConnectionProvider) -> None:
         self._endpoint = endpoint
         self._unsent: dict[str, _PendingAuthQuery] = {}
-        self._requester: _AuthRequester | None = None  # keeps the pool
+        self._requester: _AuthRequester | None = None  # keeps the weakly referenced pool alive
         self._last_error = ""
         self._log_limit = LogRateLimiter()
         # Separate queues, so that users seen before do not wait behind a flood of invented names.
@@ -106,11 +103,10 @@ class AuthQueryRunner:
 
     @property
     def is_enabled(self) -> bool:
-        """Whether anybody may log in whom the file does not name."""
         return self._endpoint.settings.proxy.auth_user is not None
 
     async def refresh_user(self, name: str, login_throttle: LoginThrottle) -> None:
-        """Bring up to date what `Users` knows of somebody who logs in; raises HoldEnded or ServerRefused."""
+        """Update a user's credentials in the `UserRegistry`. Raises `HoldFailedError` or `ServerRefusedError`."""
         users, proxy = self._endpoint.users, self._endpoint.settings.proxy
         if proxy.auth_user is None:
             users.clear_cache()
@@ -121,16 +117,16 @@ class AuthQueryRunner:
         query = self._unsent.get(name)
         if query is None:
             query = self._unsent[name] = _PendingAuthQuery()
-            query.task = asyncio.create_task(self._run_query(name, query, login_throttle), name="lookup")
+            query.task = asyncio.create_task(self._run_query(name, query, login_throttle), name="auth-query")
         query.waiter_count += 1
         try:
             await asyncio.shield(query.task)
         finally:
             query.waiter_count -= 1
-            if not query.waiter_count:  # who waits last takes it with him
+            if not query.waiter_count:
                 self._mark_sent(name, query)
                 self._abandon(query)
-        await login_throttle.wait()  # many may have had the same answer
+        await login_throttle.wait()  # one result may wake many logins
 
     def _abandon(self, query: _PendingAuthQuery) -> None:
         """End a query that has no clients left. A running one may finish, or each disconnect would cost a backend."""
@@ -148,16 +144,15 @@ class AuthQueryRunner:
         task.add_done_callback(finish)
 
     def _is_cached(self, name: str) -> bool:
-        """Whether an answer of before would do."""
         return self._endpoint.users.get_cache_age_s(name) <= self._endpoint.settings.proxy.auth_cache_ttl_s
 
     def _mark_sent(self, name: str, query: _PendingAuthQuery) -> None:
-        """From now on others need another question."""
+        """Stop sharing the query with later logins."""
         if self._unsent.get(name) is query:
             del self._unsent[name]
 
     async def _run_query(self, name: str, query: _PendingAuthQuery, login_throttle: LoginThrottle) -> None:
-        await login_throttle.wait()  # of all who have come at once: they share the question
+        await login_throttle.wait()  # lets simultaneous logins join this query
         is_cached, timeouts = self._is_cached(name), self._endpoint.settings.timeouts
         try:
             async with asyncio.timeout(
@@ -186,7 +181,7 @@ class AuthQueryRunner:
             )
 
     async def _fetch_rows(self, name: str, query: _PendingAuthQuery) -> Rows:
-        """What the query returns; raises HoldEnded, ServerRefused, or ServerUnavailable if it fails there."""
+        """Run the query. Raises `HoldFailedError`, `ServerRefusedError`, or `ServerUnavailableError` if it fails."""
         endpoint, attempts = self._endpoint, 0
         while True:
             self._requester = requester = _AuthRequester(endpoint)
@@ -212,16 +207,15 @@ class AuthQueryRunner:
                 return rows
 
     def _warn(self, reason: str) -> None:
-        """Once, not for each client."""
         if reason != self._last_error:
-            fix = "proxy.auth_query has to run as proxy.auth_user in proxy.auth_dbname, and to return name and secret"
+            fix = "check that proxy.auth_user can run proxy.auth_query in proxy.auth_dbname to get a name and a secret"
             self._log_limit.write(log.warning, "auth_query.failed", port=self._endpoint.kind, reason=reason, fix=fix)
         self._last_error = reason
 
 
 @contextmanager
 def _abort_on_reroute(endpoint: ConnectionProvider, server: ServerConnection) -> Iterator[None]:
-    """Give a server up once the register says so: one that stands still may never answer."""
+    """Abort the connection if the cluster state invalidates it, because a hung server may never respond."""
     timer: asyncio.TimerHandle | None = None
 
     def schedule_check() -> None:
@@ -244,12 +238,12 @@ def _abort_on_reroute(endpoint: ConnectionProvider, server: ServerConnection) ->
 
 
 def _parse_auth_rows(rows: Rows) -> tuple[str | None, float]:
-    """A user's secret, and until when it is valid, in seconds since 1970; raises ValueError."""
+    """Return the user's secret and its expiry as a Unix time. Raises `ValueError`."""
     if not rows:
         return None, math.inf
     if len(rows) > 1:
-        raise ValueError(f"it returns {len(rows)} rows for one user")
+        raise ValueError(f"authentication query returned {len(rows)} rows for one user")
     if len(rows[0]) not in (2, 3):
-        raise ValueError(f"it returns {len(rows[0])} columns, not name, secret and perhaps until when that is valid")
+        raise ValueError(f"authentication query returned {len(rows[0])} columns; expected name, secret [, valid_until]")
     _, secret, valid_until = (*rows[0], None)[:3]
     return secret.decode() if secret is not None else None, math.inf if valid_until is None else float(valid_until)

@@ -1,7 +1,7 @@
-"""The guard of commits, as one port has it: makes tokens, and finds out what became of one whose answer was lost.
+"""Commit tracking: creation of commit tokens, and resolution of commits whose response was lost.
 
-The agent of the primary is asked: it alone reads the log, and answers only while its server leads, with what the
-quorum has confirmed. Nobody is asked as long as no primary serves.
+Outcomes come from the primary's agent, which reads the WAL and reports only what the quorum has confirmed. Lookups wait
+while there is no primary.
 """
 
 from __future__ import annotations
@@ -34,20 +34,19 @@ from holdfast.proxy.routing.router import Routing, ServerTarget
 log = structlog.get_logger(__name__)
 
 _TRACKED_EPOCHS_MAX: Final = 16
-"""Primaries whose position in the log is remembered; those of old epochs are needed no more."""
+"""Number of recent epochs whose latest token LSN is kept."""
 
 _PendingLookups = dict[str, tuple[TokenQuery, asyncio.Future[TransactionOutcome]]]
 
 
 class CommitTracker(OptionalFeature):
-    """Off until the policy says so."""
+    """Commit tokens and pending outcome lookups of one endpoint. The policy enables the feature."""
 
     def __init__(self, routing: Routing) -> None:
         super().__init__()
         self.routing = routing
         self.commits = 0
-        """Transactions whose server said that their token is in the log; one that was lost before that is only
-        found."""
+        """Number of tokens that a server reported as written to the WAL."""
         self.resolved_committed = 0
         self.resolved_aborted = 0
         self._token_prefix = secrets.token_hex(8)
@@ -58,13 +57,12 @@ class CommitTracker(OptionalFeature):
         self._http_session: aiohttp.ClientSession | None = None
 
     def create_token(self, server: ServerConnection) -> CommitToken:
-        """One that nobody has had."""
         epoch = server.target.epoch
         after_lsn = max(self._lsn_by_epoch.get(epoch, Lsn(0)), server.checked_lsn)
         return CommitToken(f"{self._token_prefix}-{next(self._token_counter)}", epoch, after_lsn, server.process_id)
 
     def record_token_lsn(self, epoch: int, lsn: Lsn) -> None:
-        """A transaction has its token in the log, up to this position; what is sent from now on comes after it."""
+        """Record the LSN of a written token, which is a lower bound for later tokens of the epoch."""
         self.commits += 1
         if lsn > self._lsn_by_epoch.get(epoch, Lsn(0)):
             self._lsn_by_epoch[epoch] = lsn
@@ -72,7 +70,7 @@ class CommitTracker(OptionalFeature):
                 del self._lsn_by_epoch[min(self._lsn_by_epoch)]
 
     async def resolve_outcome(self, token: CommitToken, timeout_ms: int) -> TransactionOutcome:
-        """COMMITTED or ABORTED; UNKNOWN if the log does not tell any more, or nobody told in time."""
+        """Return COMMITTED or ABORTED, or UNKNOWN if the WAL is no longer available or the timeout expires."""
         future: asyncio.Future[TransactionOutcome] = asyncio.get_running_loop().create_future()
         self._pending_lookups[token.text] = TokenQuery(token.text, token.epoch, token.after_lsn, token.pid), future
         if self._lookup_task is None or self._lookup_task.done():
@@ -89,7 +87,6 @@ class CommitTracker(OptionalFeature):
         return outcome
 
     async def close(self) -> None:
-        """Ask nobody any more."""
         if self._lookup_task is not None:
             self._lookup_task.cancel()
             await asyncio.gather(self._lookup_task, return_exceptions=True)
@@ -98,7 +95,6 @@ class CommitTracker(OptionalFeature):
             self._http_session = None
 
     def status(self) -> dict[str, object]:
-        """For ``/status``."""
         return {
             "enabled": self.is_enabled,
             "commits": self.commits,
@@ -108,7 +104,7 @@ class CommitTracker(OptionalFeature):
         }
 
     async def _run_lookups(self) -> None:
-        """All questions at once, again and again until none is left."""
+        """Send the pending lookups in batches, with backoff, until all are resolved."""
         timeouts = ProxyTimeouts()
         delay_ms = timeouts.min_reconnect_delay_ms
         while self._pending_lookups:
@@ -129,7 +125,7 @@ class CommitTracker(OptionalFeature):
             delay_ms = min(2 * delay_ms, timeouts.max_reconnect_delay_ms)
 
     async def _query_while_primary(self, target: ServerTarget) -> tuple[TokenResult, ...]:
-        """Ask an agent, and give up when the register does not name it any more."""
+        """Query the agent of ``target``. Return no results if it ceases to be the primary first."""
         request_task = asyncio.create_task(self._post(target))
         try:
             while not request_task.done() and self.routing.get_primary() == target:
@@ -143,25 +139,23 @@ class CommitTracker(OptionalFeature):
             request_task.cancel()
 
     async def _post(self, target: ServerTarget) -> tuple[TokenResult, ...]:
-        questions = tuple(
-            question for question, _ in itertools.islice(self._pending_lookups.values(), MAX_TOKEN_QUERIES)
-        )
+        queries = tuple(query for query, _ in itertools.islice(self._pending_lookups.values(), MAX_TOKEN_QUERIES))
         if self._http_session is None:
             timeout = aiohttp.ClientTimeout(total=ProxyTimeouts().outcome_request_timeout_ms / 1000)
             self._http_session = aiohttp.ClientSession(timeout=timeout)
         url, headers = f"{target.api_url}/outcomes", self.routing.agent_token.headers
         try:
-            async with self._http_session.post(url, data=serialize_token_queries(questions), headers=headers) as answer:
+            async with self._http_session.post(url, data=serialize_token_queries(queries), headers=headers) as answer:
                 raw = await answer.read()
             self.routing.agent_token.record_response(answer.status)
             if answer.status == 401:  # retrying cannot help, so the clients are not kept waiting
                 reason = "the agent rejected the proxy's token"
                 return tuple(
-                    TokenResult(asked.token, TransactionOutcome.UNKNOWN, "unauthorized", reason) for asked in questions
+                    TokenResult(asked.token, TransactionOutcome.UNKNOWN, "unauthorized", reason) for asked in queries
                 )
             if answer.status == 200:
                 return parse_token_results(raw)
-            log.debug("outcome.lookup_failed", node=target.node, status=answer.status, said=raw[:200])
+            log.debug("outcome.lookup_failed", node=target.node, status=answer.status, body=raw[:200])
         except (aiohttp.ClientError, TimeoutError, OSError, StoredStateError) as error:
             log.debug("outcome.lookup_failed", node=target.node, reason=str(error))
         return ()

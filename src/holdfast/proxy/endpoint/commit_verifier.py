@@ -38,9 +38,9 @@ class CommitRequirement(Enum):
     REPLICATED = auto()
     """The quorum has flushed all WAL that the primary had flushed when the response arrived."""
     NOT_INTERRUPTED = auto()
-    """That, or the server log shows that the backend's wait was not interrupted."""
+    """As REPLICATED, or the server log shows that the backend's wait was not interrupted."""
     BEST_EFFORT = auto()
-    """None: the response is rejected only if the agent reports an interruption."""
+    """No evidence: the response is rejected only if the agent reports an interruption."""
 
 
 @dataclass(slots=True, eq=False)
@@ -87,7 +87,7 @@ class CommitVerifier:
     ) -> CommitRequirement | None:
         """Return the requirement for a response that arrives now, or None if it needs no verification.
 
-        ``flags`` are the session's (`wire.commit_settings`), ``sent_s`` is the monotonic time of the request, and
+        ``flags`` are the session's (`sql.commit_settings`), ``sent_s`` is the monotonic time of the request, and
         ``is_read`` tells whether its text only reads; a view may still hide a write.
         """
         flags |= server.commit_flags

@@ -17,14 +17,12 @@ class DurabilityOptOuts:
         self._seen: dict[tuple[str, str], tuple[int, float]] = {}
 
     def add(self, login: StartupMessage, epoch: int) -> None:
-        """Register a session that has opted out."""
         key = login.user, login.database
         if key not in self._seen or self._seen[key][0] != epoch:
             self._record(_describe(*key))
         self._seen[key] = epoch, time.monotonic()
 
     def list_recent(self) -> list[str]:
-        """Return descriptions for ``/status``."""
         since_s = time.monotonic() - ProxyTimeouts().opt_out_retention_ms / 1000
         return [_describe(*key) for key, (_, seen_s) in self._seen.items() if seen_s >= since_s]
 

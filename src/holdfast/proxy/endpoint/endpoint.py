@@ -1,4 +1,4 @@
-"""One port's way to a server: choosing, holding, pacing."""
+"""Server selection and connection setup for one port. Statements are held while no server is available."""
 
 from __future__ import annotations
 
@@ -64,19 +64,20 @@ from holdfast.proxy.throttle.quarantine import Quarantine
 log = structlog.get_logger(__name__)
 
 _INVALID_AUTHORIZATION = "28"
-"""The class of SQLSTATEs (PostgreSQL manual, appendix A)."""
+"""SQLSTATE class (PostgreSQL manual, appendix A)."""
 
 
 class EndpointKind(StrEnum):
-    """What a port is for."""
-
     WRITE = "write"
     READ = "read"
 
 
 @dataclass(slots=True)
 class Endpoint:
-    """One port. Waiting sessions go on in the order in which they came, at most `CONCURRENT_CONNECTS_MAX` at the same time."""
+    """State of one listening port.
+
+    Waiting sessions connect in order of arrival, `CONCURRENT_CONNECTS_MAX` at a time.
+    """
 
     kind: EndpointKind
     reactor: Reactor
@@ -84,12 +85,11 @@ class Endpoint:
     users: UserRegistry
     settings: ProxySettings
     report_outcome: Callable[[ServerTarget, ProxyContactResult], None] = lambda target, outcome: None
-    """Told what was met at a server."""
+    """Callback that receives the result of each connection attempt."""
     lease_deadline: LeaseDeadline = field(default_factory=LeaseDeadline)
-    """Until when the primary that the routing names is surely the only one."""
+    """Time until which no newer primary can be serving."""
     admission: Admission = field(default_factory=Admission)
     breakers: CircuitBreakers = field(default_factory=CircuitBreakers)
-    """Of all servers, for all ports."""
     quarantine: Quarantine = field(default_factory=Quarantine)
     standbys: InitVar[ReadReplicaSet | None] = None
     databases: DatabaseRegistry = field(default_factory=DatabaseRegistry)
@@ -112,14 +112,14 @@ class Endpoint:
     _last_connect_error: str = ""
     _login_errors: dict[tuple[str, str], str] = field(default_factory=dict)
     _last_login_parameters: dict[str, str] | None = None
-    """What was last logged in with."""
+    """Startup parameters of the most recent login, reused for standby probes."""
 
     def __post_init__(self, standbys: ReadReplicaSet | None) -> None:
         self.replicas = standbys or ReadReplicaSet(self.reactor, self.routing, self.users)
         self.commit_tracker = CommitTracker(self.routing)
         self.commit_verifier = CommitVerifier(self.routing)
         self.orphans = OrphanedStatements(self.admission, self.record_lost_statement)
-        # Who reads at the read-only port has agreed to what may be no longer true.
+        # Clients of the read-only port accept stale data, so the read lease does not apply to it.
         self.route_cache = RouteCache(
             self.routing, self.lease_deadline if self.kind is EndpointKind.WRITE else LeaseDeadline()
         )
@@ -130,61 +130,56 @@ class Endpoint:
         self.admission.is_server_unavailable = lambda: self.held_count > 0 or not self.has_target()
 
     def configure(self, settings: ProxySettings) -> None:
-        """Other settings are in force."""
         self.settings = settings
         self.pools.set_limits(PoolLimits.from_settings(settings))
 
     def create_pool_handle(self, login: StartupMessage, traffic_class: str) -> PoolHandle | None:
-        """A session's part in a pool; None: it has servers of its own."""
+        """Return a pool handle for a session, or None if the session does not use transaction pooling."""
         if self.settings.proxy.get_pool_mode(login.user, login.database) != "transaction":
             return None
         key = make_pool_key(login.user, login.database, login.parameters.items())
         return PoolHandle(self.pools.get(key, traffic_class), login.parameters.get("application_name", ""))
 
-    # rules
-
     def get_drop_reason(self, server: ServerConnection) -> str | None:
-        """Why a server connection must be closed now, by the register's last word."""
+        """Return the reason why the cluster state or the policy requires closing the connection, or None."""
         target = server.target
         if target.is_primary and self.routing.epoch > target.epoch:
-            return f"epoch {self.routing.epoch} has begun"
+            return f"epoch {self.routing.epoch} has started"
         if not target.is_primary and self.routing.is_primary_or_candidate(target.node):
-            return f"{target.node} becomes the primary"
+            return f"{target.node} is being promoted"
         if not target.is_primary and not self.routing.policy.is_readable(target.node):
-            return f"nobody may read from {target.node} any more"
+            return f"the policy excludes {target.node} from reads"
         return None
 
     def must_hold(self, server: ServerConnection) -> bool:
-        """Whether new statements must wait although the server is there."""
+        """Return whether new statements must wait because of a switchover, an expired read lease or PAUSE."""
         is_switchover = (
             self.kind is EndpointKind.WRITE and self.routing.is_switchover_pending() and server.target.is_primary
         )
         return is_switchover or self.must_withhold(server) or self.databases.is_database_paused(server.database)
 
     def must_withhold(self, server: ServerConnection) -> bool:
-        """Whether what the server says may be no longer true. Who reads at the read-only port has agreed to that."""
+        """Return whether the server's responses must be withheld because a newer primary may exist."""
         return server.target.is_primary and self.is_lease_expired()
 
     def is_lease_expired(self) -> bool:
-        """Whether what any server of this port says may be no longer true."""
         return not self.route_cache.lease_deadline.is_valid()
 
     def is_usable(self, server: ServerConnection) -> bool:
-        """Whether nothing speaks against a server: no must_drop, no must_hold, no has_better."""
+        """Return whether none of `get_drop_reason`, `must_hold` and `has_better_target` applies."""
         version = self.routing.version
         if server.validated_version != version:
             if self.get_drop_reason(server) is not None or self.has_better_target(server) or self.must_hold(server):
                 return False
-            server.validated_version = version  # but for the time that `is_doubtful` looks at
+            server.validated_version = version  # the lease can expire without a new version
         return not self.is_lease_expired()
 
     @property
     def uses_round_robin(self) -> bool:
-        """Whether one server is as good as another, so that the load is to be spread."""
         return self.kind is EndpointKind.READ
 
     def has_better_target(self, server: ServerConnection) -> bool:
-        """Whether a read-only session sits on the primary while a standby could serve it, or on one too far behind."""
+        """Return whether a read-only session should move from the primary to a standby, or off a lagging standby."""
         target = server.target
         if self.kind is EndpointKind.WRITE or not (target.is_primary or self.replicas.is_behind(target)):
             return False
@@ -195,26 +190,26 @@ class Endpoint:
         return self.breakers.is_closed(target) and not self.replicas.is_behind(target)
 
     def has_target(self) -> bool:
-        """Whether the register and the nodes' records name a server for this port."""
+        """Return whether the cluster state provides a server for this port."""
         return bool(self._list_targets())
 
     def can_serve(self) -> bool:
-        """Whether a new session need not wait, as far as is known."""
+        """Return whether there is a target server and the last connection attempt did not fail."""
         return self.has_target() and not self.route_cache.is_failing
 
     def is_unreachable(self) -> bool:
-        """Whether no server is to be had: none is named, or it fails and somebody who waits for it tries again."""
+        """Return whether there is no target server, or it is failing and a held statement is already retrying it."""
         return not self.has_target() or (self.route_cache.is_failing and self.held_count > 0)
 
     def is_known_available(self) -> bool:
-        """The same, at little cost: what the routing says is looked at once. False: ask `can_serve`."""
+        """Return a cached `can_serve`. False is inconclusive."""
         route_cache = self.route_cache
         if route_cache.cached_version != self.routing.version:
             route_cache.cached_version, route_cache.has_target = self.routing.version, self.has_target()
         return route_cache.is_known_available(time.monotonic())
 
     def _list_targets(self) -> list[ServerTarget]:
-        """Where to go now, the best first; standbys that are too far behind or have an open breaker come last."""
+        """Return the servers to try, best first. Lagging standbys and those with an open circuit breaker come last."""
         primary = self.routing.get_primary()
         if self.kind is EndpointKind.WRITE:
             is_open = not self.routing.is_switchover_pending() and not self.is_lease_expired()
@@ -247,7 +242,7 @@ class Endpoint:
         return list(compress(targets, await asyncio.gather(*map(can_import, targets))))
 
     async def connect(self, target: ServerTarget, requester: ServerRequester) -> ServerConnection | None:
-        """Open a connection for a session to one server; return None if it is unavailable. Raises ServerRefused."""
+        """Connect a session to ``target``, or return None if it is unavailable. Raises `ServerRefusedError`."""
         if not self.breakers.allows_attempt(target):
             return None
         preconnect = Preconnect(self.reactor, self.users, self.settings.timeouts.server_connect_timeout_ms)
@@ -265,15 +260,13 @@ class Endpoint:
         *,
         idle_in_transaction: bool,
     ) -> None:
-        """A session lost its server; ``held_open``: between two statements of a transaction."""
+        """Count a lost server connection and record the transaction that it interrupted, if any."""
         if (outcome := self.counters.record_server_loss(traffic_class, loss, idle_in_transaction)) is not None:
             self.interrupted_transactions.add(client, target, outcome)
 
     def record_lost_statement(self, server: ServerConnection, permit: Permit) -> None:
         """Pass the statement of a lost backend to the quarantine."""
         self.quarantine.record_lost_statement(server.target, server.process_id, permit)
-
-    # waiting
 
     async def acquire(
         self,
@@ -283,11 +276,11 @@ class Endpoint:
         waiter: PoolWaiter | None = None,
         is_login: bool = False,
     ) -> ServerConnection:
-        """A checked server connection with the session's state on it, to be attached before anything is awaited.
+        """Return a verified connection that has the session's state. The caller must attach to it before awaiting.
 
-        ``waiter`` is the place in the pool's line that the session has had for some time. Raises HoldEnded,
-        ServerRefused; with ``once`` ServerUnavailable instead of waiting. A login that needs a connection of its own
-        does not wait for a connection limit: it gets ServerRefused, as on a direct connection.
+        ``waiter`` is the session's existing entry in the pool's wait queue. Raises `HoldFailedError`,
+        `ServerRefusedError`, or, with ``once``, `ServerUnavailableError` instead of waiting. A login that needs a
+        dedicated connection is refused at the server's connection limit, as on a direct connection.
         """
         hold_timeout_ms = self.settings.timeouts.hold_timeout_ms
         hold = StatementHold(self, requester)
@@ -315,7 +308,7 @@ class Endpoint:
     def record_wait_timeout(
         self, pool: Pool | None, traffic_class: str, database: str = "", user: str = ""
     ) -> m.ErrorReport:
-        """A statement has waited as long as it may for a connection (of ``pool``); what its client is told."""
+        """Count a statement that timed out waiting for a connection, and return the error for its client."""
         hold_timeout_ms = self.settings.timeouts.hold_timeout_ms
         self.counters.record_hold_failure(traffic_class)
         if pool is not None:
@@ -366,7 +359,7 @@ class Endpoint:
     async def _acquire_dedicated(
         self, requester: ServerRequester, hold: StatementHold, once: bool, is_login: bool
     ) -> ServerConnection:
-        """One that does not come from a pool. While there are too many, maybe only of this user, others are let by."""
+        """Open an unpooled connection. Retries at a connection limit do not block others: it may be per user."""
         try:
             return await self._acquire(requester, hold, once)
         except ServerFullError as limit_error:
@@ -422,7 +415,7 @@ class Endpoint:
                 delay_ms = min(2 * delay_ms, timeouts.max_reconnect_delay_ms)
 
     async def _try_all_targets(self, requester: ServerRequester, preconnect: Preconnect) -> ServerConnection | None:
-        """The first that can be had. Raises ServerFull if one has too many connections."""
+        """Return the first connection that succeeds. Raises `ServerFullError` if none does and a server is full."""
         version, limit_error = self.routing.version, None
         self._round_robin_index += 1
         for target in self._list_targets():
@@ -451,7 +444,7 @@ class Endpoint:
     async def _try_while_routed(
         self, target: ServerTarget, requester: ServerRequester, preconnect: Preconnect
     ) -> ServerConnection | None:
-        """Try a server, and stop at once when the register no longer names it: it may be one that never answers."""
+        """Try a server, and cancel the attempt as soon as it is no longer a target: it may never respond."""
         attempt_task = asyncio.create_task(self._try_target(target, requester, preconnect))
         server: ServerConnection | None = None
         try:
@@ -514,7 +507,7 @@ class Endpoint:
         return await log_in(self.reactor, target, parameters, self.users, connect_timeout_ms)
 
     async def probe_standbys(self) -> None:
-        """Probe those that nobody reads from because they failed, for ever: no client has to wait for what they say."""
+        """Periodically probe standbys whose circuit breaker is open, so that clients do not wait for the probes."""
         while True:
             await asyncio.sleep(ProxyTimeouts().standby_probe_interval_ms / 1000)
             targets = [t for t in self._list_targets() if not (t.is_primary or self.breakers.is_closed(t))]
@@ -529,30 +522,32 @@ class Endpoint:
                     server = await self._log_in(target, self._last_login_parameters)
                     (await check_connection(server, self.settings.timeouts.server_connect_timeout_ms)).close()
         except (ServerUnavailableError, ServerRefusedError) as error:
-            log.debug("server.probed", port=self.kind, node=target.node, reason=str(error))
+            log.debug("server.probe_failed", port=self.kind, node=target.node, reason=str(error))
 
     async def _replay_session_state(self, server: ServerConnection, requester: ServerRequester) -> None:
-        """Make the server's session the wanted one, or drop it; raises ServerUnavailable, ServerRefused."""
+        """Restore the session's state, or drop the connection and raise `ServerUnavailableError` or
+        `ServerRefusedError`.
+        """
         try:
             async with asyncio.timeout(ProxyTimeouts().session_restore_timeout_ms / 1000):
                 requester.mark_stale(await server.replay(requester.get_replay_steps(server)))
         except (TimeoutError, ProtocolViolationError) as error:
             server.drop()
-            reason = str(error) or "not in time"
-            raise ServerUnavailableError(f"{server.target.node} did not take over the session: {reason}") from None
+            reason = str(error) or "timed out"
+            raise ServerUnavailableError(f"could not restore session on {server.target.node}: {reason}") from None
         except BaseException:
             server.drop()
             raise
 
     def _log_login_failure(self, target: ServerTarget, user: str, report: m.ErrorReport) -> None:
-        """The user proved its password here, but the server has another one, or none: the operator must know."""
+        """Log, once per cause, that a server rejected credentials that the proxy had accepted."""
         if not report.sqlstate.startswith(_INVALID_AUTHORIZATION):
             return
         reason = f"{report.text}; {report.detail}" if report.detail else report.text
         if self._login_errors.get((target.node, user)) != reason:
-            fix = f"proxy.users_file must have the password, or the stored secret, that role {user} has on the servers"
+            fix = f"put the current password or SCRAM secret of role {user} in proxy.users_file"
             if self.users.is_from_auth_query(user):
-                fix = f"let clients of {user} connect again: the role has another password since they did"
+                fix = f"reconnect the clients of role {user}: its password has changed since they logged in"
             log.warning("server.login_refused", port=self.kind, node=target.node, user=user, reason=reason, fix=fix)
         self._login_errors[target.node, user] = reason
 
@@ -561,9 +556,9 @@ class Endpoint:
         self.route_cache.is_failing = not isinstance(unavailable, ServerFullError)
         self.counters.servers_refused += 1
         if reason != self._last_connect_error:
-            log.info("server.refused", port=self.kind, node=target.node, epoch=target.epoch, reason=reason)
+            log.info("server.connect_failed", port=self.kind, node=target.node, epoch=target.epoch, reason=reason)
         self._last_connect_error = reason
 
 
 class _ConnectionReleasedError(Exception):
-    """Another session does not need its connection any more: no new one has to be made."""
+    """Signal that a pooled connection became idle, so that a new one is not needed."""

@@ -1,4 +1,4 @@
-"""Statements that are held, because no server is to be had: counted, and bounded in number."""
+"""Counting and limiting of held statements, which wait in the proxy while no server is available."""
 
 from __future__ import annotations
 
@@ -21,11 +21,10 @@ if TYPE_CHECKING:
 
 
 FIRST_ATTEMPT_TIMEOUT_S: Final = 0.02
-"""The others follow then in any case: the first may have met a server that does not answer."""
 
 
 class HoldFailedError(Exception):
-    """The statement waited long enough, or too many wait already; the report says which."""
+    """The hold timeout expired or ``proxy.max_held_clients`` was reached. ``report`` is the error for the client."""
 
     def __init__(self, report: m.ErrorReport) -> None:
         super().__init__(report.text)
@@ -37,28 +36,26 @@ class ServerRequester(Protocol):
 
     @property
     def server_parameters(self) -> dict[str, str]:
-        """What to log in with."""
+        """Startup parameters for the server login."""
 
     @property
     def server(self) -> ServerConnection | None:
-        """The server it has, if it waits only for leave to go on."""
+        """The session's current connection, if it is only waiting for permission to continue."""
 
     @property
     def pool(self) -> Pool | None:
-        """Where its servers come from, if it shares them."""
+        """The session's pool, or None without transaction pooling."""
 
     @property
-    def traffic_class(self) -> str:
-        """The class that the policy gives it."""
+    def traffic_class(self) -> str: ...
 
     def get_replay_steps(self, server: ServerConnection) -> list[ReplayStep]:
-        """What to tell a server."""
+        """Return the steps that restore the session's state on ``server``."""
 
     def mark_stale(self, names: set[bytes]) -> None:
         """Record the prepared statements that the new server could not prepare with their original shape."""
 
-    def on_hold_started(self) -> None:
-        """No server is to be had for now."""
+    def on_hold_started(self) -> None: ...
 
 
 class HoldingEndpoint(Protocol):
@@ -73,7 +70,7 @@ class HoldingEndpoint(Protocol):
 
 
 class StatementHold:
-    """Whether one statement counts as held."""
+    """Accounting of one statement's hold."""
 
     def __init__(self, endpoint: HoldingEndpoint, requester: ServerRequester) -> None:
         self._endpoint = endpoint
@@ -83,7 +80,7 @@ class StatementHold:
         self._began_s = 0.0
 
     def begin(self) -> None:
-        """From now on it is held; raises HoldEnded if too many are."""
+        """Mark the statement as held. Raises `HoldFailedError` if ``proxy.max_held_clients`` is reached."""
         if self._is_held:
             return
         limit = self._endpoint.settings.proxy.max_held_clients
@@ -98,17 +95,16 @@ class StatementHold:
 
     @property
     def is_held(self) -> bool:
-        """Whether it has been held."""
         return self._is_held
 
     def continue_from(self, waiter: PoolWaiter) -> None:
-        """It was held in line already, if it was."""
+        """Take over a hold that began in the pool's wait queue."""
         if waiter.is_held:
             waiter.is_held, self._is_held, self._began_s = False, True, waiter.since_s
 
     @contextmanager
     def track(self) -> Iterator[None]:
-        """Count it for as long as the block runs."""
+        """End the hold, if any, when the block exits."""
         try:
             yield
         finally:
@@ -119,9 +115,9 @@ class StatementHold:
 
 
 class FirstAttemptLatch:
-    """Of those who are held the first goes alone to a server that has just been named, and the others follow at once.
+    """Latch that lets one held session try a new server first. The others wait at most `FIRST_ATTEMPT_TIMEOUT_S`.
 
-    If all went together, he would be through when all of them are: each step of his would wait for one of theirs.
+    If all connected at once, their login steps would interleave and the first would finish as late as the last.
     """
 
     def __init__(self) -> None:
@@ -130,7 +126,7 @@ class FirstAttemptLatch:
 
     @asynccontextmanager
     async def attempt(self, version: int | None) -> AsyncIterator[None]:
-        """The block is one attempt by the routing's ``version``; None: of somebody who was not held."""
+        """Wrap one connection attempt. ``version`` is the routing version, or None if the session is not held."""
         if version is None or version == self._version:
             if version is not None and not self._first_attempt_done.is_set():
                 with suppress(TimeoutError):
@@ -143,16 +139,15 @@ class FirstAttemptLatch:
         try:
             yield
         finally:
-            done.set()  # not another version's, which may have come meanwhile
+            done.set()  # the attribute may belong to a newer version by now
 
 
 def hold_in_pool_queue(
     endpoint: HoldingEndpoint, pool: Pool, session: QueuedSession, traffic_class: str
 ) -> PoolWaiter | None:
-    """A place in a pool's line for a session that comes while no server is to be had.
+    """Hold a session in the pool's wait queue, or return None if it must use `Endpoint.acquire`.
 
-    Very many may come, and a task for each would keep the first of them from the new primary. None: this one must wait
-    in a task all the same, or not at all.
+    This avoids a task per held session. Thousands of tasks would delay the first statement after a failover.
     """
     if (
         endpoint.held_count >= endpoint.settings.proxy.max_held_clients
@@ -168,7 +163,7 @@ def hold_in_pool_queue(
 
 
 def release_hold(endpoint: HoldingEndpoint, waiter: PoolWaiter, traffic_class: str) -> None:
-    """Somebody in line is held no longer, whatever became of him."""
+    """Mark the waiter as released and record its hold time. Do nothing if it is not held."""
     if waiter.is_held:
         waiter.is_held = False
         endpoint.held_count -= 1

@@ -1,4 +1,4 @@
-"""What clients met while something was wrong, told to the journal once it is over."""
+"""Measurement of the impact of an outage on clients, recorded in the event log when the outage ends."""
 
 from __future__ import annotations
 
@@ -14,29 +14,26 @@ from holdfast.model.traffic_series import TrafficSample, TrafficSeries, build_tr
 from holdfast.proxy.endpoint.endpoint import Endpoint
 
 SAMPLE_INTERVAL_S = 0.1
-"""Between two looks at the counters."""
 QUIET_SAMPLES = 10
-"""An account is closed when nothing is new for so many looks."""
+"""Number of unchanged samples after which an outage is considered over."""
 SAMPLES_MAX = 1200
-"""Two minutes: of a longer trouble the last of it is told."""
+"""Two minutes of samples. The traffic series of a longer outage covers only its end."""
 MIN_REPORTED_WAIT_MS = 100
-"""A wait that is shorter, and did nobody harm, is not worth an entry."""
+"""Shorter waits are not recorded unless a statement failed."""
 
 
 @dataclass(frozen=True, slots=True)
 class ImpactCounters:
-    """What the ports counted: statements that had to wait or were refused, and what became of those under way."""
+    """Counts of held and refused statements, and of interrupted transactions by outcome."""
 
     held: int = 0
     refused: int = 0
     unknown: int = 0
     rolled_back: int = 0
     classes: Mapping[str, ImpactCounters] = field(default_factory=dict)
-    """The same by the class of the session, without further classes."""
 
     @classmethod
     def from_endpoints(cls, endpoints: Collection[Endpoint]) -> ImpactCounters:
-        """Everything since the start."""
         classes: dict[str, ImpactCounters] = {}
         for name, class_counters in (
             (name, c) for endpoint in endpoints for name, c in endpoint.counters.classes.items()
@@ -48,7 +45,6 @@ class ImpactCounters:
         return replace(_sum_counters(classes.values()), classes=classes)
 
     def subtract(self, previous: ImpactCounters) -> ImpactCounters:
-        """What came on top."""
         classes = {
             name: counters.subtract(previous.classes.get(name, ImpactCounters()))
             for name, counters in self.classes.items()
@@ -66,11 +62,10 @@ class ImpactCounters:
 
     @property
     def failed(self) -> int:
-        """Statements that were refused, and transactions that were cut off."""
         return self.refused + self.unknown + self.rolled_back
 
     def to_detail(self, max_wait_ms: Mapping[str, int], traffic_series: TrafficSeries | None) -> dict[str, JsonValue]:
-        """What the journal says; ``longest_ms`` is the longest wait of one statement of each class."""
+        """Return the event detail. ``max_wait_ms`` is the longest wait of one statement, by traffic class."""
         classes: dict[str, JsonValue] = {
             name: {**_format_counters(counters), "longest_ms": max_wait_ms.get(name, 0)}
             for name, counters in self.classes.items()
@@ -97,11 +92,11 @@ def _sum_counters(all_counters: Iterable[ImpactCounters]) -> ImpactCounters:
 
 
 RecordImpact = Callable[[ImpactCounters, Mapping[str, int], TrafficSeries | None], None]
-"""Told the toll, the longest wait of one statement of each class in milliseconds, and how it went."""
+"""Callback that receives the counters, the longest wait in milliseconds by traffic class, and the traffic series."""
 
 
 class ImpactMonitor:
-    """Keeps the account of both ports. Clients notice nothing of it: it looks at counters now and then."""
+    """Background task that samples the counters of all endpoints and reports each outage."""
 
     def __init__(self, endpoints: Collection[Endpoint], record_impact: RecordImpact) -> None:
         self._endpoints = endpoints
@@ -111,7 +106,6 @@ class ImpactMonitor:
         self._samples: deque[TrafficSample] = deque(maxlen=SAMPLES_MAX)
 
     async def run(self) -> None:
-        """Look, for ever."""
         quiet_samples = 0
         while True:
             await asyncio.sleep(SAMPLE_INTERVAL_S)
@@ -121,7 +115,7 @@ class ImpactMonitor:
                 self.flush()
 
     def sample(self) -> bool:
-        """Count; returns whether all is quiet."""
+        """Take a sample. Return whether the counters are unchanged and no statement is held."""
         previous, self._latest = self._latest, ImpactCounters.from_endpoints(self._endpoints)
         held = sum(endpoint.held_count for endpoint in self._endpoints)
         done = sum(endpoint.admission.limiter.completed for endpoint in self._endpoints)
@@ -129,7 +123,7 @@ class ImpactMonitor:
         return self._latest == previous and not held
 
     def flush(self) -> None:
-        """Tell what has come on top since the last time, also if it still goes on."""
+        """Report the impact since the last report, even if the outage continues."""
         self.sample()
         if self._latest == self._reported:
             return
@@ -141,4 +135,5 @@ class ImpactMonitor:
             max_wait_ms[name] = max(waited_ms, max_wait_ms.get(name, 0))
         if counters.failed or max(max_wait_ms.values(), default=0) >= MIN_REPORTED_WAIT_MS:
             self._record_impact(counters, max_wait_ms, build_traffic_series(self._samples))
-        self._samples = deque(list(self._samples)[-QUIET_SAMPLES:], SAMPLES_MAX)  # quiet ones: what was before is told
+        # Keep the quiet samples as the lead-in of the next series.
+        self._samples = deque(list(self._samples)[-QUIET_SAMPLES:], SAMPLES_MAX)

@@ -1,4 +1,4 @@
-"""Who logs in takes turns, so that who is logged in does not wait for all who come at once."""
+"""Pacing of logins, so that a connection storm does not delay established sessions."""
 
 from __future__ import annotations
 
@@ -7,11 +7,11 @@ from collections import deque
 from typing import Final
 
 LOGIN_STEPS_PER_ITERATION: Final = 1
-"""Steps of logins in one turn of the event loop; each takes up to a millisecond."""
+"""Login steps per event loop iteration. Each takes up to a millisecond."""
 
 
 class LoginThrottle:
-    """So many go on in each turn of the event loop, in the order of coming; in between everybody else is served."""
+    """FIFO queue that releases a fixed number of waiters per event loop iteration."""
 
     def __init__(self, batch_size: int = LOGIN_STEPS_PER_ITERATION) -> None:
         self._batch_size = batch_size
@@ -19,12 +19,10 @@ class LoginThrottle:
         self._is_scheduled = False
 
     def enqueue(self, future: asyncio.Future[None]) -> None:
-        """Whoever awaits the future goes on when it is his turn."""
         self._waiting.append(future)
         self._schedule()
 
     async def wait(self) -> None:
-        """Until it is the caller's turn, after all who wait now."""
         future = asyncio.get_running_loop().create_future()
         self.enqueue(future)
         await future
@@ -39,7 +37,7 @@ class LoginThrottle:
         remaining = self._batch_size
         while remaining and self._waiting:
             future = self._waiting.popleft()
-            if not future.done():  # else he has hung up
+            if not future.done():  # otherwise the client has disconnected
                 future.set_result(None)
                 remaining -= 1
         if self._waiting:

@@ -1,4 +1,4 @@
-"""Whose the transactions were that servers took with them, for the journal."""
+"""Record of the clients whose transactions were interrupted by the loss of a primary, for the event log."""
 
 from __future__ import annotations
 
@@ -12,12 +12,12 @@ from holdfast.model.client_identity import ClientIdentity, InterruptedOutcome
 from holdfast.proxy.routing.router import ServerTarget
 
 LISTED_CLIENTS_MAX = 200
-"""Clients that one entry of the journal names, of each kind; of more it tells only how many (about 30 kB in all)."""
+"""Clients listed per outcome in one event (about 30 kB in total). Further clients are only counted."""
 
 
 @dataclass(slots=True)
 class InterruptedTransactions:
-    """What has come since the last entry. Those whose outcome is unknown have places of their own."""
+    """Transactions interrupted since the last event."""
 
     _clients_by_outcome: dict[InterruptedOutcome, list[dict[str, JsonValue]]] = field(
         default_factory=lambda: {kind: [] for kind in InterruptedOutcome}
@@ -25,7 +25,7 @@ class InterruptedTransactions:
     _counts: Counter[InterruptedOutcome] = field(default_factory=Counter)
 
     def add(self, identity: ClientIdentity, target: ServerTarget, outcome: InterruptedOutcome) -> None:
-        """A transaction's server is gone. What a standby answered cannot have been committed, and is nobody's loss."""
+        """Record an interrupted transaction. Transactions on standbys are ignored because they cannot write."""
         if not target.is_primary:
             return
         self._counts[outcome] += 1
@@ -36,7 +36,7 @@ class InterruptedTransactions:
             listed.append({**asdict(identity), **location, "outcome": outcome.value})
 
     def pop_detail(self) -> dict[str, JsonValue] | None:
-        """What an entry tells; None if there is nothing. From now on it is forgotten here."""
+        """Return the event detail and reset the record. Return None if it is empty."""
         if not self._counts:
             return None
         clients: list[JsonValue] = [client for listed in self._clients_by_outcome.values() for client in listed]

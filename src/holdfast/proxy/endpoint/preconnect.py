@@ -1,8 +1,7 @@
-"""A connection to the candidate, made while it is promoted: who waits for a primary need not wait for a login as well.
+"""Early login to the standby that is being promoted, on behalf of held sessions.
 
-Logins cost both sides more than statements do, and all that wait would log in at the very moment in which the new
-primary takes its settings and its first commits. The candidate is a standby until then and lets everybody in. What it
-is, is asked when the register says that it serves, and nothing is sent on the connection before.
+Otherwise all held sessions would log in just as the new primary takes its first commits. The connection is not checked
+or used until the cluster state shows that the promotion is complete.
 """
 
 from __future__ import annotations
@@ -20,7 +19,7 @@ log = structlog.get_logger(__name__)
 
 
 class Preconnect:
-    """What one waiting session has begun ahead of time, if anything."""
+    """The early login of one held session."""
 
     def __init__(self, reactor: Reactor, users: UserRegistry, connect_timeout_ms: int) -> None:
         self._reactor = reactor
@@ -30,7 +29,7 @@ class Preconnect:
         self._task: asyncio.Task[ServerConnection] | None = None
 
     def start(self, target: ServerTarget | None, parameters: dict[str, str]) -> None:
-        """From now on it is this server that may be needed, or none."""
+        """Start logging in to ``target`` and discard any connection to another server."""
         if target is not None and self._target is not None and target.is_same(self._target):
             return
         self.discard()
@@ -38,11 +37,11 @@ class Preconnect:
             self._target = target
             self._task = asyncio.create_task(
                 log_in(self._reactor, target, parameters, self._users, self._connect_timeout_ms),
-                name=f"early-{target.node}",
+                name=f"preconnect-{target.node}",
             )
 
     async def take(self, target: ServerTarget) -> ServerConnection | None:
-        """The connection to this server, logged in and not checked; None if there is none, or it came to nothing."""
+        """Return the unchecked connection to ``target``, or None if there is none or the login failed."""
         task = self._task
         if task is None or self._target is None or not target.is_same(self._target):
             return None
@@ -56,7 +55,6 @@ class Preconnect:
         return server if server.is_open else None
 
     def discard(self) -> None:
-        """It is not needed."""
         task, self._task, self._target = self._task, None, None
         if task is not None:
             task.cancel()
@@ -64,7 +62,7 @@ class Preconnect:
 
 
 def drop_unused_connection(task: asyncio.Task[ServerConnection] | asyncio.Task[ServerConnection | None]) -> None:
-    """Nobody waits for this attempt any more; it may have ended well at the last moment."""
+    """Drop the connection of a cancelled attempt that completed before the cancellation took effect."""
     if task.cancelled() or task.exception() is not None:
         return
     server = task.result()

@@ -1,1 +1,1 @@
-"""Package holdfast.proxy.net."""
+"""Socket I/O for the proxy: an epoll reactor, its asyncio integration, and TLS."""

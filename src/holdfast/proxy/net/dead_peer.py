@@ -1,7 +1,7 @@
-"""Whether a server's host is gone: it acknowledges nothing of what was sent.
+"""Detection of a dead host from unacknowledged TCP data.
 
-TCP_USER_TIMEOUT would tell as well, but it also ends a connection whose server is there and reads nothing for a while,
-as while a statement runs behind which its client sends more than the buffers hold.
+TCP_USER_TIMEOUT is unsuitable: it also closes the connection to a live server that stops reading, as happens when a
+client pipelines more data than the buffers hold behind a long statement.
 """
 
 from __future__ import annotations
@@ -10,26 +10,24 @@ import struct
 from typing import Final
 
 _TCP_INFO: Final = struct.Struct("=3xB20xI28xI")
-"""Of tcp(7)'s ``tcp_info``: ``tcpi_probes``, ``tcpi_unacked`` and ``tcpi_last_ack_recv`` (milliseconds)."""
+"""The fields ``tcpi_probes``, ``tcpi_unacked`` and ``tcpi_last_ack_recv`` (milliseconds) of ``tcp_info``; see tcp(7).
+"""
 
 TCP_INFO_BYTES: Final = _TCP_INFO.size
 DEAD_PEER_CHECKS: Final = 3
-"""So many looks in a row must find that nothing was acknowledged since the last one: the first one may come just after
-something was sent."""
+"""Consecutive checks without an acknowledgment. One is not enough, as it may come just after a send."""
 
 
 class DeadPeerDetector:
-    """What the looks at one connection have found."""
-
     __slots__ = ("_failed_checks",)
 
     def __init__(self) -> None:
         self._failed_checks = 0
 
     def check_dead(self, tcp_info: bytes, interval_ms: int) -> bool:
-        """Whether the host is to be taken for gone; ``info`` is the ``tcp_info`` of now, ``pause_ms`` after the last.
+        """Return whether the host is considered dead. ``interval_ms`` is the time since the previous check.
 
-        A probe of a window that is closed is answered by whoever is there; one may be on its way.
+        A live host answers zero-window probes, but one probe may be in flight.
         """
         probes, unacknowledged, last_ack_age_ms = _TCP_INFO.unpack_from(tcp_info)
         is_waiting = unacknowledged > 0 or probes > 1

@@ -1,21 +1,20 @@
-"""Counts and sizes the proxy keeps, each with its reason."""
+"""Fixed resource limits of the proxy."""
 
 from __future__ import annotations
 
 from typing import Final
 
 CONCURRENT_CONNECTS_MAX: Final = 20
-"""Server connections of one port that are being opened at the same time: a fresh primary forks this many backends at
-once and no more, and a dead one is asked by this many and no more."""
+"""Concurrent connection attempts per port, which limits the rate at which a new primary forks backends."""
 
 FULL_SERVER_RETRIERS_MAX: Final = 4
-"""Sessions that ask again at the same time where a server has too many connections."""
+"""Sessions that retry concurrently when a server is at its connection limit."""
 
 HELD_BYTES_MAX: Final = 64 * 1024
-"""What a waiting client may send ahead; beyond it, it is no longer read."""
+"""Input buffered for a waiting client before the proxy stops reading from it."""
 
 WRITE_BUFFER_BYTES: Final = 256 * 1024
-"""What may wait for a slow reader before the other side is no longer read."""
+"""Output buffered for a slow reader before the proxy stops reading from the other side."""
 
 PENDING_LOGINS_MIN: Final = 64
 """Clients that may be authenticating at the same time even when file descriptors are scarce."""
@@ -33,14 +32,13 @@ FORWARDED_CANCELS_MAX: Final = 1024
 """Cancel requests that may wait for the previous process during an online restart."""
 
 PARAMETER_CACHE_MAX: Final = 1024
-"""Ways of logging in whose server parameters are remembered, for clients that come while no primary serves."""
+"""Distinct logins whose ParameterStatus values are cached for clients that connect while there is no primary."""
 
 CACHED_USERS_MAX: Final = 10_000
-"""Users whom the servers have named and who can log in while no server answers: those who logged in last."""
+"""Most recent ``auth_query`` users whose credentials are cached for logins while no server is available."""
 
 KEYS_PER_CACHED_USER_MAX: Final = 4
-"""Keys of one of them: each change of its password makes others, and a standby may have the former ones for a while."""
+"""SCRAM keys kept per such user. A standby may still have the old secret after a password change."""
 
 PROCESS_ID_BASE: Final = 1 << 30
-"""The numbers that clients get for processes of their own. Linux has no process above 1 << 22 (PID_MAX_LIMIT), and the
-protocol's numbers end at twice this."""
+"""Start of the process IDs given to clients: above Linux's PID_MAX_LIMIT (1 << 22), and half of the int32 range."""

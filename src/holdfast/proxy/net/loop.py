@@ -1,4 +1,4 @@
-"""An event loop for a proxy: asyncio's own, which serves the proxy's sockets while it waits."""
+"""An asyncio event loop that serves the reactor's sockets while it would otherwise be waiting."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ _Args = TypeVarTuple("_Args")
 
 
 class ReactorSelector(selectors.BaseSelector):
-    """What a `ProxyLoop` waits with: for its own descriptors as ever, and for the sockets of a reactor meanwhile."""
+    """Selector that runs a `Reactor` until the event loop has work of its own."""
 
     def __init__(self) -> None:
         self._selector = selectors.EpollSelector()
@@ -24,7 +24,6 @@ class ReactorSelector(selectors.BaseSelector):
         self.report_exception: Callable[[Exception], None] = _reraise
 
     def attach_reactor(self, reactor: Reactor) -> bool:
-        """Serve its sockets; False: there is another one already."""
         if self._reactor is not None:
             return False
         self._reactor = reactor
@@ -32,7 +31,6 @@ class ReactorSelector(selectors.BaseSelector):
         return True
 
     def detach_reactor(self, reactor: Reactor) -> bool:
-        """Serve it no more; False: it was not served."""
         if self._reactor is not reactor:
             return False
         reactor.watch_descriptor(self._selector.fileno(), 0, self._on_selector_ready)
@@ -41,7 +39,7 @@ class ReactorSelector(selectors.BaseSelector):
         return True
 
     def interrupt(self) -> None:
-        """The event loop has something to do."""
+        """Make `select` return after the current batch of socket events."""
         if self._reactor is not None:
             self._reactor.must_return = True
 
@@ -50,7 +48,6 @@ class ReactorSelector(selectors.BaseSelector):
         self.interrupt()
 
     def select(self, timeout: float | None = None) -> list[tuple[selectors.SelectorKey, int]]:
-        """As any selector; returns early when the event loop has something to do."""
         if self._reactor is None:
             return self._selector.select(timeout)
         self._is_selector_ready = False
@@ -59,23 +56,18 @@ class ReactorSelector(selectors.BaseSelector):
         return self._selector.select(0) if self._is_selector_ready else []
 
     def register(self, fileobj: Any, events: int, data: Any = None) -> selectors.SelectorKey:
-        """As any selector."""
         return self._selector.register(fileobj, events, data)
 
     def unregister(self, fileobj: Any) -> selectors.SelectorKey:
-        """As any selector."""
         return self._selector.unregister(fileobj)
 
     def modify(self, fileobj: Any, events: int, data: Any = None) -> selectors.SelectorKey:
-        """As any selector."""
         return self._selector.modify(fileobj, events, data)
 
     def get_map(self) -> Mapping[Any, selectors.SelectorKey]:
-        """As any selector."""
         return self._selector.get_map()
 
     def close(self) -> None:
-        """As any selector."""
         self._selector.close()
 
 
@@ -84,7 +76,7 @@ def _reraise(error: Exception) -> None:
 
 
 class _ExceptionReporter:
-    """A fault in a handler is told to the event loop's exception handler, as that of any callback."""
+    """Context manager that passes a socket handler's exception to the event loop's exception handler."""
 
     def __init__(self, selector: ReactorSelector) -> None:
         self._selector = selector
@@ -102,7 +94,7 @@ class _ExceptionReporter:
 
 
 class ProxyLoop(asyncio.SelectorEventLoop):
-    """asyncio's own event loop with a `ReactorSelector`, which it tells when it has something to do: a `Host`."""
+    """A `ReactorHost` that interrupts its selector whenever a callback is scheduled."""
 
     def __init__(self) -> None:
         self.reactor_selector = ReactorSelector()
@@ -110,20 +102,17 @@ class ProxyLoop(asyncio.SelectorEventLoop):
         self.reactor_selector.report_exception = self._report_exception
 
     def attach_reactor(self, reactor: Reactor) -> bool:
-        """Serve its sockets from now on; False: there is another one already."""
         return self.reactor_selector.attach_reactor(reactor)
 
     def detach_reactor(self, reactor: Reactor) -> bool:
-        """Serve it no more; False: it was not served."""
         return self.reactor_selector.detach_reactor(reactor)
 
     def _report_exception(self, error: Exception) -> None:
-        self.call_exception_handler({"message": "a socket's handler failed", "exception": error})
+        self.call_exception_handler({"message": "exception in socket handler", "exception": error})
 
     def call_soon(
         self, callback: Callable[[Unpack[_Args]], object], *args: *_Args, context: Context | None = None
     ) -> asyncio.Handle:
-        """As any event loop."""
         self.reactor_selector.interrupt()
         return super().call_soon(callback, *args, context=context)
 
@@ -134,11 +123,9 @@ class ProxyLoop(asyncio.SelectorEventLoop):
         *args: *_Args,
         context: Context | None = None,
     ) -> asyncio.TimerHandle:
-        """As any event loop."""
         self.reactor_selector.interrupt()
         return super().call_at(when, callback, *args, context=context)
 
 
 def new_event_loop() -> asyncio.AbstractEventLoop:
-    """An event loop for a proxy."""
     return ProxyLoop()

@@ -1,8 +1,7 @@
-"""The turn of a proxy's sockets, and one socket's reading and writing: what every statement passes through.
+"""The epoll reactor and the non-blocking socket through which all proxied traffic passes.
 
-All sockets of a proxy wait in one epoll instance. In an event loop that is a `ReactorHost` it is what the loop itself waits
-for, and sockets are served while the loop waits: it has a turn only when it has something of its own to do. In any
-other event loop the instance is one descriptor, and a single turn serves all sockets that are ready.
+All sockets share one epoll instance. A `ReactorHost` event loop waits on it directly and runs an iteration only when it
+has work of its own. Any other event loop watches it as one descriptor.
 """
 
 from __future__ import annotations
@@ -19,10 +18,10 @@ from typing import Any, Final, Protocol, runtime_checkable
 from holdfast.proxy.net import syscalls
 
 MAX_POLL_ROUNDS: Final = 8
-"""So often the sockets are asked again before a foreign loop has its turn: that spares most of them under load."""
+"""Polls per iteration of an event loop that is not a `ReactorHost`. Repeating saves most iterations under load."""
 
 TLS_RECORD_BYTES: Final = 16 * 1024
-"""A record holds no more (RFC 8446, 5.1), and nothing of the next one is read: what epoll says stays true."""
+"""Maximum record size (RFC 8446, 5.1). Reading whole records leaves no data in OpenSSL, where epoll cannot see it."""
 
 _tls_buffer = bytearray(TLS_RECORD_BYTES)
 
@@ -30,47 +29,37 @@ IN: Final = select.EPOLLIN
 OUT: Final = select.EPOLLOUT
 BROKEN: Final = select.EPOLLERR | select.EPOLLHUP
 
-# Constants of C where this is compiled, so without annotations.
+# Not annotated, because these are C constants in compiled builds.
 _IN = select.EPOLLIN
 _OUT = select.EPOLLOUT
 _BROKEN = select.EPOLLERR | select.EPOLLHUP
 _EDGE = select.EPOLLET | select.EPOLLRDHUP
-"""Told once of what has come, not until it is read (epoll(7)): that spares the kernel a look at every socket. And told
-of the end, which may have come with the last bytes."""
+"""Edge triggering (epoll(7)) saves the kernel a check per socket. EPOLLRDHUP reports an EOF that arrives with data."""
 
 ReadyHandler = Callable[[int], None]
-"""Told what its socket is ready for."""
+"""Callback that receives an epoll event mask."""
 
 
 class StreamProtocol(Protocol):
-    """What a stream needs of its `asyncio.Protocol`."""
+    """The methods of `asyncio.Protocol` that a `Socket` calls."""
 
-    def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        """It is connected."""
+    def connection_made(self, transport: asyncio.BaseTransport) -> None: ...
 
-    def data_received(self, data: bytes) -> None:
-        """Bytes came."""
+    def data_received(self, data: bytes) -> None: ...
 
-    def connection_lost(self, exc: Exception | None) -> None:
-        """It is over."""
+    def connection_lost(self, exc: Exception | None) -> None: ...
 
-    def pause_writing(self) -> None:
-        """The other side reads slowly."""
+    def pause_writing(self) -> None: ...
 
-    def resume_writing(self) -> None:
-        """It has caught up."""
+    def resume_writing(self) -> None: ...
 
 
 class DataHandler:
-    """Who hears what comes on a wire, of whichever side: for those that every statement meets.
-
-    What `reactor.pxd` declares as a function of C is called without the price of a method of Python.
-    """
+    """Receiver of socket data that compiled builds call as a C function, which is faster than a Python callback."""
 
     __slots__ = ()
 
     def on_data(self, sock: Socket, data: bytes) -> None:
-        """Bytes came on this wire."""
         raise NotImplementedError
 
 
@@ -79,14 +68,14 @@ class ReactorHost(Protocol):
     """An event loop that serves sockets while it waits."""
 
     def attach_reactor(self, reactor: Reactor) -> bool:
-        """Serve its sockets from now on; False: there is another one already."""
+        """Start serving the reactor's sockets. Return False if another reactor is attached."""
 
     def detach_reactor(self, reactor: Reactor) -> bool:
-        """Serve it no more; False: it was not served."""
+        """Stop serving the reactor's sockets. Return False if it was not attached."""
 
 
 class Reactor:
-    """Calls whoever waits for a socket, once it is open. Belongs to one event loop, and is used in its thread only."""
+    """Dispatcher of epoll events. It belongs to one event loop and must be used only in that loop's thread."""
 
     def __init__(self) -> None:
         self._loop: asyncio.AbstractEventLoop | None = None
@@ -95,27 +84,24 @@ class Reactor:
         self._handlers: dict[int, ReadyHandler] = {}
         self._sockets: list[Socket | None] = []  # by descriptor
         self.must_return = False
-        """The event loop has something to do: `serve` ends with the next that is ready."""
+        """Flag that makes `run_for` return after the current batch of events."""
 
     @property
     def loop(self) -> asyncio.AbstractEventLoop:
-        """The event loop that it belongs to; raises RuntimeError before `open`."""
         if self._loop is None:
             raise RuntimeError("open the reactor first")
         return self._loop
 
     def fileno(self) -> int:
-        """The descriptor that the event loop waits for."""
         return self._epoll.fileno()
 
     def open(self) -> None:
-        """Join the running event loop."""
+        """Attach to the running event loop."""
         self._loop = asyncio.get_running_loop()
         if not (isinstance(self._loop, ReactorHost) and self._loop.attach_reactor(self)):
             self._loop.add_reader(self._epoll.fileno(), self._on_epoll_readable)
 
     def close(self) -> None:
-        """Call nobody any more. Idempotent."""
         if not self._epoll.closed:
             if self._loop is not None and not (isinstance(self._loop, ReactorHost) and self._loop.detach_reactor(self)):
                 self._loop.remove_reader(self._epoll.fileno())
@@ -125,13 +111,13 @@ class Reactor:
             self._sockets.clear()
 
     def watch_descriptor(self, descriptor: int, mask: int, handler: ReadyHandler) -> None:
-        """Call ``handler`` whenever the descriptor is ready for ``mask``; 0 ends that."""
+        """Call ``handler`` whenever the descriptor is ready for ``mask``. A mask of 0 unregisters it."""
         is_registered = self._handlers.pop(descriptor, None) is not None
         if self._update_epoll(descriptor, mask, is_registered=is_registered):
             self._handlers[descriptor] = handler
 
     def watch_socket(self, descriptor: int, mask: int, sock: Socket) -> None:
-        """The same for a wire, which is told by its ``ready``."""
+        """Register like `watch_descriptor`, with `Socket.on_ready` as the handler."""
         sockets = self._sockets
         if descriptor >= len(sockets):
             sockets.extend([None] * (descriptor + 1 - len(sockets)))
@@ -140,7 +126,7 @@ class Reactor:
             sockets[descriptor] = sock
 
     def _update_epoll(self, descriptor: int, mask: int, *, is_registered: bool) -> bool:
-        """Make it known to the kernel; whether the descriptor is waited for now."""
+        """Update the kernel's interest list. Return whether the descriptor is now registered."""
         if self._epoll.closed:
             return False
         if not mask:
@@ -153,7 +139,7 @@ class Reactor:
         return mask != 0
 
     def dispatch_ready(self, timeout_s: float) -> int:
-        """Call the handlers of all that is ready, or is within that time (-1: whenever it is); returns how many."""
+        """Wait up to ``timeout_s`` (-1 for no limit), dispatch the ready events, and return their number."""
         sockets = self._sockets
         count = syscalls.wait(self._epoll, self._epoll_descriptor, timeout_s)
         served = 0
@@ -168,14 +154,14 @@ class Reactor:
                     self._call_handler(descriptor, mask)
                 served += 1
         finally:
-            if served < count:  # a fault costs this connection and no other; the event loop tells of it
+            if served < count:  # an exception aborts only this connection; the event loop reports it
                 if sock is not None:
                     sock.abort(None)
                 self._rearm_unserved(served + 1, count)
         return count
 
     def _rearm_unserved(self, index: int, count: int) -> None:
-        """Of those that were ready and have not been served."""
+        """Rearm the sockets whose edge-triggered events an exception left undelivered."""
         while index < count:
             descriptor = syscalls.get_ready_event(index)[0]
             sock = self._sockets[descriptor] if descriptor < len(self._sockets) else None
@@ -189,7 +175,7 @@ class Reactor:
             handler(mask)
 
     def run_for(self, timeout_s: float) -> None:
-        """Serve all that is ready, for that time (-1: for ever) or until it ``must_return``."""
+        """Dispatch events for ``timeout_s`` (-1 for no limit) or until ``must_return`` is set."""
         self.must_return = False
         until_s = syscalls.monotonic() + timeout_s if timeout_s > 0 else 0.0
         while True:
@@ -208,25 +194,21 @@ class Reactor:
 
 
 class Socket:
-    """A connected socket that does not block: what comes is handed to ``received``, what is written is sent.
-
-    OpenSSL reads and writes the socket itself if it is one of TLS (its handshake is over).
-    """
+    """A connected non-blocking socket with a write buffer. An `ssl.SSLSocket` must have completed its handshake."""
 
     def __init__(self, reactor: Reactor, sock: socket.socket, protocol: StreamProtocol, high_water_bytes: int) -> None:
         self.data_callback: Callable[[bytes], None] = protocol.data_received
-        """Who is told what came, unless there is a ``hearer``."""
+        """Receiver of data if ``data_handler`` is None."""
         self.data_handler: DataHandler | None = None
         self.raw_socket = sock
         self.high_water_bytes = high_water_bytes
-        """Beyond so many unsent bytes the protocol is asked to pause, below a quarter of it to go on."""
+        """Buffer size above which the protocol's writing is paused. It resumes at a quarter of this."""
         self.is_closing = False
-        """Nothing more can be written."""
         self.is_paused = False
         self._reactor = reactor
-        # What an SSLSocket itself reads and writes with: its own methods would cost as much again.
+        # Calling OpenSSL directly halves the cost of SSLSocket's methods.
         self._tls: Any = getattr(sock, "_sslobj", sock) if isinstance(sock, ssl.SSLSocket) else None
-        self._edge_flags = _EDGE if self._tls is None else 0  # OpenSSL may leave part of what has come
+        self._edge_flags = _EDGE if self._tls is None else 0  # OpenSSL may leave data unread
         self._descriptor = sock.fileno()
         self._protocol = protocol
         self._unsent = bytearray()
@@ -236,11 +218,10 @@ class Socket:
 
     @property
     def unsent_bytes(self) -> int:
-        """What the socket has not taken yet."""
         return len(self._unsent)
 
     def write(self, data: bytes) -> None:
-        """Send now what the socket takes, the rest as it takes it."""
+        """Send what the socket accepts now, and buffer the rest."""
         if self.is_closing:
             return
         if not self._unsent:
@@ -258,7 +239,7 @@ class Socket:
             self._protocol.pause_writing()
 
     def update_interest(self) -> None:
-        """Wait for what is wanted now."""
+        """Register for the events that the current state requires."""
         mask = 0
         if self._descriptor >= 0:
             if not (self.is_paused or self.is_closing):
@@ -273,12 +254,11 @@ class Socket:
             self._reactor.watch_socket(self._descriptor, mask | self._edge_flags if mask else 0, self)
 
     def rearm(self) -> None:
-        """There may be more of what the socket was ready for: be told once more."""
+        """Make edge-triggered epoll report the socket again if it is still ready."""
         if self._mask:
             self._reactor.watch_socket(self._descriptor, self._mask | self._edge_flags, self)
 
     def on_ready(self, mask: int) -> None:
-        """The socket is ready for this."""
         if mask != _IN:
             if mask & _OUT or (mask & _BROKEN and not self._mask & _IN):
                 self._flush()
@@ -316,24 +296,22 @@ class Socket:
             self._protocol.resume_writing()
 
     def _fail(self, sent: int) -> None:
-        """Close for what `_encrypt` or `syscalls.send` returned."""
+        """Abort after a negative result from `_encrypt` or `syscalls.send`."""
         self.abort(self._write_error or OSError(-sent, os.strerror(-sent)))
 
-    # TLS
-
     def _decrypt(self) -> bytes | OSError | None:
-        """As `syscalls.receive`."""
+        """Read one TLS record, with the return convention of `syscalls.receive`."""
         try:
             return syscalls.copy_prefix(_tls_buffer, self._tls.read(TLS_RECORD_BYTES, _tls_buffer))
         except (ssl.SSLWantReadError, ssl.SSLWantWriteError):
             return None
-        except ssl.SSLEOFError:  # it went without a goodbye
+        except ssl.SSLEOFError:  # closed without close_notify
             return b""
         except OSError as error:
             return error
 
     def _encrypt(self, data: bytes | bytearray) -> int:
-        """As `syscalls.send`; what was not taken must be offered again, with as much or more behind it."""
+        """Write with the return convention of `syscalls.send`. The next call must begin with the unsent bytes."""
         sent = 0
         try:
             sent = self._tls.write(data)
@@ -347,10 +325,8 @@ class Socket:
             return -1
         return sent
 
-    # the end
-
     def close(self) -> None:
-        """Read no more; close once everything is sent."""
+        """Stop reading, and close when the write buffer is empty."""
         if self.is_closing:
             return
         self.is_closing = True
@@ -360,7 +336,6 @@ class Socket:
             self._finish_close(None)
 
     def abort(self, error: OSError | None) -> None:
-        """Close at once."""
         if self._descriptor < 0:
             return
         self.is_closing = True
@@ -368,18 +343,18 @@ class Socket:
         self._finish_close(error)
 
     def detach(self) -> None:
-        """The socket is another's from now on; the protocol is not told."""
+        """Stop using the socket without closing it or notifying the protocol."""
         self.is_closing = True
         self._set_event_mask(0)
         self._descriptor = -1
 
     def _finish_close(self, error: OSError | None) -> None:
-        """The socket is closed now; the protocol is told in a turn of its own, as by any transport."""
+        """Close the socket and schedule ``connection_lost``, as asyncio transports do."""
         self._set_event_mask(0)
         self._descriptor = -1
         if self._tls is not None and error is None:
-            with contextlib.suppress(OSError, ValueError):  # it says goodbye, and does not wait for the answer
+            with contextlib.suppress(OSError, ValueError):  # send close_notify without waiting for the reply
                 self.raw_socket.unwrap()  # type: ignore[attr-defined]
-        self._tls = None  # it goes now, with its buffers: the rest of a session may wait for the garbage collector
+        self._tls = None  # free the TLS buffers without waiting for the garbage collector
         self.raw_socket.close()
         self._reactor.loop.call_soon(self._protocol.connection_lost, error)

@@ -1,4 +1,4 @@
-"""TLS on both sides: what clients that ask for it are shown, how servers are asked, and the handshake."""
+"""TLS contexts and handshakes for client and server connections."""
 
 from __future__ import annotations
 
@@ -21,20 +21,20 @@ from holdfast.proxy.net.syscalls import READ_BYTES
 
 
 class FrontendTlsContext(ssl.SSLContext):
-    """For clients. It knows its certificate, also when another one has taken the place of its file."""
+    """Context for client connections."""
 
     channel_binding_data: bytes | None = None
-    """What logins can be bound to, if there is something."""
+    """The ``tls-server-end-point`` hash of the loaded certificate, if one is defined for it."""
 
 
 def create_frontend_context(proxy: ListenerSettings) -> FrontendTlsContext | None:
-    """For clients, of the certificate and its key; None: nobody can encrypt. Raises ConfigurationError."""
+    """Create the context for client connections, or return None if TLS is off. Raises `ConfigurationError`."""
     if proxy.tls_mode == "disable":
         return None
     if proxy.tls_cert_file is None and proxy.tls_key_file is None:
         if proxy.tls_sni_certificates:
             raise ConfigurationError(
-                "setting proxy.tls_sni_certificates: proxy.tls_cert_file and tls_key_file are needed for who gives no name"
+                "setting proxy.tls_sni_certificates: clients without SNI need proxy.tls_cert_file and tls_key_file"
             )
         if proxy.tls_mode != "allow":
             raise ConfigurationError(
@@ -42,7 +42,7 @@ def create_frontend_context(proxy: ListenerSettings) -> FrontendTlsContext | Non
             )
         return None
     if proxy.tls_cert_file is None or proxy.tls_key_file is None:
-        raise ConfigurationError("settings proxy.tls_cert_file and proxy.tls_key_file belong together: set both")
+        raise ConfigurationError("settings proxy.tls_cert_file and proxy.tls_key_file must be set together")
     setting_names = "settings proxy.tls_cert_file and proxy.tls_key_file"
     context = _create_certificate_context(proxy, proxy.tls_cert_file, proxy.tls_key_file, setting_names)
     sni_contexts = {
@@ -59,7 +59,6 @@ def create_frontend_context(proxy: ListenerSettings) -> FrontendTlsContext | Non
 def _create_certificate_context(
     proxy: ListenerSettings, certificate: Path, key: Path, setting_names: str
 ) -> FrontendTlsContext:
-    """A context with this certificate; ``named``: the settings that an error tells of."""
     context = FrontendTlsContext(ssl.PROTOCOL_TLS_SERVER)
     context.minimum_version = ssl.TLSVersion.TLSv1_2
     context.options |= ssl.OP_NO_RENEGOTIATION
@@ -79,7 +78,7 @@ def _select_context_by_sni(
     name: str | None,
     _: ssl.SSLContext,
 ) -> None:
-    """Show a client the certificate for the name by which it calls (RFC 6066, 3), if there is one."""
+    """Select the certificate that matches the client's server name indication (RFC 6066, 3), if any."""
     server_name = (name or "").lower()
     context = sni_contexts.get(server_name) or sni_contexts.get("*." + server_name.partition(".")[2])
     if context is not None:
@@ -87,7 +86,7 @@ def _select_context_by_sni(
 
 
 def _extract_certificate(server_context: ssl.SSLContext) -> bytes:
-    """The certificate (DER) that a context shows, as somebody sees it who connects; its file may be another by now."""
+    """Return the context's DER certificate through an in-memory handshake, since the file may have changed."""
     to_client, to_server = ssl.MemoryBIO(), ssl.MemoryBIO()
     client_context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     client_context.check_hostname, client_context.verify_mode = False, ssl.CERT_NONE
@@ -104,7 +103,7 @@ def _extract_certificate(server_context: ssl.SSLContext) -> bytes:
 
 
 def get_channel_binding_data(transport: asyncio.BaseTransport | None) -> bytes | None:
-    """What a login on this connection can be bound to; None: it is not encrypted, or its certificate does not do."""
+    """Return the channel binding data, or None if there is no TLS or the certificate does not support it."""
     encrypted = transport.get_extra_info("ssl_object") if transport is not None else None
     if encrypted is None:
         return None
@@ -115,7 +114,7 @@ def get_channel_binding_data(transport: asyncio.BaseTransport | None) -> bytes |
 
 @dataclass(frozen=True, slots=True)
 class ServerTls:
-    """How servers are asked to encrypt. Two are equal if the same was set, whatever the files say by now."""
+    """TLS configuration for server connections. Equality compares the settings, not the contents of files."""
 
     mode: Mode
     ca_file: Path | None
@@ -123,7 +122,7 @@ class ServerTls:
 
     @staticmethod
     def from_settings(proxy: ListenerSettings) -> ServerTls | None:
-        """As it is set; None: they are not asked. Raises ConfigurationError."""
+        """Create the configuration, or return None if TLS is disabled. Raises `ConfigurationError`."""
         mode = proxy.server_tls_mode
         if mode == "disable":
             return None
@@ -138,7 +137,6 @@ class ServerTls:
 
 
 def _require_ca(context: ssl.SSLContext, prefix: str, mode: str, ca_file: Path | None) -> None:
-    """The other side must show a certificate of this authority."""
     if ca_file is None:
         raise ConfigurationError(f"setting proxy.{prefix}_mode: {mode} needs proxy.{prefix}_ca_file")
     context.verify_mode = ssl.CERT_REQUIRED
@@ -149,15 +147,16 @@ def _require_ca(context: ssl.SSLContext, prefix: str, mode: str, ca_file: Path |
 
 
 async def negotiate_server_tls(reactor: Reactor, sock: socket.socket, tls: ServerTls, host: str) -> socket.socket:
-    """A new connection to a server, encrypted if it is willing, in place of ``sock``; raises OSError if it must be."""
+    """Send SSLRequest and return the socket that replaces ``sock``. Raises `OSError` if required TLS is refused."""
     loop = asyncio.get_running_loop()
     try:
         await loop.sock_sendall(sock, TLS_REQUEST)
-        response = await loop.sock_recv(sock, 1)  # no more, or what came unencrypted would pass for encrypted
+        # one byte only, so that injected plaintext is never taken as encrypted
+        response = await loop.sock_recv(sock, 1)
         if response == b"S":
             return await perform_handshake(reactor, sock, tls.context, host)
         if response != b"N" or tls.mode != "prefer":
-            raise ConnectionRefusedError("it does not encrypt: set ssl = on there, or change proxy.server_tls_mode")
+            raise ConnectionRefusedError("server does not support TLS: set ssl = on, or change proxy.server_tls_mode")
     except BaseException:
         sock.close()
         raise
@@ -171,10 +170,10 @@ async def perform_handshake(
     server_name: str | None = None,
     throttle: Callable[[], Awaitable[None]] | None = None,
 ) -> ssl.SSLSocket:
-    """The connection, encrypted: it takes the place of ``sock``. Raises OSError (as are the errors of TLS).
+    """Return the TLS socket that replaces ``sock``. Raises `OSError`, which includes TLS errors.
 
-    ``server_name``: who is at the other end; without it this is the server. ``pace`` is awaited between
-    steps, so that many simultaneous handshakes do not delay established sessions.
+    Without ``server_name``, act as the server. ``throttle`` is awaited between steps, so that many simultaneous
+    handshakes do not delay established sessions.
     """
     encrypted = context.wrap_socket(
         sock, server_side=server_name is None, server_hostname=server_name, do_handshake_on_connect=False
@@ -192,14 +191,13 @@ async def perform_handshake(
             if throttle is not None:
                 await throttle()
     except BaseException:
-        with contextlib.suppress(OSError):  # closed with something unread it is reset, and the alert is lost on the way
+        with contextlib.suppress(OSError):  # closing with unread data sends a reset, which can discard the alert
             socket.socket.recv(encrypted, READ_BYTES)
         encrypted.close()
         raise
 
 
 async def _wait_ready(reactor: Reactor, descriptor: int, mask: int) -> None:
-    """Wait until a socket is ready."""
     is_ready = asyncio.Event()
     reactor.watch_descriptor(descriptor, mask, lambda _: is_ready.set())
     try:

@@ -1,1 +1,1 @@
-"""Package holdfast.proxy.pool."""
+"""Server connections and transaction pools, with the credentials, circuit breakers and database state they use."""

@@ -1,4 +1,4 @@
-"""The proxy's knowledge of which objects in a database may change session state."""
+"""Cache of the database objects whose use may change session state."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ log = structlog.get_logger(__name__)
 
 
 class CatalogCache(CatalogCheckSchedule):
-    """The hazards of one database, read through the server connections of its sessions."""
+    """The `Hazards` of one database, read through the server connections of its sessions."""
 
     def __init__(self, database: str, connections: Iterable[ServerConnection] = ()) -> None:
         super().__init__(ProxyTimeouts().catalog_check_interval_ms / 1000)
@@ -97,7 +97,7 @@ class CatalogCache(CatalogCheckSchedule):
         return [s for s in self._connections if s.backend_state.unchecked_s > self._checked_s and s.catalog is self]
 
     def _schedule_last_check(self, now_s: float) -> None:
-        """Cover the last transactions before the database becomes idle."""
+        """Schedule a check that covers the last transactions before the database becomes idle."""
         if self._timer is not None:
             self._timer.cancel()
         self._timer = asyncio.get_running_loop().call_later(2 * (self.due_s - now_s), self._check_idle)

@@ -1,4 +1,4 @@
-"""The breakers of a proxy's servers, joined to the clock, to the journal and to the policy."""
+"""Circuit breakers for connection attempts, configured by the policy and reported in the event log."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from holdfast.proxy.pool.server_connection import ServerNotReadyError, ServerRef
 from holdfast.proxy.routing.router import ServerTarget
 
 RecordBreakerEvent = Callable[[str, int, dict[str, JsonValue]], None]
-"""Told the kind of an entry of the journal, the epoch, and its details."""
+"""Callback that receives the kind, epoch and detail of an event."""
 
 BreakerKey = tuple[str, str, int, int]
 
@@ -28,7 +28,7 @@ class _BreakerEntry:
 
 
 class CircuitBreakers:
-    """One breaker for each server and epoch: what was so before a promotion says nothing after it."""
+    """One circuit breaker per server and epoch, so that failures before a promotion do not count after it."""
 
     def __init__(
         self,
@@ -36,7 +36,6 @@ class CircuitBreakers:
         record_event: RecordBreakerEvent = lambda kind, epoch, detail: None,
         on_change: Callable[[], None] = lambda: None,
     ) -> None:
-        """``connect_ms`` is how long a server may take to answer. ``changed`` is called when one opens or closes."""
         self._connect_timeout_ms = connect_timeout_ms
         self._record_event = record_event
         self._on_change = on_change
@@ -44,17 +43,15 @@ class CircuitBreakers:
         self._limits = self._build_limits(DEFAULT_POLICY)
         self._epoch = 0
         self.opened_count = 0
-        """How often one opened, since the start."""
 
     def _build_limits(self, policy: Policy) -> BreakerLimits:
         failures_max = policy.breaker_failure_threshold if policy.admission else 0
-        # A trial logs in and asks one question, each within the limit; then it has told.
+        # A probe is a login and a role check, each limited by the connect timeout.
         return BreakerLimits(
             failures_max, policy.breaker_open_ms, 2 * self._connect_timeout_ms + policy.breaker_open_ms
         )
 
     def apply_policy(self, policy: Policy) -> None:
-        """A policy is in force."""
         limits = self._build_limits(policy)
         if limits == self._limits:
             return
@@ -64,7 +61,7 @@ class CircuitBreakers:
                 entry.breaker.set_limits(limits)
 
     def on_dcs_change(self, epoch: int) -> None:
-        """The store has news, in this committed epoch: pauses are over, and servers of older ones are forgotten."""
+        """Allow an immediate probe of each server, and discard the breakers of epochs before the committed ``epoch``."""
         if not self._servers:
             return
         if epoch > self._epoch:
@@ -75,20 +72,19 @@ class CircuitBreakers:
             entry.breaker.allow_probe(now_ms)
 
     def allows_attempt(self, target: ServerTarget) -> bool:
-        """Whether the server may be tried now."""
         entry = self._servers.get(_make_key(target))
         return entry is None or entry.breaker.allows_attempt(_now_ms())
 
     def is_closed(self, target: ServerTarget) -> bool:
-        """Whether nothing speaks against the server."""
         entry = self._servers.get(_make_key(target))
         return entry is None or entry.breaker.state is BreakerState.CLOSED
 
     @contextmanager
     def attempt(self, target: ServerTarget) -> Iterator[bool]:
-        """Whether the block may try the server, and a note of what came of it.
+        """Yield whether the block may try the server, and record the result.
 
-        ServerUnavailable is a failure, but for ServerNotReady: that is an answer, as ServerRefused is.
+        `ServerUnavailableError` counts as a failure. `ServerNotReadyError` and `ServerRefusedError` do not, because the
+        server responded.
         """
         entry = self._servers.get(_make_key(target))
         if entry is None:
@@ -113,7 +109,7 @@ class CircuitBreakers:
 
     @contextmanager
     def _record_transition(self, entry: _BreakerEntry) -> Iterator[None]:
-        """Tell if the block opens or closes it."""
+        """Record an event and call ``on_change`` if the block opens or closes the breaker."""
         breaker, target = entry.breaker, entry.target
         was_closed = breaker.state is BreakerState.CLOSED
         yield
@@ -129,7 +125,6 @@ class CircuitBreakers:
         self._on_change()
 
     def status(self) -> list[dict[str, Any]]:
-        """What ``/status`` says: one entry for each server that was tried."""
         now_ms = _now_ms()
         return [
             {

@@ -1,4 +1,4 @@
-"""A session's part in a pool of server connections (transaction pooling)."""
+"""A session's use of a transaction pool."""
 
 from __future__ import annotations
 
@@ -12,21 +12,20 @@ from holdfast.proxy.protocol.shared_statements import PreparedStatementMap
 
 
 class PoolHandle:
-    """Joins a session's state to the connection that it has for a transaction."""
+    """Link between a session's state and the pooled connection that it holds during a transaction."""
 
     __slots__ = ("_application_name", "names", "pool")
 
     def __init__(self, pool: Pool, application_name: str) -> None:
         self.pool = pool
         self.names = PreparedStatementMap()
-        self._application_name = sys.intern(application_name)  # nearly all have one and the same
+        self._application_name = sys.intern(application_name)  # most sessions have the same name
 
     def get_replay_steps(self, state: SessionState, server: ServerConnection, status: int) -> list[ReplayStep]:
-        """What makes the connection's session this one."""
         return state.build_pooled_replay(status, server.backend_state, self._application_name)
 
     def try_acquire(self, state: SessionState, status: int) -> ServerConnection | None:
-        """A connection that can be used as it is, without waiting for anything."""
+        """Acquire an idle connection that needs no state replay, or return None."""
         server = self.pool.peek()
         if server is not None and self.get_replay_steps(state, server, status):
             server = self._find_matching(state, time.monotonic())
@@ -35,16 +34,16 @@ class PoolHandle:
         return self.pool.acquire_idle()
 
     def peek_matching(self, state: SessionState, now_s: float) -> ServerConnection | None:
-        """A connection that may be used now, and to which nothing must be told; it stays in the pool, to be next."""
+        """Return a usable idle connection that needs no state replay. It stays in the pool, as the next to be used."""
         server = self.pool.peek_at(now_s)
         if server is None or self.has_session_state(state, server):
             return server
         return self._find_matching(state, now_s)
 
     def _find_matching(self, state: SessionState, now_s: float) -> ServerConnection | None:
-        """One that is not next and has the session's state: telling the next one would take a round trip.
+        """Move an idle connection that has the session's state to the front of the pool, and return it.
 
-        So sessions of different applications hardly ever meet on a connection, if there are enough of them.
+        This saves a round trip, and tends to keep different applications on different connections.
         """
         if not self.pool.is_lifo:
             return None
@@ -60,7 +59,6 @@ class PoolHandle:
         return None
 
     def has_session_state(self, state: SessionState, server: ServerConnection) -> bool:
-        """Whether the session's state is on the connection, so that nothing must be told to it."""
         backend_state = server.backend_state
         if (backend_state.settings or state.settings) and not state.has_same_settings(backend_state):
             return False
@@ -68,17 +66,17 @@ class PoolHandle:
         return name is self._application_name or name == self._application_name
 
     def on_attached(self, state: SessionState, server: ServerConnection) -> None:
-        """The session has the connection, and its state is on it."""
+        """Record that the session holds ``server`` and that its state has been restored there."""
         self.names.on_attach()
         self._record_backend_state(state, server)
 
     @staticmethod
     def may_release(state: SessionState) -> bool:
-        """Whether the session, between transactions, has nothing that it would miss on another connection."""
+        """Return whether the session has no state that pins it to its connection."""
         return not (state.pins or state.prepared_by_sql)
 
     def release(self, state: SessionState, server: ServerConnection, now_s: float) -> None:
-        """The session's transaction is over; ``now_s`` by the monotonic clock."""
+        """Return the connection to the pool after a transaction. ``now_s`` is the monotonic time."""
         backend_state = server.backend_state
         if backend_state.settings or state.settings:
             self._record_backend_state(state, server)

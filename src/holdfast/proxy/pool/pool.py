@@ -1,4 +1,8 @@
-"""Server connections that sessions share: each has one for a transaction, and gives it back."""
+"""A transaction pool: server connections that sessions acquire for one transaction at a time.
+
+A slot is the right to open one connection. Parameters named ``now_s`` or ``monotonic_s`` pass in the monotonic time,
+which saves a clock read per call.
+"""
 
 from __future__ import annotations
 
@@ -20,7 +24,6 @@ if TYPE_CHECKING:
     from holdfast.proxy.pool.server_connection import ServerConnection
 
 MIN_QUEUE_CHECK_INTERVAL_S = 0.05
-"""Between two looks at how long sessions have been in line, at least."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -47,43 +50,43 @@ class PoolLimits:
 
 
 class PoolRules(Protocol):
-    """What a port says of a connection that waits in a pool."""
+    """The decisions about a pool's connections that its owner makes."""
 
     def get_drop_reason(self, server: ServerConnection) -> str | None:
-        """Why it must be closed now."""
+        """Return the reason why the connection must be closed, or None."""
 
     def must_hold(self, server: ServerConnection) -> bool:
-        """Whether nothing may begin on it."""
+        """Return whether new transactions must wait."""
 
     def has_better_target(self, server: ServerConnection) -> bool:
-        """Whether another server should be used instead."""
+        """Return whether another server should be used instead."""
 
     def is_usable(self, server: ServerConnection) -> bool:
-        """Whether none of the three is so."""
+        """Return whether none of the three conditions above applies."""
 
     @property
     def uses_round_robin(self) -> bool:
-        """Whether the one that has been idle for longest is used next; else the other way, so that few stay in use."""
+        """True to reuse the connection that has been idle longest (FIFO), False to reuse the most recent (LIFO)."""
 
 
 class QueuedSession(DataHandler):
-    """A session in line that is told at once what it gets, without a task of its own."""
+    """A session that waits in the pool's queue through callbacks, without a task."""
 
     __slots__ = ()
 
     def on_server_assigned(self, server: ServerConnection, waiter: PoolWaiter, now_s: float) -> None:
-        """It has this connection, which may have to be told its state before; ``now_s`` by the monotonic clock."""
+        """Take the connection, which may not have the session's state yet."""
         raise NotImplementedError
 
     def fall_back(self) -> None:
-        """Go on waiting in a task (`PoolWaiter.switch_to_task`)."""
+        """Continue waiting in a task; see `PoolWaiter.switch_to_task`."""
 
     def on_wait_timeout(self) -> None:
-        """It waited for as long as it may, and is not in line any more."""
+        """Handle a wait timeout. The session has already been removed from the queue."""
 
 
 class PoolWaiter(ListNode):
-    """A place in line: of a session that is told, or of a task that waits."""
+    """An entry in the wait queue, for a `QueuedSession` or a task."""
 
     __slots__ = ("_future", "_is_awaited", "_session", "is_held", "since_s")
 
@@ -91,7 +94,7 @@ class PoolWaiter(ListNode):
         super().__init__()
         self.since_s = since_s
         self.is_held = False
-        """No server was to be had when it came: it counts as held (`Lane.hold_in_line`)."""
+        """True if the waiter counts as a held statement; see `hold_in_pool_queue`."""
         self._session = session
         self._future: asyncio.Future[ServerConnection | None] | None = None
         self._is_awaited = False
@@ -100,24 +103,21 @@ class PoolWaiter(ListNode):
 
     @property
     def session(self) -> QueuedSession | None:
-        """Who is told."""
         return self._session
 
     def reuse(self, session: QueuedSession, since_s: float) -> None:
-        """The session, which has been served in this place, takes it once more."""
         self._session, self.since_s = session, since_s
 
     def is_done(self) -> bool:
-        """Whether nobody waits any more, or got what he waited for."""
         return self._session is None and (self._future is None or self._future.done())
 
     def switch_to_task(self) -> None:
-        """A task waits in this place from now on; the session is not told."""
+        """Deliver the result to `wait` instead of the session's callbacks."""
         self._session = None
         self._future = asyncio.get_running_loop().create_future()
 
     def assign(self, server: ServerConnection, now_s: float) -> bool:
-        """The connection is his, in whosever hands it was; False: nobody waits any more."""
+        """Hand the connection to the waiter. Return False if it has stopped waiting."""
         session = self._session
         if session is not None:
             self._session = None
@@ -127,7 +127,7 @@ class PoolWaiter(ListNode):
         return self.assign_to_task(server)
 
     def assign_to_task(self, assigned: ServerConnection | None) -> bool:
-        """As `give`; None is a place for a connection."""
+        """Hand a connection, or a slot if None, to the waiting task. Return False if it has stopped waiting."""
         if self._session is not None:
             self._session.fall_back()
         if self._future is None or self._future.done():
@@ -136,17 +136,19 @@ class PoolWaiter(ListNode):
         return True
 
     def time_out(self) -> None:
-        """Whoever waits has waited for as long as he may."""
         if self._session is not None:
             self._session.on_wait_timeout()
         elif self._future is not None and not self._future.done():
             self._future.set_exception(TimeoutError())
 
     async def wait(self, pool: Pool) -> ServerConnection | None:
-        """What is given; that goes to the next one if the task is cancelled meanwhile. Raises TimeoutError."""
+        """Return the assigned connection, or None for a slot. Raises `TimeoutError`.
+
+        If the task is cancelled, the assignment passes to the next waiter.
+        """
         self._is_awaited = True
         if self._future is None:
-            raise RuntimeError("nobody said that a task waits")
+            raise RuntimeError("switch_to_task() must be called before wait()")
         try:
             return await self._future
         except asyncio.CancelledError:
@@ -154,7 +156,7 @@ class PoolWaiter(ListNode):
             raise
 
     def abandon(self, pool: Pool) -> None:
-        """The task has ended, maybe before it could begin to wait."""
+        """Clean up after a task that ended before it called `wait`."""
         if not self._is_awaited and self._future is not None:
             self._future.cancel()
             self._clean_up(pool)
@@ -173,7 +175,7 @@ class PoolWaiter(ListNode):
 
 
 class Pool:
-    """The connections for one key and class. Who waits is served in the order of coming."""
+    """The connections for one key and traffic class. Waiters are served in order of arrival."""
 
     def __init__(
         self,
@@ -184,51 +186,45 @@ class Pool:
         route_cache: RouteCache | None = None,
         traffic_class: str = "",
     ) -> None:
-        """``clock``: seconds, if not of the monotonic clock. What ``footing`` bears the rules need not be asked
-        about.
-        """
+        """Create a pool. ``clock`` replaces the monotonic clock; ``route_cache`` avoids most calls to ``rules``."""
         self.key = key
         self.traffic_class = traffic_class
-        """Of the sessions whose statements it is for; empty: of any."""
         self.limits = limits
         self.rules = rules
         self.clock = clock
         self.open_count = 0
-        """Connections that are there or being made."""
+        """Number of connections that are open or being opened."""
         self.idle = LinkedList()
-        """Connections that nobody uses, in the order in which they were given back; each has a `IdleConnectionHandler`."""
+        """Idle connections in order of release. Each has an `IdleConnectionHandler`."""
         self._wait_queue = LinkedList()
         self._timeout_timer: asyncio.TimerHandle | None = None
         self._route_cache = route_cache
         self._size, self._lifetime_s = limits.size, limits.lifetime_s
         self.is_lifo = not rules.uses_round_robin
-        """Whether it does not matter which one is used next."""
 
     def set_limits(self, limits: PoolLimits) -> None:
-        """Others are in force: one that grows serves who waits, one that shrinks closes what is given back."""
+        """Apply new limits. Surplus connections are closed when they are released."""
         self.limits = limits
         self._size, self._lifetime_s = limits.size, limits.lifetime_s
         self.offer_free_slots()
 
     @property
     def waiting_count(self) -> int:
-        """Sessions that wait for a connection."""
         return self._wait_queue.length
 
     @property
     def is_capped_by_server(self) -> bool:
-        """Whether the server lets in fewer connections than there may be."""
+        """True if the server's connection limit keeps the pool below its configured size."""
         return self._size < self.limits.size
 
     def _now_s(self) -> float:
         return self.clock() if self.clock is not None else syscalls.monotonic()
 
     def peek(self) -> ServerConnection | None:
-        """A connection that may be used now; it stays in the pool. Those that may not are closed on the way."""
+        """Return the next usable idle connection without acquiring it. Close broken or superseded ones."""
         return self.peek_at(syscalls.monotonic())
 
     def peek_at(self, now_s: float) -> ServerConnection | None:
-        """The same of a caller who has just looked at the monotonic clock."""
         while self.idle.length:
             server = self._next_idle()
             idle_handler = server.idle_handler
@@ -242,12 +238,11 @@ class Pool:
         return None
 
     def _next_idle(self) -> ServerConnection:
-        """Which of those that are idle is used next; there must be one."""
         server: ServerConnection = self.idle.last if self.is_lifo else self.idle.first
         return server
 
     def acquire_idle(self) -> ServerConnection | None:
-        """The one that `peek` shows, for whoever attaches to it before anything is awaited."""
+        """Acquire the connection that `peek` returns. The caller must attach to it before awaiting."""
         server = self.peek()
         if server is not None:
             self.acquire_peeked()
@@ -255,7 +250,6 @@ class Pool:
         return server
 
     def acquire_peeked(self) -> None:
-        """The session that was shown a connection by `peek` uses it from now on."""
         self.idle.remove(self._next_idle())
 
     def _is_usable(self, server: ServerConnection, now_s: float) -> bool:
@@ -271,9 +265,9 @@ class Pool:
     def enqueue_if_exhausted(
         self, session: QueuedSession, reusable_waiter: PoolWaiter | None, now_s: float
     ) -> PoolWaiter | None:
-        """A place in line for a session that will be told; None: it need not wait, or not for the others.
+        """Queue the session if there is no idle connection and no free slot; otherwise return None.
 
-        ``former`` is the place in which it was served last. ``now_s``: by the monotonic clock.
+        ``reusable_waiter`` is the session's previous entry, passed to avoid an allocation.
         """
         return (
             None if self.idle.length or self.open_count < self._size else self.enqueue(session, reusable_waiter, now_s)
@@ -282,7 +276,7 @@ class Pool:
     def enqueue_first_if_exhausted(
         self, session: QueuedSession, reusable_waiter: PoolWaiter | None, now_s: float
     ) -> PoolWaiter | None:
-        """As `stand_in_line`, but before all others: while a session that was let in waits, nobody else is let in."""
+        """Queue like `enqueue_if_exhausted`, but at the front, for a session that already holds an admission slot."""
         if self.idle.length or self.open_count < self._size:
             return None
         waiter = self._prepare_waiter(session, reusable_waiter, now_s)
@@ -290,7 +284,7 @@ class Pool:
         return waiter
 
     def enqueue(self, session: QueuedSession, reusable_waiter: PoolWaiter | None, now_s: float) -> PoolWaiter:
-        """A place in line in any case; if there are places for connections, see to it with `offer_places`."""
+        """Queue the session unconditionally. If slots are free, the caller must call `offer_free_slots`."""
         waiter = self._prepare_waiter(session, reusable_waiter, now_s)
         self._wait_queue.append(waiter)
         return waiter
@@ -312,7 +306,7 @@ class Pool:
         self._timeout_timer = asyncio.get_running_loop().call_later(wait_s, self._check_wait_timeouts)
 
     def _check_wait_timeouts(self) -> None:
-        """Who was in line for too long is told; who waits in a task looks at the clock himself."""
+        """Time out overdue `QueuedSession` waiters."""
         self._timeout_timer = None
         now_s, wait_s = self._now_s(), self.limits.wait_timeout_s
         session_waiters = [waiter for waiter in self._wait_queue if waiter.session is not None]
@@ -322,27 +316,26 @@ class Pool:
             self._schedule_timeout_check(max(next_s - now_s, MIN_QUEUE_CHECK_INTERVAL_S))
         for waiter in overdue:
             session = waiter.session
-            if session is not None:  # it may have been served since: somebody else's leaving can do that
+            if session is not None:  # an earlier timeout callback may have served it
                 self._wait_queue.remove(waiter)
                 session.on_wait_timeout()
 
     def time_out_waiters(self, cutoff_s: float) -> None:
-        """Nobody who is in line since then waits any longer."""
+        """Time out all waiters that were queued before ``cutoff_s``."""
         for waiter in list(self._wait_queue):
-            if (
-                waiter.since_s < cutoff_s and waiter.linked_list is self._wait_queue
-            ):  # another one's end may have served it
+            # An earlier timeout callback may have served the waiter.
+            if waiter.since_s < cutoff_s and waiter.linked_list is self._wait_queue:
                 self._wait_queue.remove(waiter)
                 waiter.time_out()
 
     def remove_waiter(self, waiter: PoolWaiter) -> None:
-        """Nobody waits in this place any more."""
         self._wait_queue.remove(waiter)
 
     async def reserve(self, waiter: PoolWaiter | None = None) -> ServerConnection | None:
-        """A connection; or None: a place for one, to be made with `made` or given up with `failed`.
+        """Wait for a connection, or for a slot (None), which the caller must pass to `add_connection` or
+        `release_slot`.
 
-        ``waiter`` is in line already.
+        ``waiter`` is an entry that is already queued.
         """
         if waiter is not None:
             return await waiter.wait(self)
@@ -357,24 +350,24 @@ class Pool:
         return await waiter.wait(self)
 
     def add_connection(self, server: ServerConnection, *, replaces_existing: bool = False) -> None:
-        """The reserved place is taken by this connection, until it ends.
+        """Fill a reserved slot.
 
-        Without a place if it is ``in_place_of_another``, which will end now.
+        With ``replaces_existing``, no slot was reserved and another connection is about to close.
         """
         self.open_count += replaces_existing
-        if not server.is_outdated:  # else it stays too old to be given back
+        if not server.is_outdated:  # an outdated connection must remain expired
             server.opened_s = self._now_s()
         if self.is_capped_by_server:
             self.set_limits(self.limits)
-        if server.has_ended:  # before anybody could be told
+        if server.has_ended:  # too early for on_end
             self.release_slot()
         else:
             server.on_end = self._on_connection_end
 
     def requeue_on_server_full(self) -> PoolWaiter:
-        """The reserved place is of no use: the server has too many connections. Returns the first place in line.
+        """Give up a slot because the server is at its connection limit, and return an entry at the front of the queue.
 
-        There are no more places until the server lets in one more, which is tried each second.
+        The pool shrinks to its open connections. `expire` then tries one more slot each second.
         """
         self.open_count -= 1
         self._size = self.open_count
@@ -384,30 +377,28 @@ class Pool:
         return waiter
 
     def release_slot(self) -> None:
-        """The reserved place is free again."""
         self.open_count -= 1
         self.offer_free_slots()
 
     def put(self, server: ServerConnection) -> None:
-        """A session does not need the connection any more."""
+        """Release a connection to the first waiter or to the idle list, or close it if it must not be reused."""
         self.put_at(server, syscalls.monotonic())
 
     def put_callback(self, server: ServerConnection) -> None:
-        """The same, in a turn of the event loop of its own: no function of C."""
+        """Call `put`. Unlike `put`, this is a Python method in compiled builds, so the event loop can schedule it."""
         self.put(server)
 
     def put_at(self, server: ServerConnection, monotonic_s: float) -> None:
-        """The same of a caller who has just looked at the monotonic clock."""
         if not server.is_connected():
             return
         now_s = monotonic_s
         if self.clock is not None:
             now_s = self.clock()
-        # One too many is made for a session that lost its connection while it waited for leave to go on with it.
+        # The pool exceeds its size after it replaces a connection that a held session lost.
         is_expired = now_s - server.opened_s > self._lifetime_s or self.open_count > self._size
         is_usable = not is_expired and self._is_usable(server, monotonic_s)
         if not is_usable and (is_expired or self.rules.get_drop_reason(server) or self.rules.has_better_target(server)):
-            server.close()  # who waits is given its place
+            server.close()  # frees the slot for a waiter
             return
         if is_usable or not self.rules.must_hold(server):
             while self._wait_queue.length:
@@ -424,18 +415,17 @@ class Pool:
         self.idle.append(server)
 
     def serve_waiters(self) -> None:
-        """What may not be used before may be used now: hand it to those who wait."""
+        """Hand idle connections that have become usable again to waiters."""
         while any(not waiter.is_done() for waiter in self._wait_queue) and (server := self.acquire_idle()) is not None:
             self.put(server)
 
     def close_idle(self, should_close: Callable[[ServerConnection], bool]) -> None:
-        """Close those idle connections."""
         for server in [server for server in self.idle if should_close(server)]:
             self.idle.remove(server)
             server.close()
 
     def expire(self) -> None:
-        """Close what was idle, or there, for too long."""
+        """Close connections past the idle timeout or lifetime, and grow a pool capped by the server by one slot."""
         now_s = self._now_s()
         limits = self.limits
         if self.is_capped_by_server:
@@ -454,7 +444,7 @@ class Pool:
         self.release_slot()
 
     def offer_free_slots(self) -> None:
-        """Whoever is first in line makes the connections that may still be made."""
+        """Assign the free slots to the first waiters, which then open the connections."""
         while self._wait_queue.length and self.open_count < self._size:
             waiter = self._wait_queue.first
             self._wait_queue.remove(waiter)
@@ -464,21 +454,19 @@ class Pool:
 
 
 class IdleConnectionHandler(DataHandler):
-    """In the place of a session, while there is none."""
+    """Receiver of the server's messages while a connection is idle."""
 
     def __init__(self, server: ServerConnection) -> None:
         self.server = server
         self.idle_since_s = 0.0
         self.parser: FrameDecoder | None = None
-        """Of what the server says meanwhile, which is hardly ever anything. It may be inside of a message, whose end a
-        session would not understand."""
+        """Decoder, created on demand. A connection is not reused while a message is incomplete."""
 
     def on_data(self, sock: Socket, data: bytes) -> None:
-        """Bytes came from the server."""
         self.on_server_data(data)
 
     def on_server_data(self, data: bytes) -> None:
-        """Nothing was asked: only what comes at any time may come, or a last word."""
+        """Accept asynchronous messages, and abort the connection on any other."""
         try:
             if self.parser is None:
                 self.parser = FrameDecoder()
@@ -491,12 +479,11 @@ class IdleConnectionHandler(DataHandler):
                 elif kind == m.ERROR:
                     self.server.abort(m.read_error_report(body).text)
                 elif kind not in (m.NOTICE, m.NOTIFICATION):
-                    self.server.abort("the server said something that nobody had asked for")
+                    self.server.abort("unexpected message on an idle server connection")
         except ProtocolViolationError as violation:
             self.server.abort(str(violation))
 
     def on_server_lost(self, server: ServerConnection, reason: str) -> None:
-        """The pool is told by ``on_end``."""
+        """Do nothing: the pool is notified through ``on_end``."""
 
-    def on_server_backpressure(self, is_backlogged: bool) -> None:
-        """Nothing is sent."""
+    def on_server_backpressure(self, is_backlogged: bool) -> None: ...

@@ -1,4 +1,4 @@
-"""All pools of one port, and by what they are found."""
+"""The transaction pools of one endpoint: lookup, expiry, wait timeouts and utilization warnings."""
 
 from __future__ import annotations
 
@@ -18,7 +18,6 @@ from holdfast.proxy.pool.pool import Pool, PoolKey, PoolLimits, PoolRules, PoolW
 from holdfast.proxy.routing.route_cache import RouteCache
 
 POLL_INTERVAL_S = 1.0
-"""Between two looks at how long connections have been there, and how many are in use."""
 
 
 _PoolId = tuple[PoolKey, str]
@@ -29,18 +28,16 @@ _UNKNOWN_USAGE: Final = PoolUtilization()
 
 
 class PoolEndpoint(PoolRules, Protocol):
-    """What a port says of those who wait for a connection."""
+    """The members of `Endpoint` that its pools use."""
 
     @property
-    def held_count(self) -> int:
-        """How many have waited since no server was to be had."""
+    def held_count(self) -> int: ...
 
-    def can_serve(self) -> bool:
-        """Whether one is to be had."""
+    def can_serve(self) -> bool: ...
 
 
 class PoolManager:
-    """All pools of one port: each class of traffic has its own, so that none uses up the connections of another."""
+    """The pools of one endpoint. Each traffic class has its own, so that it cannot exhaust those of other classes."""
 
     def __init__(
         self,
@@ -49,14 +46,13 @@ class PoolManager:
         route_cache: RouteCache,
         queue_timeout_ms: Callable[[str], int],
     ) -> None:
-        """``queue_timeout_ms``: of a class of traffic."""
         self._limits = limits
         self._endpoint = endpoint
         self._route_cache = route_cache
         self._wait_max_ms = queue_timeout_ms
         self._available_since_s = math.inf
-        """Since when nobody has waited for a server itself."""
-        # Sessions and connections keep their pool; one that has neither goes by itself.
+        """Monotonic time since which a server has been available and no statement held."""
+        # A pool lives as long as a session or a connection refers to it.
         self._pools: WeakValueDictionary[_PoolId, Pool] = WeakValueDictionary()
         self._usage: dict[_PoolId, PoolUtilization] = {}
 
@@ -69,7 +65,6 @@ class PoolManager:
         return len(self._pools) * self._limits.size
 
     def get(self, key: PoolKey, traffic_class: str = DEFAULT_CLASS) -> Pool:
-        """The pool for a key and a class."""
         pool = self._pools.get((key, traffic_class))
         if pool is None:
             pool = Pool(key, self._limits, self._endpoint, route_cache=self._route_cache, traffic_class=traffic_class)
@@ -77,8 +72,8 @@ class PoolManager:
         return pool
 
     def requeue_on_server_full(self, pool: Pool) -> PoolWaiter:
-        """As `Pool.requeue_on_server_full`. Another class gives up a connection that it does not use, to make room."""
-        login = pool.key.user, pool.key.database  # not the whole key: a class may be named at login
+        """Call `Pool.requeue_on_server_full` after closing an idle connection of another pool of the same login."""
+        login = pool.key.user, pool.key.database  # startup parameters may differ by traffic class
         sibling = next((p for p in self if p.idle and p is not pool and (p.key.user, p.key.database) == login), None)
         if sibling is not None:
             unused = next(iter(sibling.idle))
@@ -86,35 +81,33 @@ class PoolManager:
         return pool.requeue_on_server_full()
 
     def set_limits(self, limits: PoolLimits) -> None:
-        """Others are in force, for connections that are there as well."""
         self._limits = limits
         for pool in self:
             pool.set_limits(limits)
 
     def reroute(self) -> None:
-        """The routing has changed: close what must not be used, hand out what may be used again."""
+        """Close the idle connections that a routing change invalidates, and serve waiters with the others."""
         for pool in self:
             pool.close_idle(lambda server: self._endpoint.get_drop_reason(server) is not None)
             pool.serve_waiters()
 
     def close_idle_on_primary(self) -> None:
-        """A switchover is announced: what nobody uses would only make the primary's stop longer."""
+        """Close idle connections to the primary, which would delay its shutdown in a switchover."""
         for pool in self:
             pool.close_idle(lambda server: server.target.is_primary)
 
     def close_idle_in_database(self, database: str) -> None:
-        """Close what nobody uses there: somebody wants the database for himself."""
+        """Close idle connections to a database, for a command that needs exclusive access to it."""
         for pool in self:
             if pool.key.database == database:
                 pool.close_idle(lambda server: True)
 
     def close(self) -> None:
-        """Close all that is idle."""
         for pool in self:
             pool.close_idle(lambda server: True)
 
     async def run(self, port: str, record_event: _RecordEvent) -> None:
-        """Look at the clock, for ever; ``tell`` of pools that are nearly full at this port."""
+        """Expire connections and waiters, and record events for nearly full pools, until cancelled."""
         while True:
             await asyncio.sleep(POLL_INTERVAL_S)
             for pool in self:
@@ -123,7 +116,7 @@ class PoolManager:
             self._sample_usage(port, record_event)
 
     def _time_out_waiters(self, now_s: float) -> None:
-        """Nobody waits for a connection for longer than his class may, while it is the others who keep it from him."""
+        """Apply each class's queue timeout. Time during which no server was available does not count."""
         if self._endpoint.held_count or not self._endpoint.can_serve():
             self._available_since_s = math.inf
             return
@@ -143,12 +136,11 @@ class PoolManager:
                 kind = "pool.nearly-full" if usage.is_nearly_full else "pool.recovered"
                 detail = {"percent": usage.percent, "size": slots, "waiting": pool.waiting_count}
                 record_event(kind, None, {"port": port, **_describe_pool(*pool_id), **detail})
-        for pool_id, usage in previous.items():  # the last connection has gone, and the pool with it
+        for pool_id, usage in previous.items():  # pools that were garbage collected
             if usage.is_nearly_full:
                 record_event("pool.recovered", None, {"port": port, **_describe_pool(*pool_id)})
 
     def status(self) -> list[dict[str, object]]:
-        """One entry for each pool."""
         return [
             {
                 **_describe_pool(pool.key, pool.traffic_class),
@@ -170,9 +162,8 @@ def _describe_pool(key: PoolKey, traffic_class: str) -> dict[str, JsonValue]:
 
 
 def make_pool_key(user: str, database: str, parameters: Iterable[tuple[str, str]]) -> PoolKey:
-    """The key of a login."""
     return _intern_pool_key(user, database, frozenset((n, v) for n, v in parameters if n != "application_name"))
 
 
 _intern_pool_key = lru_cache(maxsize=1024)(PoolKey)
-"""One object for all sessions that are alike: there may be very many."""
+"""Constructor that shares one key object among equal logins, to save memory."""

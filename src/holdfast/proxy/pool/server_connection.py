@@ -1,4 +1,4 @@
-"""One connection to a server: login, check that it is what the register says, replay of a session, relaying."""
+"""A connection to a PostgreSQL server: login, role check, session state replay and forwarding."""
 
 from __future__ import annotations
 
@@ -38,22 +38,20 @@ ROLE_CHECK_SQL: Final = (
     "else pg_catalog.pg_walfile_name(pg_catalog.pg_current_wal_lsn()) end, "
     "case when pg_catalog.pg_is_in_recovery() then null else pg_catalog.pg_current_wal_lsn() end, " + FLAGS_SQL
 )
-"""One round trip: is it a primary, of which timeline (the first eight digits of the file's name), and how long is its
-log? The last column has the settings that affect commits."""
+"""Query for the server's role, WAL file name (which begins with the timeline), LSN and commit settings."""
 
 DEAD_PEER_TIMEOUT_MS: Final = ProxyTimeouts().dead_peer_timeout_ms
 
 _TOO_MANY_CONNECTIONS: Final = "53300"
 TRANSIENT_SQLSTATES: Final = frozenset(("57P01", "57P02", "57P03", _TOO_MANY_CONNECTIONS))
-"""Start-up refusals that pass by themselves: shutting down, crashed, starting, too many connections."""
+"""Login errors that are retried: shutting down, crashed, starting up, too many connections."""
 
 
 class ServerUnavailableError(Exception):
-    """The server is gone, not ready, or not what the register says: try again."""
+    """The server is unreachable, not ready, or not in the expected role. The caller may retry."""
 
     @property
     def outcome(self) -> ProxyContactResult:
-        """What the failed attempt says of the server."""
         if isinstance(self.__cause__, TimeoutError):
             return ProxyContactResult.UNRESPONSIVE
         return (
@@ -62,11 +60,11 @@ class ServerUnavailableError(Exception):
 
 
 class ServerNotReadyError(ServerUnavailableError):
-    """The server answered: it lives, and is not ready or not what the register says."""
+    """The server responded, but is not ready or not in the role that the cluster state gives it."""
 
 
 class ServerFullError(ServerNotReadyError):
-    """It has as many connections as it may have, or as this user or this database may."""
+    """The connection limit of the server, the role or the database is reached."""
 
     def __init__(self, report: m.ErrorReport) -> None:
         super().__init__(report.text)
@@ -74,7 +72,7 @@ class ServerFullError(ServerNotReadyError):
 
 
 class ServerRefusedError(Exception):
-    """The server answered, and its answer will not change by trying again: the client must be told."""
+    """The server returned an error that a retry cannot fix. ``report`` is passed to the client."""
 
     def __init__(self, report: m.ErrorReport) -> None:
         super().__init__(report.text)
@@ -82,43 +80,39 @@ class ServerRefusedError(Exception):
 
 
 class ServerHandler(Protocol):
-    """Who uses a server connection."""
+    """The current user of a server connection."""
 
-    def on_server_data(self, data: bytes) -> None:
-        """The server sent bytes."""
+    def on_server_data(self, data: bytes) -> None: ...
 
-    def on_server_lost(self, server: ServerConnection, reason: str) -> None:
-        """The connection is gone."""
+    def on_server_lost(self, server: ServerConnection, reason: str) -> None: ...
 
     def on_server_backpressure(self, is_backlogged: bool) -> None:
-        """The server reads slowly (True), or has caught up."""
+        """Handle the filling (True) or draining (False) of the write buffer to the server."""
 
 
 class ServerConnection(ServerConnectionBase, asyncio.Protocol):
-    """A connection in set-up (`log_in`, `check_connection`) or in the hands of one `ServerHandler` (`attach`)."""
+    """A connection that is being set up (`log_in`, `check_connection`) or is attached to one `ServerHandler`."""
 
     def __init__(self, target: ServerTarget) -> None:
         super().__init__()
         self.target = target
         self.user = self.database = ""
-        """What it is logged in as, and to."""
         self.connected_at_s = time.time()
         self.is_outdated = False
-        """It is to be closed as soon as nobody uses it."""
+        """True if RECONNECT requires closing the connection as soon as it is idle."""
         self.catalog: object = None
-        """The `catalog.Catalog` by which its transactions are rated."""
+        """The `CatalogCache` used to classify its statements."""
         self.has_unverified_state = False
-        """It may have run code that changes session state before the proxy knew of that code."""
+        """True if it may have run code that changes session state before the catalog cache listed that code."""
         self.login_notices = b""
         """The NoticeResponse messages that the server sent during the login."""
         self.opened_tick = 0
-        """When it was opened, in `replicas.Replicas.moments`."""
+        """Value of `ReadReplicaSet.ticks` when it was opened."""
         self.process_id = 0
         self.cancel_key = b""
         self.checked_lsn = Lsn(0)
-        """A primary had written its log up to there when the connection was checked."""
+        """The primary's WAL position at the time of the role check."""
         self.on_end: Callable[[ServerConnection], None] | None = None
-        """Called once, when the connection is over."""
         self.has_ended = False
         self._parser = FrameDecoder()
         self._frames: deque[tuple[int, bytes]] = deque()
@@ -127,10 +121,7 @@ class ServerConnection(ServerConnectionBase, asyncio.Protocol):
         self._dead_peer_detector = DeadPeerDetector()
         self._dead_peer_timer: asyncio.TimerHandle | None = None
 
-    # asyncio.Protocol
-
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        """Set the socket up."""
         self._transport = cast(asyncio.Transport, transport)
         self.socket = transport.socket if isinstance(transport, SocketTransport) else None
         self.output = self.socket if self.socket is not None else self._transport
@@ -143,20 +134,20 @@ class ServerConnection(ServerConnectionBase, asyncio.Protocol):
             self._check_dead_peer(sock)
 
     def _check_dead_peer(self, sock: socket.socket) -> None:
-        """Keepalive finds a host that is gone only while nothing is under way."""
+        """Periodically check for unacknowledged data. TCP keepalive detects a dead host only on an idle connection."""
         if self.has_ended or sock.fileno() < 0:
             return
         interval_ms = DEAD_PEER_TIMEOUT_MS // (DEAD_PEER_CHECKS - 1)
         if self._dead_peer_detector.check_dead(
             sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, TCP_INFO_BYTES), interval_ms
         ):
-            self.abort("its host acknowledges nothing any more")
+            self.abort("the server's host stopped acknowledging TCP packets")
             return
         loop = asyncio.get_running_loop()
         self._dead_peer_timer = loop.call_later(interval_ms / 1000, self._check_dead_peer, sock)
 
     def data_received(self, data: bytes) -> None:
-        """Hand bytes to the session, or collect messages during set-up."""
+        """Pass data to the attached handler, or queue its messages during setup."""
         if self._session is not None:
             self._session.on_server_data(data)
             return
@@ -169,7 +160,6 @@ class ServerConnection(ServerConnectionBase, asyncio.Protocol):
         self._wake()
 
     def connection_lost(self, exc: Exception | None) -> None:
-        """Tell whoever uses it, and whoever counts it."""
         self._mark_lost(str(exc) if exc is not None else "the server closed the connection")
         self.has_ended = True
         if self._dead_peer_timer is not None:
@@ -178,26 +168,21 @@ class ServerConnection(ServerConnectionBase, asyncio.Protocol):
             self.on_end(self)
 
     def pause_writing(self) -> None:
-        """The server reads slowly."""
         self.is_write_buffer_full = True
         if self._session is not None:
             self._session.on_server_backpressure(True)
 
     def resume_writing(self) -> None:
-        """The server has caught up."""
         self.is_write_buffer_full = False
         if self._session is not None:
             self._session.on_server_backpressure(False)
 
     @property
     def transport(self) -> asyncio.Transport | None:
-        """The connection itself, once it is there."""
         return self._transport
 
-    # for the session
-
     def mark_state_unverified(self) -> None:
-        """Have the state of its session verified, and never give the connection to another client."""
+        """Request verification of the session's state, and prevent reuse of the connection by another client."""
         self.has_unverified_state, self.opened_s = True, -math.inf
         if self._session is None or self._session is self.idle_handler:
             self.close()
@@ -210,16 +195,14 @@ class ServerConnection(ServerConnectionBase, asyncio.Protocol):
         return verify is not None and bool(verify())
 
     def detach(self) -> None:
-        """From now on nobody uses it: it may be told another session's state (`replay`)."""
+        """Detach the current handler, so that `replay` and `query` can read responses."""
         self._detach_session()
 
     def write(self, data: bytes) -> None:
-        """Send bytes."""
         if self._transport is not None:
             self._transport.write(data)
 
     def pause_reading(self, pause: bool) -> None:
-        """Stop or go on reading, for a client that reads slowly."""
         if self._transport is None or self._transport.is_closing():
             return
         if pause:
@@ -228,25 +211,25 @@ class ServerConnection(ServerConnectionBase, asyncio.Protocol):
             self._transport.resume_reading()
 
     def close(self) -> None:
-        """End the session in good order: what was written still goes out."""
+        """Send Terminate and close after flushing. The handler is not notified."""
         self._detach_session()
         if self._transport is not None and not self._transport.is_closing():
             self._transport.write(m.TERMINATE_MESSAGE)
             self._transport.close()
 
     def send_terminate(self) -> None:
-        """Let the server end the session once it has done what was asked, and hear of that."""
+        """Send Terminate, but keep reading until the server finishes its work and disconnects."""
         if self._transport is not None and not self._transport.is_closing():
             self._transport.write(m.TERMINATE_MESSAGE)
 
     def drop(self) -> None:
-        """Close at once and tell nobody."""
+        """Close immediately without notifying the handler."""
         self._detach_session()
         if self._transport is not None:
             self._transport.abort()
 
     def abort(self, reason: str) -> None:
-        """Close at once and tell the session now."""
+        """Close immediately and notify the handler before returning."""
         if self._transport is not None:
             self._transport.abort()
         self._mark_lost(reason)
@@ -266,14 +249,12 @@ class ServerConnection(ServerConnectionBase, asyncio.Protocol):
         if self.socket is not None:
             self.socket.data_handler, self.socket.data_callback = None, self.data_received
 
-    # set-up
-
     def _wake(self) -> None:
         if self._waiter is not None and not self._waiter.done():
             self._waiter.set_result(None)
 
     async def _read_message(self, *, keep_notices: bool = False) -> tuple[int, bytes]:
-        """The next message that is no ParameterStatus, notice or notification; raises ServerUnavailable."""
+        """Return the next message that is not asynchronous. Raises `ServerUnavailableError`."""
         while True:
             while not self._frames:
                 if self._lost_reason is not None:
@@ -290,7 +271,7 @@ class ServerConnection(ServerConnectionBase, asyncio.Protocol):
                 return kind, body
 
     async def login(self, parameters: dict[str, str], users: UserRegistry) -> None:
-        """Log in; raises ServerUnavailable or ServerRefused."""
+        """Log in. Raises `ServerUnavailableError` or `ServerRefusedError`."""
         self.write(m.startup_message(parameters))
         scram = ScramClient(secrets.token_urlsafe(18), get_channel_binding_data(self._transport))
         while True:
@@ -312,7 +293,7 @@ class ServerConnection(ServerConnectionBase, asyncio.Protocol):
             elif kind == m.AUTHENTICATION and len(body) >= 4:
                 self._authenticate(body, scram, parameters["user"], users)
             else:
-                raise ProtocolViolationError(f"a server sent {kind:#x} during its start-up")
+                raise ProtocolViolationError(f"unexpected message type {kind:#x} from server during startup")
 
     def _authenticate(self, body: bytes, scram: ScramClient, user: str, users: UserRegistry) -> None:
         (code,) = struct.unpack_from("!I", body)
@@ -328,38 +309,38 @@ class ServerConnection(ServerConnectionBase, asyncio.Protocol):
                 raise ServerRefusedError(
                     m.fatal(
                         "28000",
-                        f"server {self.target.node} asks for a way of logging in that is not supported",
+                        f"server {self.target.node} requested an unsupported authentication method",
                         hint="Use scram-sha-256 (or trust) for the proxy's address in the servers' pg_hba.conf.",
                     )
                 )
         except KeysMissingError as missing:
-            raise ServerRefusedError(m.fatal("28000", "cannot log in to the server", detail=str(missing))) from missing
-        except AuthenticationError as failed:
             raise ServerRefusedError(
-                m.fatal("28000", "the server did not prove that it knows the password")
-            ) from failed
+                m.fatal("28000", "could not log in to the server", detail=str(missing))
+            ) from missing
+        except AuthenticationError as failed:
+            raise ServerRefusedError(m.fatal("28000", "could not verify the server's SCRAM signature")) from failed
 
     async def check(self) -> None:
-        """Refuse a server that is not what the register says; raises ServerNotReady, ServerUnavailable."""
+        """Verify the server's role and timeline. Raises `ServerNotReadyError` or `ServerUnavailableError`."""
         rows, report = await self._execute(m.query(ROLE_CHECK_SQL))
         if report is not None or len(rows) != 1 or len(rows[0]) != 4:
-            raise ServerNotReadyError(report.text if report is not None else "the server's check has no answer")
+            raise ServerNotReadyError(report.text if report is not None else "unexpected result of role check")
         in_recovery, wal_file, position, settings = rows[0]
         self.commit_flags = scan_settings(settings or b"")
         if in_recovery == b"t":
             if self.target.is_primary:
                 raise ServerNotReadyError(f"{self.target.node} is still a standby")
         elif not self.target.is_primary:
-            raise ServerNotReadyError(f"{self.target.node} is no standby")
+            raise ServerNotReadyError(f"{self.target.node} is not a standby")
         elif wal_file is None or int(wal_file[:8], 16) != self.target.epoch:
-            raise ServerNotReadyError(f"{self.target.node} is a primary of another epoch than {self.target.epoch}")
+            raise ServerNotReadyError(f"{self.target.node} is not the primary of epoch {self.target.epoch}")
         elif position is not None:
             self.checked_lsn = Lsn.parse(position.decode())
 
     async def replay(self, steps: Sequence[ReplayStep]) -> set[bytes]:
-        """Make this server's session another one; returns the stale statements, which get a placeholder.
+        """Restore a session's state. Return the stale prepared statements, which are replaced by placeholders.
 
-        Raises ServerUnavailable, or ServerRefused if a setting cannot be restored.
+        Raises `ServerUnavailableError`, or `ServerRefusedError` if a setting cannot be restored.
         """
         # Steps after the last statement may leave a failed transaction, in which no placeholder can be prepared.
         split = max((index + 1 for index, step in enumerate(steps) if step.name is not None), default=0)
@@ -381,23 +362,23 @@ class ServerConnection(ServerConnectionBase, asyncio.Protocol):
                 raise ServerRefusedError(
                     m.fatal(
                         ADMIN_SHUTDOWN,
-                        "the server connection was lost, and the session's settings cannot be restored on another",
+                        "could not restore session settings after the server connection was lost",
                         detail=report.text,
-                        hint="Connect again.",
+                        hint="Reconnect.",
                     )
                 )
             stale.add(step.name)
         return stale
 
     async def query(self, sql: str, *values: str) -> list[list[bytes | None]]:
-        """Ask a question of the proxy's own; returns the rows. Raises ServerUnavailable, also for an error."""
+        """Run an internal query and return its rows. Raises `ServerUnavailableError`, also for an SQL error."""
         rows, report = await self._execute(m.extended_query(sql, values) if values else m.query(sql))
         if report is not None:
             raise ServerNotReadyError(report.text)
         return rows
 
     async def _execute(self, message: bytes) -> tuple[list[list[bytes | None]], m.ErrorReport | None]:
-        """Send something that ends in one ReadyForQuery; returns the rows, and the error if there was one."""
+        """Send messages that produce one ReadyForQuery. Return the rows and the error, if any."""
         self.write(message)
         return await self._read_result()
 
@@ -419,12 +400,12 @@ class ServerConnection(ServerConnectionBase, asyncio.Protocol):
             elif kind == m.ERROR:
                 report = m.read_error_report(body)
                 if report.is_fatal:
-                    self.drop()  # it closes the connection, too, maybe not in this moment
+                    self.drop()  # do not wait for the server to close it
                     raise ServerNotReadyError(report.text)
 
 
 async def _connect(reactor: Reactor, target: ServerTarget) -> socket.socket:
-    """A connection to log in on, encrypted if that is wished; raises OSError."""
+    """Connect and negotiate TLS if configured. Raises `OSError`."""
     sock = await _open_socket(target)
     if target.tls is None or sock.family == socket.AF_UNIX:
         return sock
@@ -432,7 +413,7 @@ async def _connect(reactor: Reactor, target: ServerTarget) -> socket.socket:
 
 
 async def _open_socket(target: ServerTarget) -> socket.socket:
-    """By the server's Unix socket, if it is named and answers, else at its address; raises OSError."""
+    """Connect through the server's Unix socket if possible, otherwise over TCP. Raises `OSError`."""
     if target.socket_dir:
         sock = connect_unix(f"{target.socket_dir}/.s.PGSQL.{target.port}")
         if sock is not None:
@@ -443,7 +424,7 @@ async def _open_socket(target: ServerTarget) -> socket.socket:
 async def log_in(
     reactor: Reactor, target: ServerTarget, parameters: dict[str, str], users: UserRegistry, connect_timeout_ms: int
 ) -> ServerConnection:
-    """Connect and log in, and do not `check` yet; raises ServerUnavailable or ServerRefused."""
+    """Connect and log in, without the role check. Raises `ServerUnavailableError` or `ServerRefusedError`."""
     connection = ServerConnection(target)
     connection.user = parameters["user"]
     connection.database = parameters.get("database") or connection.user
@@ -455,7 +436,7 @@ async def log_in(
 
 
 async def check_connection(connection: ServerConnection, connect_timeout_ms: int) -> ServerConnection:
-    """The connection, if its server is what the register says; raises ServerUnavailable."""
+    """Run the role check with a timeout. Drop the connection and raise `ServerUnavailableError` if it fails."""
     async with _drop_on_failure(connection, connect_timeout_ms):
         await connection.check()
     return connection
@@ -469,7 +450,7 @@ async def _drop_on_failure(connection: ServerConnection, timeout_ms: int) -> Asy
             yield
     except (OSError, TimeoutError, ProtocolViolationError) as error:
         connection.drop()
-        reason = str(error) or f"no answer within {timeout_ms} ms"
+        reason = str(error) or f"no response within {timeout_ms} ms"
         raise ServerUnavailableError(f"{target.node} at {target.host}:{target.port}: {reason}") from error
     except BaseException:
         connection.drop()
@@ -477,7 +458,7 @@ async def _drop_on_failure(connection: ServerConnection, timeout_ms: int) -> Asy
 
 
 async def send_cancel(target: ServerTarget, process_id: int, secret: bytes, connect_timeout_ms: int) -> bool:
-    """Ask a server to cancel what one of its sessions runs; whether it is known to have been told."""
+    """Send a CancelRequest. Return whether the server is known to have received it."""
     try:
         async with asyncio.timeout(connect_timeout_ms / 1000):
             reader, writer = await asyncio.open_connection(sock=await _open_socket(target))

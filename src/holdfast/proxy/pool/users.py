@@ -1,4 +1,4 @@
-"""Who may log in, and the keys to log in elsewhere as them."""
+"""Credentials for authenticating clients and for logging in to servers on their behalf."""
 
 from __future__ import annotations
 
@@ -26,30 +26,27 @@ _SALT_BYTES = 16
 
 
 class KeysMissingError(Exception):
-    """Nothing known here lets us log in with that salt; the message names the setting and the fix."""
+    """No password or SCRAM key matches the server's salt. The message names the fix."""
 
 
 @dataclass(slots=True, weakref_slot=True, eq=False)
 class UserCredentials:
-    """What is known of one."""
-
     password: str | None = field(default=None, repr=False)
     secret: ScramSecret | None = None
     keys: dict[tuple[bytes, int], ScramKeys] = field(default_factory=dict, repr=False)
     valid_until_s: float = math.inf
-    """Nobody may log in with it later, in seconds since 1970."""
+    """Expiry of the password, as a Unix time."""
     fetched_s: float = 0.0
-    """When a server said so, by the monotonic clock."""
+    """Monotonic time of the authentication query that returned these credentials."""
 
 
 class UserRegistry:
-    """The users file: ``user password`` or ``user SCRAM-SHA-256$…`` a line; either may be in double quotes.
+    """Users from the users file and from ``proxy.auth_query``.
 
-    With stored secrets only (copied from ``pg_authid.rolpassword``), the key towards the servers is learned when the
-    user logs in here.
+    Each line of the file is ``user password`` or ``user SCRAM-SHA-256$…``; either field may be in double quotes. If
+    only a stored secret is known, the ClientKey for server logins is recovered when the client authenticates.
 
-    Beside them are users that the servers were asked for (`lookup.Lookup`). They are kept for as long as their sessions
-    keep them (`UserCredentials`), and those that logged in last for longer.
+    Queried users are kept while a session refers to their `UserCredentials`. The most recent are also cached.
     """
 
     def __init__(self, users: dict[str, UserCredentials]) -> None:
@@ -60,7 +57,7 @@ class UserRegistry:
 
     @classmethod
     def parse(cls, text: str, origin: str = "users_file") -> UserRegistry:
-        """Read the file's text; raises ConfigurationError that names the line, never the secret."""
+        """Parse a users file. Raises `ConfigurationError` with the line number, never the secret."""
         users: dict[str, UserCredentials] = {}
         for number, raw in enumerate(text.splitlines(), 1):
             line = raw.strip()
@@ -77,12 +74,12 @@ class UserRegistry:
 
     @classmethod
     def load(cls, path: Path) -> UserRegistry:
-        """Read the file; raises ConfigurationError. Warns if others than its owner may read it."""
+        """Read a users file, and warn if group or others have access to it. Raises `ConfigurationError`."""
         try:
             text = path.read_text(encoding="utf-8")
             mode = path.stat().st_mode
         except (OSError, UnicodeDecodeError) as error:
-            reason = error.strerror if isinstance(error, OSError) else "it is not UTF-8"
+            reason = error.strerror if isinstance(error, OSError) else "invalid UTF-8"
             raise ConfigurationError(f"setting proxy.users_file: {path} cannot be read: {reason}") from error
         if mode & 0o077:
             log.warning("users_file.readable_by_others", path=str(path), fix=f"chmod 600 {path}")
@@ -98,7 +95,7 @@ class UserRegistry:
         return len(self._users)
 
     def replace_users(self, new_users: UserRegistry) -> None:
-        """The file was read again: from now on these are the users. Keys that were learned stay with their secrets."""
+        """Replace the file's users after a reload. Keep the recovered keys of users whose secret is unchanged."""
         for name, user in new_users._users.items():
             existing = self._users.get(name)
             if existing is None or existing.password != user.password:
@@ -108,12 +105,12 @@ class UserRegistry:
         self._users = new_users._users
 
     def find_valid_user(self, name: str) -> UserCredentials | None:
-        """A user of the file, or one that a server has named. Whoever logs in keeps it for as long as he is there."""
+        """Return a user's unexpired credentials. A session must keep the reference for its lifetime."""
         user = self._users.get(name) or self._cached_users.get(name)
         return user if user is not None and time.time() < user.valid_until_s else None
 
     def get_secret(self, name: str) -> tuple[ScramSecret, bool]:
-        """What to check a client against, and whether it exists: strangers get one that never fits."""
+        """Return the user's SCRAM secret and whether the user exists. Unknown users get a mock that never matches."""
         user = self.find_valid_user(name)
         salt = hmac.digest(self._mock_auth_key, name.encode(), "sha256")[:_SALT_BYTES]
         if user is None:
@@ -124,49 +121,49 @@ class UserRegistry:
         return user.secret, True
 
     def seed_mock_auth(self, name: str) -> None:
-        """Make what strangers get of this user's secret, if it has one: so it is the same after a restart, and at other
-        proxies, as it is of those who exist.
+        """Derive the mock secrets from this user's secret, so that, like real ones, they agree across proxies and
+        restarts.
         """
         user = self._users.get(name)
         seed = user and (user.password or (user.secret and user.secret.to_stored()))
         if seed:
-            self._mock_auth_key = hmac.digest(seed.encode(), b"strangers", "sha256")
+            self._mock_auth_key = hmac.digest(seed.encode(), b"mock authentication", "sha256")
 
     def add_keys(self, name: str, keys: ScramKeys) -> None:
-        """Keep what a client proved to have."""
+        """Store the keys recovered from a client's SCRAM proof."""
         user = self._users.get(name) or self._queried_users.get(name)
         if user is None:
             return
-        user.keys.pop((keys.salt, keys.iterations), None)  # the newest come last
+        user.keys.pop((keys.salt, keys.iterations), None)  # keep the newest last
         user.keys[keys.salt, keys.iterations] = keys
         if name not in self._users and len(user.keys) > KEYS_PER_CACHED_USER_MAX:
             del user.keys[next(iter(user.keys))]
 
     def iter_learned_keys(self) -> Iterator[tuple[str, list[ScramKeys]]]:
-        """Users whose keys are known only because they have logged in here, and those keys."""
+        """Yield the users whose keys cannot be derived from the users file, with those keys."""
         for name, user in {**self._queried_users, **self._users}.items():
             if user.keys and (user.password is None or name not in self._users):
                 yield name, list(user.keys.values())
 
     def update_queried_user(self, name: str, text: str | None, valid_until_s: float = math.inf) -> None:
-        """A server has said what it stores as a user's password; None: nothing, or there is no such user.
+        """Store the result of an authentication query. ``text`` is None if the user or the password does not exist.
 
-        Raises ConfigurationError if nobody can log in with that.
+        Raises `ConfigurationError` if the secret is unusable.
         """
         user = self._queried_users.get(name)
         self._cached_users.pop(name, None)
         if text is None:
             return
-        fetched = _parse_credentials(text, f"user {name!r} as the servers know it")
+        fetched = _parse_credentials(text, f"proxy.auth_query result for user {name!r}")
         if user is None:
             user = self._queried_users[name] = fetched
-        elif fetched.password is None or fetched.password != user.password:  # else its secret was made of it
+        elif fetched.password is None or fetched.password != user.password:  # otherwise keep the derived secret
             user.password, user.secret = fetched.password, fetched.secret
         user.valid_until_s, user.fetched_s = valid_until_s, time.monotonic()
         self._cache_user(name, user)
 
     def import_keys(self, name: str, keys: ScramKeys) -> None:
-        """The proxy whose place this one takes had learned these keys."""
+        """Store keys received from the previous process in an online restart."""
         if name not in self._users:
             user = self._queried_users.get(name) or UserCredentials()
             user.secret, user.fetched_s = keys.to_secret(), time.monotonic()
@@ -181,20 +178,18 @@ class UserRegistry:
             del self._cached_users[next(iter(self._cached_users))]
 
     def is_from_auth_query(self, name: str) -> bool:
-        """Whether a user is known from the servers, and only from there."""
         return name not in self._users and name in self._queried_users
 
     def get_cache_age_s(self, name: str) -> float:
-        """How long ago a server has named this user; infinite if none did, or it was forgotten."""
+        """Return the age of the user's cached credentials, or infinity if there are none."""
         user = self._cached_users.get(name)
         return time.monotonic() - user.fetched_s if user is not None else math.inf
 
     def clear_cache(self) -> None:
-        """Only those of the file may log in from now on."""
         self._cached_users.clear()
 
     def get_keys(self, name: str, salt: bytes, iterations: int) -> ScramKeys:
-        """The keys for logging in to a server that stores the password with this salt; raises KeysMissing."""
+        """Return the keys for a server that uses this salt and iteration count. Raises `KeysMissingError`."""
         user = self._users.get(name) or self._queried_users.get(name)
         if user is None:
             raise KeysMissingError(f"proxy.users_file has no user {name!r}: add a line for it")
@@ -202,10 +197,10 @@ class UserRegistry:
         if existing is not None:
             return existing
         if user.password is None and self.is_from_auth_query(name):
-            raise KeysMissingError(f"user {name!r} has another password since it logged in: connect again")
+            raise KeysMissingError(f"the password of user {name!r} has changed since login: reconnect")
         if user.password is None:
             raise KeysMissingError(
-                f"proxy.users_file: the SCRAM secret of user {name!r} is not the one that the servers store: "
+                f"proxy.users_file: the SCRAM secret of user {name!r} differs from the server's: "
                 "copy it from pg_authid.rolpassword, or list the password"
             )
         return self._derive(user, salt, iterations)

@@ -1,1 +1,1 @@
-"""Package holdfast.proxy.reads."""
+"""Routing of reads to standbys, with lag tracking and read-your-writes consistency, and the stale result cache."""

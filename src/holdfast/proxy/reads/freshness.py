@@ -1,17 +1,14 @@
-"""Which standby may answer a read: what the session has written, how far behind each is, and how busy. Pure.
+"""Rules for choosing a standby by the session's writes, replication lag and load. This module performs no I/O.
 
-**What a session has written** is not asked for; that would cost a round trip for each write. The primary's position is
-sampled instead, for all sessions together. A sample that was *sent* after the answer to a write had come covers it: the
-server had written it before it was asked. One that was under way already proves nothing, and until there is one that
-does, the session reads from the primary. Numbers tell what came first, not clocks.
+Writes: to avoid a round trip per write, the primary's LSN is sampled for all sessions together. A sample covers a write
+only if it was sent after the write's response arrived; until there is one, the session reads from the primary. Samples
+are ordered by sequence number, not by time.
 
-**A new epoch.** The primary of an epoch has, from its first sample on, all that is left of those before. So whatever
-was written in an earlier epoch is there for a standby of this one that has replayed up to that sample; positions of
-different epochs are compared in no other way. A position of an epoch that is not known yet is not there.
+Epochs: the first sample of an epoch covers everything that survives from earlier epochs. LSNs of different epochs are
+not compared in any other way, and a position in an unknown epoch is never visible.
 
-**How far behind.** A standby is sent what is flushed, and replays whole records. What a transaction that goes on has
-written may stay unflushed for long while nobody commits, and what is flushed may end within a record. So lag is
-measured at positions that are ends of records and flushed: those of earlier samples that the flush has passed.
+Lag: a standby receives only flushed WAL and replays whole records, but inserted WAL can stay unflushed for long, and a
+flush can end within a record. Lag is therefore measured against earlier insert LSNs that the flush LSN has passed.
 """
 
 from __future__ import annotations
@@ -27,24 +24,23 @@ from typing import Final
 from holdfast.model.lsn import Lsn
 
 SAMPLES_MAX: Final = 1024
-"""Samples that are remembered. What came before the oldest is covered by that one: it is later, and covers more."""
+"""Samples kept. The oldest covers all earlier writes."""
 HISTORY_INTERVAL_MS: Final = 100
-"""Of how far the log was when, one sample is remembered in so much time: lag is known as exactly as that."""
+"""Minimum interval between history entries, which is the resolution of lag measurements."""
 HISTORY_MAX: Final = 6000
-"""For ten minutes."""
+"""Ten minutes of history."""
 UNFLUSHED_MAX: Final = 1024
-"""Positions that are remembered until they are flushed."""
 INITIAL_GRACE_MS: Final = 1000
-"""For so long a standby is not judged that lacks what was there when a position was asked for first."""
+"""Time after the first sample during which a standby that has not reached it is not evaluated."""
 _PAGE_HEADER: Final = 24
-"""Bytes (xlog_internal.h, SizeOfXLogShortPHD),"""
+"""SizeOfXLogShortPHD in xlog_internal.h."""
 _SEGMENT_HEADER: Final = 40
-"""and those of a segment's first page (SizeOfXLogLongPHD)."""
+"""SizeOfXLogLongPHD."""
 
 
 @dataclass(frozen=True, slots=True)
 class WriteMark:
-    """A moment: samples up to this number had been sent, and this was the newest epoch heard of."""
+    """The newest known epoch and the number of the last sample sent when a write completed."""
 
     epoch: int
     sample_number: int
@@ -52,7 +48,7 @@ class WriteMark:
 
 @dataclass(frozen=True, slots=True, order=True)
 class WalPosition:
-    """The log of an epoch up to a position, as a token says it: ``7:0/3000148``."""
+    """An LSN within an epoch, written as in a read-your-writes token: ``7:0/3000148``."""
 
     epoch: int
     lsn: Lsn
@@ -62,56 +58,52 @@ class WalPosition:
 
     @classmethod
     def parse(cls, text: str) -> WalPosition:
-        """Read a token; raises ValueError for anything else."""
+        """Parse a token. Raises `ValueError`."""
         epoch, colon, lsn = text.strip().partition(":")
         if not (colon and epoch.isascii() and epoch.isdigit()):
-            raise ValueError(f"not a position: {text!r} (expected an epoch and a log position, such as 7:0/3000148)")
+            raise ValueError(f"invalid WAL position {text!r} (expected an epoch and an LSN, such as 7:0/3000148)")
         return cls(int(epoch), Lsn.parse(lsn))
 
 
 @dataclass(frozen=True, slots=True)
 class WalGeometry:
-    """How the log is cut, in bytes."""
-
     page_bytes: int
     segment_bytes: int
 
     def to_record_end(self, lsn: Lsn) -> Lsn:
-        """Where a standby is that has replayed all before ``lsn``.
+        """Return the replay LSN of a standby that has replayed all WAL before the insert LSN ``lsn``.
 
-        A primary that has filled a page names the first byte that can be written, behind the header of the next one.
+        At a page boundary, the insert LSN points past the next page's header, but the replay LSN does not.
         """
         header = _SEGMENT_HEADER if lsn % self.segment_bytes < self.page_bytes else _PAGE_HEADER
         return Lsn(lsn - header) if lsn % self.page_bytes == header else lsn
 
 
 class PrimaryWalTracker:
-    """The samples of the primary's position, in the order in which they were sent; one is under way at a time."""
+    """Samples of the primary's LSN, in the order sent. At most one sample may be in flight."""
 
     def __init__(self) -> None:
         self.last_sample_number = 0
-        """The number of the last sample that was sent."""
         self.geometry: WalGeometry | None = None
-        """None: not known yet."""
         self._last_result_ms = 0.0
         self._samples: deque[tuple[int, WalPosition]] = deque(maxlen=SAMPLES_MAX)
         self._history: deque[tuple[float, Lsn]] = deque(maxlen=HISTORY_MAX)  # of the newest epoch
         self._unflushed: deque[Lsn] = deque()
         self._flushed = Lsn(0)
-        self._sendable: Lsn | None = None  # the last end of a record that is known, and flushed
+        self._sendable: Lsn | None = None  # the last known record end that is flushed
         self._epoch_start: WalPosition | None = None
 
     def begin_sample(self) -> int:
-        """A sample is about to be sent; returns its number."""
+        """Return the number of a sample that is about to be sent."""
         self.last_sample_number += 1
         return self.last_sample_number
 
     def record_sample(
         self, number: int, sent_ms: float, position: WalPosition, now_ms: float, flushed: Lsn | None = None
     ) -> None:
-        """A primary of that epoch had its log up to there after the sample was sent, and then ``flushed`` (None: all).
+        """Record the primary's insert LSN and flush LSN (None if equal).
 
-        One of an older epoch than others before says nothing: that server leads no more.
+        Samples from a superseded epoch are ignored.
         """
         position = WalPosition(position.epoch, self._to_record_end(position.lsn))
         if self._epoch_start is None or position.epoch > self._epoch_start.epoch:
@@ -130,7 +122,8 @@ class PrimaryWalTracker:
 
     def _advance_sendable(self, inserted: Lsn) -> None:
         unflushed = self._unflushed
-        while unflushed and (unflushed[-1] >= inserted or len(unflushed) >= UNFLUSHED_MAX):  # less after a crash
+        # LSNs can go back after a crash
+        while unflushed and (unflushed[-1] >= inserted or len(unflushed) >= UNFLUSHED_MAX):
             unflushed.pop()
         unflushed.append(inserted)
         while unflushed and unflushed[0] <= self._flushed:
@@ -141,18 +134,17 @@ class PrimaryWalTracker:
 
     @property
     def latest(self) -> WalPosition | None:
-        """The last sample's."""
         return self._samples[-1][1] if self._samples else None
 
     def find_covering_position(self, mark: WriteMark) -> WalPosition | None:
-        """What has surely all that was written before ``mark``; None: it is not known yet."""
+        """Return the earliest position known to include all writes before ``mark``, or None if there is none yet."""
         if not self._samples or self._samples[-1][0] <= mark.sample_number:
             return None
         after = itertools.takewhile(lambda sample: sample[0] > mark.sample_number, reversed(self._samples))
         return min((position for _, position in after if position.epoch >= mark.epoch), default=None)
 
     def is_visible(self, required: WalPosition, replayed: WalPosition) -> bool:
-        """Whether a standby of the epoch of ``replayed`` that has replayed up to there shows what is ``needed``."""
+        """Return whether a standby at ``replayed`` shows all changes up to ``required``."""
         if required.epoch == replayed.epoch:
             return replayed.lsn >= self._to_record_end(required.lsn)
         if required.epoch > replayed.epoch or self._epoch_start is None or self._epoch_start.epoch != replayed.epoch:
@@ -160,7 +152,6 @@ class PrimaryWalTracker:
         return replayed.lsn >= self._epoch_start.lsn
 
     def can_measure_lag(self, replayed: WalPosition) -> bool:
-        """Whether anything is known of how far behind a standby is that has replayed up to there."""
         newest = self.latest
         if newest is None or newest.epoch != replayed.epoch:
             return False
@@ -170,10 +161,10 @@ class PrimaryWalTracker:
         return replayed.lsn >= first or self._last_result_ms - first_ms >= INITIAL_GRACE_MS
 
     def compute_lag_ms(self, replayed: WalPosition) -> float | None:
-        """How old what a standby shows may be: it has all that it could have been sent so long ago.
+        """Return the age of the newest flushed position that a standby has replayed, or 0 if it is caught up.
 
-        None: it lacks something that was there when it was looked for first, or nothing is known (`can_measure`).
-        While no primary answers it is what it was when one last did.
+        Return None if the standby is behind the whole history or lag cannot be measured yet. The value does not grow
+        while the primary is unavailable.
         """
         if not self.can_measure_lag(replayed):
             return None
@@ -185,24 +176,21 @@ class PrimaryWalTracker:
 
 @dataclass(frozen=True, slots=True)
 class ReadRoutingLimits:
-    """When a standby is read from."""
-
     lag_max_ms: int
-    """One that is further behind leaves."""
+    """Lag above which a standby is excluded."""
     readmit_delay_ms: int = 1000
-    """It comes back once it has been within half of that for so long."""
+    """Time for which its lag must stay within `readmit_lag_ms` before it is readmitted."""
     start_percent: int = 100
-    """Of its part of the reads, what a standby gets when it is there again, with cold caches,"""
+    """Initial weight of a standby that has just joined, whose caches are cold."""
     window_ms: int = 0
-    """and by the end of so long it has all of it."""
+    """Time in which that weight rises to 100 percent."""
 
     @property
     def readmit_lag_ms(self) -> float:
-        """As far behind it may be when it comes back."""
         return self.lag_max_ms / 2
 
     def compute_weight(self, age_ms: float) -> float:
-        """Of its part of the reads, what a standby gets that has been there for so long; in steps of a tenth."""
+        """Return the weight, from 0.1 to 1 in steps of 0.1, of a standby that joined ``age_ms`` ago."""
         start = self.start_percent / 100
         progress = 1.0 if age_ms >= self.window_ms else age_ms / self.window_ms
         return max(0.1, round(start + (1 - start) * progress, 1))
@@ -210,25 +198,21 @@ class ReadRoutingLimits:
 
 @dataclass(frozen=True, slots=True)
 class StandbyEligibility:
-    """Whether a standby is among those that are read from."""
-
     is_eligible: bool = False
     lag_ms: float | None = None
     healthy_since_ms: float | None = None
-    """While it is out: since when it has been well enough to come back."""
+    """Time since which an excluded standby's lag has been low enough for readmission."""
     exclusion_count: int = 0
-    """How often it has left."""
     was_evaluated: bool = False
-    """It was in, or was found too far behind, before."""
 
 
 def update_eligibility(
     eligibility: StandbyEligibility, lag_ms: float | None, limits: ReadRoutingLimits, now_ms: float
 ) -> StandbyEligibility:
-    """The standing after a look that found the standby ``lag_ms`` behind; None: it gave no answer, and is out.
+    """Return the eligibility after a lag measurement. A ``lag_ms`` of None excludes the standby.
 
-    The first look decides by itself. Later one that has left comes back when it has been within half of the bound
-    without a break for `ReadRoutingLimits.readmit_delay_ms`, so that one whose lag wavers about the bound does not come and go.
+    The first measurement decides alone. Later, an excluded standby must stay within half of the limit for
+    ``readmit_delay_ms``, which prevents flapping.
     """
     if lag_ms is None or lag_ms > limits.lag_max_ms:
         exclusion_count = eligibility.exclusion_count + eligibility.is_eligible
@@ -252,7 +236,7 @@ def update_eligibility(
 
 @dataclass(frozen=True, slots=True)
 class ReadCandidate:
-    """A standby that could be used: how much is asked of it now, how far behind it is, and for how long it is there."""
+    """A standby's current reads or connections, its lag, and the time since it joined."""
 
     load: int
     lag_ms: float
@@ -260,18 +244,16 @@ class ReadCandidate:
 
 
 def rank_standbys(candidates: Sequence[ReadCandidate], limits: ReadRoutingLimits, rotation: int) -> list[int]:
-    """The indices of ``choices``, the best first: the least load, where lag counts as load; equals take turns.
+    """Return the indexes of ``candidates`` by increasing weighted load. ``rotation`` breaks ties in round-robin order.
 
-    One that is as far behind as it may be counts as one with twice the load (and one more); one that is there again
-    since a moment ago begins with a small part of what the others have, as in the slow start of load balancers.
+    Lag at the limit doubles the load. A standby that joined recently has a lower weight (slow start).
     """
     count = len(candidates)
 
     def cost(index: int) -> tuple[float, int]:
         candidate = candidates[index]
         lag = candidate.lag_ms / limits.lag_max_ms if limits.lag_max_ms else 0.0
-        return (candidate.load + 1) * (1 + round(lag, 1)) / limits.compute_weight(candidate.age_ms), (
-            index - rotation
-        ) % count
+        weighted_load = (candidate.load + 1) * (1 + round(lag, 1)) / limits.compute_weight(candidate.age_ms)
+        return weighted_load, (index - rotation) % count
 
     return sorted(range(count), key=cost)

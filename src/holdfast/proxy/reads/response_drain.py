@@ -1,4 +1,4 @@
-"""What a standby still says when its answer is not wanted any more."""
+"""Disposal of a standby's response that the session no longer needs."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from holdfast.proxy.reads.standbys import ReadReplica
 
 
 class ResponseDrain:
-    """In the place of a session: the rest of an answer that nobody wants."""
+    """A `ServerHandler` that discards the rest of a response and then releases the connection."""
 
     def __init__(self, key: PoolKey, replica: ReadReplica, server: ServerConnection, readback: StandbyResponse) -> None:
         self._key = key
@@ -21,7 +21,6 @@ class ResponseDrain:
         self._release_if_done()
 
     def on_server_data(self, data: bytes) -> None:
-        """More of it."""
         try:
             self._readback.feed(data)
         except ProtocolViolationError as violation:
@@ -36,8 +35,6 @@ class ResponseDrain:
             self._replica.release(self._key, server, is_reusable=not must_close)
 
     def on_server_lost(self, server: ServerConnection, reason: str) -> None:
-        """The connection is gone."""
         self._replica.release(self._key, server, is_reusable=False)
 
-    def on_server_backpressure(self, is_backlogged: bool) -> None:
-        """Nothing is sent."""
+    def on_server_backpressure(self, is_backlogged: bool) -> None: ...

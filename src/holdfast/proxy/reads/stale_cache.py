@@ -1,4 +1,4 @@
-"""Reads that say how old their answers may be, and what is said to them while the database cannot be asked."""
+"""Cache of results for reads that accept stale data when the database is unavailable or overloaded."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ _MIB: Final = 1024 * 1024
 
 
 class ResultRecorder:
-    """An answer that is being passed on, and kept if it comes to a good end."""
+    """Copy of a response that is being forwarded, cached if it completes successfully."""
 
     __slots__ = ("_cache", "_cache_key", "_chunks", "_size_bytes")
 
@@ -28,7 +28,7 @@ class ResultRecorder:
         self._size_bytes = 0
 
     def add(self, data: bytes) -> bool:
-        """A part of it; False: it is too large to be kept."""
+        """Append part of the response. Return False if it has become too large to cache."""
         self._size_bytes += len(data)
         if self._size_bytes > self._cache.max_result_bytes:
             return False
@@ -36,33 +36,29 @@ class ResultRecorder:
         return True
 
     def finish(self) -> None:
-        """That was all of it."""
         self._cache.put(self._cache_key, b"".join(self._chunks))
 
 
 class StaleCache(OptionalFeature):
-    """Of one port. Off unless the policy gives room for answers."""
+    """The stale result cache of one endpoint, enabled by ``stale_cache_mib`` in the policy."""
 
     def __init__(self) -> None:
         super().__init__()
         self.hits = 0
-        """How often an older answer was given, since the start."""
         self._results = ResultCache()
         self._max_age_by_fingerprint: dict[str, int] = {}
 
     def apply_policy(self, policy: Policy) -> None:
-        """A policy is in force."""
         self._results.resize(policy.stale_cache_mib * _MIB)
         self._max_age_by_fingerprint = policy.max_staleness_s_by_query
         self.is_enabled = policy.stale_cache_mib > 0
 
     @property
     def max_result_bytes(self) -> int:
-        """The largest answer that is kept."""
         return self._results.max_entry_bytes
 
     def get_max_age_s(self, text: bytes) -> int | None:
-        """How old the answer to a text may be; None: it must be today's. Never of what may write."""
+        """Return the maximum staleness that a read-only statement accepts, or None if it needs a current result."""
         from_comment = parse_max_staleness(text)
         if from_comment is None and not self._max_age_by_fingerprint:
             return None
@@ -70,11 +66,10 @@ class StaleCache(OptionalFeature):
         return max_age_s if max_age_s and is_read_only(text) else None
 
     def put(self, cache_key: tuple[Hashable, ...], data: bytes) -> None:
-        """The last good answer to a question."""
         self._results.put(cache_key, _measure_key_bytes(cache_key), data, time.monotonic())
 
     def find(self, cache_key: tuple[Hashable, ...], max_age_s: int) -> bytes | None:
-        """The notice and the last good answer, which ends with its ReadyForQuery, if it is young enough."""
+        """Return a staleness notice and the cached response through ReadyForQuery, or None if absent or too old."""
         cached = self._results.get(cache_key, time.monotonic(), max_age_s)
         if cached is None:
             return None
@@ -82,7 +77,6 @@ class StaleCache(OptionalFeature):
         return build_stale_notice(cached.age_s) + cached.data
 
     def status(self) -> dict[str, Any]:
-        """What ``/status`` says of this port."""
         return {"entries": len(self._results), "size_bytes": self._results.size_bytes, "hits": self.hits}
 
 

@@ -1,4 +1,4 @@
-"""Connections to one standby on which sessions read, each for a statement: in pools, opened when they are missed."""
+"""Pools of connections to one standby, which sessions acquire for one read at a time."""
 
 from __future__ import annotations
 
@@ -19,11 +19,10 @@ log = structlog.get_logger(__name__)
 
 
 INITIAL_BACKOFF_S: Final = 0.25
-"""After a login that failed no other one is tried for so long, then for twice as long, and so on,"""
+"""Delay after a failed login. It doubles with each further failure."""
 MAX_BACKOFF_S: Final = 10.0
-"""up to that."""
 RECLAIM_IDLE_S: Final = 1.0
-"""What was unused for so long is given up for somebody who has none."""
+"""Idle time after which a connection may be closed to make room for an empty pool."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -33,19 +32,18 @@ class _Backoff:
 
 
 class StandbyIncarnation(Protocol):
-    """The run of the standby of which something is known, by a connection that asks for its position."""
+    """The running instance of a standby, identified by the connection that samples its replay LSN."""
 
     connected_tick: int
-    """The moment in which that connection was there; 0: nothing is known."""
+    """Tick at which that connection was established, or 0 if there is none."""
     confirmed_tick: int
-    """The moment in which the question was asked that it answered last."""
+    """Tick at which the last successful sample was sent."""
 
-    def request_sample(self) -> None:
-        """It is to be asked now."""
+    def request_sample(self) -> None: ...
 
 
 class StandbyPools:
-    """The connections to one standby, and what its pools ask (`pool.Rules`)."""
+    """The pools of one standby, and their `PoolRules`."""
 
     uses_round_robin = False
 
@@ -58,10 +56,7 @@ class StandbyPools:
         get_removal_reason: Callable[[], str | None],
         clock: Callable[[], float] = time.monotonic,
     ) -> None:
-        """``gone`` says why nobody reads there any more; ``connect`` raises ServerUnavailable or ServerRefused.
-
-        ``clock``: seconds.
-        """
+        """Create the pools. ``get_removal_reason`` returns None for as long as the standby may serve reads."""
         self._incarnation = incarnation
         self._limits = limits
         self._ticks = ticks
@@ -74,23 +69,20 @@ class StandbyPools:
         self._open_tasks: set[asyncio.Task[None]] = set()
 
     def get_drop_reason(self, server: ServerConnection) -> str | None:
-        """Why it must be closed now."""
         return self._get_removal_reason()
 
     def must_hold(self, server: ServerConnection) -> bool:
-        """Nobody waits for these."""
         return False
 
     def has_better_target(self, server: ServerConnection) -> bool:
-        """Whether it belongs to a run of the server of which nothing is known."""
+        """Return whether the connection predates the sampler's, so that the standby may have restarted in between."""
         return self._open_ticks.get(server, (0, 0))[0] < self._incarnation.connected_tick
 
     def is_usable(self, server: ServerConnection) -> bool:
-        """Whether nothing speaks against it."""
         return self.get_drop_reason(server) is None and not self.has_better_target(server)
 
     def acquire(self, key: PoolKey, application_name: str) -> ServerConnection | None:
-        """A connection that surely belongs to the run that is known; None: there is none, for now."""
+        """Return an idle connection known to belong to the sampled incarnation, or None. Never wait."""
         pool = self._get_pool(key)
         server = pool.peek()
         if server is None:
@@ -103,7 +95,6 @@ class StandbyPools:
         return server
 
     def release(self, key: PoolKey, server: ServerConnection, *, is_reusable: bool) -> None:
-        """The statement is over."""
         if not is_reusable:
             server.detach()
             server.close()
@@ -117,7 +108,7 @@ class StandbyPools:
         return pool
 
     def _grow_pool(self, pool: Pool, application_name: str) -> None:
-        """Open one more, if there may be more."""
+        """Start opening a connection if the limits and the backoff allow it."""
         backoff = self._backoffs.get(pool.key)
         if len(self._open_tasks) >= ProxyTimeouts().max_concurrent_standby_connects or (
             backoff and self._clock() < backoff.until_s
@@ -131,9 +122,9 @@ class StandbyPools:
         task.add_done_callback(self._open_tasks.discard)
 
     def _has_capacity(self, pool: Pool) -> bool:
-        """Whether a user has not all connections to a database that he may have, whatever he logs in with.
+        """Return whether the pools of this user and database together are below the pool size.
 
-        If he has, what was unused for `RECLAIM_IDLE_S` makes room for a pool that has none.
+        If they are not and ``pool`` is empty, close a connection that has been idle for `RECLAIM_IDLE_S`.
         """
         login = pool.key.user, pool.key.database
         pools = [p for p in self._pools.values() if (p.key.user, p.key.database) == login]
@@ -155,7 +146,7 @@ class StandbyPools:
         except (ServerUnavailableError, ServerRefusedError) as error:
             pool.release_slot()
             self._back_off(pool.key)
-            log.debug("reader.refused", reason=str(error))
+            log.debug("standby.connect_failed", reason=str(error))
             return
         except BaseException:
             pool.release_slot()
@@ -168,21 +159,18 @@ class StandbyPools:
 
     def _back_off(self, key: PoolKey) -> None:
         last, now_s = self._backoffs.get(key), self._clock()
-        if last is None or now_s >= last.until_s:  # else it failed together with another one
+        if last is None or now_s >= last.until_s:  # concurrent failures count once
             duration_s = INITIAL_BACKOFF_S if last is None else min(2 * last.duration_s, MAX_BACKOFF_S)
             self._backoffs[key] = _Backoff(now_s + duration_s, duration_s)
 
     def list_idle(self) -> list[ServerConnection]:
-        """Those that nobody uses."""
         return [server for pool in self._pools.values() for server in pool.idle]
 
     def close_idle(self, should_close: Callable[[ServerConnection], bool]) -> None:
-        """Close those of them."""
         for pool in self._pools.values():
             pool.close_idle(should_close)
 
     def expire(self) -> None:
-        """Close what was unused for too long."""
         for pool in self._pools.values():
             pool.expire()
         self._pools = {key: pool for key, pool in self._pools.items() if pool.open_count}
@@ -192,7 +180,6 @@ class StandbyPools:
         }
 
     def close(self) -> None:
-        """Close what is unused, and open no more."""
         for task in self._open_tasks:
             task.cancel()
         for pool in self._pools.values():

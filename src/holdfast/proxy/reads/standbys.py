@@ -1,9 +1,8 @@
-"""The standbys as a proxy sees them: how far each has replayed, whether it is read from, and who reads there.
+"""The standbys that serve reads: their replay positions, eligibility and connections.
 
-One connection to each server asks for its position: now and then, and at once when somebody needs to know. What a
-standby said holds for as long as it runs: one that was restarted may show less than before. So what was heard on one
-connection is used for another only if both surely belong to one run of the server: the other one was opened after the
-first, and the first has answered something that was asked after that.
+One connection per server samples its LSN, periodically and on demand. A restarted standby may have replayed less than
+before, so a sample applies to another connection only if both belong to the same incarnation: the other was opened
+after the sampling connection, which has since completed a newer sample. Ticks order these events.
 """
 
 from __future__ import annotations
@@ -57,66 +56,60 @@ _PRIMARY_LSN_SQL: Final = (
     "pg_catalog.current_setting('wal_block_size'), "
     "pg_catalog.pg_size_bytes(pg_catalog.current_setting('wal_segment_size'))"
 )
-"""What is not flushed yet is in the first, too: a session may not wait for that (synchronous_commit)."""
+"""The insert LSN is needed because, with ``synchronous_commit = off``, a committed write may be unflushed."""
 _REPLAY_LSN_SQL: Final = "select pg_catalog.pg_last_wal_replay_lsn()"
 _APPLICATION_NAME: Final = "holdfast reads"
-_REMOVED_REASON: Final = "it is not read from any more"
+_REMOVED_REASON: Final = "the standby no longer serves reads"
 
 
 @dataclass(slots=True)
 class ReadCounters:
-    """What became of reads that a standby could have answered, since the start."""
+    """Cumulative counts of reads that were eligible for a standby, by where and why they ran."""
 
     on_standbys: int = 0
     on_primary_not_replayed: int = 0
-    """No standby was known to show what the session had written, or what it waits for."""
+    """No standby was known to have replayed the position that the session requires."""
     on_primary_no_standby: int = 0
-    """No standby is near enough."""
+    """No standby was within the lag limit."""
     on_primary_busy: int = 0
-    """No connection to a standby was ready."""
+    """No standby connection was idle."""
     retried_on_primary: int = 0
-    """A standby could not answer it, or was lost; so the primary was asked."""
+    """The read failed on a standby."""
     waited: int = 0
-    """Waited for a position that a token named,"""
+    """Reads that waited for a standby to reach a token's position."""
     wait_timeouts: int = 0
-    """and went to the primary."""
     samples: int = 0
-    """Questions for a position, to all servers."""
+    """LSN queries sent to all servers."""
 
 
 class _LsnSampler:
-    """One server, asked for its position on one connection after the other."""
+    """Task that samples one server's LSN and reconnects after failures. It implements `StandbyIncarnation`."""
 
     def __init__(self, replicas: ReadReplicaSet, target: ServerTarget) -> None:
         self.target = target
         self.replicas = replicas
         self.connected_tick = 0
-        """When the connection of now was there."""
         self.confirmed_tick = 0
-        """When the question was asked that it answered last."""
         self.position: WalPosition | None = None
-        """A standby has replayed so far; None: it is not known of the run of now."""
+        """A standby's replay position, or None if it is unknown for the current incarnation."""
         self.was_requested = False
-        """Somebody needed to know what was asked last."""
+        """True if the last sample was taken on demand."""
         self.failures = 0
-        """In a row."""
         self.is_down = False
-        """The last one was no silence: the server has ended, or lets nobody in."""
+        """True if the last failure was a refused or closed connection rather than a timeout."""
         self._sample_requested = asyncio.Event()
         self._fast_poll_until_s = 0.0
         self.task = asyncio.create_task(self._run(), name=f"sample-{target.node}")
 
     def request_sample(self) -> None:
-        """Somebody needs to know at once."""
         self._sample_requested.set()
 
     def start_fast_polling(self) -> None:
-        """And again for a moment, until the standby shows what the primary has."""
+        """Sample now, then at short intervals until the standby catches up or the polling window ends."""
         self._fast_poll_until_s = time.monotonic() + ProxyTimeouts().fast_poll_window_ms / 1000
         self._sample_requested.set()
 
     def close(self) -> None:
-        """Ask no more."""
         self.task.cancel()
 
     async def _run(self) -> None:
@@ -135,7 +128,7 @@ class _LsnSampler:
                 self.is_down = (
                     type(error) is ServerUnavailableError and error.outcome is not ProxyContactResult.UNRESPONSIVE
                 )
-                log.debug("sample.failed", node=self.target.node, reason=str(error) or "no answer in time")
+                log.debug("lsn_sample.failed", node=self.target.node, reason=str(error) or "timed out")
             finally:
                 if connection is not None:
                     connection.drop()
@@ -164,7 +157,6 @@ class _LsnSampler:
         replicas.on_sample(self)
 
     async def _wait_for_next_sample(self) -> None:
-        """Until it is time to ask again."""
         newest, timeouts = self.replicas.primary.latest, ProxyTimeouts()
         is_behind = newest is not None and self.position is not None and self.position < newest
         is_fast_polling = is_behind and time.monotonic() < self._fast_poll_until_s
@@ -176,7 +168,7 @@ class _LsnSampler:
 
 
 class ReadReplica:
-    """A standby, its standing, and the reads that it answers."""
+    """A standby with its lag state, connection pools and active reads."""
 
     def __init__(self, replicas: ReadReplicaSet, target: ServerTarget) -> None:
         self.target = target
@@ -184,7 +176,6 @@ class ReadReplica:
         self.lag_state = StandbyEligibility()
         self.sampler = _LsnSampler(replicas, target)
         self.active_reads: dict[ServerConnection, StandbyResponse | None] = {}
-        """Connections that answer a statement now, and the answers."""
         self.reads_served = 0
         self.pools = StandbyPools(
             self.sampler,
@@ -195,9 +186,9 @@ class ReadReplica:
         )
 
     def acquire(self, key: PoolKey, application_name: str) -> ServerConnection | None:
-        """A connection on which what the standby is known to show is shown; None: there is none, for now.
+        """Return a connection to which the sampled position applies, or None if none is ready.
 
-        Whoever has it attaches to it before anything is awaited, and gives it back.
+        The caller must attach to it before awaiting, and must call `release`.
         """
         server = self.pools.acquire(key, application_name)
         if server is not None:
@@ -205,12 +196,14 @@ class ReadReplica:
         return server
 
     def release(self, key: PoolKey, server: ServerConnection, *, is_reusable: bool) -> None:
-        """The statement is over."""
         self.active_reads.pop(server, None)
         self.pools.release(key, server, is_reusable=is_reusable)
 
     def abort_pending_reads(self, reason: str) -> None:
-        """Whoever has not got any of an answer asks elsewhere; if the standby is down, as one who has lost it."""
+        """Abort the reads that have forwarded nothing, so that they are retried.
+
+        Report a loss if the standby is down.
+        """
         for server, readback in list(self.active_reads.items()):
             if readback is None or not readback.is_partly_forwarded:
                 if readback is not None and not self.sampler.is_down:
@@ -218,13 +211,12 @@ class ReadReplica:
                 server.abort(reason)
 
     def retire(self) -> None:
-        """Nobody begins to read here any more. What is answered goes elsewhere, or on if some of it was shown."""
+        """Stop new reads and abort pending ones. Reads that have forwarded part of a response continue."""
         self.sampler.close()
         self.pools.close()
         self.abort_pending_reads(_REMOVED_REASON)
 
     def close(self) -> None:
-        """Nothing is answered any more."""
         self.retire()
         for server in list(self.active_reads):
             server.abort(_REMOVED_REASON)
@@ -232,7 +224,7 @@ class ReadReplica:
 
 @dataclass(eq=False)
 class ReadReplicaSet:
-    """All standbys that may be read from, and the primary's position. Nobody is asked before the first `log_in_as`."""
+    """The readable standbys and the primary's WAL position. Sampling starts at the first `set_sampler_login`."""
 
     reactor: Reactor
     routing: Routing
@@ -240,12 +232,12 @@ class ReadReplicaSet:
     connect_timeout_ms: int = 1000
     limits: PoolLimits = field(default_factory=lambda: PoolLimits(20, 600, 3600, 0))
     on_change: Callable[[], None] = lambda: None
-    """Called when a standby has left those that are read from, or has come back."""
+    """Callback for the exclusion or readmission of a standby."""
     primary: PrimaryWalTracker = field(default_factory=PrimaryWalTracker)
     counters: ReadCounters = field(default_factory=ReadCounters)
     eligibility_cache: EligibilityCache = field(default_factory=EligibilityCache)
     ticks: Iterator[int] = field(default_factory=lambda: itertools.count(1))
-    """What happens here, in order."""
+    """Logical clock that orders connections and samples."""
     _members: list[ReadReplica] = field(default_factory=list)
     _primary_sampler: _LsnSampler | None = None
     _login: dict[str, str] = field(default_factory=dict)
@@ -256,12 +248,10 @@ class ReadReplicaSet:
 
     @property
     def policy(self) -> Policy:
-        """The one in force."""
         return self.routing.policy
 
     @property
     def bounds(self) -> ReadRoutingLimits:
-        """By the policy."""
         policy = self.policy
         window_ms = policy.ramp_window_s * 1000 if policy.admission else 0
         return ReadRoutingLimits(
@@ -269,24 +259,23 @@ class ReadReplicaSet:
         )
 
     def set_sampler_login(self, user: str, database: str) -> None:
-        """A user who may log in: the servers are asked in his name."""
+        """Set the user and database for sampling connections, taken from a client's login."""
         self._login = {**build_parameters(), "user": user, "database": database, "application_name": _APPLICATION_NAME}
         if not self._has_login.is_set():
             self._has_login.set()
             self.reroute()
 
     async def wait_for_login_parameters(self) -> dict[str, str]:
-        """What to log in with to ask for positions."""
         await self._has_login.wait()
         return self._login
 
     async def connect(self, target: ServerTarget, parameters: dict[str, str]) -> ServerConnection:
-        """A connection that may be asked; raises ServerUnavailable or ServerRefused."""
+        """Log in and check the server's role. Raises `ServerUnavailableError` or `ServerRefusedError`."""
         connection = await log_in(self.reactor, target, parameters, self.users, self.connect_timeout_ms)
         return await check_connection(connection, self.connect_timeout_ms)
 
     def reroute(self) -> None:
-        """The routing has changed: other servers are asked, and read from."""
+        """Update the samplers and members after a routing change."""
         if not self._has_login.is_set():
             return
         primary, standbys = self.routing.get_primary(), self.routing.list_standbys()
@@ -303,11 +292,9 @@ class ReadReplicaSet:
         self._members += [ReadReplica(self, t) for t in standbys if not any(t.is_same(k) for k in known)]
 
     def contains(self, replica: ReadReplica) -> bool:
-        """Whether it may be read from."""
         return replica in self._members
 
     def close(self) -> None:
-        """Ask nobody any more, and read nowhere."""
         self._has_login.clear()
         sampler, self._primary_sampler = self._primary_sampler, None
         if sampler is not None:
@@ -317,16 +304,13 @@ class ReadReplicaSet:
             replica.close()
 
     async def run(self) -> None:
-        """Look at the clock, for ever."""
+        """Expire idle connections until cancelled."""
         while True:
             await asyncio.sleep(1.0)
             for replica in self._members:
                 replica.pools.expire()
 
-    # what the samplers heard
-
     def on_sample(self, sampler: _LsnSampler) -> None:
-        """A server has told its position."""
         if sampler.target.is_primary:
             if sampler.was_requested:
                 for replica in self._members:
@@ -344,13 +328,12 @@ class ReadReplicaSet:
                 future.set_result(None)
 
     def on_sample_failure(self, sampler: _LsnSampler) -> None:
-        """A server has not told its position in time, or is lost."""
         if sampler.target.is_primary:
             return
         self._update_lag_state(sampler, None)
         for replica in self._members:
-            if replica.sampler is sampler and sampler.failures > 1:  # nor is a new connection answered
-                replica.abort_pending_reads("the standby does not answer")
+            if replica.sampler is sampler and sampler.failures > 1:  # reconnecting has failed too
+                replica.abort_pending_reads("the standby is not responding")
 
     def _update_lag_state(self, sampler: _LsnSampler, lag_ms: float | None) -> None:
         for replica in self._members:
@@ -361,24 +344,23 @@ class ReadReplicaSet:
                 update_eligibility(replica.lag_state, lag_ms, self.bounds, _now_ms()),
             )
             if previous.is_eligible != replica.lag_state.is_eligible and previous.was_evaluated:
-                transition = "back" if replica.lag_state.is_eligible else "left"
+                transition = "readmitted" if replica.lag_state.is_eligible else "excluded"
                 log.info(
-                    f"replica.{transition}", node=replica.target.node, lag_ms=None if lag_ms is None else round(lag_ms)
+                    f"standby.{transition}", node=replica.target.node, lag_ms=None if lag_ms is None else round(lag_ms)
                 )
                 self.on_change()
             if previous.is_eligible and sampler.position is not None and not replica.lag_state.is_eligible:
-                replica.abort_pending_reads("the standby is behind")  # it may be waiting for a lock that replay holds
-
-    # for sessions
+                # A read may be waiting for a lock that WAL replay holds.
+                replica.abort_pending_reads("the standby is behind")
 
     def mark_write(self) -> WriteMark:
-        """The moment in which an answer of the primary has come; it is asked for its position now."""
+        """Return the mark for a write whose response has just arrived, and request a sample that covers it."""
         if self._primary_sampler is not None:
             self._primary_sampler.request_sample()
         return WriteMark(self.routing.epoch, self.primary.last_sample_number)
 
     def list_readable(self) -> list[ReadReplica]:
-        """Those that are near enough to be read from, the best first."""
+        """Return the standbys within the lag limit, best first."""
         self._round_robin_index += 1
         members = [r for r in self._members if r.lag_state.is_eligible and r.sampler.position is not None]
         now_ms = _now_ms()
@@ -386,7 +368,7 @@ class ReadReplicaSet:
         return [members[index] for index in rank_standbys(choices, self.bounds, self._round_robin_index)]
 
     def has_replayed_all(self, replica: ReadReplica, required_positions: Iterable[WalPosition]) -> bool:
-        """Whether a standby is known to show all that; if not, it is asked how far it is."""
+        """Return whether a standby is known to have replayed all the positions; if not, start fast polling."""
         position = replica.sampler.position
         if position is not None and all(self.primary.is_visible(required, position) for required in required_positions):
             return True
@@ -394,7 +376,7 @@ class ReadReplicaSet:
         return False
 
     async def wait_for_sample(self) -> None:
-        """Until a standby has told how far it is."""
+        """Wait for the next successful sample of any server."""
         future: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self._sample_waiters.add(future)
         try:
@@ -402,10 +384,8 @@ class ReadReplicaSet:
         finally:
             self._sample_waiters.discard(future)
 
-    # for the read-only port
-
     def order_by_load(self, targets: list[ServerTarget], round_robin_index: int) -> list[ServerTarget]:
-        """Standbys in the order in which a new session tries them: by sessions there and by lag, equals in turn."""
+        """Order standbys for a new session on the read-only port, by connection count and lag."""
         now_ms = _now_ms()
         known = {r.target.node: (r.lag_state.lag_ms or 0.0, now_ms - r.since_ms) for r in self._members}
         choices = [ReadCandidate(self._count_connections(t), *known.get(t.node, (0.0,))) for t in targets]
@@ -414,7 +394,7 @@ class ReadReplicaSet:
     def has_replayed(self, target: ServerTarget, position: WalPosition, after_tick: int = 0) -> bool:
         """Return whether a server is known to have a position; if not, ask it again.
 
-        A restarted standby may have less than before, so only a sample taken after ``after_moment`` counts.
+        A restarted standby may have less than before, so only a sample taken after ``after_tick`` counts.
         """
         if target.is_primary:
             return target.epoch >= position.epoch
@@ -426,7 +406,7 @@ class ReadReplicaSet:
         return False
 
     def is_behind(self, target: ServerTarget) -> bool:
-        """Whether a standby is known to be further behind than it may be."""
+        """Return whether a responsive standby is excluded because of its lag."""
         for replica in self._members:
             if replica.target.node == target.node:
                 lag_state = replica.lag_state
@@ -434,28 +414,24 @@ class ReadReplicaSet:
         return False
 
     def register_connection(self, server: ServerConnection) -> None:
-        """A session has this server, which counts if it is a standby's."""
+        """Count an endpoint's new connection toward its server's load."""
         server.opened_tick = next(self.ticks)
         self._connections_by_node.setdefault(server.target.node, WeakSet()).add(server)
 
     def _count_connections(self, target: ServerTarget) -> int:
         return sum(not server.has_ended for server in self._connections_by_node.get(target.node, ()))
 
-    # for people
-
     def iter_connections(self) -> Iterator[tuple[ServerConnection, bool]]:
-        """The connections on which sessions of the writable port read, and whether each is idle."""
+        """Yield each standby connection used for routed reads, and whether it is idle."""
         for replica in self._members:
             yield from [(server, False) for server in replica.active_reads]
             yield from [(server, True) for server in replica.pools.list_idle()]
 
     def close_idle(self, should_close: Callable[[ServerConnection], bool]) -> None:
-        """Close those of them that nobody uses."""
         for replica in self._members:
             replica.pools.close_idle(should_close)
 
     def status(self) -> dict[str, Any]:
-        """For ``/status``."""
         return {
             **{name: getattr(self.counters, name) for name in ReadCounters.__slots__},
             "standbys": [

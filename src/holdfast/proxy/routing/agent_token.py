@@ -16,7 +16,7 @@ class AgentToken:
     """The content of ``proxy.agent_token_file``, and whether an agent has rejected it."""
 
     def __init__(self, path: Path | None = None) -> None:
-        """Raises ConfigurationError if the file is unreadable or empty."""
+        """Read the token. Raises `ConfigurationError` if the file is unreadable or empty."""
         token = path and read_token_file(path, "proxy.agent_token_file")
         self.headers = {"Authorization": f"Bearer {token}"} if token else {}
         self._is_rejected = False
@@ -38,6 +38,5 @@ class AgentToken:
             self.log_findings()
 
     def log_findings(self) -> None:
-        """Log an error if the token is missing or was rejected."""
         for finding in self.findings:
             log.error("proxy.misconfigured", error=str(finding))

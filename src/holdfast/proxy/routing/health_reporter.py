@@ -1,4 +1,4 @@
-"""What this proxy sees of the primary, told to the cluster: evidence for its observers, never a vote."""
+"""Publication of the proxy's view of the primary. Failure detection uses it as evidence, never as a vote."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from holdfast.proxy.routing.router import ServerTarget
 
 
 class HealthReporter:
-    """Keeps one small record in the store under a lease; written only when what is seen changes."""
+    """Writer of one leased DCS record, which is updated only when the observation changes."""
 
     def __init__(self, name: str, keys: DcsKeys, record: LeasedRecord, clients_waiting: Callable[[], int]) -> None:
         self._name = name
@@ -21,7 +21,7 @@ class HealthReporter:
         self._last_reported: tuple[str, int, ProxyContactResult] | None = None
 
     def report_outcome(self, target: ServerTarget, outcome: ProxyContactResult) -> None:
-        """A session met the primary; returns at once."""
+        """Publish the result of a contact with the primary, without blocking."""
         if not target.is_primary or (target.node, target.epoch, outcome) == self._last_reported:
             return
         self._last_reported = target.node, target.epoch, outcome

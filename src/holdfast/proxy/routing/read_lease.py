@@ -1,9 +1,9 @@
-"""Whether this proxy may still show what the primary says (docs/protocol.md, "Reads").
+"""The lease under which the proxy may return the primary's results (docs/internals/protocol.md, "Reads").
 
-A frozen primary that wakes up after another was promoted answers reads with what is no longer true. So a proxy trusts
-the register only while its own record lives in the store: a new primary waits until every record says that its proxy
-has obeyed the new epoch, or is gone. Without the store it trusts the primary only as long as a quorum has confirmed
-that primary's commits a moment ago; after that a new primary may serve.
+A frozen primary that resumes after a failover would return stale data. Each proxy therefore keeps a leased DCS record
+with the epoch that it has applied, and a new primary waits until every record shows the new epoch or has expired. While
+the DCS is unavailable, the lease is extended only for as long as the primary's agent can guarantee that no other
+primary is serving.
 """
 
 from __future__ import annotations
@@ -25,11 +25,11 @@ from holdfast.proxy.routing.router import Routing
 log = structlog.get_logger(__name__)
 
 CLOCK_DRIFT_FACTOR = 0.98
-"""A time that another's clock measures is counted shorter here."""
+"""Safety factor for durations measured by another host's clock."""
 
 
 class ReadLease:
-    """Keeps the record, reads the register before each renewal, and knows until when the proxy may trust."""
+    """Holder of the proxy's epoch record and of the resulting deadline."""
 
     def __init__(
         self,
@@ -42,9 +42,9 @@ class ReadLease:
         on_valid: Callable[[], None],
         clock: Callable[[], float] | None = None,
     ) -> None:
-        """``name`` is this process's own. ``obey`` makes a change of the register felt before it returns."""
+        """Create the lease. ``name`` is unique to the process; ``apply_change`` must take effect before it returns."""
         self.deadline = LeaseDeadline(-math.inf, clock)
-        """Until when the primary that the routing names is surely the only one."""
+        """Time until which no newer primary can be serving."""
         self._keys = DcsKeys(cluster)
         self._key = self._keys.proxy_epoch(name)
         self._dcs = dcs
@@ -57,13 +57,13 @@ class ReadLease:
         self._http_session: aiohttp.ClientSession | None = None
 
     async def run(self) -> None:
-        """Keep the record and, while the store is away, ask the primary; for ever."""
+        """Renew the lease through the DCS, or through the primary's agent if that fails, until cancelled."""
         async with asyncio.TaskGroup() as group:
             group.create_task(self._run_renewals())
             group.create_task(self._run_primary_fallback())
 
     async def _run_renewals(self) -> None:
-        """Renew; at once when an epoch has begun."""
+        """Renew periodically, and immediately when a new epoch starts."""
         interval_s = self._timeouts.proxy_lease_s / 4
         while True:
             started_s = self.deadline.now_s()
@@ -97,7 +97,7 @@ class ReadLease:
             self._on_valid()
 
     async def close(self) -> None:
-        """Take the record back: nobody waits for a proxy that has ended."""
+        """Revoke the lease, so that a new primary does not wait for a stopped proxy."""
         if self._http_session is not None:
             await self._http_session.close()
         if self._lease is not None:
@@ -108,7 +108,7 @@ class ReadLease:
                 log.debug("read_lease.revoke_failed", error=str(error))
 
     async def _renew(self) -> None:
-        """The record is there before the register is read: who opens an epoch later finds it, and waits for it."""
+        """Renew the record before reading the cluster state, so that the leader of any later epoch waits for it."""
         if self._lease is not None and not await self._dcs.keep_alive(self._lease):
             self._lease = None
         if self._lease is None:
@@ -124,7 +124,7 @@ class ReadLease:
             self._published_epoch = epoch
 
     async def _renew_from_primary(self) -> None:
-        """The primary's agent says for how long its quorum, or its lease, vouches for it."""
+        """Extend the deadline by the time for which the primary's quorum or lease rules out another primary."""
         primary = self._routing.get_primary()
         if primary is None:
             return

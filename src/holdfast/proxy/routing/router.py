@@ -1,4 +1,4 @@
-"""Which server serves what: the register's and the nodes' word, and nothing else."""
+"""Identification of the primary and the standbys from the cluster state and node records in the DCS."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ log = structlog.get_logger(__name__)
 
 @dataclass(frozen=True, slots=True)
 class ServerTarget:
-    """A server to connect to, what it must prove to be, and in which epoch that was said."""
+    """A server's address, with the role and epoch that it is expected to have."""
 
     node: str
     host: str
@@ -40,20 +40,19 @@ class ServerTarget:
     is_primary: bool
     api_url: str = ""
     socket_dir: str = ""
-    """Where its Unix socket is, if it may be reached there."""
+    """Directory of its Unix socket, or empty to use TCP."""
     tls: ServerTls | None = None
-    """How it is asked to encrypt, if it is not reached there."""
 
     def is_same(self, other: ServerTarget) -> bool:
-        """Whether a connection to the other one is as good, wherever its agent is asked."""
+        """Return whether the targets are equal apart from the agent's URL."""
         return replace(self, api_url="") == replace(other, api_url="")
 
 
 class Routing(Versioned):
-    """The last word heard. Changes come in through `apply`; whoever waits for one uses `wait_changed`.
+    """The last known cluster state, policy and node records.
 
-    While the store is away the last word stays in force: a healthy primary goes on serving. An epoch never goes back:
-    a register that does is ignored and logged, for it comes from a store restored from a backup.
+    They remain in effect while the DCS is unavailable, so that a healthy primary continues to serve. A cluster state
+    with a lower epoch, as after restoring the DCS from a backup, is logged and ignored.
     """
 
     def __init__(self, cluster: str) -> None:
@@ -71,16 +70,13 @@ class Routing(Versioned):
         self.is_dcs_connected = False
 
     def configure_transport(self, sockets: Mapping[str, Path], tls: ServerTls | None) -> bool:
-        """How servers are reached from now on: by which directories' Unix sockets, by node, and whether encrypted.
-
-        Returns whether that is another way than before.
-        """
+        """Set the Unix socket directories by node and the TLS settings. Return whether they changed."""
         previous = self._sockets, self._tls
         self._sockets, self._tls = {node: str(directory) for node, directory in sockets.items()}, tls
         return (self._sockets, self._tls) != previous
 
     def apply(self, change: WatchEvent) -> bool:
-        """Take one change of the store; returns whether it matters for routing."""
+        """Apply a DCS watch event. Return whether it is relevant to routing."""
         match change:
             case KeyPut(entry):
                 if not self._is_relevant(entry.key):
@@ -107,7 +103,6 @@ class Routing(Versioned):
         return True
 
     def notify_changed(self) -> None:
-        """Whoever waits shall look again."""
         self.version += 1
         self._changed.set()
         self._changed = asyncio.Event()
@@ -117,13 +112,14 @@ class Routing(Versioned):
         return is_named_key or key.startswith((self._keys.nodes, self._keys.addresses))
 
     async def wait_changed(self) -> None:
-        """Until the next change. Waiters go on in the order in which they came."""
+        """Wait for the next change. Waiters resume in order of arrival."""
         await self._changed.wait()
 
     def _apply_put(self, entry: DcsEntry) -> None:
         try:
             if entry.key == self._keys.cluster_state:
-                if entry.revision >= self._revision:  # it is read beside the watch, and the watch may be behind
+                # the read lease also reads this key, and may be ahead of the watch
+                if entry.revision >= self._revision:
                     self._revision = entry.revision
                     self._apply_cluster_state(ClusterState.from_json(entry.value))
             elif entry.key == self._keys.policy:
@@ -143,7 +139,7 @@ class Routing(Versioned):
         old = self.cluster_state
         if old is not None and old.cluster_id != cluster_state.cluster_id:
             log.error(
-                "cluster_state.cluster_id_mismatch", fix="restart the proxy if the cluster was made anew on purpose"
+                "cluster_state.cluster_id_mismatch", fix="restart the proxy if the cluster was recreated deliberately"
             )
             return
         if old is not None and cluster_state.epoch < old.epoch:
@@ -159,12 +155,12 @@ class Routing(Versioned):
                 "cluster_state.changed",
                 epoch=cluster_state.epoch,
                 phase=cluster_state.phase,
-                handover=cluster_state.switchover_target,
+                switchover_target=cluster_state.switchover_target,
             )
 
     def _apply_delete(self, key: str) -> None:
         if key == self._keys.cluster_state:
-            log.error("cluster_state.deleted", fix="the last word stays in force; run `holdfast recover`")
+            log.error("cluster_state.deleted", fix="run `holdfast dcs rebuild`; the last known state remains in use")
         elif key == self._keys.policy:
             self.policy = DEFAULT_POLICY
         elif key.startswith(self._keys.nodes):
@@ -172,16 +168,15 @@ class Routing(Versioned):
 
     @property
     def epoch(self) -> int:
-        """The newest epoch heard of; 0 before the first."""
+        """The newest known epoch, or 0."""
         return self.cluster_state.epoch if self.cluster_state is not None else 0
 
     def get_primary(self) -> ServerTarget | None:
-        """The primary, while one serves."""
         cluster_state = self.cluster_state
         return self._build_primary_target(cluster_state.leader) if cluster_state is not None else None
 
     def get_candidate(self) -> ServerTarget | None:
-        """Who becomes the primary, while it is promoted in place of another."""
+        """Return the standby that is being promoted to replace an earlier primary, if any."""
         cluster_state = self.cluster_state
         is_replacing = (
             cluster_state is not None
@@ -200,11 +195,9 @@ class Routing(Versioned):
         return ServerTarget(node, host, port, self.epoch, True, record.api_url, self._sockets.get(node, ""), self._tls)
 
     def is_switchover_pending(self) -> bool:
-        """Whether a switchover is on its way: new work waits, though the primary still serves."""
         return self.cluster_state is not None and self.cluster_state.switchover_target is not None
 
     def is_primary_or_candidate(self, node: str) -> bool:
-        """Whether a node is the primary or about to become it."""
         cluster_state = self.cluster_state
         if cluster_state is None:
             return False
@@ -212,7 +205,7 @@ class Routing(Versioned):
         return member is not None and member.node == node
 
     def list_standbys(self) -> list[ServerTarget]:
-        """The standbys that follow the committed leader, and that clients may read from, by name."""
+        """Return the live, readable standbys of the committed epoch, sorted by name."""
         cluster_state = self.cluster_state
         if cluster_state is None:
             return []

@@ -1,4 +1,4 @@
-"""One port's gate and ramp, joined to the clock, to the sessions that wait and to the journal."""
+"""Admission control for one endpoint: drives the concurrency limiter, the ramp and the adaptive limit."""
 
 from __future__ import annotations
 
@@ -28,28 +28,25 @@ from holdfast.proxy.protocol.proxy_commands import TRAFFIC_CLASS, get_startup_se
 from holdfast.proxy.throttle.admission_base import AdmissionBase
 
 POLL_INTERVAL_S = 0.1
-"""Between two looks at who has waited too long, at the ramp and at the limit that is found by trial. While there is
-nothing of these, nobody looks."""
+"""Interval between updates while statements are queued, a ramp is active, or the adaptive limit is being measured."""
 SAMPLE_INTERVAL_S = 1.0
-"""Between two samples of what is usual."""
 BASELINE_SAMPLE_COUNT = 60
-"""What is usual is what was so in the last minute."""
 
 SQLSTATE_QUEUE_FULL = "53300"
-"""too_many_connections (PostgreSQL manual, appendix A): so many wait already that this one was not even put in line."""
+"""too_many_connections (PostgreSQL manual, appendix A)."""
 SQLSTATE_QUEUE_TIMEOUT = "53400"
-"""configuration_limit_exceeded: it waited for as long as its class may."""
+"""configuration_limit_exceeded."""
 
 RecordEvent = Callable[[str, str | None, dict[str, JsonValue]], None]
-"""Told the kind of an entry of the journal, the rule that fired, and its details."""
+"""Callback that receives the kind, rule and detail of an event."""
 
 AdmissionFuture = asyncio.Future[m.ErrorReport | None]
-"""Of a statement in line: None once it is in, or why it is refused."""
+"""Result for a queued statement: None if it is admitted, otherwise the error for the client."""
 
 
 @dataclass(slots=True)
 class _Baseline:
-    """What was so before an incident, from the last minute."""
+    """Peak concurrency and median latency in each second of the last minute of normal operation."""
 
     peaks: deque[int]
     medians_ms: deque[float]
@@ -65,7 +62,7 @@ class _Baseline:
 
 
 class Admission(AdmissionBase):
-    """Lets sessions in by the policy. Statements come by `enter`, which costs nearly nothing while nobody must wait."""
+    """Admission of statements according to the policy. `AdmissionBase` has the part that the fast path uses."""
 
     def __init__(self, record_event: RecordEvent = lambda kind, rule, detail: None) -> None:
         self._classes = DEFAULT_POLICY.get_traffic_classes()
@@ -74,30 +71,24 @@ class Admission(AdmissionBase):
         self._policy = DEFAULT_POLICY
         self.ramp: Ramp | None = None
         self.adaptive: AdaptiveLimit | None = None
-        """The limit that is found by trial, while the policy asks for one."""
         self.epoch = 0
-        """The epoch that served last; 0 before the first."""
+        """The latest epoch in which a primary served, or 0."""
         self._baseline = _Baseline(deque(maxlen=BASELINE_SAMPLE_COUNT), deque(maxlen=BASELINE_SAMPLE_COUNT))
         self._baseline_latency_ms: float | None = None
         self._pressure = QueuePressure()
         self._waited_at_step_start = 0
         self.is_server_unavailable: Callable[[], bool] = lambda: False
-        """Whether statements wait for a server."""
         self._has_work = asyncio.Event()
         self.ramp_active = asyncio.Event()
-        """Set while there is a ramp."""
         self._load, self._load_received_ms = UNKNOWN_LOAD, -math.inf
         self._quota_timer: asyncio.TimerHandle | None = None
 
-    # sessions
-
     @property
     def allows_class_comments(self) -> bool:
-        """Whether statements, and logins, may name their class."""
         return self._policy.allow_client_class
 
     def create_permit(self, login: StartupMessage, requested_class: str = "") -> Permit:
-        """A session's permit: of the class that a statement has ``named``, else its login, else the policy."""
+        """Create a permit for ``requested_class`` if it exists, otherwise for the traffic class of the login."""
         name = requested_class if requested_class in self._classes else self._resolve_class(login)
         quota_scope = self._classes[name].quota_scope
         tenant = (
@@ -116,50 +107,48 @@ class Admission(AdmissionBase):
         return classify_session(self._classes, login.user, login.database, login.parameters.get("application_name", ""))
 
     def build_class_warning(self, login: StartupMessage) -> m.ErrorReport | None:
-        """What a client is told who asks for a class and does not get it. No error: a class may be removed any time."""
+        """Return a warning if the login's requested class is ignored. It is no error, as classes can be removed."""
         requested_class = get_startup_setting(login.parameters, TRAFFIC_CLASS)
         if not requested_class or requested_class == (assigned_class := self._resolve_class(login)):
             return None
-        hint = f"There are {', '.join(sorted(self._classes))}."
+        hint = f"Available classes: {', '.join(sorted(self._classes))}."
         if not self.allows_class_comments:
-            hint = "The policy does not let clients name their class (allow_client_class)."
+            hint = "Enable allow_client_class in the policy to let clients choose a class."
         return m.ErrorReport(
             "WARNING",
             "01000",
-            f'{TRAFFIC_CLASS} "{requested_class}" is ignored: the class is {assigned_class}',
+            f'{TRAFFIC_CLASS} "{requested_class}" is ignored: using class {assigned_class}',
             hint=hint,
         )
 
     def queue_timeout_ms(self, traffic_class: str) -> int:
-        """How long a statement of a class may wait."""
         return self._classes.get(traffic_class, self._classes[DEFAULT_CLASS]).queue_timeout_ms
 
     def try_admit(self, permit: Permit, *, force: bool = False) -> bool:
-        """Whether a statement may go to the server now, one that ``must`` in any case; if not, `queue` it at once."""
+        """Admit a statement if the limits allow it or ``force`` is set. Otherwise, call `enqueue` before awaiting."""
         return self.limiter.try_admit(permit, _now_ms(), force=force)
 
     def release_unused(self, permit: Permit) -> None:
-        """The place was not used."""
+        """Release a permit without recording a completed statement."""
         if permit.is_admitted:
             self.limiter.release(permit)
             self._admit_waiters()
 
     def defer(self, permit: Permit) -> None:
-        """A statement that was let in is not sent yet, and will ask again: it counts towards a rate only then."""
+        """Release the permit of a statement that will request admission again, and refund its rate quota."""
         if permit.charged_tenant is not None:
             permit.charged_tenant.refund()
         self.release_unused(permit)
 
     def release_lost(self, permit: Permit) -> None:
-        """Its server is lost. Nobody gets the place before the next look: the others' servers may be going, too."""
+        """Release a permit after a server loss. Admit no waiter until the next poll: other connections may fail too."""
         if permit.is_admitted:
             self.limiter.release(permit)
 
     def enqueue(self, permit: Permit) -> AdmissionFuture | m.ErrorReport:
-        """In line, in the very turn in which `enter` said no; or why it is refused.
+        """Queue a statement that `try_admit` has just declined, or return an error if the queue is full.
 
-        What is returned to be awaited ends with None once the statement is in, or with why it waited in vain. Whoever
-        does not wait for that any more says so with `withdraw`.
+        A caller that stops waiting for the future must call `withdraw`.
         """
         refusal = self.limiter.enqueue(permit, _now_ms(), random.random())
         if refusal is not None:
@@ -171,7 +160,7 @@ class Admission(AdmissionBase):
         return future
 
     def withdraw(self, permit: Permit) -> None:
-        """Whoever waited does not want in any more; a place that was just given is free again."""
+        """Remove a statement from the queue, and release its permit if it has just been admitted."""
         self._waiters.pop(permit, None)
         self.limiter.cancel_wait(permit)
         self.release_unused(permit)
@@ -184,7 +173,7 @@ class Admission(AdmissionBase):
         self._schedule_quota_timer()
 
     def _schedule_quota_timer(self) -> None:
-        """Let in who waits for the rate of a quota when its time has come."""
+        """Schedule the admission of the next statement that waits for a rate quota."""
         if self._quota_timer is not None:
             self._quota_timer.cancel()
             self._quota_timer = None
@@ -192,10 +181,7 @@ class Admission(AdmissionBase):
         if delay_ms is not None:
             self._quota_timer = asyncio.get_running_loop().call_later(delay_ms / 1000, self._admit_waiters)
 
-    # policy, epochs and orders
-
     def apply_policy(self, policy: Policy) -> None:
-        """A policy is in force."""
         if policy == self._policy:
             return
         self._policy, self._classes = policy, policy.get_traffic_classes()
@@ -217,11 +203,11 @@ class Admission(AdmissionBase):
 
     @property
     def _base_limit(self) -> int | None:
-        """The limit when there is no ramp; None: any number."""
+        """The concurrency limit outside a ramp, or None if unlimited."""
         return self.adaptive.limit if self.adaptive is not None else self._policy.max_concurrent_statements
 
     def on_primary_serving(self, epoch: int) -> None:
-        """A primary serves in this epoch; if it is not the first one, it is a fresh one, and there is a ramp."""
+        """Start a ramp if ``epoch`` has a new primary, unless it is the first that this proxy sees."""
         if epoch <= self.epoch:
             return
         is_first, self.epoch = self.epoch == 0, epoch
@@ -249,31 +235,27 @@ class Admission(AdmissionBase):
             self.ramp_active.set()
 
     def export_baseline(self) -> dict[str, Any]:
-        """What is usual here, for the proxy that takes this one's place; a ramp under way begins anew there."""
+        """Return the baseline for an online restart. An active ramp starts again in the new process."""
         epoch = self.epoch if self.ramp is None else self.epoch - 1
         return {"epoch": epoch, "peaks": list(self._baseline.peaks), "medians_ms": list(self._baseline.medians_ms)}
 
     def import_baseline(self, baseline: Mapping[str, Any]) -> None:
-        """The proxy whose place this one takes had learned this."""
         self.epoch = baseline["epoch"]
         self._baseline.peaks.extend(baseline["peaks"])
         self._baseline.medians_ms.extend(baseline["medians_ms"])
 
     def update_server_load(self, load: ServerLoad, epoch: int) -> None:
-        """What the primary of an epoch says of its load now."""
         if epoch == self.epoch:
             self._load, self._load_received_ms = load, _now_ms()
 
     def apply_ramp_request(self, request: RampAction) -> None:
-        """A person says how the ramp is to go on; without one nothing happens."""
+        """Apply an operator's request to the active ramp, if any."""
         if self.ramp is not None:
             self.ramp = self.ramp.apply_request(request)
             self._poll()
 
-    # time
-
     async def run(self) -> None:
-        """Look at the clock, for ever."""
+        """Sample the baseline, advance the ramp and expire queued statements until cancelled."""
         sampled_s = 0.0
         while True:
             now_s = time.monotonic()
@@ -299,11 +281,11 @@ class Admission(AdmissionBase):
         peak = self.limiter.take_peak()
         self._pressure.sample(self.limiter.waiting, sum(queue.rejected for queue in self.limiter.queues.values()))
         if self.ramp is not None:
-            return  # neither its bounds nor the latency of a cold server are usual
+            return  # a ramp's limits and a cold server's latency would distort the baseline
         done, median_ms = len(self.limiter.durations_ms), compute_median(self.limiter.durations_ms)
         self.limiter.durations_ms.clear()
         if self.is_server_unavailable() or (self.limiter.in_flight and not done):
-            return  # nor is what is so while no primary serves, or one that does not answer
+            return  # so would a missing or unresponsive primary
         self._baseline.peaks.append(peak)
         if median_ms is not None:
             self._baseline.medians_ms.append(median_ms)
@@ -334,7 +316,7 @@ class Admission(AdmissionBase):
             )
 
     def _update_adaptive_limit(self, adaptive: AdaptiveLimit, now_ms: float) -> None:
-        """While a ramp lasts its limit holds; while statements wait for a server there is nothing to be measured."""
+        """Update the adaptive limit. Restart its measurement while no server is available."""
         if self.is_server_unavailable():
             adaptive.restart()
         else:
@@ -372,10 +354,7 @@ class Admission(AdmissionBase):
     def _describe_ramp(self, ramp: Ramp) -> dict[str, JsonValue]:
         return {"percent": ramp.percent, "limit": ramp.limit, "baseline": ramp.baseline}
 
-    # for people
-
     def status(self) -> dict[str, Any]:
-        """What ``/status`` says of this port."""
         limiter, ramp, now_ms = self.limiter, self.ramp, _now_ms()
         return {
             "limit": limiter.limit,
@@ -413,20 +392,20 @@ class Admission(AdmissionBase):
 
 
 def build_rejection_error(refusal: AdmissionRejection) -> m.ErrorReport:
-    """The error that a refused client gets. ``DETAIL`` is for programs, ``HINT`` for people."""
+    """Build the error for a rejected statement. Its ``DETAIL`` field is machine-readable."""
     name = refusal.traffic_class
     reason = (
         "the database is busy"
         if refusal.exceeded_quota is None
-        else f"{refusal.exceeded_quota}, its quota in class {name}"
+        else f"{refusal.exceeded_quota} (quota of class {name})"
     )
     if refusal.waited_ms is None:
         sqlstate = SQLSTATE_QUEUE_FULL
-        scope_text = f"of class {name}" if refusal.exceeded_quota is None else "of it"
-        text = f"{reason}, and {refusal.waiting} statements {scope_text} wait already"
+        scope_text = f"of class {name}" if refusal.exceeded_quota is None else "under this quota"
+        text = f"{reason}: {refusal.waiting} statements {scope_text} are already queued"
     else:
         sqlstate = SQLSTATE_QUEUE_TIMEOUT
-        text = f"{reason}: the statement waited {refusal.waited_ms} ms, as long as class {name} may"
+        text = f"{reason}: the statement waited {refusal.waited_ms} ms, the queue timeout of class {name}"
     detail = f"class={name} retry_after_ms={refusal.retry_ms}"
     return m.error(sqlstate, text, detail=detail, hint=f"Nothing was executed. Try again in {refusal.retry_ms} ms.")
 

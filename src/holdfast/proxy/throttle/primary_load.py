@@ -1,4 +1,4 @@
-"""What the primary says of its load, asked of its agent while a ramp lasts, and never else."""
+"""Polling of the primary's load from its agent during a ramp."""
 
 from __future__ import annotations
 
@@ -16,11 +16,11 @@ from holdfast.proxy.throttle.admission import Admission
 log = structlog.get_logger(__name__)
 
 POLL_INTERVAL_S: Final = 0.5
-"""Between two questions: agents look at their servers as often."""
+"""Equal to the interval at which agents sample their servers."""
 
 
 async def poll_load_during_ramp(admission: Admission, routing: Routing, timeout_ms: int) -> None:
-    """Ask, for ever; without an answer the ramp goes by what statements meet alone."""
+    """Poll during each ramp until cancelled. Without a response, the ramp relies on statement latency alone."""
     timeout = aiohttp.ClientTimeout(total=timeout_ms / 1000)
     while True:
         await admission.ramp_active.wait()

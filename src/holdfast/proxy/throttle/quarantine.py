@@ -31,49 +31,44 @@ from holdfast.sql.fingerprint import READ_BYTES_MAX, fingerprint, has_data_state
 
 EXPIRY_INTERVAL_S = 1.0
 LOST_STATEMENTS_MAX = 20_000
-"""Interrupted statements that are remembered."""
 MATCH_WINDOW_MS = 120_000
 """Longest time between the loss of a backend and its crash report, in either order. Process IDs are reused."""
 FINGERPRINTS_MAX = 200
 """Distinct texts fingerprinted per crash. Each costs up to 0.1 ms while clients wait."""
 WAITING_MAX = 1000
-"""Sessions that wait for one suspect; more are refused."""
+"""Maximum number of sessions queued for one quarantined query."""
 RETRY_MS = 1000
-"""After which a refused client may try again, before jitter."""
+"""Retry delay suggested to a rejected client, before jitter."""
 
 SQLSTATE_QUARANTINED = "53400"
 """configuration_limit_exceeded (PostgreSQL manual, appendix A)."""
 
 QuarantineChange = Callable[[QuarantinedQuery | None], QuarantinedQuery | None]
-"""Makes a record what it is to be; None: there is none."""
+"""Function from the current record of a query to the new one. None stands for no record."""
 PublishChange = Callable[[str, QuarantineChange], None]
 RecordQuarantineEvent = Callable[[str, int, str | None, dict[str, JsonValue]], None]
-"""Told the kind of an entry of the journal, the epoch, the rule, and its details."""
+"""Callback that receives the kind, epoch, rule and detail of an event."""
 
 
 class PermitHolder(Protocol):
-    """Whose a permit is."""
-
     def get_running_statement(self) -> tuple[bytes, float] | None:
-        """The text of the statement that the server works on, and since when (monotonic, milliseconds)."""
+        """Return the text of the running statement and its monotonic start time in milliseconds."""
 
 
 @dataclass(slots=True, eq=False)
 class QuarantinePermit:
-    """What one session has to do with the quarantine: nothing, a suspect let in, or one that waits to be."""
+    """A session's admission to run a quarantined query (``entry``), or its wait for admission (``future``)."""
 
     entry: _QuarantineEntry | None = None
     since_ms: float = 0
     is_executed: bool = False
-    """It is executed, not only prepared."""
+    """False if the statement is only prepared."""
     future: AdmissionFuture | None = None
     timer: asyncio.TimerHandle | None = None
 
 
 @dataclass(slots=True, eq=False)
 class _QuarantineEntry:
-    """One suspect that is held."""
-
     query: QuarantinedQuery
     probation: Probation
     queue: deque[QuarantinePermit] = field(default_factory=deque)
@@ -98,7 +93,7 @@ class _LostStatement:
 
 
 class Quarantine(OptionalFeature):
-    """The suspects, for all ports."""
+    """The quarantined queries and the sessions that run or wait for them."""
 
     def __init__(
         self,
@@ -106,7 +101,7 @@ class Quarantine(OptionalFeature):
         publish_change: PublishChange = lambda key, change: None,
         record_event: RecordQuarantineEvent = lambda kind, epoch, rule, detail: None,
     ) -> None:
-        """``admission`` is the writable port's. ``update`` makes a change known to all proxies."""
+        """Create the quarantine. ``admission`` is the read-write port's; ``publish_change`` informs other proxies."""
         super().__init__()
         self._admission = admission or Admission()
         self._publish_change = publish_change
@@ -118,25 +113,19 @@ class Quarantine(OptionalFeature):
         self._unmatched_reports: dict[str, tuple[CrashReport, float]] = {}
         """By node, the report whose backend has not been lost yet, and its time of arrival."""
 
-    # what is known of suspects
-
     def apply_policy(self, policy: Policy) -> None:
-        """A policy is in force."""
         self._policy = policy
         self._sync_entries()
 
     def put_query(self, query: QuarantinedQuery) -> None:
-        """The record of a suspect is this now."""
         self._queries[query.id] = query
         self._sync_entries()
 
     def remove_query(self, key: str) -> None:
-        """There is no record of it any more."""
         if self._queries.pop(key, None) is not None:
             self._sync_entries()
 
     def replace_queries(self, queries: Iterable[QuarantinedQuery]) -> None:
-        """These are all."""
         self._queries = {query.id: query for query in queries}
         self._sync_entries()
 
@@ -145,7 +134,7 @@ class Quarantine(OptionalFeature):
         return self._policy.admission and self._policy.quarantine is not QuarantineMode.OFF
 
     def _sync_entries(self) -> None:
-        """Hold those that are to be held, and let go of the others."""
+        """Match the entries to the records and the policy, and wake the waiters of released queries."""
         active = {key: s for key, s in self._queries.items() if s.is_restricted} if self._is_enabled_by_policy else {}
         for key in self._entries.keys() - active.keys():
             entry = self._entries.pop(key)
@@ -164,10 +153,7 @@ class Quarantine(OptionalFeature):
             self._admit_waiters(existing)
         self.is_enabled = bool(self._entries)
 
-    # statements
-
     def is_quarantined(self, sql: bytes) -> bool:
-        """Whether it is a suspect."""
         return self.is_enabled and fingerprint(sql).id in self._entries
 
     def request_admission(
@@ -180,23 +166,24 @@ class Quarantine(OptionalFeature):
         is_executed: bool,
         is_first: bool = False,
     ) -> AdmissionFuture | m.ErrorReport | None:
-        """Whether a statement may go on (None), must wait, or is refused.
+        """Return None if the statement may run, a future if it must wait, or an error if it is rejected.
 
-        ``is_run``: it is executed by this message. ``is_first``: the server has got nothing of its batch yet.
+        ``is_executed`` is true if the message executes the statement. ``is_first`` is true if no part of its batch has
+        been sent to the server.
         """
         entry = self._entries.get(fingerprint(sql).id) if sql is not None else None
         if entry is None:
             return None
         if quarantine_permit.entry is entry:
             quarantine_permit.is_executed |= is_executed
-            if is_first:  # let in here, it had to wait for a place or a server
+            if is_first:  # exclude time spent waiting for admission or a server
                 quarantine_permit.since_ms = _now_ms()
             return None
         if entry.query.state is QuarantineState.REFUSED:
             entry.refused += 1
             return _build_blocked_error(entry.query, self._policy.quarantine_duration_s)
         if quarantine_permit.entry is not None:
-            return None  # two suspects in one batch: one at a time is enough
+            return None  # a batch holds only one quarantine permit
         if entry.probation.has_capacity and not entry.queue:
             _admit(quarantine_permit, entry, is_executed=is_executed)
             return None
@@ -218,7 +205,7 @@ class Quarantine(OptionalFeature):
             _resolve_waiter(quarantine_permit, _build_probation_error(entry.query))
 
     def on_batch_end(self, quarantine_permit: QuarantinePermit, *, failed: bool) -> None:
-        """The batch with the suspect is done."""
+        """Release the permit after its batch, and count a successful execution toward the end of probation."""
         entry, quarantine_permit.entry = quarantine_permit.entry, None
         if entry is None:
             return
@@ -233,7 +220,7 @@ class Quarantine(OptionalFeature):
         self._admit_waiters(entry)
 
     def release(self, quarantine_permit: QuarantinePermit) -> None:
-        """The session does not wait any more, or its statement has ended in a way that proves nothing."""
+        """Cancel the wait or release the permit, without counting toward the end of probation."""
         for entry in self._entries.values():
             if quarantine_permit.future is not None and quarantine_permit in entry.queue:
                 entry.queue.remove(quarantine_permit)
@@ -261,8 +248,6 @@ class Quarantine(OptionalFeature):
             else:
                 _admit(quarantine_permit, entry, is_executed=quarantine_permit.is_executed)
                 _resolve_waiter(quarantine_permit, None)
-
-    # losses
 
     def record_lost_statement(self, target: ServerTarget, pid: int, permit: Permit) -> None:
         """Remember the statement that backend ``pid`` was executing when its connection was lost."""
@@ -318,7 +303,7 @@ class Quarantine(OptionalFeature):
         self._record_query_event("quarantine.added", query, query.rule)
 
     def _apply_change(self, key: str, change: QuarantineChange) -> QuarantinedQuery | None:
-        """In force here at once, and soon everywhere."""
+        """Apply a change locally at once, and publish it to the other proxies."""
         query = change(self._queries.get(key))
         if query is not None:
             self.put_query(query)
@@ -336,8 +321,6 @@ class Quarantine(OptionalFeature):
             "state": query.state.value,
         }
         self._record_event(kind, query.epochs[-1], rule, detail)
-
-    # time
 
     async def run(self) -> None:
         """Expire records and interrupted statements until cancelled. This does not depend on the DCS."""
@@ -363,7 +346,6 @@ class Quarantine(OptionalFeature):
         )
 
     def status(self) -> list[dict[str, Any]]:
-        """What ``/status`` says: one entry for each suspect that is held."""
         return [
             {
                 "id": entry.query.id,
@@ -398,9 +380,9 @@ def _build_probation_error(query: QuarantinedQuery) -> m.ErrorReport:
     retry_ms = round(RETRY_MS * (0.5 + random.random()))
     return m.error(
         SQLSTATE_QUARANTINED,
-        f"statement {query.id} is suspected of the loss of a primary and let in on trial, and others run it now",
+        f"statement {query.id} is on probation after a server crash and has reached its concurrency limit",
         detail=f"query={query.id} state=probation retry_after_ms={retry_ms}",
-        hint=f"Nothing was executed. Try again in {retry_ms} ms, or let everybody run it: "
+        hint=f"Nothing was executed. Try again in {retry_ms} ms, or lift the restriction with "
         f"`holdfast quarantine release {query.id}`.",
     )
 

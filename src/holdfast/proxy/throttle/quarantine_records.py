@@ -1,4 +1,4 @@
-"""The records of suspects in the store: heard by all proxies, changed by any of them."""
+"""Replication of quarantine records among proxies through the DCS."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ log = structlog.get_logger(__name__)
 
 
 class QuarantineRecords:
-    """Brings changes to the store in the background, one after the other, and those of others to the quarantine."""
+    """Writer of local changes to the DCS, in order, and reader of other proxies' changes and of crash reports."""
 
     def __init__(self, dcs: Dcs, keys: DcsKeys, timeouts: Timeouts) -> None:
         self._dcs = dcs
@@ -31,12 +31,11 @@ class QuarantineRecords:
         self._has_changes = asyncio.Event()
 
     def update(self, key: str, change: QuarantineChange) -> None:
-        """Change a record; returns at once."""
+        """Queue a change for writing in the background."""
         self._pending_changes.append((key, change))
         self._has_changes.set()
 
     def apply_dcs_change(self, change: StoreChange, quarantine: Quarantine) -> None:
-        """Pass on what the store says of suspects."""
         match change:
             case KeyPut(entry) if entry.key.startswith(self._prefix):
                 query = _parse_record(entry)
@@ -66,7 +65,7 @@ class QuarantineRecords:
                 log.error("dcs.unreadable", key=entry.key, error=str(error))
 
     def _apply_pending_changes(self, key: str, query: QuarantinedQuery | None) -> QuarantinedQuery | None:
-        """A record with the changes that are not in the store yet."""
+        """Return the record with the unwritten local changes applied."""
         for changed_key, change in self._pending_changes:
             if changed_key == key:
                 query = change(query)

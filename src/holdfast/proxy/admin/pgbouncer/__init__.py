@@ -1,7 +1,1 @@
-"""PgBouncer's settings, and what does the same here.
-
-counterparts  the settings that have one here, for the console and for the import
-ini           the format of pgbouncer.ini
-advice        what becomes of the settings that have none
-carried       a configuration made of another
-"""
+"""Mapping of PgBouncer settings to Holdfast settings, for the admin console and ``config import-pgbouncer``."""

@@ -1,4 +1,4 @@
-"""A proxy's configuration made of PgBouncer's, and what could not be carried over."""
+"""Conversion of ``pgbouncer.ini`` to proxy settings, with a note on each setting."""
 
 from __future__ import annotations
 
@@ -16,7 +16,6 @@ from holdfast.proxy.admin.pgbouncer.setting_map import SETTING_MAPPINGS, Setting
 from holdfast.proxy.admin.pgbouncer.unsupported_settings import MIGRATION_ADVICE, get_ignored_reason
 
 DEFAULT_PORT: Final = 6432
-"""Where PgBouncer listens unless told otherwise."""
 
 _SCRAM: Final = ("md5", "plain", "scram-sha-256")
 _DEFAULT_MODE: Final = "session"
@@ -25,28 +24,25 @@ _REQUIRED: Final = {"write_port": DEFAULT_PORT, "read_port": DEFAULT_PORT + 1, "
 
 
 class ImportNote(NamedTuple):
-    """What became of a setting."""
-
     setting: str
-    """As it is called in pgbouncer.ini, with its section unless that is ``[pgbouncer]``."""
+    """The name in ``pgbouncer.ini``, with its section unless that is ``[pgbouncer]``."""
     value: str
     message: str
 
 
 @dataclass(slots=True)
 class ImportResult:
-    """The result: sections ``proxy`` and ``timeouts`` of a configuration, and a word for every setting."""
+    """The generated ``proxy`` and ``timeouts`` sections, and the notes for the operator."""
 
     proxy: dict[str, Any] = field(default_factory=dict)
     timeouts: dict[str, Any] = field(default_factory=dict)
     imported: list[ImportNote] = field(default_factory=list)
-    """Its words are the setting's name here."""
+    """Notes whose message is the name of the Holdfast setting."""
     needs_review: list[ImportNote] = field(default_factory=list)
-    """Somebody should see to it."""
     ignored: list[ImportNote] = field(default_factory=list)
 
     def import_setting(self, pgbouncer_name: str, text: str, mapping: SettingMapping, value: Any) -> None:
-        """Take a value over, unless ours is not allowed to be that."""
+        """Import a value, or add a review note if it is invalid in Holdfast."""
         kind, required = (Timeouts, {}) if mapping.section == "timeouts" else (ListenerSettings, _REQUIRED)
         try:
             valid = getattr(kind.model_validate({**required, mapping.name: value}), mapping.name)
@@ -61,7 +57,6 @@ class ImportResult:
 
 
 def import_config(ini: PgBouncerIni) -> ImportResult:
-    """Take over what there is a counterpart for."""
     result = ImportResult()
     for name, text in ini.settings.items():
         value = _convert_special_value(name, text, result)
@@ -87,22 +82,22 @@ def import_config(ini: PgBouncerIni) -> ImportResult:
 
 
 def _convert_special_value(name: str, text: str, result: ImportResult) -> str | None:
-    """The value here of a setting whose words differ; None: it is the same."""
+    """Translate a value that Holdfast spells differently. Return None if no translation is needed."""
     add_note = result.needs_review.append
     if name == "listen_addr":
         addresses = split_names(text)
         if not addresses:
-            add_note(ImportNote(name, text, "clients connect by TCP: the proxy listens on 127.0.0.1"))
+            add_note(ImportNote(name, text, "clients must use TCP; the proxy will listen on 127.0.0.1"))
         elif len(addresses) > 1:
-            add_note(ImportNote(name, text, f"one address is listened on, {addresses[0]}: 0.0.0.0 means all"))
+            add_note(ImportNote(name, text, f"only {addresses[0]} is used; set 0.0.0.0 for all addresses"))
         address = addresses[0] if addresses else "127.0.0.1"
         return {"*": "0.0.0.0", "localhost": "127.0.0.1"}.get(address, address)
     if name == "auth_type" and text != "trust":
         if text not in _SCRAM:
-            add_note(ImportNote(name, text, "clients log in with their password (scram-sha-256)"))
+            add_note(ImportNote(name, text, "not supported; clients will authenticate with scram-sha-256"))
         return "scram-sha-256"
     if name == "client_tls_sslmode":
-        return {"prefer": "allow", "verify-full": "verify-ca"}.get(text, text)  # the same there
+        return {"prefer": "allow", "verify-full": "verify-ca"}.get(text, text)  # synonyms in PgBouncer
     if name == "server_tls_sslmode":
         return "prefer" if text == "allow" else text
     return _convert_pool_mode(name, text, result) if name == "pool_mode" else None
@@ -112,7 +107,7 @@ def _convert_pool_mode(location: str, text: str, result: ImportResult) -> str:
     if text != "statement":
         return text
     result.needs_review.append(
-        ImportNote(location, text, "taken as transaction: transactions of several statements are allowed")
+        ImportNote(location, text, "imported as transaction, which allows multi-statement transactions")
     )
     return "transaction"
 
@@ -129,7 +124,7 @@ def _is_off(text: str) -> bool:
 
 
 def _import_pool_modes(ini: PgBouncerIni, result: ImportResult) -> None:
-    """What is said of a database counts there unless something is said of the user."""
+    """Import the pool modes. A user's mode takes precedence over a database's."""
     modes = {}
     wildcard_mode = ini.databases.get(_WILDCARD, {}).get("pool_mode")
     if wildcard_mode is not None:
@@ -143,7 +138,7 @@ def _import_pool_modes(ini: PgBouncerIni, result: ImportResult) -> None:
                 modes[prefix + name] = _convert_pool_mode(location, pairs["pool_mode"], result)
                 result.imported.append(ImportNote(location, pairs["pool_mode"], "proxy.pool_mode_overrides"))
     default_mode = result.proxy.get("pool_mode", _DEFAULT_MODE)
-    # What is usual anyway need not be said, but of a user it wins over what is said of databases.
+    # Omit database overrides that equal the default. User overrides stay, as they take precedence over databases.
     modes = {name: mode for name, mode in modes.items() if mode != default_mode or not name.startswith("@")}
     if modes:
         result.import_setting("pool_mode", "", SettingMapping("proxy", "pool_mode_overrides"), modes)
@@ -151,7 +146,7 @@ def _import_pool_modes(ini: PgBouncerIni, result: ImportResult) -> None:
 
 
 def _import_auth_query(ini: PgBouncerIni, result: ImportResult) -> None:
-    """There, each database may have its own way to look users up, and its own place for it; here is one for all."""
+    """Import per-database authentication query settings, for which Holdfast has one global value each."""
     for name in ("auth_user", "auth_query", "auth_dbname"):
         for database, pairs in ini.databases.items():
             pgbouncer_value, location = pairs.get(name), f"[databases] {database}: {name}"
@@ -160,35 +155,35 @@ def _import_auth_query(ini: PgBouncerIni, result: ImportResult) -> None:
             if result.proxy.setdefault(name, pgbouncer_value) == pgbouncer_value:
                 result.imported.append(ImportNote(location, pgbouncer_value, f"proxy.{name}"))
             else:
-                message = f"proxy.{name} is for all databases: it is {result.proxy[name]}"
+                message = f"proxy.{name} applies to all databases and is set to {result.proxy[name]}"
                 result.needs_review.append(ImportNote(location, pgbouncer_value, message))
-    if "auth_dbname" in result.proxy:  # one of the names that clients use
+    if "auth_dbname" in result.proxy:  # may be an alias from [databases]
         entry = ini.databases.get(result.proxy["auth_dbname"], {})
         result.proxy["auth_dbname"] = entry.get("dbname", result.proxy["auth_dbname"])
     elif "auth_query" in result.proxy:
-        message = "it runs in one database, postgres, not in the client's: see that it can, or set proxy.auth_dbname"
+        message = "runs in database postgres, not in the client's database; set proxy.auth_dbname to change this"
         result.needs_review.append(ImportNote("auth_query", result.proxy["auth_query"], message))
 
 
 def _check_servers(ini: PgBouncerIni) -> Iterator[ImportNote]:
     servers = {f"{pairs.get('host', 'local')}:{pairs.get('port', '5432')}" for pairs in ini.databases.values()}
     if len(servers) > 1:
-        message = "a proxy leads to one cluster: run one for each that these belong to"
+        message = "a proxy serves one cluster; run a separate proxy for each cluster"
         yield ImportNote("[databases]", ", ".join(sorted(servers)), message)
 
 
 _ENTRY_ADVICE: Final = {
-    "client_encoding": "ALTER DATABASE … SET client_encoding",
-    "connect_query": "ALTER DATABASE … SET, for settings",
-    "datestyle": "ALTER DATABASE … SET datestyle",
-    "max_db_connections": "bound what is at work by a class of its own (docs/overload.md)",
-    "max_user_connections": "bound what is at work by a class of its own (docs/overload.md)",
-    "password": "users log in as themselves: list them in proxy.users_file",
-    "default_pool_size": "proxy.default_pool_size is for every user and database",
+    "client_encoding": "use ALTER DATABASE … SET client_encoding",
+    "connect_query": "use ALTER DATABASE … SET for settings",
+    "datestyle": "use ALTER DATABASE … SET datestyle",
+    "max_db_connections": "limit concurrent statements with a traffic class (docs/admin/overload.md)",
+    "max_user_connections": "limit concurrent statements with a traffic class (docs/admin/overload.md)",
+    "password": "the proxy logs in as the client's user; list each user in proxy.users_file",
+    "pool_size": "proxy.default_pool_size applies to every user and database",
     "reserve_pool": "add it to proxy.default_pool_size",
     "reserve_pool_size": "add it to proxy.default_pool_size",
-    "timezone": "ALTER DATABASE … SET timezone",
-    "user": "users log in as themselves: list them in proxy.users_file",
+    "timezone": "use ALTER DATABASE … SET timezone",
+    "user": "the proxy logs in as the client's user; list each user in proxy.users_file",
 }
 
 
@@ -196,7 +191,7 @@ def _check_entries(section: str, ini: PgBouncerIni) -> Iterator[ImportNote]:
     entries = ini.databases if section == "databases" else ini.users
     for name, pairs in entries.items():
         if pairs.get("dbname", name) != name and name != _WILDCARD:
-            message = f"names are not translated: let clients connect to {pairs['dbname']}"
+            message = f"database aliases are not supported; clients must connect to {pairs['dbname']}"
             yield ImportNote(f"[{section}] {name}: dbname", pairs["dbname"], message)
         for key, value in pairs.items():
             if key in _ENTRY_ADVICE:

@@ -1,4 +1,4 @@
-"""The format of pgbouncer.ini (PgBouncer manual, pgbouncer.ini)."""
+"""Parser for ``pgbouncer.ini`` (PgBouncer manual, "Configuration")."""
 
 from __future__ import annotations
 
@@ -16,17 +16,17 @@ _INCLUDE: Final = re.compile(r"%include\s+(?P<path>.+)")
 
 @dataclass(frozen=True, slots=True)
 class PgBouncerIni:
-    """What one says. Names of settings are in lower case."""
+    """The parsed sections. Setting names are in lower case."""
 
     settings: Mapping[str, str]
     databases: Mapping[str, Mapping[str, str]]
-    """What is said of each; ``*`` is for those that have no line of their own."""
+    """Connection parameters by database name; ``*`` is the fallback entry."""
     users: Mapping[str, Mapping[str, str]]
     peers: Mapping[str, Mapping[str, str]]
 
     @classmethod
     def parse(cls, text: str) -> PgBouncerIni:
-        """Read a file's text, in which no file is included any more; raises ValueError that names what is wrong."""
+        """Parse text whose ``%include`` lines are already expanded. Raises `ValueError`."""
         parser = configparser.RawConfigParser(
             delimiters=("=",),
             comment_prefixes=(";", "#"),
@@ -36,7 +36,7 @@ class PgBouncerIni:
         )
         parser.optionxform = str  # type: ignore[method-assign,assignment]
         try:
-            # Lines may be indented there, which continues the one before here.
+            # PgBouncer allows indentation, which configparser would read as a continuation line.
             parser.read_string("\n".join(line.strip() for line in text.splitlines()))
         except configparser.MissingSectionHeaderError as error:
             raise ValueError(f"line {error.lineno}: expected a section, such as [pgbouncer]") from error
@@ -44,7 +44,9 @@ class PgBouncerIni:
             raise ValueError("; ".join(f"line {line}: expected name = value" for line, _ in error.errors)) from error
         unknown = [name for name in parser.sections() if name not in SECTIONS]
         if unknown:
-            raise ValueError(f"unknown section [{unknown[0]}]: there are {', '.join(f'[{name}]' for name in SECTIONS)}")
+            raise ValueError(
+                f"unknown section [{unknown[0]}]: expected one of {', '.join(f'[{name}]' for name in SECTIONS)}"
+            )
         sections = {name: dict(parser[name]) if name in parser else {} for name in SECTIONS}
         settings = {name.lower(): value for name, value in sections.pop("pgbouncer").items()}
         entries = {section: dict(_parse_entries(section, lines)) for section, lines in sections.items()}
@@ -52,7 +54,7 @@ class PgBouncerIni:
 
 
 def parse_include(line: str) -> str | None:
-    """The file whose text takes the place of a line."""
+    """Return the path in an ``%include`` line, or None for any other line."""
     match = _INCLUDE.fullmatch(line.strip())
     return None if match is None else match["path"].strip()
 
@@ -66,5 +68,5 @@ def _parse_entries(section: str, lines: Mapping[str, str]) -> Iterator[tuple[str
             pairs[match["name"].lower()] = value
             end = match.end()
         if text[end:].strip():
-            raise ValueError(f"[{section}] {name}: expected name=value pairs with blanks between them")
+            raise ValueError(f"[{section}] {name}: expected name=value pairs separated by spaces")
         yield name, pairs

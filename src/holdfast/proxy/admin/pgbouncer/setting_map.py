@@ -1,4 +1,4 @@
-"""Settings of PgBouncer that have a counterpart here (PgBouncer manual, pgbouncer.ini)."""
+"""PgBouncer settings that have a Holdfast equivalent."""
 
 from __future__ import annotations
 
@@ -12,26 +12,25 @@ from holdfast.config.timeouts import Timeouts
 
 @dataclass(frozen=True, slots=True)
 class SettingMapping:
-    """Where a setting is here, and how its value is written there."""
+    """The Holdfast setting that corresponds to a PgBouncer setting, and the conversion of its values."""
 
     section: str
     name: str
     unit_factor: int = 1
-    """So many of our units are one of theirs: milliseconds in a second."""
+    """Holdfast units per PgBouncer unit, such as 1000 for seconds to milliseconds."""
     is_changeable: bool = True
-    """Whether a running proxy takes another value."""
+    """True if it can be changed without a restart."""
     zero_means_unlimited: bool = False
-    """There 0 means that there is no such limit."""
+    """True if 0 disables the limit in PgBouncer."""
 
     @property
     def default(self) -> Any:
-        """What it is here unless said; None if it must be said."""
+        """The Holdfast default, or None if the setting is required."""
         kind = Timeouts if self.section == "timeouts" else ListenerSettings
         field = kind.model_fields[self.name]
         return None if field.is_required() else field.default
 
     def to_pgbouncer(self, value: Any) -> str | None:
-        """A value of ours as PgBouncer shows it."""
         if value is None:
             return None
         if isinstance(value, tuple):
@@ -39,7 +38,10 @@ class SettingMapping:
         return f"{value / self.unit_factor:g}" if isinstance(value, int | float) else str(value)
 
     def from_pgbouncer(self, text: str) -> Any:
-        """A value of theirs, to be validated; raises ValueError in words for people."""
+        """Convert a PgBouncer value without validating its range.
+
+        Raises `ValueError` with a message for the operator.
+        """
         if isinstance(self.default, tuple):
             return split_names(text)
         if not isinstance(self.default, int | float):
@@ -47,14 +49,13 @@ class SettingMapping:
         try:
             number = float(text) * self.unit_factor
         except ValueError:
-            raise ValueError(f"it is a number, not {text!r}") from None
+            raise ValueError(f"expected a number, not {text!r}") from None
         if number == 0 and self.zero_means_unlimited:
-            raise ValueError("there is no way to switch this limit off, which 0 means; choose a large one")
+            raise ValueError("this limit cannot be disabled with 0; use a large value instead")
         return int(number) if number.is_integer() else number
 
 
 def split_names(text: str) -> tuple[str, ...]:
-    """The names of a list with commas."""
     return tuple(name for part in text.split(",") if (name := part.strip()))
 
 
