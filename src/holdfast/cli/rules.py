@@ -39,7 +39,7 @@ def explain(ctx: click.Context, last: bool, directory: Path, as_json: bool) -> N
     """
     if last:
         ctx.exit(_explain_last(directory, as_json))
-    from holdfast.ha.rule_tables import list_rules
+    from holdfast.ops.rule_tables import list_rules
 
     rule_rows = list_rules()
     if as_json:

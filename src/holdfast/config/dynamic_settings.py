@@ -4,12 +4,14 @@ settings: pydantic's are for programmers.
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+import difflib
+from collections.abc import Mapping, Sequence
 from typing import Any, Final, get_args
 
 from pydantic import BaseModel, ConfigDict, ValidationInfo, field_validator
 from pydantic_core import PydanticCustomError
 
+SETTINGS_PAGE: Final = "docs/reference/settings.md"
 CLUSTER_NAME_PATTERN: Final = r"\A[a-z][a-z0-9-]{0,31}\z"
 CLASS_NAME_PATTERN: Final = r"\A[a-z][a-z0-9-]{0,30}\z"
 ZONE_PATTERN: Final = r"\A[a-z0-9-]{0,31}\z"
@@ -70,3 +72,38 @@ def format_validation_error(kind: str, message: str, context: Mapping[str, Any] 
             return _TYPE_MESSAGES[kind.removesuffix(suffix)]
     text = message.removeprefix("Value error, ").removeprefix("Input ")
     return f"{text[:1].lower()}{text[1:]}"
+
+
+_FORMER_NAMES: Final = {
+    "store": "dcs",
+    "confirmations": "synchronous_node_count",
+    "pooling": "pool_mode",
+    "silence_ms": "unreachable_timeout_ms",
+    "lease_ms": "leader_lease_ms",
+    "share": "weight",
+    "most_percent": "max_concurrency_percent",
+    "each": "quota_scope",
+    "statements_max": "max_concurrent_statements",
+    "auth": "auth_type",
+    "pool_idle_s": "server_idle_timeout_s",
+    "statement_max_ms": "statement_timeout_ms",
+}
+"""Renamed settings whose current name cannot be found by similarity."""
+
+
+def suggest_setting(model: type[BaseModel], location: Sequence[int | str]) -> str:
+    """Return a hint that names the setting closest to the unknown one at pydantic's error ``location``."""
+    for part in location[:-1]:
+        if part in model.model_fields:
+            annotation = model.model_fields[part].annotation
+            nested = (
+                t for t in (annotation, *get_args(annotation)) if isinstance(t, type) and issubclass(t, BaseModel)
+            )
+            model = next(nested, model)
+    name = str(location[-1])
+    if name in model.__class_vars__:
+        return f"it is a constant and cannot be set; see {SETTINGS_PAGE}"
+    closest = _FORMER_NAMES.get(name)
+    if closest not in model.model_fields:
+        closest = difflib.get_close_matches(name, model.model_fields, n=1, cutoff=0)[0]
+    return f'the closest setting is "{closest}"; see {SETTINGS_PAGE}'

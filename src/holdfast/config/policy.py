@@ -7,7 +7,13 @@ from typing import Annotated, Any
 
 from pydantic import Field, ValidationError, field_validator
 
-from holdfast.config.dynamic_settings import ZONE_PATTERN, DynamicSettings, format_validation_error
+from holdfast.config.dynamic_settings import (
+    SETTINGS_PAGE,
+    ZONE_PATTERN,
+    DynamicSettings,
+    format_validation_error,
+    suggest_setting,
+)
 from holdfast.config.traffic_classes import (
     BUILT_IN_CLASSES,
     ClassName,
@@ -17,9 +23,10 @@ from holdfast.config.traffic_classes import (
 )
 from holdfast.model.cluster_state import NodeName
 from holdfast.model.errors import ConfigurationError, StoredStateError
+from holdfast.model.json_record import check_format
 from holdfast.model.quarantine import FINGERPRINT_DIGITS
 
-POLICY_FORMAT = 1
+POLICY_FORMAT = 2
 DEFAULT_MAX_FAILOVER_LAG_BYTES = 1024 * 1024
 
 
@@ -250,16 +257,15 @@ class Policy(DynamicSettings):
     @classmethod
     def from_json(cls, raw: bytes) -> Policy:
         """Read the stored form; raises RegisterError if it is not a policy of this format."""
+        hint = (
+            "note its values (`etcdctl get /holdfast/CLUSTER/policy`), delete that key, and set them again with "
+            f"`holdfast policy set` under the names in {SETTINGS_PAGE}"
+        )
+        check_format(raw, "policy", POLICY_FORMAT, hint)
         try:
-            policy = cls.model_validate_json(raw)
+            return cls.model_validate_json(raw)
         except ValidationError as error:
             raise StoredStateError(f"the policy cannot be read: {error.errors()[0]['msg']}") from error
-        if policy.format != POLICY_FORMAT:
-            raise StoredStateError(
-                f"the policy has format {policy.format}, this version reads {POLICY_FORMAT}: "
-                "upgrade every process of the cluster to the same version"
-            )
-        return policy
 
     @field_validator("max_staleness_s_by_query")
     @classmethod
@@ -305,7 +311,7 @@ class Policy(DynamicSettings):
 def _format_error(error: Any) -> str:
     name = ".".join(str(section) for section in error["loc"] if section != "[key]")
     if error["type"] == "extra_forbidden":
-        return f"policy {name} is not known: see `holdfast policy show`"
+        return f"policy {name} is not known: {suggest_setting(Policy, error['loc'])}"
     expectation = format_validation_error(error["type"], error["msg"], error.get("ctx"))
     return f"policy {name}: {expectation}, not {error.get('input')!r}"
 

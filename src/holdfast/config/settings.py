@@ -15,6 +15,7 @@ from holdfast.config.dynamic_settings import (
     ROLE_PATTERN,
     UPLOAD_URL_PATTERN,
     format_validation_error,
+    suggest_setting,
 )
 from holdfast.config.thresholds import Thresholds
 from holdfast.config.timeouts import Timeouts
@@ -431,18 +432,9 @@ def parse_settings(text: str, model: type[SettingsT], origin: str) -> SettingsT:
 def _format_error(model: type[BaseModel], error: ErrorDetails) -> str:
     name, value = ".".join(map(str, error["loc"])), error.get("input")
     if error["type"] == "extra_forbidden":
-        return f"unknown setting {name} (known here: {', '.join(_list_known_settings(model, error['loc']))})"
+        return f"unknown setting {name}: {suggest_setting(model, error['loc'])}"
     if error["type"] == "missing":
         return f"setting {name} is missing"
     hidden = "password" in name or "SECRET-KEY" in str(value) or isinstance(value, dict)
     value_text = "" if hidden else f", not {value!r}"
     return f"setting {name}: {format_validation_error(error['type'], error['msg'], error.get('ctx'))}{value_text}"
-
-
-def _list_known_settings(model: type[BaseModel], loc: tuple[int | str, ...]) -> list[str]:
-    for part in loc[:-1]:
-        field = model.model_fields.get(str(part))
-        if field is None or not (isinstance(field.annotation, type) and issubclass(field.annotation, BaseModel)):
-            return []
-        model = field.annotation
-    return sorted(model.model_fields)

@@ -1,8 +1,8 @@
-"""Every time-out and interval of Holdfast, each with its reason. Units are in the names."""
+"""Timeouts and intervals. Fields are settings; class variables are constants that cannot be configured."""
 
 from __future__ import annotations
 
-from typing import Self
+from typing import ClassVar, Self
 
 from pydantic import BaseModel, ConfigDict, Field, model_validator
 
@@ -21,33 +21,30 @@ ABANDONED_AUTH_QUERY_TIMEOUT_S = 1.0
 
 
 class Timeouts(BaseModel):
-    """Times that the protocol and its adapters keep; ``[timeouts]`` in the configuration overrides them."""
+    """``[timeouts]``: timeouts and intervals. Use the same values on all processes of a cluster."""
 
     model_config = ConfigDict(extra="forbid", frozen=True)
 
     heartbeat_interval_ms: int = Field(500, ge=50, le=5000)
-    """Between two questions to each peer, and two heartbeat rows of the leader."""
+    """Interval between polls of each peer, and between heartbeat commits on the primary."""
 
     unreachable_timeout_ms: int = Field(1500, ge=300, le=60_000)
-    """A leader that answers on no path for this long is unreachable: three heartbeats, so one lost packet is none."""
+    """Time without a response on any path after which the primary is unreachable; three heartbeats by default."""
 
     hang_timeout_ms: int = Field(3000, ge=500, le=120_000)
-    """A leader whose agent answers but whose PostgreSQL accepts no fresh session for this long is hung."""
+    """Time without a commit or a new connection after which a reachable primary is considered hung."""
 
     confirmed_hang_timeout_ms: int = Field(1500, ge=500, le=120_000)
-    """The same if a commit waits meanwhile and no process of PostgreSQL runs at all; in an overloaded one some do."""
+    """Replaces `hang_timeout_ms` if a commit is waiting and no PostgreSQL process uses any CPU."""
 
     storage_stall_timeout_ms: int = Field(3000, ge=500, le=120_000)
-    """A leader that commits nothing for this long while its disk holds up writes has a storage stall."""
+    """Time without a commit, while disk writes are blocked, after which the primary's storage is considered stalled."""
 
     confirmed_storage_stall_timeout_ms: int = Field(1500, ge=500, le=120_000)
-    """The same if the agent's own write waits as long and the disk completes no write at all; a slow one does."""
+    """Replaces `storage_stall_timeout_ms` if the agent's probe is also blocked and the device completes no write."""
 
     storage_probe_interval_ms: int = Field(500, ge=100, le=60_000)
-    """Between two small writes of the agent to the data file system, each brought to the disk."""
-
-    replication_stall_timeout_ms: int = Field(3000, ge=500, le=120_000)
-    """When a heartbeat row waits for the standbys for this long while local ones commit, the standbys are at fault."""
+    """Interval between the agent's fsync probes of the data file system."""
 
     health_stall_timeout_ms: int = Field(6000, ge=1000, le=600_000)
     """Time without progress (WAL receipt, replay, the HA loop, a peer) before a health check raises an alarm; half of
@@ -61,219 +58,201 @@ class Timeouts(BaseModel):
     """Time that the archiver may spend on one WAL segment before a health check raises an alarm."""
 
     slow_connect_threshold_ms: int = Field(500, ge=10, le=60_000)
-    """A fresh session that takes longer than this is slow; while commits go on that is an overload, no failure."""
+    """Connection time above which the primary is reported as overloaded. This never causes a failover."""
 
     slow_commit_threshold_ms: int = Field(500, ge=10, le=60_000)
-    """The same for a heartbeat row committed locally: it usually takes what one write to the disk takes."""
+    """Local commit time above which the primary is reported as overloaded."""
 
     loop_interval_ms: int = Field(250, ge=20, le=5000)
-    """Between two looks at the own PostgreSQL while nothing happens; events wake the agent at once."""
+    """Interval of the HA loop when idle. Events wake the agent immediately."""
 
     busy_loop_interval_ms: int = Field(10, ge=1, le=1000)
-    """The same while an epoch is being opened: every tick is part of the clients' stall."""
+    """Interval of the HA loop during a failover or switchover."""
 
     peer_timeout_ms: int = Field(400, ge=20, le=10_000)
-    """For one question to a peer; below the heartbeat interval, so that questions never pile up."""
+    """Timeout of one request to another agent; at most `heartbeat_interval_ms`."""
 
     walreceiver_exit_timeout_ms: int = Field(100, ge=10, le=10_000)
-    """A walreceiver still there this long after the reload gets SIGTERM (with replay paused it never leaves)."""
+    """Time after a reload at which a remaining walreceiver gets SIGTERM. It never exits while replay is paused."""
 
     election_grace_ms: int = Field(150, ge=0, le=5000)
-    """How long to wait for further recruits once there are enough: one of them may have more log."""
+    """Time that an election with enough participants waits for more, which may have more WAL."""
 
     leader_restart_grace_ms: int = Field(2000, ge=0, le=60_000)
-    """A dead leader restarts as a recruit only when the standbys alone have not made up the recruits by then."""
+    """Time that the standbys have to elect a new primary before a crashed primary is restarted or chosen again."""
 
     election_timeout_ms: int = Field(3000, ge=200, le=120_000)
-    """A recruiting epoch that does not advance for this long is replaced; doubled for each epoch replaced."""
+    """Time without progress after which an election is restarted in a new epoch; doubled for each restart."""
 
     promotion_timeout_ms: int = Field(5000, ge=500, le=300_000)
-    """The same for a promoting epoch. Progress of replay or of the barrier starts it again."""
+    """Time without progress of WAL replay or barrier replication after which a promotion is abandoned."""
 
     discard_wal_grace_ms: int = Field(3000, ge=0, le=600_000)
-    """When nobody who fits the committed leader's log confirms its barrier for this long, a log that does not fit is
-    given up for it; a restart of those who fit is shorter."""
+    """Time that a new primary waits for a synchronous standby before nodes with divergent WAL are rewound to serve as
+    one.
+    """
 
     max_phase_backoff_ms: int = Field(60_000, ge=1000, le=600_000)
-    """The longest a phase may wait after doublings."""
+    """Upper limit of the doubled election and promotion timeouts."""
 
     failover_cooldown_ms: int = Field(3000, ge=0, le=600_000)
-    """After a failover on suspicion no other for this long, so that two sick nodes do not play ping-pong."""
+    """Minimum time between two failovers decided by vote, so that two unhealthy nodes do not alternate."""
 
     standby_removal_timeout_ms: int = Field(5000, ge=500, le=600_000)
-    """A member that has not streamed for this long leaves S: with it, the next loss could block the cluster."""
+    """Time without streaming after which a standby is removed from `synchronous_standby_names`."""
 
     read_lease_ms: int = Field(1000, ge=200, le=60_000)
-    """Without the store, a proxy trusts the primary this long after the primary's quorum last confirmed a commit.
+    """Time after the last quorum commit during which a proxy without etcd may return the primary's results.
 
-    Give all nodes the same: a candidate waits for its own."""
+    A candidate waits for its own value, so it must be equal on all nodes.
+    """
 
     proxy_lease_s: int = Field(2, ge=1, le=60)
-    """With the store, a proxy trusts the register this long; a new primary waits for a silent proxy as long."""
+    """TTL of a proxy's etcd lease. A new primary waits this long for an unresponsive proxy."""
 
     leader_lease_ms: int = Field(3000, ge=500, le=MAX_LEASE_MS)
-    """While commits are local, a candidate waits this long after the leader's last sign of life in the store."""
-
-    lease_margin_ms: int = Field(500, ge=50, le=60_000)
-    """A leader that could not renew is killed this much before its lease ends; a kill takes about 50 ms."""
+    """Duration of the primary's lease under asynchronous replication. A failover waits until it expires."""
 
     quorum_reload_wait_ms: int = Field(100, ge=10, le=10_000)
-    """How long the walsenders are waited for at a change of the quorum; what is not taken by then is awaited later."""
+    """Time to wait for walsenders to apply new `synchronous_standby_names` before the HA loop continues."""
 
     switchover_notice_ms: int = Field(500, ge=0, le=60_000)
-    """Between the announcement of a switchover and the hold: proxies let go of servers that nobody uses meanwhile."""
-
-    switchover_quiet_period_ms: int = Field(20, ge=0, le=5000)
-    """In a switchover the leader stops when no statement has ended for this long: a proxy may hear late to hold."""
+    """Time between announcing a switchover and holding statements, in which proxies close idle server connections."""
 
     switchover_drain_timeout_ms: int = Field(1000, ge=0, le=60_000)
-    """In a switchover, how long running transactions may go on before the leader is stopped."""
+    """Time that running transactions have to finish before the primary stops for a switchover."""
 
     switchover_stop_timeout_ms: int = Field(5000, ge=100, le=600_000)
-    """In a switchover, how long the leader's fast stop may take before it is abandoned and the leader starts again."""
-
-    max_switchover_delay_ms: int = Field(600_000, ge=1000, le=86_400_000)
-    """A planned switchover that could not begin for this long after its time (nobody led) is given up."""
+    """Time that the primary has for its fast shutdown before the switchover is cancelled."""
 
     start_timeout_ms: int = Field(60_000, ge=1000, le=3_600_000)
-    """For PostgreSQL to accept connections after its start, while its log does not move."""
-
-    postmaster_listen_timeout_ms: int = Field(10_000, ge=500, le=600_000)
-    """For a new postmaster to open its sockets; it only reads its settings before, but a slow disk may delay that."""
-
-    reload_timeout_ms: int = Field(2000, ge=50, le=60_000)
-    """For new sessions to use reloaded settings (3 ms when idle); later than that the server is not well."""
-
-    commit_lookup_timeout_ms: int = Field(8000, ge=500, le=600_000)
-    """For finding tokens of guarded commits in up to a quarter of a gigabyte of log; clients wait for it."""
+    """Time that a starting server may go without recovery progress before it must accept connections."""
 
     agent_statement_timeout_ms: int = Field(2000, ge=50, le=60_000)
-    """For one statement of the agent on its own server; a look has its own deadline."""
-
-    kill_timeout_ms: int = Field(20_000, ge=1000, le=600_000)
-    """For killed processes to be gone: one in uninterruptible sleep stays, and waiting longer would only hide it."""
+    """Timeout of one statement of the agent on its local server."""
 
     rewind_checkpoint_timeout_ms: int = Field(300_000, ge=1000, le=3_600_000)
-    """For the source of a rewind to answer, a fast checkpoint of its whole cache included."""
-
-    log_prune_interval_ms: int = Field(60_000, ge=1000, le=3_600_000)
-    """Between two removals of old server logs, which are rotated at 20 MB."""
+    """Time for the source server of `pg_rewind` to complete a fast checkpoint."""
 
     salvage_timeout_ms: int = Field(60_000, ge=1000, le=86_400_000)
-    """For the rows of lost transactions to be read before a rewind, which waits for it: the node is missing meanwhile.
-    Copying the data directory takes most of it where the file system cannot share blocks."""
+    """Time for extracting the rows of lost transactions, which delays the rejoin.
 
-    diagnostics_timeout_ms: int = Field(1500, ge=100, le=60_000)
-    """For sessions, locks and pressure to be noted when a primary is in trouble: nobody waits for it, but the server
-    may be stopped at any time."""
-
-    urgent_capture_timeout_ms: int = Field(500, ge=0, le=60_000)
-    """For the capture of a node that a promotion or the quorum waits for: clients wait, too. Enough for small files."""
+    Without reflinks, most of it goes into copying the data directory.
+    """
 
     capture_upload_interval_ms: int = Field(60_000, ge=100, le=86_400_000)
-    """Between two attempts to send a capture that did not arrive before its node came back."""
-
-    capture_retry_interval_ms: int = Field(1000, ge=10, le=600_000)
-    """Between two attempts at a capture whose directory does not take it."""
+    """Interval between attempts to upload a capture after its node has rejoined."""
 
     rejoin_timeout_ms: int = Field(20_000, ge=1000, le=600_000)
-    """A rewound node that does not stream so long after it is up, or is not up then and has stopped, is cloned afresh.
-
-    What it must replay before it is up takes as long as it takes."""
+    """Time for a rewound node to start streaming, not counting WAL replay, before it is cloned instead."""
 
     probe_interval_ms: int = Field(1000, ge=100, le=60_000)
-    """Between two fresh sessions that each observer opens on the primary; each costs it a process and a handshake."""
+    """Interval at which each voter opens a test connection to the primary."""
 
     probe_timeout_ms: int = Field(1000, ge=50, le=60_000)
-    """For one answer of the session that each observer holds; a fresh one has until `hang_timeout_ms`."""
-
-    role_check_interval_ms: int = Field(1000, ge=100, le=600_000)
-    """Between two looks of a primary's agent at the passwords of Holdfast's own roles."""
+    """Timeout of a query on each voter's persistent connection to the primary."""
 
     durability_check_interval_ms: int = Field(1000, ge=100, le=600_000)
     """Interval at which an agent checks the settings that affect durability."""
 
     limit_check_interval_ms: int = Field(500, ge=100, le=60_000)
-    """Between two looks of agents and proxies for what lasts longer than its class allows; only if one has a limit."""
-
-    deadlock_check_interval_ms: int = Field(2000, ge=100, le=600_000)
-    """Between two looks of the primary's agent at whether there was a deadlock, to name both sides."""
-
-    prewarm_interval_ms: int = Field(60_000, ge=100, le=3_600_000)
-    """Between two looks at which blocks are hot on the primary, and at which of them a standby lacks; only if the
-    policy has caches kept warm. For each PostgreSQL looks at every buffer: a second for some eight gigabytes."""
+    """Interval at which agents and proxies enforce the time and resource limits of traffic classes."""
 
     prewarm_timeout_ms: int = Field(300_000, ge=0, le=3_600_000)
-    """For a new primary to read what its cache lacks of what was hot on the former one."""
+    """Time for a new primary to load the blocks that were cached on the former one."""
 
     cancel_grace_ms: int = Field(3000, ge=100, le=600_000)
-    """For a statement that was cancelled for that to end; then its session is ended."""
-
-    index_advice_timeout_ms: int = Field(5000, ge=100, le=600_000)
-    """For the plan of a statement that was stopped again and again to be made, and held against its tables."""
+    """Time for a statement cancelled by a class limit to end before its session is terminated."""
 
     slot_check_interval_ms: int = Field(2000, ge=100, le=600_000)
-    """Between two looks at the slots that keep log for other members, and two moves of a standby's."""
-
-    walsender_idle_timeout_ms: int = Field(1500, ge=1200, le=60_000)
-    """A walsender that has heard nothing for this long, and whose standby says that it does not stream, is ended: it
-    holds the slot, and nobody else is let in. A walreceiver that lives speaks every second."""
-
-    walsender_kill_timeout_ms: int = Field(1500, ge=100, le=60_000)
-    """One that does not end when it is told, while every commit waits for standbys, is killed; its server ends, too."""
-
-    event_flush_delay_ms: int = Field(250, ge=0, le=10_000)
-    """What is noted is written into the journal once nothing more has come for so long: while an epoch is opened, each
-    write to the store takes from what clients wait for. It has the time at which it was noted."""
-
-    max_event_flush_delay_ms: int = Field(1000, ge=0, le=60_000)
-    """At the latest so long after it was noted."""
+    """Interval at which replication slots are checked and, on standbys, advanced."""
 
     min_retry_delay_ms: int = Field(250, ge=1, le=60_000)
-    """After an action failed, before it is tried again; doubled for each failure in a row."""
+    """Delay before a failed action is retried; doubled for each consecutive failure."""
 
     max_retry_delay_ms: int = Field(10_000, ge=10, le=600_000)
-    """The longest such pause."""
+    """Upper limit of the retry delay."""
 
     stop_timeout_ms: int = Field(10_000, ge=100, le=600_000)
-    """For a fast stop outside of a switchover; past it everything is killed: crash recovery is safe."""
+    """Time for a fast shutdown outside a switchover before PostgreSQL is killed."""
 
     fence_timeout_ms: int = Field(1000, ge=10, le=60_000)
-    """For an immediate stop; past it everything is killed."""
+    """Time for an immediate shutdown before PostgreSQL is killed."""
 
     dcs_request_timeout_ms: int = Field(2000, ge=50, le=60_000)
-    """For one request to the store before the next endpoint is tried."""
+    """Timeout of one request to an etcd endpoint."""
 
     dcs_hedge_delay_ms: int = Field(300, ge=20, le=10_000)
-    """An endpoint that takes longer to answer gets company: the question goes to the next one as well."""
-
-    dcs_startup_timeout_ms: int = Field(10_000, ge=100, le=600_000)
-    """For a process that starts to hear from the store for the first time, before it says so and ends."""
+    """Time to wait for an etcd endpoint before also sending a read to the next one."""
 
     dcs_watch_timeout_ms: int = Field(1500, ge=200, le=60_000)
-    """A watch without an event or a progress notification for this long is taken as broken and resumed elsewhere: no
-    later than a leader that falls silent with the endpoint beside it is replaced."""
-
-    dcs_retry_interval_ms: int = Field(100, ge=10, le=10_000)
-    """Between two rounds of a watch over endpoints that all refused; a refusal comes at once and must not spin."""
+    """Time without an event or progress notification after which an etcd watch moves to another endpoint."""
 
     etcd_start_timeout_ms: int = Field(20_000, ge=500, le=600_000)
-    """For a private etcd to answer after its start: it replays its log, and a slow disk takes its time."""
-
-    etcd_poll_interval_ms: int = Field(20, ge=1, le=5000)
-    """Between two questions to a private etcd that starts: it is ready after about 250 ms."""
+    """Time for the etcd of a local cluster (`holdfast up`) to start."""
 
     etcd_stop_timeout_ms: int = Field(10_000, ge=500, le=600_000)
-    """For a private etcd to end after SIGTERM; it is never killed just because it is slow."""
+    """Time for the etcd of a local cluster to exit after SIGTERM."""
 
     node_lease_s: int = Field(5, ge=1, le=300)
-    """A node's record leaves the store this long after its agent fell silent; routing of reads depends on it."""
+    """TTL of a node's record in etcd. Proxies stop routing reads to the node when it expires."""
 
     hold_timeout_ms: int = Field(30_000, ge=0, le=600_000)
-    """A statement held by the proxy longer than this is refused with SQLSTATE 57P03."""
+    """Time that the proxy holds a statement while no server is available; it then fails with SQLSTATE 57P03."""
 
     server_connect_timeout_ms: int = Field(1000, ge=50, le=60_000)
-    """For the proxy to open and authenticate one server connection before it tries again."""
+    """Time for the proxy to open and authenticate a server connection."""
+
+    replication_stall_timeout_ms: ClassVar[int] = 3000
+    """Time that a heartbeat commit may wait for synchronous standbys before replication is reported as stalled."""
+    switchover_quiet_period_ms: ClassVar[int] = 20
+    """Idle time before the primary stops for a switchover, because a proxy may start holding late."""
+    max_switchover_delay_ms: ClassVar[int] = 600_000
+    """Delay after which a scheduled switchover that could not start is cancelled."""
+    postmaster_listen_timeout_ms: ClassVar[int] = 10_000
+    """Time for a new postmaster to open its sockets."""
+    reload_timeout_ms: ClassVar[int] = 2000
+    """Time for a reload to take effect in new sessions (3 ms on an idle server)."""
+    commit_lookup_timeout_ms: ClassVar[int] = 8000
+    """Time to search up to 256 MB of WAL for commit tokens, while clients wait."""
+    kill_timeout_ms: ClassVar[int] = 20_000
+    """Time to wait for killed processes to exit. A process in uninterruptible sleep may never do so."""
+    log_prune_interval_ms: ClassVar[int] = 60_000
+    """Interval between removals of old server log files."""
+    diagnostics_timeout_ms: ClassVar[int] = 1500
+    """Time for a diagnostic snapshot of a failing primary, which may be stopped at any moment."""
+    urgent_capture_timeout_ms: ClassVar[int] = 500
+    """Time for the capture of a node that a promotion or the quorum is waiting for; enough for the small files."""
+    capture_retry_interval_ms: ClassVar[int] = 1000
+    """Interval between attempts at a capture whose directory is not writable."""
+    role_check_interval_ms: ClassVar[int] = 1000
+    """Interval at which the primary's agent checks the passwords of Holdfast's roles."""
+    deadlock_check_interval_ms: ClassVar[int] = 2000
+    """Interval at which the primary's agent checks for new deadlocks."""
+    prewarm_interval_ms: ClassVar[int] = 60_000
+    """Interval between comparisons of buffer caches for prewarming. A scan takes about 1 s per 8 GB."""
+    index_advice_timeout_ms: ClassVar[int] = 5000
+    """Time for planning a repeatedly cancelled statement to suggest an index."""
+    walsender_idle_timeout_ms: ClassVar[int] = 1500
+    """Idle time after which a walsender is terminated to free its slot, if its standby reports that it is not
+    streaming.
+
+    A live walreceiver replies every second.
+    """
+    walsender_kill_timeout_ms: ClassVar[int] = 1500
+    """Time for that walsender to exit while commits are blocked; it is then killed, which crashes the server."""
+    event_flush_delay_ms: ClassVar[int] = 250
+    """Idle time after which buffered events are written, so that they do not slow the DCS during a failover."""
+    max_event_flush_delay_ms: ClassVar[int] = 1000
+    """Longest time for which an event is buffered."""
+    dcs_startup_timeout_ms: ClassVar[int] = 10_000
+    """Time for a starting process to reach etcd before it exits with an error."""
+    dcs_retry_interval_ms: ClassVar[int] = 100
+    """Delay between attempts to resume a watch while all endpoints refuse it."""
+    etcd_poll_interval_ms: ClassVar[int] = 20
+    """Interval between polls of that etcd while it starts."""
+    lease_margin_ms: ClassVar[int] = 500
+    """Time before lease expiry at which a primary that could not renew is killed. A kill takes about 50 ms."""
 
     @model_validator(mode="after")
     def _validate_ratios(self) -> Self:
@@ -289,179 +268,118 @@ class Timeouts(BaseModel):
 
 
 _MIN_RATIOS = (
-    ("unreachable_timeout_ms", "heartbeat_interval_ms", 2, "else one lost answer is taken for a lost leader"),
-    ("heartbeat_interval_ms", "peer_timeout_ms", 1, "else questions to a silent peer pile up"),
-    ("unreachable_timeout_ms", "probe_timeout_ms", 1, "else a session that hangs hides the next"),
-    (
-        "storage_stall_timeout_ms",
-        "confirmed_storage_stall_timeout_ms",
-        1,
-        "else what is certain takes longer than what is not",
-    ),
+    ("unreachable_timeout_ms", "heartbeat_interval_ms", 2, "otherwise one lost response could cause a failover"),
+    ("heartbeat_interval_ms", "peer_timeout_ms", 1, "otherwise polls of an unresponsive peer accumulate"),
+    ("unreachable_timeout_ms", "probe_timeout_ms", 1, "otherwise a hanging probe delays the next one"),
+    ("storage_stall_timeout_ms", "confirmed_storage_stall_timeout_ms", 1, "a confirmed stall must be detected first"),
 )
-"""Longer time, shorter one, how many times, and why."""
 
 
 class DrillTimeouts(BaseModel):
-    """Times that a drill and its clients keep; they judge the cluster and are no part of its settings."""
+    """Timeouts of a drill and its clients; not part of the cluster's configuration."""
 
     model_config = ConfigDict(extra="forbid", frozen=True)
 
     healthy_timeout_s: float = Field(60.0, gt=0)
-    """For the cluster to be whole before the fault: a drill on a limping cluster would measure something else."""
-
+    """Time for the cluster to become healthy before the fault is injected."""
     read_port_timeout_s: float = Field(15.0, gt=0)
-    """For the drill's fresh table to be seen through the read-only port."""
-
+    """Time for the drill's table to become visible through the read-only port."""
     warm_up_ms: int = Field(3000, ge=0)
-    """Load before the fault: enough for the chart to show what normal is."""
-
+    """Duration of the load before the fault, which gives the baseline."""
     fault_jitter_ms: int = Field(250, ge=0)
-    """The fault comes up to this much later, by seed, so that runs hit different moments of a heartbeat."""
-
+    """Largest seeded delay of the fault, so that runs hit different phases of the heartbeat."""
     settle_ms: int = Field(3000, ge=0)
-    """Load after the new primary serves, to see that it goes on serving."""
-
+    """Duration of the load after the new primary accepts writes."""
     event_flush_wait_ms: int = Field(1100, ge=0)
-    """Before the journal is read for the last time: agents write into it up to ``max_event_flush_delay_ms`` after the event."""
-
+    """Delay before the event log is read for the last time; above ``max_event_flush_delay_ms``."""
     failover_timeout_s: float = Field(60.0, gt=0)
-    """For a new primary to serve before the drill gives up: twice the time that the proxy holds a statement."""
-
+    """Time for a new primary to accept writes; twice ``hold_timeout_ms``."""
     rejoin_timeout_s: float = Field(60.0, gt=0)
-    """For the old primary to be back as a standby after a new one serves; a fresh clone fits in it."""
-
+    """Time for the former primary to rejoin as a standby, even if it is cloned."""
     replay_timeout_s: float = Field(15.0, gt=0)
-    """For a standby to replay all that the primary has, before its rows are compared."""
-
+    """Time for a standby to catch up before its rows are compared."""
     statement_timeout_s: float = Field(45.0, gt=0)
-    """A client gives up a statement after this: longer than the proxy's longest hold, so that its answer counts."""
-
+    """Client-side timeout, longer than the proxy's longest hold. So is ``connect_timeout_s``."""
     connect_timeout_s: int = Field(40, ge=2)
-    """The same for a new connection, which the proxy may hold as well."""
-
     min_reconnect_delay_ms: int = Field(20, ge=1)
-    """First pause of a client that lost its connection; doubled up to the next."""
-
     max_reconnect_delay_ms: int = Field(500, ge=1)
-    """Longest pause between two attempts to connect: below the stall that is to be measured."""
-
+    """Upper limit of the clients' back-off; below the stall that is being measured."""
     stop_timeout_s: float = Field(10.0, gt=0)
-    """For the clients' last statements when the load ends; a statement cut off then counts as unknown."""
-
+    """Time for the last statements to finish; the outcome of the rest is unknown."""
     sample_interval_ms: int = Field(100, ge=20)
-    """Between two samples for the display, and two looks at the journal while the drill runs."""
 
 
 class LocalTimeouts(BaseModel):
-    """Times of a cluster on one machine (`holdfast up`, `holdfast demo`) and of its supervisor."""
+    """Timeouts of a single-machine cluster (`holdfast up`, `holdfast demo`) and its supervisor."""
 
     model_config = ConfigDict(extra="forbid", frozen=True)
 
     min_restart_delay_ms: int = Field(200, ge=10, le=60_000)
-    """A local process that ends is started again at once, then after this long, doubled while it keeps ending."""
-
+    """Delay before the second restart of a process; doubled for each further one."""
     max_restart_delay_ms: int = Field(5000, ge=100, le=600_000)
-    """The longest pause between two starts of a local process that keeps ending."""
-
     local_stop_timeout_ms: int = Field(30_000, ge=1000, le=600_000)
-    """For a local process to end after SIGTERM: an agent's PostgreSQL writes its last checkpoint in that time."""
-
+    """Time for a process to exit after SIGTERM, including PostgreSQL's shutdown checkpoint."""
     local_start_timeout_ms: int = Field(120_000, ge=1000, le=3_600_000)
-    """For a whole local cluster to serve after its start; a new one makes and copies its data directories."""
-
+    """Time for the cluster to accept writes, including initdb and cloning."""
     local_join_timeout_ms: int = Field(30_000, ge=0, le=3_600_000)
-    """How long `holdfast up` waits for the other nodes when one serves: small data are copied by then."""
-
+    """Time that `holdfast up` waits for the standbys once the primary is ready."""
     local_stagger_ms: int = Field(700, ge=0, le=60_000)
-    """In a new local cluster the first agent loads alone for this long: all others wait for its data directory."""
-
+    """Head start of the first agent of a new cluster, whose data directory the others clone."""
     local_outcome_timeout_ms: int = Field(20_000, ge=1000, le=600_000)
-    """For `holdfast outcome`: the primary's agent waits for its server, the quorum, every agent and the journal."""
-
+    """Timeout of `holdfast outcome`."""
     local_replay_timeout_ms: int = Field(2000, ge=0, le=60_000)
-    """For standbys to show a role and a database that were just made: readers come as soon as ``up`` ends."""
-
+    """Time for standbys to replay a newly created role and database."""
     local_poll_interval_ms: int = Field(50, ge=5, le=5000)
-    """Between two looks at a local cluster that is starting: below what a person notices."""
-
     local_watch_interval_ms: int = Field(500, ge=50, le=60_000)
-    """Between two pictures of `holdfast status --watch`."""
+    """Refresh interval of `holdfast status --watch`."""
 
 
 class ProxyTimeouts(BaseModel):
-    """Times of the proxy's connections, beside ``hold_timeout_ms`` and ``server_connect_timeout_ms``."""
+    """Internal timeouts of the proxy; not configurable."""
 
     model_config = ConfigDict(extra="forbid", frozen=True)
 
     min_reconnect_delay_ms: int = Field(10, ge=1, le=1000)
-    """First pause after a server refused a connection; doubled up to the next. A change of the register ends it."""
-
+    """First delay after a refused server connection; doubled each time, and cut short by a cluster state change."""
     opt_out_retention_ms: int = Field(600_000, ge=1000, le=86_400_000)
     """How long a session that lowered synchronous_commit is reported after it was last seen."""
-
     commit_verification_threshold_ms: int = Field(50, ge=1, le=60_000)
     """A commit that may have waited this long for its standbys is verified, in case the wait was cancelled."""
-
     commit_verification_interval_ms: int = Field(10, ge=1, le=1000)
     """Pause between requests for the primary's replication progress; bounds the load on its agent."""
-
     commit_verification_timeout_ms: int = Field(500, ge=100, le=60_000)
     """Timeout of one such request, and so the longest delay that a frozen agent adds to an ordinary commit."""
-
     outcome_request_timeout_ms: int = Field(10_000, ge=1000, le=600_000)
-    """For one question of what became of guarded commits: the agent reads up to a quarter of a gigabyte of log."""
-
+    """Timeout of a request for the outcome of tracked commits; the agent reads up to 256 MB of WAL."""
     max_reconnect_delay_ms: int = Field(200, ge=10, le=10_000)
-    """Longest such pause: part of the clients' stall when a server comes back without a change of the register."""
-
     standby_probe_interval_ms: int = Field(500, ge=10, le=60_000)
-    """Between two looks for standbys that nobody reads from because they failed, to be probed without a client."""
-
+    """Interval between probes of failed standbys that receive no client traffic."""
     client_login_timeout_ms: int = Field(60_000, ge=1000, le=600_000)
-    """For a client to prove who it is (PostgreSQL's authentication_timeout)."""
-
+    """Equivalent of PostgreSQL's authentication_timeout."""
     session_restore_timeout_ms: int = Field(5000, ge=100, le=600_000)
-    """For a fresh server to take over a session's settings and prepared statements."""
-
+    """Time to restore a session's parameters and prepared statements on a new server connection."""
     max_retryable_read_ms: int = Field(5000, ge=0, le=600_000)
-    """A read that had run for longer when its server was lost is not asked again: it may be what the server died of."""
-
+    """Longest-running read that is retried after its server is lost; a longer one may have caused the crash."""
     dead_peer_timeout_ms: int = Field(5000, ge=500, le=600_000)
-    """A server's host that acknowledges no bytes for this long is gone, should the register not say so before."""
-
+    """Time without a TCP acknowledgement after which a server's host is considered dead."""
     catalog_check_interval_ms: int = Field(500, ge=1, le=60_000)
     """Interval at which a busy database is checked for new objects that change session state."""
-
     switchover_idle_threshold_ms: int = Field(150, ge=0, le=10_000)
-    """A server that its client has not used for this long after a switchover was announced is let go."""
-
+    """Idle time after which a server connection is closed once a switchover is announced."""
     release_window_ms: int = Field(250, ge=0, le=10_000)
-    """Over this time: hundreds of sessions that end in one moment would make the others wait."""
-
+    """Period over which those connections are closed, because hundreds of exits at once would stall the server."""
     release_interval_ms: int = Field(10, ge=1, le=1000)
-    """In steps of this length."""
-
     pause_poll_interval_ms: int = Field(50, ge=1, le=1000)
-    """Between two looks whether sessions of a database that a person pauses have ended what they had begun."""
-
+    """Interval at which PAUSE checks for running transactions."""
     retry_hint_ms: int = Field(1000, ge=100, le=600_000)
-    """What a refused client is told to wait before it tries again; spread from half to one and a half times."""
-
+    """Retry delay suggested to a rejected client, with a jitter of 50 %."""
     lsn_poll_interval_ms: int = Field(250, ge=10, le=10_000)
-    """Between two questions to a server how far its log is, while nobody needs to know at once."""
-
+    """Interval between polls of a server's LSN when no read is waiting for it."""
     lsn_poll_timeout_ms: int = Field(1000, ge=50, le=60_000)
-    """For one answer to that; a standby that takes longer is not read from."""
-
+    """Timeout of such a poll. A slower standby receives no reads."""
     min_lsn_poll_interval_ms: int = Field(2, ge=0, le=1000)
-    """At least between two of them, however much is written."""
-
     fast_poll_window_ms: int = Field(200, ge=0, le=10_000)
-    """For so long after something was written a standby that lacks it is asked more often,"""
-
+    """Period after a write in which a lagging standby is polled every ``fast_poll_interval_ms``."""
     fast_poll_interval_ms: int = Field(5, ge=1, le=1000)
-    """which is then."""
-
     max_concurrent_standby_connects: int = Field(4, ge=1, le=100)
-    """Connections to one standby that are opened at the same time for reads of the writable port."""
+    """Limit per standby, for reads routed from the read-write port."""

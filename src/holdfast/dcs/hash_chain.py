@@ -18,7 +18,7 @@ from pydantic import JsonValue
 
 from holdfast.dcs.hlc import sort_causally
 from holdfast.model.errors import StoredStateError
-from holdfast.model.event import CHAIN_FORMAT, ChainHead, ChainLink, Event
+from holdfast.model.event import VERIFIABLE_CHAIN_FORMATS, ChainHead, ChainLink, Event
 
 
 def compute_digest(fields: Mapping[str, JsonValue]) -> str:
@@ -120,7 +120,7 @@ def verify_chains(
         by_source[entry.event.source].append(entry)
     cached_by_source: dict[str, dict[int, Event]] = defaultdict(dict)
     for event in cached_events:
-        if event.link is not None and event.link.format == CHAIN_FORMAT:
+        if event.link is not None and event.link.format in VERIFIABLE_CHAIN_FORMATS:
             cached_by_source[event.source][event.link.number] = event
     sources = {*by_source, *cached_by_source, *(bounds.heads if bounds is not None else ())}
     return tuple(
@@ -140,8 +140,8 @@ class _ChainVerifier:
         self._base = None if bounds is None else bounds.bases.get(source)
         self._has_bounds = bounds is not None
         self._cached = cached
-        self._linked = [e for e in entries if _get_link(e.event).format == CHAIN_FORMAT]
-        self._unlinked = [e.event for e in entries if _get_link(e.event).format != CHAIN_FORMAT]
+        self._linked = [e for e in entries if _get_link(e.event).format in VERIFIABLE_CHAIN_FORMATS]
+        self._unlinked = [e.event for e in entries if _get_link(e.event).format not in VERIFIABLE_CHAIN_FORMATS]
         self._breaks: list[ChainBreak] = []
 
     def verify(self) -> ChainReport:

@@ -10,7 +10,7 @@ from pydantic import JsonValue
 
 from holdfast.dcs.hlc import sort_causally
 from holdfast.forensics.capture.symptoms import parse_symptoms
-from holdfast.ha.rule_tables import describe_rule
+from holdfast.incident.rule_descriptions import describe_rule
 from holdfast.model.event import Event
 from holdfast.model.node_report import HealthState
 

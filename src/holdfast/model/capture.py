@@ -8,7 +8,7 @@ from enum import StrEnum
 
 from pydantic import JsonValue, TypeAdapter, ValidationError
 
-from holdfast.model.errors import StoredStateError
+from holdfast.model.json_record import JsonRecord, get_adapter
 from holdfast.model.lsn import Lsn, TimelineHistory, WalPosition
 
 CAPTURE_FORMAT = 1
@@ -133,7 +133,7 @@ class VolumeSnapshotResult:
 
 
 @dataclass(frozen=True, slots=True)
-class CaptureManifest:
+class CaptureManifest(JsonRecord):
     """The manifest. ``identity`` is a digest of the control file: it says that nobody touched the directory since.
 
     ``begun_at_ms`` and ``ended_at_ms`` are Unix time. ``attempts`` counts from one; more mean that it was resumed.
@@ -178,16 +178,7 @@ class CaptureManifest:
         return self.state in (CaptureState.COMPLETE, CaptureState.PARTIAL)
 
     def to_json(self) -> bytes:
-        """The stored form."""
-        return _CAPTURE.dump_json(self, indent=1)
-
-    @classmethod
-    def from_json(cls, raw: bytes) -> CaptureManifest:
-        """Read the stored form; raises RegisterError."""
-        try:
-            return _CAPTURE.validate_json(raw)
-        except ValidationError as error:
-            raise StoredStateError(f"the manifest of a capture cannot be read: {error.errors()[0]['msg']}") from error
+        return get_adapter(CaptureManifest).dump_json(self, indent=1)
 
 
 @dataclass(frozen=True, slots=True)
@@ -222,5 +213,4 @@ def file_from_json(raw: bytes) -> CapturedFile | None:
 
 DiagnosticSnapshot = Mapping[str, JsonValue]
 """Volatile evidence, as it is written down."""
-_CAPTURE = TypeAdapter(CaptureManifest)
 _FILE = TypeAdapter(CapturedFile)

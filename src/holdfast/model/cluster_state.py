@@ -7,12 +7,12 @@ from dataclasses import dataclass, replace
 from enum import StrEnum
 from typing import Annotated, Any
 
-from pydantic import AfterValidator, ConfigDict, TypeAdapter, ValidationError
+from pydantic import AfterValidator, ConfigDict
 
-from holdfast.model.errors import StoredStateError
+from holdfast.model.json_record import JsonRecord, check_format
 from holdfast.model.lsn import Lsn, TimelineHistory, WalPosition
 
-CLUSTER_STATE_FORMAT = 1
+CLUSTER_STATE_FORMAT = 2
 BARRIER_NAME = "holdfast_barrier"
 """A synchronous standby that nobody may be named: while PostgreSQL waits for it, nothing is acknowledged."""
 
@@ -112,7 +112,7 @@ ClusterStateVersion = tuple[int, int]
 
 
 @dataclass(frozen=True, slots=True)
-class ClusterState:
+class ClusterState(JsonRecord):
     """The whole state of the leadership protocol; immutable, swapped by compare-and-swap.
 
     ``handover`` is set while a switchover is on its way: proxies hold new work, ``committed`` still leads.
@@ -201,28 +201,16 @@ class ClusterState:
     def _next_generation(self, **changes: Any) -> ClusterState:
         return replace(self, generation=self.generation + 1, **changes)
 
-    def to_json(self) -> bytes:
-        """The stored form."""
-        # Omitted when empty: earlier versions reject unknown fields, and must keep working during a rolling upgrade.
-        return _CLUSTER_STATE.dump_json(self, exclude=None if self.failed_candidates else {"failed_candidates"})
-
     @classmethod
     def from_json(cls, raw: bytes) -> ClusterState:
-        """Read the stored form; raises RegisterError if it is not a register of this format."""
-        try:
-            cluster_state = _CLUSTER_STATE.validate_json(raw)
-        except ValidationError as error:
-            raise StoredStateError(f"the register cannot be read: {error.errors()[0]['msg']}") from error
-        if cluster_state.format != CLUSTER_STATE_FORMAT:
-            raise StoredStateError(
-                f"the register has format {cluster_state.format}, this version reads {CLUSTER_STATE_FORMAT}: "
-                "upgrade every process of the cluster to the same version"
-            )
-        return cluster_state
+        """Parse the stored value; raise `StoredStateError` if it is malformed or has another format."""
+        hint = "upgrade every process of the cluster, then run `holdfast dcs rebuild` to replace it"
+        check_format(raw, "cluster state", CLUSTER_STATE_FORMAT, hint)
+        return super(ClusterState, cls).from_json(raw)  # slots=True breaks super() without arguments
 
 
 @dataclass(frozen=True, slots=True)
-class ElectionParticipant:
+class ElectionParticipant(JsonRecord):
     """What a member wrote when it joined a new epoch: it streams from nobody any more, and its log ends here.
 
     ``history`` lists the timelines before ``position.timeline``: others learn from it whether they can follow.
@@ -236,18 +224,6 @@ class ElectionParticipant:
     history: TimelineHistory
     replayed_lsn: Lsn = Lsn(0)  # noqa: RUF009 - an immutable number
     receive_idle_ms: int = 0
-
-    def to_json(self) -> bytes:
-        """The stored form."""
-        return _PARTICIPANT.dump_json(self)
-
-    @classmethod
-    def from_json(cls, raw: bytes) -> ElectionParticipant:
-        """Read the stored form; raises RegisterError."""
-        try:
-            return _PARTICIPANT.validate_json(raw)
-        except ValidationError as error:
-            raise StoredStateError(f"a recruit's record cannot be read: {error.errors()[0]['msg']}") from error
 
 
 class NodeState(StrEnum):
@@ -265,7 +241,7 @@ class NodeState(StrEnum):
 
 
 @dataclass(frozen=True, slots=True)
-class NodeRecord:
+class NodeRecord(JsonRecord):
     """Where a node is and what it does now; its agent keeps it in the store under a lease.
 
     ``epoch`` is the epoch of the leader that it follows or the one that it leads (0 if neither). The address alone is
@@ -286,20 +262,3 @@ class NodeRecord:
     def with_address(self, address: NodeRecord) -> NodeRecord:
         """The same node elsewhere."""
         return replace(address, state=self.state, epoch=self.epoch)
-
-    def to_json(self) -> bytes:
-        """The stored form."""
-        return _NODE.dump_json(self)
-
-    @classmethod
-    def from_json(cls, raw: bytes) -> NodeRecord:
-        """Read the stored form; raises RegisterError."""
-        try:
-            return _NODE.validate_json(raw)
-        except ValidationError as error:
-            raise StoredStateError(f"a node's record cannot be read: {error.errors()[0]['msg']}") from error
-
-
-_CLUSTER_STATE = TypeAdapter(ClusterState)
-_PARTICIPANT = TypeAdapter(ElectionParticipant)
-_NODE = TypeAdapter(NodeRecord)

@@ -4,9 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from pydantic import TypeAdapter, ValidationError
-
-from holdfast.model.errors import StoredStateError
+from holdfast.model.json_record import JsonRecord
 
 
 @dataclass(frozen=True, slots=True)
@@ -23,24 +21,9 @@ class BackendEvidence:
 
 
 @dataclass(frozen=True, slots=True)
-class CrashReport:
+class CrashReport(JsonRecord):
     """One crash of the server on ``node``. ``id`` lets several proxies count the crash once."""
 
     id: str
     node: str
     backend: BackendEvidence
-
-    def to_json(self) -> bytes:
-        """Serialize the report for the DCS."""
-        return _ADAPTER.dump_json(self)
-
-    @classmethod
-    def from_json(cls, raw: bytes) -> CrashReport:
-        """Parse a stored report; raise RegisterError if it is malformed."""
-        try:
-            return _ADAPTER.validate_json(raw)
-        except ValidationError as error:
-            raise StoredStateError(f"could not read crash report: {error.errors()[0]['msg']}") from error
-
-
-_ADAPTER = TypeAdapter(CrashReport)

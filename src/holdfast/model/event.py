@@ -2,16 +2,20 @@
 
 from __future__ import annotations
 
+import json
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Final
 
-from pydantic import JsonValue, TypeAdapter, ValidationError
+from pydantic import JsonValue, ValidationError
 
 from holdfast.model.errors import StoredStateError
+from holdfast.model.json_record import JsonRecord, get_adapter
 
-CHAIN_FORMAT: Final = 1
-"""How links are made; entries of another form are not checked, only counted."""
+CHAIN_FORMAT: Final = 2
+VERIFIABLE_CHAIN_FORMATS: Final = (1, CHAIN_FORMAT)
+_FORMAT_1_NAMES: Final = {"stamp": "timestamp", "count": "counter", "form": "format"}
+"""Field names of format 1. Digests cover the names, so these events are always serialized as they were stored."""
 
 
 @dataclass(frozen=True, slots=True, order=True)
@@ -56,27 +60,15 @@ class ChainLink:
 
 
 @dataclass(frozen=True, slots=True)
-class ChainHead:
+class ChainHead(JsonRecord):
     """The last entry of one writer's chain, or of the part of it that has left the journal."""
 
     number: int
     digest: str
 
-    def to_json(self) -> bytes:
-        """The stored form."""
-        return _HEAD.dump_json(self)
-
-    @classmethod
-    def from_json(cls, raw: bytes) -> ChainHead:
-        """Read the stored form; raises RegisterError."""
-        try:
-            return _HEAD.validate_json(raw)
-        except ValidationError as error:
-            raise StoredStateError(f"the head of a chain cannot be read: {error.errors()[0]['msg']}") from error
-
 
 @dataclass(frozen=True, slots=True)
-class Event:
+class Event(JsonRecord):
     """One entry of the journal.
 
     ``at_ms`` is the writer's wall clock (Unix time, milliseconds); ``kind`` is a stable dotted id such as
@@ -104,25 +96,30 @@ class Event:
         return self.at_ms if self.timestamp is None else self.timestamp.ms
 
     def to_json(self) -> bytes:
-        """The stored form."""
-        return _EVENT.dump_json(self)
+        """Serialize the event in the format in which it was sealed."""
+        raw = get_adapter(Event).dump_json(self)
+        if self.link is None or self.link.format != 1:
+            return raw
+        return json.dumps(_rename(json.loads(raw), {new: old for old, new in _FORMAT_1_NAMES.items()})).encode()
 
     @classmethod
     def from_json(cls, raw: bytes) -> Event:
-        """Read the stored form; raises RegisterError."""
-        try:
-            return _EVENT.validate_json(raw)
-        except ValidationError as error:
-            raise StoredStateError(f"a journal entry cannot be read: {error.errors()[0]['msg']}") from error
+        """Parse an event of format 1 or 2; raise `StoredStateError` if it is malformed."""
+        event = super(Event, cls).from_json(raw)  # slots=True breaks super() without arguments
+        return cls.from_mapping(json.loads(raw)) if event.timestamp is None else event
 
     @classmethod
     def from_mapping(cls, fields: Mapping[str, JsonValue]) -> Event:
-        """Read an entry that was parsed already; raises RegisterError."""
+        """Convert decoded JSON like `from_json`."""
         try:
-            return _EVENT.validate_python(dict(fields))
+            event: Event = get_adapter(Event).validate_python(_rename(fields, _FORMAT_1_NAMES))
         except ValidationError as error:
-            raise StoredStateError(f"a journal entry cannot be read: {error.errors()[0]['msg']}") from error
+            raise StoredStateError(f"the event cannot be read: {error.errors()[0]['msg']}") from error
+        return event
 
 
-_EVENT = TypeAdapter(Event)
-_HEAD = TypeAdapter(ChainHead)
+def _rename(fields: Mapping[str, JsonValue], names: Mapping[str, str]) -> dict[str, JsonValue]:
+    return {
+        names.get(name, name): _rename(value, names) if isinstance(value, dict) and name != "detail" else value
+        for name, value in fields.items()
+    }

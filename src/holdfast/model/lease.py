@@ -4,15 +4,15 @@ from __future__ import annotations
 
 from dataclasses import dataclass, replace
 
-from pydantic import ConfigDict, TypeAdapter, ValidationError
+from pydantic import ConfigDict
 
 from holdfast.model.cluster_state import Member
-from holdfast.model.errors import StoredStateError
+from holdfast.model.json_record import JsonRecord
 from holdfast.model.lsn import Lsn
 
 
 @dataclass(frozen=True, slots=True)
-class LeaseRecord:
+class LeaseRecord(JsonRecord):
     """Who may acknowledge alone. Each renewal swaps it by its revision, so that one written after `revoked` fails.
 
     ``lsn`` is the holder's flushed position when it renewed, what a candidate's lag is measured against; None if it
@@ -33,18 +33,3 @@ class LeaseRecord:
     def revoke(self, epoch: int, revision: int) -> LeaseRecord:
         """The lease at ``revision``, which its holder can renew no more: a later ``epoch`` replaces it."""
         return replace(self, epoch=epoch, revoked=True, renewed_revision=revision)
-
-    def to_json(self) -> bytes:
-        """The stored form."""
-        return _LEASE.dump_json(self)
-
-    @classmethod
-    def from_json(cls, raw: bytes) -> LeaseRecord:
-        """Read the stored form; raises RegisterError."""
-        try:
-            return _LEASE.validate_json(raw)
-        except ValidationError as error:
-            raise StoredStateError(f"the lease cannot be read: {error.errors()[0]['msg']}") from error
-
-
-_LEASE = TypeAdapter(LeaseRecord)

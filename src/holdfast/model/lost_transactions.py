@@ -5,11 +5,9 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 
-from pydantic import TypeAdapter, ValidationError
-
 from holdfast.model.client_identity import ClientIdentity
 from holdfast.model.cluster_state import Member
-from holdfast.model.errors import StoredStateError
+from holdfast.model.json_record import JsonRecord, get_adapter
 from holdfast.model.lsn import Lsn
 
 RECOVERY_SCRIPT = "lost.sql"
@@ -75,7 +73,7 @@ class SalvageResult:
 
 
 @dataclass(frozen=True, slots=True)
-class LostTransactionReport:
+class LostTransactionReport(JsonRecord):
     """The account of one divergent log. ``evidence_dir`` holds a copy of it; ``left_out`` says what is missing there.
 
     A transaction that was never acknowledged is in the list like any other: whether its client was told is not in the
@@ -113,18 +111,7 @@ class LostTransactionReport:
         return tuple(t for t in self.transactions if not t.is_internal)
 
     def to_json(self) -> bytes:
-        """The stored form."""
-        return _LOST.dump_json(self, indent=1)
-
-    @classmethod
-    def from_json(cls, raw: bytes) -> LostTransactionReport:
-        """Read the stored form; raises RegisterError."""
-        try:
-            return _LOST.validate_json(raw)
-        except ValidationError as error:
-            raise StoredStateError(
-                f"an account of lost transactions cannot be read: {error.errors()[0]['msg']}"
-            ) from error
+        return get_adapter(LostTransactionReport).dump_json(self, indent=1)
 
 
 @dataclass(frozen=True, slots=True)
@@ -132,6 +119,3 @@ class WalAnalysisFailure:
     """A divergent log that could not be listed, and why."""
 
     reason: str
-
-
-_LOST = TypeAdapter(LostTransactionReport)

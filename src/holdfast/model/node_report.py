@@ -5,11 +5,9 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from enum import StrEnum
 
-from pydantic import TypeAdapter, ValidationError
-
 from holdfast.model.cluster_state import Member
-from holdfast.model.errors import StoredStateError
 from holdfast.model.findings import HealthFinding
+from holdfast.model.json_record import JsonRecord
 from holdfast.model.lsn import Lsn, TimelineHistory, WalPosition
 from holdfast.model.node_health import NodeHealth
 from holdfast.model.server_view import ServerStatus
@@ -107,7 +105,7 @@ class ProxyContactResult(StrEnum):
 
 
 @dataclass(frozen=True, slots=True)
-class ProxyHealthReport:
+class ProxyHealthReport(JsonRecord):
     """What a proxy says of the primary: evidence, never a vote. ``heard_ms`` is the observer's, monotonic."""
 
     proxy: str
@@ -116,18 +114,6 @@ class ProxyHealthReport:
     outcome: ProxyContactResult
     clients_waiting: int
     received_ms: int = 0
-
-    def to_json(self) -> bytes:
-        """The stored form."""
-        return _PROXY_HEALTH_REPORT.dump_json(self)
-
-    @classmethod
-    def from_json(cls, raw: bytes) -> ProxyHealthReport:
-        """Read the stored form; raises RegisterError."""
-        try:
-            return _PROXY_HEALTH_REPORT.validate_json(raw)
-        except ValidationError as error:
-            raise StoredStateError(f"a proxy's record cannot be read: {error.errors()[0]['msg']}") from error
 
 
 @dataclass(frozen=True, slots=True)
@@ -154,7 +140,7 @@ class CacheReport:
 
 
 @dataclass(frozen=True, slots=True)
-class NodeReport:
+class NodeReport(JsonRecord):
     """A node, as its agent sees it at one moment."""
 
     node: str
@@ -191,19 +177,3 @@ class NodeReport:
     cache: CacheReport | None = None
     """None: the policy does not have caches kept warm."""
     findings: tuple[HealthFinding, ...] = ()
-
-    def to_json(self) -> bytes:
-        """The form on the wire."""
-        return _REPORT.dump_json(self)
-
-    @classmethod
-    def from_json(cls, raw: bytes) -> NodeReport:
-        """Read the form on the wire; raises RegisterError."""
-        try:
-            return _REPORT.validate_json(raw)
-        except ValidationError as error:
-            raise StoredStateError(f"a peer's report cannot be read: {error.errors()[0]['msg']}") from error
-
-
-_REPORT = TypeAdapter(NodeReport)
-_PROXY_HEALTH_REPORT = TypeAdapter(ProxyHealthReport)

@@ -5,9 +5,8 @@ from __future__ import annotations
 from dataclasses import dataclass
 from enum import StrEnum
 
-from pydantic import TypeAdapter, ValidationError
-
-from holdfast.model.errors import ConfigurationError, StoredStateError
+from holdfast.model.errors import ConfigurationError
+from holdfast.model.json_record import JsonRecord
 from holdfast.model.lsn import Lsn
 
 XID_BITS = 32
@@ -69,7 +68,7 @@ class AppTokenQuery:
 
 
 @dataclass(frozen=True, slots=True)
-class OutcomeResult:
+class OutcomeResult(JsonRecord):
     """What became of transaction ``xid``, which a client wrote in ``epoch`` (None: that could not be told).
 
     If it was asked for by the application's own ``token``, ``xid`` is None where no transaction is known to have it.
@@ -87,18 +86,6 @@ class OutcomeResult:
     evidence: tuple[str, ...] = ()
     candidate_epochs: tuple[int, ...] = ()
     token: str | None = None
-
-    def to_json(self) -> bytes:
-        """The form in which an agent tells it."""
-        return _OUTCOME_RESULT.dump_json(self)
-
-    @classmethod
-    def from_json(cls, raw: bytes) -> OutcomeResult:
-        """Read that form; raises RegisterError."""
-        try:
-            return _OUTCOME_RESULT.validate_json(raw)
-        except ValidationError as error:
-            raise StoredStateError(f"an outcome cannot be read: {error.errors()[0]['msg']}") from error
 
 
 def parse_xid(text: str) -> int:
@@ -141,6 +128,3 @@ def widen_xid(xid: int, near: int) -> int:
     size = 1 << XID_BITS
     full_xid = near - near % size + xid
     return min((c for c in (full_xid - size, full_xid, full_xid + size) if c >= 0), key=lambda c: abs(c - near))
-
-
-_OUTCOME_RESULT = TypeAdapter(OutcomeResult)

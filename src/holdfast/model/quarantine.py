@@ -6,9 +6,7 @@ from dataclasses import dataclass
 from enum import StrEnum
 from typing import Final
 
-from pydantic import TypeAdapter, ValidationError
-
-from holdfast.model.errors import StoredStateError
+from holdfast.model.json_record import JsonRecord
 
 FINGERPRINT_DIGITS: Final = 12
 """Hexadecimal ones, of a statement's id."""
@@ -33,7 +31,7 @@ class QuarantineDecision(StrEnum):
 
 
 @dataclass(frozen=True, slots=True)
-class QuarantinedQuery:
+class QuarantinedQuery(JsonRecord):
     """A fingerprint, and what speaks against it."""
 
     id: str
@@ -64,18 +62,3 @@ class QuarantinedQuery:
     def is_restricted(self) -> bool:
         """Whether it may not simply run."""
         return self.state is not QuarantineState.RELEASED
-
-    def to_json(self) -> bytes:
-        """The stored form."""
-        return _ADAPTER.dump_json(self)
-
-    @classmethod
-    def from_json(cls, raw: bytes) -> QuarantinedQuery:
-        """Read the stored form; raises RegisterError."""
-        try:
-            return _ADAPTER.validate_json(raw)
-        except ValidationError as error:
-            raise StoredStateError(f"the record of a suspect cannot be read: {error.errors()[0]['msg']}") from error
-
-
-_ADAPTER = TypeAdapter(QuarantinedQuery)

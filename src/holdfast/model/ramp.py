@@ -5,9 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from enum import StrEnum
 
-from pydantic import TypeAdapter, ValidationError
-
-from holdfast.model.errors import StoredStateError
+from holdfast.model.json_record import JsonRecord
 
 
 class RampAction(StrEnum):
@@ -24,23 +22,8 @@ class RampAction(StrEnum):
 
 
 @dataclass(frozen=True, slots=True)
-class RampRequest:
+class RampRequest(JsonRecord):
     """An order, for the ramps of one epoch."""
 
     epoch: int
     action: RampAction
-
-    def to_json(self) -> bytes:
-        """The stored form."""
-        return _ADAPTER.dump_json(self)
-
-    @classmethod
-    def from_json(cls, raw: bytes) -> RampRequest:
-        """Read the stored form; raises RegisterError."""
-        try:
-            return _ADAPTER.validate_json(raw)
-        except ValidationError as error:
-            raise StoredStateError(f"the order for a ramp cannot be read: {error.errors()[0]['msg']}") from error
-
-
-_ADAPTER = TypeAdapter(RampRequest)

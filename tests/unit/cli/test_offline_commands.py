@@ -45,7 +45,7 @@ def test_help_lists_every_command_but_the_hidden() -> None:
 
 
 def test_explain_prints_every_rule() -> None:
-    from holdfast.ha.rule_tables import list_rules
+    from holdfast.ops.rule_tables import list_rules
 
     text = holdfast("explain").stdout
     assert all(row.rule in text for row in list_rules())

@@ -5,8 +5,9 @@ from __future__ import annotations
 import os
 from pathlib import Path
 
-from holdfast.ha.rule_tables import describe_rule, list_rules, render_state_diagram
 from holdfast.ha.rules import NODE_RULES
+from holdfast.incident.rule_descriptions import describe_rule
+from holdfast.ops.rule_tables import list_rules, render_state_diagram
 
 PAGE = Path(__file__).parents[3] / "docs" / "protocol.md"
 BEGIN, END = "<!-- diagram -->\n", "<!-- /diagram -->"

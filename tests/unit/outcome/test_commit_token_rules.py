@@ -6,7 +6,7 @@ from dataclasses import replace
 
 import pytest
 
-from holdfast.ha.rule_tables import describe_rule
+from holdfast.incident.rule_descriptions import describe_rule
 from holdfast.model.client_identity import ClientIdentity
 from holdfast.model.commit_token import (
     MAX_TOKEN_QUERIES,

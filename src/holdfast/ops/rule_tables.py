@@ -1,26 +1,19 @@
-"""The tables, as people read them: printed by ``holdfast explain``, drawn in the docs."""
+"""Rule tables for ``holdfast rules`` and the documentation."""
 
 from __future__ import annotations
 
 from dataclasses import dataclass
 
-from holdfast.admission.ramp import RULES as RAMP_RULES
 from holdfast.ha.election import COORDINATION_TABLE
 from holdfast.ha.failure_detection import list_detection_rules
-from holdfast.ha.rules import NODE_RULES
 from holdfast.ha.state_table import STATE_TABLE, GoalState, ObservedState
+from holdfast.incident.rule_descriptions import ALL_OUTCOME_RULES
 from holdfast.model.cluster_state import EpochPhase
-from holdfast.outcome.application_token_rules import APP_TOKEN_RULES
-from holdfast.outcome.commit_token_rules import TOKEN_RULES
-from holdfast.outcome.rules import RULES as OUTCOME_RULES
-from holdfast.tuning.workload.rules import RULES as LIMIT_RULES
-
-_ALL_OUTCOME_RULES = {**OUTCOME_RULES, **APP_TOKEN_RULES, **TOKEN_RULES}
 
 
 @dataclass(frozen=True, slots=True)
 class RuleRow:
-    """One legal pair."""
+    """A rule and the condition under which it applies."""
 
     table: str
     state: str
@@ -30,7 +23,7 @@ class RuleRow:
 
 
 def list_rules() -> tuple[RuleRow, ...]:
-    """Every legal pair of both tables, and every rule of a verdict or an outcome, in a stable order."""
+    """Return the coordination, node, failure detection and outcome rules in a stable order."""
     node = [
         RuleRow("node", observed_state.value, goal_state.value, rule.id, rule.description)
         for goal_state in GoalState
@@ -47,20 +40,9 @@ def list_rules() -> tuple[RuleRow, ...]:
     ]
     outcomes = [
         RuleRow("outcome", str(n), outcome.value, rule, description)
-        for n, (rule, (outcome, description)) in enumerate(_ALL_OUTCOME_RULES.items(), 1)
+        for n, (rule, (outcome, description)) in enumerate(ALL_OUTCOME_RULES.items(), 1)
     ]
     return (*cluster, *node, *detection_rows, *outcomes)
-
-
-def describe_rule(rule_id: str) -> str | None:
-    """What a rule is for."""
-    if rule_id in NODE_RULES:
-        return NODE_RULES[rule_id].description
-    result = {rule.id: rule.description for rule in COORDINATION_TABLE.values()} | {
-        r.id: r.description for r in list_detection_rules()
-    }
-    outcomes = {rule: description for rule, (_, description) in _ALL_OUTCOME_RULES.items()}
-    return (result | outcomes | RAMP_RULES | LIMIT_RULES).get(rule_id)
 
 
 _START_PHASES = {
@@ -68,11 +50,11 @@ _START_PHASES = {
     GoalState.PROMOTE: EpochPhase.PROMOTING.value,
     GoalState.SWITCHOVER: EpochPhase.SERVING.value,
 }
-"""In which phase the duties are whose rules move an epoch."""
+"""Epoch phase of each goal state that has a rule which changes the phase."""
 
 
 def render_state_diagram() -> str:
-    """The life of an epoch as a Mermaid state diagram: every rule of the tables that moves it."""
+    """Return the phase transitions of an epoch as a Mermaid state diagram."""
     transitions: dict[tuple[str, str], list[str]] = {}
     for (_, goal_state), node_rule in STATE_TABLE.items():
         if node_rule.next_phase is not None:
