@@ -113,7 +113,7 @@ async def test_who_may_do_what(console: Cluster) -> None:
     assert proxy is not None
     left = proxy.settings.proxy.model_copy(update={"stats_users": ()})
     proxy.configure(proxy.settings.model_copy(update={"proxy": left}))
-    with pytest.raises(psycopg.OperationalError, match='user "trusted" is not allowed in the console'):
+    with pytest.raises(psycopg.OperationalError, match='user "trusted" is not allowed to use the admin console'):
         await console.connect(user="trusted", password="anything", dbname="pgbouncer")
     with pytest.raises(psycopg.OperationalError, match="password authentication failed"):
         await console.connect(password="wrong", dbname="pgbouncer")
@@ -181,7 +181,7 @@ async def test_reload_reads_the_files_again(cluster: Cluster, lasting: Server) -
     users.write_text(users.read_text() + 'other "other password"\n')
     wanted.append(cluster.settings(admin_users=(USER,), max_client_conn=77, api_port=1))
     await console.execute("reload")
-    assert notices == ["not before the proxy is started again: proxy.api_port"]
+    assert notices == ["these settings require a proxy restart: proxy.api_port"]
     assert proxy.settings.proxy.max_client_conn == 77
     other = await cluster.connect(user="other", password="other password", dbname="postgres")
     assert await fetch(other, "select current_user") == "other"

@@ -172,8 +172,8 @@ async def test_what_cannot_be_moved_is_kept_and_named(room: Room) -> None:
     await client.execute("create temporary table kept as select 42 as answer")
     await room.console.execute("pause app")
     assert room.notices == [
-        "1 idle sessions keep their server connections, because they hold what cannot be moved (LISTEN, temporary "
-        "tables, …). SHOW SERVERS lists them, KILL ends them."
+        "1 idle sessions keep their server connections because of session state such as LISTEN or temporary "
+        "tables. Use SHOW SERVERS to list them or KILL to terminate them."
     ]
     held = asyncio.create_task(fetch(client, "select answer from kept"))
     await room.wait_until_waiting(1)
@@ -216,7 +216,7 @@ async def test_kill_ends_sessions_and_lets_nobody_in(room: Room) -> None:
     await until(lambda: _is_asleep(room.server))
     await room.console.execute("kill app")
     for ended in (asked, idle.execute("select 1")):
-        with pytest.raises(psycopg.OperationalError, match="ended by KILL"):
+        with pytest.raises(psycopg.OperationalError, match="due to KILL"):
             await ended
     coming = asyncio.create_task(fetch(await room.client(), "select 1"))
     proxy = room.cluster.proxy
@@ -234,7 +234,7 @@ async def test_kill_ends_sessions_and_lets_nobody_in(room: Room) -> None:
 async def test_disable_concerns_new_clients_only(room: Room) -> None:
     client = await room.client()
     await room.console.execute("disable app; disable APP")
-    assert room.notices == ['nobody has used a database "APP" here yet; upper and lower case differ']
+    assert room.notices == ['no client has used database "APP" through this proxy; names are case-sensitive']
     assert await fetch(client, "select 1") == 1
     with pytest.raises(psycopg.OperationalError, match='database "app" is disabled'):
         await room.client()

@@ -113,7 +113,9 @@ async def test_too_many_and_too_long_are_refused_with_the_time_to_come_back(serv
         late = asyncio.create_task(second.execute("select 1"))
         await until(lambda: waiting(served) == 1)
         for prepare in (False, True):
-            with pytest.raises(psycopg.errors.TooManyConnections, match="1 statements of class normal wait") as caught:
+            with pytest.raises(
+                psycopg.errors.TooManyConnections, match="1 statements of class normal are already"
+            ) as caught:
                 await third.execute("select %s", [1], prepare=prepare)
             found = re.fullmatch(r"class=normal retry_after_ms=(\d+)", caught.value.diag.message_detail or "")
             assert found is not None
@@ -122,7 +124,7 @@ async def test_too_many_and_too_long_are_refused_with_the_time_to_come_back(serv
         await rule(
             served, max_concurrent_statements=1, classes={"normal": {"max_queue_length": 1, "queue_timeout_ms": 300}}
         )
-        with pytest.raises(psycopg.errors.ConfigurationLimitExceeded, match=r"waited \d+ ms, as long"):
+        with pytest.raises(psycopg.errors.ConfigurationLimitExceeded, match=r"waited \d+ ms, the queue timeout"):
             await late
         await first.execute("rollback")
         assert await fetch(second, "select 1") == await fetch(third, "select 1") == 1
@@ -142,7 +144,7 @@ async def test_a_quota_holds_one_user_back_and_nobody_else(served: Cluster) -> N
         status = admission(served).status()["classes"]["tenants"]
         assert (status["in_flight"], status["waiting"], status["over_quota"]) == (1, 1, 1)
         await rule(served, classes={"tenants": {**quota, "max_queue_length": 0}})
-        with pytest.raises(psycopg.errors.TooManyConnections, match=f"user {name} may have 1 at once, its quota in"):
+        with pytest.raises(psycopg.errors.TooManyConnections, match=rf"user {name} may have 1 at once \(quota of"):
             await third.execute("select 1")
         await first.execute("commit")
         assert await blocked == 7
@@ -468,5 +470,5 @@ async def test_a_session_names_its_class_as_it_connects_unless_that_is_forbidden
 async def test_who_names_a_class_that_is_none_is_warned(served: Cluster, lasting: Server) -> None:
     command = [f"{lasting.bin_dir}/psql", "-Xc", "select 1", served.dsn(options="-c holdfast.class=backgruond")]
     told = (await asyncio.to_thread(subprocess.run, command, capture_output=True, text=True, check=True)).stderr
-    assert 'holdfast.class "backgruond" is ignored: the class is normal' in told
+    assert 'holdfast.class "backgruond" is ignored: using class normal' in told
     assert "There are background, critical, normal." in told

@@ -131,10 +131,10 @@ async def test_who_has_another_password_since_is_told_to_connect_again(cluster: 
     async with await cluster.connect(**OTHER) as idle, await cluster.connect(**OTHER) as former:
         await asyncio.to_thread(counting.query, "alter role other password 'second'")
         proxy.endpoints[EndpointKind.WRITE].pools.close()
-        with capture_logs() as logs, pytest.raises(psycopg.OperationalError, match="connect again"):
+        with capture_logs() as logs, pytest.raises(psycopg.OperationalError, match="reconnect"):
             await former.execute("select 1")
         (told,) = [entry for entry in logs if entry["event"] == "server.login_refused"]
-        assert "connect again" in told["fix"]
+        assert "reconnect" in told["fix"]
         async with await cluster.connect(**OTHER | {"password": "second"}) as newer:
             assert await fetch(newer, "select 1") == 1
         assert await fetch(idle, "select 1") == 1
@@ -234,10 +234,10 @@ async def test_nobody_waits_for_a_question_whose_askers_have_gone(cluster: Clust
     ("settings", "reason"),
     [
         ({"auth_query": "select 1 from nowhere where $1 = ''"}, 'relation "nowhere" does not exist'),
-        ({"auth_query": "select rolname from pg_roles where rolname = $1"}, "it returns 1 columns"),
+        ({"auth_query": "select rolname from pg_roles where rolname = $1"}, "returned 1 columns"),
         ({"auth_query": "select rolname, '' from pg_roles where $1 > ''"}, "rows for one user"),
         ({"auth_user": USER}, "permission denied"),
-        ({"auth_user": "other"}, "cannot log in to the server"),
+        ({"auth_user": "other"}, "could not log in to the server"),
         ({"auth_dbname": "absent"}, 'database "absent" does not exist'),
     ],
 )
@@ -346,7 +346,7 @@ def test_keys_of_former_passwords_are_few() -> None:
         users.update_queried_user("app", keys.to_secret().to_stored())
         users.add_keys("app", keys)
     assert dict(users.iter_learned_keys()) == {"app": made[1:]}
-    with pytest.raises(KeysMissingError, match="another password"):
+    with pytest.raises(KeysMissingError, match="has changed"):
         users.get_keys("app", made[0].salt, 1)
 
 
@@ -360,7 +360,7 @@ def test_a_secret_ends_when_it_is_no_longer_valid() -> None:
 def test_what_nobody_can_log_in_with_lets_nobody_in() -> None:
     users = UserRegistry.parse("")
     users.update_queried_user("app", "a password")
-    with pytest.raises(ConfigurationError, match="'app' as the servers know it: md5 secrets are not supported"):
+    with pytest.raises(ConfigurationError, match="result for user 'app': md5 secrets are not supported"):
         users.update_queried_user("app", "md5" + "0" * 32)
     assert not users.get_secret("app")[1]
 

@@ -128,7 +128,7 @@ async def test_statement_of_the_crashed_backend_is_put_on_probation_and_others_a
         await other.execute(NORMAL)
         assert shown(cluster)[ID]["in_flight"] == 1
         await other.execute("begin")
-        with pytest.raises(psycopg.errors.ConfigurationLimitExceeded, match="on trial") as refusal:
+        with pytest.raises(psycopg.errors.ConfigurationLimitExceeded, match="on probation") as refusal:
             await other.execute(QUICK)  # whoever may hold locks does not wait for others
         assert f"holdfast quarantine release {ID}" in str(refusal.value.diag.message_hint)
         assert other.closed  # else what it did before could be committed without that
@@ -251,7 +251,7 @@ async def test_whoever_waits_for_a_suspect_may_cancel_leave_or_wait_too_long(clu
     await wait_until_active(lasting, DEATH.replace("'", "''"))
     waiting = [asyncio.create_task(connection.execute(QUICK)) for connection in (cancelled, gone)]
     await until(lambda: shown(cluster)[ID]["waiting"] == 2)
-    with pytest.raises(psycopg.errors.ConfigurationLimitExceeded, match="on trial"):
+    with pytest.raises(psycopg.errors.ConfigurationLimitExceeded, match="on probation"):
         await short.execute(QUICK)
     await cancelled.cancel_safe()
     with pytest.raises(psycopg.errors.QueryCanceled):

@@ -67,8 +67,8 @@ def test_the_result_is_a_configuration_and_every_setting_has_its_word(ini: Path)
     assert settings.dcs.endpoints == ("http://10.0.0.9:2379",)
     different = {remark["setting"]: remark["words"] for remark in told["different"]}
     assert different["query_timeout"] == "`holdfast policy set classes.normal.statement_timeout_ms=30000`"
-    assert "0 means" in different["query_wait_timeout"]
-    assert different["default_pool_size"] == "left at its default: it is a number, not 'many'"
+    assert "cannot be disabled" in different["query_wait_timeout"]
+    assert different["default_pool_size"] == "left at its default: expected a number, not 'many'"
     assert "one cluster" in different["[databases]"]
     assert {name for name in different if "legacy" in name} == {
         f"[databases] legacy: {key}" for key in ("dbname", "password", "connect_query")

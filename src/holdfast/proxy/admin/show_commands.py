@@ -37,6 +37,8 @@ class _PoolRow:
 
 
 class ShowCommands:
+    """Producer of the SHOW tables from the current state of the proxy."""
+
     def __init__(self, view: ProxyView, averages: StatsAverager) -> None:
         self._proxy = view
         self._averages = averages
@@ -75,9 +77,10 @@ class ShowCommands:
             yield (
                 "C", identity.user, identity.database, state.format("active" if since_s is None else "waiting"),
                 socket_info.address, socket_info.port, socket_info.local_address, socket_info.local_port,
-                _format_time(client.connected_at_s), _format_time(max(request_s, client.connected_at_s) if is_proxied else time.time()),
-                *_split_wait_time(since_s, now_s), 0, _format_pointer(client), _format_pointer(server), 0, socket_info.tls, identity.application,
-                get_unsent_bytes(client.transport),
+                _format_time(client.connected_at_s),
+                _format_time(max(request_s, client.connected_at_s) if is_proxied else time.time()),
+                *_split_wait_time(since_s, now_s), 0, _format_pointer(client), _format_pointer(server), 0,
+                socket_info.tls, identity.application, get_unsent_bytes(client.transport),
             )  # fmt: skip
 
     def _build_server_rows(self, state: str) -> Iterator[tuple[object, ...]]:
@@ -89,9 +92,9 @@ class ShowCommands:
             yield (
                 "S", server.user, server.database, state.format(state_name),
                 socket_info.address, socket_info.port, socket_info.local_address, socket_info.local_port,
-                _format_time(server.connected_at_s), _format_time(max(request_s, server.connected_at_s)), 0, 0, int(server.is_outdated),
-                _format_pointer(server), _format_pointer(client), server.process_id, "", server.backend_state.application_name or "",
-                get_unsent_bytes(server.transport),
+                _format_time(server.connected_at_s), _format_time(max(request_s, server.connected_at_s)),
+                0, 0, int(server.is_outdated), _format_pointer(server), _format_pointer(client), server.process_id, "",
+                server.backend_state.application_name or "", get_unsent_bytes(server.transport),
             )  # fmt: skip
 
     def show_pools(self) -> Iterator[ConsoleRow]:

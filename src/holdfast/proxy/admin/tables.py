@@ -49,6 +49,8 @@ _COLUMNS: Final = {
 
 
 class ConsoleColumn(NamedTuple):
+    """A field of a RowDescription message."""
+
     name: str
     type_id: int
     size: int

@@ -109,13 +109,13 @@ class CommitTracker(OptionalFeature):
         delay_ms = timeouts.min_reconnect_delay_ms
         while self._pending_lookups:
             version, target = self.routing.version, self.routing.get_primary()
-            answers = await self._query_while_primary(target) if target is not None else ()
-            for answer in answers:
-                _, future = self._pending_lookups.get(answer.token, (None, None))
-                if answer.outcome is not TransactionOutcome.IN_PROGRESS and future is not None and not future.done():
-                    log.info("outcome.resolved", token=answer.token, outcome=answer.outcome, rule=answer.rule)
-                    self._pending_lookups.pop(answer.token)
-                    future.set_result(answer.outcome)
+            results = await self._query_while_primary(target) if target is not None else ()
+            for result in results:
+                _, future = self._pending_lookups.get(result.token, (None, None))
+                if result.outcome is not TransactionOutcome.IN_PROGRESS and future is not None and not future.done():
+                    log.info("outcome.resolved", token=result.token, outcome=result.outcome, rule=result.rule)
+                    self._pending_lookups.pop(result.token)
+                    future.set_result(result.outcome)
             if self.routing.version != version or not self._pending_lookups:
                 delay_ms = timeouts.min_reconnect_delay_ms
                 continue
@@ -145,17 +145,17 @@ class CommitTracker(OptionalFeature):
             self._http_session = aiohttp.ClientSession(timeout=timeout)
         url, headers = f"{target.api_url}/outcomes", self.routing.agent_token.headers
         try:
-            async with self._http_session.post(url, data=serialize_token_queries(queries), headers=headers) as answer:
-                raw = await answer.read()
-            self.routing.agent_token.record_response(answer.status)
-            if answer.status == 401:  # retrying cannot help, so the clients are not kept waiting
+            async with self._http_session.post(url, data=serialize_token_queries(queries), headers=headers) as response:
+                raw = await response.read()
+            self.routing.agent_token.record_response(response.status)
+            if response.status == 401:  # retrying cannot help, so the clients are not kept waiting
                 reason = "the agent rejected the proxy's token"
                 return tuple(
-                    TokenResult(asked.token, TransactionOutcome.UNKNOWN, "unauthorized", reason) for asked in queries
+                    TokenResult(query.token, TransactionOutcome.UNKNOWN, "unauthorized", reason) for query in queries
                 )
-            if answer.status == 200:
+            if response.status == 200:
                 return parse_token_results(raw)
-            log.debug("outcome.lookup_failed", node=target.node, status=answer.status, body=raw[:200])
+            log.debug("outcome.lookup_failed", node=target.node, status=response.status, body=raw[:200])
         except (aiohttp.ClientError, TimeoutError, OSError, StoredStateError) as error:
             log.debug("outcome.lookup_failed", node=target.node, reason=str(error))
         return ()

@@ -68,6 +68,8 @@ _INVALID_AUTHORIZATION = "28"
 
 
 class EndpointKind(StrEnum):
+    """The read-write port or the read-only port."""
+
     WRITE = "write"
     READ = "read"
 

@@ -19,6 +19,8 @@ DEAD_PEER_CHECKS: Final = 3
 
 
 class DeadPeerDetector:
+    """Counter of consecutive failed checks on one connection."""
+
     __slots__ = ("_failed_checks",)
 
     def __init__(self) -> None:

@@ -28,6 +28,8 @@ ACCEPT_PAUSE_S: Final = 0.05
 
 
 class ByteSink(Protocol):
+    """A `Socket` or an asyncio transport."""
+
     def write(self, data: bytes) -> None: ...
 
 

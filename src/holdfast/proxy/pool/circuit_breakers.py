@@ -61,7 +61,7 @@ class CircuitBreakers:
                 entry.breaker.set_limits(limits)
 
     def on_dcs_change(self, epoch: int) -> None:
-        """Allow an immediate probe of each server, and discard the breakers of epochs before the committed ``epoch``."""
+        """Allow an immediate probe of each server. Discard breakers of epochs before the committed ``epoch``."""
         if not self._servers:
             return
         if epoch > self._epoch:

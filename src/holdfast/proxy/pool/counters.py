@@ -20,6 +20,8 @@ class ClassCounters:
 
 @dataclass(slots=True)
 class EndpointCounters:
+    """Counts since the proxy started, reported in ``/status``."""
+
     statements_held: int = 0
     holds_failed: int = 0
     statements_shed: int = 0
@@ -58,7 +60,7 @@ class EndpointCounters:
     def record_server_loss(
         self, traffic_class: str, loss: ConnectionLoss, idle_in_transaction: bool
     ) -> InterruptedOutcome | None:
-        """Count the transaction that a lost connection interrupted and return its outcome, or None if there was none."""
+        """Count the transaction interrupted by a lost connection, if any, and return its outcome."""
         if not (idle_in_transaction or any(response.needs_error for response in loss.responses)):
             return None
         is_unknown = loss.is_outcome_unknown and not idle_in_transaction

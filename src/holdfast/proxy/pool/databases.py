@@ -19,6 +19,8 @@ TRACKED_DATABASES_MAX: Final = 1000
 
 
 class DatabaseState:
+    """The proxy's state for one database name."""
+
     __slots__ = ("catalogs", "connection_limit_errors", "is_disabled", "is_paused", "is_used", "name", "stats")
 
     def __init__(self, name: str) -> None:

@@ -37,6 +37,8 @@ class PoolKey:
 
 @dataclass(frozen=True, slots=True)
 class PoolLimits:
+    """The configured size and timeouts of a pool."""
+
     size: int
     idle_timeout_s: float
     lifetime_s: float

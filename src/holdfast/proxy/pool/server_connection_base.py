@@ -23,6 +23,8 @@ _NULL_OUTPUT: Final = _NullOutput()
 
 
 class ServerDataReceiver(Protocol):
+    """An object that can be attached to a server connection."""
+
     def on_server_data(self, data: bytes) -> None: ...
 
 

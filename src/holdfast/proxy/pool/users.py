@@ -31,6 +31,8 @@ class KeysMissingError(Exception):
 
 @dataclass(slots=True, weakref_slot=True, eq=False)
 class UserCredentials:
+    """A user's password or SCRAM secret, and SCRAM keys by salt and iteration count."""
+
     password: str | None = field(default=None, repr=False)
     secret: ScramSecret | None = None
     keys: dict[tuple[bytes, int], ScramKeys] = field(default_factory=dict, repr=False)

@@ -67,6 +67,8 @@ class WalPosition:
 
 @dataclass(frozen=True, slots=True)
 class WalGeometry:
+    """The server's ``wal_block_size`` and ``wal_segment_size``."""
+
     page_bytes: int
     segment_bytes: int
 
@@ -176,6 +178,8 @@ class PrimaryWalTracker:
 
 @dataclass(frozen=True, slots=True)
 class ReadRoutingLimits:
+    """The policy values that govern reads from standbys."""
+
     lag_max_ms: int
     """Lag above which a standby is excluded."""
     readmit_delay_ms: int = 1000
@@ -198,6 +202,8 @@ class ReadRoutingLimits:
 
 @dataclass(frozen=True, slots=True)
 class StandbyEligibility:
+    """A standby's last measured lag and its resulting eligibility for reads."""
+
     is_eligible: bool = False
     lag_ms: float | None = None
     healthy_since_ms: float | None = None

@@ -22,7 +22,7 @@ INITIAL_BACKOFF_S: Final = 0.25
 """Delay after a failed login. It doubles with each further failure."""
 MAX_BACKOFF_S: Final = 10.0
 RECLAIM_IDLE_S: Final = 1.0
-"""Idle time after which a connection may be closed to make room for an empty pool."""
+"""Idle time after which a connection may be closed to free a slot for an empty pool."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -19,6 +19,8 @@ from holdfast.proxy.throttle.admission import Admission
 
 
 class OrphanEndCallback(Protocol):
+    """Callback for the end of an orphaned statement. ``completed`` is false if it was interrupted."""
+
     def __call__(self, orphan: _OrphanedStatement, *, completed: bool) -> None: ...
 
 

@@ -51,6 +51,8 @@ RecordQuarantineEvent = Callable[[str, int, str | None, dict[str, JsonValue]], N
 
 
 class PermitHolder(Protocol):
+    """The session that holds an admission permit."""
+
     def get_running_statement(self) -> tuple[bytes, float] | None:
         """Return the text of the running statement and its monotonic start time in milliseconds."""
 

@@ -24,6 +24,8 @@ _REQUIRED: Final = {"write_port": DEFAULT_PORT, "read_port": DEFAULT_PORT + 1, "
 
 
 class ImportNote(NamedTuple):
+    """The result of importing one setting."""
+
     setting: str
     """The name in ``pgbouncer.ini``, with its section unless that is ``[pgbouncer]``."""
     value: str
