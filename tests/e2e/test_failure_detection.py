@@ -105,7 +105,7 @@ async def test_a_frozen_postmaster_is_hung_although_its_sessions_live(cluster: L
             await held.execute("SELECT 1")
             await wait_until_led_by_another(cluster, leader)
     against = await two_against(cluster, epoch, "health.no-connection")
-    assert all(e.detail["verdict"] == HealthState.HUNG.value for e in against)
+    assert all(e.detail["state"] == HealthState.HUNG.value for e in against)
     sources = {r["source"] for r in against[0].detail["readings"]}  # type: ignore[union-attr, index, call-overload]
     assert {"agent", "fresh session", "held session", "local commit", "replication"} <= sources
 

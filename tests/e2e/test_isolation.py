@@ -143,10 +143,10 @@ async def test_a_lost_primary_is_cut_off_until_it_is_back(configured: LocalClust
     with trying(client) as task:
         told = await until_reported(configured, old, lambda r: r.isolation_reason is not None)
         assert told.isolation_reason is not None
-        assert told.isolation_reason.startswith("clients are kept out (by pg_hba), as n")
+        assert told.isolation_reason.startswith("clients are blocked (by pg_hba) because n")
         status = await read_status(configured)
         assert {n.name: n.isolated for n in status.nodes}[old] == told.isolation_reason
-        assert f"ISOLATED {old}: clients are kept out" in await asyncio.to_thread(holdfast, configured, "status")
+        assert f"ISOLATED {old}: clients are blocked" in await asyncio.to_thread(holdfast, configured, "status")
 
         await until_begun(1)
         await kill_process(configured, old)  # its agent, while the node is captured

@@ -121,5 +121,5 @@ async def test_a_statement_that_kills_the_primary_and_is_tried_again_kills_one_a
         (suspect,) = await read_quarantined_queries(cluster)
         assert suspect.text == "copy (select ?) to program ?"
         assert (suspect.state, suspect.rule, suspect.sessions) == (QuarantineState.REFUSED, "quarantine.crashed", 1)
-        assert "released" in await send_request(cluster, "/suspect", {"query": suspect.id, "verdict": "release"})
+        assert "released" in await send_request(cluster, "/quarantine", {"query": suspect.id, "decision": "release"})
         await send_request(cluster, "/policy", {"quarantine": "alone"})

@@ -195,7 +195,7 @@ async def test_a_failover_waits_for_approval_where_the_policy_asks_for_it(ordere
     leader = await the_leader(ordered)
     before = await the_register(ordered)
     voter = another(ordered, leader)
-    with pytest.raises(HoldfastError, match="no failover waits for approval"):
+    with pytest.raises(HoldfastError, match="no failover is waiting for approval"):
         await send_request(ordered, "/approve", {})
     async with frozen(process_of(ordered, leader)):
         await ordered.kill_postgres(leader)

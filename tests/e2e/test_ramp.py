@@ -49,7 +49,7 @@ async def test_readings_of_the_new_primary_reach_the_ramp_and_who_looks_at_it(cl
         await until_told(cluster, lambda now: now["baseline"] >= CLIENTS - 2)
         await cluster.switch_over(None)
         await until_told(cluster, lambda now: now["ramp"] is not None)
-        await send_request(cluster, "/ramp", {"order": "hold"})
+        await send_request(cluster, "/ramp", {"action": "hold"})
         now = await until_told(cluster, lambda now: None not in now["ramp"]["server"].values())
         load = now["ramp"]["server"]
         assert load["sync_wait_ms"] >= 0
@@ -57,7 +57,7 @@ async def test_readings_of_the_new_primary_reach_the_ramp_and_who_looks_at_it(cl
         assert 0 <= load["cache_miss_percent"] <= 100
         shown = await asyncio.to_thread(holdfast, "ramp", "show", "--dir", cluster.layout.root)
         assert "the primary says: commits wait" in shown.stdout
-        await send_request(cluster, "/ramp", {"order": "end"})
+        await send_request(cluster, "/ramp", {"action": "end"})
     finally:
         for client in clients:
             client.cancel()

@@ -56,7 +56,7 @@ async def test_a_planned_one_is_shown_can_be_dropped_and_is_done_in_time(cluster
     assert f"switchover to {target} at " in shown.stdout
     await cancel_switchover(cluster)
     assert await read_scheduled_switchover(cluster) is None
-    with pytest.raises(HoldfastError, match="no switchover is planned"):
+    with pytest.raises(HoldfastError, match="no switchover is scheduled"):
         await cancel_switchover(cluster)
     soon = datetime.now(UTC) + timedelta(seconds=2)
     await schedule_switchover(cluster, target, soon)

@@ -1,1 +1,3 @@
-"""The agent beside one PostgreSQL: observe, decide, apply, record."""
+"""The per-node agent, which observes PostgreSQL and the DCS, executes the decisions of `holdfast.ha`, and serves the
+HTTP API.
+"""

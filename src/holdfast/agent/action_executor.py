@@ -1,4 +1,4 @@
-"""Performs actions. Whatever takes long runs as a job beside the loop; whatever fails is tried again."""
+"""Execution of the HA loop's actions. Long actions run as background jobs, one at a time."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ log = structlog.get_logger(__name__)
 
 
 class ActionExecutor(Coordinator):
-    """The hands of an agent. Methods raise StoreUnavailable and PostgresError; the agent tries again later."""
+    """The action handlers of a data node. They raise DcsUnavailableError and PostgresError; the HA loop retries."""
 
     def __init__(
         self,
@@ -71,37 +71,34 @@ class ActionExecutor(Coordinator):
         self._detached_position: WalPosition | None = None
         self._cleanup_task: asyncio.Task[None] | None = None
         self._in_doubt_swap: tuple[ClusterState, int] | None = None
-        """A swap of the quorum whose answer is not known, and the revision that it expected."""
+        """A quorum update whose compare-and-swap got no response, and the revision that it expected."""
         self._start_count = 0
         self._promoting: tuple[int, int] | None = None
-        """The epoch that the server was told to promote in, and at which of its starts."""
+        """The epoch of the last promotion request, and ``_start_count`` at that time."""
         self.rebuilding = False
         self.bootstrapping = False
         self.finished_jobs: list[tuple[type[a.Action], BaseException | None]] = []
-        """Each job that has ended, with its error if it failed; the agent takes them from here."""
+        """Finished jobs and their errors, until the HA loop collects them."""
 
     @property
     def in_doubt(self) -> bool:
-        """Whether the register may say another quorum than is known here."""
+        """True if the DCS may hold a different quorum than the cached cluster state."""
         return self._in_doubt_swap is not None
 
     @property
     def busy(self) -> bool:
-        """Whether a job is under way."""
         return self._job is not None and not self._job.done()
 
     async def cancel_job(self) -> None:
-        """End the job under way; what it left half made is known to be so."""
+        """Cancel the running job and wait for it. An interrupted job leaves the data directory marked incomplete."""
         if self._job is not None:
             self._job.cancel()
             await asyncio.gather(self._job, return_exceptions=True)
 
-    # ---- jobs -------------------------------------------------------------------------------------------------
-
     def _start_job(
         self, action: a.Action, work: Coroutine[None, None, None], *, rebuilding: bool, completes: bool = True
     ) -> bool:
-        """Run ``work`` beside the HA loop unless a job is running. ``completes`` is false for a preparation."""
+        """Run ``work`` in the background unless a job is running. ``completes`` is false for a preparatory job."""
         if self.busy:
             work.close()
             return False
@@ -119,8 +116,6 @@ class ActionExecutor(Coordinator):
 
     def _report_progress(self, step: str, fraction: float | None) -> None:
         self.progress = step if fraction is None else f"{step} {fraction:.0%}"
-
-    # ---- the data directory -----------------------------------------------------------------------------------
 
     async def _initialize(self, action: a.Initialize, rule: str, o: Observation) -> bool:
         async def work() -> None:
@@ -202,7 +197,7 @@ class ActionExecutor(Coordinator):
         return self._start_job(action, self._clone_from(source, rule), rebuilding=True)
 
     async def _ensure_captured(self, action: a.Action, trigger: CaptureTrigger, rule: str, o: Observation) -> bool:
-        """Whether the directory has been captured; else that is begun. A recruit it can be all the while."""
+        """Return True if no capture is due; otherwise start one. The node can still join elections meanwhile."""
         if not self._capture.is_due(trigger, o):
             return True
         if self._capture.delays_clients(o):
@@ -236,8 +231,6 @@ class ActionExecutor(Coordinator):
         incarnation = self._id_generator.new_incarnation()
         await self._state_store.set_incarnation(incarnation)
         return incarnation
-
-    # ---- the process ------------------------------------------------------------------------------------------
 
     async def _start(self, action: a.StartPostgres, rule: str, o: Observation) -> bool:
         follows = action.standby and o.leader_or_candidate != o.member
@@ -286,8 +279,6 @@ class ActionExecutor(Coordinator):
 
         return self._start_job(action, work(), rebuilding=False)
 
-    # ---- following and leading --------------------------------------------------------------------------------
-
     async def _persist_promised_epoch(self, action: a.PersistPromisedEpoch, rule: str, o: Observation) -> bool:
         if self._state_store.current is None and o.cluster_state is not None:
             await self._state_store.save(
@@ -307,7 +298,7 @@ class ActionExecutor(Coordinator):
     async def _join_election(self, action: a.JoinElection, rule: str, o: Observation) -> bool:
         position = o.stopped_end_of_wal if o.stopped_end_of_wal is not None else self._detached_position
         if position is None or o.member is None:
-            raise PostgresError("an epoch cannot be joined without knowing where the own log ends")
+            raise PostgresError("could not join the election: the end of local WAL is unknown")
         history = await self._server.read_timeline_history(position.timeline)
         replayed_lsn = o.server.replay_lsn or position.lsn
         last_receive_ms = o.stopped_ms if o.stopped_end_of_wal is not None else self._server.last_receive_ms
@@ -337,7 +328,7 @@ class ActionExecutor(Coordinator):
         return True
 
     async def _promote(self, action: a.Promote, rule: str, o: Observation) -> bool:
-        # Told again at each turn until it is done: sessions that come in the way of replay give way.
+        # Repeated in every iteration until done, which also terminates sessions that block replay.
         await self._server.promote(action.epoch)
         already_requested = self._promoting == (action.epoch, self._start_count)
         self._promoting = (action.epoch, self._start_count)
@@ -360,19 +351,17 @@ class ActionExecutor(Coordinator):
     async def _set_quorum(self, quorum: Quorum, rule: str, o: Observation) -> None:
         try:
             await self._server.set_quorum(quorum)
-            # Commits that waited for the former names are released by a standby's next word: give it one to say.
+            # Waiting commits are released only by a standby's next reply, so generate WAL to cause one.
             await self._server.write_heartbeat(o.promised_epoch, 2 * self._timeouts.heartbeat_interval_ms)
         finally:
             self._observer.on_quorum_configured()
         self._event_log.record("quorum.postgres", o.promised_epoch, rule, quorum=str(quorum))
 
-    # ---- the register -----------------------------------------------------------------------------------------
-
     async def _resolve_in_doubt_swap(self, swap: tuple[ClusterState, int]) -> None:
-        """Learn what became of a swap whose answer was lost: try the very same one again.
+        """Repeat a compare-and-swap whose response was lost.
 
-        Whether it succeeds or not, the register is beyond the revision that the lost one expected, so that it cannot
-        take effect any more.
+        Whether or not this succeeds, the cluster state is then past the expected revision, so the original request can
+        no longer take effect.
         """
         new_state, expected_revision = swap
         revision = await self._dcs.compare_and_swap(self._keys.cluster_state, new_state.to_json(), expected_revision)
@@ -385,7 +374,7 @@ class ActionExecutor(Coordinator):
     async def _create_cluster_state(self, action: a.CreateClusterState, rule: str, o: Observation) -> bool:
         system_identifier = self._server.get_system_identifier()
         if o.member is None or o.cluster_id is None or system_identifier is None:
-            raise PostgresError("the new data directory cannot be read")
+            raise PostgresError("could not read the new data directory")
         witnesses = self._settings.cluster.witnesses
         voters = (*(self._settings.cluster.nodes or (self._node,)), *witnesses)
         initial_configuration = LeaderConfiguration(o.member, 0, NO_QUORUM)
@@ -419,12 +408,12 @@ class ActionExecutor(Coordinator):
                 return False
             past_epochs = range(o.cluster_state.committed.epoch, new_state.epoch)
             self._cleanup_task = asyncio.create_task(self._delete_election_records(past_epochs))
-            if action.quorum.num_sync:  # with k = 0 the lease comes first
+            if action.quorum.num_sync:  # asynchronous replication requires the lease first
                 await self._set_quorum(action.quorum, rule, o)
         return True
 
     async def _delete_election_records(self, epochs: range) -> None:
-        """What was written for epochs that are over; nobody waits for it, and clients go on first."""
+        """Delete the participant records of past epochs, after a delay so that clients resume first."""
         await asyncio.sleep(self._timeouts.max_event_flush_delay_ms / 1000)
         for epoch in epochs:
             try:
@@ -440,8 +429,6 @@ class ActionExecutor(Coordinator):
         swapped = await self._swap_cluster_state(o, new_state, "quorum.dcs", rule, quorum=str(action.quorum))
         self._in_doubt_swap = None
         return swapped
-
-    # ---- others -----------------------------------------------------------------------------------------------
 
     async def _raise_alarm(self, action: a.RaiseAlarm, rule: str, o: Observation) -> bool:
         if self.alarm != action.reason:

@@ -1,4 +1,4 @@
-"""The hands of any voter: what it does about the register, and what it asks of its peers."""
+"""Execution of the actions that agents and witnesses share: cluster state changes and peer polls."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ ActionHandlers = dict[type[a.Action], Callable[..., Awaitable[bool]]]
 
 
 class Coordinator:
-    """Performs what `core.coordination` asks for. Methods raise StoreUnavailable and RegisterError."""
+    """Handlers for the actions of `holdfast.ha.coordination`. They raise DcsUnavailableError and StoredStateError."""
 
     def __init__(self, dcs: Dcs, dcs_cache: DcsCache, peers: PeerMonitor, keys: DcsKeys, event_log: EventLog) -> None:
         self._dcs = dcs
@@ -31,25 +31,25 @@ class Coordinator:
         self._event_log = event_log
         self.alarm: str | None = None
         self.wait_reason: str | None = None
-        """What the cluster waits for, as this turn sees it."""
+        """The reason why the cluster cannot proceed, as of this HA loop iteration."""
         self.waiting_since_ms: float | None = None
-        """Since when it waits without a turn between, whatever for."""
+        """The start of the current uninterrupted wait, even if its reason has changed."""
         self._recorded_wait_reason: str | None = None
         self.progress: str | None = None
 
     async def execute(self, action: a.Action, rule: str, o: Observation) -> bool:
-        """Do one thing; False if there was nothing to do yet, or it is being done already."""
+        """Execute one action. Return False if it is not yet possible or already in progress."""
         return await self.HANDLERS[type(action)](self, action, rule, o)
 
     def begin_iteration(self) -> None:
-        """What the last turn waited for is forgotten, unless this one waits for it, too."""
+        """Clear the wait reason; this iteration sets it again if it still applies."""
         if self.wait_reason is None:
             self.waiting_since_ms = self._recorded_wait_reason = None
         self.wait_reason = None
 
     async def _swap_cluster_state(self, o: Observation, new: ClusterState, kind: str, rule: str, **detail: str) -> bool:
-        # Of the register that the decision was made on, not of the newest: that one may call for another decision.
-        timestamp = self._event_log.take_timestamp()  # whoever sees the register has this behind him
+        # Expect the revision that the decision was based on: a newer state may require a different decision.
+        timestamp = self._event_log.take_timestamp()  # precedes every event that the new state causes
         revision = await self._dcs.compare_and_swap(self._keys.cluster_state, new.to_json(), o.cluster_state_revision)
         if revision is None:
             await self._reload_cluster_state()
@@ -59,7 +59,7 @@ class Coordinator:
         return True
 
     async def _reload_cluster_state(self) -> None:
-        """Somebody else was first: the next decision is on what they wrote, also if the watch is late."""
+        """Read the cluster state after a failed compare-and-swap, because the watch may lag."""
         entry = await self._dcs.get(self._keys.cluster_state)
         if entry is not None:
             self._dcs_cache.update_cluster_state(ClusterState.from_json(entry.value), entry.revision)
@@ -105,7 +105,7 @@ class Coordinator:
         revision = self._dcs_cache.lease_revision
         lease = o.lease or LeaseRecord(o.cluster_state.committed.leader, 0, None)
         if lease != (self._dcs_cache.lease or lease):
-            return True  # renewed meanwhile: look again
+            return True  # renewed meanwhile: decide again
         new, timestamp = lease.revoke(o.cluster_state.epoch, revision), self._event_log.take_timestamp()
         new_revision = await self._dcs.compare_and_swap(self._keys.lease, new.to_json(), revision)
         entry = await self._dcs.get(self._keys.lease) if new_revision is None else None
@@ -128,7 +128,9 @@ class Coordinator:
             self.waiting_since_ms = o.now_ms
         if self._recorded_wait_reason != action.reason:
             self._recorded_wait_reason = action.reason
-            self._event_log.record("waiting", o.promised_epoch, rule, reason=action.reason, what=action.condition.value)
+            self._event_log.record(
+                "waiting", o.promised_epoch, rule, reason=action.reason, condition=action.condition.value
+            )
         return True
 
     HANDLERS: ClassVar[ActionHandlers] = {

@@ -18,7 +18,7 @@ log = structlog.get_logger(__name__)
 
 @dataclass(frozen=True, slots=True)
 class CrashReporter:
-    """Optional service of the agent of ``node``."""
+    """The service that publishes crashes of the local server to the DCS."""
 
     agent: AgentContext
     monitor: CrashMonitor
@@ -36,4 +36,4 @@ class CrashReporter:
             try:
                 await agent.dcs.put(key, report.to_json())
             except DcsUnavailableError as error:
-                log.warning("crash.not-published", error=str(error))
+                log.warning("crash.publish_failed", error=str(error))

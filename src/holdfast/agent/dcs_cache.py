@@ -1,4 +1,4 @@
-"""The store as one agent sees it: the register, the recruits and the nodes, kept true by one watch."""
+"""An agent's copy of the cluster's DCS keys, kept current by one watch."""
 
 from __future__ import annotations
 
@@ -31,9 +31,10 @@ log = structlog.get_logger(__name__)
 
 
 class DcsCache:
-    """Follows everything below the cluster's prefix; calls ``on_change`` after each change that matters.
+    """The parsed keys under the cluster's prefix.
 
-    ``on_trouble`` is called when a proxy says that it has met trouble with the primary.
+    ``on_change`` is called after each change that the HA loop must react to, and ``on_proxy_failure_report`` when a
+    proxy reports a problem with the primary.
     """
 
     def __init__(
@@ -53,10 +54,10 @@ class DcsCache:
         self.cluster_state_revision = ABSENT_REVISION
         self.parse_error: str | None = None
         self.nodes: dict[str, NodeRecord] = {}
-        """Addresses outlive the lease of a record: a node that fell silent is still asked, also by who comes later."""
+        """Node records. They are kept after their DCS lease expires, so that an unresponsive node is still polled."""
         self.proxies: dict[str, ProxyHealthReport] = {}
         self.proxy_epochs: dict[str, int] = {}
-        """The newest epoch that each living proxy has obeyed."""
+        """The newest epoch that each running proxy has applied."""
         self._participants: dict[str, ElectionParticipant] = {}
         self.policy = DEFAULT_POLICY
         self.policy_revision = ABSENT_REVISION
@@ -65,16 +66,16 @@ class DcsCache:
         self.lease: LeaseRecord | None = None
         self.lease_revision = ABSENT_REVISION
         self.lease_renewed_ms: int | None = None
-        """When the last renewal was seen; one that may have been missed counts from when it was looked for again."""
+        """The time at which the last renewal was seen. After a resync, a renewal is assumed to have just happened."""
         self._lease_expires_ms = 0
-        """The latest end of any lease that was seen: a store that is put back shortens none."""
+        """The latest expiry of any lease seen, so that restoring the DCS from a backup cannot shorten a lease."""
 
     async def wait_for_dcs(
         self, endpoints: Sequence[str], timeout_ms: int | None, wake: asyncio.Event, should_stop: Callable[[], bool]
     ) -> None:
-        """Wait for the first word of the store, or until ``is_over``, which is looked at when ``woken`` is set.
+        """Wait for the first DCS snapshot or for ``should_stop``, which is checked whenever ``wake`` is set.
 
-        Raises EnvironmentFault when ``limit_ms`` have passed.
+        Raises HostEnvironmentError after ``timeout_ms``.
         """
         try:
             async with asyncio.timeout(None if timeout_ms is None else timeout_ms / 1000):
@@ -83,18 +84,17 @@ class DcsCache:
                     wake.clear()
         except TimeoutError:
             raise HostEnvironmentError(
-                f"dcs.endpoints: no etcd answers at {', '.join(endpoints)}: start it, or correct the setting"
+                f"dcs.endpoints: could not reach etcd at {', '.join(endpoints)}: start it, or correct the setting"
             ) from None
 
     def list_participants(self) -> tuple[ElectionParticipant, ...]:
-        """Who has joined the register's epoch."""
+        """Return the participants of the current epoch's election."""
         if self.cluster_state is None or not self._participants:
             return ()
         prefix = self._keys.participants(self.cluster_state.epoch)
         return tuple(r for key, r in sorted(self._participants.items()) if key.startswith(prefix))
 
     async def run(self) -> None:
-        """Watch for ever."""
         async for change in self._dcs.watch(self._keys.prefix):
             match change:
                 case WatchResync(snapshot):
@@ -114,17 +114,17 @@ class DcsCache:
             self._on_change()
 
     def update_cluster_state(self, cluster_state: ClusterState, revision: int) -> None:
-        """The own swap succeeded; the watch will say so later."""
+        """Apply a cluster state that was just read or written, ahead of the watch."""
         if revision > self.cluster_state_revision:
             self.cluster_state, self.cluster_state_revision, self.parse_error = cluster_state, revision, None
             self._on_change()
 
     def add_participant(self, key: str, participant: ElectionParticipant) -> None:
-        """The own record of an epoch is written; the watch will say so later."""
+        """Apply this node's participant record, ahead of the watch."""
         self._participants[key] = participant
 
     def update_lease(self, entry: DcsEntry) -> None:
-        """The lease as it was just read or written."""
+        """Apply a lease record unless a newer one is cached."""
         if entry.revision <= self.lease_revision:
             return
         try:
@@ -142,11 +142,10 @@ class DcsCache:
         )
 
     def clear_lease(self) -> None:
-        """There is no lease."""
         self.lease, self.lease_revision = None, ABSENT_REVISION
 
     def update_policy(self, entry: DcsEntry) -> None:
-        """The policy as it was just read or written; one that cannot be read changes nothing."""
+        """Apply a policy unless a newer one is cached. An unreadable one raises StoredStateError and is not applied."""
         if entry.revision <= self.policy_revision:
             return
         self.policy_revision = entry.revision
@@ -155,9 +154,10 @@ class DcsCache:
     def _reset(self, entries: tuple[DcsEntry, ...]) -> None:
         self.cluster_state, self.cluster_state_revision, self.parse_error = None, ABSENT_REVISION, None
         self.policy_revision, self.approved_epoch = ABSENT_REVISION, None
-        if not any(entry.key == self._keys.policy for entry in entries):  # one that cannot be read changes nothing
+        # an unreadable policy leaves the previous one in force
+        if not any(entry.key == self._keys.policy for entry in entries):
             self.policy = DEFAULT_POLICY
-        # The history is gone, and with it what a renewal's revision could be compared to.
+        # After a resync, revisions cannot be compared with earlier ones.
         self.clear_lease()
         self._participants.clear()
         self.proxies.clear()
@@ -167,9 +167,9 @@ class DcsCache:
             self._apply_put(entry)
 
     def _apply_put(self, entry: DcsEntry) -> bool:
-        """Take an entry in; returns whether the agent has to look at once: each look takes from what clients wait for.
+        """Apply an entry, and return whether to wake the HA loop.
 
-        Who waits for proxies to obey looks often enough by itself.
+        Needless iterations delay a failover. An agent that waits for proxies to apply an epoch already polls quickly.
         """
         key, keys = entry.key, self._keys
         try:

@@ -1,4 +1,7 @@
-"""What an agent is made of: the parts that reach outside of it. A simulation puts its own in their place."""
+"""The interfaces through which an agent performs I/O, which the simulator replaces.
+
+`holdfast.postgres.server.Server` documents the methods of the server protocols.
+"""
 
 from __future__ import annotations
 
@@ -103,7 +106,7 @@ class CaptureHooks(Protocol):
 
 
 class AccessControl(Protocol):
-    """Whom PostgreSQL lets in; `holdfast.postgres.server.Server` says what each call does and raises."""
+    """The client authentication rules of the local server."""
 
     def set_isolation(self, hba_rules: Collection[str] | None) -> None: ...
     async def apply_isolation(self) -> None: ...
@@ -112,7 +115,7 @@ class AccessControl(Protocol):
 
 @dataclass(frozen=True, slots=True)
 class AgentDependencies:
-    """Everything outside of one agent's own head."""
+    """The I/O components of one agent."""
 
     server: LocalServer
     dcs: Dcs
@@ -123,4 +126,4 @@ class AgentDependencies:
     id_generator: IdGenerator
     create_capture_hooks: Callable[[AgentContext], CaptureHooks]
     access_control: AccessControl | None = None
-    """None: this node is never cut off."""
+    """None disables isolation of this node."""

@@ -18,7 +18,6 @@ class HealthFindings:
 
     @property
     def current(self) -> tuple[HealthFinding, ...]:
-        """The findings of all checks."""
         return tuple(finding for findings in self._by_check.values() for finding in findings.values())
 
     def replace(self, check: str, findings: Iterable[HealthFinding]) -> None:

@@ -1,4 +1,4 @@
-"""The agent: observe, decide, apply, record; at once when something happens, else every tick."""
+"""The agent's HA loop: observe, decide, execute, record. It runs after each relevant event and on a timer."""
 
 from __future__ import annotations
 
@@ -57,11 +57,11 @@ log = structlog.get_logger(__name__)
 
 
 _BACKGROUND_ACTIONS = (a.Initialize, a.ReadEndOfWal, a.Rewind, a.Clone, a.StopForSwitchover)
-"""Actions that run beside the HA loop; `ActionExecutor.finished_jobs` has their results."""
+"""Actions that run as background jobs; `ActionExecutor.finished_jobs` has their results."""
 
 
 class Agent:
-    """The agent of one node; `run` returns when it was asked to stop, with PostgreSQL stopped."""
+    """The agent of one data node. It implements `AgentContext` and `ApiBackend`, which document its queries."""
 
     def __init__(self, settings: NodeSettings, dependencies: AgentDependencies, *, bootstrap: bool) -> None:
         name, timeouts = settings.node.name, settings.timeouts
@@ -87,8 +87,8 @@ class Agent:
         self._publisher = NodePublisher(dependencies.dcs, keys, timeouts)
         self._capture = dependencies.create_capture_hooks(self)
         self._executor = ActionExecutor(
-            settings, dependencies.server, dependencies.dcs, self._dcs_cache, self._peers, self._state_store, self._id_generator,
-            self._observer, self.event_log, self._wake.set, self._capture,
+            settings, dependencies.server, dependencies.dcs, self._dcs_cache, self._peers, self._state_store,
+            self._id_generator, self._observer, self.event_log, self._wake.set, self._capture,
         )  # fmt: skip
         self._executor.bootstrapping = bootstrap
         self._lease_keeper = LeaseKeeper(
@@ -129,15 +129,13 @@ class Agent:
         self._ever_started = False
         self._streaming_from: Member | None = None
         self._exit_watch: asyncio.Task[None] | None = None
-        self.cache_report: Callable[[], CacheReport | None] = lambda: None  # whoever keeps it warm puts his word here
+        self.cache_report: Callable[[], CacheReport | None] = lambda: None  # replaced by the prewarm service
         self._slot_manager = SlotManager(
             dependencies.server, timeouts, self._peers, dependencies.event_log, lambda: self._last_observation
         )
 
-    # ---- life -------------------------------------------------------------------------------------------------
-
     async def prepare(self) -> None:
-        """Read the promise, pick up a server left running; raises ConfigurationError, EnvironmentFault."""
+        """Load saved state and adopt a running server. Raises ConfigurationError or HostEnvironmentError."""
         self._watchdog.check()
         self._state_store.load(self.settings.cluster.name)
         self._ever_started = await self._server.adopt()
@@ -151,17 +149,18 @@ class Agent:
         self._runs_primary = self._watchdog.adopt() and self._ever_started
 
     async def run(self) -> None:
-        """Observe, decide and apply until `stop`; raises ConfigurationError or EnvironmentFault before the start."""
+        """Run the HA loop until `stop`. Configuration and host errors are raised only before PostgreSQL first runs."""
         async with asyncio.TaskGroup() as group:
             tasks = (
-                self._dcs_cache.run, self._peers.run, self.event_log.run, self._publisher.run, self._health_monitor.run,
-                self._lease_keeper.run, self._switchover_scheduler.run, self._hooks.run, self._watchdog.run, self._slot_manager.run,
+                self._dcs_cache.run, self._peers.run, self.event_log.run, self._publisher.run,
+                self._health_monitor.run, self._lease_keeper.run, self._switchover_scheduler.run, self._hooks.run,
+                self._watchdog.run, self._slot_manager.run,
             )  # fmt: skip
             optional = self.event_log.run, self._switchover_scheduler.run, self._hooks.run
             helper_tasks = [group.create_task(self.services.run(run) if run in optional else run()) for run in tasks]
             helper_tasks.append(group.create_task(self._probe.run(self._find_probe_target, self._wake.set)))
             try:
-                # For ever only if there is a server to look after.
+                # An agent with a running server must not exit because the DCS is down.
                 limit_ms = None if self._ever_started else self._timeouts.dcs_startup_timeout_ms
                 endpoints = self.settings.dcs.endpoints
                 await self._dcs_cache.wait_for_dcs(endpoints, limit_ms, self._wake, lambda: self._stopping)
@@ -180,7 +179,7 @@ class Agent:
         await self._shut_down()
 
     def stop(self) -> None:
-        """Ask `run` to stop PostgreSQL and return."""
+        """Make `run` stop PostgreSQL, unless the cluster is paused, and return."""
         self._stopping = True
         self._wake.set()
 
@@ -189,7 +188,8 @@ class Agent:
         self.event_log.record("agent.stopped", self.epoch)
         lease_task = asyncio.create_task(self._lease_keeper.run())  # a clean stop may take longer than a lease
         try:
-            if self._dcs_cache.synced.is_set() and not self._dcs_cache.policy.paused:  # else it may be paused
+            # without a DCS snapshot, the cluster may be paused
+            if self._dcs_cache.synced.is_set() and not self._dcs_cache.policy.paused:
                 await self._server.stop("fast", self._timeouts.stop_timeout_ms)
             self._watchdog.close()
         finally:
@@ -200,8 +200,6 @@ class Agent:
             await self.event_log.flush()
             await self._publisher.withdraw()
             await self._server.close()
-
-    # ---- one turn ---------------------------------------------------------------------------------------------
 
     async def _run_iteration(self) -> None:
         self._collect_job_results()
@@ -317,10 +315,8 @@ class Agent:
         if o.server.status in (ServerStatus.PRIMARY, ServerStatus.UNRESPONSIVE):
             await self._server.stop("immediate", self._timeouts.fence_timeout_ms)
 
-    # ---- looking ----------------------------------------------------------------------------------------------
-
     def _incarnation_matches(self) -> bool:
-        """Whether the promise speaks for the directory that is there."""
+        """Return whether the persistent state belongs to the current data directory."""
         persistent_state = self._state_store.current
         if persistent_state is None or persistent_state.incarnation is None:
             return False
@@ -333,7 +329,7 @@ class Agent:
         return self._server.get_system_identifier() is not None
 
     async def _assign_incarnation(self) -> None:
-        """A directory that no promise speaks for is a new member, and streams under its new name only."""
+        """Make an unknown data directory a new member. Stop it first, so that it cannot stream under the old name."""
         await self._server.stop("fast", self._timeouts.stop_timeout_ms)
         if self._state_store.current is not None:
             incarnation = self._id_generator.new_incarnation()
@@ -361,9 +357,8 @@ class Agent:
         o = self._last_observation
         if o is None or o.member is None or o.cluster_state is None or o.cluster_state.leader != o.member:
             return
-        if (
-            o.policy.paused and o.state_problem is None and commits_asynchronously(o)
-        ):  # without a lease it would be killed
+        # Without a lease, an asynchronous primary would be killed.
+        if o.policy.paused and o.state_problem is None and commits_asynchronously(o):
             await self._lease_keeper.acquire(LeaseHolder(o.member, o.cluster_state.epoch, None, o.cluster_state.voters))
 
     async def _reassign_incarnation_if_replaced(self) -> bool:
@@ -403,8 +398,6 @@ class Agent:
             lease_granted_until_ms=self._lease_grant.expires_at_ms(),
         )
 
-    # ---- the lease --------------------------------------------------------------------------------------------
-
     def _manage_lease(self, decision: NodeDecision, o: Observation) -> None:
         is_leader = (
             decision.goal_state in (GoalState.LEAD, GoalState.LEASE_EXPIRED, GoalState.SWITCHOVER, GoalState.PAUSED)
@@ -424,7 +417,7 @@ class Agent:
             self._lease_keeper.release()
 
     def _leased_until_ms(self) -> int | None:
-        """Known before the first look, too: an agent that saw no lease then would kill the server that it adopted."""
+        """Return the lease expiry. This must work before the first poll, or the agent would kill an adopted primary."""
         cluster_state, persistent_state = self._dcs_cache.cluster_state, self._state_store.current
         if cluster_state is None or persistent_state is None or persistent_state.incarnation is None:
             return None
@@ -433,7 +426,6 @@ class Agent:
         )
 
     def grant_lease(self, leader: Member, epoch: int, duration_ms: int) -> bool:
-        """Promise a leader that cannot use the store to join no epoch for the length of its lease; if possible."""
         o = self._last_observation
         if o is None or not may_grant_lease(o, leader, epoch) or self._dcs_cache.cluster_state != o.cluster_state:
             return False
@@ -450,7 +442,7 @@ class Agent:
         return self._dcs_cache.nodes.get(leader.node)
 
     async def _wait_for_next_iteration(self) -> None:
-        """Until something happens, the server's end included; at most a tick."""
+        """Wait for a wake-up, the postmaster's exit or the loop interval."""
         busy = not self._executor.busy and needs_fast_polling(self._last_observation, self._decision)
         tick_ms = self._timeouts.busy_loop_interval_ms if busy else self._timeouts.loop_interval_ms
         running = self._last_observation is not None and self._last_observation.server.status not in (
@@ -462,7 +454,7 @@ class Agent:
         timer = asyncio.get_running_loop().call_later(tick_ms / 1000, self._wake.set)
         try:
             if self._wake.is_set():
-                await asyncio.sleep(0)  # others get their turn all the same
+                await asyncio.sleep(0)  # yield to other tasks
             await self._wake.wait()
         finally:
             timer.cancel()
@@ -478,8 +470,8 @@ class Agent:
             log.info(
                 "rule",
                 rule=decision.rule.id,
-                situation=decision.observed_state,
-                duty=decision.goal_state,
+                observed_state=decision.observed_state,
+                goal_state=decision.goal_state,
                 epoch=o.promised_epoch,
             )
         attached = decision.observed_state is ObservedState.ATTACHED and o.server.streaming
@@ -491,7 +483,7 @@ class Agent:
             self._streaming_from = None
 
     def _update_role(self, o: Observation) -> None:
-        """A server that does not answer, or that starts, keeps the role that it had."""
+        """Report the role to the hooks. An unresponsive or starting server keeps its previous role."""
         status = o.server.status
         if status is not ServerStatus.UNRESPONSIVE:
             self._runs_primary = status is ServerStatus.PRIMARY
@@ -504,9 +496,7 @@ class Agent:
 
     def _log_coordination(self, coordination: CoordinationDecision, o: Observation) -> None:
         if coordination.actions:
-            log.info("rule", rule=coordination.rule.id, phase=coordination.phase, signal=coordination.trigger)
-
-    # ---- what others are told ---------------------------------------------------------------------------------
+            log.info("rule", rule=coordination.rule.id, phase=coordination.phase, trigger=coordination.trigger)
 
     @property
     def epoch(self) -> int:
@@ -520,26 +510,21 @@ class Agent:
         return self.control.find_leader_record()
 
     def recent_events(self) -> tuple[Event, ...]:
-        """What this agent noted lately, oldest first."""
         return tuple(self.event_log.recent)
 
     @property
     def observation(self) -> Observation | None:
-        """The input of the latest HA loop iteration; None before the first."""
         return self._last_observation
 
     def has_polled(self) -> bool:
-        """Whether there is anything to tell yet: before the first look, "absent" would depose a healthy primary."""
         return self._last_observation is not None
 
     def serves_writes(self) -> bool:
-        """Whether this node is the primary and acknowledges."""
         return self._is_in_state(ObservedState.WRITABLE, GoalState.LEAD) or self._is_paused_as(
             ObservedState.WRITABLE, is_leader=True
         )
 
     def serves_reads(self) -> bool:
-        """Whether this node is a standby that streams from the primary."""
         streaming = self._last_observation is not None and self._last_observation.server.streaming
         return (
             streaming
@@ -551,14 +536,12 @@ class Agent:
         )
 
     def enforces_limits(self) -> bool:
-        """Whether clients' sessions here are to keep to the limits of their classes: not while an epoch is opened."""
         o = self._last_observation
         if o is None or o.cluster_state is None or o.cluster_state.phase is not EpochPhase.SERVING:
             return False
         return self.serves_writes() or o.server.status is ServerStatus.STANDBY
 
     def fresh_for_ms(self) -> int:
-        """For how long the primary here is surely the only one: by its quorum's last word, or by its lease."""
         if self._last_observation is None or not self.serves_writes():
             return 0
         lease_left_ms = (self._leased_until_ms() or 0) - monotonic_ms()
@@ -567,12 +550,11 @@ class Agent:
         )
 
     def is_healthy(self) -> bool:
-        """Whether PostgreSQL answers its agent."""
         status = self._last_observation.server.status if self._last_observation is not None else ServerStatus.ABSENT
         return status in (ServerStatus.PRIMARY, ServerStatus.STANDBY) and self._executor.alarm is None
 
     def _is_paused_as(self, observed_state: ObservedState, *, is_leader: bool) -> bool:
-        """Whether this node, in a paused cluster, is what the register calls it: clients notice no pause."""
+        """Return whether the cluster is paused and this node has its assigned role, and so keeps serving clients."""
         o = self._last_observation
         if o is None or o.cluster_state is None or o.cluster_state.phase is not EpochPhase.SERVING:
             return False
@@ -589,9 +571,8 @@ class Agent:
         )
 
     def build_report(self) -> NodeReport:
-        """The node now."""
         health, identifier = self._health_monitor.get_health(), self._server.get_system_identifier()
         return build_node_report(
-            self.settings.node.name, self._last_observation, self._decision, self._dcs_cache, self._executor, health, identifier,
-            self._isolation.description, self.cache_report(), self.findings.current,
+            self.settings.node.name, self._last_observation, self._decision, self._dcs_cache, self._executor, health,
+            identifier, self._isolation.description, self.cache_report(), self.findings.current,
         )  # fmt: skip

@@ -28,11 +28,8 @@ class HealthCheckTarget(Protocol):
     @property
     def observation(self) -> Observation | None:
         """The input of the latest HA loop iteration; None before the first."""
-        ...
 
-    def build_report(self) -> NodeReport:
-        """Return the current state of the node."""
-        ...
+    def build_report(self) -> NodeReport: ...
 
 
 async def probe_dcs(dcs: Dcs, keys: DcsKeys) -> str | None:
@@ -58,7 +55,7 @@ class HealthChecker:
         dcs: Dcs,
         sample: Callable[[], Awaitable[ServerSample]] | None = None,
     ) -> None:
-        """``sample`` queries the local server; a witness has none."""
+        """Use ``sample`` to query the local server; a witness has none."""
         self._timeouts = settings.timeouts
         self._keys = DcsKeys(settings.cluster.name)
         self._checks = HealthChecks(settings.timeouts, settings.thresholds)

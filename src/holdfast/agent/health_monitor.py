@@ -1,6 +1,6 @@
-"""What an agent measures of its own node, beside its turns: heartbeat rows, sessions, disks, load.
+"""Background measurement of the local node: heartbeat commits, sessions, disks and load.
 
-Nothing here waits for the turns, and no turn waits for anything here: what hangs shows as a time that grows.
+The measurements and the HA loop never wait for each other. An operation that hangs shows as a growing pending time.
 """
 
 from __future__ import annotations
@@ -23,13 +23,13 @@ from holdfast.system.clock import monotonic_ms
 log = structlog.get_logger(__name__)
 
 ACTIVITY_WINDOW_SIZE: Final = 4
-"""So many looks are taken together: each sees one moment, and PostgreSQL counts blocks once a second."""
+"""Samples aggregated for load figures; each is instantaneous, and PostgreSQL flushes block counts once a second."""
 MIN_BLOCKS_FOR_HIT_RATIO: Final = 100
-"""Fewer blocks that were asked for say nothing of the cache."""
+"""Block accesses below which the cache hit ratio is not meaningful."""
 
 
 class TimedOperation:
-    """Something done again and again, one at a time, and how long it takes."""
+    """The latency of a repeated operation, of which at most one instance runs at a time."""
 
     def __init__(self) -> None:
         self._started_ms: int | None = None
@@ -39,7 +39,7 @@ class TimedOperation:
         self._task: asyncio.Task[None] | None = None
 
     def start(self, operation: Callable[[], Awaitable[object]]) -> None:
-        """Do it, unless it is being done already; returns at once."""
+        """Start ``operation`` in the background unless the previous one is still running."""
         if self._task is None or self._task.done():
             self._started_ms = monotonic_ms()
             self._task = asyncio.create_task(self._run_once(operation, self._started_ms))
@@ -57,13 +57,12 @@ class TimedOperation:
             self._started_ms = None
 
     def reset(self) -> None:
-        """What was measured is of another life of the server."""
+        """Cancel the operation and discard all measurements."""
         if self._task is not None:
             self._task.cancel()
         self._started_ms = self._done_ms = self._latency_ms = self._error = self._task = None
 
     def get_timing(self) -> HeartbeatStats:
-        """How it goes, now."""
         now_ms = monotonic_ms()
         return HeartbeatStats(
             age_ms=None if self._done_ms is None else now_ms - self._done_ms,
@@ -73,15 +72,15 @@ class TimedOperation:
         )
 
     def current_latency_ms(self) -> int | None:
-        """What it took last, or has taken until now if that is more."""
+        """Return the last latency, or the running operation's elapsed time if that is longer."""
         pending_ms = 0 if self._started_ms is None else monotonic_ms() - self._started_ms
         return max(pending_ms, self._latency_ms or 0) if self._started_ms or self._latency_ms is not None else None
 
 
 class StallTracker:
-    """For how long something that is counted has not moved, as far as it was watched.
+    """The time for which a counter has not changed.
 
-    One look stands for two intervals at most: who slept has not watched.
+    One sample adds at most two intervals, so that a suspension of the agent does not count as a stall.
     """
 
     def __init__(self, interval_ms: int) -> None:
@@ -90,7 +89,7 @@ class StallTracker:
         self.stalled_ms: int | None = None
 
     def observe(self, count: object, now_ms: int) -> None:
-        """The count now, or several; None if it cannot be told."""
+        """Record the current value of the counter or counters; None if unavailable."""
         if count is None:
             self._last = self.stalled_ms = None
             return
@@ -102,39 +101,39 @@ class StallTracker:
 
 
 class CpuBusyTracker:
-    """When somebody was last busy: wanted the processor for most of the time between two looks."""
+    """The last time that a process was runnable for more than half of a sampling interval."""
 
     def __init__(self) -> None:
         self._last: tuple[float, int] | None = None
         self._last_busy_ms: int | None = None
 
     def observe(self, runnable_ms: float | None, now_ms: int) -> None:
-        """For how long he has wanted it now, in all; None if that cannot be told."""
+        """Record the process's cumulative runnable time; None if unavailable."""
         previous, self._last = self._last, None if runnable_ms is None else (runnable_ms, now_ms)
         if previous is not None and runnable_ms is not None and 2 * (runnable_ms - previous[0]) > now_ms - previous[1]:
             self._last_busy_ms = now_ms
 
     def age_ms(self, now_ms: int) -> int | None:
-        """How long ago that was; None: never."""
         return None if self._last_busy_ms is None else now_ms - self._last_busy_ms
 
 
 class LoadTracker:
-    """What a server does for its clients, from its last surveys."""
+    """Server load, computed from recent activity samples."""
 
     def __init__(self) -> None:
         self._samples: deque[ActivityStats] = deque(maxlen=ACTIVITY_WINDOW_SIZE)
 
     def observe(self, activity: ActivityStats | None) -> None:
-        """The latest survey; None: the server is not running."""
+        """Record a sample; None if the server is not running."""
         if activity is None or (self._samples and _counters_were_reset(self._samples[-1], activity)):
             self._samples.clear()
         if activity is not None:
             self._samples.append(activity)
 
     def compute_load(self, local: HeartbeatStats, quorum: HeartbeatStats) -> ServerLoad:
-        """The same as shares, with what commits wait for."""
-        active, waits = (sum(map(count, self._samples)) for count in (_active_sessions, _io_waits))
+        """Return the load, deriving the synchronous replication wait from the two heartbeat latencies."""
+        active = sum(sample.active_sessions for sample in self._samples)
+        waits = sum(sample.io_waiters for sample in self._samples)
         confirmed_ms = max(quorum.latency_ms or 0, quorum.pending_ms or 0)
         return ServerLoad(
             sync_wait_ms=None if quorum.latency_ms is None else max(0, confirmed_ms - (local.latency_ms or 0)),
@@ -152,16 +151,7 @@ class LoadTracker:
         return 100 * misses / (hits + misses) if hits + misses >= MIN_BLOCKS_FOR_HIT_RATIO else None
 
 
-def _active_sessions(activity: ActivityStats) -> int:
-    return activity.active_sessions
-
-
-def _io_waits(activity: ActivityStats) -> int:
-    return activity.io_waiters
-
-
 def _counters_were_reset(previous: ActivityStats, now: ActivityStats) -> bool:
-    """Whether the counters have begun anew."""
     return (
         previous.blocks_hit_and_read is not None
         and now.blocks_hit_and_read is not None
@@ -170,7 +160,7 @@ def _counters_were_reset(previous: ActivityStats, now: ActivityStats) -> bool:
 
 
 class HealthMonitor:
-    """The vitals of one node. ``serves`` tells whether its server acknowledges commits as a primary."""
+    """The sampler that produces `NodeHealth`."""
 
     def __init__(
         self, server: ServerHealth, timeouts: Timeouts, serves_writes: Callable[[], bool], epoch: Callable[[], int]
@@ -179,11 +169,9 @@ class HealthMonitor:
         self._timeouts = timeouts
         self._serves_writes = serves_writes
         self._epoch = epoch
-        self._local_commit, self._quorum_commit, self._storage_probe = (
-            TimedOperation(),
-            TimedOperation(),
-            TimedOperation(),
-        )
+        self._local_commit = TimedOperation()
+        self._quorum_commit = TimedOperation()
+        self._storage_probe = TimedOperation()
         self._activity: ActivityStats | None = None
         self._resources = HostResources()
         self._disk_stall = StallTracker(timeouts.loop_interval_ms)
@@ -194,11 +182,10 @@ class HealthMonitor:
         self._position: WalPosition | None = None
         self._wal_advanced_ms: int | None = None
         self._heartbeats_seen: list[tuple[str | None, int]] = [(None, 0), (None, 0)]
-        """Of each heartbeat row: the time in it, and when it was first seen here (monotonic)."""
+        """For each heartbeat row, its value and the monotonic time at which that value was first seen."""
         self._activity_sampled_ms = 0
 
     async def run(self) -> None:
-        """Measure, for ever."""
         async with asyncio.TaskGroup() as group:
             group.create_task(self._write_heartbeats())
             group.create_task(self._sample_activity())
@@ -206,13 +193,12 @@ class HealthMonitor:
             group.create_task(self._sample_counters())
 
     def observe(self, view: ServerView) -> None:
-        """The agent looked at its server."""
+        """Record the HA loop's latest poll of the server."""
         self._view = view
-        if view.position is not None and view.position != self._position:  # silence is no movement
+        if view.position is not None and view.position != self._position:  # a failed poll is not WAL progress
             self._position, self._wal_advanced_ms = view.position, monotonic_ms()
 
     def get_health(self) -> NodeHealth:
-        """Everything, as of now."""
         now_ms, activity, resources = monotonic_ms(), self._activity, self._resources
         standby = self._view is not None and self._view.status is ServerStatus.STANDBY
         ages = [now_ms - at_ms if text is not None and standby else None for text, at_ms in self._heartbeats_seen]
@@ -244,7 +230,7 @@ class HealthMonitor:
         )
 
     async def _write_heartbeats(self) -> None:
-        """The leader's heartbeat rows: they also keep log flowing while clients are idle."""
+        """Write the primary's heartbeat rows, which also keep WAL flowing while clients are idle."""
         serving = False
         while True:
             if self._serves_writes():
@@ -258,7 +244,7 @@ class HealthMonitor:
             await asyncio.sleep(self._timeouts.heartbeat_interval_ms / 1000)
 
     def _is_unresponsive(self) -> bool:
-        """Whether the server may still be the primary that it was: how long its commits have been waiting is told."""
+        """Return whether the server is unresponsive. It may still be the primary, so pending commits stay reported."""
         return self._view is not None and self._view.status is ServerStatus.UNRESPONSIVE
 
     async def _sample_activity(self) -> None:
@@ -281,7 +267,10 @@ class HealthMonitor:
                 self._heartbeats_seen[row] = text, self._activity_sampled_ms
 
     async def _sample_counters(self) -> None:
-        """What is counted: writes of the disk, and turns of the processes while a commit waits: each must be asked."""
+        """Sample disk writes and CPU use.
+
+        Reading every server process is costly, so do it only while a commit waits.
+        """
         while True:
             self._disk_stall.observe(self._server.read_completed_writes(), monotonic_ms())
             waits = self._local_commit.get_timing().pending_ms is not None

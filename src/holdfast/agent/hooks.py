@@ -1,4 +1,4 @@
-"""Tells the world that this node's role changed: a command and webhooks, one after another, beside the turns."""
+"""Notification of role changes by a command and webhooks, which run sequentially in the background."""
 
 from __future__ import annotations
 
@@ -22,13 +22,13 @@ from holdfast.system.commands import run_command
 log = structlog.get_logger(__name__)
 
 MAX_PENDING_CHANGES = 100
-"""Changes that wait to be told; beyond it the oldest are dropped."""
+"""Queue length beyond which the oldest changes are dropped."""
 SIGNATURE_HEADER = "X-Holdfast-Signature"
 
 
 @dataclass(frozen=True, slots=True)
 class RoleChange:
-    """What is told."""
+    """A change of this node's role. ``at_ms`` is Unix time."""
 
     cluster: str
     node: str
@@ -38,7 +38,7 @@ class RoleChange:
     at_ms: float
 
     def to_json(self) -> bytes:
-        """The body of a webhook."""
+        """Return the webhook body."""
         return json.dumps(
             {
                 "event": "role_change",
@@ -52,7 +52,7 @@ class RoleChange:
         ).encode()
 
     def to_env(self) -> dict[str, str]:
-        """The environment of the command."""
+        """Return the command's environment variables."""
         return {
             "HOLDFAST_CLUSTER": self.cluster,
             "HOLDFAST_NODE": self.node,
@@ -63,7 +63,7 @@ class RoleChange:
 
 
 class RoleChangeHooks:
-    """Each change is told once; what became of it stands in the journal."""
+    """The queue of role changes. Each is delivered once, and the result is recorded in the event log."""
 
     def __init__(
         self,
@@ -84,7 +84,7 @@ class RoleChangeHooks:
         self._pending: asyncio.Queue[RoleChange] = asyncio.Queue(MAX_PENDING_CHANGES)
 
     def set_role(self, role: str, epoch: int) -> None:
-        """The role of this node now; returns at once. The first one after the agent's start is no change."""
+        """Queue a notification if the role has changed. The first role after the agent starts is not a change."""
         previous, self._role = self._role, role
         if previous in (None, role) or not (self._settings.on_role_change or self._settings.webhooks):
             return
@@ -93,7 +93,6 @@ class RoleChangeHooks:
         self._pending.put_nowait(RoleChange(self._cluster, self._node, role, str(previous), epoch, self._wall_ms()))
 
     async def run(self) -> None:
-        """Tell what waits, for ever."""
         while True:
             change = await self._pending.get()
             if self._settings.on_role_change:
@@ -112,14 +111,14 @@ class RoleChangeHooks:
                 message = str(error)
                 break
             except (aiohttp.ClientError, OSError, TimeoutError) as error:
-                message = f"no answer: {str(error) or 'time-out'}"
-            if message.startswith("answered 2"):
-                self._record_result(change, webhook.url, True, f"{message} at attempt {attempt}")
+                message = f"no response: {str(error) or 'timeout'}"
+            if message.startswith("HTTP status 2"):
+                self._record_result(change, webhook.url, True, f"{message} on attempt {attempt}")
                 return
             if attempt < self._settings.max_attempts:
                 await asyncio.sleep(delay_s)
                 delay_s *= 2
-        self._record_result(change, webhook.url, False, f"given up: {message}")
+        self._record_result(change, webhook.url, False, f"delivery failed: {message}")
 
     async def _post_once(self, webhook: WebhookSettings, change: RoleChange) -> str:
         body = change.to_json()
@@ -131,14 +130,14 @@ class RoleChangeHooks:
             aiohttp.ClientSession(timeout=timeout) as session,
             session.post(webhook.url, data=body, headers=headers) as response,
         ):
-            return f"answered {response.status}"
+            return f"HTTP status {response.status}"
 
     def _record_result(self, change: RoleChange, target: str, ok: bool, message: str) -> None:
         self._event_log.record("hook.done", change.epoch, None, role=change.role, target=target, ok=ok, outcome=message)
 
 
 def sign(body: bytes, secret_file: Path) -> str:
-    """``sha256=`` and the HMAC of the body under the secret; raises ConfigurationError if that cannot be read."""
+    """Return ``sha256=`` and the body's HMAC. Raises ConfigurationError if the secret cannot be read."""
     try:
         secret = secret_file.read_text().strip()
     except OSError as error:

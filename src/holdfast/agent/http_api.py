@@ -1,4 +1,4 @@
-"""The agent's HTTP endpoint: for peers, for people, for load balancers."""
+"""The agent's HTTP API, used by peers, proxies, operators and load balancers."""
 
 from __future__ import annotations
 
@@ -29,55 +29,42 @@ from holdfast.system.sockets import LISTEN_BACKLOG, listen
 
 
 class ApiBackend(Protocol):
-    """What the endpoint tells about and acts upon."""
+    """The agent or witness behind the API."""
 
-    def build_report(self) -> NodeReport:
-        """The node now."""
-        ...
+    def build_report(self) -> NodeReport: ...
 
     def recent_events(self) -> tuple[Event, ...]:
-        """What this agent noted lately, oldest first."""
-        ...
+        """Return the events that this process recorded recently, oldest first."""
 
     def has_polled(self) -> bool:
-        """Whether there is anything to tell yet."""
-        ...
+        """Return whether the HA loop has run. Before that, the status "absent" could depose a healthy primary."""
 
-    def serves_writes(self) -> bool:
-        """Whether this node is the primary and acknowledges."""
-        ...
+    def serves_writes(self) -> bool: ...
 
-    def serves_reads(self) -> bool:
-        """Whether this node is a standby that streams from the primary."""
-        ...
+    def serves_reads(self) -> bool: ...
 
     def fresh_for_ms(self) -> int:
-        """For how long the primary here is surely the only one; 0 if it is none, or nobody has confirmed it lately."""
-        ...
+        """Return the read lease: how long no other node can be primary, by quorum or lease. 0 if there is none."""
 
     def is_healthy(self) -> bool:
-        """Whether PostgreSQL answers its agent."""
-        ...
+        """Return whether there is no alarm and PostgreSQL (on a witness, the DCS) responds."""
 
     def grant_lease(self, leader: Member, epoch: int, duration_ms: int) -> bool:
-        """Promise a leader that is cut off from the store to join no epoch for a moment; whether that was possible."""
-        ...
+        """Promise a leader that cannot reach the DCS to join no election for a time; return False if impossible."""
 
     @property
-    def control(self) -> ClusterControl:
-        """What people may ask for."""
-        ...
+    def control(self) -> ClusterControl: ...
 
 
 MAX_USER_LENGTH = 100
-"""What is kept of the name of whoever gives an order."""
+"""Length to which the requester's name and origin are truncated."""
 
 ControlResult = tuple[bool, str]
 ControlHandler = Callable[[dict[str, Any]], Awaitable[ControlResult]]
 
 
 class AgentApi:
-    """``/primary``, ``/replica`` and ``/health`` answer 200 or 503; orders, and what tells of clients, need a token."""
+    """The HTTP server. Health checks and metrics are public; operator requests and client data require a token."""
 
     def __init__(
         self,
@@ -130,24 +117,23 @@ class AgentApi:
             HttpRoute("POST", "/approve", self._wrap_control_handler(self._handle_approve), operator_tokens),
             HttpRoute("POST", "/ramp", self._wrap_control_handler(control.control_ramp), operator_tokens),
             HttpRoute(
-                "POST", "/suspect", self._wrap_control_handler(control.review_quarantined_query), operator_tokens
+                "POST", "/quarantine", self._wrap_control_handler(control.review_quarantined_query), operator_tokens
             ),
-            HttpRoute("POST", "/pledge", self._wrap_control_handler(self._handle_lease_grant), operator_tokens),
+            HttpRoute("POST", "/lease-grant", self._wrap_control_handler(self._handle_lease_grant), operator_tokens),
         ]
 
     async def start(self) -> None:
-        """Listen; raises EnvironmentFault if the address cannot be had."""
+        """Start listening. Raises HostEnvironmentError if the address is unavailable."""
         try:
             await self.server.start(await listen(self._settings.host, self._settings.port, LISTEN_BACKLOG))
         except OSError as error:
             await self.stop()
             raise HostEnvironmentError(
                 f"api.host and api.port: cannot listen on {self._settings.host}:{self._settings.port} "
-                f"({error.strerror}): stop what uses it, or choose another api.port"
+                f"({error.strerror}): stop the process that uses it, or choose another api.port"
             ) from error
 
     async def stop(self) -> None:
-        """Stop listening."""
         await self.server.stop()
 
     def _clock_headers(self) -> dict[str, str]:
@@ -168,7 +154,7 @@ class AgentApi:
         return render_metrics(NODE_METRICS, node) + render_metrics(POLICY_METRICS, backend.control.policy())
 
     def _after_first_poll(self, page: PublicHandler) -> PublicHandler:
-        text = "the agent has not looked at its server yet\n"
+        text = "the agent has not polled its server yet\n"
         return lambda: page() if self._backend.has_polled() else web.Response(status=503, text=text)
 
     async def _handle_events(self, request: web.Request) -> web.StreamResponse:
@@ -189,17 +175,17 @@ class AgentApi:
         return web.json_response({"epoch": epoch, "fresh_for_ms": self._backend.fresh_for_ms()})
 
     def _wrap_control_handler(self, operation: ControlHandler) -> Handler:
-        """Answer 409 if the order is refused, 400 if it cannot be understood, 503: ask another."""
+        """Wrap ``operation`` to return 409 if it is refused, 400 if it is malformed, and 503 during startup."""
 
         async def handler(request: web.Request) -> web.StreamResponse:
-            if not self._backend.has_polled():  # it would take what it does not know yet for what is not there
+            if not self._backend.has_polled():  # state that is not loaded yet would be mistaken for missing
                 return web.json_response({"ok": False, "message": NOT_READY_MESSAGE}, status=503)
             try:
                 body = json.loads(await request.text() or "{}")
             except json.JSONDecodeError:
                 body = None
             if not isinstance(body, dict):
-                message = 'the body must be a JSON object, such as {"to": "n2"} or {}'
+                message = 'the body must be a JSON object, such as {"target": "n2"} or {}'
                 return web.json_response({"ok": False, "message": message}, status=400)
             context_token = CURRENT_REQUESTER.set(_identify_requester(request))
             try:
@@ -217,8 +203,8 @@ class AgentApi:
         field_types = {"target": (str, type(None)), "dry_run": (bool,), "cancel": (bool,), "at_ms": (int, type(None))}
         if any(name not in field_types or not isinstance(value, field_types[name]) for name, value in body.items()):
             raise ConfigurationError(
-                'the body must be JSON such as {"to": "n2"}, with "dry_run": true, "at_ms": 1795260000000 or '
-                '"cancel": true if wanted'
+                'the body must be JSON such as {"target": "n2"}, optionally with "dry_run": true, '
+                '"at_ms": 1795260000000 or "cancel": true'
             )
         if body.get("cancel"):
             return await control.cancel_scheduled_switchover()
@@ -236,17 +222,17 @@ class AgentApi:
         duration_ms = body.get("duration_ms", 0)
         if leader is None or not isinstance(epoch, int) or not isinstance(duration_ms, int):
             raise ConfigurationError(
-                'the body must be JSON such as {"leader": "n1_0123abcd", "epoch": 3, "for_ms": 3000}'
+                'the body must be JSON such as {"leader": "n1_0123abcd", "epoch": 3, "duration_ms": 3000}'
             )
         if duration_ms > MAX_LEASE_MS:
-            raise ConfigurationError(f"for_ms: no lease is longer than {MAX_LEASE_MS}")
+            raise ConfigurationError(f"duration_ms must not exceed {MAX_LEASE_MS}")
         granted = self._backend.grant_lease(leader, epoch, duration_ms)
-        return granted, "promised_epoch" if granted else "this node knows of another leader or epoch"
+        return granted, "lease granted" if granted else "this node has a different leader or epoch"
 
 
 def _identify_requester(request: web.Request) -> Requester:
     return Requester(
-        _sanitize_header(request, USER_HEADER) or "somebody",
+        _sanitize_header(request, USER_HEADER) or "an unknown user",
         request.remote or "an unknown address",
         _sanitize_header(request, ORIGIN_HEADER) or None,
     )

@@ -25,13 +25,12 @@ _HBA_EDITED: Final = HealthFinding(
 
 @dataclass(frozen=True, slots=True)
 class UpkeepService:
-    """Runs each repair once per ``role_check_interval_ms``. ``serves`` tells whether the node is a writable primary."""
+    """The service that runs each repair once per ``role_check_interval_ms``."""
 
     agent: Agent
     repairs: ServerRepairs
 
     async def run(self) -> None:
-        """Run until cancelled."""
         async with asyncio.TaskGroup() as group:
             group.create_task(self._repeat("maintain Holdfast's database objects", self._restore_objects))
             group.create_task(self._repeat("prepare the data directory for cloning", self._check_files))

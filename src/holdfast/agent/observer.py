@@ -1,4 +1,4 @@
-"""From one look at server, store and peers to an `Observation`; remembers since when things are as they are."""
+"""Construction of an `Observation` from one poll and the history of earlier polls."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ MAX_TIMEOUT_DOUBLINGS: Final = 5
 
 @dataclass(frozen=True, slots=True)
 class PollResult:
-    """The raw material of one observation."""
+    """The state of the server, the DCS and the peers at one moment."""
 
     now_ms: int
     server: ServerView
@@ -49,7 +49,6 @@ class PollResult:
     peers: dict[str, PeerState]
     probe: SqlProbeState
     health: NodeHealth | None = None
-    """What the agent measures on its own node."""
     proxies: tuple[ProxyHealthReport, ...] = ()
     proxy_epochs: Mapping[str, int] = field(default_factory=dict)
     policy: Policy = DEFAULT_POLICY
@@ -62,7 +61,7 @@ class PollResult:
 
 @dataclass(slots=True)
 class Observer:
-    """What an agent remembers from look to look. It is lost with the process: nothing here matters for safety."""
+    """The state kept between polls. It is lost when the process exits, so safety must not depend on it."""
 
     node: str
     timeouts: Timeouts
@@ -70,9 +69,8 @@ class Observer:
     local_wal_end: WalPosition | None = None
     barrier_lsn: Lsn | None = None
     _is_rewound: bool = False
-    """And has not streamed since."""
+    """True from a rewind until the standby streams."""
     _first_start_after_rewind_ms: int | None = None
-    """When it was first to start after that."""
     _synchronous_names: str | None = None
     _settled_lsn: Lsn | None = None
     _seen_alive: bool = False
@@ -81,7 +79,7 @@ class Observer:
     _stopped_ms: int | None = None
     _unresponsive_since_ms: int | None = None
     _unresponsive_stops: int = 0
-    """So often the server was stopped in its silence, and has not answered for long since."""
+    """Times that the server was stopped while unresponsive; reset once it has responded for long enough."""
     _responsive_since_ms: int | None = None
     _last_poll_ms: int | None = None
     _awake_since_ms: int = 0
@@ -98,17 +96,15 @@ class Observer:
     _last_streamed_ms: dict[Member, int] = field(default_factory=dict)
 
     def on_rewound(self) -> None:
-        """The log was taken back; whether that helped is yet to be seen."""
         self.local_wal_end = self._first_start_after_rewind_ms = None
         self._is_rewound = True
 
     def on_starting(self, now_ms: int) -> None:
-        """The server is about to be started."""
         if self._is_rewound and self._first_start_after_rewind_ms is None:
             self._first_start_after_rewind_ms = now_ms
 
     def on_started(self) -> None:
-        """The server was started: what was known of the stopped directory is old."""
+        """Discard the positions that were determined before the server started."""
         self.local_wal_end = None
         self.barrier_lsn = None
         self._settled_lsn = None
@@ -116,7 +112,6 @@ class Observer:
             self._restarted_for_streaming, self._not_streaming_since_ms = True, None
 
     def on_cloned(self) -> None:
-        """The directory is another one: nothing of the former counts."""
         self.local_wal_end = None
         self._reset_rejoin_tracking()
 
@@ -125,11 +120,11 @@ class Observer:
         self._is_rewound = self._restarted_for_streaming = False
 
     def on_quorum_configured(self) -> None:
-        """PostgreSQL was told a quorum; commits may still end by the former one until it has been taken."""
+        """Note a change of synchronous_standby_names. The old value may release commits until the new one applies."""
         self._settled_lsn = None
 
     def observe(self, poll: PollResult) -> Observation:
-        """One look, with everything remembered brought up to date."""
+        """Update the history with ``poll`` and return the observation."""
         self._track_suspension(poll.now_ms)
         self._track_server(poll)
         self._track_phase(poll)
@@ -186,7 +181,7 @@ class Observer:
         return problem
 
     def _track_suspension(self, now_ms: int) -> None:
-        """A frozen process, or a suspended machine, has heard nobody meanwhile; that says nothing of the others."""
+        """Detect a suspension of this process, during which missing responses are no evidence against peers."""
         if self._last_poll_ms is not None and now_ms - self._last_poll_ms >= self.timeouts.unreachable_timeout_ms:
             self._awake_since_ms = now_ms
         self._last_poll_ms = now_ms
@@ -202,7 +197,7 @@ class Observer:
 
     @property
     def _unresponsive_timeout_ms(self) -> int:
-        """A standby that is killed for its silence again and again may only be slow: each time it is given longer."""
+        """The hang timeout, doubled after each kill for unresponsiveness because the standby may only be slow."""
         return self.timeouts.hang_timeout_ms << min(self._unresponsive_stops, MAX_TIMEOUT_DOUBLINGS)
 
     def _track_responsiveness(self, status: ServerStatus, now_ms: int) -> None:
@@ -240,7 +235,7 @@ class Observer:
             for member in poll.cluster_state.committed.quorum.members:
                 self._last_streamed_ms.setdefault(member, now_ms)
         if poll.server.synchronous_standby_names != self._synchronous_names:
-            # Whoever changed it, and whether or not we were told that it succeeded: what was settled is not any more.
+            # The value may have been changed externally, or by a request whose response was lost.
             self._synchronous_names = poll.server.synchronous_standby_names
             self.on_quorum_configured()
         if self._settled_lsn is None and poll.server.standby_names_applied:
@@ -290,11 +285,10 @@ class Observer:
             self._not_streaming_since_ms = (self._not_streaming_since_ms or poll.now_ms) if attached else None
 
     def _needs_reinit(self, poll: PollResult, *, streaming_overdue: bool) -> bool:
-        """Whether a rewind, or a new start, has not helped.
+        """Return whether the node still does not stream after a rewind or a restart.
 
-        A standby is given its time from when it is up: before that it replays what the rewind made it replay, from the
-        last checkpoint before the fork, however long that takes. One that is stopped again did not get so far; one that
-        was not to start yet, as epochs came and went meanwhile, has not been tried.
+        A standby's timeout starts when it accepts connections, because replay after a rewind can take arbitrarily long.
+        For a server that does not get that far it starts at the first start attempt, which elections may delay.
         """
         if streaming_overdue and (self._restarted_for_streaming or self._is_rewound):
             return True
@@ -303,7 +297,7 @@ class Observer:
         )
 
     def _is_peer_responsive(self, peer: PeerState | None, now_ms: int) -> bool:
-        """Whether the peer still answers: of one that fell silent the last word says nothing of now."""
+        """Return whether the peer's last report is recent enough to describe its current state."""
         fresh_ms = 2 * self.timeouts.heartbeat_interval_ms + self.timeouts.peer_timeout_ms
         return peer is not None and peer.responded_ms is not None and now_ms - peer.responded_ms <= fresh_ms
 
@@ -335,7 +329,7 @@ class Observer:
         return assess_peer(leader, epoch, evidence)
 
     def _standby_has_free_space(self, poll: PollResult, leader: Member) -> bool:
-        """Whether somebody who could take over from ``about`` has room on a disk of their own."""
+        """Return whether a streaming standby has free space on a disk that it does not share with ``leader``."""
         health = {name: p.report.health for name, p in poll.peers.items() if p.report is not None}
         health[self.node] = poll.health
         following = {name for name, p in poll.peers.items() if p.report is not None and p.report.streaming}
@@ -390,7 +384,7 @@ def _candidate_progress(poll: PollResult) -> tuple[str, Lsn | None] | None:
 
 
 def _check_cluster_state(poll: PollResult, newest: ClusterStateVersion) -> ClusterStateProblem | None:
-    """Why the register cannot be obeyed; ``newest`` is the age of the newest one obeyed so far."""
+    """Return why the cluster state cannot be trusted, if so. ``newest`` is the highest version accepted so far."""
     persistent_state, cluster_state = poll.persistent_state, poll.cluster_state
     if poll.unreadable:
         return ClusterStateProblem.UNREADABLE

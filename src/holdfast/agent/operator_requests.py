@@ -1,4 +1,4 @@
-"""What people ask of a running cluster through an agent: a switchover, another policy, their approval."""
+"""Operator requests that an agent executes: switchover, policy changes, failover approval, ramp and quarantine."""
 
 from __future__ import annotations
 
@@ -30,26 +30,24 @@ from holdfast.model.requester import Requester
 from holdfast.model.scheduled_switchover import PlannedSwitchover
 from holdfast.model.server_view import ServerStatus
 
-NOT_READY_MESSAGE = "the agent has only just started: try again"
-CONCURRENT_CHANGE_MESSAGE = "the cluster changed meanwhile: look at `holdfast status` and try again"
+NOT_READY_MESSAGE = "the agent is still starting: try again"
+CONCURRENT_CHANGE_MESSAGE = "the cluster state changed during the request: check `holdfast status` and try again"
 
 MAX_POLICY_ATTEMPTS = 10
-"""How often a change of the policy is made anew because somebody else's came first."""
+"""Attempts to update the policy when concurrent updates conflict."""
 
-CURRENT_REQUESTER: ContextVar[Requester | None] = ContextVar("asked_by", default=None)
-"""Set while an order from outside is carried out."""
+CURRENT_REQUESTER: ContextVar[Requester | None] = ContextVar("requester", default=None)
+"""The sender of the HTTP request that is being executed."""
 
 
 class SupportsCheckpoint(Protocol):
-    """What can be told to make its next stop short."""
+    """A server that can run CHECKPOINT to shorten its next shutdown."""
 
-    async def checkpoint(self) -> None:
-        """CHECKPOINT; raises PostgresError."""
-        ...
+    async def checkpoint(self) -> None: ...
 
 
 class ClusterControl:
-    """Each call answers whether it was done, and what to tell the person who asked."""
+    """The request handlers. Each returns whether it succeeded, and a message for the operator."""
 
     def __init__(
         self,
@@ -70,14 +68,14 @@ class ClusterControl:
         self._last_observation = last_observation
 
     def _record(self, kind: str, epoch: int, timestamp: HlcTimestamp, **detail: JsonValue) -> None:
-        """Into the journal, with who gave the order, if a person did; ``moment`` is before anybody could see it."""
+        """Record an event with its requester, if any. ``timestamp`` must be taken before the change is visible."""
         requester = CURRENT_REQUESTER.get()
         self._event_log.record(
             kind, epoch, None, timestamp=timestamp, **detail, **(requester.detail if requester is not None else {})
         )
 
     def is_leader(self) -> bool:
-        """Whether this node's server is the primary of the epoch, closed or open."""
+        """Return whether the local server is this epoch's primary, writable or not, and the cluster is not paused."""
         o = self._last_observation()
         if o is None or o.cluster_state is None or o.server.status is not ServerStatus.PRIMARY or self.policy().paused:
             return False
@@ -88,17 +86,15 @@ class ClusterControl:
 
     @property
     def epoch(self) -> int:
-        """Of the register as it is known here; 0 without one."""
         return self._dcs_cache.cluster_state.epoch if self._dcs_cache.cluster_state is not None else 0
 
     def find_leader_record(self) -> NodeRecord | None:
-        """How to reach the node that serves; None if there is none, or nobody has heard of it."""
         cluster_state = self._dcs_cache.cluster_state
         leader = cluster_state.leader if cluster_state is not None else None
         return None if leader is None else self._dcs_cache.nodes.get(leader.node)
 
     async def switchover(self, to: str | None) -> tuple[bool, str]:
-        """Begin a switchover from this node."""
+        """Start a switchover from this node to ``to``, or to the best standby if None."""
         o = self._last_observation()
         target, message = select_switchover_target(o, to) if o is not None else (None, NOT_READY_MESSAGE)
         if o is None or target is None or o.cluster_state is None:
@@ -120,17 +116,17 @@ class ClusterControl:
             return False, CONCURRENT_CHANGE_MESSAGE
         self._record("switchover.started", cluster_state.epoch, timestamp, target=target)
         self._dcs_cache.update_cluster_state(new_state, new_revision)
-        return True, f"handing over to {target}: {message}"
+        return True, f"switching over to {target}: {message}"
 
     async def _prepare_stop(self, epoch: int) -> None:
-        """Have as little as possible left to do when clients wait: little to write, few sessions to end."""
+        """Shorten the outage: write dirty buffers, and announce the switchover so that proxies close idle sessions."""
         await self._server.checkpoint()
         await self._dcs.put(self._keys.announced_switchover, str(epoch).encode())
         await asyncio.sleep(self._timeouts.switchover_notice_ms / 1000)
         await self._server.checkpoint()
 
     def dry_run_switchover(self, to: str | None) -> tuple[bool, str]:
-        """What a switchover would do, step by step; nothing is changed."""
+        """Describe the steps of a switchover without changing anything."""
         o = self._last_observation()
         target, message = select_switchover_target(o, to) if o is not None else (None, NOT_READY_MESSAGE)
         if o is None or target is None:
@@ -138,10 +134,10 @@ class ClusterControl:
         return True, "\n".join((message, *describe_switchover_steps(o, target)))
 
     async def schedule_switchover(self, plan: PlannedSwitchover) -> tuple[bool, str]:
-        """Keep a switchover for later; the one that leads then begins it. It replaces an earlier plan."""
+        """Store a switchover for the primary at that time to start, replacing any earlier schedule."""
         cluster_state = self._dcs_cache.cluster_state
         if cluster_state is None:
-            return False, "there is no cluster yet"
+            return False, "the cluster has not been initialized"
         if plan.target is not None and plan.target not in cluster_state.data_nodes:
             return False, f"there is no node {plan.target}; the nodes are {', '.join(cluster_state.data_nodes)}"
         timestamp = self._event_log.take_timestamp()
@@ -152,36 +148,34 @@ class ClusterControl:
         self._record(
             "switchover.scheduled", cluster_state.epoch, timestamp, target=plan.target or "any", planned_ms=plan.at_ms
         )
-        return True, "the switchover is planned; whether the target is fit is seen when its time has come"
+        return True, "switchover scheduled; the target will be checked when it starts"
 
     async def cancel_scheduled_switchover(self) -> tuple[bool, str]:
-        """Drop the planned switchover."""
         plan = self._dcs_cache.scheduled_switchover
         if plan is None:
-            return False, "no switchover is planned"
+            return False, "no switchover is scheduled"
         timestamp = self._event_log.take_timestamp()
         try:
             await self._dcs.delete(self._keys.planned_switchover)
         except DcsUnavailableError as error:
             return False, str(error)
-        if self._dcs_cache.scheduled_switchover is plan:  # the watch will say so later
+        if self._dcs_cache.scheduled_switchover is plan:  # do not wait for the watch
             self._dcs_cache.scheduled_switchover = None
         cluster_state = self._dcs_cache.cluster_state
         self._record("switchover.unscheduled", cluster_state.epoch if cluster_state else 0, timestamp)
-        return True, "the planned switchover is dropped"
+        return True, "scheduled switchover cancelled"
 
     def policy(self) -> Policy:
-        """The policy in force, as far as this agent knows."""
         return self._dcs_cache.policy
 
     async def set_policy(self, changes: dict[str, Any]) -> tuple[bool, str]:
-        """Change the policy, if it suits the cluster, whoever else changes it at the same time."""
+        """Validate and apply ``changes``, retrying if the policy is changed concurrently."""
         cluster_state = self._dcs_cache.cluster_state
         if cluster_state is None:
-            return False, "there is no cluster yet: its policy can be set once a primary serves"
+            return False, "the cluster has not been initialized: set the policy once a primary is running"
         try:
             for _ in range(MAX_POLICY_ATTEMPTS):
-                # What this agent has seen may be older than what the person who asks has seen at another.
+                # Bypass the cache: the operator may have seen a newer policy through another agent.
                 entry = await self._dcs.get(self._keys.policy)
                 before = Policy.from_json(entry.value) if entry is not None else DEFAULT_POLICY
                 after = before.with_changes(changes)
@@ -189,90 +183,90 @@ class ClusterControl:
                 if problems:
                     return False, "; ".join(problems)
                 if after == before:
-                    return True, _format_pause_message("already", changes) or "the policy is like that already"
+                    return True, _format_pause_message("already", changes) or "the policy already has these values"
                 timestamp = self._event_log.take_timestamp()
                 expected = entry.revision if entry is not None else ABSENT_REVISION
                 new_revision = await self._dcs.compare_and_swap(self._keys.policy, after.to_json(), expected)
                 if new_revision is not None:
                     break
             else:
-                return False, "others change the policy all the time: look at `holdfast policy show` and try again"
+                return False, "too many concurrent policy changes: check `holdfast policy show` and try again"
         except (ConfigurationError, StoredStateError, DcsUnavailableError) as error:
             return False, str(error)
         self._dcs_cache.update_policy(DcsEntry(self._keys.policy, after.to_json(), new_revision))
         self._record("policy.changed", cluster_state.epoch, timestamp, changes=changes)
-        message = _format_pause_message("now", changes) or "the policy is changed"
+        message = _format_pause_message("now", changes) or "policy changed"
         if after.durability is Durability.STRICT is not before.durability and is_async(cluster_state.committed.quorum):
-            message += "; commits are on the primary only until a standby is back, and never again after that"
+            message += "; replication stays asynchronous until a standby returns, and is synchronous from then on"
         return True, message
 
     async def approve(self) -> tuple[bool, str]:
-        """Approve the failover that waits for a person."""
+        """Approve the pending failover."""
         o = self._last_observation()
         cluster_state = self._dcs_cache.cluster_state
         if o is None or cluster_state is None:
             return False, NOT_READY_MESSAGE
         if self._dcs_cache.policy.promotion is not PromotionMode.APPROVED:
-            return False, "failovers need no approval: the policy says promotion = automatic"
+            return False, "failovers need no approval: the policy has promotion = automatic"
         leader = cluster_state.committed.leader.node
         if cluster_state.phase is not EpochPhase.SERVING or o.suspected_since_ms is None:
-            return False, f"no failover waits for approval: {leader} leads, and the voters hold nothing against it"
+            return False, f"no failover is waiting for approval: the primary {leader} is not suspected of failure"
         timestamp = self._event_log.take_timestamp()
         try:
             await self._dcs.put(self._keys.approval, str(cluster_state.epoch).encode())
         except DcsUnavailableError as error:
             return False, str(error)
         self._record("failover.approved", cluster_state.epoch, timestamp)
-        return True, f"the end of epoch {cluster_state.epoch} is approved: {leader} is being replaced"
+        return True, f"failover is approved: {leader}, the primary of epoch {cluster_state.epoch}, is being replaced"
 
     async def control_ramp(self, body: dict[str, Any]) -> tuple[bool, str]:
-        """Tell the ramps of all proxies how to go on; raises ConfigurationError for an order that is none."""
+        """Send an action to the traffic ramps of all proxies. Raises ConfigurationError for an unknown action."""
         cluster_state = self._dcs_cache.cluster_state
         if cluster_state is None or cluster_state.phase is not EpochPhase.SERVING:
-            return False, "no primary serves now: a ramp begins when one does"
+            return False, "there is no primary: a ramp starts after a promotion"
         try:
-            command = RampRequest(cluster_state.epoch, RampAction(str(body.get("order"))))
+            command = RampRequest(cluster_state.epoch, RampAction(str(body.get("action"))))
         except ValueError:
             commands = ", ".join(command.value for command in RampAction)
-            raise ConfigurationError(f"a ramp takes one of the orders {commands}, not {body.get('order')!r}") from None
+            raise ConfigurationError(f"invalid ramp action {body.get('action')!r}: use one of {commands}") from None
         timestamp = self._event_log.take_timestamp()
         try:
             await self._dcs.put(self._keys.ramp_request, command.to_json())
         except DcsUnavailableError as error:
             return False, str(error)
-        self._record("ramp.requested", cluster_state.epoch, timestamp, order=command.action.value)
-        return True, f"every proxy that ramps in epoch {command.epoch} is told: {command.action.value}"
+        self._record("ramp.requested", cluster_state.epoch, timestamp, action=command.action.value)
+        return True, f"sent {command.action.value} to every proxy with a ramp in epoch {command.epoch}"
 
     async def review_quarantined_query(self, body: dict[str, Any]) -> tuple[bool, str]:
-        """A person's word on a statement that may have killed a primary; raises ConfigurationError for none."""
+        """Release or keep a quarantined query. Raises ConfigurationError for an unknown decision."""
         key = str(body.get("query"))
         try:
-            decision = QuarantineDecision(str(body.get("verdict")))
+            decision = QuarantineDecision(str(body.get("decision")))
         except ValueError:
-            raise ConfigurationError(f"a suspect is released or kept, not {body.get('verdict')!r}") from None
+            raise ConfigurationError(f"invalid decision {body.get('decision')!r}: use release or keep") from None
         name, timestamp = self._keys.quarantined_query(key), self._event_log.take_timestamp()
         try:
             entry = await self._dcs.get(name)
             if entry is None:
-                return False, f"there is no suspect {key}: see `holdfast quarantine list`"
+                return False, f"there is no quarantined query {key}: see `holdfast quarantine list`"
             after = apply_operator_decision(QuarantinedQuery.from_json(entry.value), decision, time.time() * 1000)
             new_revision = await self._dcs.compare_and_swap(name, after.to_json(), entry.revision)
         except (DcsUnavailableError, StoredStateError) as error:
             return False, str(error)
         if new_revision is None:
-            return False, "the record of the suspect has just changed: look at `holdfast quarantine list` and try again"
+            return False, "the quarantine record changed: check `holdfast quarantine list` and try again"
         self._record(
-            "quarantine.reviewed", after.epochs[-1], timestamp, query=key, statement=after.text, verdict=decision.value
+            "quarantine.reviewed", after.epochs[-1], timestamp, query=key, statement=after.text, decision=decision.value
         )
         if decision is QuarantineDecision.RELEASE:
-            return True, f"{key} is released: everybody may run it"
-        return True, f"{key} is kept: nobody may run it until `holdfast quarantine release {key}`"
+            return True, f"{key} is released: clients can run it again"
+        return True, f"{key} is kept in quarantine until `holdfast quarantine release {key}`"
 
 
 def _format_pause_message(adverb: str, changes: dict[str, Any]) -> str | None:
-    """How people call a change of ``paused`` alone."""
+    """Return the message for a request that changes only ``paused``; otherwise None."""
     if set(changes) != {"paused"}:
         return None
     if changes["paused"]:
-        return f"the cluster is {adverb} paused: agents look on and touch nothing until `holdfast resume`"
-    return f"the agents {'act already' if adverb == 'already' else 'act again'}: the cluster is not paused"
+        return f"the cluster is {adverb} paused: agents take no action until `holdfast resume`"
+    return f"the cluster is {adverb} running with automatic failover: it is not paused"

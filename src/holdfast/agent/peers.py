@@ -1,4 +1,4 @@
-"""What peers say of themselves, and what fresh sessions on the primary meet: the evidence of one observer."""
+"""Evidence for failure detection: the peers' reports, and SQL probes of the primary."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ log = structlog.get_logger(__name__)
 
 
 class PeerMonitor:
-    """Asks every other node's agent, every heartbeat and on demand."""
+    """The poller of all other agents, which runs every heartbeat interval and on demand."""
 
     def __init__(
         self,
@@ -41,13 +41,13 @@ class PeerMonitor:
         self._poll_tasks: dict[str, asyncio.Task[None]] = {}
         self.states: dict[str, PeerState] = {}
         self.fast_polling = False
-        """Whether to ask every tick: the one that leads is in trouble, and whoever is late adds to the stall."""
+        """True to poll at the loop interval: the primary is unhealthy, and any delay prolongs the outage."""
 
     def poll_all(self) -> None:
-        """Ask every peer that is not being asked already; answers arrive in ``known``."""
+        """Start a poll of each peer that has none in progress. The results appear in ``states``."""
         for name, record in self._records().items():
             if name != self._node and name not in self._poll_tasks:
-                task = asyncio.create_task(self._poll(name, record.api_url), name=f"ask-{name}")
+                task = asyncio.create_task(self._poll(name, record.api_url), name=f"poll-{name}")
                 self._poll_tasks[name] = task
                 task.add_done_callback(partial(self._on_poll_done, name))
 
@@ -55,21 +55,19 @@ class PeerMonitor:
         self._poll_tasks.pop(name, None)
 
     async def run(self) -> None:
-        """Ask every heartbeat, for ever."""
         while True:
             self.poll_all()
             interval_ms = self._timeouts.loop_interval_ms if self.fast_polling else self._timeouts.heartbeat_interval_ms
             await asyncio.sleep(interval_ms / 1000)
 
     async def request_lease_grants(self, voters: Collection[str], leader: Member, epoch: int) -> bool:
-        """Whether every other voter promises this leader to join no epoch for the length of a lease."""
+        """Return whether every other voter grants this leader a lease."""
         records = [self._records().get(name) for name in voters if name != self._node]
         known = [r for r in records if r is not None]
         granted = await asyncio.gather(*(self._client.request_lease_grant(r.api_url, leader, epoch) for r in known))
         return len(known) == len(records) and all(granted)
 
     async def close(self) -> None:
-        """Release connections."""
         for task in list(self._poll_tasks.values()):
             task.cancel()
         await self._client.close()
@@ -82,7 +80,7 @@ class PeerMonitor:
             peer = replace(previous, refused_ms=monotonic_ms())
         except (OSError, TimeoutError, StoredStateError):
             pass
-        finally:  # whatever went wrong, it has not answered
+        finally:  # any error counts as a failed poll
             self.states[name] = replace(peer, polled_ms=monotonic_ms())
         self._on_update()
 
@@ -96,13 +94,13 @@ class PeerMonitor:
 
 
 MAX_CONCURRENT_PROBES = 4
-"""Fresh sessions that may be on their way at the same time: one that hangs does not hide the next."""
+"""Concurrent connection attempts, so that one that hangs does not delay the next."""
 
 
 class PrimaryProbe:
-    """Asks the one that leads through a fresh session and through one that is held.
+    """Periodic check of the primary through both a new and a persistent connection.
 
-    With only its postmaster frozen, the held one reads and writes while nobody else gets in.
+    If only the postmaster is frozen, existing connections work while new ones hang.
     """
 
     def __init__(self, sql_probe: SessionProbe, timeouts: Timeouts) -> None:
@@ -114,11 +112,10 @@ class PrimaryProbe:
         self.result = SqlProbeState()
 
     def probe_now(self) -> None:
-        """Somebody has met trouble there: do not wait for the next time."""
         self._wake.set()
 
     async def run(self, find_leader: Callable[[], NodeRecord | None], on_update: Callable[[], None]) -> None:
-        """Probe whoever leads, for ever."""
+        """Probe the node that ``find_leader`` returns, until cancelled."""
         while True:
             self._wake.clear()
             record = find_leader()
@@ -139,7 +136,7 @@ class PrimaryProbe:
                     await self._wake.wait()
 
     def _reap(self) -> None:
-        """Forget the attempts that are over; one that failed as none should fails here."""
+        """Drop finished attempts, and raise any unexpected exception from them."""
         finished, self._attempts = [t for t in self._attempts if t.done()], [t for t in self._attempts if not t.done()]
         for task in finished:
             task.result()
@@ -150,7 +147,7 @@ class PrimaryProbe:
             task.cancel()
 
     async def _probe_new_connection(self, record: NodeRecord, on_update: Callable[[], None]) -> None:
-        """One attempt. A login takes several round trips: what comes late is slow, only what never comes is hung."""
+        """Try one login. It takes several round trips, so a late response counts as slow, not as hung."""
         started_ms = monotonic_ms()
         self.result = replace(self.result, attempted_ms=started_ms)
         try:
@@ -177,6 +174,5 @@ class PrimaryProbe:
             return
 
     async def close(self) -> None:
-        """Release connections."""
         self._cancel_attempts()
         await self._sql_probe.close()

@@ -1,4 +1,4 @@
-"""The promise: what an agent must remember across anything but the loss of its disk (docs/protocol.md, "State")."""
+"""The state that an agent must keep across restarts and power failures (docs/internals/protocol.md)."""
 
 from __future__ import annotations
 
@@ -16,15 +16,16 @@ from holdfast.model.errors import ConfigurationError
 from holdfast.system.disk import DiskExecutor
 from holdfast.system.files import write_durably
 
-PERSISTENT_STATE_FORMAT = 1
+PERSISTENT_STATE_FORMAT = 2
+"""Version of everything that an agent stores. Format 1 had different field names in reports and in the DCS."""
 
 
 @dataclass(frozen=True, slots=True)
 class PersistentState:
-    """The highest epoch joined, the cluster it belongs to, and the incarnation of the data directory it speaks for.
+    """The promised epoch (the highest joined), its cluster, and the incarnation of the data directory.
 
-    ``incarnation`` is None while there is no directory to speak for (never cloned, or being rebuilt). ``generation`` is
-    that of the newest register of this epoch that was written down here.
+    ``incarnation`` is None while there is no valid data directory. ``generation`` is that of the newest cluster state
+    of this epoch that was persisted.
     """
 
     cluster: str
@@ -39,51 +40,48 @@ _STATE_ADAPTER = TypeAdapter(PersistentState)
 
 
 class IdGenerator:
-    """Makes the names that must never meet again: random ones, unless a simulation makes its own."""
+    """A source of unique identifiers; the simulator substitutes a deterministic one."""
 
     def new_incarnation(self) -> str:
-        """The name of a data directory made anew."""
         return secrets.token_hex(4)
 
     def new_cluster_id(self) -> str:
-        """The identity of a new cluster."""
         return str(uuid.uuid4())
 
 
 class PersistentStateStore(ABC):
-    """The promise in force; where it is kept is a subclass's business."""
+    """The current `PersistentState` and its updates. Subclasses provide the storage."""
 
     current: PersistentState | None = None
 
     @abstractmethod
     def load(self, cluster: str) -> None:
-        """Remember what was saved last, if anything was; raises ConfigurationError if it is another cluster's."""
+        """Load the saved state, if any. Raises ConfigurationError if it cannot be used for ``cluster``."""
 
     @abstractmethod
     async def save(self, state: PersistentState) -> None:
-        """Make it durable, then believe; raises PostgresError if the disk does not answer in time."""
+        """Store ``state`` durably, then make it current. Raises PostgresError if the disk times out."""
 
     async def advance_epoch(self, epoch: int) -> None:
         """Promise never to follow a leader of a lower epoch again."""
         if self.current is None:
-            raise ConfigurationError("node.state_dir: there is no promise to raise yet")
+            raise ConfigurationError("node.state_dir: could not advance the epoch: no state has been saved yet")
         if epoch > self.current.epoch:
             await self.save(replace(self.current, epoch=epoch, generation=0))
 
     async def advance_version(self, version: ClusterStateVersion) -> None:
-        """Obey no register older than this one any more, also after a restart."""
+        """Reject cluster states older than ``version`` from now on, including after a restart."""
         if self.current is not None and version > (self.current.epoch, self.current.generation):
             epoch, generation = version
             await self.save(replace(self.current, epoch=epoch, generation=generation))
 
     async def set_incarnation(self, incarnation: str | None) -> None:
-        """Speak for another data directory, or for none."""
         if self.current is not None and self.current.incarnation != incarnation:
             await self.save(replace(self.current, incarnation=incarnation))
 
 
 class PersistentStateFile(PersistentStateStore):
-    """The promise on disk: every change is fsynced before it is believed."""
+    """The persistent state in a file of ``node.state_dir``."""
 
     def __init__(self, state_dir: Path, disk: DiskExecutor, deadline_ms: int) -> None:
         self._path = state_dir / "promise.json"
@@ -91,7 +89,6 @@ class PersistentStateFile(PersistentStateStore):
         self._deadline_ms = deadline_ms
 
     def load(self, cluster: str) -> None:
-        """Read the file if there is one; raises ConfigurationError if it is another cluster's or cannot be read."""
         try:
             raw = self._path.read_bytes()
         except FileNotFoundError:
@@ -101,19 +98,26 @@ class PersistentStateFile(PersistentStateStore):
         except ValidationError as error:
             raise ConfigurationError(
                 f"node.state_dir: {self._path} is damaged ({error.errors()[0]['msg']}); if it cannot be restored, "
-                "remove it together with the data directory, and the node is cloned afresh"
+                "remove it together with the data directory, and the node will be cloned again"
             ) from error
         if state.format > PERSISTENT_STATE_FORMAT:
             raise ConfigurationError(f"node.state_dir: {self._path} was written by a newer version: use that version")
+        if state.format < PERSISTENT_STATE_FORMAT:
+            raise ConfigurationError(
+                f"node.state_dir: {self._path} has state format {state.format}, but this version requires "
+                f"format {PERSISTENT_STATE_FORMAT}. No files were changed. Run the previous "
+                "version, dump the databases with pg_dumpall, and restore them into a new cluster. To join a cluster "
+                "that already runs this version, move node.state_dir and postgres.data_dir away; it is then cloned."
+            )
         if state.cluster != cluster:
             raise ConfigurationError(
-                f"node.state_dir: {self._path} belongs to cluster {state.cluster!r}, cluster.name says {cluster!r}: "
-                "give this node a state_dir of its own"
+                f"node.state_dir: {self._path} belongs to cluster {state.cluster!r}, but cluster.name is {cluster!r}: "
+                "use a separate state_dir for this node"
             )
         self.current = state
 
     async def save(self, state: PersistentState) -> None:
-        """Write and fsync, then believe. One at a time, so that a write that hung never ends after a later one."""
+        # The executor rejects a call while an earlier one hangs, so a slow write cannot overwrite a later one.
         write = partial(write_durably, self._path, _STATE_ADAPTER.dump_json(state), owner=None)
-        await self._disk.call("promise", write, self._deadline_ms)
+        await self._disk.call("state", write, self._deadline_ms)
         self.current = state

@@ -1,4 +1,4 @@
-"""How soon an agent looks again."""
+"""The choice between the HA loop's normal and short interval."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from holdfast.model.cluster_state import EpochPhase
 
 
 def needs_fast_polling(o: Observation | None, decision: NodeDecision | None) -> bool:
-    """Whether every tick is part of somebody's stall."""
+    """Return whether a role change is in progress, so that clients are waiting for the next iteration."""
     if o is None or decision is None or o.cluster_state is None:
         return False
     if o.now_ms - o.progress_ms >= o.timeouts.promotion_timeout_ms:

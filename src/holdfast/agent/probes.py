@@ -1,4 +1,4 @@
-"""How an agent reaches others: over HTTP to their agents, with a fresh session to PostgreSQL."""
+"""Network clients for failure detection: HTTP to other agents, and SQL to the primary."""
 
 from __future__ import annotations
 
@@ -32,55 +32,44 @@ SELECT EXISTS (SELECT FROM pg_lock_status()
 
 
 class PeerClient(Protocol):
-    """The way to other agents."""
+    """A client for other agents."""
 
     async def fetch_report(self, api_url: str) -> NodeReport:
-        """What the agent there says of its node.
+        """Return the node's report.
 
-        Raises ConnectionRefusedError, OSError or TimeoutError without an answer, RegisterError for one that cannot
-        be read.
+        Raises OSError or TimeoutError without a response, and StoredStateError for an unreadable one.
         """
-        ...
 
     async def request_lease_grant(self, api_url: str, leader: Member, epoch: int) -> bool:
-        """Whether the node there promises this leader to join no epoch for the length of a lease."""
-        ...
+        """Return whether the node promises this leader to join no election for the duration of a lease."""
 
-    async def close(self) -> None:
-        """Release connections."""
-        ...
+    async def close(self) -> None: ...
 
 
 class SessionProbe(Protocol):
-    """The way to another node's PostgreSQL."""
+    """A health check of another node's PostgreSQL server."""
 
     async def check_new_connection(self, record: NodeRecord) -> bool:
-        """Whether a fresh session gets an answer there; raises ConnectionRefusedError, or OSError for no way there."""
-        ...
+        """Return whether a new connection works. Raises OSError if the port refuses it or is unreachable."""
 
     async def check_existing_connection(self, record: NodeRecord) -> bool:
-        """Whether a session opened there earlier gets an answer; False while there is none. Cancelled, it ends it."""
-        ...
+        """Return whether the persistent connection works; False if there is none. Cancellation closes it."""
 
-    async def close(self) -> None:
-        """Release connections."""
-        ...
+    async def close(self) -> None: ...
 
 
-class AgentClient:
-    """`PeerClient` over HTTP, with one pool of connections."""
+class HttpPeerClient:
+    """A `PeerClient` with one HTTP connection pool. ``on_peer_clock`` receives the timestamp of each response."""
 
     def __init__(
         self, timeouts: Timeouts, token: str, on_peer_clock: Callable[[HlcTimestamp], None] = lambda timestamp: None
     ) -> None:
-        """``saw_clock`` is told what the clocks of those who answer show."""
         self._timeouts = timeouts
         self._token = token
         self._on_peer_clock = on_peer_clock
         self._session: aiohttp.ClientSession | None = None
 
     async def fetch_report(self, api_url: str) -> NodeReport:
-        """See `PeerClient.fetch_report`."""
         try:
             async with self._get_session().get(f"{api_url}/node") as response:
                 response.raise_for_status()
@@ -92,18 +81,17 @@ class AgentClient:
             raise OSError(str(error)) from error
 
     async def request_lease_grant(self, api_url: str, leader: Member, epoch: int) -> bool:
-        """See `PeerClient.request_lease_grant`."""
         body = {"leader": leader.application_name, "epoch": epoch, "duration_ms": self._timeouts.leader_lease_ms}
         try:
-            async with self._get_session().post(f"{api_url}/pledge", json=body) as response:
+            async with self._get_session().post(f"{api_url}/lease-grant", json=body) as response:
                 self._update_clock(response)
                 return response.status == 200
         except (aiohttp.ClientError, OSError, TimeoutError):
             return False
 
     async def fetch_hot_blocks(self, api_url: str) -> str:
-        """The list of hot blocks of the agent there; raises OSError or TimeoutError."""
-        timeout = aiohttp.ClientTimeout(total=self._timeouts.hang_timeout_ms / 1000)  # it may be long
+        """Return the node's list of hot blocks. Raises OSError or TimeoutError."""
+        timeout = aiohttp.ClientTimeout(total=self._timeouts.hang_timeout_ms / 1000)  # the list can be large
         try:
             async with self._get_session().get(f"{api_url}/hot", timeout=timeout) as response:
                 response.raise_for_status()
@@ -128,14 +116,13 @@ class AgentClient:
         return self._session
 
     async def close(self) -> None:
-        """See `PeerClient.close`."""
         if self._session is not None:
             session, self._session = self._session, None
             await session.close()
 
 
 class SqlProbe:
-    """`SessionProbe` that logs in as the replication role: a held session may live on while nobody else gets in."""
+    """A `SessionProbe` that logs in as the replication role."""
 
     def __init__(self, password_file: Path) -> None:
         self._password_file = password_file
@@ -143,9 +130,9 @@ class SqlProbe:
         self._login_blocked = False
 
     async def check_new_connection(self, record: NodeRecord) -> bool:
-        """See `SessionProbe.check_new_connection`. The session is kept if none is held yet.
+        """Try a login, and keep the connection if there is no persistent one yet.
 
-        A login that waits for a lock counts as an answer: VACUUM FULL, REINDEX SYSTEM and CREATE or DROP DATABASE
+        A login that waits for a lock counts as a response: VACUUM FULL, REINDEX SYSTEM and CREATE or DROP DATABASE
         delay logins on a working server. No further login is queued until that wait ends.
         """
         if self._login_blocked and await self._find_lock_wait(record):
@@ -167,7 +154,6 @@ class SqlProbe:
         return False
 
     async def check_existing_connection(self, record: NodeRecord) -> bool:
-        """See `SessionProbe.check_existing_connection`."""
         if self._kept_connection is None or not _is_same_server(self._kept_connection[0], record):
             await self.close()
             return False
@@ -178,18 +164,17 @@ class SqlProbe:
             await self.close()
             return False
         except asyncio.CancelledError:
-            await asyncio.shield(self.close())  # in the middle of a statement it is of no more use
+            await asyncio.shield(self.close())  # the connection is in the middle of a statement
             raise
         return True
 
     async def close(self) -> None:
-        """See `SessionProbe.close`."""
         kept, self._kept_connection = self._kept_connection, None
         if kept is not None:
             await kept[1].close()
 
     async def _find_lock_wait(self, record: NodeRecord) -> bool:
-        """Ask through the held session whether logins wait for a lock."""
+        """Check through the persistent connection whether logins are waiting for a lock."""
         self._login_blocked = False
         if self._kept_connection is not None and _is_same_server(self._kept_connection[0], record):
             with contextlib.suppress(psycopg.Error):
@@ -215,7 +200,7 @@ class SqlProbe:
             if self._kept_connection is None:
                 self._kept_connection, connection = (record, connection), None
         except psycopg.Error as error:
-            # The server itself turned the session down (too many of them, say): it answers.
+            # A rejection by the server itself, such as "too many connections", is a response.
             return (error.sqlstate is not None or "FATAL" in str(error)) and "starting up" not in str(error)
         finally:
             if connection is not None:
@@ -224,7 +209,6 @@ class SqlProbe:
 
 
 def _is_same_server(first: NodeRecord, second: NodeRecord) -> bool:
-    """Whether both are the same server at the same place."""
     return (first.member, first.postgres_host, first.postgres_port) == (
         second.member,
         second.postgres_host,

@@ -1,4 +1,4 @@
-"""The node's record in the store, kept under a lease, and its address, which outlives that."""
+"""Publication of the node's record under a DCS lease, and of its address, which is permanent."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from holdfast.model.dcs_keys import DcsKeys
 
 
 class NodePublisher:
-    """Publishes the newest record and renews its lease; the agent never waits for it."""
+    """The background writer of the node's record. The HA loop never waits for it."""
 
     def __init__(self, dcs: Dcs, keys: DcsKeys, timeouts: Timeouts) -> None:
         self._dcs = dcs
@@ -20,20 +20,18 @@ class NodePublisher:
         self._address: NodeRecord | None = None
 
     def publish(self, record: NodeRecord) -> None:
-        """Say this from now on; returns at once."""
         self._record = record
         self._leased_record.publish(self._keys.node(record.member.node), record.to_json())
 
     async def run(self) -> None:
-        """Write changes and renew the lease, for ever."""
         await self._leased_record.run()
 
     async def withdraw(self) -> None:
-        """Take the record back: for a clean stop."""
+        """Delete the record at a clean shutdown."""
         await self._leased_record.withdraw()
 
     async def _publish_address(self, force: bool) -> None:
-        """``again``: with the lease the store may have lost everything else."""
+        """Write the address if it has changed, or with ``force``: a DCS that lost the lease may have lost all keys."""
         address = self._record.to_address_record() if self._record is not None else None
         if address is not None and (force or address != self._address):
             await self._dcs.put(self._keys.address(address.member.node), address.to_json())

@@ -1,4 +1,4 @@
-"""What an agent tells: its record in the store, and its report to peers and people."""
+"""Construction of the node's DCS record and of its HTTP status report."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ _STATES = {
 
 
 def build_node_record(settings: NodeSettings, o: Observation | None, epoch: int) -> NodeRecord:
-    """What others need to reach this node. ``epoch``: the one that it leads or follows in; 0 if neither."""
+    """Return the node's DCS record. ``epoch`` is the one in which it serves clients, or 0."""
     state = NodeState.STOPPED
     if o is not None:
         state = NodeState.REBUILDING if o.rebuilding else _STATES.get(o.server.status, NodeState.STOPPED)
@@ -49,7 +49,6 @@ def build_node_report(
     cache: CacheReport | None = None,
     findings: tuple[HealthFinding, ...] = (),
 ) -> NodeReport:
-    """The node, as its agent last saw it."""
     server = o.server if o is not None else ABSENT_SERVER
     local_wal_end = o.stopped_end_of_wal if o is not None else None
     return NodeReport(

@@ -1,4 +1,4 @@
-"""Compose one agent, or one witness, and let it live until SIGTERM or SIGINT."""
+"""Assembly of an agent or a witness, which then runs until SIGTERM or SIGINT."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from holdfast.agent.health_checker import HealthChecker
 from holdfast.agent.http_api import AgentApi
 from holdfast.agent.maintenance import UpkeepService
 from holdfast.agent.persistent_state import IdGenerator, PersistentStateFile
-from holdfast.agent.probes import AgentClient, SqlProbe
+from holdfast.agent.probes import HttpPeerClient, SqlProbe
 from holdfast.agent.role_passwords import RoleRepairService
 from holdfast.agent.witness import Witness
 from holdfast.api.service import ServiceRoute
@@ -46,9 +46,9 @@ log = structlog.get_logger(__name__)
 
 
 async def run_node(settings: NodeSettings, dcs: Dcs, *, bootstrap: bool) -> None:
-    """Run the agent of one node. Raises ConfigurationError and EnvironmentFault with a message for people.
+    """Run the agent of one node. Raises ConfigurationError and HostEnvironmentError.
 
-    ``bootstrap`` lets this node create the cluster if there is none; it never creates a second one.
+    ``bootstrap`` allows this node to create the cluster if none exists.
     """
     token = read_token_file(settings.api.token_file, "api.token_file")
     name = settings.node.name
@@ -58,7 +58,7 @@ async def run_node(settings: NodeSettings, dcs: Dcs, *, bootstrap: bool) -> None
     dependencies = AgentDependencies(
         server=server,
         dcs=dcs,
-        peer_client=AgentClient(settings.timeouts, token, dcs.clock.observe),
+        peer_client=HttpPeerClient(settings.timeouts, token, dcs.clock.observe),
         sql_probe=SqlProbe(settings.postgres.replication_password_file),
         state_store=PersistentStateFile(
             settings.node.state_dir, instance.disk, settings.timeouts.agent_statement_timeout_ms
@@ -74,7 +74,7 @@ async def run_node(settings: NodeSettings, dcs: Dcs, *, bootstrap: bool) -> None
     lost_reports = partial(read_lost_transaction_reports, settings.node.state_dir)
     outcomes = outcome.OutcomeService(agent, instance, lost_reports, token)
     advisor = IndexAdvisor(agent, instance)
-    warmer = prewarm.PrewarmService(agent, instance, AgentClient(settings.timeouts, token))
+    warmer = prewarm.PrewarmService(agent, instance, HttpPeerClient(settings.timeouts, token))
     agent.cache_report = lambda: warmer.report
     services = (
         ClassLimitEnforcer(agent, instance, advisor.on_statement_stopped),
@@ -124,7 +124,7 @@ def _create_server(settings: NodeSettings) -> tuple[Server, str]:
         settings.node.state_dir.mkdir(parents=True, exist_ok=True)
     except OSError as error:
         raise ConfigurationError(
-            f"node.state_dir: {settings.node.state_dir} cannot be made ({error.strerror}): choose another directory"
+            f"node.state_dir: could not create {settings.node.state_dir} ({error.strerror}): choose another directory"
         ) from error
     name, state_dir, postgres = settings.node.name, settings.node.state_dir, settings.postgres
     major = InstanceLayout(postgres.data_dir, postgres.socket_dir, None).read_major_version()
@@ -134,10 +134,10 @@ def _create_server(settings: NodeSettings) -> tuple[Server, str]:
 
 
 async def run_witness(settings: WitnessSettings, dcs: Dcs) -> None:
-    """Run a witness. Raises ConfigurationError and EnvironmentFault with a message for people."""
+    """Run a witness. Raises ConfigurationError and HostEnvironmentError."""
     token = read_token_file(settings.api.token_file, "api.token_file")
     event_log = EventLog(dcs, settings.witness.name, settings.timeouts)
-    client = AgentClient(settings.timeouts, token, dcs.clock.observe)
+    client = HttpPeerClient(settings.timeouts, token, dcs.clock.observe)
     sql_probe = SqlProbe(settings.witness.replication_password_file)
     witness = Witness(settings, dcs, client, sql_probe, event_log)
     log.info("witness.started", name=settings.witness.name)
@@ -157,7 +157,7 @@ async def run_witness(settings: WitnessSettings, dcs: Dcs) -> None:
 async def _run_until_stopped(
     voter: Agent | Witness, api: AgentApi, *services: Callable[[], Coroutine[object, object, None]]
 ) -> None:
-    """Run the voter until it ends, with the optional services ``beside``, which are restarted if they fail."""
+    """Run the voter until it stops, together with optional ``services``, which are restarted if they fail."""
     await api.start()
     loop = asyncio.get_running_loop()
     for signal_number in (signal.SIGTERM, signal.SIGINT):
@@ -180,7 +180,7 @@ async def _run_until_stopped(
 
 
 def _find_expected_error(group: BaseExceptionGroup[BaseException]) -> HoldfastError | None:
-    """What can be said to a person of a group of errors: the first one raised on purpose."""
+    """Return the first HoldfastError in a possibly nested exception group."""
     for error in group.exceptions:
         candidate = _find_expected_error(error) if isinstance(error, BaseExceptionGroup) else error
         if isinstance(candidate, HoldfastError):

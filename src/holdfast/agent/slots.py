@@ -1,4 +1,4 @@
-"""A slot for each node on every other one: it keeps log for whoever follows, and lets one connection of a node in."""
+"""Replication slots, which retain WAL for each other node and limit that node to one connection."""
 
 from __future__ import annotations
 
@@ -24,10 +24,10 @@ _RUNNING = (ServerStatus.STANDBY, ServerStatus.PRIMARY)
 
 
 class SlotManager:
-    """Makes a server's slots after its start, moves a standby's forward, and ends walsenders that hold one in vain.
+    """The task that creates slots, advances them on a standby, and terminates stale WAL senders.
 
-    A node streams through its slot and through nothing else, so slots are there before anybody may follow: on a standby
-    too, which others follow as soon as it is the candidate.
+    A node can stream only through its slot. Standbys therefore have slots too, because other nodes follow a standby as
+    soon as it becomes the candidate.
     """
 
     def __init__(
@@ -44,19 +44,18 @@ class SlotManager:
         self._event_log = event_log
         self._last_observation = last_observation
         self._slot_nodes: tuple[str, ...] | None = None
-        """The nodes whose slots were there at the last look."""
+        """The nodes whose slots existed at the last check."""
         self._last_check_ms = 0
         self._walsenders: dict[str, tuple[WalSender, int]] = {}
-        """Each node's walsender, and since when its standby has not been heard."""
+        """Each node's WAL sender, and the time since which it has received no reply."""
         self._terminated_at_ms: dict[int, int] = {}
-        """Of each walsender that was told to end: when it was told first (monotonic)."""
+        """The monotonic time of the first termination request, by PID."""
 
     def on_server_started(self) -> None:
-        """They have to be looked at again."""
         self._slot_nodes = None
 
     async def ensure(self, o: Observation) -> None:
-        """Make those that are missing, and drop those of nodes that are gone; tried again at the next turn."""
+        """Create and drop slots to match the cluster's nodes. A failure is retried in the next iteration."""
         if o.cluster_state is None or o.server.status not in _RUNNING or self._slot_nodes == o.cluster_state.data_nodes:
             return
         await self._create_slots(o.cluster_state.data_nodes)
@@ -69,7 +68,6 @@ class SlotManager:
             log.warning("slots.failed", error=str(error))
 
     async def run(self) -> None:
-        """End those that are stale, replace slots that were lost, and move a standby's forward, for ever."""
         while True:
             await asyncio.sleep(self._timeouts.heartbeat_interval_ms / 1000)
             o = self._last_observation()
@@ -79,7 +77,7 @@ class SlotManager:
             try:
                 if o.server.replicas or self._walsenders:
                     await self._terminate_stale_walsenders(o)
-                # A slot that is moved cannot be taken at that moment, so none is while others may begin to follow.
+                # A slot cannot be acquired while it is being advanced, so leave slots alone during a failover.
                 serving = o.cluster_state is not None and o.cluster_state.phase is EpochPhase.SERVING
                 if serving and monotonic_ms() - self._last_check_ms >= self._timeouts.slot_check_interval_ms:
                     await self._create_slots(self._slot_nodes)
@@ -89,7 +87,7 @@ class SlotManager:
                 log.warning("slots.stuck", error=str(error))
 
     async def _terminate_stale_walsenders(self, o: Observation) -> None:
-        """End each walsender that hears nothing from a standby which says that it does not stream."""
+        """Terminate each WAL sender that receives no replies from a standby that reports it is not streaming."""
         senders = await self._server.list_walsenders()
         now_ms = monotonic_ms()
         previous = self._walsenders
@@ -104,7 +102,7 @@ class SlotManager:
             if silent_ms < self._timeouts.walsender_idle_timeout_ms or not self._reports_not_streaming(node, since_ms):
                 continue
             if self._should_kill_walsender(sender, o, now_ms):
-                # All that stand still: PostgreSQL waits for the last of its processes before it ends.
+                # Kill every stalled sender: the postmaster does not exit until all its children have.
                 await self._server.kill_walsender(sender)
                 self._event_log.record("walsender.killed", o.promised_epoch, None, node=node, receive_idle_ms=silent_ms)
             else:
@@ -113,16 +111,16 @@ class SlotManager:
                 self._event_log.record("walsender.ended", o.promised_epoch, None, node=node, receive_idle_ms=silent_ms)
 
     def _should_kill_walsender(self, sender: WalSender, o: Observation, now_ms: int) -> bool:
-        """Whether a walsender stands still that every commit waits for.
+        """Return whether a WAL sender ignores termination and blocks all commits.
 
-        To kill it ends the server, so that one of two that stand still is left alone.
+        Killing it brings the server down, so a stalled sender is left alone while commits still complete.
         """
         terminated_ms = self._terminated_at_ms.get(sender.pid, now_ms)
         is_overdue = now_ms - terminated_ms >= self._timeouts.walsender_kill_timeout_ms
         return is_overdue and o.health_status is not None and o.health_status.state is HealthState.REPLICATION_STALLED
 
     def _reports_not_streaming(self, node: str, since_ms: int) -> bool:
-        """Whether the node has said since then that its standby does not stream."""
+        """Return whether the node has reported after ``since_ms`` that its standby is not streaming."""
         peer = self._peers.states.get(node)
         if peer is None or peer.report is None or peer.responded_ms is None or peer.responded_ms <= since_ms:
             return False

@@ -1,4 +1,4 @@
-"""Changes of mind about the primary, noted in the journal with the evidence."""
+"""Events for changes in this observer's assessment of the primary, with the evidence."""
 
 from __future__ import annotations
 
@@ -9,12 +9,12 @@ from holdfast.model.node_report import EvidenceItem, HealthState, HealthStatus
 from holdfast.system.clock import monotonic_ms
 
 MIN_RECORD_INTERVAL_MS = 30_000
-"""A primary that is slow, and well, and slow again is noted at most this often: the journal has an end."""
+"""Minimum interval between events for a primary that alternates between healthy and overloaded."""
 _BENIGN_KINDS = {HealthState.HEALTHY, HealthState.OVERLOADED}
 
 
 class HealthStatusRecorder:
-    """What this observer last noted. What it thinks while it has not seen enough is not worth an entry."""
+    """The last recorded health status. The state "unknown" is never recorded."""
 
     def __init__(self, event_log: EventLog) -> None:
         self._event_log = event_log
@@ -22,7 +22,7 @@ class HealthStatusRecorder:
         self._recorded_ms: int | None = None
 
     def record(self, health_status: HealthStatus | None) -> None:
-        """Note a verdict of another kind than the last, or the first one that is not good."""
+        """Record a change of state. A new primary's first status is recorded only if it is not healthy."""
         previous = self._last
         if health_status is None or health_status.state is HealthState.UNKNOWN:
             return
@@ -46,7 +46,7 @@ class HealthStatusRecorder:
             health_status.epoch,
             health_status.rule,
             about=health_status.member.node,
-            verdict=health_status.state.value,
+            state=health_status.state.value,
             evidence=health_status.reason,
             readings=[_reading_to_detail(reading) for reading in health_status.evidence_items],
         )

@@ -1,4 +1,4 @@
-"""Keeps the appointment for a planned switchover: the agent of whoever leads at that time begins it."""
+"""Scheduled switchovers, which the primary's agent starts when they are due."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ log = structlog.get_logger(__name__)
 
 
 class SwitchoverScheduler:
-    """The plan leaves the store before the switchover begins: it is tried once, whatever happens then."""
+    """The timer. It deletes the schedule from the DCS first, so that a switchover is attempted at most once."""
 
     def __init__(
         self,
@@ -44,13 +44,12 @@ class SwitchoverScheduler:
         self._wall_ms = wall_ms
 
     async def run(self) -> None:
-        """Look at the clock, for ever."""
         unconfirmed: PlannedSwitchover | None = None
         while True:
             await asyncio.sleep(self._timeouts.loop_interval_ms / 1000)
             plan = self._dcs_cache.scheduled_switchover
             if unconfirmed is not None and plan is None:
-                self._record("switchover.missed", unconfirmed, "the store fell silent just when it was due")
+                self._record("switchover.missed", unconfirmed, "the DCS was unavailable at the scheduled time")
             unconfirmed = None
             if plan is not None and self._is_leader() and self._wall_ms() >= plan.at_ms:
                 try:
@@ -64,7 +63,7 @@ class SwitchoverScheduler:
         await self._dcs.delete(self._keys.planned_switchover)
         self._dcs_cache.scheduled_switchover = None
         if late_ms > self._timeouts.max_switchover_delay_ms:
-            self._record("switchover.missed", plan, f"it was due {late_ms // 1000} s ago, and nobody led")
+            self._record("switchover.missed", plan, f"it was due {late_ms // 1000} s ago, when there was no primary")
             return
         started, message = await self._control.switchover(plan.target)
         if not started:

@@ -1,4 +1,4 @@
-"""A voter without PostgreSQL: it watches, judges and coordinates like any agent, and has no data to offer."""
+"""The witness: a voter without PostgreSQL that takes part in failure detection and coordinates failovers."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ log = structlog.get_logger(__name__)
 
 
 class Witness:
-    """The witness of one site; `run` returns when it was asked to stop."""
+    """A witness process. It implements `ApiBackend`, which documents its queries."""
 
     def __init__(
         self, settings: WitnessSettings, dcs: Dcs, peer_client: PeerClient, sql_probe: SessionProbe, event_log: EventLog
@@ -70,7 +70,7 @@ class Witness:
         self._retry_after_ms = 0
 
     async def run(self) -> None:
-        """Observe, judge and coordinate until `stop`; raises EnvironmentFault if the store is not heard of at all."""
+        """Run until `stop`. Raises HostEnvironmentError if the DCS cannot be reached at startup."""
         api = self._settings.api
         member = Member(self._name, NO_INCARNATION)
         self._publisher.publish(NodeRecord(member, NodeState.WITNESS, 0, "", 0, f"http://{api.host}:{api.port}"))
@@ -98,7 +98,6 @@ class Witness:
         await self._publisher.withdraw()
 
     def stop(self) -> None:
-        """Ask `run` to return."""
         self._stopping = True
         self._wake.set()
 
@@ -166,10 +165,7 @@ class Witness:
         leader = cluster_state.candidate if cluster_state.phase is EpochPhase.PROMOTING else cluster_state.leader
         return self._dcs_cache.nodes.get(leader.node) if leader is not None else None
 
-    # ---- what others are told, and may ask for ----------------------------------------------------------------
-
     def build_report(self) -> NodeReport:
-        """This voter now."""
         return build_node_report(
             self._name,
             self._last_observation,
@@ -182,38 +178,30 @@ class Witness:
         )
 
     def recent_events(self) -> tuple[Event, ...]:
-        """What this witness noted lately, oldest first."""
         return tuple(self._event_log.recent)
 
     @property
     def observation(self) -> Observation | None:
-        """The input of the latest HA loop iteration; None before the first."""
         return self._last_observation
 
     def has_polled(self) -> bool:
-        """Whether there is anything to tell yet."""
         return self._last_observation is not None
 
     def serves_writes(self) -> bool:
-        """Never."""
         return False
 
     def serves_reads(self) -> bool:
-        """Never."""
         return False
 
     def fresh_for_ms(self) -> int:
-        """Never for any time: no primary is here."""
         return 0
 
     def is_healthy(self) -> bool:
-        """Whether it can vote."""
         return self._dcs_cache.connected and self._coordinator.alarm is None
 
     def grant_lease(self, leader: Member, epoch: int, duration_ms: int) -> bool:
-        """Promise a leader that is cut off from the store to join no epoch: a witness joins none anyway."""
+        """Grant a lease without recording it, because a witness never joins an election."""
         return self._last_observation is not None and may_grant_lease(self._last_observation, leader, epoch)
 
     async def checkpoint(self) -> None:
-        """Raises PostgresError: there is none here to ask."""
         raise PostgresError("a witness has no PostgreSQL")

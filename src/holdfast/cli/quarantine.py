@@ -84,7 +84,7 @@ def _send_decision(directory: Path, query_id: str, decision: str, as_json: bool)
     from holdfast.api.requests import send_request
 
     async def given(cluster: LocalCluster) -> str:
-        return await send_request(cluster, "/suspect", {"query": query_id, "verdict": decision})
+        return await send_request(cluster, "/quarantine", {"query": query_id, "decision": decision})
 
     message = run_with_cluster(directory, given)
     if as_json:

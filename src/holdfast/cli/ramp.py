@@ -75,7 +75,7 @@ def _send_request(directory: Path, action: str, as_json: bool) -> None:
     from holdfast.api.requests import send_request
 
     async def given(cluster: LocalCluster) -> str:
-        return await send_request(cluster, "/ramp", {"order": action})
+        return await send_request(cluster, "/ramp", {"action": action})
 
     message = run_with_cluster(directory, given)
     if as_json:

@@ -222,7 +222,7 @@ def _find_prior_degradation(
         for e in events
         if e.kind == "health_status.changed"
         and since_ms <= e.time_ms <= until_ms
-        and e.detail.get("verdict") in _DEGRADED_STATUSES
+        and e.detail.get("state") in _DEGRADED_STATUSES
         and e.detail.get("about") == history.old_primary
         and e.rule not in {a.rule for a in health_events if a.rule in _CAUSES_BY_RULE}
     ]
@@ -310,7 +310,7 @@ _OVERLOAD_SYMPTOMS = {SymptomKind.LONG_QUERY.value, SymptomKind.IDENTICAL_QUERIE
 
 def _recommend_for_load(history: FailoverHistory, events: Sequence[Event]) -> Iterator[Recommendation]:
     symptom_kinds = {symptom_kind for symptom_kind, _ in _collect_symptoms(history, events)}
-    statuses = {e.detail.get("verdict") for e in events if _is_recent_health_event(history, e)}
+    statuses = {e.detail.get("state") for e in events if _is_recent_health_event(history, e)}
     if symptom_kinds & _OVERLOAD_SYMPTOMS or HealthState.OVERLOADED.value in statuses:
         yield Recommendation(
             "More came at once than the server bears: let the proxies find how much that is, if they do not yet",

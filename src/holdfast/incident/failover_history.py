@@ -105,7 +105,7 @@ def _find_onset(events: Sequence[Event], start: int, opened: int) -> int:
             break
         if event.kind == "failover.approved":
             max_lookback_ms = math.inf  # manual approval has no time limit
-        if event.kind == "health_status.changed" and event.detail.get("verdict") in _HEALTHY:
+        if event.kind == "health_status.changed" and event.detail.get("state") in _HEALTHY:
             break
         if event.kind in ("health_status.changed", "switchover.started"):
             onset = i
@@ -124,7 +124,7 @@ _PRE_ELECTION_KINDS = (
 def _is_relevant(event: Event, *, before_election: bool) -> bool:
     if before_election:
         return event.kind in _PRE_ELECTION_KINDS
-    if event.kind == "health_status.changed" and event.detail.get("verdict") in _HEALTHY:
+    if event.kind == "health_status.changed" and event.detail.get("state") in _HEALTHY:
         return False
     return event.kind in _FAILOVER_TEMPLATES
 
@@ -237,7 +237,7 @@ class _TemplateFields(dict[str, str]):
 
 
 _FAILOVER_TEMPLATES = {
-    "health_status.changed": "considers {about} {verdict}: {evidence}",
+    "health_status.changed": "considers {about} {state}: {evidence}",
     "primary.symptoms_detected": "recorded a diagnostic snapshot of PostgreSQL because {reason}",
     "switchover.started": "was asked to switch over to {target}{requested_by}",
     "policy.changed": "received a policy change{requested_by}: {changed}",
@@ -268,7 +268,7 @@ _FAILOVER_TEMPLATES = {
     "quarantine.added": "quarantined query {query} ({standing}), which was running in {sessions} sessions for up to "
     "{runtime_ms} ms at the crash: {statement}",
     "quarantine.released": "released query {query} from quarantine: {statement}",
-    "quarantine.reviewed": "received a review of quarantined query {query}{requested_by}: {verdict}",
+    "quarantine.reviewed": "received a review of quarantined query {query}{requested_by}: {decision}",
     "breaker.opened": "opened the circuit breaker for {node} after {failures} consecutive connection failures",
     "breaker.closed": "closed the circuit breaker for {node} after {duration_ms} ms",
     "pool.nearly-full": "has used {percent} % of the {size} pool connections of {user} in {database} for ten "
@@ -295,7 +295,7 @@ _FAILOVER_TEMPLATES = {
     "cache.warmed": "had {warm_blocks} of {hot_blocks} hot blocks in its cache and prewarmed {read_blocks} more in "
     "{duration_ms} ms",
     "cache.cold": "cannot prewarm its cache: {reason}",
-    "ramp.requested": "received a ramp request{requested_by}: {order}",
+    "ramp.requested": "received a ramp request{requested_by}: {action}",
     "wal.analyzed": "found {transactions} transactions ({lost_bytes} bytes of WAL) after the divergence point "
     "{divergence_lsn}",
     "capture.done": "took a capture: {files} files, {bytes} bytes, in {duration_ms} ms ({directory})",
@@ -312,8 +312,8 @@ _FAILOVER_TEMPLATES = {
     "failover.approved": "received approval for the failover{requested_by}",
     "isolation.started": "blocked connections to PostgreSQL from {blocked}, using {measures}",
     "isolation.lifted": "lifted its isolation ({measures}): {reason}",
-    "isolation.failed": "could not {order} its isolation using {measure}: {reason}",
-    "isolation.command": "ran the command to {order} the isolation of {node}: {outcome}",
+    "isolation.failed": "could not {operation} its isolation using {measure}: {reason}",
+    "isolation.command": "ran the command to {operation} the isolation of {node}: {outcome}",
     "fence.done": "ran the fencing command against {node}: {outcome}",
     "parity.checked": "compared the standbys with the primary{requested_by}: {outcome}",
     "incident.reported": "wrote the report of incident {incident}{requested_by}",

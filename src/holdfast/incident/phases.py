@@ -64,7 +64,7 @@ def compute_approval_wait_ms(events: Sequence[Event], *, epoch_before: int) -> f
     """For how long the end of the epoch waited for a person, from the first voter that asked; 0 if nobody was asked."""
     ended = [e.time_ms for e in events if e.kind == PHASE_END_EVENTS["detect"] and e.epoch > epoch_before]
     requested_at_ms = [
-        e.time_ms for e in events if e.kind == "waiting" and e.detail.get("what") == WaitCondition.APPROVAL
+        e.time_ms for e in events if e.kind == "waiting" and e.detail.get("condition") == WaitCondition.APPROVAL
     ]
     until_ms = min(ended, default=None)
     if until_ms is None or not requested_at_ms:

@@ -396,10 +396,10 @@ def _describe_isolation(
     measures = dict.fromkeys(m for e in begun for m in str(e.detail.get("measures")).split(", "))
     blocked = f"{begun[-1].detail.get('blocked')} (by {', '.join(measures)})" if begun else None
     commands = [e for e in context.find_events("isolation.command") if e.detail.get("node") == old_primary]
-    begin_outcomes = [str(e.detail.get("outcome")) for e in commands if e.detail.get("order") == "begin"]
+    begin_outcomes = [str(e.detail.get("outcome")) for e in commands if e.detail.get("operation") == "begin"]
     failures = context.find_events("isolation.failed", source=old_primary)
     failed = dict.fromkeys(f"{e.detail.get('measure')} ({e.detail.get('reason')})" for e in failures)
-    lift_outcomes = [str(e.detail.get("outcome")) for e in commands if e.detail.get("order") == "lift"]
+    lift_outcomes = [str(e.detail.get("outcome")) for e in commands if e.detail.get("operation") == "lift"]
     lifted = (
         [str(isolation_events[-1].detail.get("reason"))]
         if isolation_events and isolation_events[-1].kind == "isolation.lifted"

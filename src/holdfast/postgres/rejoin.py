@@ -1,4 +1,4 @@
-"""Brings a diverged or missing data directory back: pg_rewind and pg_basebackup, with their traps closed."""
+"""Repair of a diverged or missing data directory with pg_rewind or pg_basebackup."""
 
 from __future__ import annotations
 
@@ -57,7 +57,7 @@ SELECT oid::text, pg_tablespace_location(oid) FROM pg_tablespace WHERE starts_wi
 
 @dataclass(frozen=True, slots=True)
 class RewindSource:
-    """What a rewind needs to know of the primary it aims at."""
+    """The state of the primary that a data directory is rewound to."""
 
     system_identifier: str
     timeline: int
@@ -78,21 +78,22 @@ async def rewind(
     progress: ProgressCallback,
     before_rewind: BeforeRewind | None,
 ) -> LostTransactionReport | WalAnalysisFailure | None:
-    """Rewind the stopped directory to ``source``. See ``Server.rewind``."""
+    """Rewind the stopped data directory to ``source``. See `Server.rewind`."""
     instance.require_stopped()
     layout = instance.layout
-    progress("checkpoint of the source", None)
+    progress("waiting for a checkpoint on the source", None)
     source_state = await inspect_source(instance, source)
     local_identifier = layout.read_system_identifier()
     if source_state.system_identifier != local_identifier:
         raise ConfigurationError(
             f"postgres.data_dir = {str(layout.data_dir)!r} belongs to another cluster (system identifier "
-            f"{local_identifier}) than {source.node} ({source_state.system_identifier}): move it away, or correct [cluster]"
+            f"{local_identifier}; {source.node} has {source_state.system_identifier}): "
+            "move it away, or correct [cluster]"
         )
     if instance.promoted_externally and local_end.timeline <= source_state.timeline:
         raise PostgresError(
-            f"the standby was promoted outside Holdfast and wrote WAL on timeline {local_end.timeline}, which pg_rewind "
-            "cannot tell from the cluster's: a clone is needed"
+            f"the standby was promoted outside Holdfast and wrote WAL on timeline {local_end.timeline}, "
+            "which pg_rewind cannot distinguish from the cluster's: a clone is needed"
         )
     await asyncio.to_thread(_require_same_promotion, instance, source_state, local_end)
     if is_on_history(local_end, source_state.timeline, source_state.history):
@@ -108,7 +109,7 @@ async def rewind(
     if killed_pids:
         raise PostgresError("PostgreSQL was started outside Holdfast during the rewind: a clone is needed")
     await verify_rewound(instance, result, source_state, local_end)
-    progress("fetching log up to a consistent state", None)
+    progress("streaming WAL to reach a consistent state", None)
     while not await _reach_consistency(instance, source):
         _log.info("restarting the rewound server with the parameters that its WAL requires", node=instance.node)
     layout.remove_incarnation()
@@ -123,7 +124,7 @@ async def rewind(
 async def _run_rewind(
     instance: Instance, source: Upstream, conninfo: str, local_end: WalPosition, progress: ProgressCallback
 ) -> ProgramResult:
-    """Run pg_rewind on the files that are this node's. Raises PostgresError, EnvironmentFault and OSError."""
+    """Run pg_rewind on this node's own files. Raises PostgresError, HostEnvironmentError and OSError."""
     layout = instance.layout
     local_volumes = await run_in_thread(volumes.find_volumes, layout)
     try:
@@ -150,12 +151,12 @@ async def _run_rewind(
 
 
 async def _finish_recovery(instance: Instance, local_end: WalPosition, progress: ProgressCallback) -> None:
-    """Let the control file name the timeline that the log ends on. Raises PostgresError.
+    """Complete crash recovery so that the control file names the last timeline. Raises PostgresError.
 
-    Up to PostgreSQL 15 pg_rewind takes the timeline of the last checkpoint for the directory's own. If that primary was
-    lost before the first checkpoint after its promotion was done, and was a standby since, that is an older one, and
-    the fork is sought where no log is. Recovery to its end, alone, writes a checkpoint; all of it is taken back.
-    After a crash pg_rewind would do the same, but without the configuration files that are set aside by then.
+    Up to PostgreSQL 15, pg_rewind takes the target's timeline from its last checkpoint. If a primary failed before its
+    first checkpoint after promotion and then ran as a standby, that timeline is too old and pg_rewind searches WAL that
+    does not exist. Single-user recovery writes a checkpoint, which the rewind then discards. After a crash pg_rewind
+    would run this recovery itself, but the configuration files have been set aside by then.
     """
     layout = instance.layout
     control = await read_control(instance.installation, layout.data_dir, instance.user)
@@ -169,7 +170,7 @@ async def _finish_recovery(instance: Instance, local_end: WalPosition, progress:
 
 
 def _require_same_promotion(instance: Instance, source_state: RewindSource, local_end: WalPosition) -> None:
-    """Two promotions to one timeline look alike to pg_rewind, which would find nothing to do and keep phantom rows."""
+    """Reject two promotions to the same timeline: pg_rewind would do nothing, and divergent rows would remain."""
     if local_end.timeline != source_state.timeline:
         return
     if (
@@ -177,21 +178,22 @@ def _require_same_promotion(instance: Instance, source_state: RewindSource, loca
         or local_end.lsn > source_state.flush_lsn
     ):
         raise PostgresError(
-            f"the log ends at {local_end.lsn} of timeline {local_end.timeline}, beyond the source's: a clone is needed"
+            f"local WAL, which ends at {local_end.lsn} on timeline {local_end.timeline}, "
+            "is not part of the source's: a clone is needed"
         )
 
 
 async def verify_rewound(
     instance: Instance, result: ProgramResult, source_state: RewindSource, local_end: WalPosition
 ) -> None:
-    """Raises PostgresError unless the directory, whose log went beyond the fork, is on the source's timeline now."""
+    """Raise PostgresError unless pg_rewind has moved the diverged data directory to the source's timeline."""
     layout = instance.layout
     if result.status != 0:
         raise PostgresError(f"pg_rewind failed, a clone is needed: {result.last_error}")
     if "no rewind required" in result.combined_output:
         raise PostgresError(
-            f"pg_rewind sees nothing to rewind although the log ends beyond the fork, at {local_end.lsn} of timeline "
-            f"{local_end.timeline}: a clone is needed"
+            f"pg_rewind found nothing to rewind although the WAL has diverged (it ends at {local_end.lsn} "
+            f"on timeline {local_end.timeline}): a clone is needed"
         )
     control = await read_control(instance.installation, layout.data_dir, instance.user)
     if control.newest_timeline != source_state.timeline:
@@ -201,11 +203,11 @@ async def verify_rewound(
 
 
 async def _reach_consistency(instance: Instance, source: Upstream) -> bool:
-    """Run the rewound directory until it accepts sessions, and stop it again.
+    """Run the rewound server until it accepts connections, then stop it.
 
-    It is consistent only with log that the source wrote while pg_rewind ran; without it a start, which has no upstream,
-    would never accept a session. It streams under a name that is never a member's and listens to nobody else.
-    Returns False if it must run again because replay has raised a parameter in the control file.
+    It needs the WAL that the source wrote during the rewind to become consistent, and a normal start has no upstream.
+    It streams under a name that never counts toward the quorum, and does not listen on TCP. Return False if it must run
+    again because replay has raised a parameter in the control file.
     """
     required = partial(read_required_parameters, instance.installation, instance.layout.data_dir, instance.user)
     required_before = await required()
@@ -220,11 +222,11 @@ async def _reach_consistency(instance: Instance, source: Upstream) -> bool:
                     reason = instance.find_exit_error()
                     if isinstance(reason, ParametersTooLowError) and await required() != required_before:
                         return False
-                    raise PostgresError(f"the rewound server does not run, a clone is needed: {reason}")
+                    raise PostgresError(f"the rewound server did not start, a clone is needed: {reason}")
                 await asyncio.sleep(instance.timeouts.busy_loop_interval_ms / 1000)
         await postmaster.stop("fast", instance.timeouts.start_timeout_ms)
     except TimeoutError as error:
-        raise PostgresError("the rewound server does not become consistent, a clone is needed") from error
+        raise PostgresError("the rewound server did not become consistent, a clone is needed") from error
     finally:
         await session.close()
         await asyncio.shield(
@@ -238,9 +240,7 @@ async def _reach_consistency(instance: Instance, source: Upstream) -> bool:
 async def _accepts_connections(session: SuperuserSession) -> bool:
     try:
         await session.fetch("SELECT 1")
-    except (
-        AgentAuthenticationError
-    ):  # who is asked for a password would be let in: the new primary may have another one by now
+    except AgentAuthenticationError:  # the server is up; the new primary may have changed the password
         return True
     except PostgresError:
         return False
@@ -248,7 +248,7 @@ async def _accepts_connections(session: SuperuserSession) -> bool:
 
 
 async def inspect_source(instance: Instance, source: Upstream) -> RewindSource:
-    """Ask the source what it is; its control file must name its own timeline, which pg_rewind goes by."""
+    """Query the source, forcing a checkpoint if its control file, which pg_rewind reads, has an old timeline."""
     async with (
         _authorize_source(instance, source) as conninfo,
         _connect_to_source(instance, source, conninfo) as connection,
@@ -292,20 +292,22 @@ async def _connect_to_source(
         ):
             yield connection
     except (psycopg.Error, TimeoutError) as error:
-        raise PostgresError(f"cannot ask {source.node} at {source.host}:{source.port}: {error}") from error
+        raise PostgresError(f"could not query {source.node} at {source.host}:{source.port}: {error}") from error
 
 
 async def _query_source(connection: psycopg.AsyncConnection[tuple[Any, ...]], source: Upstream) -> RewindSource:
     in_recovery, identifier, control_timeline, wal_file, flushed = await _fetch_row(connection, _SOURCE_STATE_QUERY)
     if in_recovery:
-        raise PostgresError(f"{source.node} is not a primary, it cannot be rewound to")
+        raise PostgresError(f"could not rewind to {source.node}: it is not a primary")
     timeline = int(wal_file[:8], 16)
     if control_timeline != timeline:
         is_superuser = connection.info.parameter_status("is_superuser") == "on"
         await connection.execute("CHECKPOINT" if is_superuser else "SELECT holdfast.request_checkpoint()")
         _, _, control_timeline, _, _ = await _fetch_row(connection, _SOURCE_STATE_QUERY)
     if control_timeline != timeline:
-        raise PostgresError(f"the control file of {source.node} says timeline {control_timeline}, it leads {timeline}")
+        raise PostgresError(
+            f"{source.node} is on timeline {timeline}, but its control file has timeline {control_timeline}"
+        )
     history: TimelineHistory = ()
     if timeline > 1:
         (raw,) = await _fetch_row(
@@ -321,18 +323,18 @@ async def _fetch_row(
     cursor = await connection.execute(query.encode(), parameters or None)
     row = await cursor.fetchone()
     if row is None:
-        raise PostgresError("the source gave no answer")
+        raise PostgresError("query on the source returned no rows")
     return row
 
 
 async def clone(instance: Instance, source: Upstream, member: Member, progress: ProgressCallback) -> None:
-    """Replace the data directory with a copy of ``source``. See ``Server.clone``."""
+    """Replace the data directory with a base backup of ``source``. See `Server.clone`."""
     if instance.running:
-        raise PostgresError(f"the server in {instance.layout.data_dir} runs: stop it before it is cloned")
+        raise PostgresError(f"could not clone into {instance.layout.data_dir}: the server is running")
     layout = instance.layout
     await instance.kill_orphans()
     layout.prepare()
-    progress("waiting for the source's checkpoint", None)
+    progress("waiting for a checkpoint on the source", None)
     try:
         await instance.remove_stale_staging()
         if not await run_in_thread(volumes.is_data_directory, layout):
@@ -352,7 +354,7 @@ async def clone(instance: Instance, source: Upstream, member: Member, progress: 
 async def _install_base_backup(
     instance: Instance, source: Upstream, member: Member, progress: ProgressCallback
 ) -> None:
-    """Stage a base backup beside the node's present files, and install it."""
+    """Take a base backup into a staging directory, then install it."""
     layout, major = instance.layout, instance.installation.major
     local_volumes = await run_in_thread(volumes.find_volumes, layout)
     target_volumes, locations = Volumes(local_volumes.system_identifier, local_volumes.wal, {}), {}
@@ -373,9 +375,8 @@ async def _install_base_backup(
         except PostgresError:
             if local_volumes.tablespaces or locations:
                 raise
-            await _claim_volumes(
-                instance, source, "", target_volumes, []
-            )  # without tablespaces a replication connection is enough
+            # Without tablespaces, a replication connection is sufficient.
+            await _claim_volumes(instance, source, "", target_volumes, [])
         options = [f"--waldir={volumes.get_staging_dir(target_volumes.wal)}"] if target_volumes.wal else []
         for oid, location in locations.items():
             pair = (location, str(volumes.get_staging_dir(target_volumes.tablespaces[oid])))
@@ -384,7 +385,7 @@ async def _install_base_backup(
         target_volumes = replace(target_volumes, system_identifier=read_system_identifier(layout.staging_dir))
         _require_same_cluster(instance, target_volumes.system_identifier)
         layout.set_incarnation(member.incarnation, layout.staging_dir)
-        progress("moving into place", 1.0)
+        progress("installing the base backup", 1.0)
         await kill_server_processes(layout.data_dir, None, instance.timeouts.kill_timeout_ms, instance.disk)
         await run_in_thread(volumes.install_staged, layout, target_volumes, major, b"clone\n")
     finally:
@@ -394,7 +395,7 @@ async def _install_base_backup(
 async def _claim_volumes(
     instance: Instance, source: Upstream, conninfo: str, target_volumes: Volumes, owned: list[Path]
 ) -> None:
-    """Create work directories in the ``wanted`` directories; raise EnvironmentFault if another server uses one."""
+    """Create work directories on the volumes; raise HostEnvironmentError if another server uses one."""
     await run_in_thread(volumes.require_exclusive, instance.layout, target_volumes, owned, instance.installation.major)
     await run_in_thread(volumes.prepare_staging, instance.layout, target_volumes.paths)
     for oid, path in target_volumes.tablespaces.items():
@@ -422,7 +423,7 @@ async def _run_basebackup(
         return
     fault = classify_log_error(result.combined_output)
     if isinstance(fault, HostEnvironmentError) and "disk" in str(fault):
-        if layout.incomplete_marker.exists():  # what a failed rewind left is of no use: the next copy needs the space
+        if layout.incomplete_marker.exists():  # free the space that a failed rewind left unusable
             await run_in_thread(volumes.discard_contents, layout, target_volumes, instance.installation.major)
         raise fault
     cause = next((line for line in result.stderr.splitlines() if "error:" in line), result.last_error)
@@ -434,7 +435,7 @@ def _require_same_cluster(instance: Instance, new: str | None) -> None:
     if old is not None and old != new:
         raise ConfigurationError(
             f"postgres.data_dir = {str(instance.layout.data_dir)!r} belongs to another cluster (system identifier "
-            f"{old}) than the source ({new}): move it away, or correct [cluster]"
+            f"{old}; the source has {new}): move it away, or correct [cluster]"
         )
 
 

@@ -1,4 +1,4 @@
-"""One PostgreSQL server: its data directory, its process, what it says, and what the protocol makes it do."""
+"""The operations that an agent performs on its local PostgreSQL server."""
 
 from __future__ import annotations
 
@@ -43,7 +43,11 @@ _UNREACHABLE_REASON = "the agent cannot connect through postgres.socket_dir or p
 
 
 class Server:
-    """The one server that an agent owns. Made inside a running event loop; one task at a time changes it."""
+    """The PostgreSQL server of one agent.
+
+    Create it inside a running event loop, and change it from one task at a time. Methods that run SQL raise
+    PostgresError if the server does not answer.
+    """
 
     def __init__(
         self,
@@ -54,7 +58,7 @@ class Server:
         state_dir: Path,
         before_rewind: rejoin.BeforeRewind | None = None,
     ) -> None:
-        """Raises ConfigurationError for settings that cannot be, and EnvironmentFault if nobody can run PostgreSQL."""
+        """Raise ConfigurationError for invalid settings, and HostEnvironmentError if no OS user can run the server."""
         self.instance = Instance(settings, node, installation, timeouts, state_dir)
         self._roles = RoleManager(self.instance)
         self._before_rewind = before_rewind
@@ -63,40 +67,36 @@ class Server:
         self.durability = DurabilityCheck(self.instance, self.commit_waits)
         self.repairs = ServerRepairs(self.instance)
         self._device: int | None = None
-        """What the data directory is on, as of the last look at it that came back."""
-
-    # -- data directory ----------------------------------------------------------------------------------------------
+        """The device that held the data directory at the last `sample_resources`."""
 
     def read_incarnation(self) -> str | None:
-        """The incarnation of the data directory; None if there is none or it cannot be read."""
+        """Return the incarnation of the data directory, or None if it is missing or unreadable."""
         return self.instance.layout.read_incarnation()
 
     async def set_incarnation(self, incarnation: str) -> None:
-        """Give the data directory a new incarnation, durably; raises ValueError for what is none, DiskSilent."""
+        """Write the incarnation durably. Raises ValueError if it is malformed, and DiskTimeoutError."""
         instance = self.instance
         write = partial(instance.layout.set_incarnation, incarnation)
         await instance.disk.call("incarnation", write, instance.timeouts.agent_statement_timeout_ms)
 
     def get_system_identifier(self) -> str | None:
-        """The system identifier in the control file, as of the last look; None without a complete data directory."""
+        """Return the system identifier as of the last poll, or None without a complete data directory."""
         return self.instance.system_identifier
 
     async def initialize(self) -> None:
-        """Make a new cluster and leave it stopped: roles postgres and holdfast_replication, schema holdfast.
+        """Run initdb, create Holdfast's roles and schema, and leave the server stopped and without an incarnation.
 
-        Raises ConfigurationError if the data directory is not empty. Interrupted, it leaves nothing (ABSENT). The
-        new directory has no incarnation yet.
+        Raises ConfigurationError if the data directory is not empty. If interrupted, it leaves no data directory.
         """
         await bootstrap.initialize(self.instance)
         await self.instance.inspect_data_dir()
 
-    # -- process -----------------------------------------------------------------------------------------------------
-
     async def start(self, *, standby: bool) -> None:
-        """Start the postmaster, closed by the barrier name and without an upstream; returns when it exists.
+        """Launch the postmaster with the commit barrier set and no upstream, without waiting for it to be ready.
 
-        Removes placeholders, writes or removes standby.signal, rewrites every setting that Holdfast owns. Raises
-        ConfigurationError or EnvironmentFault for what a person must correct, PostgresError for anything else.
+        This removes placeholder files, writes or removes standby.signal, and rewrites the settings that Holdfast
+        manages. Raises ConfigurationError or HostEnvironmentError if the operator must intervene, otherwise
+        PostgresError.
         """
         await self.instance.start(standby=standby)
 
@@ -105,31 +105,31 @@ class Server:
         return await self.instance.adopt()
 
     async def stop(self, mode: Literal["fast", "immediate"], deadline_ms: int, *, escalate: bool = True) -> None:
-        """Stop the server; past the deadline kill everything, or raise PostgresError if not ``escalate``.
+        """Stop the server. After the deadline, kill it or, without ``escalate``, raise PostgresError.
 
-        A fast shutdown that was not escalated goes on; the server can only be killed or end by itself then.
+        In the latter case the shutdown continues, and can only be ended by `kill`.
         """
         await self.instance.stop(mode, deadline_ms, escalate=escalate)
 
     async def kill(self) -> None:
-        """SIGKILL the postmaster and every process of it; returns when none is left. Raises PostgresError."""
+        """Send SIGKILL to the postmaster and its children, and wait until all have exited. Raises PostgresError."""
         await self.instance.kill()
 
     async def arm_watchdog(self, deadline_ms: int, lease_id: str) -> None:
-        """Have the server killed at this time on the loop's clock, whatever becomes of the agent.
+        """Have the server killed at ``deadline_ms`` on the event loop's clock, even if the agent hangs or exits.
 
-        ``about`` is for `held_until`. Raises PostgresError if there is no server, or nobody to see to it.
+        Raises PostgresError if the server is not running or the lease watchdog cannot be started.
         """
         instance = self.instance
         pid = instance.postmaster_pid
         if pid is None:
-            raise PostgresError("there is no server to guard")
+            raise PostgresError("could not arm the lease watchdog: the server is not running")
         await instance.lease_watchdog.arm(
             pid, deadline_ms + _get_boottime_offset_ms(), lease_id, instance.timeouts.agent_statement_timeout_ms
         )
 
     async def read_watchdog_deadline(self) -> tuple[int, str] | None:
-        """The deadline that a former agent left for the running server, and what it was about."""
+        """Return the deadline and lease ID that a previous agent process set for the running server, if any."""
         instance = self.instance
         pid = instance.postmaster_pid
         deadline = (
@@ -140,21 +140,19 @@ class Server:
         return None if deadline is None else (deadline.deadline_ms - _get_boottime_offset_ms(), deadline.lease_id)
 
     async def disarm_watchdog(self) -> None:
-        """Nobody is to kill the server any more."""
         await self.instance.lease_watchdog.disarm(self.instance.timeouts.agent_statement_timeout_ms)
 
     @property
     def exited(self) -> asyncio.Event:
-        """Set at once when the postmaster ends; cleared by ``start`` and ``adopt``. Set before the first start."""
+        """An event that is set while no postmaster is running; `start` and `adopt` clear it."""
         return self.instance.exited
 
     @property
     def pid(self) -> int | None:
-        """The postmaster's process id; None while there is none."""
         return self.instance.postmaster_pid
 
     def find_exit_error(self) -> HoldfastError | None:
-        """What the server complained of in its log since its start, translated; None if it did not complain."""
+        """Return the error that the server log shows since the last start, if any."""
         return self.instance.find_exit_error()
 
     async def find_server_error(self) -> str | None:
@@ -168,33 +166,31 @@ class Server:
         return None
 
     async def allow_peers(self, addresses: Collection[str]) -> None:
-        """Let the replication role in from these addresses too (pg_hba.conf), beside the server's own subnets."""
+        """Allow replication connections from ``addresses`` in pg_hba.conf, in addition to the server's subnets."""
         self.instance.configuration.peer_addresses = tuple(addresses)
         if self.instance.running:
             await self.instance.update_config()
 
     def set_isolation(self, hba_rules: Collection[str] | None) -> None:
-        """Let in whom these lines of pg_hba.conf name instead of those of ``postgres.hba``; None: those again.
+        """Use ``hba_rules`` instead of ``postgres.hba``, or end the isolation if None.
 
-        Counts from the next start or change of settings on; `settle_isolation` does not wait for one. Replication, and
-        the agent's own sessions, are let in all the same.
+        This takes effect at the next start, configuration change or `apply_isolation`. Replication and the agent's own
+        connections are always allowed.
         """
         self.instance.configuration.isolation_hba = None if hba_rules is None else tuple(hba_rules)
 
     async def apply_isolation(self) -> None:
-        """Bring a running server to what `isolate` was told last; sessions that are there stay. Raises PostgresError.
+        """Apply the last `set_isolation` to a running server, without ending existing sessions.
 
-        May run beside whatever else is done with the server. Does nothing if it has all of that already.
+        This is idempotent, and may run concurrently with other operations.
         """
         if self.instance.running:
             await self.instance.reload_hba()
 
-    # -- looking -----------------------------------------------------------------------------------------------------
-
     async def poll(self, deadline_ms: int = 1000) -> ServerView:
-        """Look at the server in one statement; never raises for a sick one, the status says it.
+        """Query the server's state. A failure is reported in the status, not raised.
 
-        A postmaster that this object did not start is seen only after ``adopt``.
+        A postmaster that this object did not start is seen only after `adopt`.
         """
         view = await self._poll(deadline_ms)
         is_promoted_externally = self.instance.promoted_externally and view.status is not ServerStatus.ABSENT
@@ -213,12 +209,12 @@ class Server:
             is_starting = refusal.starting or not instance.has_accepted_connection
             status = ServerStatus.STARTING if is_starting else ServerStatus.UNRESPONSIVE
         except (PostgresError, HostEnvironmentError, TimeoutError) as error:
-            _log.debug("the server does not answer", node=instance.node, reason=str(error))
+            _log.debug("server.poll_failed", node=instance.node, reason=str(error))
             status = ServerStatus.UNRESPONSIVE
         return ServerView(status if instance.running else ServerStatus.STOPPED)
 
     async def accepts_connections(self, deadline_ms: int) -> bool:
-        """Whether a fresh session gets an answer: with only the postmaster frozen, the held one still does."""
+        """Return whether a new connection works. An existing one keeps working if only the postmaster is frozen."""
         session = self.instance.new_session()
         try:
             await session.fetch("SELECT 1", deadline_ms=deadline_ms)
@@ -229,178 +225,163 @@ class Server:
         return True
 
     async def find_end_of_wal(self) -> WalPosition:
-        """Where the log of a stopped directory ends, the way a start would find it, brought to the disk.
+        """Flush the WAL of the stopped server and return the position at which crash recovery would end.
 
-        Raises PostgresError if the server runs or it cannot be told.
+        Raises PostgresError if the server is running or the position cannot be determined.
         """
         return await self.instance.find_end_of_wal()
 
-    # -- leading and following ---------------------------------------------------------------------------------------
-
     async def stop_streaming(self) -> WalPosition:
-        """The recruit step: stop streaming for certain, resume replay, then read where the log ends.
+        """Stop streaming for an election, resume replay, and return the end of WAL. Idempotent.
 
-        Idempotent. Raises PostgresError if the server is no standby, a walreceiver stays, or the end is not known;
-        a standby that was told to promote has been killed then.
+        Raises PostgresError if the server is not a standby, its WAL receiver does not exit, or the end of WAL is
+        unknown. A standby that was already told to promote is killed first.
         """
         return await replication.stop_streaming(self.instance)
 
     @property
     def last_receive_ms(self) -> int | None:
-        """When the detached standby last can have received log, on the loop's clock; None before the first `detach`."""
+        """The latest time (event loop clock) at which WAL may have been received; None before `stop_streaming`."""
         return None if self.instance.last_receive_s is None else int(self.instance.last_receive_s * 1000)
 
     async def follow(self, upstream: Upstream, member: Member) -> None:
-        """Point a running standby at ``upstream``, streaming as ``member``. Raises PostgresError."""
+        """Make a running standby stream from ``upstream`` as ``member``."""
         await replication.follow(self.instance, upstream, member)
 
     async def promote(self, epoch: int) -> None:
-        """Promote a standby so that its new timeline is ``epoch``; returns at once, poll ``view``. Idempotent.
+        """Request promotion to timeline ``epoch`` without waiting for it. Idempotent.
 
-        Raises PostgresError if the timeline exists already or the barrier name is not in force.
+        Raises PostgresError if that timeline already exists or the commit barrier is not set.
         """
         await replication.promote(self.instance, epoch)
 
     async def set_quorum(self, quorum: Quorum | None) -> None:
-        """Set the synchronous names: None is the barrier, k = 0 none at all.
+        """Set synchronous_standby_names: None sets the commit barrier, ``num_sync`` = 0 asynchronous replication.
 
-        Commits may end by the former names until ``ServerView.names_taken``. Raises PostgresError.
+        Commits may be acknowledged under the previous value until `ServerView.standby_names_applied`.
         """
         if quorum is not None and not quorum.num_sync:
             self.commit_waits.expect_empty_names()
         await replication.set_quorum(self.instance, quorum)
 
     async def write_epoch_record(self, epoch: int) -> Lsn:
-        """Write the record of an epoch's start (idempotent); returns an LSN that covers its commit."""
+        """Record the start of ``epoch`` (idempotent), and return an LSN at or after that commit."""
         return await replication.write_epoch_record(self.instance, epoch)
 
     async def write_heartbeat(self, epoch: int, deadline_ms: int | None = None) -> None:
-        """Commit the heartbeat row, locally. Raises PostgresError.
+        """Commit the heartbeat row without waiting for standbys.
 
-        Without a deadline it waits for as long as it takes: how long that is, is evidence.
+        There is no timeout by default, because failure detection measures the latency.
         """
         await replication.write_heartbeat(self.instance, epoch, deadline_ms)
 
     async def write_quorum_heartbeat(self, epoch: int) -> None:
-        """Commit the heartbeat row that the quorum confirms; waits for as long as it takes. Raises PostgresError."""
+        """Commit a heartbeat row and wait, without a timeout, until the synchronous standbys confirm it."""
         await activity_stats.write_quorum_heartbeat(self.instance, epoch)
 
     async def sample_activity(self) -> ActivityStats:
-        """How busy the server is, and what it has of the heartbeat rows. Raises PostgresError."""
         return await activity_stats.sample_activity(self.instance)
 
     async def sample_health(self) -> ServerSample:
-        """Sample recovery, archiver and process state. Raise PostgresError if the server does not answer."""
         return await sample_health(self.instance)
 
     async def restore_roles(self, *, is_primary: bool) -> tuple[str, ...]:
-        """See `RoleManager.restore`."""
         return await self._roles.restore(is_primary=is_primary) if self.instance.running else ()
 
     async def probe_storage(self) -> None:
-        """A small write, brought to the disk of the data directory; waits for as long as it takes. Raises OSError."""
+        """Write and fsync a small file on the data directory's disk, without a timeout. Raises OSError."""
         side_dir = self.instance.layout.agent_dir
         await self.instance.disk.call("probe", partial(write_probe, side_dir), None)
 
     def read_completed_writes(self) -> int | None:
-        """How many writes the device below the data directory has completed; None if it does not tell."""
+        """Return the number of writes that the data directory's device has completed, or None if unavailable."""
         device = self._device
         return None if device is None else read_completed_writes(device)
 
     def read_timeslice_counts(self) -> dict[int, int] | None:
-        """How often each of its processes was given the processor; None without a server, or if nobody can tell."""
+        """Return how often each server process has been scheduled, by PID, or None if unavailable."""
         pid = self.instance.postmaster_pid
         return None if pid is None else read_timeslice_counts(pid)
 
     def read_postmaster_runnable_ms(self) -> float | None:
-        """For how long its postmaster has had something to do, in all; None without one, or if nobody can tell."""
+        """Return the total time that the postmaster has run or waited for a CPU, or None if unavailable."""
         pid = self.instance.postmaster_pid
         return None if pid is None else read_runnable_ms(pid)
 
     async def sample_resources(self) -> HostResources:
-        """Room on the file systems of data and log, and the machine's load. Raises PostgresError."""
+        """Measure free space for data and WAL, and the host's pressure stall information. Raises PostgresError."""
         layout, deadline_ms = self.instance.layout, self.instance.timeouts.agent_statement_timeout_ms
 
-        def look() -> HostResources:
+        def sample() -> HostResources:
             self._device = os.stat(layout.agent_dir).st_dev if layout.agent_dir.exists() else None
             return HostResources(read_disk_space(layout.data_dir), read_disk_space(layout.wal_dir), read_pressure())
 
-        return await self.instance.disk.call("room", look, deadline_ms)
+        return await self.instance.disk.call("resources", sample, deadline_ms)
 
     async def read_flush_lsn(self) -> Lsn:
-        """What a primary has flushed. Raises PostgresError."""
         return await replication.read_flush_lsn(self.instance)
 
     async def checkpoint(self) -> None:
-        """CHECKPOINT; raises PostgresError if it takes longer than ``start_ms``."""
+        """Run CHECKPOINT. Raises PostgresError if it takes longer than ``start_timeout_ms``."""
         session, deadline_ms = self.instance.get_session("checkpoint"), self.instance.timeouts.start_timeout_ms
         try:
             await session.fetch("CHECKPOINT", deadline_ms=deadline_ms)
         except AgentAuthenticationError:
             raise
         except NoResponseError as error:
-            raise PostgresError(f"a checkpoint did not end: {error}: look at the disk and the checkpointer") from error
+            raise PostgresError(f"checkpoint did not complete: {error}; check the disk and the checkpointer") from error
 
     async def count_active_transactions(self) -> int:
-        """How many clients are in a transaction, or were within ``switchover_quiet_period_ms``; Holdfast's own are left out."""
+        """Count client sessions that are in a transaction or were within ``switchover_quiet_period_ms``."""
         return await replication.count_active_transactions(self.instance)
 
     async def read_timeline_history(self, timeline: int) -> TimelineHistory:
         """Read the local history file of ``timeline``. Raises PostgresError if there is none."""
         return await replication.read_timeline_history(self.instance, timeline)
 
-    # -- slots that keep log for every member ------------------------------------------------------------------------
-
     async def ensure_slots(self, nodes: Collection[str]) -> None:
-        """Make the physical slots ``holdfast_<node>``, on a primary or a standby; drop those of nodes not listed.
+        """Create a physical slot ``holdfast_<node>`` for each other node in ``nodes``, and drop those of the rest.
 
-        A node streams through its own slot on its upstream, and cannot without: one connection holds a slot at a time,
-        so that PostgreSQL never counts two of one node. The own node needs none. A slot that was invalidated
-        (max_slot_wal_keep_size) is made anew. One more slot, on a primary, keeps log back to the last checkpoint that
-        all of them have, from which a rewind would begin. Raises PostgresError.
+        A node can stream only through its slot, and a slot has one connection, so PostgreSQL never counts a node twice
+        toward the quorum. Invalidated slots are recreated. On a primary, an additional slot retains WAL from the last
+        checkpoint that all nodes have, which is where pg_rewind would start.
         """
         self.repairs.slot_nodes = tuple(nodes)
         await replication.ensure_slots(self.instance, nodes)
 
     async def advance_slots(self, flushed: Mapping[str, Lsn]) -> None:
-        """Move slots up to what each node has flushed; never backwards, and what cannot be is ignored.
+        """Advance each node's slot to its flushed LSN, skipping slots that cannot be advanced.
 
-        A walsender advances the slot that it holds. On a standby, whose slots nobody holds, only this call lets log go;
-        it holds them for a moment itself.
+        The slots on a standby have no WAL sender, so only this call releases their WAL. It acquires them briefly.
         """
         await replication.advance_slots(self.instance, flushed)
 
     async def list_walsenders(self) -> dict[str, WalSender]:
-        """Who holds the slots of which nodes. Raises PostgresError."""
+        """Return the WAL senders that hold Holdfast's slots, by node."""
         return await replication.list_walsenders(self.instance)
 
     async def terminate_walsender(self, node: str, sender: WalSender) -> None:
-        """End a walsender if it still holds the node's slot. Raises PostgresError.
+        """Terminate a WAL sender if it still holds the node's slot.
 
-        One that is stuck in sending its last word to a host that is gone ends when it is told a second time.
+        A sender that is blocked sending its final message to a dead host exits on the second call.
         """
         await replication.terminate_walsender(self.instance, node, sender)
 
     async def kill_walsender(self, sender: WalSender) -> None:
-        """SIGKILL a walsender that does not end when it is told; PostgreSQL ends with it, as after any crash."""
+        """Send SIGKILL to a WAL sender. The postmaster then shuts down, as after any backend crash."""
         await replication.kill_walsender(self.instance, sender)
 
-    # -- evidence ----------------------------------------------------------------------------------------------------
-
     async def is_crashed_primary(self) -> bool:
-        """Whether the stopped directory is that of a primary that was not shut down."""
         return await is_crashed_primary(self.instance)
-
-    # -- rejoin ------------------------------------------------------------------------------------------------------
 
     async def rewind(
         self, source: Upstream, local_end: WalPosition, progress: rejoin.ProgressCallback
     ) -> LostTransactionReport | WalAnalysisFailure | None:
-        """Rewind the stopped directory, whose log ends at ``own_end``, to the primary ``source``.
+        """Rewind the stopped data directory, whose WAL ends at ``local_end``, to the primary ``source``.
 
-        What lies beyond the fork is copied and listed first, and returned. Afterwards the directory has no
-        incarnation. Does nothing (None) if the log is a prefix of the source's. Raises PostgresError when a clone is
-        needed (the directory may be ABSENT then), ConfigurationError for another cluster's.
+        Return the result of the ``before_rewind`` hook. The rewound directory has no incarnation. If the WAL has not
+        diverged, do nothing and return None. Raises PostgresError if a clone is needed (the directory may then be
+        unusable), and ConfigurationError if it belongs to another cluster.
         """
         try:
             return await rejoin.rewind(self.instance, source, local_end, progress, self._before_rewind)
@@ -408,10 +389,10 @@ class Server:
             await self.instance.inspect_data_dir()
 
     async def clone(self, source: Upstream, member: Member, progress: rejoin.ProgressCallback) -> None:
-        """Replace the data directory with a copy of ``source`` that has the incarnation of ``member``.
+        """Replace the data directory with a base backup of ``source`` that has the incarnation of ``member``.
 
-        Cancelled or failed, it leaves no new directory; a former one stays as it was until the new one is complete.
-        Raises PostgresError, EnvironmentFault (disk full) or ConfigurationError (another cluster's).
+        The old directory is kept until the new one is complete. Raises PostgresError, HostEnvironmentError (disk full)
+        or ConfigurationError (the directory belongs to another cluster).
         """
         try:
             await rejoin.clone(self.instance, source, member, progress)
@@ -419,7 +400,7 @@ class Server:
             await self.instance.inspect_data_dir()
 
     async def close(self) -> None:
-        """Release what the agent holds; the server goes on running."""
+        """Close the agent's connections and leave the server running."""
         await self.instance.close()
 
     async def _poll_running(self, deadline_ms: int) -> ServerView:
@@ -443,5 +424,5 @@ class Server:
 
 
 def _get_boottime_offset_ms() -> int:
-    """How far CLOCK_BOOTTIME is ahead of the running loop's clock; nothing, on an agent's own loop."""
+    """Return how far CLOCK_BOOTTIME is ahead of the event loop's clock; 0 in an agent process."""
     return time.clock_gettime_ns(time.CLOCK_BOOTTIME) // 1_000_000 - int(asyncio.get_running_loop().time() * 1000)

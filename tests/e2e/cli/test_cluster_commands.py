@@ -211,7 +211,7 @@ def test_what_is_let_in_is_decided_and_shown(running: Running) -> None:
         assert order in answer("ramp", order, *place)["message"]
     journal = holdfast("incident", "export", "--everything", *place).stdout.splitlines()
     ordered = [e["detail"] for e in map(json.loads, journal) if e["kind"] == "ramp.requested"]
-    assert [detail["order"] for detail in ordered] == ["hold", "resume", "faster", "end"]
+    assert [detail["action"] for detail in ordered] == ["hold", "resume", "faster", "end"]
     assert {detail["author"] for detail in ordered} == {describe_requester()}
     assert {detail["address"] for detail in ordered} == {"127.0.0.1"}
     for wrong, *words in (

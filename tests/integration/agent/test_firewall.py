@@ -51,7 +51,7 @@ def test_the_kernel_keeps_out_whom_it_should_until_the_node_is_back(tmp_path: Pa
     done = subprocess.run(trial, env=ENVIRONMENT, cwd=ROOT, capture_output=True, text=True, timeout=80, check=False)
     assert done.returncode == 0, done.stderr
     found = json.loads(done.stdout.splitlines()[-1])
-    told = f"clients and peers are kept out (by {BOTH}), as n2 leads since epoch 2"
+    told = f"clients and peers are blocked (by {BOTH}) because n2 is the primary in epoch 2"
     assert found == {
         "before": OPEN,
         "held session": "reset",
@@ -90,7 +90,7 @@ def test_the_rules_are_about_the_own_server_alone() -> None:
 def test_a_machine_without_nft_is_told(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     monkeypatch.setenv("PATH", str(tmp_path))
     monkeypatch.setattr(firewall, "_FALLBACK_PATH", str(tmp_path))
-    with pytest.raises(ConfigurationError, match=r"isolation\.nftables is true, and there is no `nft` here: install"):
+    with pytest.raises(ConfigurationError, match=r"isolation\.nftables is true, but `nft` was not found: install"):
         Firewall(settings(nftables=True)).check()
 
 
@@ -101,7 +101,7 @@ def test_an_agent_that_may_not_change_the_network_is_told() -> None:
         pytest.skip("there is no nft or no setpriv on this machine")
     tried = [*less, sys.executable, "-c", program]
     done = subprocess.run(tried, env=ENVIRONMENT, cwd=ROOT, capture_output=True, text=True, timeout=60, check=False)
-    assert "the agent lacks CAP_NET_ADMIN: give it to it (AmbientCapabilities=CAP_NET_ADMIN" in done.stderr
+    assert "the agent lacks CAP_NET_ADMIN: grant it (AmbientCapabilities=CAP_NET_ADMIN" in done.stderr
 
 
 @pytest.mark.parametrize("address", ["nobody", "10.0.0.0/33", "10.0.0.1; drop"])

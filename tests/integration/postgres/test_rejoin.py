@@ -214,7 +214,7 @@ async def test_an_unreachable_source_is_said(lab: Lab) -> None:
     server = await lab.primary("a")
     await server.stop("fast", 10_000)
     end = await server.find_end_of_wal()
-    with pytest.raises(PostgresError, match="cannot ask b"):
+    with pytest.raises(PostgresError, match="could not query b"):
         await server.rewind(lab.upstream("b"), end, nothing)
     assert (await server.poll()).status is ServerStatus.STOPPED
     with pytest.raises(PostgresError, match="pg_basebackup from b failed"):

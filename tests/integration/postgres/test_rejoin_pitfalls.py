@@ -164,7 +164,7 @@ async def test_nothing_to_rewind_beyond_the_fork_is_an_error_whoever_says_so(lab
     found = rejoin.RewindSource(
         str(old.get_system_identifier()), 2, await new.read_timeline_history(2), await new.read_flush_lsn()
     )
-    with pytest.raises(PostgresError, match="sees nothing to rewind although the log ends beyond the fork"):
+    with pytest.raises(PostgresError, match="found nothing to rewind although the WAL has diverged"):
         await rejoin.verify_rewound(old.instance, outcome, found, end)
 
 

@@ -12,7 +12,7 @@ from dataclasses import dataclass, replace
 import pytest
 
 from holdfast.agent.peers import PeerMonitor
-from holdfast.agent.probes import AgentClient
+from holdfast.agent.probes import HttpPeerClient
 from holdfast.agent.slots import SlotManager
 from holdfast.config.timeouts import Timeouts
 from holdfast.dcs.event_log import EventLog
@@ -155,7 +155,7 @@ async def kept(broken: Broken, **known: object) -> AsyncIterator[EventLog]:
     timeouts = Timeouts(heartbeat_interval_ms=400)
     store = MemoryDcs("main")
     journal = EventLog(store, "a", timeouts)
-    peers = PeerMonitor("a", timeouts, AgentClient(timeouts, "token"), dict, lambda: None)
+    peers = PeerMonitor("a", timeouts, HttpPeerClient(timeouts, "token"), dict, lambda: None)
     nodes = replace(register(), voters=("a", "b"))
     leader = observation(Member("a", "00000001"), server=await broken.primary.poll(), cluster_state=nodes, **known)
     keeper = SlotManager(broken.primary, timeouts, peers, journal, lambda: leader)

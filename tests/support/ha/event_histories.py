@@ -17,7 +17,7 @@ def verdict(at: int, source: str, kind: str, about: str = "n1", epoch: int = 1) 
     readings: list[JsonValue] = [{"source": "fresh session", "age_ms": 1600, "message": "answered in 3 ms"}]
     words: dict[str, JsonValue] = {
         "about": about,
-        "verdict": kind,
+        "state": kind,
         "evidence": "as the test says",
         "readings": readings,
     }

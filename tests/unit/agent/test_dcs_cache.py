@@ -18,7 +18,7 @@ from holdfast.agent.dcs_cache import DcsCache
 from holdfast.agent.observer import Observer
 from holdfast.agent.peers import PeerMonitor
 from holdfast.agent.persistent_state import IdGenerator, PersistentStateFile
-from holdfast.agent.probes import AgentClient
+from holdfast.agent.probes import HttpPeerClient
 from holdfast.config.policy import Policy
 from holdfast.config.settings import (
     ApiSettings,
@@ -159,7 +159,7 @@ async def test_a_swap_is_of_the_register_that_was_decided_on(
     """Between decision and swap the register moved: whatever the decision was, it is not forced upon the new one."""
     performer = ActionExecutor(
         settings(tmp_path), cast(Server, None), store, registry,
-        PeerMonitor("n2", TIMEOUTS, AgentClient(TIMEOUTS, "token"), dict, changes),
+        PeerMonitor("n2", TIMEOUTS, HttpPeerClient(TIMEOUTS, "token"), dict, changes),
         PersistentStateFile(tmp_path, DiskExecutor(), 1000), IdGenerator(), Observer("n2", TIMEOUTS), EventLog(store, "n2", TIMEOUTS), changes,
         OptionalServices(Timeouts()),
     )  # fmt: skip
@@ -188,7 +188,7 @@ async def test_a_lost_answer_is_learnt_before_postgresql_is_told_anything(
     """The register tightened although nobody heard of it: PostgreSQL, told on the old one, would no longer imply it."""
     performer = ActionExecutor(
         settings(tmp_path), cast(Server, None), store, registry,
-        PeerMonitor("n2", TIMEOUTS, AgentClient(TIMEOUTS, "token"), dict, changes),
+        PeerMonitor("n2", TIMEOUTS, HttpPeerClient(TIMEOUTS, "token"), dict, changes),
         PersistentStateFile(tmp_path, DiskExecutor(), 1000), IdGenerator(), Observer("n2", TIMEOUTS), EventLog(store, "n2", TIMEOUTS), changes,
         OptionalServices(Timeouts()),
     )  # fmt: skip
@@ -218,7 +218,7 @@ async def test_what_a_register_leads_to_is_noted_after_it_whatever_the_clocks_sa
     registry, journal = DcsCache(store, KEYS, changes), EventLog(store, "n2", TIMEOUTS)
     performer = ActionExecutor(
         settings(tmp_path), cast(Server, None), store, registry,
-        PeerMonitor("n2", TIMEOUTS, AgentClient(TIMEOUTS, "token"), dict, changes),
+        PeerMonitor("n2", TIMEOUTS, HttpPeerClient(TIMEOUTS, "token"), dict, changes),
         PersistentStateFile(tmp_path, DiskExecutor(), 1000), IdGenerator(), Observer("n2", TIMEOUTS), journal, changes,
         OptionalServices(Timeouts()),
     )  # fmt: skip
@@ -249,11 +249,11 @@ async def test_answers_carry_the_clock(changes: Changes) -> None:
         return web.Response(status=409, headers={CLOCK_HEADER: str(ahead)})
 
     app = web.Application()
-    app.add_routes([web.post("/pledge", node)])
+    app.add_routes([web.post("/lease-grant", node)])
     runner = web.AppRunner(app)
     await runner.setup()
     clock = HybridClock()
-    reach = AgentClient(TIMEOUTS, "token", clock.observe)
+    reach = HttpPeerClient(TIMEOUTS, "token", clock.observe)
     try:
         site = web.TCPSite(runner, "127.0.0.1", 0)
         await site.start()

@@ -10,7 +10,7 @@ import aiohttp
 import pytest
 
 from holdfast.agent.http_api import AgentApi
-from holdfast.agent.probes import AgentClient, SqlProbe
+from holdfast.agent.probes import HttpPeerClient, SqlProbe
 from holdfast.agent.run import _run_until_stopped, build_service_routes
 from holdfast.agent.witness import Witness
 from holdfast.config.settings import WitnessSettings
@@ -48,7 +48,7 @@ def settings(tmp_path: Path) -> WitnessSettings:
 
 def compose(settings: WitnessSettings) -> tuple[Witness, AgentApi]:
     store, timeouts = MemoryDcs("main"), settings.timeouts
-    reach = AgentClient(timeouts, "operator"), SqlProbe(settings.api.token_file)
+    reach = HttpPeerClient(timeouts, "operator"), SqlProbe(settings.api.token_file)
     witness = Witness(settings, store, *reach, EventLog(store, "w", timeouts))
     return witness, AgentApi(settings.api, "operator", witness, build_service_routes(), read_token="reader", events={})
 

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from holdfast.agent.persistent_state import IdGenerator, PersistentState, PersistentStateFile
+from holdfast.agent.persistent_state import PERSISTENT_STATE_FORMAT, IdGenerator, PersistentState, PersistentStateFile
 from holdfast.model.errors import ConfigurationError
 from holdfast.system.disk import DiskExecutor
 
@@ -61,7 +61,7 @@ async def test_a_damaged_promise_is_told_and_not_taken_for_none(tmp_path: Path, 
 
 
 async def test_a_promise_of_a_newer_version_is_refused(tmp_path: Path) -> None:
-    await loaded(tmp_path).save(PersistentState("main", "id", 3, None, format=2))
+    await loaded(tmp_path).save(PersistentState("main", "id", 3, None, format=PERSISTENT_STATE_FORMAT + 1))
     with pytest.raises(ConfigurationError, match="newer version"):
         loaded(tmp_path)
 

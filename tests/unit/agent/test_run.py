@@ -19,6 +19,7 @@ from holdfast.config.settings import (
     PostgresSettings,
 )
 from holdfast.dcs.memory import MemoryDcs
+from holdfast.model.dcs_keys import DcsKeys
 from holdfast.model.errors import ConfigurationError
 from holdfast.postgres import installation
 from tests.unit.postgres.test_installation import fake
@@ -26,11 +27,10 @@ from tests.unit.postgres.test_installation import fake
 OWNER = "daemon"
 
 
-async def version_used(open_path: Path, **postgres: object) -> str:
-    """Of the agent's PostgreSQL; it ends for want of a token before it does anything."""
+def build_settings(open_path: Path, **postgres: object) -> NodeSettings:
     secret = open_path / "secret"
     secret.write_text("secret")
-    settings = NodeSettings(
+    return NodeSettings(
         cluster=ClusterSettings(name="main"),
         node=NodeIdentity(name="n1", state_dir=open_path / "state"),
         postgres=PostgresSettings.model_validate(
@@ -46,8 +46,12 @@ async def version_used(open_path: Path, **postgres: object) -> str:
         api=ApiSettings(port=6, token_file=secret, read_token_file=open_path / "none"),
         dcs=DcsSettings(endpoints=("http://127.0.0.1:1",)),
     )
+
+
+async def version_used(open_path: Path, **postgres: object) -> str:
+    """Of the agent's PostgreSQL; it ends for want of a token before it does anything."""
     with capture_logs() as logs, pytest.raises(ConfigurationError, match="read_token_file"):
-        await run_node(settings, MemoryDcs("main"), bootstrap=False)
+        await run_node(build_settings(open_path, **postgres), MemoryDcs("main"), bootstrap=False)
     return next(str(entry["postgresql"]) for entry in logs if entry["event"] == "agent.started")
 
 
@@ -70,3 +74,21 @@ async def test_a_data_directory_stays_with_the_version_that_made_it(
     (open_path / "data").mkdir()
     (open_path / "data" / "PG_VERSION").write_text("17\n")
     assert await version_used(open_path) == "17.2"
+
+
+async def test_state_in_previous_format_stops_agent_and_changes_no_file(open_path: Path) -> None:
+    programs = fake(open_path / "programs", "17.2")
+    files = {
+        "state/promise.json": '{"cluster":"main","cluster_id":"id","epoch":3,"incarnation":"0000000a","format":1}',
+        "state/isolation.json": '{"epoch":2,"measures":["pg_hba"]}',
+        "data/PG_VERSION": "17\n",
+    }
+    for name, text in files.items():
+        (open_path / name).parent.mkdir(exist_ok=True)
+        (open_path / name).write_text(text)
+    dcs = MemoryDcs("main")
+    with pytest.raises(ConfigurationError, match=r"has state format 1.*No files were changed.*pg_dumpall"):
+        await run_node(build_settings(open_path, bin_dir=programs), dcs, bootstrap=True)
+    paths = [path for directory in ("state", "data") for path in (open_path / directory).iterdir()]
+    assert {str(path.relative_to(open_path)): path.read_text() for path in paths} == files
+    assert not (await dcs.list(DcsKeys("main").prefix)).entries

@@ -21,7 +21,7 @@ async def noted(*held: HealthStatus | None) -> list[object]:
     notes = HealthStatusRecorder(journal)
     for each in held:
         notes.record(each)
-    return [event.detail["verdict"] for event in journal.recent]
+    return [event.detail["state"] for event in journal.recent]
 
 
 async def test_what_is_well_from_the_start_or_not_known_is_not_worth_an_entry() -> None:

@@ -121,7 +121,7 @@ def test_every_one_is_told_each_with_what_came_after_it() -> None:
          "app in shop (web): update a set b = ?"),
         ("never.heard.of", {"a": "b"}, "never.heard.of: a b"),
         ("never.heard.of", {}, "never.heard.of"),
-        ("health_status.changed", {"about": "n1", "verdict": "dead", "evidence": "it refuses", "readings": [{"age_ms": 3}]},
+        ("health_status.changed", {"about": "n1", "state": "dead", "evidence": "it refuses", "readings": [{"age_ms": 3}]},
          "holds n1 for dead: it refuses"),
     ],
 )  # fmt: skip

@@ -1,4 +1,4 @@
-"""The fencing command: run once by the voter that opened an epoch, beside everything else."""
+"""The operator's fencing command, which the voter that opened an epoch runs once in the background."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from holdfast.system.commands import run_command
 
 
 class FencingCommand:
-    """Writes need it not (the quorum fences); reads of a cut-off primary, and people who want to be sure, do."""
+    """Runner of ``fencing.command``. The quorum already fences writes; the command can also stop stale reads."""
 
     def __init__(self, settings: FencingSettings, cluster: str, node: str, event_log: EventLog, kill_ms: int) -> None:
         self._settings = settings
@@ -23,10 +23,10 @@ class FencingCommand:
         self._tasks: set[asyncio.Task[None]] = set()
 
     def on_epoch_opened(self, o: Observation) -> None:
-        """This voter has opened the epoch after the one it observed; returns at once.
+        """Start the command after this voter has opened the epoch that follows the one in ``o``.
 
-        Nothing is run for a switchover, for an epoch that replaces one (the lost leader was fenced before), or against
-        this node itself.
+        It is not run for a switchover, for an epoch that replaces an unfinished election (the old primary was fenced
+        then), or against this node.
         """
         if o.cluster_state is None or not self._settings.command or o.cluster_state.leader is None:
             return
@@ -38,7 +38,6 @@ class FencingCommand:
         task.add_done_callback(self._tasks.discard)
 
     async def close(self) -> None:
-        """End what is under way."""
         for task in list(self._tasks):
             task.cancel()
         await asyncio.gather(*self._tasks, return_exceptions=True)

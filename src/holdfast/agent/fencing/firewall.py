@@ -1,4 +1,4 @@
-"""A table of its own in nftables, with which the kernel turns everybody but the investigator away from one port."""
+"""An nftables table that rejects connections to PostgreSQL, except from the investigator's addresses."""
 
 from __future__ import annotations
 
@@ -12,13 +12,13 @@ from holdfast.model.errors import ConfigurationError, HostEnvironmentError
 from holdfast.system.commands import run_command
 
 _CAP_NET_ADMIN = 1 << 12
-"""CAP_NET_ADMIN (capabilities(7))."""
+"""See capabilities(7)."""
 _FALLBACK_PATH = "/usr/sbin:/sbin:/usr/bin:/bin"
-"""Where `nft` is if the agent's own PATH lacks the directories of root."""
+"""Directories searched for ``nft`` in addition to PATH."""
 
 
 class Firewall:
-    """The table of one node. It touches no connection but those that come in to PostgreSQL's own address and port."""
+    """One node's table. It affects only incoming traffic to PostgreSQL's address and port."""
 
     name = "nftables"
 
@@ -30,28 +30,28 @@ class Firewall:
         self._timeout_s, self._kill_ms = isolation.command_timeout_s, settings.timeouts.kill_timeout_ms
 
     def check(self) -> None:
-        """Raises ConfigurationError if the agent cannot use nftables."""
+        """Raise ConfigurationError if the agent cannot use nftables."""
         if _find_nft() is None:
             raise ConfigurationError(
-                "isolation.nftables is true, and there is no `nft` here: install nftables, or set it to false"
+                "isolation.nftables is true, but `nft` was not found: install nftables, or set it to false"
             )
         if not has_net_admin_capability():
             raise ConfigurationError(
-                "isolation.nftables is true, and the agent lacks CAP_NET_ADMIN: give it to it "
+                "isolation.nftables is true, but the agent lacks CAP_NET_ADMIN: grant it "
                 "(AmbientCapabilities=CAP_NET_ADMIN in its systemd unit), or set it to false"
             )
 
     async def enable(self) -> None:
-        """Turn everybody else away, also those who are in; idempotent. Raises EnvironmentFault."""
+        """Install the table, which also resets established connections. Idempotent; raises HostEnvironmentError."""
         await self._run_nft(self.build_rules())
 
     async def disable(self) -> None:
-        """Leave no trace; idempotent. Raises EnvironmentFault."""
+        """Remove the table. Idempotent; raises HostEnvironmentError."""
         if _find_nft() is not None:
             await self._run_nft(f"add table {self._table}; delete table {self._table}")
 
     def build_rules(self) -> str:
-        """What `nft` is told: all of it takes effect at once, in place of what there was."""
+        """Return the ``nft`` commands that replace the table atomically."""
         lines = [
             f"{_format_address_match('saddr', network)} tcp dport {self._port} accept"
             for network in self._investigator_addresses
@@ -67,14 +67,13 @@ class Firewall:
     async def _run_nft(self, rules: str) -> None:
         program = _find_nft()
         if program is None:
-            raise HostEnvironmentError("isolation.nftables: there is no `nft` here any more: install nftables")
+            raise HostEnvironmentError("isolation.nftables: `nft` was not found: install nftables")
         outcome = await run_command([program, rules], {}, self._timeout_s, self._kill_ms)
         if not outcome.ok:
             raise HostEnvironmentError(f"isolation.nftables: nft {outcome.message}")
 
 
 def has_net_admin_capability() -> bool:
-    """Whether this process has CAP_NET_ADMIN, as its kernel says."""
     status = Path("/proc/self/status").read_text()
     effective = next(line.split()[1] for line in status.splitlines() if line.startswith("CapEff:"))
     return bool(int(effective, 16) & _CAP_NET_ADMIN)
@@ -85,7 +84,7 @@ def _find_nft() -> str | None:
 
 
 def _parse_address(host: str) -> IPv4Address | IPv6Address | None:
-    """The address that a host setting is; None for a name, and for all addresses."""
+    """Return ``host`` as an IP address, or None for a host name or a wildcard address."""
     try:
         address = ip_address(host)
     except ValueError:

@@ -1,4 +1,4 @@
-"""Cuts the own node off once another leads where it led, until it is back: beside everything, and in nobody's way."""
+"""Isolation of a deposed primary by its own agent until it has rejoined. The HA loop never waits for it."""
 
 from __future__ import annotations
 
@@ -38,18 +38,18 @@ _BLOCKED_BY_LEVEL = {AccessLevel.PEERS: "clients", AccessLevel.INVESTIGATOR: "cl
 
 
 class IsolationMethod(Protocol):
-    """One way to keep others out. Both calls are idempotent; they raise PostgresError or EnvironmentFault."""
+    """A way to block connections. Both calls are idempotent and raise PostgresError or HostEnvironmentError."""
 
     @property
-    def name(self) -> str: ...  # noqa: D102
+    def name(self) -> str: ...
 
-    async def enable(self) -> None: ...  # noqa: D102
+    async def enable(self) -> None: ...
 
-    async def disable(self) -> None: ...  # noqa: D102
+    async def disable(self) -> None: ...
 
 
 class HbaIsolation:
-    """PostgreSQL's own pg_hba.conf: no session but the agent's, replication and the investigator's."""
+    """Isolation by pg_hba.conf, which then allows only the agent, replication and the investigator."""
 
     name = "pg_hba"
 
@@ -58,20 +58,17 @@ class HbaIsolation:
         self._allowed_hba_lines = build_investigator_hba_lines(settings)
 
     def configure(self, *, isolated: bool) -> None:
-        """What counts from the next start, or change of settings, on; returns at once."""
+        """Select the rules for the next start, configuration change, `enable` or `disable`."""
         self._access_control.set_isolation(self._allowed_hba_lines if isolated else None)
 
     async def enable(self) -> None:
-        """Bring a running server to what it was told last. Raises PostgresError."""
         await self._access_control.apply_isolation()
 
     async def disable(self) -> None:
-        """Bring a running server to what it was told last. Raises PostgresError."""
         await self._access_control.apply_isolation()
 
 
 def build_investigator_hba_lines(settings: IsolationSettings) -> tuple[str, ...]:
-    """The lines of pg_hba.conf for who looks into what happened."""
     role = f'"{settings.investigator_role}"'
     hosts = (f"host all {role} {network} scram-sha-256" for network in settings.investigator_addresses)
     return f"local all {role} scram-sha-256", *hosts
@@ -79,7 +76,7 @@ def build_investigator_hba_lines(settings: IsolationSettings) -> tuple[str, ...]
 
 @dataclass(slots=True)
 class IsolationMethodState:
-    """A measure, from which `AccessLevel` on it is in force, and whether it is now (None: a former agent may know)."""
+    """A method, the lowest level that requires it, and its state. ``active`` is None if that is unknown."""
 
     method: IsolationMethod
     min_level: AccessLevel
@@ -88,7 +85,7 @@ class IsolationMethodState:
 
 
 class NodeIsolation:
-    """The own node's part, and the command that the leader runs about others."""
+    """Isolation of this node and, while it is the leader, network fencing of other nodes."""
 
     def __init__(
         self,
@@ -98,7 +95,6 @@ class NodeIsolation:
         event_log: EventLog,
         on_change: Callable[[], None],
     ) -> None:
-        """``on_change`` is called when something was done."""
         self._settings = settings.isolation
         self._timeouts = settings.timeouts
         self._event_log = event_log
@@ -123,14 +119,14 @@ class NodeIsolation:
 
     @property
     def blocks_clients(self) -> bool:
-        """Whether clients are kept out, or may still be."""
+        """True if clients are blocked or may still be."""
         return self._target_level > AccessLevel.UNRESTRICTED or (
             bool(self._methods) and self._methods[0].active is True
         )
 
     @property
     def description(self) -> str | None:
-        """What people are told: who is kept out, by what, and what could not be done."""
+        """Status text that names the blocked connections, the active methods and any failures."""
         active = [method_state for method_state in self._methods if method_state.active]
         failed = [
             f"{method_state.method.name} failed: {method_state.error}"
@@ -139,11 +135,11 @@ class NodeIsolation:
         ]
         if not active and not failed:
             return None
-        method_names = ", ".join(method_state.method.name for method_state in active) or "nothing yet"
-        return "; ".join((f"{self._describe_blocked()} are kept out (by {method_names}), {self._reason}", *failed))
+        method_names = ", ".join(method_state.method.name for method_state in active) or "no method yet"
+        return "; ".join((f"{self._describe_blocked()} are blocked (by {method_names}) {self._reason}", *failed))
 
     async def prepare(self) -> None:
-        """Take up what a former agent left. Raises ConfigurationError if nftables is asked for and cannot be used."""
+        """Resume a saved isolation. Raises ConfigurationError if nftables is configured but unusable."""
         if self._access_control is None or self._hba is None:
             return
         if self._settings.enabled and self._settings.nftables:
@@ -153,7 +149,7 @@ class NodeIsolation:
             if self._firewall.name in self._saved_state.measures and len(self._methods) == 1:
                 self._methods.append(IsolationMethodState(self._firewall, AccessLevel.INVESTIGATOR))
             self._loss, self._resumed = LeadershipHistory(lost_epoch=self._saved_state.epoch), True
-            self._reason = "as before its agent was started again"
+            self._reason = "since before the agent restarted"
             self._methods[0].active = True
             self._hba.configure(isolated=True)
             return
@@ -164,7 +160,7 @@ class NodeIsolation:
             log.warning("isolation.unknown", error=str(error))
 
     def observe(self, o: Observation) -> None:
-        """Bring about what this look asks for; returns at once."""
+        """Start applying the access level that ``o`` requires, without waiting."""
         self._network_fencing.observe(o)
         if self._hba is None:
             return
@@ -177,10 +173,10 @@ class NodeIsolation:
         self._hba.configure(isolated=level > AccessLevel.UNRESTRICTED)
         leader = o.cluster_state.leader
         if level > AccessLevel.UNRESTRICTED and leader is not None:
-            self._reason = f"as {leader.node} leads since epoch {o.cluster_state.epoch}"
+            self._reason = f"because {leader.node} is the primary in epoch {o.cluster_state.epoch}"
         if self._task is not None and not self._task.done():
             return
-        # While an epoch is open whatever PostgreSQL is told anyway tells it this, too; nothing waits for it.
+        # During a failover, pg_hba.conf is rewritten with the next configuration change; avoid a separate reload.
         serving = o.cluster_state.phase is EpochPhase.SERVING
         due = [
             method_state
@@ -191,7 +187,7 @@ class NodeIsolation:
             self._task = asyncio.create_task(self._reconcile(due, o.cluster_state.epoch, explain_isolation_end(o)))
 
     async def close(self) -> None:
-        """The agent ends, and PostgreSQL with it: nothing of the kernel's is left behind. The note stays."""
+        """Remove firewall rules at agent shutdown. The state file is kept, so that isolation resumes at restart."""
         if self._task is not None:
             self._task.cancel()
             await asyncio.gather(self._task, return_exceptions=True)
@@ -211,8 +207,6 @@ class NodeIsolation:
             )
         ]
 
-    # ---- beside the loop --------------------------------------------------------------------------------------
-
     def _needs_update(self, method_state: IsolationMethodState) -> bool:
         required = self._target_level >= method_state.min_level
         return method_state.active is None or method_state.active is not required or (required and self._resumed)
@@ -226,7 +220,7 @@ class NodeIsolation:
         )
 
     def _is_finished(self) -> bool:
-        """Whether all is undone, the node is back, and only the note of it is left."""
+        """Return whether the node has rejoined and only the state file remains to be removed."""
         all_disabled = all(method_state.active is False for method_state in self._methods)
         return self._saved_state is not None and self._loss.lost_epoch is None and all_disabled
 
@@ -281,10 +275,8 @@ class NodeIsolation:
         try:
             await (method_state.method.enable() if enable else method_state.method.disable())
         except (HostEnvironmentError, PostgresError, OSError) as error:
-            method_state.active = (
-                None  # it may have been done in part: it is settled again, whichever way is wanted by then
-            )
-            # A server on its way down or up refuses its agent for a moment: the first failure is not told yet.
+            method_state.active = None  # possibly applied in part, so it must be applied again
+            # A server that is starting or stopping refuses connections briefly, so the first failure is not recorded.
             if self._retry_delay_ms and method_state.error != str(error):
                 method_state.error = str(error)
                 operation = "begin" if enable else "lift"
@@ -293,7 +285,7 @@ class NodeIsolation:
                     epoch,
                     None,
                     measure=method_state.method.name,
-                    order=operation,
+                    operation=operation,
                     reason=method_state.error,
                 )
             return False
@@ -301,13 +293,13 @@ class NodeIsolation:
         return True
 
     async def _save_state(self) -> bool:
-        """Before anything is done: who comes later must know."""
+        """Write the state file before any method is enabled, so that a restarted agent can undo it."""
         state = self._build_state()
         if state == self._saved_state:
             return True
         write = partial(write_durably, self._path, state.to_json(), owner=None)
         try:
-            await self._disk.call("note", write, self._timeouts.agent_statement_timeout_ms)
+            await self._disk.call("isolation", write, self._timeouts.agent_statement_timeout_ms)
         except (PostgresError, OSError) as error:
             log.warning("isolation.save_failed", error=str(error))
             return False
@@ -317,7 +309,7 @@ class NodeIsolation:
     async def _remove_state_file(self) -> bool:
         try:
             await self._disk.call(
-                "note", partial(remove_durably, self._path), self._timeouts.agent_statement_timeout_ms
+                "isolation", partial(remove_durably, self._path), self._timeouts.agent_statement_timeout_ms
             )
         except (PostgresError, OSError) as error:
             log.warning("isolation.remove_state_failed", error=str(error))
@@ -327,7 +319,7 @@ class NodeIsolation:
 
 
 def _read_state_file(path: Path) -> IsolationRecord | None:
-    """What a former agent wrote; one that cannot be read says at least that there is something to undo."""
+    """Read the state file. If it is unreadable, assume that every method may be active."""
     try:
         return IsolationRecord.from_json(path.read_bytes())
     except FileNotFoundError:

@@ -1,4 +1,4 @@
-"""Keeps the lease of a leader that acknowledges alone (docs/protocol.md, "Asynchronous and degraded clusters")."""
+"""The leader lease, which a primary needs for asynchronous replication (docs/concepts/fencing.md)."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ log = structlog.get_logger(__name__)
 
 @dataclass(frozen=True, slots=True)
 class LeaseHolder:
-    """Whose lease it is: a leader, its epoch, where its log ends now, and who could replace it."""
+    """A leader, its epoch, its current end of WAL, and the voters that could replace it."""
 
     leader: Member
     epoch: int
@@ -35,7 +35,7 @@ class LeaseHolder:
 
 
 class LeaseGrant:
-    """The word that this node has given a leader: to join no epoch for a while."""
+    """This node's commitment to the leader to join no election for a limited time."""
 
     def __init__(self, node: str, dcs_cache: DcsCache, timeouts: Timeouts) -> None:
         self._node = node
@@ -44,19 +44,19 @@ class LeaseGrant:
         self._started_ms = self._granted_until_ms = monotonic_ms()
 
     def grant(self, duration_ms: int) -> None:
-        """For as long as the leader asks, and at least for the length of a lease here."""
+        """Extend the grant by ``duration_ms`` from now, or by the local ``leader_lease_ms`` if that is longer."""
         until_ms = monotonic_ms() + max(duration_ms, self._timeouts.leader_lease_ms)
         self._granted_until_ms = max(self._granted_until_ms, until_ms)
 
     def expires_at_ms(self) -> int:
-        """When it ends; so does one that a former agent may have given."""
+        """Return the expiry of the grant, including one that a previous agent process may have made."""
         if not may_have_granted_lease(self._node, self._dcs_cache.cluster_state, self._dcs_cache.lease):
             return self._granted_until_ms
         return max(self._granted_until_ms, self._started_ms + lease_duration_ms(self._dcs_cache.lease, self._timeouts))
 
 
 class LeaseKeeper:
-    """Takes and renews the lease while it is wanted. The server is guarded before anybody may rely on a renewal."""
+    """The task that acquires and renews the lease. A renewal counts only after the lease watchdog is armed."""
 
     def __init__(
         self,
@@ -77,43 +77,43 @@ class LeaseKeeper:
         self._on_change = on_change
         self._desired_holder: LeaseHolder | None = None
         self._is_needed = True
-        """Whether the server may acknowledge alone, for all that is known: then its guard is left alone."""
+        """True if the server may acknowledge commits without a standby; the watchdog must then stay armed."""
         self._trusts_dcs = True
         self._wake = asyncio.Event()
         self._current_holder: tuple[Member, int] | None = None
         self._expires_at_ms: int | None = None
         self._inherited_lease: tuple[int, str] | None = None
-        """What a former agent left: until when, and for whom."""
+        """The deadline and holder that a previous agent process left in the watchdog."""
 
     def expires_at_ms(self, leader: Member, epoch: int) -> int | None:
-        """Until when this leadership may acknowledge alone, the time for a kill taken off."""
+        """Return when this leader's lease expires, less the margin for killing the server; None if it has none."""
         if self._inherited_lease is not None and self._inherited_lease[1] == _format_holder(leader, epoch):
             return self._inherited_lease[0]
         return self._expires_at_ms if self._current_holder == (leader, epoch) else None
 
     async def adopt(self) -> None:
-        """Take over the lease of a former agent of the server that runs."""
+        """Take over the lease that a previous agent process held for the running server."""
         self._inherited_lease = await self._server.read_watchdog_deadline()
 
     def set_desired_holder(self, holder: LeaseHolder | None) -> None:
-        """Keep this lease from now on; None: let it run out, and the guard end the server that still runs then."""
+        """Keep renewing the lease for ``holder``. With None, let it expire, so that the watchdog kills the server."""
         self._is_needed = self._trusts_dcs = True
         previous, self._desired_holder = self._desired_holder, holder
         if (previous and _holder_key(previous)) != (holder and _holder_key(holder)):
             self._wake.set()
 
     def distrust_dcs(self) -> None:
-        """Until the next `want`, a renewal there proves nothing: the store may not be the one that others obey."""
+        """Renew only by grants until the next `set_desired_holder`, because other nodes may use a different DCS."""
         self._trusts_dcs = False
 
     def release(self) -> None:
-        """Nothing is acknowledged without others any more: neither lease nor guard is needed."""
+        """Give up the lease and disarm the watchdog, because all commits now wait for standbys."""
         if self._desired_holder is not None:
             self._wake.set()
         self._desired_holder, self._is_needed = None, False
 
     def on_server_started(self) -> None:
-        """Another server process: nobody guards it yet."""
+        """Forget the lease: the watchdog is not armed for a new postmaster."""
         self._current_holder = self._expires_at_ms = self._inherited_lease = None
         self._wake.set()
 
@@ -123,7 +123,6 @@ class LeaseKeeper:
         self.set_desired_holder(holder)
 
     async def run(self) -> None:
-        """Take, renew and let go, for ever."""
         while True:
             try:
                 async with asyncio.timeout(self._timeouts.heartbeat_interval_ms / 1000):
@@ -147,7 +146,7 @@ class LeaseKeeper:
     async def _extend(self, holder: LeaseHolder) -> None:
         started_ms = monotonic_ms()
         extended = await self._try_renew_in_dcs(holder) if self._trusts_dcs else None
-        if extended is None:  # voters can lengthen what the store has granted, but grant nothing
+        if extended is None:  # grants can extend a lease that the DCS gave, but not start one
             started_ms = monotonic_ms()
             extended = self._remaining_ms(holder) > 0 and await self._peers.request_lease_grants(
                 holder.voters, *_holder_key(holder)
@@ -167,7 +166,7 @@ class LeaseKeeper:
         return (self.expires_at_ms(*_holder_key(holder)) or 0) - monotonic_ms()
 
     async def _try_renew_in_dcs(self, holder: LeaseHolder) -> bool | None:
-        """Whether it has renewed the lease; None if it is away."""
+        """Return whether the lease was renewed, or None if the DCS is unavailable."""
         try:
             async with asyncio.timeout(2 * self._timeouts.heartbeat_interval_ms / 1000):
                 return await self._renew(holder)
@@ -179,7 +178,7 @@ class LeaseKeeper:
         record, revision = self._dcs_cache.lease, self._dcs_cache.lease_revision
         if not may_acquire_lease(record, holder.epoch):
             return False
-        # The guard may still have the later deadline of a former agent, whose leases were longer.
+        # The watchdog may still have a later deadline from a previous agent process with a longer lease setting.
         length_ms = max(self._timeouts.leader_lease_ms, self._remaining_ms(holder) + self._timeouts.lease_margin_ms)
         new = LeaseRecord(holder.leader, holder.epoch, holder.lsn, duration_ms=length_ms)
         new_revision = await self._dcs.compare_and_swap(self._keys.lease, new.to_json(), revision)

@@ -1,4 +1,4 @@
-"""The command that cuts a lost node off from outside, and lets it in again: run by the leader's agent."""
+"""The external command with which the leader isolates a deposed primary and later readmits it."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ log = structlog.get_logger(__name__)
 
 
 class NetworkFencing:
-    """Who is cut off is kept in the store: whoever leads by then lets the node in again."""
+    """Runner of ``isolation.command``. Fenced nodes are recorded in the DCS, so that any later leader can unfence."""
 
     def __init__(self, settings: NodeSettings, dcs: Dcs, event_log: EventLog) -> None:
         self._settings = settings.isolation
@@ -35,15 +35,15 @@ class NetworkFencing:
         self._previous_state: ClusterState | None = None
         self._fenced_nodes: dict[str, NetworkFenceRecord] = {}
         self._unpublished: set[str] = set()
-        """Whom the command was not run for yet, and nobody else knows of."""
+        """Nodes for which the command has not run and the DCS has no record yet."""
         self._loaded_epoch: int | None = None
-        """The epoch, led from here, in which the store was asked who is cut off."""
+        """The epoch in which this node, as leader, read the fenced nodes from the DCS."""
         self._task: asyncio.Task[None] | None = None
         self._retry_delay_ms = self._retry_at_ms = 0
         self._last_message: str | None = None
 
     def observe(self, o: Observation) -> None:
-        """See to what there is to be done; returns at once."""
+        """Start any fencing or unfencing that ``o`` requires, without waiting."""
         cluster_state = o.cluster_state
         if not self._settings.command or cluster_state is None or o.state_problem is not None:
             return
@@ -64,7 +64,7 @@ class NetworkFencing:
             self._task = asyncio.create_task(self._reconcile(request, cluster_state.epoch))
 
     async def close(self) -> None:
-        """End what is under way; the next leader, or this agent's next life, goes on with it."""
+        """Cancel the running command. The next leader, or this agent after a restart, resumes from the DCS records."""
         if self._task is not None:
             self._task.cancel()
             await asyncio.gather(self._task, return_exceptions=True)
@@ -87,7 +87,6 @@ class NetworkFencing:
         self._retry_at_ms = monotonic_ms() + self._retry_delay_ms
 
     async def _load_fenced_nodes(self) -> None:
-        """Whom former leaders, or a former life of this agent, have cut off."""
         for entry in (await self._dcs.list(self._keys.network_fences)).entries:
             try:
                 record = NetworkFenceRecord.from_json(entry.value)
@@ -97,7 +96,7 @@ class NetworkFencing:
             self._fenced_nodes.setdefault(record.node, record)
 
     async def _execute(self, request: NetworkFenceRequest, epoch: int) -> bool:
-        """Whether there is nothing left to do. To cut off is tried once, to let in until it works."""
+        """Return whether the request is finished. Fencing is tried once, unfencing until it succeeds."""
         node, key = request.node, self._keys.network_fence(request.node)
         if request.lift:
             if node not in self._unpublished:
@@ -108,7 +107,7 @@ class NetworkFencing:
             self._fenced_nodes.pop(node, None)
             return True
         record = self._fenced_nodes[node]
-        self._unpublished.discard(node)  # also if the answer is lost
+        self._unpublished.discard(node)  # the write may succeed even if its response is lost
         await self._dcs.put(key, record.to_json())
         await self._run_command(request, epoch)
         record = NetworkFenceRecord(node, record.epoch, command_ran=True)
@@ -132,7 +131,7 @@ class NetworkFencing:
             self._last_message = message
             duration_ms = monotonic_ms() - started_ms
             self._event_log.record(
-                "isolation.command", epoch, None, node=request.node, order=operation, ok=outcome.ok, outcome=outcome.message,
-                duration_ms=duration_ms,
+                "isolation.command", epoch, None, node=request.node, operation=operation, ok=outcome.ok,
+                outcome=outcome.message, duration_ms=duration_ms,
             )  # fmt: skip
         return outcome.ok

@@ -1,7 +1,7 @@
-"""The watchdog device: resets the machine when an agent that guards a primary does not turn any more.
+"""The kernel watchdog, which resets the host if the HA loop of a primary's agent stops.
 
-Kernel documentation, watchdog/watchdog-api.rst: opening the device starts the countdown, any write starts it again, and
-a "V" just before the close stops it (magic close).
+Opening the device starts the timer, any write restarts it, and writing "V" before closing stops it (Linux,
+watchdog/watchdog-api.rst).
 """
 
 from __future__ import annotations
@@ -27,11 +27,11 @@ _SET_TIMEOUT = 0xC0045706
 """WDIOC_SETTIMEOUT: _IOWR('W', 6, int)."""
 _KEEP_ALIVE, _MAGIC_CLOSE = b"\0", b"V"
 _KEEP_ALIVES_PER_TIMEOUT = 5
-_INHERITED_MARKER = b"inherited, and no turn since\n"
+_INHERITED_MARKER = b"inherited; the HA loop has not run since\n"
 
 
 class WatchdogDevice:
-    """One device."""
+    """A watchdog device file."""
 
     def __init__(self, path: Path, timeout_s: int) -> None:
         self._path = path
@@ -40,19 +40,18 @@ class WatchdogDevice:
 
     @property
     def armed(self) -> bool:
-        """Whether the countdown runs."""
         return self._descriptor is not None
 
     def check(self) -> None:
-        """Raises ConfigurationError if the device could not be opened."""
+        """Raise ConfigurationError if the device is not writable."""
         if not os.access(self._path, os.W_OK):
             raise ConfigurationError(
-                f"fencing.watchdog_device: {self._path} is not there or cannot be written to: load a watchdog driver "
-                "(softdog, say), let this user write to it, or leave the setting out"
+                f"fencing.watchdog_device: {self._path} does not exist or is not writable: load a watchdog driver "
+                "such as softdog, grant this user write access, or remove the setting"
             )
 
     def keep_alive(self) -> None:
-        """Start the countdown, or start it again; raises OSError."""
+        """Start or restart the timer. Raises OSError."""
         if self._descriptor is None:
             self._descriptor = os.open(self._path, os.O_WRONLY | os.O_CLOEXEC | os.O_NONBLOCK)
             try:
@@ -63,7 +62,7 @@ class WatchdogDevice:
         os.write(self._descriptor, _KEEP_ALIVE)
 
     def disarm(self) -> None:
-        """Stop the countdown. Idempotent; raises OSError."""
+        """Stop the timer. Idempotent; raises OSError."""
         descriptor, self._descriptor = self._descriptor, None
         if descriptor is None:
             return
@@ -75,10 +74,10 @@ class WatchdogDevice:
 
 
 class Watchdog:
-    """Armed while there is a primary here; kept alive while the agent turns.
+    """The task that arms the device while a primary runs here, and keeps it alive while the HA loop runs.
 
-    The countdown of an agent that was killed goes on, and the device cannot be asked whether it does without starting
-    one. So a note in ``state_dir`` names the boot in which it was armed.
+    The timer keeps running after an agent is killed, and the device cannot be queried without starting it. A file in
+    ``state_dir`` therefore records the boot in which it was armed.
     """
 
     def __init__(self, settings: FencingSettings, state_dir: Path, runs_primary: Callable[[], bool]) -> None:
@@ -93,14 +92,15 @@ class Watchdog:
         self._save_task: asyncio.Task[None] | None = None
 
     def check(self) -> None:
-        """Raises ConfigurationError if there is a device and it cannot be used."""
+        """Raise ConfigurationError if a device is configured but unusable."""
         if self._device is not None:
             self._device.check()
 
     def adopt(self) -> bool:
-        """Take over the countdown that a former agent has left running; False if there is none.
+        """Take over a timer that a previous agent process left running; return False if there is none.
 
-        Its first heir may wait for the store. Later ones must turn first: else agents that keep crashing would feed it.
+        Only the first successor keeps it alive while waiting for the DCS. Otherwise an agent in a crash loop would
+        prevent the reset.
         """
         if self._device is None:
             return False
@@ -114,15 +114,14 @@ class Watchdog:
         return self._is_inherited
 
     def on_dcs_connected(self) -> None:
-        """From now on the agent has to turn."""
+        """End the startup grace period."""
         self._in_startup_grace = False
 
     def on_iteration_done(self) -> None:
-        """The agent has looked, decided and acted."""
         self._last_iteration_ms = monotonic_ms()
 
     async def run(self) -> None:
-        """Keep the device as it should be, for ever. The countdown goes on after that, until `close`."""
+        """Update the device until cancelled. The timer then keeps running until `close`."""
         while self._device is not None:
             self._update_device(self._device)
             is_armed = self._device.armed or self._is_inherited
@@ -132,7 +131,7 @@ class Watchdog:
             await asyncio.sleep(self._timeout_ms / _KEEP_ALIVES_PER_TIMEOUT / 1000)
 
     def close(self) -> None:
-        """The server has been stopped for certain: stop the countdown."""
+        """Stop the timer. Call this only after the server has stopped."""
         if self._device is not None:
             self._disarm(self._device)
             self._save_state(b"")
@@ -146,7 +145,7 @@ class Watchdog:
 
     def _disarm(self, device: WatchdogDevice) -> None:
         if self._is_inherited:
-            device.keep_alive()  # only who has it open can stop it
+            device.keep_alive()  # the device must be open to be stopped
             self._is_inherited = False
         device.disarm()
 
@@ -160,6 +159,6 @@ class Watchdog:
             elif loop_alive or self._in_startup_grace:
                 device.keep_alive()
             else:
-                log.error("watchdog.keepalive_withheld", reason="the agent does not turn any more")
+                log.error("watchdog.keepalive_withheld", reason="the HA loop is stalled")
         except OSError as error:
             log.error("watchdog.failed", reason=error.strerror)
