@@ -132,7 +132,7 @@ class SessionFuzzer:
         limiter, pool = world.lane.admission.limiter, world.relay.pool
         leaks = {"in_flight": limiter.in_flight, "waiting": limiter.waiting, "orphans": len(world.lane.orphans)}
         leaks["in line"] = 0 if pool is None else pool.waiting_count
-        leaks["on trial"] = int(world.relay._quarantine_permit.entry is not None)
+        leaks["on trial"] = int(world.relay._admission_control.quarantine_permit.entry is not None)
         assert not any(leaks.values()), leaks
         world.backends.clear()
         if pool is not None:

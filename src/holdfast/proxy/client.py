@@ -1,4 +1,4 @@
-"""One connection of a client, up to the end of its start-up; then a `Relay` takes over."""
+"""One connection of a client, up to the end of its start-up; then a Session takes over."""
 
 from __future__ import annotations
 
@@ -42,8 +42,7 @@ from holdfast.proxy.net.tls import FrontendTlsContext, get_channel_binding_data,
 from holdfast.proxy.pool.server_connection import ServerConnection, ServerRefusedError, ServerUnavailableError
 from holdfast.proxy.pool.users import UserCredentials, UserRegistry
 from holdfast.proxy.protocol.proxy_commands import get_startup_route
-from holdfast.proxy.session.read_routing import Routed, apply_route_setting
-from holdfast.proxy.session.session import Relay
+from holdfast.proxy.session.session import Session
 from holdfast.proxy.session.snapshot import SessionSnapshot
 from holdfast.system.log_limit import LogRateLimiter
 from holdfast.system.unauthenticated import PendingConnections
@@ -95,7 +94,7 @@ class ProxyContext(Protocol):
     def has_client_capacity(self, client: ProxyClient) -> bool:
         """Whether one more client may log in."""
 
-    def register_session(self, session: Relay) -> None:
+    def register_session(self, session: Session) -> None:
         """A session begins: make its cancel key known."""
 
     def remove_client(self, client: ProxyClient) -> None:
@@ -144,7 +143,7 @@ class ProxyClient(asyncio.Protocol):
         self._address = ""
         self._user: UserCredentials | None = None  # kept for the keys, which a new server connection needs
         self.session: ClientHandler | None = None
-        """The session: a `Relay`, or one of the console."""
+        """The session: a Session, or one of the console."""
         self.connected_at_s = time.time() if snapshot is None else snapshot.connected_at_s
         self.output: ByteSink = self
         """Where a session sends to."""
@@ -222,10 +221,6 @@ class ProxyClient(asyncio.Protocol):
     def build_identity(self, login: StartupMessage) -> ClientIdentity:
         """Who the client is, for those who must know whose a transaction was."""
         return ClientIdentity(login.user, login.database, login.parameters.get(_APPLICATION_NAME, ""), self._address)
-
-    def apply_route_setting(self, session: Relay) -> None:
-        """The session has settings for the proxy."""
-        apply_route_setting(session)
 
     def write(self, data: bytes) -> None:
         """Send bytes."""
@@ -479,9 +474,9 @@ class ProxyClient(asyncio.Protocol):
         )
         snapshot.restore(session)
         self._activate_session(session, None, snapshot.reported_parameters)
-        apply_route_setting(session)
+        session.apply_route_setting()
 
-    def _activate_session(self, session: Relay, server: ServerConnection | None, parameters: dict[str, str]) -> None:
+    def _activate_session(self, session: Session, server: ServerConnection | None, parameters: dict[str, str]) -> None:
         """From now on the session has the word."""
         self._context.register_session(session)
         self.session = session
@@ -513,15 +508,16 @@ class ProxyClient(asyncio.Protocol):
 
 def create_session(
     client: ProxyClient, endpoint: Endpoint, login: StartupMessage, process_id: int, secret: bytes
-) -> Relay:
+) -> Session:
     """A session of the kind that its route asks for."""
+    session = Session(client, endpoint, login, process_id, secret)
     if endpoint.kind is EndpointKind.WRITE:
         route = ReadRoute(
             get_startup_route(login.parameters) or endpoint.routing.policy.get_route(login.user, login.database)
         )
         if route is ReadRoute.AUTO:
-            return Routed(client, endpoint, login, process_id, secret).enable_read_routing(route)
-    return Relay(client, endpoint, login, process_id, secret)
+            session.enable_read_routing(route)
+    return session
 
 
 def _format_peer_address(sock: socket.socket) -> str:

@@ -16,31 +16,32 @@ import json
 import os
 import socket
 import struct
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import asdict
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final, Protocol
 
 import structlog
 
-from holdfast.config.settings import ListenerSettings
+from holdfast.config.settings import ListenerSettings, ProxySettings
 from holdfast.model.errors import HostEnvironmentError
 from holdfast.pgwire import messages as m
 from holdfast.pgwire.scram import ScramKeys
 from holdfast.proxy.admin.session import ConsoleSession
-from holdfast.proxy.endpoint.endpoint import EndpointKind
+from holdfast.proxy.client import ProxyClient
+from holdfast.proxy.endpoint.endpoint import Endpoint, EndpointKind
 from holdfast.proxy.net.limits import FORWARDED_CANCELS_MAX, PROCESS_ID_BASE
 from holdfast.proxy.net.streams import SocketTransport
-from holdfast.proxy.ports import ListenSockets
-from holdfast.proxy.session.session import Relay
+from holdfast.proxy.pool.databases import DatabaseRegistry
+from holdfast.proxy.pool.users import UserRegistry
+from holdfast.proxy.ports import ListenPorts, ListenSockets
+from holdfast.proxy.routing.router import Routing
+from holdfast.proxy.session.session import Session
 from holdfast.proxy.session.snapshot import SessionSnapshot, detach_session
-
-if TYPE_CHECKING:
-    from holdfast.proxy.run import Proxy
 
 log = structlog.get_logger(__name__)
 
-PROTOCOL_VERSION: Final = 1
+PROTOCOL_VERSION: Final = 2
 """Of what they tell each other; another one is not understood."""
 DESCRIPTORS_PER_MESSAGE_MAX: Final = 64
 TRANSFER_BATCH_SIZE: Final = 20
@@ -55,6 +56,27 @@ MAX_POLL_INTERVAL_S: Final = 2.0
 RETRY_INTERVAL_S: Final = 0.5
 _HEADER = struct.Struct("!I")
 _CREDENTIALS = struct.Struct("3i")
+
+
+class RestartableProxy(Protocol):
+    """The parts of a proxy that an online restart exports or imports."""
+
+    settings: ProxySettings
+    ports: ListenPorts
+    routing: Routing
+    users: UserRegistry
+    databases: DatabaseRegistry
+    endpoints: dict[EndpointKind, Endpoint]
+    clients: set[ProxyClient]
+    process_ids: Iterator[int]
+    dcs_synced: asyncio.Event
+    predecessor: TakeoverClient | None
+
+    def adopt_client(self, sock: socket.socket, snapshot: SessionSnapshot) -> None: ...
+
+    def remove_client(self, client: ProxyClient) -> None: ...
+
+    def begin_cancel(self, process_id: int, secret: bytes) -> asyncio.Task[None]: ...
 
 
 class TakeoverChannel:
@@ -126,7 +148,7 @@ class TakeoverChannel:
 class TakeoverServer:
     """The proxy that runs: it waits for a successor."""
 
-    def __init__(self, proxy: Proxy) -> None:
+    def __init__(self, proxy: RestartableProxy) -> None:
         self._proxy = proxy
         self.completed = asyncio.Event()
         """There is a successor, and nobody is left here."""
@@ -235,7 +257,7 @@ class TakeoverServer:
             moved = 0
             for client in list(proxy.clients):
                 session, stream = client.session, client.transport
-                if not isinstance(session, Relay) or not isinstance(stream, SocketTransport):
+                if not isinstance(session, Session) or not isinstance(stream, SocketTransport):
                     continue
                 detached = detach_session(session, stream, client.connected_at_s)
                 if detached is None:
@@ -288,12 +310,12 @@ class TakeoverClient:
         self._takeover_task: asyncio.Task[None] | None = None
         self._pending_cancels: dict[asyncio.Future[None], int] = {}
 
-    def start(self, proxy: Proxy) -> None:
+    def start(self, proxy: RestartableProxy) -> None:
         """Go by what it knows, and begin to take over all that it has."""
         proxy.predecessor = self
         proxy.process_ids = itertools.count(self._greeting["process_ids_from"])
         proxy.databases.import_admin_state(self._greeting["said"])
-        for port, baseline in self._greeting.get("baseline", {}).items():  # an older version does not tell
+        for port, baseline in self._greeting["baseline"].items():
             proxy.endpoints[EndpointKind(port)].admission.import_baseline(baseline)
         for user, keys in self.parse_user_keys():
             if user in proxy.users or proxy.settings.proxy.auth_user is not None:
@@ -314,7 +336,7 @@ class TakeoverClient:
             for salt, iterations, client_key, server_key in keys
         ]
 
-    async def _take_over(self, proxy: Proxy) -> None:
+    async def _take_over(self, proxy: RestartableProxy) -> None:
         """Take over everything that it has, once ``proxy`` can serve."""
         try:
             await proxy.dcs_synced.wait()
@@ -332,7 +354,7 @@ class TakeoverClient:
             self._channel.close()
             proxy.predecessor = None
 
-    async def _receive_sessions(self, proxy: Proxy) -> int:
+    async def _receive_sessions(self, proxy: RestartableProxy) -> int:
         moved = 0
         while True:
             message, descriptors = await self._channel.receive()

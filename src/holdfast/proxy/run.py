@@ -10,7 +10,7 @@ import socket
 import time
 import uuid
 from collections import Counter
-from collections.abc import Callable, Hashable, Mapping
+from collections.abc import Callable, Hashable, Iterator, Mapping
 from functools import partial
 
 import structlog
@@ -63,7 +63,7 @@ from holdfast.proxy.routing.health_reporter import HealthReporter
 from holdfast.proxy.routing.read_lease import ReadLease
 from holdfast.proxy.routing.router import Routing
 from holdfast.proxy.session.deadlines import SessionTimeoutEnforcer
-from holdfast.proxy.session.session import Relay
+from holdfast.proxy.session.session import Session
 from holdfast.proxy.session.snapshot import SessionSnapshot
 from holdfast.proxy.throttle.admission import Admission
 from holdfast.proxy.throttle.primary_load import poll_load_during_ramp
@@ -147,11 +147,11 @@ class Proxy:
         self._dcs = dcs
         self.databases = databases
         self.clients: set[ProxyClient] = set()
-        self._sessions: dict[int, Relay] = {}
+        self._sessions: dict[int, Session] = {}
         self.login_throttle = LoginThrottle()
         self._parameter_cache: dict[Hashable, dict[str, str]] = {}
         self._cancel_tasks: set[asyncio.Task[None]] = set()
-        self.process_ids = itertools.count(1)
+        self.process_ids: Iterator[int] = itertools.count(1)
         self.pending_logins = PendingConnections("postgresql", self._pending_capacity, self._pending_grace_s)
         self.login_log_limit = LogRateLimiter()
         self.ports = ListenPorts(self._reactor, self._accept_client, self, self.pending_logins)
@@ -455,7 +455,7 @@ class Proxy:
         """Whether one more client may log in."""
         return len(self.clients) - len(self.pending_logins) < self.settings.proxy.max_client_conn
 
-    def register_session(self, session: Relay) -> None:
+    def register_session(self, session: Session) -> None:
         """Make a session's cancel key known."""
         self._sessions[session.process_id] = session
         session.endpoint.databases.get(session.login.database).is_used = True
@@ -464,7 +464,7 @@ class Proxy:
         """A connection has ended."""
         self.clients.discard(client)
         self.pending_logins.discard(client)
-        if isinstance(client.session, Relay):
+        if isinstance(client.session, Session):
             self._sessions.pop(client.session.process_id, None)
 
     def begin_cancel(self, process_id: int, secret: bytes) -> asyncio.Task[None]:

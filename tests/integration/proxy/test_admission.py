@@ -21,7 +21,7 @@ from holdfast.config.policy import DEFAULT_POLICY
 from holdfast.model.ramp import RampAction, RampRequest
 from holdfast.ops.proxy_warnings import describe_restrictions
 from holdfast.proxy.endpoint.endpoint import EndpointKind
-from holdfast.proxy.session.session import Relay
+from holdfast.proxy.session.session import Session
 from holdfast.proxy.throttle.admission import Admission
 from tests.support.proxy.cluster import KEYS, Cluster, Pair, fetch, until, wait_until_active
 from tests.support.proxy.servers import Server
@@ -227,7 +227,7 @@ async def test_who_cancels_in_the_moment_of_being_let_in_runs_nothing(served: Cl
         assert inside(served) == 0
 
 
-def relay_of(cluster: Cluster, connection: Connection) -> Relay:
+def relay_of(cluster: Cluster, connection: Connection) -> Session:
     assert cluster.proxy is not None
     return cluster.proxy._sessions[connection.info.backend_pid]
 

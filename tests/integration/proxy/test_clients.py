@@ -12,7 +12,7 @@ import psycopg
 import pytest
 import sqlalchemy as sa
 
-from holdfast.proxy.session.session import Relay
+from holdfast.proxy.session.session import Session
 from tests.support.proxy.cluster import Cluster, fetch, until
 from tests.support.proxy.fixtures import with_oldest_and_newest
 from tests.support.proxy.servers import PASSWORD, USER
@@ -191,17 +191,17 @@ async def test_slow_reader_is_not_buffered(served: Cluster, monkeypatch: pytest.
         assert served.proxy is not None
         relay = next(iter(served.proxy._sessions.values()))
         paused = asyncio.Event()
-        original = Relay.on_client_backpressure
+        original = Session.on_client_backpressure
 
-        def watched(relay: Relay, busy: bool) -> None:
+        def watched(relay: Session, busy: bool) -> None:
             original(relay, busy)
             if busy:
                 paused.set()
 
-        monkeypatch.setattr(Relay, "on_client_backpressure", watched)
+        monkeypatch.setattr(Session, "on_client_backpressure", watched)
         await asyncio.wait_for(paused.wait(), 120)
-        assert relay._client._transport is not None
-        assert relay._client._transport.get_write_buffer_size() < 4 * 1024 * 1024
+        assert relay.client._transport is not None
+        assert relay.client._transport.get_write_buffer_size() < 4 * 1024 * 1024
         rows = 0
         while (result := await next_result(connection)) is not None:
             rows += result.ntuples

@@ -396,7 +396,7 @@ async def test_nothing_is_kept_of_statements_that_are_gone(pooled: Pooled, pooli
         await raw.ask(f"deallocate s{number}")
         await raw.send(parse(f"wrong{number}", f"select {number} wrong wrong"), m.SYNC_MESSAGE)
     (relay,) = proxy._sessions.values()
-    assert relay._requests.texts == relay._state._dropped.parses == {}
+    assert relay.requests.texts == relay.state._dropped.parses == {}
     raw.writer.close()
 
 

@@ -14,7 +14,6 @@ from holdfast.config.timeouts import ProxyTimeouts
 from holdfast.model.cluster_state import NodeState
 from holdfast.model.dcs_keys import DcsKeys
 from holdfast.proxy.endpoint.endpoint import EndpointKind
-from holdfast.proxy.session.read_routing import Routed
 from tests.support.proxy.cluster import Pair, fetch, until, wait_until_active
 from tests.support.proxy.servers import Server
 from tests.support.proxy.standby_reads import AUTO, settled
@@ -143,8 +142,8 @@ async def test_a_cancelled_wait_ends(sharing: Pair) -> None:
 def ran_for_long(pair: Pair) -> None:
     """The read of the only session, which a standby answers, began longer ago."""
     (relay,) = pair.proxy._sessions.values()
-    assert isinstance(relay, Routed)
-    relay._reads._sent_s -= ProxyTimeouts().max_retryable_read_ms / 1000
+    assert relay.read_router is not None
+    relay.read_router._sent_s -= ProxyTimeouts().max_retryable_read_ms / 1000
 
 
 async def test_a_read_that_was_lost_with_its_standby_and_with_the_primary_is_given_up(sharing: Pair) -> None:
@@ -167,9 +166,9 @@ async def test_what_had_run_for_long_when_its_standby_was_lost_is_not_asked_of_t
         await wait_until_active(pair.n2, LONG)
         ran_for_long(pair)
         await asyncio.to_thread(pair.n2.kill)
-        with pytest.raises(psycopg.errors.AdminShutdown, match="standby was lost") as lost:
+        with pytest.raises(psycopg.errors.AdminShutdown, match="lost connection to standby") as lost:
             await running
-        assert "Nothing was changed" in str(lost.value.diag.message_hint)
+        assert "No data was changed" in str(lost.value.diag.message_hint)
         assert await fetch(connection, READ) == 42
 
 

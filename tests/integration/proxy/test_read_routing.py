@@ -13,7 +13,6 @@ from holdfast.config.policy import Policy, ReadRoute
 from holdfast.model.cluster_state import NodeState
 from holdfast.model.dcs_keys import DcsKeys
 from holdfast.proxy.endpoint.endpoint import EndpointKind
-from holdfast.proxy.session.read_routing import Routed
 from holdfast.sql.readonly import READ_ONLY_FUNCTIONS
 from tests.support.proxy.cluster import Pair, fetch, until
 from tests.support.proxy.servers import USER, Server
@@ -284,7 +283,7 @@ async def test_a_session_may_begin_and_end_it_at_any_time(pair: Pair) -> None:
             assert not (await on_standby(pair, connection, "select 1"))[1]
         await connection.execute("set holdfast.route = auto")
         (relay,) = pair.proxy._sessions.values()
-        assert isinstance(relay, Routed)
+        assert relay.read_router is not None
         await settled(pair, connection)
         await connection.execute("begin")
         await connection.execute("set holdfast.route = 'primary'")
@@ -392,7 +391,7 @@ async def test_sessions_of_the_read_only_port_are_spread(pair: Pair, make_server
 async def test_nobody_is_asked_for_positions_unless_somebody_reads_from_standbys(pair: Pair) -> None:
     async with await pair.cluster.connect() as connection:
         await connection.execute("update ledger set balance = 0")
-        assert type(next(iter(pair.proxy._sessions.values()))).__name__ == "Relay"
+        assert next(iter(pair.proxy._sessions.values())).read_router is None
     assert pair.proxy.replicas.counters.samples == 0
     assert pair.proxy.endpoints[EndpointKind.READ].replicas is pair.proxy.endpoints[EndpointKind.WRITE].replicas
 

@@ -386,7 +386,7 @@ async def test_late_discovery_verifies_idle_session(served: Cluster, lasting: Se
         catalog._check_idle()
         assert served.proxy is not None
         (relay,) = served.proxy._sessions.values()
-        await until(lambda: "my.tenant" in relay._state.settings)
+        await until(lambda: "my.tenant" in relay.state.settings)
     finally:
         lasting.query("drop schema state cascade", "app")
 

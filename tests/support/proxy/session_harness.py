@@ -10,6 +10,7 @@ import asyncio
 import itertools
 import math
 import socket
+from collections.abc import Callable
 from dataclasses import replace
 from pathlib import Path
 from typing import Any, cast
@@ -30,12 +31,21 @@ from holdfast.proxy.protocol.connection_loss import classify_connection_loss
 from holdfast.proxy.protocol.response_queue import PendingResponse
 from holdfast.proxy.routing.route_cache import LeaseDeadline
 from holdfast.proxy.routing.router import Routing, ServerTarget
-from holdfast.proxy.session.session import Relay
+from holdfast.proxy.session.session import Session
+from holdfast.proxy.session.state_check import StateCheck
 from holdfast.sql.fingerprint import fingerprint
 from tests.support.proxy.fake_backend import Backend, Sink
 
 
-class Session(Relay):
+class SkippedStateCheck(StateCheck):
+    """State check for fake servers, which have no catalog."""
+
+    def begin(self, response: bytes, terminate: Callable[[m.ErrorReport], None]) -> bool:
+        self._session.activity.clear()
+        return False
+
+
+class ObservedSession(Session):
     """With a dictionary, so that `World` can look on."""
 
     place: PoolWaiter | None = None
@@ -44,11 +54,6 @@ class Session(Relay):
     def _wait_for_server_in_task(self, data: bytes, waiter: PoolWaiter) -> None:
         self.place = waiter
         super()._wait_for_server_in_task(data, waiter)
-
-    def _begin_state_check(self, response: bytes) -> bool:
-        """Skip it: these servers have no catalog."""
-        self._activity.clear()
-        return False
 
     def leave_place(self) -> None:
         """What comes once the task has ended."""
@@ -60,7 +65,7 @@ class Session(Relay):
 class Soon:
     """What comes in the next turn of the event loop, but for tasks, which are given none."""
 
-    NAMES = ("pass_on", "_told_at_gate")
+    NAMES = ("put_callback", "_on_admission_result")
 
     def __init__(self) -> None:
         self._loop = cast(Any, asyncio.get_running_loop())
@@ -118,13 +123,14 @@ class World:
         self.client = ProxyClient(cast(ProxyContext, None), self.lane)
         self.client._transport = self.sink
         login = StartupMessage(0, {"user": "app", "database": "app", "application_name": "test"}, ())
-        self.relay = Session(self.client, self.lane, login, 1, b"key!")
-        self.relay._is_fast_path_allowed = self._fast
-        self.relay._catalog.due_s = self.relay._catalog.budget_available_s = math.inf
+        self.relay = ObservedSession(self.client, self.lane, login, 1, b"key!")
+        self.relay._state_check = SkippedStateCheck(self.relay)
+        self.relay.is_fast_path_allowed = self._fast
+        self.relay.catalog.due_s = self.relay.catalog.budget_available_s = math.inf
         land = self.relay.fall_back
 
         def count() -> None:
-            self.landings += bool(self.relay._fast_batch.data)
+            self.landings += bool(self.relay.fast_batch.data)
             land()
 
         self.relay.fall_back = count  # type: ignore[method-assign]
@@ -171,7 +177,7 @@ class World:
         self.held_back = data[len(data) - kept :]
         if kept < len(data):
             self.client.data_received(data[: len(data) - kept])
-            self.flights += bool(self.relay._fast_batch.data)
+            self.flights += bool(self.relay.fast_batch.data)
 
     def answer(self, percent: int) -> None:
         """A part of what the servers have to say arrives."""
@@ -231,22 +237,22 @@ class World:
         while pool is not None and pool._wait_queue:
             waiter = pool._wait_queue.first
             pool._wait_queue.remove(waiter)
-            waiter.forsake(pool)
+            waiter.abandon(pool)
 
     def give_up(self) -> None:
         """A session that waits has waited for too long."""
         relay, at_gate = self.relay, self._at_gate()
         if at_gate is not None:
             self.refused_at_gate += 1
-            self.lane.admission.limiter.cancel_wait(relay._permit)
-            del self.lane.admission._waiters[relay._permit]
+            self.lane.admission.limiter.cancel_wait(relay.permit)
+            del self.lane.admission._waiters[relay.permit]
             at_gate.set_result(m.error("53400", "it waited for too long"))
             self._go_in(at_gate)
         elif relay._waiter is not None:
             relay.on_wait_timeout()
         elif relay._wait_task is not None:
             self._cancel_wait(relay._wait_task)
-            relay._rejection = self.lane.record_wait_timeout(relay.pool, relay.traffic_class)
+            relay.rejection = self.lane.record_wait_timeout(relay.pool, relay.traffic_class)
             relay._resume_after_wait(None)
 
     def shut(self) -> None:
@@ -263,7 +269,7 @@ class World:
 
     def _at_gate(self) -> asyncio.Future[Any] | None:
         """What the session waits for there."""
-        waiting: asyncio.Future[Any] | None = self.lane.admission._waiters.get(self.relay._permit)
+        waiting: asyncio.Future[Any] | None = self.lane.admission._waiters.get(self.relay.permit)
         return waiting
 
     def _go_in(self, waiting: asyncio.Future[Any]) -> None:
@@ -273,11 +279,11 @@ class World:
             self.gated += 1
             return
         relay._wait_task.cancel()
-        relay._rejection = waiting.result()
-        if relay._rejection is not None:
+        relay.rejection = waiting.result()
+        if relay.rejection is not None:
             self.lane.counters.record_shed(relay.traffic_class)
-        if relay.server is None and relay._pool_handle is None:
-            self.lane.admission.release_unused(relay._permit)
+        if relay.server is None and relay.pool_handle is None:
+            self.lane.admission.release_unused(relay.permit)
         relay._resume_after_wait(None)
 
     def cancel(self) -> None:
@@ -365,7 +371,7 @@ class World:
         """All that the session knows, in the terms of the full way."""
         relay = self.relay
         relay.fall_back()
-        ledger, state, replies, share = relay._response_queue, relay._state, relay._replies, relay._pool_handle
+        ledger, state, replies, share = relay.response_queue, relay.state, relay.replies, relay.pool_handle
         names = share.names if share is not None else None
         ids = {id(backend.connection): number for number, backend in enumerate(self.backends)}
         pool = relay.pool
@@ -374,19 +380,19 @@ class World:
         return {
             "ledger": (ledger.status, ledger.in_batch, ledger.is_skipping, ledger.has_executed, ledger.batch_failed),
             "copying": (ledger.is_copying_in, ledger.has_ignored_syncs),
-            "response": [_described(owed) for owed in ledger.pending()],
+            "pending": [_described(owed) for owed in ledger.pending()],
             "loss": classify_connection_loss(ledger),
             "reported_parameters": replies.reported_parameters,
             "given up": (replies.abandon_reason, replies.is_commit_unconfirmed),
-            "cut": (replies._decoder._buffer, replies._decoder._remaining_bytes, relay._client_parser._buffer),
+            "cut": (replies._decoder._buffer, replies._decoder._remaining_bytes, relay.client_parser._buffer),
             "settings": list(state.settings.items()),
             "prepared": state.prepared,
             "by sql": state.prepared_by_sql,
             "pins": state.pins,
             "uncommitted": state._uncommitted,
             "mark": state.settings_key,
-            "texts": relay._requests.texts,
-            "portals": relay._requests.portals,
+            "texts": relay.requests.texts,
+            "portals": relay.requests.portals,
             "names": None if names is None else (names._definitions, names._pending_parses, names._has_unnamed),
             "held": [
                 (held.application_name, held.settings, list(held.prepared))
@@ -394,20 +400,20 @@ class World:
             ],
             "server": None if relay.server is None else ids[id(relay.server)],
             "pool": None if pool is None else ([ids[id(server)] for server in pool.idle], waits or pool.open_count),
-            "access_control": (
-                relay._permit.is_admitted and not waits,
-                gate.in_flight - (relay._permit.is_admitted and waits),
+            "admission": (
+                relay.permit.is_admitted and not waits,
+                gate.in_flight - (relay.permit.is_admitted and waits),
                 gate.completed,
             ),
-            "quarantine": (self._on_trial(), relay._quarantine_permit.entry is not None),
+            "quarantine": (self._on_trial(), relay._admission_control.quarantine_permit.entry is not None),
             "orphans": len(self.lane.orphans),
             "counters": self._counted(),
             "flags": (
-                relay._is_closed,
+                relay.phase,
                 relay._is_discarding,
                 relay._withheld_data,
                 relay._lost_transaction_reason,
-                relay._rejection,
+                relay.rejection,
             ),
             "waits": waits,
         }

@@ -19,10 +19,9 @@ from holdfast.proxy.pool.pool import PoolKey
 from holdfast.proxy.pool.registry import make_pool_key
 from holdfast.proxy.reads.freshness import StandbyEligibility, WalPosition
 from holdfast.proxy.reads.standbys import ReadReplica
-from holdfast.proxy.session.read_routing import Routed
 from tests.support.proxy.cluster import Pair, fetch, until
 from tests.support.proxy.fake_backend import Backend, Sink
-from tests.support.proxy.session_harness import Session, World
+from tests.support.proxy.session_harness import World
 
 AUTO = "-c holdfast.route=auto"
 POOLINGS = pytest.mark.parametrize("pooling", ["session", "transaction"])
@@ -89,19 +88,13 @@ async def tried_there(pair: Pair, connection: Connection, sql: str) -> Any:
         await asyncio.sleep(0.01)
 
 
-class RoutedSession(Session, Routed):
-    """Laid out as the session that it is made of."""
-
-    __slots__ = ()
-
-
 class RoutedWorld(World):
     """A routed session between sinks: its primary is the first backend, its standby the second one."""
 
     def __init__(self) -> None:
         super().__init__("session", fast=True)
         told = {"x": "y", "standard_conforming_strings": "on"}
-        self.relay._replies.set_reported_parameters(told)
+        self.relay.replies.set_reported_parameters(told)
         replicas = self.lane.replicas
         replicas.set_sampler_login = lambda user, database: None  # type: ignore[method-assign]
         self.primary = self.backends[0]
@@ -111,9 +104,9 @@ class RoutedWorld(World):
         self.standby = self.new_reader()
         catalog = self.lane.databases.get_catalog("app", "standby n2")
         catalog.due_s = catalog.budget_available_s = math.inf  # these servers have no catalog
-        self.relay.__class__ = RoutedSession
-        assert isinstance(self.relay, Routed)
-        self.reads = self.relay.enable_read_routing(ReadRoute.AUTO)._reads
+        self.relay.enable_read_routing(ReadRoute.AUTO)
+        assert self.relay.read_router is not None
+        self.reads = self.relay.read_router
         self.sampled()
         self.reads._get_required_positions()  # what was before is taken for written
         self.sampled()
@@ -136,7 +129,7 @@ class RoutedWorld(World):
 
     @property
     def key(self) -> PoolKey:
-        login = self.relay._login
+        login = self.relay.login
         return make_pool_key(login.user, login.database, login.parameters.items())
 
     def sampled(self, written: int = 100, replayed: int | None = None) -> None:

@@ -106,7 +106,7 @@ def compare(pooling: str, events: list[Sent], *, fast: bool) -> int:
     plain, knows, none = heard(pooling, events, guard=False, fast=fast)
     guarded, also_knows, tokens = heard(pooling, events, guard=True, fast=fast)
     assert guarded == plain
-    for name in ("ledger", "copying", "owed", "settings", "prepared", "pins", "uncommitted", "gate", "flags", "waits"):
+    for name in ("ledger", "copying", "pending", "settings", "prepared", "pins", "uncommitted", "admission", "flags", "waits"):
         assert also_knows[name] == knows[name], name
     assert not none
     return tokens
@@ -224,6 +224,6 @@ async def test_a_statement_by_itself_has_its_tag_if_the_server_said_it(statement
 async def test_what_a_committed_transaction_set_is_kept() -> None:
     session = [m.query("begin"), m.query("set x = 1"), m.query("commit")]
     _, world = await lose(session, 0, TransactionOutcome.COMMITTED)
-    assert list(world.relay._state.settings) == ["x"]
+    assert list(world.relay.state.settings) == ["x"]
     _, world = await lose(session, 0, TransactionOutcome.ABORTED)
-    assert not world.relay._state.settings
+    assert not world.relay.state.settings

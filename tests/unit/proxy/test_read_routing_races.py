@@ -62,10 +62,10 @@ async def test_what_a_standby_could_not_answer_counts_as_written(world: RoutedWo
 
 
 async def test_what_waited_for_a_token_in_vain_counts_as_written(world: RoutedWorld) -> None:
-    world.relay._state.proxy_settings["holdfast.wait_for"] = "set holdfast.wait_for = '1:F/0'"
+    world.relay.state.proxy_settings["holdfast.wait_for"] = "set holdfast.wait_for = '1:F/0'"
     assert world.ask(m.query("select 1 from hidden")) is None
     world.sampled()
-    del world.relay._state.proxy_settings["holdfast.wait_for"]
+    del world.relay.state.proxy_settings["holdfast.wait_for"]
     (waiting,) = [task for task in [world.reads._wait_task] if task is not None]
     world.standby.connection.abort("gone")
     world.sampled()
@@ -75,7 +75,7 @@ async def test_what_waited_for_a_token_in_vain_counts_as_written(world: RoutedWo
 
 
 async def test_what_is_suspected_while_it_waits_for_a_token_is_asked_of_the_primary(world: RoutedWorld) -> None:
-    world.relay._state.proxy_settings["holdfast.wait_for"] = "set holdfast.wait_for = '1:0/C8'"
+    world.relay.state.proxy_settings["holdfast.wait_for"] = "set holdfast.wait_for = '1:0/C8'"
     assert world.ask(READ) is None
     waiting = world.reads._wait_task
     assert waiting is not None
@@ -98,7 +98,7 @@ async def test_what_a_standby_does_not_answer_for_long_is_asked_of_the_primary_u
     sampler.failures, sampler.is_down = 2, is_down
     world.lane.replicas.on_sample_failure(sampler)
     assert bytes(world.primary.sink.written) == (b"" if is_down else READ)
-    assert (b"Nothing was changed" in world.sink.written) is is_down
+    assert (b"No data was changed" in world.sink.written) is is_down
 
 
 async def test_an_unnamed_statement_outlives_the_standby_that_was_lost_while_it_ran(world: RoutedWorld) -> None:
@@ -148,7 +148,7 @@ async def test_what_is_passed_on_is_finished_if_the_standbys_record_changes(worl
     assert world.standby.connection.is_open
     world.answer(100)
     assert world.sink.written.endswith(m.ready_for_query(m.IDLE))
-    assert b"standby was lost" not in world.sink.written
+    assert b"lost connection to standby" not in world.sink.written
     assert not world.standby.connection.is_open
 
 
@@ -201,7 +201,7 @@ async def test_a_statement_that_only_reads_is_read_by_its_name(world: RoutedWorl
 
 
 async def test_settings_that_a_standby_refuses_are_not_told_to_it_again_at_once(world: RoutedWorld) -> None:
-    world.relay._state.settings["transaction_isolation"] = "set transaction_isolation = 1/0"
+    world.relay.state.settings["transaction_isolation"] = "set transaction_isolation = 1/0"
     assert world.ask(READ) is world.primary
     assert world.standby.sink.written
     assert not world.standby.connection.is_open  # nobody knows what is on it
@@ -209,15 +209,15 @@ async def test_settings_that_a_standby_refuses_are_not_told_to_it_again_at_once(
     reader = world.new_reader()
     assert world.ask(m.query("select 2")) is world.primary
     assert not reader.sink.written
-    world.relay._state.settings.clear()
-    world.relay._state._settings_key_cache = None
+    world.relay.state.settings.clear()
+    world.relay.state._settings_key_cache = None
     world.sampled()
     assert world.ask(READ) is reader
 
 
 async def test_nobody_waits_whose_token_is_shown(world: RoutedWorld) -> None:
     """What the session itself has written is not known to be there yet: that is not waited for."""
-    world.relay._state.proxy_settings["holdfast.wait_for"] = "set holdfast.wait_for = '1:0/32'"
+    world.relay.state.proxy_settings["holdfast.wait_for"] = "set holdfast.wait_for = '1:0/32'"
     assert world.ask(READ) is world.standby
     assert world.ask(m.query("insert into t")) is world.primary
     assert world.ask(READ) is world.primary

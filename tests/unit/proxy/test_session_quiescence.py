@@ -11,6 +11,7 @@ from hypothesis import strategies as st
 from holdfast.admission.limiter import Permit
 from holdfast.model.quarantine import QuarantineState
 from holdfast.pgwire import messages as m
+from holdfast.proxy.session.fast_path import SessionPhase
 from holdfast.proxy.throttle.quarantine import QuarantinePermit
 from tests.support.proxy.session_harness import World
 from tests.unit.proxy.test_fast_path import Event, sessions, steps
@@ -57,7 +58,7 @@ class Crowded(World):
     @property
     def _waits_for_server(self) -> bool:
         task = self.relay._wait_task
-        return self.relay._waiter is not None or (task is not None and "_attach" in repr(task.get_coro()))
+        return self.relay._waiter is not None or (task is not None and "_acquire_server" in repr(task.get_coro()))
 
     def attach(self) -> None:
         """A server for a session that waits for one, by the pool's line if it is there."""
@@ -94,7 +95,7 @@ class Crowded(World):
     def kept(self) -> dict[str, object]:
         """What is counted or remembered of sessions that are under way."""
         relay, lane, pool = self.relay, self.lane, self.relay.pool
-        cell = relay._quarantine_permit.entry
+        cell = relay._admission_control.quarantine_permit.entry
         return {
             "waits": relay._wait_task is not None or relay._waiter is not None,
             "in_flight": lane.admission.limiter.in_flight,
@@ -136,7 +137,7 @@ async def _play(pooling: str, events: list[Event]) -> None:
             world.heard()
             assert world.has_places_of_what_runs(), (name, arguments)
         await world.settle()
-        if not world.relay._is_closed and not world.sink.is_closing():
+        if world.relay.phase is not SessionPhase.CLOSED and not world.sink.is_closing():
             kept = world.kept()
             assert not kept["waits"]
             assert not kept["client is held back"]

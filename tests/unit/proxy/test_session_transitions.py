@@ -229,7 +229,7 @@ async def test_portals_are_forgotten_with_their_transaction(fast: bool) -> None:
         world.send(parsed(b"", SUSPECT) + executed(b"", b"p%d" % number) + m.SYNC_MESSAGE, 0)
         world.heard()
         world.answer(100)
-    assert not world.relay._requests.portals
+    assert not world.relay.requests.portals
     world.close()
 
 

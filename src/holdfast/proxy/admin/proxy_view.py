@@ -6,9 +6,10 @@ import asyncio
 import ssl
 from collections.abc import Callable, Collection, Iterator, Mapping
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any, NamedTuple, Protocol
 
 from holdfast.config.settings import ProxySettings
+from holdfast.pgwire.startup import StartupMessage
 from holdfast.proxy.endpoint.endpoint import Endpoint
 from holdfast.proxy.net.streams import SocketListener
 from holdfast.proxy.pool.databases import DatabaseRegistry
@@ -16,17 +17,34 @@ from holdfast.proxy.pool.server_connection import ServerConnection
 from holdfast.proxy.pool.users import UserRegistry
 from holdfast.proxy.reads.standbys import ReadReplicaSet
 from holdfast.proxy.routing.router import Routing
-from holdfast.proxy.session.session import Relay
+from holdfast.proxy.session.client_connection import ClientConnection
+from holdfast.proxy.session.session import Session
 
-if TYPE_CHECKING:
-    from holdfast.proxy.client import ProxyClient
+
+class LoggedInSession(Protocol):
+    """A proxied session or a console session."""
+
+    @property
+    def login(self) -> StartupMessage: ...
+
+    @property
+    def waiting_since_s(self) -> float | None: ...
+
+
+class ConsoleClient(ClientConnection, Protocol):
+    """A client connection, as the console lists and answers it."""
+
+    connected_at_s: float
+
+    @property
+    def session(self) -> LoggedInSession | None: ...
 
 
 class ServerUsage(NamedTuple):
     """A server connection and the client session attached to it, if any."""
 
     server: ServerConnection
-    session: Relay | None
+    session: Session | None
     is_idle: bool
 
 
@@ -52,8 +70,8 @@ class ProxyView:
     endpoints: Collection[Endpoint]
     replicas: ReadReplicaSet
     listeners: Collection[SocketListener]
-    clients: Collection[ProxyClient]
-    sessions: Mapping[int, Relay]
+    clients: Collection[ConsoleClient]
+    sessions: Mapping[int, Session]
     notify_availability_changed: Callable[[], None]
     """Callback that makes sessions and pools re-evaluate their server connections."""
     configure: Callable[[ProxySettings], list[str]]

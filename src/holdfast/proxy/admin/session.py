@@ -8,7 +8,7 @@ import hmac
 import struct
 from collections import deque
 from collections.abc import Awaitable, Callable
-from typing import TYPE_CHECKING, Final
+from typing import Final
 from weakref import WeakValueDictionary
 
 import structlog
@@ -20,13 +20,10 @@ from holdfast.pgwire.startup import StartupMessage
 from holdfast.proxy.admin.averages import StatsAverager
 from holdfast.proxy.admin.commands import HELP, ConsoleCommand, ConsoleError, parse_commands
 from holdfast.proxy.admin.control_commands import AdminCommands
+from holdfast.proxy.admin.proxy_view import ConsoleClient, ProxyView
 from holdfast.proxy.admin.settings import apply_setting, is_session_setting, reload
 from holdfast.proxy.admin.show_commands import PGBOUNCER_VERSION, ShowCommands
 from holdfast.proxy.admin.tables import TABLES, ConsoleColumn, data_rows, row_description
-
-if TYPE_CHECKING:
-    from holdfast.proxy.admin.proxy_view import ProxyView
-    from holdfast.proxy.client import ProxyClient
 
 log = structlog.get_logger(__name__)
 
@@ -58,7 +55,7 @@ class AdminConsole:
         self._sessions: WeakValueDictionary[int, ConsoleSession] = WeakValueDictionary()
 
     def open_session(
-        self, client: ProxyClient, login: StartupMessage, process_id: int, secret: bytes
+        self, client: ConsoleClient, login: StartupMessage, process_id: int, secret: bytes
     ) -> ConsoleSession:
         """Open a session for an authenticated user. Raises `ConsoleError` if the user has no console access."""
         proxy = self.proxy.settings().proxy
@@ -81,7 +78,7 @@ class ConsoleSession:
     waiting_since_s = None
 
     def __init__(
-        self, client: ProxyClient, login: StartupMessage, console: AdminConsole, secret: bytes, *, is_admin: bool
+        self, client: ConsoleClient, login: StartupMessage, console: AdminConsole, secret: bytes, *, is_admin: bool
     ) -> None:
         self.login = login
         self.secret = secret

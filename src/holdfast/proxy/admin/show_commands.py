@@ -16,7 +16,7 @@ from holdfast.proxy.admin.averages import StatsAverager, StatsCounters, sum_coun
 from holdfast.proxy.admin.pgbouncer.setting_map import SETTING_MAPPINGS
 from holdfast.proxy.admin.proxy_view import ProxyView, get_socket_info, get_unsent_bytes
 from holdfast.proxy.admin.tables import ConsoleRow
-from holdfast.proxy.session.session import Relay
+from holdfast.proxy.session.session import Session
 
 CONSOLE_DATABASE: Final = "pgbouncer"
 """Name of the virtual database, and of the user shown for its pool."""
@@ -71,9 +71,9 @@ class ShowCommands:
                 continue
             identity, socket_info = client.build_identity(session.login), get_socket_info(client.transport)
             since_s = session.waiting_since_s
-            is_proxied = isinstance(session, Relay)
-            request_s = session.last_statement_at_s if isinstance(session, Relay) else client.connected_at_s
-            server = session.server if isinstance(session, Relay) else None
+            is_proxied = isinstance(session, Session)
+            request_s = session.last_statement_at_s if isinstance(session, Session) else client.connected_at_s
+            server = session.server if isinstance(session, Session) else None
             yield (
                 "C", identity.user, identity.database, state.format("active" if since_s is None else "waiting"),
                 socket_info.address, socket_info.port, socket_info.local_address, socket_info.local_port,

@@ -1,8 +1,8 @@
-"""The limits of time of classes, kept by the proxy where the server and its agent do not keep them.
+"""Enforcement of traffic class timeouts by the proxy, for cases where the server and its agent fail to enforce them.
 
-The client's session is ended. Nothing is cancelled from here: only the server knows whether that would hit a commit
-that waits for its standbys. The statement keeps its place and its connection as an orphan (`orphans`), so that clients
-who try again cannot pile more of its kind onto the server.
+The client's session is terminated, but the statement is not canceled: only the server knows whether a cancel would hit
+a commit that waits for synchronous standbys. The statement keeps its permit and connection as an orphan, so that
+clients that retry cannot add to the load.
 """
 
 from __future__ import annotations
@@ -16,27 +16,31 @@ from holdfast.config.timeouts import Timeouts
 from holdfast.config.traffic_classes import classify_session
 from holdfast.model.cluster_state import EpochPhase
 from holdfast.proxy.routing.router import Routing
-from holdfast.proxy.session.session import Relay
+from holdfast.proxy.session.session import Session
 from holdfast.proxy.throttle.admission import RecordEvent
 from holdfast.sql.fingerprint import fingerprint
 
 
 class SessionTimeoutEnforcer:
-    """Looks at all sessions now and then, so that no statement pays for a timer of its own."""
+    """Periodic check of all sessions, which avoids a timer per statement."""
 
     def __init__(
-        self, sessions: Collection[Relay], routing: Routing, timeouts: Callable[[], Timeouts], record_event: RecordEvent
+        self,
+        sessions: Collection[Session],
+        routing: Routing,
+        timeouts: Callable[[], Timeouts],
+        record_event: RecordEvent,
     ) -> None:
-        """``sessions`` is a view that follows them."""
+        """Watch ``sessions``, which must be a live view."""
         self._sessions = sessions
         self._routing = routing
         self._timeouts = timeouts
         self._record_event = record_event
         self._first_seen_ms: dict[tuple[int, object], float] = {}
-        """When each wait was first seen (monotonic), by its session's number and its mark."""
+        """Monotonic time at which each wait was first seen, by process ID and wait identity."""
 
     async def run(self) -> None:
-        """Look, for ever; as agents do, not while an epoch is opened or the cluster is paused."""
+        """Check sessions forever. Like the agents, skip checks during a change of primary and in maintenance mode."""
         while True:
             await asyncio.sleep(self._timeouts().limit_check_interval_ms / 1000)
             policy, cluster_state = self._routing.policy, self._routing.cluster_state
@@ -61,7 +65,7 @@ class SessionTimeoutEnforcer:
                 self._terminate_session(session, name, wait, violation)
 
     def _terminate_session(
-        self, session: Relay, traffic_class: str, wait: SessionWait, violation: DeadlineViolation
+        self, session: Session, traffic_class: str, wait: SessionWait, violation: DeadlineViolation
     ) -> None:
         limit = f"classes.{traffic_class}.{violation.setting} is {violation.limit_ms}"
         if not session.terminate_on_timeout(limit, is_idle=not wait.statements):
@@ -83,6 +87,6 @@ class SessionTimeoutEnforcer:
         )
 
 
-def _get_application_name(session: Relay) -> str:
-    """As the server has it now, which is what its agent goes by."""
+def _get_application_name(session: Session) -> str:
+    """Return the server's current value, by which the agent also classifies the session."""
     return session.reported_parameters.get("application_name", "")

@@ -1,4 +1,4 @@
-# Types for compiling fast.py with Cython (tools/compile.py); the module itself is plain Python.
+# Cython declarations for fast_path.py (see tools/compile.py).
 
 cimport cython
 
@@ -28,36 +28,36 @@ cdef class FastPath(QueuedSession):
     cdef public ServerConnectionBase server
     cdef public Socket socket
     cdef public object endpoint
-    cdef public object _client
-    cdef public object _login
+    cdef public object client
+    cdef public object login
     cdef RouteCache _route_cache
     cdef AdmissionBase _admission
     cdef OptionalFeature _quarantine
     cdef OptionalFeature _commit_tracker
     cdef OptionalFeature _stale_cache
-    cdef public PoolHandle _pool_handle
-    cdef public RequestTracker _requests
-    cdef public SessionStateBase _state
-    cdef public UnverifiedStatements _activity
-    cdef public CatalogCheckSchedule _catalog
+    cdef public PoolHandle pool_handle
+    cdef public RequestTracker requests
+    cdef public SessionStateBase state
+    cdef public UnverifiedStatements activity
+    cdef public CatalogCheckSchedule catalog
     cdef public DatabaseStats _stats
-    cdef public ResponseTracker _replies
-    cdef public object _client_parser
-    cdef public Permit _permit
-    cdef public Py_ssize_t _permit_version
-    cdef public bint _is_client_backlogged
+    cdef public ResponseTracker replies
+    cdef public object client_parser
+    cdef public Permit permit
+    cdef public Py_ssize_t permit_version
+    cdef public bint is_client_backlogged
     cdef public bint _is_unused
-    cdef public bint notifies_batch_complete
-    cdef public bint _is_fast_path_allowed
+    cdef public object read_router
+    cdef public bint is_fast_path_allowed
     cdef public bint _is_fast_path_ready
-    cdef public double _statement_started_ms
-    cdef public double _sent_s
-    cdef public object _quarantine_permit
+    cdef public double statement_started_ms
+    cdef public double sent_s
+    cdef public object rejection
+    cdef public object phase
     cdef public object _result_recorder
-    cdef public FastBatch _fast_batch
-    cdef public bytes _retryable_batch
+    cdef public FastBatch fast_batch
+    cdef public bytes retryable_batch
     cdef public PoolWaiter _waiter
-
     cdef public PoolWaiter _reusable_waiter
     cdef public object _admission_future
 

@@ -7,99 +7,88 @@ client's input until nothing is pending. The main use is to verify the shape of 
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from holdfast.pgwire import messages as m
 from holdfast.pgwire.frames import HEADER_BYTES
-from holdfast.pgwire.startup import StartupMessage
-from holdfast.proxy.endpoint.endpoint import Endpoint
 from holdfast.proxy.protocol.commit_tracking import OutgoingMessages
-from holdfast.proxy.protocol.message_actions import MessageAction
 from holdfast.proxy.protocol.response_queue import PendingResponse, ResponseQueue, ResponseState
 from holdfast.proxy.protocol.shapes import CHANGED_MARKER, build_definition, has_fixed_shape
 from holdfast.proxy.protocol.shared_statements import PreparedStatementMap
 from holdfast.proxy.protocol.state_base import BackendState
-from holdfast.proxy.session.admission import AdmissionPath
+from holdfast.proxy.session.fast_path import FastPath
+from holdfast.proxy.session.injection import register_injected
 from holdfast.sql.lexer import LONG_SQL_BYTES, TokenKind, split_statements
-
-if TYPE_CHECKING:
-    from holdfast.proxy.client import ProxyClient
 
 _PROBE_STATEMENT_NAME: Final = b"holdfast_probe"
 _BIND: Final = bytes((m.BIND,))
 
 
 @dataclass(frozen=True, slots=True)
-class _Stall:
+class Stall:
+    """A pause in forwarding, until the server has answered everything that is pending."""
+
     message: bytes
     """The client's message that waits; empty if there is none."""
     was_in_batch: bool
 
 
-class PreflightPath(AdmissionPath):
-    """The part of a session that records and verifies the shapes of prepared statements (`wire.shapes`)."""
+class Preflight:
+    """A session's stalls, and the recording and verification of the shapes of its prepared statements."""
 
-    __slots__ = ("_is_proxy_batch", "_next_describe", "_probe", "_replacement_bytes", "_stall")
+    __slots__ = ("_next_describe", "_probe", "_session", "is_proxy_batch", "stall")
 
-    def __init__(self, client: ProxyClient, endpoint: Endpoint, login: StartupMessage) -> None:
-        super().__init__(client, endpoint, login)
-        self._replacement_bytes = b""  # what goes to the server in place of the message at hand
-        self._stall: _Stall | None = None
-        self._is_proxy_batch = False  # the open batch has no message of the client yet
+    def __init__(self, session: FastPath) -> None:
+        self._session = session
+        self.stall: Stall | None = None
+        self.is_proxy_batch = False  # the open batch has no message of the client yet
         self._probe: PendingResponse | None = None  # the Describe that the stalled message waits for
         self._next_describe: tuple[bytes | None, bytes | None] | None = None
 
-    # stalling
+    def begin_stall(self, injected: OutgoingMessages, message: bytes) -> bytes:
+        """Hold ``message`` until no response is pending; return the bytes to send to the server meanwhile."""
+        self.is_proxy_batch |= not self._session.response_queue.in_batch
+        self.stall = Stall(message, was_in_batch=not self.is_proxy_batch)
+        return register_injected(self._session.response_queue, injected) + m.message(m.FLUSH)
 
-    def _stall_for(self, injected: OutgoingMessages, message: bytes) -> MessageAction:
-        """Send the proxy's ``own`` messages, and process ``message`` again when no response is pending."""
-        self._is_proxy_batch |= not self._response_queue.in_batch
-        self._stall = _Stall(message, was_in_batch=not self._is_proxy_batch)
-        self._replacement_bytes = self._register_injected(injected) + m.message(m.FLUSH)
-        return MessageAction.STALL
-
-    def _end_stall(self, stall: _Stall) -> None:
-        self._stall, message = None, stall.message
-        if self._response_queue.is_skipping:
+    def end_stall(self, stall: Stall) -> None:
+        self.stall, message = None, stall.message
+        if self._session.response_queue.is_skipping:
             self._probe = None
             if message.startswith(b"Q") and not stall.was_in_batch:
                 message = m.SYNC_MESSAGE  # the client has received the error, and needs only ReadyForQuery
         if message:
-            self._client_parser.push_back(message)
+            self._session.client_parser.push_back(message)
 
-    def _abandon_stall(self, stall: _Stall) -> None:
+    def abandon_stall(self, stall: Stall) -> None:
         """Disregard the proxy's own messages to a lost server: the stalled message was never sent."""
-        self._end_stall(stall)
-        self._probe, response_queue = None, self._response_queue
+        self.end_stall(stall)
+        self._probe, response_queue = None, self._session.response_queue
         if not response_queue.is_skipping:
             response_queue.in_batch = stall.was_in_batch
             if not response_queue.in_batch and all(response.is_hidden for response in response_queue.pending()):
-                self._replies.queue = ResponseQueue(response_queue.status)
+                self._session.replies.queue = ResponseQueue(response_queue.status)
 
-    def _resume(self) -> None:
-        self._client.pause_reading(False)
-        self._process_client_data(b"")
-
-    # recording shapes
-
-    def _record_shape(self, response: PendingResponse, buffer: bytes, start: int, end: int) -> None:
-        """Follow a forwarded Parse with a Describe, or use the client's if that is the next message."""
+    def record_shape(self, response: PendingResponse, buffer: bytes, end: int) -> bytes:
+        """Return a Describe to send after a forwarded Parse; nothing if the client's next message is one."""
         name = response.name
         if response.state is ResponseState.DESCRIBE:
             response.shape_targets, self._next_describe = self._next_describe, None
         elif name is None or not has_fixed_shape(response.sql or b""):
-            return
+            return b""
         elif buffer.startswith(m.describe_statement(name), end):
             self._next_describe = name, response.created_name
         elif name or not buffer.startswith(_BIND, end):
-            describe = self._register_injected(
-                [_build_describe(response.created_name or name, name, response.created_name)]
+            return register_injected(
+                self._session.response_queue,
+                [_build_describe(response.created_name or name, name, response.created_name)],
             )
-            self._replacement_bytes = (self._replacement_bytes or buffer[start:end]) + describe
+        return b""
 
-    def _record_sql_shapes(self) -> None:
+    def record_sql_shapes(self) -> None:
         """Describe statements made by PREPARE. The session must be idle, so that an error aborts nothing."""
-        state = self._state
+        session = self._session
+        state = session.state
         injected: OutgoingMessages = []
         for name in sorted(state.prepared_by_sql.difference(state.shapes, state.stale)):
             state.shapes[name] = b""
@@ -107,57 +96,57 @@ class PreflightPath(AdmissionPath):
                 _build_describe(name, name, None),
                 (m.SYNC_MESSAGE, PendingResponse(ResponseState.SYNC, is_hidden=True)),
             ]
-        if injected and self.server is not None:
-            self._stall = _Stall(b"", was_in_batch=False)
-            self.server.write(self._register_injected(injected))
+        if injected and session.server is not None:
+            self.stall = Stall(b"", was_in_batch=False)
+            session.server.write(register_injected(session.response_queue, injected))
 
-    # verifying shapes
-
-    def _verify_shape(self, message: bytes, backend_state: BackendState) -> MessageAction:
-        """Stall a message that uses a prepared statement until the server's copy has the shape the client knows."""
+    def verify_shape(self, message: bytes, backend_state: BackendState) -> OutgoingMessages | None:
+        """Return the messages to stall ``message`` for, or None if its prepared statement has the known shape."""
+        session = self._session
         probe, self._probe = self._probe, None
-        state = self._state
+        state = session.state
         name = _parse_statement_name(message)
         is_sql = name is None
         if is_sql and state.stale:
-            name = _parse_executed_name(self._requests.get_sql(message[0], message, 0, len(message)) or b"")
-        if name is None or self._response_queue.is_skipping:
-            return MessageAction.FORWARD
+            name = _parse_executed_name(session.requests.get_sql(message[0], message, 0, len(message)) or b"")
+        if name is None or session.response_queue.is_skipping:
+            return None
         shape = state.shapes.get(name, b"")
         if probe is not None and shape and probe.shape != shape:
-            return self._stall_for([_build_describe(CHANGED_MARKER, None, None)], message)
+            return [_build_describe(CHANGED_MARKER, None, None)]
         if name in state.stale:
-            return self._restore_stale(name, shape, message, is_verified=probe is not None)
-        if self._pool_handle is None or is_sql:
-            return MessageAction.FORWARD
-        return self._verify_shared(self._pool_handle.names, name, message, backend_state)
+            return self._restore_stale(name, shape, is_verified=probe is not None)
+        if session.pool_handle is None or is_sql:
+            return None
+        return self._verify_shared(session.pool_handle.names, name, backend_state)
 
     def _verify_shared(
-        self, names: PreparedStatementMap, name: bytes, message: bytes, backend_state: BackendState
-    ) -> MessageAction:
-        state, response_queue = self._state, self._response_queue
+        self, names: PreparedStatementMap, name: bytes, backend_state: BackendState
+    ) -> OutgoingMessages | None:
+        state, response_queue = self._session.state, self._session.response_queue
         shape = state.shapes.get(name, b"")
         if names.is_ready(name, shape, backend_state, response_queue, state.settings_key):
-            return MessageAction.FORWARD
+            return None
         if any(
             response.name == name or (response.shape_targets and response.shape_targets[0] == name)
             for response in response_queue.pending()
         ):
-            return self._stall_for([], message)  # an earlier batch of the pipeline redefines it
+            return []  # an earlier batch of the pipeline redefines it
         if not shape:
-            return MessageAction.FORWARD
+            return None
         shared, injected = names.prepare_again(name, build_definition(state.prepared[name], shape), backend_state)
         describe, self._probe = _build_describe(shared, None, shared or None)
-        return self._stall_for([*injected, (describe, self._probe)], message)
+        return [*injected, (describe, self._probe)]
 
-    def _restore_stale(self, name: bytes, shape: bytes, message: bytes, *, is_verified: bool) -> MessageAction:
+    def _restore_stale(self, name: bytes, shape: bytes, *, is_verified: bool) -> OutgoingMessages | None:
         """Try a stale statement under a scratch name, then let it replace its placeholder."""
-        if self._response_queue.head is not None:
-            return self._stall_for([], message)  # a pending message may deallocate it
-        definition = build_definition(self._state.prepared[name], shape)
+        session = self._session
+        if session.response_queue.head is not None:
+            return []  # a pending message may deallocate it
+        definition = build_definition(session.state.prepared[name], shape)
         if is_verified:
-            self._state.stale -= {name}
-            return self._stall_for([_build_close(name), _build_parse(name, definition)], message)
+            session.state.stale -= {name}
+            return [_build_close(name), _build_parse(name, definition)]
         describe, self._probe = _build_describe(_PROBE_STATEMENT_NAME, None, None)
         injected: OutgoingMessages = [
             _build_close(_PROBE_STATEMENT_NAME),
@@ -165,7 +154,7 @@ class PreflightPath(AdmissionPath):
             (describe, self._probe),
             _build_close(_PROBE_STATEMENT_NAME),
         ]
-        return self._stall_for(injected, message)
+        return injected
 
 
 def _parse_statement_name(message: bytes) -> bytes | None:

@@ -1,48 +1,73 @@
-"""One session: every message in both directions, and what happens when its server is lost.
+"""The general path of a session: tracking of every message in both directions, and recovery from server loss.
 
-The messages of both are walked one by one, so that it is always known what the server owes. While there is no server,
-or a switchover asks for patience, the first message of a statement waits and the rest behind it.
+Messages are processed one by one, so the pending responses are always known. While there is no server, or during a
+switchover, the first message of a statement is held and later input is buffered behind it.
 """
 
 from __future__ import annotations
 
 import asyncio
 import time
+from collections.abc import Coroutine, Mapping
+from dataclasses import replace
 from functools import partial
-from typing import TYPE_CHECKING, Final
+from itertools import takewhile
+from typing import Final
 
 import structlog
 
+from holdfast.admission.deadlines import SessionWait
+from holdfast.config.policy import ReadRoute
 from holdfast.model.errors import ProtocolViolationError
 from holdfast.model.node_report import ProxyContactResult
 from holdfast.pgwire import messages as m
 from holdfast.pgwire.frames import CONTINUED
 from holdfast.pgwire.startup import StartupMessage
 from holdfast.proxy.endpoint.commit_verifier import UNCONFIRMED_REASON, CommitRequirement
-from holdfast.proxy.endpoint.endpoint import Endpoint
+from holdfast.proxy.endpoint.endpoint import Endpoint, EndpointKind
+from holdfast.proxy.endpoint.holds import HoldFailedError, release_hold
 from holdfast.proxy.net.limits import HELD_BYTES_MAX
 from holdfast.proxy.pool.handle import PoolHandle
-from holdfast.proxy.pool.server_connection import ServerConnection
-from holdfast.proxy.protocol.commit_tracking import build_discard_sequences
-from holdfast.proxy.protocol.connection_loss import classify_connection_loss, is_session_error
-from holdfast.proxy.protocol.errors import build_loss_response, build_pinned_session_error, build_transaction_lost_error
+from holdfast.proxy.pool.pool import Pool, PoolWaiter
+from holdfast.proxy.pool.server_connection import ServerConnection, ServerRefusedError
+from holdfast.proxy.protocol.commit_tracking import OutgoingMessages, build_committed_response, build_discard_sequences
+from holdfast.proxy.protocol.connection_loss import ConnectionLoss, classify_connection_loss, is_session_error
+from holdfast.proxy.protocol.errors import (
+    build_idle_timeout_error,
+    build_loss_response,
+    build_pinned_session_error,
+    build_statement_timeout_error,
+    build_transaction_lost_error,
+)
+from holdfast.proxy.protocol.inspection import Inspection
 from holdfast.proxy.protocol.message_actions import (
     IGNORED_WHEN_IDLE,
     SELF_CONTAINED_MESSAGES,
     WORK_STARTING_MESSAGES,
     MessageAction,
 )
-from holdfast.proxy.protocol.proxy_commands import rewrite_messages
+from holdfast.proxy.protocol.proxy_commands import AUTO, ROUTE, get_proxy_setting, rewrite_messages
 from holdfast.proxy.protocol.response_queue import ResponseQueue, ResponseState
-from holdfast.proxy.session.placement import PlacementPath
+from holdfast.proxy.protocol.session_state import ReplayStep
+from holdfast.proxy.protocol.state_base import EMPTY_SET
+from holdfast.proxy.reads.stale_cache import ResultRecorder
+from holdfast.proxy.session.admission import AdmissionDecision, SessionAdmission
+from holdfast.proxy.session.client_connection import ClientConnection
+from holdfast.proxy.session.commit_tracking import CommitTracking, is_committing, record_token_row, send_outcome
+from holdfast.proxy.session.fast_path import FastPath, SessionPhase
+from holdfast.proxy.session.injection import register_injected
+from holdfast.proxy.session.placement import Placement, get_preamble
+from holdfast.proxy.session.preflight import Preflight
+from holdfast.proxy.session.read_retry import ReadRetry, is_retryable, record_request, record_response
+from holdfast.proxy.session.read_routing import ReadRouter
+from holdfast.proxy.session.stale_results import StaleResults
+from holdfast.proxy.session.state_check import StateCheck
+from holdfast.proxy.throttle.admission import AdmissionFuture
 from holdfast.sql.commit_settings import HIDES_WARNINGS, SKIPS_WAIT, scan_settings
 from holdfast.sql.databases import find_exclusive_database
 from holdfast.sql.lexer import TransactionControl
 from holdfast.sql.readonly import is_read_only
 from holdfast.sql.script import classify_controls
-
-if TYPE_CHECKING:
-    from holdfast.proxy.client import ProxyClient
 
 log = structlog.get_logger(__name__)
 
@@ -50,49 +75,172 @@ _IDLE_SESSION_TIMEOUT: Final = "57P05"
 _RECOVERY_CONFLICT: Final = "40001"
 
 
-class Relay(PlacementPath):
-    """A session between a logged-in client and the server of the moment: the full way."""
+class Session(FastPath):
+    """An authenticated client's session, which outlives its server connections.
+
+    Member objects hold the state of each feature and return decisions; the session acts on them.
+    """
 
     __slots__ = (
-        *("_is_forwarding", "_is_closed", "_lost_transaction_reason", "_withheld_data"),
-        *("_reads", "_verifying_server", "process_id", "cancel_key"),
+        *("_admission_control", "_commit_tracking", "_placement", "_preflight", "_retry", "_stale_results"),
+        *("_state_check", "_fatal_error", "_is_discarding", "_is_forwarding", "_lost_transaction_reason"),
+        *("_replacement_bytes", "_verifying_server", "_wait_started_s", "_wait_task", "_withheld_data"),
+        *("cancel_key", "process_id"),
     )
 
+    read_router: ReadRouter | None
+
     def __init__(
-        self, client: ProxyClient, endpoint: Endpoint, login: StartupMessage, process_id: int, secret: bytes
+        self, client: ClientConnection, endpoint: Endpoint, login: StartupMessage, process_id: int, secret: bytes
     ) -> None:
         super().__init__(client, endpoint, login)
-        self.process_id = self._replies.process_id = process_id
+        self.process_id = self.replies.process_id = process_id
         self.cancel_key = secret
+        self._admission_control = SessionAdmission(self)
+        self._state_check = StateCheck(self)
+        self._preflight = Preflight(self)
+        self._placement = Placement(self, self) if endpoint.kind is EndpointKind.READ else None
+        self._commit_tracking: CommitTracking | None = None
+        self._stale_results: StaleResults | None = None
+        self._retry: ReadRetry | None = None
         self._wait_task: asyncio.Task[None] | None = None
-        self._rejection: m.ErrorReport | None = None
-        self._is_closed = False
-        self._is_forwarding = False  # the message that continues goes to the server
-        self._withheld_data = b""  # said by a server that may not be the primary any more
+        self._wait_started_s = 0.0
+        self._is_discarding = False  # after an error, client messages are ignored up to Sync
+        self._is_forwarding = False  # the rest of a partly received message goes to the server
+        self._replacement_bytes = b""  # sent instead of the current client message
+        self._withheld_data = b""  # from a server that may no longer be the primary
         self._verifying_server: ServerConnection | None = None  # its response is withheld until its commit is verified
-        self._lost_transaction_reason: str | None = None  # why it was lost; its owner does not know yet
-        self._fatal_error: m.ErrorReport | None = None  # why the session ends; None: the client said goodbye
+        self._lost_transaction_reason: str | None = None  # not yet reported to the client
+        self._fatal_error: m.ErrorReport | None = None  # sent on `MessageAction.END`
 
-    def _is_unblocked(self) -> bool:
-        is_waiting = self._wait_task is not None or self._rejection is not None or self._is_discarding
-        is_waiting |= self._inspection is not None
-        return not (is_waiting or self._is_closed or self._withheld_data or self._lost_transaction_reason is not None)
+    def is_unblocked(self) -> bool:
+        return (
+            self.phase is SessionPhase.READY
+            and self.rejection is None
+            and self._state_check.inspection is None
+            and self._lost_transaction_reason is None
+            and not (self._is_discarding or self._withheld_data)
+        )
+
+    @property
+    def server_parameters(self) -> dict[str, str]:
+        return self.login.parameters
+
+    @property
+    def pool(self) -> Pool | None:
+        """The session's connection pool; None in session pooling."""
+        return self.pool_handle.pool if self.pool_handle is not None else None
+
+    @property
+    def traffic_class(self) -> str:
+        return self.permit.traffic_class
+
+    def mark_stale(self, names: set[bytes]) -> None:
+        """Record the prepared statements that the new server could not prepare with their original shape."""
+        self.state.stale = self.state.substituted = frozenset(names) or EMPTY_SET
+
+    def on_hold_started(self) -> None:
+        """Give up the admission permit, which is useless without a server and which other clients may need."""
+        self.endpoint.admission.defer(self.permit)
+
+    def get_replay_steps(self, server: ServerConnection) -> list[ReplayStep]:
+        """Return the steps that restore the session on ``server``, including the start of a transaction that moves."""
+        preamble = self._placement.preamble if self._placement is not None else ()
+        status = m.IDLE if preamble else self.response_queue.status
+        if self.pool_handle is not None:
+            steps = self.pool_handle.get_replay_steps(self.state, server, status)
+        else:
+            steps = self.state.build_replay(status)
+        return [*steps, *(ReplayStep(m.query(sql)) for sql in preamble)]
+
+    @property
+    def reported_parameters(self) -> Mapping[str, str]:
+        """The server parameters as last reported to the client."""
+        return self.replies.reported_parameters
+
+    @property
+    def last_statement_at_s(self) -> float:
+        """Unix time at which the last statement began; earlier than the login if there was none."""
+        return time.time() - time.monotonic() + max(self.permit.since_ms, self.statement_started_ms) / 1000
+
+    @property
+    def waiting_since_s(self) -> float | None:
+        """Monotonic time since which a statement has waited to be sent, or None."""
+        if self._waiter is not None:
+            return self._waiter.since_s
+        if self._admission_future is not None:
+            return self.permit.since_ms / 1000
+        return self._wait_started_s if self._wait_task is not None else None
+
+    def get_server_wait(self) -> SessionWait | None:
+        """Return the running statement or idle transaction; None if the proxy or a slow client causes the delay."""
+        if self.is_client_backlogged:
+            return None
+        if self.read_router is not None and (wait := self.read_router.get_server_wait()) is not None:
+            return wait
+        if self.server is None or self._withheld_data:
+            return None
+        response_queue, start_times = self.response_queue, (self.permit.since_ms, self.statement_started_ms)
+        if self.fast_batch.data or response_queue.head is not None or self._state_check.deferred_response:
+            batch = takewhile(lambda response: response.state is not ResponseState.SYNC, response_queue.pending())
+            statements = max(1, sum(response.state is ResponseState.EXECUTE for response in batch))
+            text, _ = self.get_running_statement() or (b"", 0.0)
+            return SessionWait((start_times, response_queue.head), statements, text)
+        is_idle = response_queue.is_between_statements and self._wait_task is None
+        return SessionWait(start_times, 0) if is_idle and response_queue.status != m.IDLE else None
+
+    def may_change_application_name(self) -> bool:
+        """Return whether a pending statement may set application_name, which the server reports only afterwards."""
+        self.fall_back()
+        texts = (
+            text for response in self.response_queue.pending() for text in (response.sql, *response.values) if text
+        )
+        return any(b"application_name" in text.lower() for text in texts)
+
+    def terminate_on_timeout(self, limit: str, *, is_idle: bool) -> bool:
+        """End the session for exceeding the limit that ``limit`` describes; return False if it is committing."""
+        self.fall_back()
+        if is_committing(self):
+            return False
+        may_commit = (
+            self.server is not None
+            and self.server.target.is_primary
+            and classify_connection_loss(self.response_queue).is_outcome_unknown
+        )
+        report = (
+            build_idle_timeout_error(limit) if is_idle else build_statement_timeout_error(limit, may_commit=may_commit)
+        )
+        self.terminate(None if self.replies.inside_frame else report)
+        return True
+
+    def enable_read_routing(self, route: ReadRoute) -> None:
+        """Create the read router. ``route`` applies unless the session sets ``holdfast.route``."""
+        self.read_router = ReadRouter(self, route, self._must_reacquire_server)
+        self.endpoint.replicas.set_sampler_login(self.login.user, self.login.database)
+        if self.socket is not None:
+            self.attach_socket(self.socket)
+
+    def apply_route_setting(self) -> None:
+        """Enable read routing if the session has set ``holdfast.route`` to ``auto``."""
+        is_eligible = self.read_router is None and self.endpoint.kind is EndpointKind.WRITE
+        if is_eligible and get_proxy_setting(self.state.proxy_settings, ROUTE) == AUTO:
+            self.enable_read_routing(ReadRoute.PRIMARY)
 
     def is_transferable(self) -> bool:
-        """Whether nothing is under way, and all that the session has can be told to another server."""
-        replies = self._replies
-        is_active = self._fast_batch.data or self._is_client_backlogged or not self._is_unblocked()
-        is_between = replies.is_between_messages and self._client_parser.is_empty
+        """Return whether the session is idle and all of its state can be restored on another server."""
+        if self.read_router is not None and self.read_router.is_active:
+            return False
+        replies = self.replies
+        is_active = self.fast_batch.data or self.is_client_backlogged or not self.is_unblocked()
+        is_between = replies.is_between_messages and self.client_parser.is_empty
         is_idle = replies.queue.is_settled and replies.queue.status == m.IDLE
-        return is_idle and is_between and not (is_active or self._state.pins)
-
-    # beginning and end
+        return is_idle and is_between and not (is_active or self.state.pins)
 
     def start(self, server: ServerConnection | None, parameters: dict[str, str]) -> None:
-        """The client was told ``parameters`` and that it may go on."""
-        self._replies.set_reported_parameters(parameters)
-        startup = ";".join(map("=".join, self._login.parameters.items())).replace("-", "_")
-        self._requests.commit_flags |= scan_settings(startup.encode(errors="replace")) & SKIPS_WAIT
+        """Begin the session after the login response, in which the client received ``parameters``."""
+        self.replies.set_reported_parameters(parameters)
+        startup = ";".join(map("=".join, self.login.parameters.items())).replace("-", "_")
+        self.requests.commit_flags |= scan_settings(startup.encode(errors="replace")) & SKIPS_WAIT
         self.report_opt_out()
         self._reset_placement()
         if server is not None:
@@ -100,76 +248,75 @@ class Relay(PlacementPath):
             self.release_pooled_server()
 
     def report_opt_out(self) -> None:
-        """Tell the port if this session has ever lowered synchronous_commit."""
-        if self._requests.commit_flags & SKIPS_WAIT:
-            self.endpoint.opt_outs.add(self._login, self.endpoint.routing.epoch)
+        """Tell the endpoint if this session has ever lowered synchronous_commit."""
+        if self.requests.commit_flags & SKIPS_WAIT:
+            self.endpoint.opt_outs.add(self.login, self.endpoint.routing.epoch)
 
     def on_client_lost(self) -> None:
-        """The client is gone: end its server session. What was sent still runs, as on a direct connection. Idempotent:
-        after a goodbye the connection ends, too, and what runs then is an orphan's.
+        """End the session. A statement that was already sent keeps running as an orphan, as on a direct connection.
+
+        Idempotent, because Terminate and the closing of the socket both lead here.
         """
-        if self._is_closed:
+        if self.read_router is not None:
+            self.read_router.abandon()
+        if self.phase is SessionPhase.CLOSED:
             return
         self.fall_back()
-        self._is_closed = True
-        self._end_state_check()
+        self.phase = SessionPhase.CLOSED
+        self._state_check.end()
         if self._wait_task is not None:
             self._cancel_wait(self._wait_task)
             self._wait_task = None
         server, self.server = self.server, None
         if server is not None and self._has_sent_partial_message:
-            server.drop()  # it would wait for the other half
+            server.drop()  # the server would wait for the rest of the message
         elif (
             server is not None
             and server is not self._verifying_server
-            and self._permit.is_admitted
-            and self._response_queue.head is not None
+            and self.permit.is_admitted
+            and self.response_queue.head is not None
         ):
-            if (
-                self._response_queue.in_batch
-            ):  # else the session would end without a word, like that of a server that dies
+            if self.response_queue.in_batch:  # without a Flush, its silent end would look like a server crash
                 server.write(m.message(m.FLUSH))
-            is_between = self._replies.is_between_messages
+            is_between = self.replies.is_between_messages
             self.endpoint.orphans.adopt(
-                server, self._permit, self._release_quarantine_permit, is_between_messages=is_between
+                server, self.permit, self._admission_control.release_quarantine_permit, is_between_messages=is_between
             )
             return
-        self.endpoint.admission.release_unused(self._permit)
-        self._release_quarantine_permit()
+        self.endpoint.admission.release_unused(self.permit)
+        self._admission_control.release_quarantine_permit()
         if server is not None:
             server.close()
 
     def terminate(self, report: m.ErrorReport | None) -> None:
-        """Close both sides, telling the client why, if there is a reason."""
+        """Close both connections, sending ``report`` to the client first."""
         self.on_client_lost()
-        self._client.close(report)
+        self.client.close(report)
 
     def on_client_backpressure(self, is_backlogged: bool) -> None:
-        """The client reads slowly, or has caught up."""
-        self._is_client_backlogged = is_backlogged
+        self.is_client_backlogged = is_backlogged
         if self.server is not None:
             self.server.pause_reading(is_backlogged)
+        if self.read_router is not None:
+            self.read_router.on_client_backpressure(is_backlogged)
 
     def on_server_backpressure(self, is_backlogged: bool) -> None:
-        """The server reads slowly, or has caught up."""
-        self._client.pause_reading(is_backlogged)
+        self.client.pause_reading(is_backlogged)
         if not is_backlogged:
             self.release_pooled_server()
 
-    # from the client
-
     def _process_client_data(self, data: bytes) -> None:
-        if self._is_closed:
+        if self.phase is SessionPhase.CLOSED:
             return
         self._is_unused = False
-        if self._response_queue.head is None:
-            self._sent_s = time.monotonic()
+        if self.response_queue.head is None:
+            self.sent_s = time.monotonic()
         if data:
-            self._record_request(data)
-        if self._wait_task is not None or self._inspection is not None or self._stall is not None:
-            self._client_parser.append(data)
-            if self._client_parser.buffered_bytes > HELD_BYTES_MAX:
-                self._client.pause_reading(True)
+            record_request(self, data)
+        if self._wait_task is not None or self._state_check.inspection is not None or self._preflight.stall is not None:
+            self.client_parser.append(data)
+            if self.client_parser.buffered_bytes > HELD_BYTES_MAX:
+                self.client.pause_reading(True)
             return
         try:
             self._forward_client_messages(data)
@@ -178,13 +325,13 @@ class Relay(PlacementPath):
             self.terminate(m.fatal("08P01", str(violation)))
 
     def _forward_client_messages(self, data: bytes) -> None:
-        buffer, frames = rewrite_messages(*self._client_parser.feed(data))
+        buffer, frames = rewrite_messages(*self.client_parser.feed(data))
         begin = end = 0
         for kind, start, end in frames:
             try:
                 action = self._decide_action(kind, buffer, start, end)
             except ProtocolViolationError:
-                self._send_to_server(buffer[begin:start])  # what came before it runs, as on a direct connection
+                self._send_to_server(buffer[begin:start])  # earlier messages run, as on a direct connection
                 raise
             if action is MessageAction.FORWARD:
                 if self._replacement_bytes:
@@ -199,14 +346,14 @@ class Relay(PlacementPath):
                 return
             if action is MessageAction.STALL:
                 outgoing, self._replacement_bytes = self._replacement_bytes, b""
-                self._client_parser.push_back(buffer[end : frames[-1][2]])
+                self.client_parser.push_back(buffer[end : frames[-1][2]])
                 self._send_to_server(outgoing)
                 return
             if action is MessageAction.WAIT or action is MessageAction.QUEUE:
-                self._client_parser.push_back(buffer[start : frames[-1][2]])
+                self.client_parser.push_back(buffer[start : frames[-1][2]])
                 if action is MessageAction.WAIT:
-                    if self._pool_handle is None or not self.endpoint.can_serve():
-                        self.endpoint.admission.defer(self._permit)  # it was let in, and meanwhile has no server
+                    if self.pool_handle is None or not self.endpoint.can_serve():
+                        self.endpoint.admission.defer(self.permit)  # a permit is of no use without a server
                     self._start_wait_task(self._acquire_server())
                 return
         if begin < end:
@@ -220,139 +367,209 @@ class Relay(PlacementPath):
         if kind == CONTINUED:
             return MessageAction.FORWARD if self._is_forwarding and self.server is not None else MessageAction.DROP
         self._is_forwarding = False
-        if self._is_closed:
+        if self.phase is SessionPhase.CLOSED:
             return MessageAction.DROP
         if kind == m.TERMINATE:
             return MessageAction.END
         if self._is_discarding:
             return self._discard(kind, buffer, start, end)
-        if self._rejection is not None and kind in WORK_STARTING_MESSAGES:
-            refusal, self._rejection = self._rejection, None
-            if self._response_queue.head is None:
-                self.endpoint.admission.release_unused(self._permit)
+        if self.rejection is not None and kind in WORK_STARTING_MESSAGES:
+            refusal, self.rejection = self.rejection, None
+            if self.response_queue.head is None:
+                self.endpoint.admission.release_unused(self.permit)
             return self._reject_statement(kind, refusal, buffer[start:])
-        if kind == m.SYNC and self._response_queue.is_between_statements:
-            self._client.write(m.ready_for_query(self._response_queue.status))
+        if kind == m.SYNC and self.response_queue.is_between_statements:
+            self.client.write(m.ready_for_query(self.response_queue.status))
             return MessageAction.DROP
         server = self.server
-        if kind in WORK_STARTING_MESSAGES and not self._permit.is_admitted:
-            self._classify(kind, buffer, start, end)
+        if kind in WORK_STARTING_MESSAGES and not self.permit.is_admitted:
+            self._admission_control.classify(kind, buffer, start, end)
         if (
             server is None
-            and self._pool_handle is not None
+            and self.pool_handle is not None
             and kind in WORK_STARTING_MESSAGES
             and self._lost_transaction_reason is None
         ):
-            server = self._try_acquire_pooled(self._pool_handle)
+            server = self._try_acquire_pooled(self.pool_handle)
         if server is None or self._must_reacquire_server(server):
             action = self._handle_without_server(kind, buffer, start, end)
             if action is not MessageAction.FORWARD:
                 return action
         if kind in WORK_STARTING_MESSAGES:
             action = MessageAction.FORWARD if server is None else self._check_placement(server, buffer, start, end)
-            if action is MessageAction.FORWARD and self.endpoint.quarantine.is_enabled:
-                action = self._check_quarantine(kind, buffer, start, end)
-            if action is MessageAction.FORWARD and not self._permit.is_admitted:
-                action = self._request_admission(kind, buffer, start)
+            if action is MessageAction.FORWARD:
+                action = self._admit(kind, buffer, start, end)
             if action is not MessageAction.FORWARD:
                 return action
-            self._record_statement_start()
-            if self._pool_handle is not None and self._response_queue.is_between_statements:
+            self._admission_control.record_statement_start()
+            if self.pool_handle is not None and self.response_queue.is_between_statements:
                 self._discard_foreign_sequences(
-                    self._pool_handle, self._requests.get_sql(kind, buffer, start, end) or b""
+                    self.pool_handle, self.requests.get_sql(kind, buffer, start, end) or b""
                 )
-            if self.server is not None and (self._pool_handle is not None or self._state.stale) and kind != m.EXECUTE:
-                action = self._verify_shape(buffer[start:end], self.server.backend_state)
-                if action is not MessageAction.FORWARD:
-                    return action
+            if self.server is not None and (self.pool_handle is not None or self.state.stale) and kind != m.EXECUTE:
+                probes = self._preflight.verify_shape(buffer[start:end], self.server.backend_state)
+                if probes is not None:
+                    return self._stall_for(probes, buffer[start:end])
         return self._forward(kind, buffer, start, end)
+
+    def _check_placement(self, server: ServerConnection, buffer: bytes, start: int, end: int) -> MessageAction:
+        """Hold the message at ``start`` unless ``server`` has the WAL position or snapshot that it needs."""
+        placement = self._placement
+        if placement is None or (unmet := placement.find_unmet(server, buffer, start)) is None:
+            return MessageAction.FORWARD
+        if self.response_queue.head is not None:
+            return self._stall_for([], buffer[start:end])
+        self._start_wait_task(self._relocate(placement, server, placement.claim_snapshot(unmet)))
+        return MessageAction.QUEUE
+
+    def _reset_placement(self) -> None:
+        if (
+            self._placement is not None
+            and self.response_queue.is_idle
+            and not (self._preflight.stall or self._wait_task)
+        ):
+            self._placement.reset()
+
+    def _admit(self, kind: int, buffer: bytes, start: int, end: int) -> MessageAction:
+        """Pass a statement through query quarantine and admission control."""
+        decision: AdmissionDecision = None
+        if self.endpoint.quarantine.is_enabled:
+            decision = self._admission_control.check_quarantine(kind, buffer, start, end)
+        is_quarantined = decision is not None
+        if decision is None and not self.permit.is_admitted:
+            decision = self._admission_control.request()
+        if decision is None:
+            return MessageAction.FORWARD
+        if isinstance(decision, m.ErrorReport):
+            self.endpoint.counters.record_shed(self.permit.traffic_class)
+            reject = self._reject_statement if is_quarantined else self._fail_statement
+            return reject(kind, decision, buffer[start:])
+        if is_quarantined:
+            self.release_pooled_server()
+        self._start_wait_task(self._await_admission(decision))
+        return MessageAction.QUEUE
+
+    def _stall_for(self, injected: OutgoingMessages, message: bytes) -> MessageAction:
+        self._replacement_bytes = self._preflight.begin_stall(injected, message)
+        return MessageAction.STALL
 
     def _discard_foreign_sequences(self, pool_handle: PoolHandle, sql: bytes) -> None:
         """Keep ``currval()`` and ``lastval()`` from returning what another client left on a shared connection."""
         lowered = sql.lower()
         uses_sequence_state = b"currval" in lowered or b"lastval" in lowered
-        if uses_sequence_state and pool_handle.may_release(self._state) and self._get_preamble() is not None:
-            self._send_to_server(self._register_injected(build_discard_sequences()))
+        if uses_sequence_state and pool_handle.may_release(self.state) and get_preamble(self) is not None:
+            self._send_to_server(register_injected(self.response_queue, build_discard_sequences()))
 
     def _forward(self, kind: int, buffer: bytes, start: int, end: int) -> MessageAction:
-        self._is_proxy_batch = False
-        injected = self._force_read_only(kind, buffer, start) if self._retry is not None else None
-        response = self._requests.track(kind, buffer, start, end)
-        self._record_activity(kind, response, buffer, start)
-        if response is not None and response.sql is not None and self._pool_handle is not None:
+        self._preflight.is_proxy_batch = False
+        injected = None
+        if self._retry is not None:
+            injected = self._retry.force_read_only(kind, buffer, start)
+            if self._retry.is_finished:
+                self._retry = None
+        response = self.requests.track(kind, buffer, start, end)
+        self._state_check.record_activity(kind, response, buffer, start)
+        if response is not None and response.sql is not None and self.pool_handle is not None:
             database = find_exclusive_database(response.sql)
             if database is not None:
                 self.endpoint.pools.close_idle_in_database(database)
         if injected is None and self.endpoint.commit_tracker.is_enabled:
-            injected = self._track_commit(kind, response)
-        if self._pool_handle is not None and self.server is not None:
-            names, backend_state = self._pool_handle.names, self.server.backend_state
+            self._commit_tracking = self._commit_tracking or CommitTracking(self)
+            injected = self._commit_tracking.track(kind, response)
+        if self.pool_handle is not None and self.server is not None:
+            names, backend_state = self.pool_handle.names, self.server.backend_state
             self._replacement_bytes = names.translate(
-                kind, response, buffer[start:end], backend_state, self._response_queue, self._state.settings_key
+                kind, response, buffer[start:end], backend_state, self.response_queue, self.state.settings_key
             )
         if injected is not None:
             outgoing = b"" if injected.replaces_message else self._replacement_bytes or buffer[start:end]
             self._replacement_bytes, response = injected.data + outgoing, injected.response
         if injected is None or not injected.replaces_message:
-            self._response_queue.on_sent(kind, response)
+            self.response_queue.on_sent(kind, response)
         if response is not None and kind in (m.PARSE, m.DESCRIBE):
-            self._record_shape(response, buffer, start, end)
+            describe = self._preflight.record_shape(response, buffer, end)
+            if describe:
+                self._replacement_bytes = (self._replacement_bytes or buffer[start:end]) + describe
         self._is_forwarding = True
         return MessageAction.FORWARD
 
     @property
     def _has_sent_partial_message(self) -> bool:
-        """Whether the server has got the beginning of a message whose end the client still owes."""
-        return self._is_forwarding and self._client_parser.inside_frame
+        """True if the server has received the start of a message that the client has not finished."""
+        return self._is_forwarding and self.client_parser.inside_frame
 
     def _must_reacquire_server(self, server: ServerConnection) -> bool:
-        """Whether a statement that begins now may not simply go to the server that is there."""
-        if not self._response_queue.is_idle:
+        """Return whether a new statement must wait, or move to another server, instead of using ``server``."""
+        if not self.response_queue.is_idle:
             return False
         if server.on_hold or self.endpoint.must_withhold(server):
             return True
-        return self._prefers_other_server(server)
+        is_bound = self.state.pins or (self._placement is not None and self._placement.is_bound)
+        return not is_bound and self.endpoint.has_better_target(server)
 
     def _handle_without_server(self, kind: int, buffer: bytes, start: int, end: int) -> MessageAction:
-        """A message that finds no server, or one it must not use; nothing is owed to the client."""
+        """Decide on a message that has no usable server. No response is pending."""
         if self.server is None and kind in IGNORED_WHEN_IDLE:
             return MessageAction.DROP
         if kind == m.SYNC or kind in IGNORED_WHEN_IDLE:
             if self.server is not None:
                 return MessageAction.FORWARD
-            self._client.write(m.ready_for_query(self._response_queue.status))
+            self.client.write(m.ready_for_query(self.response_queue.status))
             return MessageAction.DROP
         if self._lost_transaction_reason is not None:
             return self._report_lost_transaction(kind, buffer, start, end)
         return MessageAction.WAIT
 
+    def _get_stale_results(self) -> StaleResults:
+        self._stale_results = self._stale_results or StaleResults(self)
+        return self._stale_results
+
+    def _start_recording_result(self) -> ResultRecorder | None:
+        return self._get_stale_results().start_recording()
+
+    def _try_serve_stale(self, data: bytes) -> bool:
+        return self._get_stale_results().try_serve(data)
+
+    def _reject_statement(self, kind: int, report: m.ErrorReport, batch: bytes = b"") -> MessageAction:
+        """Reject a statement.
+
+        Inside a transaction or batch the session is terminated, because the remainder could otherwise be committed
+        without the statement.
+        """
+        if self.response_queue.is_between_statements and self.response_queue.status != m.IN_TRANSACTION:
+            return self._fail_statement(kind, report, batch)
+        self._fatal_error = m.fatal(report.sqlstate, report.text, detail=report.detail, hint=report.hint)
+        return MessageAction.END
+
     def _fail_statement(self, kind: int, report: m.ErrorReport, batch: bytes = b"") -> MessageAction:
-        """Answer a statement with an error of our own, or with an older answer; the session goes on."""
-        stale_result = self._find_stale_fallback(report, batch) if batch else None
-        report = self._adjust_error_after_retry(report)
-        if self._permit.is_admitted and self._response_queue.is_idle:
-            self.endpoint.admission.release_unused(self._permit)
-        self._release_quarantine_permit()  # it may have been let in there, and does not run
-        if self._token is not None or self._snapshot:  # it may have waited with a shared server
+        """Answer a statement with ``report``, or with a stale result for ``batch``. The session continues."""
+        may_be_cached = batch and self.endpoint.stale_cache.is_enabled
+        stale_result = self._get_stale_results().find_fallback(report, batch) if may_be_cached else None
+        if self._retry is not None:
+            report, self._retry = self._retry.adjust_error(report), None
+        if self.permit.is_admitted and self.response_queue.is_idle:
+            self.endpoint.admission.release_unused(self.permit)
+        self._admission_control.release_quarantine_permit()  # the statement will not run
+        if self._placement is not None and self._placement.has_requirement:  # it may have waited on a pooled connection
             self.release_pooled_server()
             self._reset_placement()
-        self._client.write(report.encode() if stale_result is None else stale_result)
+        self.client.write(report.encode() if stale_result is None else stale_result)
         if kind in SELF_CONTAINED_MESSAGES:
-            self._client.write(m.ready_for_query(self._response_queue.status))
+            self.client.write(m.ready_for_query(self.response_queue.status))
         else:
             self._is_discarding = True
         return MessageAction.DROP
 
     def _report_lost_transaction(self, kind: int, buffer: bytes, start: int, end: int) -> MessageAction:
-        """The first statement after the server took an open transaction with it."""
+        """Answer the first statement after an open transaction was lost with its server."""
         reason, self._lost_transaction_reason = self._lost_transaction_reason or "", None
         control = TransactionControl.OTHER
         if kind == m.QUERY and (controls := classify_controls(buffer[start + 5 : end - 1])):
             control = controls[0]
         if control is TransactionControl.ROLLBACK:
-            return MessageAction.WAIT  # in the failed transaction that the next server is given
+            return MessageAction.WAIT  # the next server gets a failed transaction to roll back
         is_commit = control is TransactionControl.COMMIT
-        self._response_queue.status = m.IDLE if is_commit else m.IN_FAILED_TRANSACTION
+        self.response_queue.status = m.IDLE if is_commit else m.IN_FAILED_TRANSACTION
         action = self._fail_statement(kind, build_transaction_lost_error(reason))
         if self._is_discarding:
             self._discard(kind, buffer, start, end)
@@ -361,108 +578,214 @@ class Relay(PlacementPath):
     def _discard(self, kind: int, buffer: bytes, start: int, end: int) -> MessageAction:
         if kind == m.SYNC:
             self._is_discarding = False
-            if self._response_queue.status == m.IDLE:
-                self._requests.clear_portals()
-            self._client.write(m.ready_for_query(self._response_queue.status))
+            if self.response_queue.status == m.IDLE:
+                self.requests.clear_portals()
+            self.client.write(m.ready_for_query(self.response_queue.status))
             return MessageAction.DROP
-        response = self._requests.track(kind, buffer, start, end)
+        response = self.requests.track(kind, buffer, start, end)
         sql = response.sql if response is not None and kind in (m.PARSE, m.EXECUTE) else None
         if sql is not None and classify_controls(sql)[:1] in (
             [TransactionControl.COMMIT],
             [TransactionControl.ROLLBACK],
         ):
-            self._response_queue.status = m.IDLE
+            self.response_queue.status = m.IDLE
         return MessageAction.DROP
 
-    def _resume_after_wait(self, server: ServerConnection | None) -> None:
+    def _start_wait_task(self, wait: Coroutine[None, None, None], phase: SessionPhase = SessionPhase.WAITING) -> None:
+        if self.phase is not SessionPhase.CLOSED:
+            self.phase = phase
+        self._wait_started_s = time.monotonic()
+        self._wait_task = asyncio.get_running_loop().create_task(wait)
+        self._wait_task.add_done_callback(self._on_wait_done)
+
+    def _end_wait(self) -> None:
         self._wait_task = None
+        if self.phase is not SessionPhase.CLOSED:
+            self.phase = SessionPhase.READY
+
+    def _on_wait_done(self, task: asyncio.Task[None]) -> None:
+        self._stats.wait_ms += (time.monotonic() - self._wait_started_s) * 1000
+        if not task.cancelled() and task.exception() is not None:
+            self.terminate(None)  # otherwise the client would wait forever
+            task.result()  # re-raise, so that the event loop logs it
+
+    def _cancel_wait(self, task: asyncio.Task[None]) -> None:
+        task.cancel()
+        if self.response_queue.head is None:  # otherwise the permit belongs to a running statement
+            self.endpoint.admission.withdraw(self.permit)
+        self._admission_control.release_quarantine_permit()
+
+    def _wait_for_server_in_task(self, data: bytes, waiter: PoolWaiter) -> None:
+        record_request(self, data)
+        self.client_parser.append(data)
+        self._start_wait_task(self._acquire_server(waiter))
+        pool = self.pool
+        if self._wait_task is not None and pool is not None:
+            self._wait_task.add_done_callback(lambda task: self._abandon_waiter(waiter, pool))
+
+    def _abandon_waiter(self, waiter: PoolWaiter, pool: Pool) -> None:
+        release_hold(self.endpoint, waiter, self.traffic_class)
+        waiter.abandon(pool)
+
+    def _wait_for_admission_in_task(self, data: bytes, future: AdmissionFuture) -> None:
+        record_request(self, data)
+        self.client_parser.append(data)
+        self._start_wait_task(self._await_admission(future))
+
+    async def _await_admission(self, future: AdmissionFuture) -> None:
+        self.rejection = await future
+        if self.rejection is not None:
+            self.endpoint.counters.record_shed(self.permit.traffic_class)
+        if self.server is None and self.pool_handle is None:
+            self.endpoint.admission.defer(self.permit)
+        self._resume_after_wait(None)
+
+    async def _acquire_server(self, waiter: PoolWaiter | None = None) -> None:
+        server: ServerConnection | None = None
+        requested_s = time.time()
+        try:
+            server = await self.endpoint.acquire(self, waiter=waiter)
+        except HoldFailedError as error:
+            self.rejection = error.report
+        except ServerRefusedError as error:
+            self._terminate_refused(error)
+            return
+        if server is not None and self.permit.is_admitted:
+            is_admitted = self.permit.restart_timer(time.monotonic() * 1000)
+            # Request admission again after a slow login, but not after a wait in the pool, which could repeat forever.
+            if not is_admitted and server.connected_at_s >= requested_s:
+                self.endpoint.admission.defer(self.permit)
+        self._resume_after_wait(server)
+
+    async def _relocate(self, placement: Placement, server: ServerConnection, snapshot: bytes) -> None:
+        try:
+            new_server = await placement.relocate(server, snapshot)
+        except ServerRefusedError as error:
+            self._terminate_refused(error)
+            return
+        self._resume_after_wait(new_server)
+
+    def _terminate_refused(self, error: ServerRefusedError) -> None:
+        self._end_wait()
+        self.terminate(replace(error.report, severity="FATAL"))
+
+    def _resume_after_wait(self, server: ServerConnection | None) -> None:
+        if server is not None and self.read_router is not None:
+            self.read_router.restore_unnamed_before_resume(server)
+        self._end_wait()
         if server is not None and server is not self.server:
-            if self.server is not None and self._state.pins:
+            if self.server is not None and self.state.pins:
                 server.close()
                 self.terminate(
                     build_pinned_session_error(
-                        classify_connection_loss(self._response_queue),
-                        "another server is named",
-                        sorted(self._state.pins),
+                        classify_connection_loss(self.response_queue),
+                        "the session has to move to another server",
+                        sorted(self.state.pins),
                     )
                 )
                 return
             if self.server is not None:
                 self.server.close()
             self._attach_server(server)
-        self._client.pause_reading(False)
+        self._resume()
+
+    def _resume(self) -> None:
+        self.client.pause_reading(False)
         self._process_client_data(b"")
 
     def _attach_server(self, server: ServerConnection) -> None:
-        changed = self._replies.attach(server.status, server.parameters, server.backend_state)
+        changed = self.replies.attach(server.status, server.parameters, server.backend_state)
         if changed:
-            self._client.write(b"".join(m.parameter_status(name, value) for name, value in changed.items()))
+            self.client.write(b"".join(m.parameter_status(name, value) for name, value in changed.items()))
         self.server = server
         server.attach(self)
-        if self._pool_handle is not None:
-            self._pool_handle.on_attached(self._state, server)
-        if self._is_client_backlogged:
+        if self.pool_handle is not None:
+            self.pool_handle.on_attached(self.state, server)
+        if self.is_client_backlogged:
             server.pause_reading(True)
         self.reroute()
 
     def _try_acquire_pooled(self, pool_handle: PoolHandle) -> ServerConnection | None:
-        """A shared server that can be used at once."""
-        server = pool_handle.try_acquire(self._state, self._response_queue.status)
+        """Attach a pooled connection if one is usable without waiting."""
+        server = pool_handle.try_acquire(self.state, self.response_queue.status)
         if server is not None:
             self._attach_server(server)
         return server
 
     def release_pooled_server(self) -> None:
-        """Between transactions a shared server is given back, unless the session has something on it."""
-        server, pool_handle = self.server, self._pool_handle
-        if server is None or pool_handle is None or self._fast_batch.data or self._inspection is not None:
+        server, pool_handle = self.server, self.pool_handle
+        if server is None or pool_handle is None or self.fast_batch.data or self._state_check.inspection is not None:
             return
-        if not self._response_queue.is_idle or self._withheld_data or not server.is_settled:
+        if not self.response_queue.is_idle or self._withheld_data or not server.is_settled:
             return
-        if not (self._replies.is_between_messages and pool_handle.may_release(self._state)):
+        if not (self.replies.is_between_messages and pool_handle.may_release(self.state)):
             return
         # A COPY may fail in the middle of a message, or before it has read all that was sent.
         must_drop = (
-            self._has_sent_partial_message or self._response_queue.has_ignored_syncs or server.has_unconfirmed_cancel
+            self._has_sent_partial_message or self.response_queue.has_ignored_syncs or server.has_unconfirmed_cancel
         )
         self.server, self._is_forwarding = None, False
-        self._requests.clear_portals()
+        self.requests.clear_portals()
         if must_drop:
             server.drop()
         else:
             server.status = m.IDLE
-            if self._is_client_backlogged:
+            if self.is_client_backlogged:
                 server.pause_reading(False)
-            pool_handle.release(self._state, server, time.monotonic())
+            pool_handle.release(self.state, server, time.monotonic())
         self._switch_to_class_pool()
 
+    def release_idle_server(self) -> bool:
+        """Close the server connection if it is idle, and return whether it was idle.
+
+        A statement that is still waiting to be sent does not count. A pinned session keeps its connection.
+        """
+        server = self.server
+        if server is None:
+            return True
+        if (
+            self.fast_batch.data
+            or not self.response_queue.is_idle
+            or self._withheld_data
+            or self._state_check.inspection
+            or not server.is_settled
+        ):
+            return False
+        self.fall_back()
+        if self.state.pins or self.replies.inside_frame:
+            return True
+        self.server, self._is_forwarding = None, False
+        self.requests.clear_portals()
+        server.close()
+        return True
+
     def mark_unused(self) -> None:
-        """From now on see whether the client uses its server."""
+        """Start observing whether the client uses its server connection."""
         self._is_unused = self.server is not None
 
     def close_unused_server(self) -> None:
-        """End the server session if the client has not used it since `mark_unused`; the next statement gets another.
+        """Close the server connection if the client has sent nothing since `mark_unused`.
 
-        Only between statements, outside of a transaction, and if all of the session can be told to another server.
+        The session must be outside a transaction and not pinned. Its next statement opens a new connection.
         """
-        if self.server is None or self._inspection is not None:
+        if self.server is None or self._state_check.inspection is not None:
             return
         self.fall_back()
         server = self.server
         is_busy = (
-            self._wait_task is not None or not self._response_queue.is_idle or self._state.pins or self._withheld_data
+            self._wait_task is not None or not self.response_queue.is_idle or self.state.pins or self._withheld_data
         )
-        if server is None or not self._is_unused or is_busy or self._replies.inside_frame or not server.is_settled:
+        if server is None or not self._is_unused or is_busy or self.replies.inside_frame or not server.is_settled:
             return
         self.server = None
-        self._requests.clear_portals()
+        self.requests.clear_portals()
         self._is_forwarding = False
         self.endpoint.counters.idle_servers_closed += 1
         server.close()
 
     def reroute(self) -> None:
-        """The routing has changed: leave a server that must not be used any more, and hold or release."""
-        if self.server is None:  # so it is with nearly all of very many sessions: who waits in line stays there
+        """Apply a routing change: drop a server that must not be used, and hold or release statements and responses."""
+        if self.server is None:  # the common case; a session in a wait queue keeps its position
             return
         self.fall_back()
         server = self.server
@@ -475,32 +798,32 @@ class Relay(PlacementPath):
         server.on_hold = self.endpoint.must_hold(server)
         if self._withheld_data and not self.endpoint.must_withhold(server):
             withheld, self._withheld_data = self._withheld_data, b""
-            server.pause_reading(self._is_client_backlogged)
+            server.pause_reading(self.is_client_backlogged)
             self._process_server_data(withheld)
 
     def cancel(self) -> ServerConnection | None:
-        """A cancel request: ends a wait here; otherwise returns the server to ask, if it may be asked.
+        """Handle a cancel request: end a wait in the proxy, or return the server to which the request must go.
 
-        A commit that may be waiting for its standbys is not cancelled: it would end in success without them.
+        A commit is never canceled: if it is waiting for synchronous standbys, it would report success without them.
         """
+        if self.read_router is not None and self.read_router.is_active:
+            return self.read_router.cancel()
         self.fall_back()
-        self._retryable_batch = b""
-        if self._is_resolving_outcome or self._is_committing:
+        self.retryable_batch = b""
+        if self.phase is SessionPhase.RESOLVING_OUTCOME or is_committing(self):
             return None
-        if self._response_queue.head is not None:  # if something waits behind it, it goes on waiting
+        if self.response_queue.head is not None:  # a statement queued behind it keeps waiting
             return self.server
         if self._wait_task is not None:
             self._cancel_wait(self._wait_task)
-            self._rejection = m.error("57014", "canceling statement due to user request")
+            self.rejection = m.error("57014", "canceling statement due to user request")
             self._resume_after_wait(None)
         return None
 
-    # from the server
-
     def _process_server_data(self, data: bytes, is_verified: bool = False) -> None:
-        """What may be no longer true is kept back until it is known to be."""
-        if self._inspection is not None:
-            self._continue_state_check(self._inspection, data)
+        """Forward server data, or withhold it until the server's role and the commit's durability are confirmed."""
+        if self._state_check.inspection is not None:
+            self._continue_state_check(self._state_check.inspection, data)
             return
         server = self.server
         try:
@@ -520,19 +843,19 @@ class Relay(PlacementPath):
         server = self.server
         if server is None:
             return None
-        flags = self._requests.commit_flags | (HIDES_WARNINGS if self._hides_warnings(server) else 0)
-        return self.endpoint.commit_verifier.choose_requirement(server, flags, self._sent_s, self._is_read_only_batch)
+        flags = self.requests.commit_flags | (HIDES_WARNINGS if self._state_check.hides_warnings(server) else 0)
+        return self.endpoint.commit_verifier.choose_requirement(server, flags, self.sent_s, self._is_read_only_batch)
 
     def _is_read_only_batch(self) -> bool:
-        if self._fast_batch.data:
-            return is_read_only(self._fast_batch.text)
-        pending = (response for response in self._response_queue.pending() if not response.is_hidden)
+        if self.fast_batch.data:
+            return is_read_only(self.fast_batch.text)
+        pending = (response for response in self.response_queue.pending() if not response.is_hidden)
         texts = [
             response.sql
             for response in pending
             if response.sql is not None or response.state in (ResponseState.EXECUTE, ResponseState.CALL)
         ]
-        return not self._response_queue.has_executed and all(is_read_only(text or b"") for text in texts)
+        return not self.response_queue.has_executed and all(is_read_only(text or b"") for text in texts)
 
     def _verify_commit(self, server: ServerConnection, data: bytes) -> bool:
         """Start verifying a commit that ``data`` may acknowledge, if necessary; return whether ``data`` must wait."""
@@ -540,7 +863,7 @@ class Relay(PlacementPath):
             return True
         requirement = self._choose_requirement()
         if requirement is None or not (
-            self._replies.reports_success(data) and classify_connection_loss(self._response_queue).is_outcome_unknown
+            self.replies.reports_success(data) and classify_connection_loss(self.response_queue).is_outcome_unknown
         ):
             return False
         on_result = partial(self._finish_verification, server, len(data))
@@ -558,56 +881,99 @@ class Relay(PlacementPath):
             self._handle_server_loss(UNCONFIRMED_REASON, commit_unconfirmed=True)
             return
         withheld, self._withheld_data = self._withheld_data, b""
-        server.pause_reading(self._is_client_backlogged)
+        server.pause_reading(self.is_client_backlogged)
         self._process_server_data(withheld, is_verified=len(withheld) == verified_bytes)
 
+    def verify_if_idle(self) -> bool:
+        """Begin a verification without a statement from the client; return whether one has begun."""
+        if self.fast_batch.data or not (self.is_unblocked() and self.response_queue.is_idle):
+            self.activity.needs_review = True
+            return False
+        self.fall_back()
+        return self._state_check.begin(b"", self.terminate)
+
+    def _continue_state_check(self, inspection: Inspection, data: bytes) -> None:
+        try:
+            inspection.feed(data)
+        except ProtocolViolationError as violation:
+            self._handle_server_loss(f"protocol violation: {violation}")
+            return
+        if inspection.fatal is not None:
+            self._handle_server_loss(f"{inspection.fatal.severity}: {inspection.fatal.text}")
+        elif (
+            inspection.is_done
+            and self._state_check.inspection is inspection
+            and not self._state_check.verify_deferred_commit(inspection, self._complete_state_check)
+        ):
+            self._complete_state_check(inspection)
+
+    def _complete_state_check(self, inspection: Inspection) -> None:
+        if self._state_check.deferred_response:
+            self._admission_control.record_statement_end(self.replies)
+        self._state_check.end()
+        if inspection.client_data:
+            self._process_server_data(bytes(inspection.client_data))
+        else:
+            self._forward_response(b"")
+        if not self.client_parser.is_empty:
+            self.client.pause_reading(False)
+            self._process_client_data(b"")
+
     def _forward_response(self, data: bytes) -> None:
-        replies = self._replies
+        router = self.read_router
+        self._track_response(data)
+        if router is not None:
+            router.on_primary_response()
+
+    def _track_response(self, data: bytes) -> None:
+        replies = self.replies
         out = replies.feed(data)
         if out:
-            if self._retryable_batch:
-                self._record_response(out)
+            if self.retryable_batch:
+                record_response(self, out)
             if self._retry is not None:
-                out = self._filter_retry_response(out)
-        is_deferred = replies.became_idle and replies.abandon_reason is None and self._begin_state_check(out)
+                out = self._retry.filter_response(out)
+                if self._retry.is_finished:
+                    self._retry = None
+        is_deferred = (
+            replies.became_idle and replies.abandon_reason is None and self._state_check.begin(out, self.terminate)
+        )
         if out and not is_deferred:
-            self._client.write(out)
-        if self._requests.commit_flags:
+            self.client.write(out)
+        if self.requests.commit_flags:
             self.report_opt_out()
         if replies.token_row is not None:
-            self._record_token_row(replies.token_row)
+            record_token_row(self, replies.token_row)
         if replies.abandon_reason is not None:
             if not self._forward_fatal_error(replies.fatal):
                 self._handle_server_loss(replies.abandon_reason, commit_unconfirmed=replies.is_commit_unconfirmed)
             return
         if (replies.became_idle or replies.completed_count) and not is_deferred:
-            self._record_statement_end(replies)
+            self._admission_control.record_statement_end(replies)
         if (
-            self._quarantine_permit.entry is not None
-            and self._response_queue.is_between_statements
+            self._admission_control.quarantine_permit.entry is not None
+            and self.response_queue.is_between_statements
             and self._wait_task is None
         ):
-            self.endpoint.quarantine.on_batch_end(self._quarantine_permit, failed=replies.has_failed)
-        if self._pool_handle is not None and self._response_queue.is_between_statements:
-            self._pool_handle.names.reconcile(self._state.prepared)
+            self.endpoint.quarantine.on_batch_end(self._admission_control.quarantine_permit, failed=replies.has_failed)
+        if self.pool_handle is not None and self.response_queue.is_between_statements:
+            self.pool_handle.names.reconcile(self.state.prepared)
             self.release_pooled_server()
-        if self._state.proxy_settings:
-            self._client.apply_route_setting(self)
+        if self.state.proxy_settings:
+            self.apply_route_setting()
         self._reset_placement()
-        if self._stall is not None and self._response_queue.head is None:
-            self._end_stall(self._stall)
+        if self._preflight.stall is not None and self.response_queue.head is None:
+            self._preflight.end_stall(self._preflight.stall)
             self._resume()
-        elif self._state.prepared_by_sql and self._response_queue.is_idle and self._is_unblocked():
-            self._record_sql_shapes()
-
-    # loss
+        elif self.state.prepared_by_sql and self.response_queue.is_idle and self.is_unblocked():
+            self._preflight.record_sql_shapes()
 
     def _forward_fatal_error(self, report: m.ErrorReport | None) -> bool:
         """End the session with the server's own error if that was meant for it; return whether it was."""
         server = self.server
         if report is None or server is None or not is_session_error(report):
             return False
-        if report.sqlstate == _IDLE_SESSION_TIMEOUT and self._pool_handle is not None and not self._state.pins:
+        if report.sqlstate == _IDLE_SESSION_TIMEOUT and self.pool_handle is not None and not self.state.pins:
             return False  # the connection had been idle in the pool
         if report.sqlstate == _RECOVERY_CONFLICT and self._may_retry(server):
             return False
@@ -617,16 +983,15 @@ class Relay(PlacementPath):
         return True
 
     def on_server_lost(self, server: ServerConnection, reason: str) -> None:
-        """The connection is gone."""
         if server is self.server:
             self.fall_back()
             self.endpoint.report_outcome(server.target, ProxyContactResult.RESET)
             self._handle_server_loss(reason)
 
     def _handle_server_loss(self, reason: str, *, commit_unconfirmed: bool = False) -> None:
-        stall, retry = self._stall, self._retry
+        stall, retry = self._preflight.stall, self._retry
         if stall is not None:
-            self._abandon_stall(stall)
+            self._preflight.abandon_stall(stall)
         self._report_loss(reason, commit_unconfirmed=commit_unconfirmed)
         if stall is not None:
             if retry is not None and not retry.is_sent:
@@ -639,43 +1004,72 @@ class Relay(PlacementPath):
         if server is None:
             return
         server.drop()
-        self._abandon_state_check(server)
-        self.endpoint.record_lost_statement(server, self._permit)
+        if self._state_check.inspection is not None and not self.client_parser.is_empty:
+            asyncio.get_running_loop().call_soon(self._process_client_data, b"")
+        self._state_check.on_server_lost(server)
+        self.endpoint.record_lost_statement(server, self.permit)
         may_retry = self._may_retry(server) and not commit_unconfirmed
-        if self._wait_task is None:  # else it keeps the places of what waits, and has none of what is lost
-            self._release_quarantine_permit()
-            self.endpoint.admission.release_lost(self._permit)
+        if self._wait_task is None:  # otherwise the permits belong to the waiting statement
+            self._admission_control.release_quarantine_permit()
+            self.endpoint.admission.release_lost(self.permit)
         self.endpoint.counters.servers_lost += 1
-        if self._replies.inside_frame:
-            log.warning("client.aborted", reason="half of a large row was already sent")
-            self._client.abort()
+        if self.replies.inside_frame:
+            log.warning("client.aborted", reason="the server was lost in the middle of a partly forwarded message")
+            self.client.abort()
             return
-        response_queue = self._response_queue
+        response_queue = self.response_queue
         idle_in_transaction = response_queue.is_between_statements and response_queue.status == m.IN_TRANSACTION
         loss = classify_connection_loss(response_queue, commit_unconfirmed=commit_unconfirmed)
-        self._requests.clear_portals()
-        self._executed_batch.clear()
+        self.requests.clear_portals()
+        if self._commit_tracking is not None:
+            self._commit_tracking.on_server_lost()
         self._is_forwarding = False
         if may_retry:
             self._retry_read(server, reason)
             return
         self._retry = None
-        if loss.token is not None and self._wait_task is None and not self._state.pins:
-            self._start_wait_task(self._begin_outcome_resolution(server, reason, loss))
+        if loss.token is not None and self._wait_task is None and not self.state.pins:
+            success_response = build_committed_response(tuple(response_queue.pending()), self.replies.withheld)
+            self.replies.queue = ResponseQueue(loss.status)
+            resolution = self._resolve_outcome(server, reason, loss, success_response)
+            self._start_wait_task(resolution, SessionPhase.RESOLVING_OUTCOME)
             return
-        self._replies.queue = ResponseQueue(loss.status)
-        self._state.on_connection_lost()
+        self.replies.queue = ResponseQueue(loss.status)
+        self.state.on_connection_lost()
         self.endpoint.record_server_loss(
-            self._client.build_identity(self._login),
+            self.client.build_identity(self.login),
             self.traffic_class,
             server.target,
             loss,
             idle_in_transaction=idle_in_transaction,
         )
-        if self._state.pins:
-            self.terminate(build_pinned_session_error(loss, reason, sorted(self._state.pins)))
+        if self.state.pins:
+            self.terminate(build_pinned_session_error(loss, reason, sorted(self.state.pins)))
             return
         self._lost_transaction_reason = reason if idle_in_transaction else None
         self._is_discarding = loss.awaits_sync
-        self._client.write(build_loss_response(loss, reason))
-        self._client.pause_reading(False)
+        self.client.write(build_loss_response(loss, reason))
+        self.client.pause_reading(False)
+
+    def _may_retry(self, lost_server: ServerConnection) -> bool:
+        if self.read_router is not None and self.retryable_batch is self.read_router.lost_batch:
+            return False
+        return self._wait_task is None and is_retryable(self, lost_server, self._retry)
+
+    def _retry_read(self, lost_server: ServerConnection, reason: str) -> None:
+        """Retry in a task, so that other connections to the same server are known to be lost by then."""
+        self._retry = ReadRetry(self, lost_server, reason, self._retry)
+        self.replies.queue = ResponseQueue(m.IDLE)
+        self.state.on_connection_lost()
+        self.endpoint.counters.reads_retried += 1
+        self.client_parser.append(self._retry.data)
+        self._start_wait_task(self._acquire_server())
+
+    async def _resolve_outcome(
+        self, server: ServerConnection, reason: str, loss: ConnectionLoss, success_response: bytes | None
+    ) -> None:
+        assert loss.token is not None
+        timeout_ms = self.endpoint.settings.timeouts.hold_timeout_ms
+        outcome = await self.endpoint.commit_tracker.resolve_outcome(loss.token, timeout_ms)
+        self._is_discarding = send_outcome(self, server, reason, loss, outcome, success_response)
+        self._resume_after_wait(None)

@@ -1,7 +1,6 @@
-"""A session that goes on in another process: what that one must know of it.
+"""Serialization of a session for an online restart.
 
-Only a session that has nothing but what a server can be told again moves, and only between two transactions: the same
-that lets a session go on with another server after a failover.
+As in a failover, a session can move only between transactions, and only if all of its state can be replayed.
 """
 
 from __future__ import annotations
@@ -12,35 +11,31 @@ from dataclasses import dataclass, field
 from holdfast.pgwire import messages as m
 from holdfast.pgwire.startup import StartupMessage
 from holdfast.proxy.net.streams import SocketTransport
-from holdfast.proxy.session.read_routing import Routed
-from holdfast.proxy.session.session import Relay
+from holdfast.proxy.session.session import Session
 from holdfast.sql.commit_settings import scan_settings
 
 
 @dataclass(frozen=True, slots=True)
 class SessionSnapshot:
-    """A session without its socket. Bytes are written as text of as many characters (ISO 8859-1)."""
+    """A session without its socket, in a form that JSON can carry. Bytes are decoded as ISO 8859-1."""
 
     endpoint_kind: str
-    """Its `lane.Purpose`."""
     protocol_minor: int
     parameters: dict[str, str]
     process_id: int
     cancel_key: str
     reported_parameters: dict[str, str]
-    """What it was told of a server's parameters."""
     settings: dict[str, str]
     proxy_settings: dict[str, str]
     prepared: dict[str, str]
     prepared_by_sql: list[str]
     connected_at_s: float
-    """When the client came, in seconds since 1970."""
+    """Unix time."""
     shapes: dict[str, str] = field(default_factory=dict)
 
     @classmethod
-    def from_session(cls, session: Relay, connected_at_s: float) -> SessionSnapshot:
-        """Of a session that can move."""
-        state, login = session._state, session.login
+    def from_session(cls, session: Session, connected_at_s: float) -> SessionSnapshot:
+        state, login = session.state, session.login
         return cls(
             session.endpoint.kind.value,
             login.minor,
@@ -58,36 +53,30 @@ class SessionSnapshot:
 
     @property
     def login(self) -> StartupMessage:
-        """What the client logged in with."""
         return StartupMessage(self.protocol_minor, dict(self.parameters), ())
 
-    def restore(self, session: Relay) -> None:
-        """Give a fresh session all that this one had."""
-        state = session._state
+    def restore(self, session: Session) -> None:
+        """Copy the saved state into a new session."""
+        state = session.state
         state.settings.update(self.settings)
-        session._requests.commit_flags = scan_settings(";".join(self.settings.values()).encode())
+        session.requests.commit_flags = scan_settings(";".join(self.settings.values()).encode())
         state.proxy_settings.update(self.proxy_settings)
         state.prepared.update({name.encode("latin-1"): text.encode("latin-1") for name, text in self.prepared.items()})
         state.shapes.update({name.encode("latin-1"): shape.encode("latin-1") for name, shape in self.shapes.items()})
         state.prepared_by_sql = frozenset(name.encode("latin-1") for name in self.prepared_by_sql)
         for name, message in state.prepared.items():
             if message[0] == m.PARSE:
-                (_, session._requests.texts[name]), _ = m.read_strings(message, 2, 5)
-        if session._pool_handle is not None:
-            session._pool_handle.names.has_unconfirmed_changes = True
-            session._pool_handle.names.reconcile(state.prepared)
+                (_, session.requests.texts[name]), _ = m.read_strings(message, 2, 5)
+        if session.pool_handle is not None:
+            session.pool_handle.names.has_unconfirmed_changes = True
+            session.pool_handle.names.reconcile(state.prepared)
 
 
 def detach_session(
-    session: Relay, stream: SocketTransport, connected_at_s: float
+    session: Session, stream: SocketTransport, connected_at_s: float
 ) -> tuple[socket.socket, SessionSnapshot] | None:
-    """The client's socket and session, if it can move now; it is over here then. None: nothing has changed.
-
-    ``since_s`` is when the client came.
-    """
+    """End the session in this process and return its socket and snapshot; return None if it cannot move now."""
     if stream.get_extra_info("ssl_object") is not None or stream.is_closing() or stream.get_write_buffer_size():
-        return None
-    if isinstance(session, Routed) and session._reads.is_active:
         return None
     if not session.is_transferable() or not session.release_idle_server() or session.server is not None:
         return None

@@ -1,0 +1,31 @@
+"""The interface that a session requires of its client's connection."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import Protocol
+
+from holdfast.model.client_identity import ClientIdentity
+from holdfast.pgwire import messages as m
+from holdfast.pgwire.startup import StartupMessage
+from holdfast.proxy.net.streams import ByteSink
+
+
+class ClientConnection(Protocol):
+    """Connection of an authenticated client."""
+
+    output: ByteSink
+    """The cheapest way to write: the socket itself, where possible."""
+
+    @property
+    def transport(self) -> asyncio.Transport | None: ...
+
+    def build_identity(self, login: StartupMessage) -> ClientIdentity: ...
+
+    def write(self, data: bytes) -> None: ...
+
+    def pause_reading(self, pause: bool) -> None: ...
+
+    def close(self, report: m.ErrorReport | None = None) -> None: ...
+
+    def abort(self) -> None: ...
