@@ -34,7 +34,7 @@ replication_password_file = "/nowhere"
 [api]
 port = {API}
 token_file = "/nowhere"
-[store]
+[dcs]
 endpoints = ["http://127.0.0.1:1"]
 [cluster]
 name = "some-cluster"

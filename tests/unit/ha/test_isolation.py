@@ -41,7 +41,7 @@ def seen_by_n1(**changes: object) -> Observation:
     leads = peer(N2, status=ServerStatus.PRIMARY, position=at(2, 150), history=(TimelineSwitch(1, at(1, 100).lsn),))
     plain: dict[str, object] = {
         "server": STOPPED,
-        "own_end": at(1, 140),
+        "stopped_end_of_wal": at(1, 140),
         "register": served_by_n2(),
         "leader_address": "n2:1",
         "peers": {"n2": leads},
@@ -49,7 +49,7 @@ def seen_by_n1(**changes: object) -> Observation:
     return observation(N1, **{**plain, **changes})
 
 
-BACK = {"server": replace(standby(2, 150, "n2:1"), uses_own_slot=True), "own_end": None}
+BACK = {"server": replace(standby(2, 150, "n2:1"), uses_own_slot=True), "stopped_end_of_wal": None}
 LEADING = observation(N1, server=primary(1, 100), leader_address="n1:1")
 
 
