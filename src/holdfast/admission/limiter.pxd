@@ -1,4 +1,4 @@
-# Types for compiling gate.py with Cython (tools/compile.py); the module itself is plain Python.
+# Types for compiling limiter.py with Cython (tools/compile.py); the module itself is plain Python.
 
 cimport cython
 

@@ -1,11 +1,8 @@
-"""Who may go into the database now, who waits, and who is refused: one gate for each port of a proxy.
+"""Concurrency limiter that admits, queues or rejects statements. Each proxy port has one.
 
-Pure: every call takes the time, in milliseconds of any steady clock, and a refusal takes its jitter.
-
-When classes compete for a free place, the one that has the fewest in relation to its share gets it (max-min fairness,
-Bertsekas and Gallager, Data Networks, 6.5.2); among equals the one that was let in least in relation to its share
-(stride scheduling, Waldspurger and Weihl 1995). So a class gets nothing above its share while another waits for less,
-and none waits for ever. Within a class the order is that of arrival.
+A free slot goes to the traffic class with the fewest running statements relative to its weight (max-min fairness;
+Bertsekas and Gallager, Data Networks, 6.5.2). Ties are broken by stride scheduling (Waldspurger and Weihl, 1995), so no
+class starves. Each class is first in, first out. Times are milliseconds of a monotonic clock.
 """
 
 from __future__ import annotations
@@ -21,59 +18,42 @@ from holdfast.admission.rejection import RETRY_MIN_MS, AdmissionRejection, compu
 from holdfast.config.traffic_classes import DEFAULT_CLASS, TrafficClass
 
 LONG_RUNNING_MS: Final = 1000
-"""A statement or transaction that has been inside for so long gives its place to others and is counted apart, while
-there are fewer of them than may be inside: otherwise a few reports would keep a small gate shut for minutes."""
+"""A transaction that has run this long releases its slot, so that a few reports cannot block a small limit for minutes.
+"""
 
 TENANT_SWEEP_THRESHOLD: Final = 1000
-"""From so many users or databases of a class on, those that have all of their quotas are forgotten."""
+"""Number of tenants in a class at which idle ones are discarded."""
 
 DURATIONS_MAX: Final = 256
-"""Of so many of the last statements it is kept how long they were inside."""
 
 
 class DatabaseStats:
-    """What the sessions of one database have had, since the start; times in milliseconds."""
+    """Cumulative traffic counters of one database."""
 
     __slots__ = (
-        "idle_in_transaction_ms",
-        "inner_statements",
-        "received_bytes",
-        "sent_bytes",
-        "transaction_ms",
-        "transactions",
+        "idle_in_transaction_ms", "inner_statements", "received_bytes", "sent_bytes", "transaction_ms", "transactions",
         "wait_ms",
-    )
+    )  # fmt: skip
 
     def __init__(self) -> None:
         self.transactions = 0
-        """A statement outside of a transaction is one."""
+        """Includes autocommit statements."""
         self.inner_statements = 0
-        """Statements after which their transaction was still open."""
+        """Statements that left their transaction open."""
         self.transaction_ms = 0.0
-        """How long transactions took,"""
         self.idle_in_transaction_ms = 0.0
-        """and for how long of that nothing was asked of the server."""
         self.wait_ms = 0.0
-        """How long statements waited to be sent."""
+        """Time that statements waited before they were sent to a server."""
         self.received_bytes = 0
-        """From clients,"""
+        """Bytes received from clients."""
         self.sent_bytes = 0
-        """and from servers for them."""
 
 
 class Permit(ListNode):
-    """One session's leave to have a statement, or a transaction, in the database."""
+    """A session's permission to run one statement or transaction."""
 
     __slots__ = (
-        "charged_tenant",
-        "holder",
-        "idle_ms",
-        "idle_since_ms",
-        "is_admitted",
-        "queue",
-        "since_ms",
-        "stats",
-        "tenant",
+        "charged_tenant", "holder", "idle_ms", "idle_since_ms", "is_admitted", "queue", "since_ms", "stats", "tenant",
         "traffic_class",
     )  # fmt: skip
 
@@ -81,25 +61,21 @@ class Permit(ListNode):
         super().__init__()
         self.traffic_class = traffic_class
         self.queue: ClassQueue | None = None
-        """That of its class, once it went in."""
         self.is_admitted = False
         self.since_ms = 0.0
-        """Since when it has been in, or has waited."""
+        """Time of admission, or of queueing while the permit waits."""
         self.holder: Any = None
-        """Whose it is; nothing here looks at it."""
+        """The owning session; opaque to the limiter."""
         self.tenant = tenant
-        """The user or the database that a quota is for; empty if it is for the whole class."""
-        self.charged_tenant: Tenant | None = None
-        """Whose quota it uses up while it is in."""
+        """The user or database that the quota applies to; empty for a class-wide quota."""
+        self.charged_tenant: Tenant[Permit] | None = None
         self.stats: DatabaseStats | None = None
-        """Where its transactions are counted."""
         self.idle_ms = 0.0
-        """For how long its transaction has rested between statements,"""
+        """Time that the current transaction has been idle between statements."""
         self.idle_since_ms = 0.0
-        """and since when it does now, or did last."""
 
     def restart_timer(self, now_ms: float) -> bool:
-        """It was let in, and has a server only now: its time begins anew. False: its place is given to another."""
+        """Restart the timer once a server is available. Return False if the permit has lost its slot meanwhile."""
         linked_list, self.since_ms = self.linked_list, now_ms
         if linked_list is not None:
             linked_list.remove(self)
@@ -107,59 +83,45 @@ class Permit(ListNode):
         return linked_list is not None
 
     def mark_idle(self, now_ms: float, statements: int = 1) -> None:
-        """So many statements have ended, and their transaction is still open."""
+        """Record that `statements` completed and left the transaction open."""
         self.idle_since_ms = now_ms
         if self.stats is not None:
             self.stats.inner_statements += statements
 
     def mark_active(self, now_ms: float) -> None:
-        """The next statement of the transaction begins."""
+        """Record the start of the transaction's next statement."""
         self.idle_ms += now_ms - self.idle_since_ms
 
 
 class ClassQueue:
-    """The statements of one class. ``short`` (in the order in which they came) and ``long`` are inside."""
+    """The waiting and running statements of one traffic class. `short_running` is in order of admission."""
 
     __slots__ = (
-        *(
-            "is_removed",
-            "last_admitted_ms",
-            "long_running",
-            "quota",
-            "rejected",
-            "settings",
-            "short_running",
-            "tenants",
-            "virtual_time",
-            "waiting",
-        ),
-        *("max_concurrency_percent", "max_yield_ms"),
-    )
+        "is_removed", "last_admitted_ms", "long_running", "max_concurrency_percent", "max_yield_ms", "quota",
+        "rejected", "settings", "short_running", "tenants", "virtual_time", "waiting",
+    )  # fmt: skip
 
     def __init__(self, settings: TrafficClass) -> None:
         self.settings = settings
         self.is_removed = False
-        """Its class is."""
         self.max_concurrency_percent, self.max_yield_ms = settings.max_concurrency_percent, settings.max_yield_ms
         self.last_admitted_ms = -math.inf
-        """When the last one went in; only kept where somebody yields."""
+        """Not updated by the fast path, which classes with `max_yield_ms` do not use."""
         self.waiting: dict[Permit, None] = {}
         self.short_running = LinkedList()
         self.long_running: set[Permit] = set()
         self.virtual_time = 0.0
-        """When its next turn is, in the gate's virtual time: the smaller its share, the later."""
+        """Stride scheduling position. It advances by 1/weight for each statement admitted from the queue."""
         self.rejected = 0
         self.quota = Quota.from_class(settings)
-        self.tenants: dict[str, Tenant] = {}
-        """Who has a quota, and has used some of it."""
+        self.tenants: dict[str, Tenant[Permit]] = {}
 
     @property
     def in_flight(self) -> int:
-        """Its statements in the database."""
         return len(self.short_running) + len(self.long_running)
 
     def update_settings(self, settings: TrafficClass) -> None:
-        """Other ones are in force; those who wait, wait by them."""
+        """Apply new settings, including to statements that are already waiting."""
         self.settings, self.quota = settings, Quota.from_class(settings)
         self.max_concurrency_percent, self.max_yield_ms = settings.max_concurrency_percent, settings.max_yield_ms
         for tenant in self.tenants.values():
@@ -167,8 +129,7 @@ class ClassQueue:
         for permit in self.waiting if self.quota is not None else ():
             self.get_tenant(permit, permit.since_ms).waiting[permit] = None
 
-    def get_tenant(self, permit: Permit, now_ms: float) -> Tenant:
-        """Whose quota a statement uses up."""
+    def get_tenant(self, permit: Permit, now_ms: float) -> Tenant[Permit]:
         tenant = self.tenants.get(permit.tenant)
         if tenant is None:
             if len(self.tenants) >= TENANT_SWEEP_THRESHOLD:
@@ -179,17 +140,16 @@ class ClassQueue:
         return tenant
 
     def find_exceeded_quota(self, permit: Permit, now_ms: float) -> str | None:
-        """What of its quota is used up, in words; None if nothing is, or it has none."""
         return None if self.quota is None else self.get_tenant(permit, now_ms).find_exceeded_quota(self.quota, now_ms)
 
     def count_eligible(self, now_ms: float) -> int:
-        """How many wait for the database, not for a quota of their own."""
+        """Count the waiting statements that are not blocked by a quota."""
         if self.quota is None:
             return len(self.waiting)
         return sum(len(t.waiting) for t in self.tenants.values() if t.find_exceeded_quota(self.quota, now_ms) is None)
 
     def find_first_eligible(self, now_ms: float) -> Permit | None:
-        """Who came first of those that wait within their quotas."""
+        """Return the oldest waiting statement that is not blocked by a quota."""
         if self.quota is None:
             return next(iter(self.waiting), None)
         heads = [
@@ -201,7 +161,7 @@ class ClassQueue:
 
 
 class DurationBuffer:
-    """How long the last `DURATIONS_MAX` statements took, in milliseconds."""
+    """Ring buffer of the last `DURATIONS_MAX` statement durations, in milliseconds."""
 
     __slots__ = ("_count", "_next", "_ring")
 
@@ -216,7 +176,6 @@ class DurationBuffer:
         return iter([self._ring[index] for index in range(self._count)])
 
     def add(self, duration_ms: float) -> None:
-        """That of the last one; the first of too many is forgotten."""
         self._ring[self._next] = duration_ms
         self._next += 1
         if self._count < self._next:
@@ -225,29 +184,24 @@ class DurationBuffer:
             self._next = 0
 
     def clear(self) -> None:
-        """Forget them."""
         self._next = self._count = 0
 
 
 class ConcurrencyLimiter:
-    """Lets at most ``limit`` statements in at once, and beside them as many that turned out to be long."""
+    """Limiter that admits at most `limit` statements at a time, plus up to as many long-running ones."""
 
     def __init__(self, classes: Mapping[str, TrafficClass], long_running_ms: float = LONG_RUNNING_MS) -> None:
         self.long_running_ms = long_running_ms
         self.limit: int | None = None
-        """None: everybody goes in."""
+        """None means unlimited."""
         self.queued_total = 0
-        """Statements that the limit kept from going in at once, since the start."""
+        """Cumulative number of statements that had to wait because of the limit."""
         self.peak = 0
-        """The most statements that were inside at once, since `take_peak`."""
         self.durations_ms = DurationBuffer()
-        """How long the last statements were inside, since it was last cleared."""
         self._short_running = 0
         self._long_running = 0
         self.completed = 0
-        """Statements that have ended, since the start."""
         self.last_completed_ms = 0.0
-        """When the last of them ended."""
         self._queueing_since_ms = 0.0
         self._completed_before_queueing = 0
         self._virtual_time = 0.0
@@ -255,7 +209,7 @@ class ConcurrencyLimiter:
         self.update_classes(classes)
 
     def update_classes(self, classes: Mapping[str, TrafficClass]) -> None:
-        """Other classes are in force; who waits in one that is gone stays in line."""
+        """Apply new traffic classes. A removed class is kept while it has running or waiting statements."""
         for name, settings in classes.items():
             if name in self.queues:
                 self.queues[name].update_settings(settings)
@@ -268,32 +222,29 @@ class ConcurrencyLimiter:
 
     @property
     def in_flight(self) -> int:
-        """Statements in the database."""
         return self._short_running + self._long_running
 
     @property
     def short_running(self) -> int:
-        """Those of them that take a place within the limit: not the long ones."""
+        """The number of running statements that count against the limit."""
         return self._short_running
 
     @property
     def is_full(self) -> bool:
-        """Whether the limit keeps others out now."""
         return self.limit is not None and self._short_running >= self.limit
 
     @property
     def waiting(self) -> int:
-        """Statements that wait."""
         return sum(len(queue.waiting) for queue in self.queues.values())
 
     def count_eligible(self, now_ms: float) -> int:
-        """Those of them that wait for a place: not for a quota of their own, nor for a more important class."""
+        """Count the statements that wait for a slot, not for a quota or a class with a higher weight."""
         return sum(
             queue.count_eligible(now_ms) for queue in self.queues.values() if not self._must_yield(queue, now_ms)
         )
 
     def get_next_admission_delay_ms(self, now_ms: float) -> float | None:
-        """When the rate of a quota, or the end of its patience, lets the next statement in; None if nobody waits so."""
+        """Return the time until a rate quota or `max_yield_ms` admits a statement, or None if none waits for that."""
         yielding = [queue for queue in self.queues.values() if queue.waiting and self._must_yield(queue, now_ms)]
         times_ms = [queue.last_admitted_ms + queue.max_yield_ms - now_ms for queue in yielding]
         times_ms += [
@@ -306,19 +257,16 @@ class ConcurrencyLimiter:
         return min(times_ms, default=None)
 
     def has_quota(self, permit: Permit) -> bool:
-        """Whether its class has one."""
         queue = self.queues.get(permit.traffic_class)
         return queue is not None and queue.quota is not None
 
     def take_peak(self) -> int:
-        """The most statements that were inside at once since this was last asked."""
+        """Return the highest concurrency since the last call."""
         peak, self.peak = max(self.peak, self.in_flight), self.in_flight
         return peak
 
-    # going in and out
-
     def try_admit(self, permit: Permit, now_ms: float, *, force: bool = False) -> bool:
-        """Whether a statement goes in at once; one that ``must`` does in any case, and counts."""
+        """Admit a statement if it need not wait. `force` admits and counts it regardless of limits."""
         queue = self._resolve_queue(permit)
         if queue.quota is not None and not force:
             tenant = queue.get_tenant(permit, now_ms)
@@ -335,7 +283,7 @@ class ConcurrencyLimiter:
         return True
 
     def try_admit_fast(self, permit: Permit, now_ms: float) -> bool:
-        """The same, cheaply, where there is room and no quota; False: somebody may have to wait, so ask `enter`."""
+        """Admit a statement if a slot is free and no quota applies. On False, the caller must use `try_admit`."""
         queue = permit.queue
         if queue is None or queue.is_removed:
             queue = self._resolve_queue(permit)
@@ -358,7 +306,7 @@ class ConcurrencyLimiter:
         return True
 
     def complete(self, permit: Permit, now_ms: float) -> None:
-        """A statement that was inside has ended."""
+        """Release the slot of a completed statement and record its duration."""
         self.completed += 1
         self.last_completed_ms = now_ms
         duration_ms = now_ms - permit.since_ms
@@ -379,7 +327,7 @@ class ConcurrencyLimiter:
         self._short_running -= 1
 
     def release(self, permit: Permit) -> None:
-        """A place is free again that was not used, or whose server was lost: how long it was taken says nothing."""
+        """Release a slot without recording a duration, because it was unused or the server was lost."""
         permit.is_admitted = False
         permit.idle_ms = 0.0
         if permit.charged_tenant is not None:
@@ -393,11 +341,10 @@ class ConcurrencyLimiter:
             self._long_running -= 1
 
     def enqueue(self, permit: Permit, now_ms: float, jitter: float) -> AdmissionRejection | None:
-        """A statement that `enter` did not let in gets in line, or is refused; ``jitter`` is from 0 to 1."""
+        """Queue a statement that was not admitted, or reject it if the queue is full. `jitter` is from 0 to 1."""
         queue = self._resolve_queue(permit)
-        is_over_quota = (
-            queue.find_exceeded_quota(permit, now_ms) is not None
-        )  # its own line, then: it keeps nobody else out
+        # A tenant over its quota is measured against its own queue, so that it cannot crowd out others.
+        is_over_quota = queue.find_exceeded_quota(permit, now_ms) is not None
         ahead = len(queue.get_tenant(permit, now_ms).waiting) if is_over_quota else queue.count_eligible(now_ms)
         if ahead >= queue.settings.max_queue_length:
             return self._reject(permit, queue, now_ms, None, jitter)
@@ -411,25 +358,23 @@ class ConcurrencyLimiter:
         return None
 
     def cancel_wait(self, permit: Permit) -> None:
-        """Whoever waited does not want in any more."""
         queue = self.queues.get(permit.traffic_class)
         if queue is not None:
             _dequeue(queue, permit)
 
     def admit_waiting(self, now_ms: float) -> Iterator[Permit]:
-        """Let in whoever can go in now."""
+        """Admit and yield every waiting statement that can run now."""
         while (selected := self._select_next(now_ms)) is not None:
             queue, permit = selected
             _dequeue(queue, permit)
-            self._virtual_time = max(
-                self._virtual_time, queue.virtual_time
-            )  # so nobody owes, or is owed, more than one turn
+            # An idle class must not accumulate credit.
+            self._virtual_time = max(self._virtual_time, queue.virtual_time)
             queue.virtual_time = self._virtual_time + 1 / queue.settings.weight
             self._admit(permit, queue, now_ms, False)
             yield permit
 
     def expire_waiting(self, now_ms: float, jitter: float) -> Iterator[tuple[Permit, AdmissionRejection]]:
-        """Those who have waited for as long as their class allows; they are out of the line."""
+        """Remove and yield the statements that have exceeded the `queue_timeout_ms` of their class."""
         for queue in self.queues.values():
             while queue.waiting:
                 permit = next(iter(queue.waiting))
@@ -439,8 +384,6 @@ class ConcurrencyLimiter:
                 rejection = self._reject(permit, queue, now_ms, round(waited_ms), jitter)
                 _dequeue(queue, permit)
                 yield permit, rejection
-
-    # rules
 
     def _resolve_queue(self, permit: Permit) -> ClassQueue:
         queue = self.queues.get(permit.traffic_class)
@@ -462,7 +405,7 @@ class ConcurrencyLimiter:
             self.peak = self._short_running + self._long_running
 
     def _must_yield(self, queue: ClassQueue, now_ms: float) -> bool:
-        """Whether its next one waits for a more important one to come out."""
+        """Return whether the class must wait for running statements of a class with a higher weight."""
         if not queue.max_yield_ms or now_ms - queue.last_admitted_ms >= queue.max_yield_ms:
             return False
         weight = queue.settings.weight
@@ -478,7 +421,7 @@ class ConcurrencyLimiter:
         return self._short_running < limit and len(queue.short_running) < _get_class_limit(queue, limit)
 
     def _reclassify_long_running(self, limit: int, now_ms: float) -> None:
-        """Long ones give their places to others, while they are fewer than the limit, and of a class than its cap."""
+        """Release the slots of long-running statements, up to the overall limit and the limit of each class."""
         for queue in self.queues.values():
             while (
                 queue.short_running
@@ -514,13 +457,12 @@ class ConcurrencyLimiter:
         tenant = queue.get_tenant(permit, now_ms)
         ahead, per_s = len(tenant.waiting), queue.quota.max_statements_per_s
         wait_ms = self._estimate_wait_ms(ahead, now_ms) if per_s is None else (ahead + 1) * 1000 / per_s
-        subject = f"{queue.quota.scope} {tenant.name}" if tenant.name else "its class"
-        return AdmissionRejection(
-            permit.traffic_class, ahead, waited_ms, compute_retry_ms(wait_ms, jitter), f"{subject} may have {exceeded}"
-        )
+        subject = f"{queue.quota.scope} {tenant.name}" if tenant.name else "the class"
+        text = f"{subject} is limited to {exceeded}"
+        return AdmissionRejection(permit.traffic_class, ahead, waited_ms, compute_retry_ms(wait_ms, jitter), text)
 
     def _estimate_wait_ms(self, ahead: int, now_ms: float) -> float:
-        """When those ahead will have gone in, at the pace seen while somebody waited."""
+        """Estimate the wait behind `ahead` statements from the throughput since queueing began."""
         completed = self.completed - self._completed_before_queueing
         return ahead * ((now_ms - self._queueing_since_ms) / completed if completed else RETRY_MIN_MS)
 
@@ -533,10 +475,8 @@ def _dequeue(queue: ClassQueue, permit: Permit) -> None:
 
 
 def _get_scheduling_key(queue: ClassQueue) -> tuple[float, float, int]:
-    """Whose turn it is: the least of these."""
     return len(queue.short_running) / queue.settings.weight, queue.virtual_time, -queue.settings.weight
 
 
 def _get_class_limit(queue: ClassQueue, limit: int) -> int:
-    """Places that a class may have at most; always one."""
     return math.ceil(limit * queue.settings.max_concurrency_percent / 100)

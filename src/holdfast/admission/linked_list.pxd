@@ -1,4 +1,4 @@
-# Types for compiling row.py with Cython (tools/compile.py); the module itself is plain Python.
+# Types for compiling linked_list.py with Cython (tools/compile.py); the module itself is plain Python.
 
 cimport cython
 

@@ -13,7 +13,7 @@ RULES: Final = {
     "quarantine.repeat-crash": "a second crash was attributed to it during probation",
     "quarantine.probation-passed": "it completed normally during probation, first alone and then concurrently",
     "quarantine.expired": "quarantine_duration_s has passed since the last crash",
-    "quarantine.operator": "the operator decided so",
+    "quarantine.operator": "the operator set this state",
 }
 """The explanation of each rule."""
 

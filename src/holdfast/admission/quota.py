@@ -7,9 +7,10 @@ second, and at least one.
 from __future__ import annotations
 
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from holdfast.config.traffic_classes import QuotaScope, TrafficClass
+from holdfast.model.formatting import pluralize
 
 if TYPE_CHECKING:
     from holdfast.admission.limiter import Permit

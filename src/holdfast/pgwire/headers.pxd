@@ -1,10 +1,10 @@
-# The bodies of `heads` for compiled modules.
+# C implementations of the functions in headers.py, for compiled modules.
 
 from cpython.bytes cimport PyBytes_AS_STRING, PyBytes_FromStringAndSize, PyBytes_GET_SIZE
 from libc.string cimport memchr, memcmp, memcpy
 
 
-# The caller knows that five bytes are there.
+# The caller guarantees that five bytes are available.
 cdef inline (int, long long) read_header(bytes data, Py_ssize_t position) noexcept:
     cdef const unsigned char* at = <const unsigned char*><const char*>data + position
     return at[0], (<long long>at[1] << 24) | (<long long>at[2] << 16) | (at[3] << 8) | at[4]
@@ -61,7 +61,7 @@ cdef extern from *:
 cdef inline bint may_contain_keyword(bytes text) noexcept:
     cdef const unsigned char* at = <const unsigned char*>PyBytes_AS_STRING(text)
     cdef const unsigned char* end = at + PyBytes_GET_SIZE(text)
-    while at < end:  # a zero byte ends it
+    while at < end:  # bytes objects are zero-terminated
         if holdfast_pairs[at[0]] == (at[1] | 32):
             if not holdfast_thirds[at[0] | 32] or holdfast_thirds[at[0] | 32] == (at[2] | 32):
                 return True

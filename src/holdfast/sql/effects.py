@@ -1,4 +1,4 @@
-"""What a completed statement leaves behind in its session: the rules, one function each."""
+"""Analysis of the changes that a completed statement makes to session state."""
 
 from __future__ import annotations
 
@@ -13,22 +13,20 @@ from holdfast.sql.script import extract_code
 
 
 class PinReason(StrEnum):
-    """What a session can hold that cannot be moved to another server; the value is what its owner is told."""
+    """Session state that cannot be moved to another connection. The values appear in client errors."""
 
-    LISTEN = "it listens for notifications (LISTEN)"
+    LISTEN = "it is listening for notifications (LISTEN)"
     TEMPORARY = "it has temporary tables"
-    CURSOR = "it has cursors WITH HOLD"
+    CURSOR = "it has WITH HOLD cursors"
     ADVISORY_LOCK = "it took session-level advisory locks"
-    SETTING = "it changed a setting in a DO block, or by set_config() with values that are not known"
+    SETTING = "it changed a setting in a DO block, or by set_config() with unknown values"
     UNNAMED_SETTING = "it ran code that may have changed the random seed or a setting whose name is computed"
     PRIVILEGED_SETTING = "a function changed a setting that requires privileges"
-    PREPARED = "it has statements that a function prepared"
-    UNVERIFIED = "it ran code that may have changed its role, settings or locks, and the server could not be asked"
+    PREPARED = "it has statements that were prepared by a function"
+    UNVERIFIED = "it ran code that may have changed its role, settings or locks, and this could not be verified"
 
 
 class EffectKind(StrEnum):
-    """What happens to the session's state."""
-
     SET = "set"
     RESET = "reset"
     RESET_ALL = "reset all"
@@ -43,12 +41,12 @@ class EffectKind(StrEnum):
 TRANSACTIONAL: Final = frozenset(
     (EffectKind.SET, EffectKind.RESET, EffectKind.RESET_ALL, EffectKind.PIN, EffectKind.UNPIN)
 )
-"""Undone by a rollback. (Advisory locks and prepared statements are not.)"""
+"""Effects that a rollback undoes, except for advisory locks."""
 
 
 @dataclass(frozen=True, slots=True)
 class SessionEffect:
-    """One change. ``key`` is a setting's, statement's or cursor's name, ``sql`` what brings it about again."""
+    """A change of session state. `key` names the setting, statement or cursor; `sql` replays the change."""
 
     kind: EffectKind
     key: str = ""
@@ -57,7 +55,6 @@ class SessionEffect:
 
     @property
     def is_transactional(self) -> bool:
-        """Whether a rollback undoes it."""
         return self.kind in TRANSACTIONAL and self.pin is not PinReason.ADVISORY_LOCK
 
 
@@ -96,7 +93,7 @@ def _analyze_set(statement: Statement) -> list[SessionEffect]:
         or _KEYS_BY_KEYWORD.get((word, statement.word(first + 1)))
         or _read_dotted_name(statement, first)
     )
-    if key == "seed":  # to replay it would restart the sequence of random numbers
+    if key == "seed":  # replaying it would restart the random sequence
         return [SessionEffect(EffectKind.PIN, pin=PinReason.UNNAMED_SETTING)]
     if statement.has_word("from") or _depends_on_settings(key, statement.text):
         # The pin makes the proxy ask the server for the value.
@@ -173,7 +170,7 @@ def _is_temp_schema(token: SqlToken) -> bool:
 
 
 def _creates_temp_table(into: Sequence[SqlToken]) -> bool:
-    """Whether what follows INTO or CREATE is a temporary table to be made: ``LOCAL TEMP TABLE t``, ``pg_temp.t``."""
+    """Return whether the tokens after INTO or CREATE name a temporary table: `LOCAL TEMP TABLE t`, `pg_temp.t`."""
     words = [token.text for token in into[:3] if token.kind is TokenKind.WORD]
     return "temp" in words[:2] or "temporary" in words[:2] or any(map(_is_temp_schema, into[:3]))
 
@@ -182,7 +179,7 @@ _TEMPORARY: Final = re.compile(rb"(?<![a-z0-9_$])temp(?:orary)?(?![a-z0-9_$])|pg
 
 
 def mentions_temp(lowered: bytes) -> bool:
-    """Whether a text in lower case has the word TEMP or TEMPORARY in it, or the schema of temporary things."""
+    """Return whether lower-case SQL contains TEMP, TEMPORARY or `pg_temp`."""
     return b"temp" in lowered and _TEMPORARY.search(lowered) is not None
 
 
@@ -190,21 +187,22 @@ _EXECUTE: Final = re.compile(rb"(?<![a-z0-9_$])execute(?![a-z0-9_$])")
 
 
 def mentions_execute(lowered: bytes) -> bool:
-    """Whether a text in lower case has the word EXECUTE in it: what it does is not there to be read."""
+    """Return whether lower-case SQL contains EXECUTE, whose effects are not visible in the text."""
     return b"execute" in lowered and _EXECUTE.search(lowered) is not None
 
 
+_OPEN_PARENTHESIS: Final = SqlToken(TokenKind.SYMBOL, "(")
 _SESSION_LOCK: Final = re.compile(r"pg_(?:try_)?advisory_lock", re.IGNORECASE)
 
 _SET_COMMAND: Final = re.compile(
     r"(?:\A|[;']|\b(?:begin|then|else|loop)\b)\s*set\s(?!\s*(?:local|transaction|constraints)\b)|set_config",
     re.IGNORECASE,
 )
-"""A SET where a statement begins, also one that is executed as a text: that of an UPDATE is elsewhere."""
+"""A SET command, including in dynamic SQL, but not the SET clause of an UPDATE."""
 
 
 def _analyze_do(statement: Statement) -> list[SessionEffect]:
-    """What the text of the block shows; what functions do that it calls is not seen."""
+    """Analyze the text of a DO block. Functions that it calls are not considered."""
     texts = [token.text for token in statement.tokens if token.kind is TokenKind.STRING]
     effects: list[SessionEffect] = []
     if any(_SESSION_LOCK.search(text) for text in texts):
@@ -220,13 +218,9 @@ def _analyze_select(statement: Statement, values: Sequence[bytes | None] = ()) -
     effects: list[SessionEffect] = []
     is_explain_analyze = statement.word(0) == "explain" and statement.has_word("analyze", "analyse")
     for index, token in enumerate(statement.tokens[:-1]):
-        if token.kind not in (TokenKind.WORD, TokenKind.QUOTED) or statement.tokens[index + 1] != (
-            TokenKind.SYMBOL,
-            "(",
-        ):
-            creates_table = token == (TokenKind.WORD, "into") or (
-                token == (TokenKind.WORD, "create") and is_explain_analyze
-            )
+        if token.kind not in (TokenKind.WORD, TokenKind.QUOTED) or statement.tokens[index + 1] != _OPEN_PARENTHESIS:
+            is_create = is_explain_analyze and token == (TokenKind.WORD, "create")
+            creates_table = is_create or token == (TokenKind.WORD, "into")
             if creates_table and _creates_temp_table(statement.tokens[index + 1 : index + 4]):
                 effects.append(SessionEffect(EffectKind.PIN, pin=PinReason.TEMPORARY))
             continue
@@ -242,7 +236,7 @@ def _analyze_select(statement: Statement, values: Sequence[bytes | None] = ()) -
 
 
 def _analyze_set_config(tokens: Sequence[SqlToken], values: Sequence[bytes | None]) -> SessionEffect:
-    """``set_config('name', 'value' or $n, false)``; anything less plain cannot be replayed."""
+    """Analyze a `set_config()` call. Only `set_config('name', 'value' or $n, false)` can be replayed."""
     arguments: list[list[SqlToken]] = [[]]
     for token in tokens:
         if token == (TokenKind.SYMBOL, ")"):
@@ -295,7 +289,7 @@ def _analyze_prepare(statement: Statement) -> list[SessionEffect]:
 
 
 def get_prepared_body(statement: Statement) -> Statement:
-    """What a PREPARE prepares; any other statement is itself."""
+    """Return the statement inside a PREPARE. Any other statement is returned unchanged."""
     if statement.word(0) != "prepare":
         return statement
     begin = next(
@@ -340,7 +334,7 @@ PLAIN_TAGS: Final = (b"SELECT", b"INSERT", b"UPDATE", b"DELETE", b"MERGE", b"COP
 
 
 def may_have_effect(tag: bytes, sql: bytes) -> bool:
-    """A quick look at a CommandComplete's tag and the statement's text that rules out nearly everything."""
+    """Return False for most statements that change no session state, using only the command tag and keywords."""
     if not tag.startswith(PLAIN_TAGS):
         return True
     return _may_change_session(sql.lower()) and (len(sql) <= LONG_SQL_BYTES or _may_change_session(extract_code(sql)))
@@ -351,6 +345,6 @@ def _may_change_session(lowered: bytes) -> bool:
 
 
 def find_effects(statement: Statement, values: Sequence[bytes | None] = ()) -> list[SessionEffect]:
-    """What the statement, completed, leaves behind; ``values`` are the parameters that were bound to it."""
+    """Return the effects of a completed statement. `values` are its bound parameters."""
     analyzer = _ANALYZERS.get(statement.word(0))
     return analyzer(statement) if analyzer is not None else _analyze_select(statement, values)

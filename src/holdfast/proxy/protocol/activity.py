@@ -26,7 +26,7 @@ _TEXTS_BYTES_MAX = 16384
 
 
 class CatalogCheckSchedule:
-    """The part of a database's `proxy.catalog.Catalog` that every transaction consults."""
+    """The catalog check state of one database, which is consulted after every transaction."""
 
     def __init__(self, interval_s: float) -> None:
         self.hazards: Hazards = NO_HAZARDS
@@ -36,7 +36,7 @@ class CatalogCheckSchedule:
         self.budget_available_s = -math.inf
         """Time from which the budget allows a check after an infrequent statement."""
         self.counts = bytearray(headers.SHAPE_BUCKETS)
-        """Recent executions by `heads.hash_shape`."""
+        """Recent executions by `headers.hash_shape`."""
         self.samples: dict[int, bytes] = {}
         """One text of each shape that has been frequent."""
         self.last_skipped_s = -math.inf
@@ -71,7 +71,6 @@ class UnverifiedStatements:
         """The end of the transaction must be handled on the general path."""
 
     def add(self, sql: bytes) -> None:
-        """Record a text that is sent to the server."""
         if self._bytes > _TEXTS_BYTES_MAX:
             self.usage, self.texts, self._bytes, self.needs_review = self.summarize(), [], 0, True
         self.texts.append(sql)
@@ -92,7 +91,7 @@ class UnverifiedStatements:
         return now_s >= self._schedule.due_s or (self.is_infrequent and now_s >= self._schedule.budget_available_s)
 
     def try_discard(self, now_s: float) -> bool:
-        """Forget a finished transaction of the fast path; return False instead if it may need verification."""
+        """Discard a finished fast-path transaction. Return False instead if it may need verification."""
         schedule = self._schedule
         if (
             self.needs_review
@@ -109,13 +108,12 @@ class UnverifiedStatements:
         return True
 
     def summarize(self) -> ObjectUsage:
-        """Rate the recorded texts against the catalog as it is known now."""
+        """Assess the recorded statements against the current catalog."""
         usage = self.usage or ObjectUsage()
         for text in set(self.texts):
             usage.add(text, self._schedule.hazards)
         return usage
 
     def clear(self) -> None:
-        """Forget the recorded texts."""
         self.usage, self.texts, self._bytes = None, [], 0
         self.is_infrequent = self.needs_review = False

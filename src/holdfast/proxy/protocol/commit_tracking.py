@@ -1,34 +1,31 @@
-"""A token in each writing transaction, so that its outcome can be found when its answer is lost. Pure.
+"""Messages that write a commit token to the WAL, so that an in-doubt commit can be resolved later.
 
-The proxy sends statements of its own in the session of the client, without a round trip: in front of a COMMIT, or
-between a writing statement and the Sync that commits it. They write a logical message into the log of the same
-transaction if, and only if, it has written something. The client sees nothing of them.
+The proxy inserts a hidden statement before a COMMIT, or between a writing statement and the Sync that commits it,
+without an extra round trip. The statement emits a transactional logical message if the transaction has written data.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
-from dataclasses import dataclass
 from enum import Enum, auto
 from functools import lru_cache
 from typing import Final
 
-from holdfast.model.lsn import Lsn
 from holdfast.pgwire import messages as m
-from holdfast.proxy.protocol.response_queue import PendingResponse, ResponseState
+from holdfast.proxy.protocol.response_queue import CommitToken, PendingResponse, ResponseState
 from holdfast.sql.lexer import Statement, TokenKind, TransactionControl, classify_control, split_statements
 
 EMIT_TOKEN_SQL: Final = (
     b"SELECT CASE WHEN pg_catalog.pg_current_xact_id_if_assigned() IS NOT NULL "
     b"THEN pg_catalog.pg_logical_emit_message(true, 'holdfast', $1) END"
 )
-"""One row: where the message is in the log, or NULL for a transaction that has written nothing."""
+"""Query that returns the LSN of the token, or NULL if the transaction has written nothing."""
 TEXT_BYTES_MAX: Final = 16 * 1024
-"""Longer statements are not looked into: that costs time."""
+"""Longer statements are not analyzed."""
 
-_TOKEN_STATEMENT: Final = b"holdfast_guard"
+_TOKEN_STATEMENT: Final = b"holdfast_commit_token"
 _CONVERTED_STATEMENT: Final = b"holdfast_plain"
-"""A statement of the simple protocol, sent by the extended one."""
+"""Name under which a simple query is resent with the extended protocol."""
 _READ_ONLY_STATEMENT: Final = b"holdfast_read_only"
 _TEXT_OID: Final = b"\0\0\0\x19"
 _COMMIT_BYTES_MAX: Final = 256
@@ -44,35 +41,24 @@ _COMMITS: Final = frozenset(
 _COMMIT_COMPLETE: Final = m.message(m.COMMAND_COMPLETE, b"COMMIT\0")
 
 
-@dataclass(frozen=True, slots=True)
-class CommitToken:
-    """Of one transaction: sent when the primary of ``epoch`` had its log up to ``after``, to server process ``pid``."""
-
-    text: str
-    epoch: int
-    after_lsn: Lsn
-    pid: int
-
-
 class StatementKind(Enum):
-    """What a statement is to the guard."""
+    """The role of a statement in commit tracking."""
 
     COMMIT = auto()
-    """A COMMIT, and nothing else."""
+    """A lone COMMIT."""
     WRITE = auto()
-    """One INSERT, UPDATE, DELETE or MERGE: outside of a transaction block, a transaction of its own."""
+    """A single INSERT, UPDATE, DELETE or MERGE, which autocommits outside a transaction block."""
     READ = auto()
-    """One SELECT: it may stand beside a WRITE."""
+    """A single SELECT, which may share a batch with a WRITE."""
     OTHER = auto()
 
 
 def may_need_commit_token(text: bytes) -> bool:
-    """A quick look that rules out most statements that need none."""
+    """Return False for most statements that need no token, without tokenizing them."""
     return text[:_COMMIT_BYTES_MAX].lstrip()[:6].lower().startswith(_TRACKED_PREFIXES)
 
 
 def classify_statement(text: bytes) -> StatementKind:
-    """What a text is, whichever protocol it came by."""
     if len(text) > TEXT_BYTES_MAX or not text:
         return StatementKind.OTHER
     return _classify_cached(text)
@@ -91,15 +77,11 @@ def _classify_cached(text: bytes) -> StatementKind:
     first = statement.word(0)
     if first in _WRITES or (first == "with" and statement.has_word(*_WRITES)):
         return StatementKind.WRITE
-    return (
-        StatementKind.READ
-        if first in ("select", "with", "values", "table") and not statement.has_word("into")
-        else StatementKind.OTHER
-    )
+    return StatementKind.READ if first in _READS and not statement.has_word("into") else StatementKind.OTHER
 
 
 def has_parameters(text: bytes) -> bool:
-    """Whether a statement of the simple protocol names a parameter, which is an error there and here another one."""
+    """Return whether a simple query contains `$n`, which would fail differently in the extended protocol."""
     return b"$" in text and any(_has_parameter(statement) for statement in split_statements(text))
 
 
@@ -108,59 +90,47 @@ def _has_parameter(statement: Statement) -> bool:
 
 
 OutgoingMessages = list[tuple[bytes, PendingResponse | None]]
-"""Messages in order, each with what answers it."""
+"""Messages to send, each with its expected response."""
 
 
 def build_token_messages(token_text: str) -> OutgoingMessages:
-    """What writes the mark.
+    """Build the messages that write the commit token.
 
-    Its statement is made anew each time: a function of the application may have taken away all that was prepared, and
-    to find it gone would fail the transaction.
+    The statement is prepared each time, because an application function may have run DEALLOCATE ALL, and a missing
+    statement would abort the transaction.
     """
     content = token_text.encode()
     value = len(content).to_bytes(4, "big") + content
     bind = m.message(m.BIND, _TOKEN_STATEMENT + b"\0" + _TOKEN_STATEMENT + b"\0" + b"\0\0" + b"\0\1" + value + b"\0\0")
     return [
         *_build_prepare(_TOKEN_STATEMENT, EMIT_TOKEN_SQL, b"\0\1" + _TEXT_OID, is_token_statement=True),
-        (bind, PendingResponse(ResponseState.BIND, is_hidden=True, is_token_statement=True)),
-        (
-            m.message(m.EXECUTE, _TOKEN_STATEMENT + b"\0\0\0\0\0"),
-            PendingResponse(ResponseState.EXECUTE, is_hidden=True, is_token_statement=True),
-        ),
+        (bind, _hidden(ResponseState.BIND, is_token_statement=True)),
+        (m.message(m.EXECUTE, _TOKEN_STATEMENT + b"\0\0\0\0\0"), _hidden(ResponseState.EXECUTE, is_token_statement=True)),
     ]
 
 
 def build_extended_query(text: bytes) -> OutgoingMessages:
-    """A statement of the simple protocol, up to where its guard follows: its answer is the same."""
+    """Convert a simple query to extended-protocol messages, without the Sync, so that a token can follow it."""
     execute = PendingResponse(ResponseState.EXECUTE, text)
     execute.is_withheld = True
     return [
-        (
-            m.message(m.CLOSE, b"S\0"),
-            PendingResponse(ResponseState.CLOSE, is_hidden=True),
-        ),  # as the simple protocol does
+        (m.close_statement(b""), _hidden(ResponseState.CLOSE)),  # a simple query drops the unnamed statement
         *_build_prepare(_CONVERTED_STATEMENT, text, b"\0\0"),
-        (
-            m.message(m.BIND, b"\0" + _CONVERTED_STATEMENT + b"\0" + bytes(6)),
-            PendingResponse(ResponseState.BIND, is_hidden=True),
-        ),
+        (m.message(m.BIND, b"\0" + _CONVERTED_STATEMENT + b"\0" + bytes(6)), _hidden(ResponseState.BIND)),
         (m.message(m.DESCRIBE, b"P\0"), PendingResponse(ResponseState.DESCRIBE, is_converted_query=True)),
         (m.message(m.EXECUTE, b"\0" + bytes(4)), execute),
     ]
 
 
 def build_read_only_messages() -> OutgoingMessages:
-    """What makes the transaction of the batch that they stand before READ ONLY.
+    """Build the messages that make the transaction of the following batch read-only.
 
-    ``SET TRANSACTION`` would warn that it is not in a transaction block.
+    SET TRANSACTION is not used because it warns outside a transaction block.
     """
     return [
         *_build_prepare(_READ_ONLY_STATEMENT, b"SET transaction_read_only = on", b"\0\0"),
-        (
-            m.message(m.BIND, b"\0" + _READ_ONLY_STATEMENT + b"\0" + bytes(6)),
-            PendingResponse(ResponseState.BIND, is_hidden=True),
-        ),
-        (m.message(m.EXECUTE, b"\0" + bytes(4)), PendingResponse(ResponseState.EXECUTE, is_hidden=True)),
+        (m.message(m.BIND, b"\0" + _READ_ONLY_STATEMENT + b"\0" + bytes(6)), _hidden(ResponseState.BIND)),
+        (m.message(m.EXECUTE, b"\0" + bytes(4)), _hidden(ResponseState.EXECUTE)),
     ]
 
 
@@ -168,40 +138,35 @@ def build_discard_sequences() -> OutgoingMessages:
     """Return the messages that make ``currval()`` and ``lastval()`` undefined. The unnamed statement is kept."""
     return [
         *_build_prepare(_CONVERTED_STATEMENT, b"DISCARD SEQUENCES", b"\0\0"),
-        (
-            m.message(m.BIND, _CONVERTED_STATEMENT + b"\0" + _CONVERTED_STATEMENT + b"\0" + bytes(6)),
-            PendingResponse(ResponseState.BIND, is_hidden=True),
-        ),
-        (
-            m.message(m.EXECUTE, _CONVERTED_STATEMENT + b"\0" + bytes(4)),
-            PendingResponse(ResponseState.EXECUTE, is_hidden=True),
-        ),
-        (m.message(m.CLOSE, b"P" + _CONVERTED_STATEMENT + b"\0"), PendingResponse(ResponseState.CLOSE, is_hidden=True)),
-        (m.SYNC_MESSAGE, PendingResponse(ResponseState.SYNC, is_hidden=True)),
+        (m.message(m.BIND, (_CONVERTED_STATEMENT + b"\0") * 2 + bytes(6)), _hidden(ResponseState.BIND)),
+        (m.message(m.EXECUTE, _CONVERTED_STATEMENT + b"\0" + bytes(4)), _hidden(ResponseState.EXECUTE)),
+        (m.message(m.CLOSE, b"P" + _CONVERTED_STATEMENT + b"\0"), _hidden(ResponseState.CLOSE)),
+        (m.SYNC_MESSAGE, _hidden(ResponseState.SYNC)),
     ]
 
 
 def _build_prepare(name: bytes, sql: bytes, types: bytes, *, is_token_statement: bool = False) -> OutgoingMessages:
     return [
-        (m.message(m.CLOSE, b"S" + name + b"\0"), PendingResponse(ResponseState.CLOSE, is_hidden=True)),
-        (
-            m.message(m.PARSE, name + b"\0" + sql + b"\0" + types),
-            PendingResponse(ResponseState.PARSE, is_hidden=True, is_token_statement=is_token_statement),
-        ),
+        (m.close_statement(name), _hidden(ResponseState.CLOSE)),
+        (m.parse(name, sql + b"\0" + types), _hidden(ResponseState.PARSE, is_token_statement)),
     ]
 
 
+def _hidden(state: ResponseState, is_token_statement: bool = False) -> PendingResponse:
+    return PendingResponse(state, is_hidden=True, is_token_statement=is_token_statement)
+
+
 def find_commit_token(pending: Iterable[PendingResponse]) -> CommitToken | None:
-    """The one token of what is owed; None if there is none, or more than one."""
+    """Return the token of the pending responses, or None unless there is exactly one."""
     tokens = [response.token for response in pending if response.token is not None]
     return tokens[0] if len(tokens) == 1 else None
 
 
 def build_committed_response(pending: Sequence[PendingResponse], withheld: bytes) -> bytes | None:
-    """What the client still gets of a transaction that was committed, up to ReadyForQuery (which it gets if it sent
-    its Sync); None if nobody knows: rows, or how many there were.
+    """Synthesize the remaining responses of a transaction that is known to have committed.
 
-    ``kept`` is what the server said already, and the client was not told.
+    `withheld` is server output that the client has not received yet. Return None if the responses would need rows or a
+    row count.
     """
     out = [withheld]
     for response in pending:

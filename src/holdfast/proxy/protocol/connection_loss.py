@@ -1,7 +1,7 @@
-"""What a client is told when its server connection is lost: never more than is known.
+"""Classification of a transaction's outcome after the server connection is lost.
 
-An outcome is *unknown* if anything that was sent and not acknowledged could have committed: a COMMIT, or any statement
-outside of a transaction (a SELECT may call a function that writes). Otherwise it surely did not commit.
+The outcome is unknown if any unacknowledged statement could have committed: a COMMIT, or any statement outside a
+transaction block (even a SELECT can call a function that writes). Otherwise, the transaction did not commit.
 """
 
 from __future__ import annotations
@@ -17,9 +17,8 @@ from holdfast.sql.script import classify_controls
 OUTCOME_UNKNOWN = "08007"
 """transaction_resolution_unknown"""
 ADMIN_SHUTDOWN = "57P01"
-"""admin_shutdown, which client libraries know as a lost connection that may be retried"""
+"""admin_shutdown, which client libraries treat as a retryable connection failure."""
 CANNOT_CONNECT_NOW = "57P03"
-"""cannot_connect_now"""
 
 _SERVER_FAILURE_SQLSTATES = ("53", "57P01", "57P02", "57P03", "58", "XX")
 """Prefixes of the SQLSTATEs of a server that shuts down or fails. pg_terminate_backend() also uses 57P01."""
@@ -31,29 +30,28 @@ _COMMITS = ((m.IDLE, TransactionControl.OTHER), (m.IN_TRANSACTION, TransactionCo
 
 @dataclass(frozen=True, slots=True)
 class BatchResponse:
-    """What one batch of the client (up to its ReadyForQuery) still gets: an error unless it had one, and the end."""
+    """The messages that the proxy must still send to complete one client batch."""
 
     needs_error: bool
     status: int | None
-    """Of the ReadyForQuery; None if the client has not sent its Sync yet."""
+    """Transaction status for ReadyForQuery, or None if the client has not sent Sync yet."""
 
 
 @dataclass(frozen=True, slots=True)
 class ConnectionLoss:
-    """The verdict on a lost server connection."""
+    """The effect of a lost server connection on the client's session."""
 
     is_outcome_unknown: bool
     responses: tuple[BatchResponse, ...]
     status: int
     """The session's transaction status afterwards: idle, or a failed transaction."""
     awaits_sync: bool
-    """The client must still send a Sync; all before it is ignored."""
+    """True if client messages must be ignored until the next Sync."""
     token: CommitToken | None = None
-    """If the outcome is unknown: the token that the transaction has in the log if it was committed."""
+    """The token with which an unknown outcome can be resolved."""
 
     @property
     def sqlstate(self) -> str:
-        """`OUTCOME_UNKNOWN` or `ADMIN_SHUTDOWN`."""
         return OUTCOME_UNKNOWN if self.is_outcome_unknown else ADMIN_SHUTDOWN
 
 
@@ -63,7 +61,7 @@ def is_session_error(report: m.ErrorReport) -> bool:
 
 
 def _get_controls(response: PendingResponse) -> list[TransactionControl]:
-    """Of the statements that the server may have run for it."""
+    """Classify the statements that the server may have executed for a pending response."""
     if response.state is ResponseState.QUERY_FAILED:
         return classify_controls(response.sql or b"")[: response.completed_count]
     if response.is_simple or response.state in (
@@ -77,7 +75,6 @@ def _get_controls(response: PendingResponse) -> list[TransactionControl]:
 
 
 def _get_next_status(status: int, control: TransactionControl) -> int:
-    """The status of the transaction after a statement that went well."""
     if control in (TransactionControl.COMMIT, TransactionControl.ROLLBACK):
         return m.IDLE
     return m.IN_TRANSACTION if (status, control) in _OPENS else status
@@ -88,14 +85,17 @@ def _get_status_after_error(status: int) -> int:
 
 
 class _StatusTracker:
-    """All ways that the server may have gone: any statement may have failed, and the rest of its batch been skipped."""
+    """Tracker of every transaction status that the server may have reached.
+
+    Any statement may have failed, in which case the rest of its batch was skipped.
+    """
 
     def __init__(self, queue: ResponseQueue) -> None:
         self.status = queue.status
-        """If nothing has failed: what the client expects."""
+        """The status if every statement succeeded."""
         self.is_outcome_unknown = queue.has_executed and (queue.status == m.IDLE or queue.is_status_outdated)
         self._possible_statuses = set(_ANY_STATUS) if self.is_outcome_unknown else {queue.status}
-        # What failed is not owed any more, and may have been a COMMIT.
+        # The failed statement is no longer in the queue, and may have been a COMMIT.
         self._statuses_on_error = (
             set(_ANY_STATUS) if queue.batch_failed else set(map(_get_status_after_error, self._possible_statuses))
         )
@@ -113,7 +113,10 @@ class _StatusTracker:
 
 
 def classify_connection_loss(queue: ResponseQueue, *, commit_unconfirmed: bool = False) -> ConnectionLoss:
-    """Decide what is known. ``commit_unconfirmed``: the server itself said that it gave up waiting for its standbys."""
+    """Determine the outcome of the pending statements.
+
+    `commit_unconfirmed` means that the server reported an interrupted wait for synchronous replication.
+    """
     tracker = _StatusTracker(queue)
     responses: list[BatchResponse] = []
     failed = queue.batch_failed
@@ -125,7 +128,7 @@ def classify_connection_loss(queue: ResponseQueue, *, commit_unconfirmed: bool =
             continue
         already_failed = failed and not responses
         if already_failed and response.state in (ResponseState.SYNC, ResponseState.CALL):
-            tracker.is_outcome_unknown = False  # of this batch the server itself has told the client
+            tracker.is_outcome_unknown = False  # the server has already reported this batch's failure
         for control in _get_controls(response):
             tracker.apply_statement(control)
         if response.is_simple or response.state in (ResponseState.SYNC, ResponseState.CALL):

@@ -1,4 +1,4 @@
-# Types for compiling flight.py with Cython (tools/compile.py); the module itself is plain Python.
+# Types for compiling fast_batch.py with Cython (tools/compile.py); the module itself is plain Python.
 
 cimport cython
 

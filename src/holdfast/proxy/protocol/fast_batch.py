@@ -1,10 +1,8 @@
-"""The common batches of a client, recognised at a glance, and their answers, walked by their headers.
+"""Recognition of common client batches, and header-only scanning of their responses (the fast path).
 
-The full way follows every message of both sides (`requests`, `owed`, `replies`). Nearly all traffic needs less: one
-Query, or Parse, Bind, Describe, Execute and a Sync, that is answered well and changes nothing that its session keeps.
-Such a batch is remembered as it is while it is *in flight*. Whatever is out of the ordinary in it or in its answer is
-left alone here, and a flight that is under way can be told to the full way at any moment as if it had always been
-there (`told`): the full way is the specification, this is what may be left out of it.
+The general path tracks every message in both directions. Most batches need less: a single Query, or Parse, Bind,
+Describe, Execute and Sync, that succeeds and changes no session state. Such a batch is kept unparsed while it is in
+flight. If anything unusual occurs, `export_progress` hands it to the general path, which defines the correct behavior.
 """
 
 from __future__ import annotations
@@ -21,7 +19,7 @@ from holdfast.proxy.protocol.proxy_commands import SETTING_PREFIX_BYTES
 from holdfast.sql.effects import PLAIN_TAGS, mentions_execute, mentions_temp
 
 BATCH_BYTES_MAX: Final = 16 * 1024
-"""A batch that is larger costs so much elsewhere that the full way is not felt."""
+"""For larger batches, the overhead of the general path is negligible."""
 
 _END_TAGS: Final = (b"COMMIT\0", b"ROLLBACK\0")
 _END_KEYWORDS: Final = (b"commit", b"end", b"rollback", b"abort")
@@ -34,7 +32,7 @@ _NEVER_PLAIN: Final = re.compile(
     rb"setseed|currval|lastval|" + re.escape(SETTING_PREFIX_BYTES)
 )
 
-# Constants of C where this is compiled, so without annotations.
+# C constants in the compiled module, hence without annotations.
 _QUERY = m.QUERY
 _SYNC = m.SYNC
 _DATA_ROW = m.DATA_ROW
@@ -68,39 +66,39 @@ _TRANSITIONS: Final[Mapping[int, Mapping[int, int]]] = {
     },
     m.SYNC: {m.READY_FOR_QUERY: _READY},
 }
-"""What is being answered → what the server may say → how it goes on; the ordinary part of `owed.TABLE`."""
+"""Action by request type and response type: the successful subset of `response_queue.TRANSITIONS`."""
 
 _STATES: Final = {kind: number << 8 for number, kind in enumerate(_TRANSITIONS)}
 _TRANSITION_TABLE = bytes(
     transitions.get(kind, _UNSUPPORTED) for transitions in _TRANSITIONS.values() for kind in range(256)
 )
-"""The same at one look: what is being answered (`_STATES`) plus what the server says → how it goes on."""
+"""`_TRANSITIONS` as a flat table, indexed by the `_STATES` value plus the response type."""
 
 _HEADER_ONLY: Final = frozenset((m.DATA_ROW, m.ROW_DESCRIPTION, m.PARAMETER_DESCRIPTION))
-"""Nobody looks into these, so that of those that were passed on only the head is remembered."""
+"""Messages whose bodies the general path never reads, so that only their headers are saved."""
 _ROW: Final = m.message(m.DATA_ROW)
 _ORDER: Final = (m.PARSE, m.BIND, m.DESCRIBE, m.EXECUTE, m.SYNC)
 _RANKS = bytes(_ORDER.index(kind) + 1 if kind in _ORDER else 0 for kind in range(256))
-"""Type of a message → its place in a batch, from 1 on; 0: in none of a common kind."""
+"""1-based position of each message type in a batch, or 0 if the fast path does not support it."""
 _SYNC_RANK = 5
 _REQUEST_STATES = tuple(
     bytes(_STATES[k] >> 8 for i, k in enumerate(_ORDER) if rank_mask >> i + 1 & 1) for rank_mask in range(64)
 )
-"""Places in a batch that are taken (bits) → what is to be answered, one after the other."""
+"""Sequence of states for each bit mask of the ranks present in a batch."""
 _PARSE = m.PARSE
 _BIND = m.BIND
 _DESCRIBE = m.DESCRIBE
 _PORTAL = ord("P")
 _SIMPLE = bytes((_STATES[m.QUERY] >> 8,))
 _SELECT = b"SELECT"
-"""The most common one of `PLAIN_TAGS`."""
+"""The most frequent of `PLAIN_TAGS`."""
 
 
 def is_plain(text: bytes) -> bool:
-    """Whether a statement that ends with a plain tag surely leaves nothing behind (`effects.may_have_effect`).
+    """Return whether a statement that completes with one of `PLAIN_TAGS` needs no special handling.
 
-    And it needs no translation on a shared connection (`sharing`), is not meant for the proxy (`own`), and wants no
-    database for itself (`databases`), nor a class of traffic (`named`), nor one server (`prerequisites`).
+    Such a statement changes no session state, needs no name translation, does not address the proxy, names no traffic
+    class, and requires neither exclusive access to a database nor a particular server.
     """
     if not headers.may_contain_keyword(text):
         return True
@@ -111,11 +109,10 @@ def is_plain(text: bytes) -> bool:
 
 
 _is_plain_cached = lru_cache(maxsize=512)(is_plain)
-"""Of prepared statements, whose texts come again and again."""
 
 
 class FastBatch:
-    """One session's batch under way, if there is one, and how far its answer has come."""
+    """A session's batch on the fast path, and the progress of its response."""
 
     __slots__ = (
         "_bound_name",
@@ -144,41 +141,37 @@ class FastBatch:
 
     def __init__(self) -> None:
         self.data = b""
-        """What the client sent; empty while nothing is under way."""
+        """The client's messages; empty if no batch is in flight."""
         self.is_done = False
-        """The answer is complete."""
         self.status = m.IDLE
-        """Of the ReadyForQuery that completed it."""
+        """Transaction status in the final ReadyForQuery."""
         self.has_uncommitted_effects = False
-        """The open transaction changed something of the session: its end is not for us."""
+        """True if the open transaction changed session state, so that the general path must see its end."""
         self.is_simple = False
-        """The batch is a Query."""
         self.parse_end = 0
-        """The batch begins with a Parse that ends here; 0: it does not."""
+        """End offset of the leading Parse, or 0 if there is none."""
         self.bind_start = 0
         self.bind_end = 0
-        """Where the Bind is; ``bind_end`` is 0 if there is none."""
+        """End offset of the Bind, or 0 if there is none."""
         self.name = b""
-        """The statement that is parsed or bound."""
+        """Name of the statement that is parsed or bound."""
         self.portal = b""
-        """The portal that is bound."""
         self.parse = b""
-        """The last Parse that a batch of a common kind began with; while ``parse_end`` is not 0, it is this batch's."""
+        """The most recent Parse seen on the fast path. It belongs to this batch if `parse_end` is not 0."""
         self.is_parse_recorded = False
-        """The session has the statement of ``parse`` by that very message already; said when the answer is complete."""
+        """True if the session state already contains `parse`. Valid once the response is complete."""
         self._parsed_name = self._parsed_sql = b""
         self._bound_name = self._plain_sql = b""
         self.shared_name = b""
-        """What the statement that is bound is called on a shared connection."""
+        """Name of the bound statement on a pooled connection."""
         self.sql = b""
-        """The text of the statement that is parsed or bound."""
         self._request_states = b""
         self._request_index = 0
         self._forwarded: list[bytes] = []
         self._partial_message = b""
 
     def try_begin(self, data: bytes, texts: dict[bytes, bytes]) -> bool:
-        """Whether ``data`` is one whole batch of a common kind; ``texts`` are those of prepared statements."""
+        """Start tracking `data` if it is exactly one supported batch. `texts` maps statement names to SQL."""
         size = len(data)
         if size <= _HEADER_BYTES or size > _BATCH_BYTES_MAX:
             return False
@@ -198,7 +191,7 @@ class FastBatch:
 
     def _try_begin_extended(self, data: bytes, size: int, texts: dict[bytes, bytes]) -> bool:
         self.bind_start = self.bind_end = self.parse_end = position = rank = rank_mask = 0
-        if self.parse and data.startswith(self.parse):  # most clients say the same again
+        if self.parse and data.startswith(self.parse):  # most clients repeat the same Parse
             self.name, self.sql, self.parse_end = self._parsed_name, self._parsed_sql, len(self.parse)
             position, rank, rank_mask = self.parse_end, 1, 2
         while rank != _SYNC_RANK:
@@ -217,7 +210,6 @@ class FastBatch:
         return position == size and len(self._request_states) > 1
 
     def _accept_message(self, kind: int, data: bytes, start: int, end: int, texts: dict[bytes, bytes]) -> bool:
-        """One message before the Sync; what it names is kept."""
         body = start + _HEADER_BYTES
         if kind == _BIND:
             portal_end = headers.find(data, b"\0", body, end)
@@ -229,7 +221,7 @@ class FastBatch:
             if self.parse_end:
                 return name == self.name
             if name == self._bound_name:
-                name = self._bound_name  # whose hash is known
+                name = self._bound_name  # reuse the object, whose hash is cached
             sql = texts.get(name)
             if sql is None:
                 return False
@@ -258,25 +250,22 @@ class FastBatch:
 
     @property
     def text(self) -> bytes:
-        """The text of the statement."""
         return self.data[_HEADER_BYTES:-1] if self.is_simple else self.sql
 
     @property
     def is_response_unsent(self) -> bool:
-        """Whether the client has got nothing of the answer."""
         return self._request_index == 0 and not self._forwarded
 
     def reset(self) -> None:
-        """Nothing is under way any more."""
         self.data = b""
         if self._forwarded:
             self._forwarded = []
         self._partial_message = b""
 
     def process_response(self, data: bytes) -> bytes | None:
-        """What the client gets of these bytes of the server: whole messages.
+        """Return the complete messages to forward to the client.
 
-        None: they are not ordinary, and nothing was taken of them; what was before is in `told`.
+        Return None, and consume nothing, if the general path must take over.
         """
         if self._partial_message:
             data = self._partial_message + data
@@ -314,7 +303,7 @@ class FastBatch:
         return data.startswith(PLAIN_TAGS, body) or self._only_ends_transaction(data[body:end])
 
     def _only_ends_transaction(self, tag: bytes) -> bool:
-        """Whether a tag is that of a lone COMMIT or ROLLBACK which decides about nothing that the session keeps."""
+        """Return whether the tag completes a lone COMMIT or ROLLBACK that does not affect session state."""
         text = self.text
         is_end = tag in _END_TAGS and text[:_WORD_BYTES].lower().startswith(_END_KEYWORDS)
         if len(text) >= _CHAIN_BYTES_MIN and b"chain" in text.lower():
@@ -332,7 +321,7 @@ class FastBatch:
         return data
 
     def _save_progress(self, data: bytes, position: int, non_row_count: int) -> None:
-        """The answer goes on: remember what was passed on, and what cannot be passed on yet."""
+        """Save what was forwarded, and any incomplete message, for `export_progress`."""
         self._partial_message = data[position:]
         if not non_row_count:
             if position and (not self._forwarded or self._forwarded[-1] is not _ROW):
@@ -350,14 +339,15 @@ class FastBatch:
             start = end
 
     def export_progress(self) -> tuple[Iterator[tuple[int, int, int]], bytes, bytes]:
-        """For the full way: the batch's messages (type, start, end), what was seen of the answer (messages that
-        nobody looks into without their bodies), and the beginning of a message that was not passed on.
+        """Return the batch's frames, the forwarded part of the response, and the start of an incomplete message.
+
+        The bodies of `_HEADER_ONLY` messages are omitted.
         """
         return iter_messages(self.data), b"".join(self._forwarded), self._partial_message
 
 
 def iter_messages(data: bytes) -> Iterator[tuple[int, int, int]]:
-    """Type, start and end of one after the other, where only the last may be cut."""
+    """Yield the type, start and end of each message. Only the last may be incomplete."""
     start = 0
     while start < len(data):
         kind, length = headers.read_header(data, start)

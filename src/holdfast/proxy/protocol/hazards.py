@@ -245,7 +245,7 @@ def _rate_statement(text: bytes, hazards: Hazards) -> tuple[StateChangeRisk, set
         body = _strip_comments(";".join(strings).encode("latin-1"))
         parts = (_shorten(token.text) if token.kind is TokenKind.STRING else token.text for token in statement.tokens)
         code = " ".join(parts).replace(" . ", ".").encode("latin-1").lower()
-        if _PLAIN_SET_CONFIG.fullmatch(code):  # `effects` knows all of it
+        if _PLAIN_SET_CONFIG.fullmatch(code):  # fully handled by `sql.effects`
             continue
         call_risk = _scan_calls(code, settings)
         risk = hazards.rate(_STRING.sub(b"", code), text)

@@ -171,7 +171,7 @@ def build_state_query(settings: Iterable[str]) -> bytes:
 
 
 class Inspection:
-    """The exchange of `InspectionSteps` with a server that owes its client nothing."""
+    """Driver that runs `InspectionSteps` on a server connection with no pending responses."""
 
     def __init__(self, steps: InspectionSteps, write: Callable[[bytes], None]) -> None:
         self.is_done = False

@@ -1,4 +1,4 @@
-"""What becomes of a client's messages, and which of them are alike in that."""
+"""Classification of client messages, and the actions that a session can take on them."""
 
 from __future__ import annotations
 
@@ -15,15 +15,13 @@ WORK_STARTING_MESSAGES: Final = frozenset((*SELF_CONTAINED_MESSAGES, *EXTENDED_M
 
 
 class MessageAction(Enum):
-    """What becomes of one message of the client."""
-
     FORWARD = auto()
     DROP = auto()
     WAIT = auto()
-    """For a server."""
+    """Wait for a server connection."""
     QUEUE = auto()
-    """To be let in."""
+    """Wait for admission."""
     STALL = auto()
-    """It waits for the pending responses of the server (`preflight`)."""
+    """Wait for the server's pending responses."""
     END = auto()
-    """The session ends before it; what was sent ahead of it still runs."""
+    """End the session. Messages that were already forwarded still run."""

@@ -1,4 +1,4 @@
-"""The conditions that a client's request places on the server that answers it (`proxy.placement`)."""
+"""Requirements that a client request places on the server: a minimum replay position or an exported snapshot."""
 
 from __future__ import annotations
 
@@ -26,8 +26,6 @@ _NOT_READING: Final = frozenset(("set", "reset", "show", "discard", "commit", "e
 
 
 class Prerequisites(NamedTuple):
-    """The result of `read_prerequisites`."""
-
     token: tuple[int, Lsn] | None
     """The highest epoch and LSN that the request may assign to ``holdfast.wait_for``."""
     snapshot: bytes
@@ -38,7 +36,7 @@ class Prerequisites(NamedTuple):
 def read_prerequisites(buffer: bytes, start: int, texts: Mapping[bytes, bytes], *, entire_batch: bool) -> Prerequisites:
     """Examine the message at ``start``, or the part of its batch that has arrived. Raises ProtocolViolation.
 
-    ``texts`` are those of the session's prepared statements, by name.
+    `texts` maps the session's prepared statement names to SQL.
     """
     parsed: dict[bytes, bytes] = {}
     tokens: list[tuple[int, Lsn] | None] = []

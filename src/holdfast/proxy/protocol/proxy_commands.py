@@ -1,9 +1,8 @@
-"""What a client says to the proxy in SQL: ``SHOW holdfast.lsn``, ``SET holdfast.route`` and ``SET holdfast.wait_for``.
+"""SQL commands that address the proxy: `SHOW holdfast.lsn`, `SET holdfast.route` and `SET holdfast.wait_for`.
 
-PostgreSQL takes any setting whose name has a dot in it, so that a SET goes to the server like every other, and the
-session's state says what is in force, also after a rollback. ``SHOW holdfast.lsn`` goes there as the question that it
-stands for: the answer comes from the server that has the session's writes. A wrong value is refused by the server, too:
-in any protocol, and in a transaction as every error is.
+PostgreSQL accepts any parameter name that contains a dot, so a SET is forwarded and tracked like any other, including
+rollback. `SHOW holdfast.lsn` is rewritten to a query, so that the server with the session's writes answers it. An
+invalid SET is rewritten to a statement that raises an error, which therefore behaves like any server error.
 """
 
 from __future__ import annotations
@@ -24,14 +23,13 @@ TRAFFIC_CLASS: Final = "holdfast.class"
 AUTO: Final = "auto"
 ROUTES: Final = ("primary", AUTO)
 SETTING_PREFIX_BYTES: Final = SETTING_PREFIX.encode()
-"""Is in every text that may be meant for the proxy, in whatever case."""
 
 LSN_SQL: Final = (
     b"SELECT ('x' || pg_catalog.left(pg_catalog.pg_walfile_name(pg_catalog.pg_current_wal_insert_lsn()), 8))"
     b"::pg_catalog.bit(32)::pg_catalog.int4::pg_catalog.text || ':' || "
     b'pg_catalog.pg_current_wal_insert_lsn()::pg_catalog.text AS "holdfast.lsn"'
 )
-"""The epoch, which is the timeline, and how far the log is."""
+"""Query that returns `epoch:LSN`. The epoch equals the timeline."""
 _TEXT_BYTES_MAX: Final = 256
 _MESSAGE_BYTES_MAX: Final = 2 * _TEXT_BYTES_MAX
 _SQL_MESSAGES: Final = frozenset((m.QUERY, m.PARSE))
@@ -39,7 +37,7 @@ _LSN: Final = "lsn"
 
 
 def rewrite_sql(sql: bytes) -> bytes | None:
-    """What goes to the server in place of a text that is meant for the proxy; None: the text itself."""
+    """Return the SQL to send instead of a proxy command, or None to send it unchanged."""
     if len(sql) > _TEXT_BYTES_MAX or SETTING_PREFIX_BYTES not in sql.lower():
         return None
     return _rewrite_cached(sql)
@@ -65,7 +63,7 @@ def _rewrite_cached(sql: bytes) -> bytes | None:
 
 
 def is_setting_command(data: bytes) -> bool:
-    """Whether the bytes are one simple Query that only sets, resets or shows a setting, the proxy's or another."""
+    """Return whether `data` is exactly one Query message with a single SET, RESET or SHOW."""
     if not data.startswith(b"Q") or len(data) > _MESSAGE_BYTES_MAX or int.from_bytes(data[1:5], "big") != len(data) - 1:
         return False
     statements = split_statements(data[HEADER_BYTES:-1])
@@ -78,31 +76,31 @@ def _read_setting_name(statement: Statement, position: int) -> str:
 
 
 def _validate_setting(name: str, value: str | None, *, is_local: bool) -> tuple[str, str] | None:
-    """What is wrong with a SET, and how it is right."""
+    """Return the error message and hint for an invalid SET, or None if it is valid."""
     if name == TRAFFIC_CLASS:
         return f"{name} cannot be set after connection start", f"Connect with options='-c {name}=NAME'."
     if name not in (ROUTE, WAIT_FOR):
-        return f'unrecognized configuration parameter "{name}"', f"There are {ROUTE} and {WAIT_FOR}."
+        return f'unrecognized configuration parameter "{name}"', f"The available parameters are {ROUTE} and {WAIT_FOR}."
     if is_local:
-        return f"{name} cannot be set for a transaction alone", f"Write SET {name}."
+        return f"{name} cannot be set with SET LOCAL", f"Use SET {name}."
     if value is None:
         return None
     if name == ROUTE and value not in ROUTES:
-        return f'invalid value for parameter "{name}": "{value}"', f"It may be {' or '.join(ROUTES)}."
+        return f'invalid value for parameter "{name}": "{value}"', f"Available values: {', '.join(ROUTES)}."
     if name == WAIT_FOR and value and parse_lsn_token(value) is None:
-        return f'invalid value for parameter "{name}": "{value}"', "It is what SHOW holdfast.lsn says, or empty."
+        return f'invalid value for parameter "{name}": "{value}"', "Use the result of SHOW holdfast.lsn, or ''."
     return None
 
 
 def _build_error_statement(text: str, hint: str) -> bytes:
-    """A statement that fails with these words: invalid_parameter_value."""
+    """Build a statement that raises invalid_parameter_value."""
     escaped = [part.replace("'", "''").replace("$", "") for part in (text, hint)]
     options = f"ERRCODE = '22023', MESSAGE = '{escaped[0]}', HINT = '{escaped[1]}'"
     return f"DO $holdfast$ BEGIN RAISE EXCEPTION USING {options}; END $holdfast$".encode("latin-1")
 
 
 def parse_setting_value(statement: Statement) -> str | None:
-    """What a setting is set to, by SET or by ``set_config`` with plain arguments; None for DEFAULT."""
+    """Return the value assigned by SET or by `set_config()` with literal arguments, or None for DEFAULT."""
     if statement.word(0) == "select":
         texts = [token.text for token in statement.tokens if token.kind is TokenKind.STRING]
         return texts[1] if len(texts) > 1 else None
@@ -111,7 +109,7 @@ def parse_setting_value(statement: Statement) -> str | None:
 
 
 def get_proxy_setting(proxy_settings: Mapping[str, str], name: str) -> str:
-    """The value of one of the session's settings for the proxy (`SessionState.own`); empty if it has none."""
+    """Return a value from `SessionState.proxy_settings`, or an empty string if it is not set."""
     sql = proxy_settings.get(name)
     if sql is None:
         return ""
@@ -120,7 +118,7 @@ def get_proxy_setting(proxy_settings: Mapping[str, str], name: str) -> str:
 
 
 def parse_lsn_token(text: str) -> tuple[int, Lsn] | None:
-    """The epoch and the position in what ``SHOW holdfast.lsn`` said; None if it did not say that."""
+    """Parse the `epoch:LSN` result of `SHOW holdfast.lsn`. Return None if it is malformed."""
     epoch, _, lsn = text.strip().partition(":")
     if not (epoch.isascii() and epoch.isdigit()):
         return None
@@ -134,15 +132,13 @@ def get_wait_for_token(proxy_settings: Mapping[str, str], parameters: Mapping[st
     """Return the epoch and LSN of a session's ``holdfast.wait_for``, from SET or else from its startup parameters."""
     if WAIT_FOR in proxy_settings:
         return parse_lsn_token(get_proxy_setting(proxy_settings, WAIT_FOR))
-    return (
-        parse_lsn_token(get_startup_setting(parameters, WAIT_FOR))
-        if "options" in parameters or WAIT_FOR in parameters
-        else None
-    )
+    if "options" in parameters or WAIT_FOR in parameters:
+        return parse_lsn_token(get_startup_setting(parameters, WAIT_FOR))
+    return None
 
 
 def rewrite_messages(buffer: bytes, frames: list[Frame]) -> tuple[bytes, list[Frame]]:
-    """The client's messages, with those in place that go to the server instead of what is meant for the proxy."""
+    """Apply `rewrite_sql` to every Query and Parse, and return the new buffer and frames."""
     if not any(kind in _SQL_MESSAGES and end - start <= _MESSAGE_BYTES_MAX for kind, start, end in frames):
         return buffer, frames
     if SETTING_PREFIX_BYTES not in buffer.lower():
@@ -166,22 +162,19 @@ def rewrite_messages(buffer: bytes, frames: list[Frame]) -> tuple[bytes, list[Fr
 
 
 def get_startup_route(parameters: Mapping[str, str]) -> str:
-    """What a start-up message says of the route; empty if it says nothing of use."""
+    """Return the route requested in the startup message, or an empty string if it is absent or invalid."""
     route = get_startup_setting(parameters, ROUTE)
     return route if route in ROUTES else ""
 
 
 def get_startup_setting(parameters: Mapping[str, str], setting_name: str) -> str:
-    """The value that a start-up message gives a setting, as a parameter or in ``options``; empty if it gives none."""
+    """Return a setting given as a startup parameter or in `options`, or an empty string."""
     result = parameters.get(setting_name, "")
     arguments = parameters.get("options", "").replace("\\ ", "_").split()
     for index, argument in enumerate(arguments):
         for flag in ("-c", "--"):
-            setting = (
-                arguments[index + 1]
-                if argument == flag == "-c" and index + 1 < len(arguments)
-                else argument.removeprefix(flag)
-            )
+            is_separate = argument == flag == "-c" and index + 1 < len(arguments)
+            setting = arguments[index + 1] if is_separate else argument.removeprefix(flag)
             name, equals, value = setting.partition("=")
             if argument.startswith(flag) and equals and name.lower().replace("-", "_") == setting_name:
                 result = value

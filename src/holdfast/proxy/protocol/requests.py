@@ -1,4 +1,4 @@
-"""What a client asked for: the texts behind statements and portals, and what their completion leaves behind."""
+"""Tracking of client requests, and of their effect on session state when they complete."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ _PARSE: Final = bytes((m.PARSE,))
 
 
 class RequestTracker:
-    """Follows Parse, Bind and Execute, so that each execution's text is known."""
+    """Tracker of Parse, Bind and Execute messages, which determines the SQL text of each execution."""
 
     __slots__ = ("commit_flags", "portals", "texts")
 
@@ -22,12 +22,12 @@ class RequestTracker:
         self.commit_flags = 0
         """The `commit_settings` flags of all statements so far."""
         self.texts: dict[bytes, bytes] = {}
-        """Name of a prepared statement → its text."""
+        """SQL by prepared statement name."""
         self.portals: dict[bytes, tuple[bytes | None, tuple[bytes | None, ...]]] = {}
-        """Name of a portal → the text of its statement, and the values that were bound as far as they matter."""
+        """SQL and bound values by portal name. Values are kept only for `set_config()` calls."""
 
     def track(self, kind: int, buffer: bytes, start: int, end: int) -> PendingResponse | None:
-        """What the message at ``start`` asks for, if more than its type matters. Raises ProtocolViolation."""
+        """Record a client message, and return its expected response if that needs more than the message type."""
         body = start + 5
         if kind == m.QUERY:
             self.commit_flags |= scan_settings(buffer[body:end])
@@ -59,7 +59,7 @@ class RequestTracker:
         return None
 
     def get_sql(self, kind: int, buffer: bytes, start: int, end: int) -> bytes | None:
-        """The text that the message at ``start`` is about; None if there is none. Raises ProtocolViolation."""
+        """Return the SQL that the message at `start` refers to, if any."""
         body = start + 5
         if kind == m.QUERY:
             return buffer[body : end - 1]
@@ -75,8 +75,8 @@ class RequestTracker:
     def on_complete(
         self, state: SessionState, kind: int, head: PendingResponse, buffer: bytes, start: int, end: int
     ) -> DroppedStatements | None:
-        """The server's message ``kind`` completed ``head``, or a statement of it; returns what that took away."""
-        if kind == m.PORTAL_SUSPENDED:  # as many rows as were asked for; what it does besides may be done
+        """Apply a completion message for `head` to `state`, and return any prepared statements that it dropped."""
+        if kind == m.PORTAL_SUSPENDED:  # the row limit was reached, but side effects may have occurred
             if head.sql is not None:
                 state.on_command_complete(head.sql, 0, b"SELECT", head.values)
         elif kind == m.COMMAND_COMPLETE:
@@ -96,12 +96,12 @@ class RequestTracker:
 
     def _remove_dropped(self, dropped: DroppedStatements | None) -> DroppedStatements | None:
         for name, parse in dropped.parses.items() if dropped is not None else ():
-            if self.texts.get(name) == _get_parse_sql(parse):  # else another one is being made
+            if self.texts.get(name) == _get_parse_sql(parse):  # otherwise the name is being prepared again
                 del self.texts[name]
         return dropped
 
     def on_parse_error(self, state: SessionState, name: bytes, sql: bytes) -> None:
-        """A Parse has failed: its name stands for what it stood for before."""
+        """Restore the previous definition of `name` after a failed Parse."""
         if self.texts.get(name) is sql:
             del self.texts[name]
             previous = state.prepared.get(name, b"")
@@ -109,7 +109,6 @@ class RequestTracker:
                 self.texts[name] = _get_parse_sql(previous)
 
     def clear_portals(self) -> None:
-        """The transaction has ended, or the server is gone, and the portals with it."""
         self.portals.clear()
 
 

@@ -1,4 +1,4 @@
-# Types for compiling owed.py with Cython (tools/compile.py); the module itself is plain Python.
+# Types for compiling response_queue.py with Cython (tools/compile.py); the module itself is plain Python.
 
 cimport cython
 

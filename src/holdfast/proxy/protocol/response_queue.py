@@ -1,29 +1,38 @@
-"""Which replies a server still owes: the table of legal moves, and the machine that walks it.
+"""State machine that matches each server message to the client request that caused it.
 
-Everything a client sends that provokes a reply is queued; every message of the server is looked up under the state of
-the queue's head. A pair that is not in the table raises ProtocolViolation. Nothing is ever inferred from bytes that
-merely look like a message.
+Every client message that expects a response is queued. Each server message is looked up in `TRANSITIONS` under the
+state of the oldest entry; an unlisted combination raises `ProtocolViolationError`.
 """
 
 from __future__ import annotations
 
 from collections import deque
 from collections.abc import Iterator, Mapping
+from dataclasses import dataclass
 from enum import IntEnum
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from holdfast.model.errors import ProtocolViolationError
+from holdfast.model.lsn import Lsn
 from holdfast.pgwire import messages as m
 from holdfast.pgwire.frames import format_message_type
 from holdfast.sql.lexer import TransactionControl
 from holdfast.sql.script import classify_controls
 
-if TYPE_CHECKING:
-    from holdfast.proxy.protocol.commit_tracking import CommitToken
+
+@dataclass(frozen=True, slots=True)
+class CommitToken:
+    """Identifier that the proxy writes to the WAL in a transaction, so that its commit can be found."""
+
+    text: str
+    epoch: int
+    after_lsn: Lsn
+    """A WAL position of the epoch's primary that precedes the token."""
+    pid: int
 
 
 class ResponseState(IntEnum):
-    """What the server is answering, and how far it has come."""
+    """The request that the server is responding to, and the phase of the response."""
 
     QUERY = 1
     QUERY_COPY_IN = 2
@@ -39,30 +48,26 @@ class ResponseState(IntEnum):
     SYNC = 12
     CALL = 13
     COPY_END = 14
-    """CopyDone or CopyFail, sent ahead of the copy it ends; a server that is not copying ignores it."""
+    """A pipelined CopyDone or CopyFail. The server ignores it unless a COPY is in progress."""
 
 
 class ResponseStep(IntEnum):
-    """What one message of the server means."""
+    """The effect of a server message on the pending response."""
 
     CONTINUE = 1
-    """More of the same answer follows."""
     STATEMENT_COMPLETE = 2
-    """A statement ended well (CommandComplete and its like); the answer may go on."""
+    """A statement succeeded. The response to a multi-statement query continues."""
     DONE = 3
-    """This answer is complete."""
     COPY_IN = 4
-    """The server now reads the client's copy data."""
     FAILED = 5
-    """The statement failed; the answer goes on up to ReadyForQuery."""
+    """The statement failed, and the response continues until ReadyForQuery."""
     SKIP_TO_SYNC = 6
     """The statement failed; the server ignores everything up to the next Sync."""
     READY = 7
-    """ReadyForQuery."""
     ASYNC = 8
-    """A message that may come at any time and answers nothing."""
+    """A notice, notification or parameter status, which can arrive at any time."""
     UNSOLICITED = 9
-    """An ErrorResponse that answers nothing: the server is about to close the connection."""
+    """An ErrorResponse with no request pending: the server is about to close the connection."""
 
 
 _ROWS = {m.DATA_ROW: (ResponseStep.CONTINUE, None)}
@@ -124,7 +129,7 @@ TRANSITIONS: Final[Mapping[ResponseState, Mapping[int, tuple[ResponseStep, Respo
     },
     ResponseState.COPY_END: {},
 }
-"""State of the answer → type of the message → what it means, and the next state if it changes."""
+"""Step and next state (None if unchanged), by current state and server message type."""
 
 ASYNC_MESSAGES: Final = frozenset((m.NOTICE, m.PARAMETER_STATUS, m.NOTIFICATION))
 
@@ -140,13 +145,11 @@ EXPECTED_RESPONSES: Final[Mapping[int, ResponseState]] = {
     m.COPY_DONE: ResponseState.COPY_END,
     m.COPY_FAIL: ResponseState.COPY_END,
 }
-"""What a client's message provokes."""
 
 NO_RESPONSE_MESSAGES: Final = frozenset((m.FLUSH, m.COPY_DATA, m.TERMINATE))
-"""What a client may send that is never answered."""
 
 EXTENDED_MESSAGES: Final = frozenset((m.PARSE, m.BIND, m.DESCRIBE, m.EXECUTE, m.CLOSE))
-"""Messages of the extended protocol: a Sync must follow before the session is between statements again."""
+"""Extended-protocol messages, which open a batch that a Sync must end."""
 
 _SIMPLE: Final = frozenset(
     (ResponseState.QUERY, ResponseState.QUERY_COPY_IN, ResponseState.QUERY_COPY_OUT, ResponseState.QUERY_FAILED)
@@ -154,16 +157,15 @@ _SIMPLE: Final = frozenset(
 
 
 class PendingResponse:
-    """One reply that is owed. ``sql`` is the statement's text (Query, Parse, Execute), ``name`` a statement's name.
+    """A response that the server has yet to complete. `name` is a prepared statement name.
 
-    A reply that ``is_hidden`` is not the client's: it did not ask for it, and does not see it unless it is an error.
-    On a shared connection a completed one ``makes`` or ``drops`` a prepared statement, by its shared name. One that
-    ``uses`` a statement there, which the client has ``called`` something else, fails if that has become outdated.
-
-    Of the guard of commits (`wire.guard`): one that ``is_guard`` makes, binds or executes its statement; the one whose
-    answer tells the client of the commit has the ``token``. What completes one that ``is_kept`` is not for the client
-    before the next message, and what completes one that ``is_muted`` not at all. One that ``is_plain`` stands for a
-    part of a simple Query.
+    - `is_hidden`: the proxy sent the request, and only an error is forwarded to the client.
+    - `created_name`, `dropped_name`, `used_name`: the statement on a pooled connection that the request creates, drops
+      or uses. `client_name` is the client's name for `used_name`.
+    - `is_token_statement`: the request belongs to the statement that writes the commit token.
+    - `token`: set on the response that reports the commit to the client.
+    - `is_withheld`, `is_suppressed`: the completion message is delayed until the next message, or dropped.
+    - `is_converted_query`: the request is part of a simple query that was converted to the extended protocol.
     """
 
     __slots__ = (
@@ -223,16 +225,18 @@ class PendingResponse:
 
     @property
     def is_simple(self) -> bool:
-        """Whether it answers a simple Query."""
         return self.state in _SIMPLE
 
 
 _EMPTY_QUEUE: Final[deque[PendingResponse]] = deque(maxlen=0)
-"""What most clients are owed; a deque of its own would take each of them 600 bytes."""
+"""Shared by all idle sessions, because an empty deque takes 600 bytes."""
 
 
 def _changes_status(response: PendingResponse, status: int) -> bool:
-    """Of a transaction. In one that has failed nothing else is done at all."""
+    """Return whether a completed statement changed the transaction status.
+
+    In a failed transaction, any statement that succeeds does.
+    """
     return status == m.IN_FAILED_TRANSACTION or classify_controls(response.sql or b"") in (
         [TransactionControl.COMMIT],
         [TransactionControl.ROLLBACK],
@@ -240,7 +244,7 @@ def _changes_status(response: PendingResponse, status: int) -> bool:
 
 
 class ResponseQueue:
-    """What one server owes to one client."""
+    """The pending responses of one server connection, in order."""
 
     __slots__ = (
         *("_copying", "_queue", "_ignored_syncs", "batch_failed", "has_executed", "in_batch", "is_status_outdated"),
@@ -252,57 +256,54 @@ class ResponseQueue:
         self._copying = False
         self._ignored_syncs = 0
         self.status = status
-        """Of the last ReadyForQuery."""
+        """Transaction status in the last ReadyForQuery."""
         self.is_status_outdated = False
-        """An Execute has ended that transaction since, or its failure: what follows may commit."""
+        """True if an Execute has since ended the transaction or its failed state, so that later statements may commit.
+        """
         self.is_skipping = False
-        """The server failed and ignores everything until a Sync that the client has not sent yet."""
+        """True after an error, while the server discards messages until a Sync that has not been sent yet."""
         self.in_batch = False
-        """The client sent messages of the extended protocol and no Sync after them."""
+        """True if extended-protocol messages were sent without a following Sync."""
         self.has_executed = False
-        """Since the last ReadyForQuery a statement was executed whose transaction has not ended."""
+        """True if a statement was executed since the last ReadyForQuery."""
         self.batch_failed = False
-        """An ErrorResponse came since the last ReadyForQuery."""
+        """True if an ErrorResponse arrived since the last ReadyForQuery."""
 
     @property
     def is_between_statements(self) -> bool:
-        """Nothing is owed and no batch is open; a transaction may be."""
+        """True if no response is pending and no batch is open. A transaction may be open."""
         return not self._queue and not self.in_batch and not self._copying and not self.is_skipping
 
     @property
     def is_settled(self) -> bool:
-        """Between statements, and nothing of those before can have an effect any more."""
+        """True if, in addition, no earlier statement can still take effect."""
         return self.is_between_statements and not (self.has_executed or self.batch_failed or self._ignored_syncs)
 
     @property
     def is_idle(self) -> bool:
-        """Nothing is owed and no transaction is open."""
         return self.status == m.IDLE and self.is_between_statements
 
     @property
     def has_ignored_syncs(self) -> bool:
-        """Although nothing is owed: a Sync in the middle of a COPY is answered if the COPY had failed before."""
+        """True if a Sync was sent during COPY. The server still responds to it if the COPY had already failed."""
         return self._ignored_syncs > 0
 
     @property
     def is_copying_in(self) -> bool:
-        """The server reads copy data."""
         return self._copying
 
     @property
     def head(self) -> PendingResponse | None:
-        """What is being answered now."""
         return self._queue[0] if self._queue else None
 
     def pending(self) -> Iterator[PendingResponse]:
-        """All that is owed, in order."""
         return iter(self._queue)
 
     def on_sent(self, kind: int, response: PendingResponse | None = None) -> None:
-        """The client's message ``kind`` goes to the server. Raises ProtocolViolation if it must not."""
+        """Record a client message. Raises `ProtocolViolationError` if it is not allowed now."""
         state = EXPECTED_RESPONSES.get(kind)
         if state is None and kind not in NO_RESPONSE_MESSAGES:
-            raise ProtocolViolationError(f"a client must not send a message of type {format_message_type(kind)} now")
+            raise ProtocolViolationError(f"invalid frontend message type {format_message_type(kind)}")
         if self._copying:
             self._on_sent_during_copy(kind)
             return
@@ -311,7 +312,7 @@ class ResponseQueue:
         elif kind in EXTENDED_MESSAGES:
             self.in_batch = True
         elif state is ResponseState.QUERY or state is ResponseState.CALL:
-            self.in_batch = self.is_skipping  # its own end is that of what was sent before it, too
+            self.in_batch = self.is_skipping  # its ReadyForQuery also ends the preceding batch
         if state is None or self.is_skipping or (state is ResponseState.COPY_END and not self._queue):
             return
         if self._queue is _EMPTY_QUEUE:
@@ -324,12 +325,10 @@ class ResponseQueue:
         elif kind in (m.COPY_DONE, m.COPY_FAIL):
             self._copying = False
         elif kind not in NO_RESPONSE_MESSAGES:
-            raise ProtocolViolationError(
-                f"a client must not send a message of type {format_message_type(kind)} during COPY"
-            )
+            raise ProtocolViolationError(f"unexpected message type {format_message_type(kind)} during COPY")
 
     def on_received(self, kind: int) -> ResponseStep:
-        """The server's message ``kind``; the head of the queue advances with it. Raises ProtocolViolation."""
+        """Advance the queue by one server message. Raises `ProtocolViolationError` if it is unexpected."""
         if kind in ASYNC_MESSAGES:
             return ResponseStep.ASYNC
         if not self._queue:
@@ -338,14 +337,14 @@ class ResponseQueue:
         transition = TRANSITIONS[head.state].get(kind)
         if transition is None:
             raise ProtocolViolationError(
-                f"a server sent {format_message_type(kind)} while it owed {head.state.name.lower()}"
+                f"unexpected server message {format_message_type(kind)} in response to {head.state.name.lower()}"
             )
         step, next_state = transition
         if step is ResponseStep.CONTINUE:
             if next_state is not None:
                 head.state = next_state
             return step
-        if kind == m.PORTAL_SUSPENDED:  # only rows are left: what it writes is written, and the Sync commits it
+        if kind == m.PORTAL_SUSPENDED:  # all writes are done, and the Sync will commit them
             self.has_executed = True
         self._advance(head, step, next_state)
         return step
@@ -377,9 +376,9 @@ class ResponseQueue:
             head.state = next_state
 
     def on_ready(self, status: int) -> None:
-        """Finish the head at ReadyForQuery with its status byte. Raises ProtocolViolation on an impossible one."""
+        """Complete the oldest response at ReadyForQuery. Raises `ProtocolViolationError` for an invalid status."""
         if status not in (m.IDLE, m.IN_TRANSACTION, m.IN_FAILED_TRANSACTION):
-            raise ProtocolViolationError(f"a server sent the unknown transaction status {format_message_type(status)}")
+            raise ProtocolViolationError(f"server sent invalid transaction status {format_message_type(status)}")
         if self._queue:
             self._queue.popleft()
         else:
@@ -400,10 +399,10 @@ class ResponseQueue:
         if kind == m.READY_FOR_QUERY and self._ignored_syncs > 0:
             self.is_skipping = self.in_batch = False  # the copy had failed before the server read that Sync
             return ResponseStep.READY
-        raise ProtocolViolationError(f"a server sent {format_message_type(kind)} while it owed nothing")
+        raise ProtocolViolationError(f"unexpected server message {format_message_type(kind)} with no request pending")
 
     def _begin_copy(self) -> None:
-        """Sync and Flush are ignored during COPY IN, so what was sent ahead must be taken back."""
+        """Remove pipelined Sync messages from the queue, because the server ignores them during COPY FROM STDIN."""
         self._copying = True
         queue = self._queue
         while len(queue) > 1:
@@ -413,7 +412,7 @@ class ResponseQueue:
             elif state is ResponseState.COPY_END:
                 self._copying = False
             else:
-                raise ProtocolViolationError("a client sent other messages ahead of the end of its COPY")
+                raise ProtocolViolationError("unexpected client message before the end of COPY")
             del queue[1]
             if not self._copying:
                 break
@@ -423,6 +422,6 @@ class ResponseQueue:
     def _skip_to_sync(self) -> None:
         queue = self._queue
         while queue and queue[0].state is not ResponseState.SYNC:
-            queue.popleft()  # also a simple Query: it is ignored as everything is
+            queue.popleft()  # the server discards simple queries as well
         self.is_skipping = not queue
         self.in_batch = self.in_batch or self.is_skipping

@@ -1,4 +1,4 @@
-# Types for compiling replies.py with Cython (tools/compile.py); the module itself is plain Python.
+# Types for compiling responses.py with Cython (tools/compile.py); the module itself is plain Python.
 
 cimport cython
 

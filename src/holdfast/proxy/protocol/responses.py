@@ -1,4 +1,4 @@
-"""What a server says, on its way to the client: every message is walked, so that it is known what it answers."""
+"""Tracking and filtering of the messages that a server sends to a client."""
 
 from __future__ import annotations
 
@@ -25,53 +25,34 @@ STREAMABLE: Final = frozenset((m.DATA_ROW, m.COPY_DATA, m.FUNCTION_RESULT))
 _INSPECTED: Final = frozenset((m.ERROR, m.NOTICE, m.PARAMETER_STATUS))
 _SENDER_PID_END: Final = HEADER_BYTES + 4
 _SYNC_REP_WAIT_ROUTINE: Final = "SyncRepWaitForLSN"
-"""The routine that warns when a commit stopped waiting for its standbys: the row is local only, yet success follows."""
+"""Routine that warns of an interrupted synchronous replication wait. The server then reports success anyway."""
 
 
 class ResponseTracker:
-    """The direction from the server of one session."""
+    """The server-to-client half of a session."""
 
     __slots__ = (
-        *(
-            "_decoder",
-            "_backend",
-            "_withheld_parts",
-            "_names",
-            "_parameters",
-            "_requests",
-            "_state",
-            "abandon_reason",
-            "token_row",
-        ),
-        *(
-            "completed_count",
-            "has_failed",
-            "became_idle",
-            "is_commit_unconfirmed",
-            "queue",
-            "process_id",
-            "reported_parameters",
-            "fatal",
-        ),
-    )
+        "_backend", "_decoder", "_names", "_parameters", "_requests", "_state", "_withheld_parts", "abandon_reason",
+        "became_idle", "completed_count", "fatal", "has_failed", "is_commit_unconfirmed", "process_id", "queue",
+        "reported_parameters", "token_row",
+    )  # fmt: skip
 
     def __init__(self, requests: RequestTracker, state: SessionState, names: PreparedStatementMap | None) -> None:
         self.queue = ResponseQueue()
-        """What the server of the moment owes."""
         self.reported_parameters = intern_parameters({})
-        """The parameters that the client was told. Shared by many: another takes its place when they change."""
+        """Parameters reported to the client. The object is shared between sessions and must not be modified."""
         self.abandon_reason: str | None = None
-        """Why the server must be given up: what it said last is not for the client."""
+        """If set, the connection must be closed, and its last message must not be forwarded."""
         self.fatal: m.ErrorReport | None = None
-        """The error with which it ended the session; valid only with ``given_up``."""
+        """The error with which the server ended the session; valid only while `abandon_reason` is set."""
         self.is_commit_unconfirmed = False
-        """It was given up because it did not wait for its standbys."""
+        """True if the connection is abandoned because a synchronous replication wait was interrupted."""
         self.became_idle = False
-        """What was taken last ended all that was owed, and no transaction is open."""
+        """True if the last `feed` left no pending response and no open transaction."""
         self.completed_count = 0
-        """So many statements and batches of the client it ended."""
+        """Number of client queries and batches that the last `feed` completed."""
         self.has_failed = False
-        """An error came in what the last ReadyForQuery ended."""
+        """True if the last completed batch contained an error."""
         self._requests = requests
         self._state = state
         self._names = names
@@ -80,26 +61,24 @@ class ResponseTracker:
         self._backend = BackendState()
         self._withheld_parts: list[bytes] = []
         self.token_row: bytes | None = None
-        """What the guard's statement answered last."""
+        """The last row returned by the commit token statement."""
         self.process_id = 0
-        """The number that the client was given for its own process."""
+        """The process ID that the proxy gave the client in BackendKeyData."""
 
     @property
     def inside_frame(self) -> bool:
-        """Whether a half of a large message was passed on."""
+        """True if a large message has been forwarded in part."""
         return self._decoder.inside_frame
 
     @property
     def is_between_messages(self) -> bool:
-        """Whether no part of a message is kept, and none was passed on."""
         return self._decoder.is_empty
 
     def set_reported_parameters(self, parameters: dict[str, str]) -> None:
-        """The client was told these at its login."""
         self.reported_parameters = intern_parameters(parameters)
 
     def attach(self, status: int, parameters: ServerParameters, backend: BackendState) -> dict[str, str]:
-        """Another server answers from now on; returns the parameters in which it differs from what the client knows."""
+        """Switch to another server connection, and return the parameters that must be reported to the client."""
         self.queue = ResponseQueue(status)
         self._withheld_parts.clear()
         self._parameters, self._backend = parameters, backend
@@ -113,7 +92,7 @@ class ResponseTracker:
         return changed
 
     def try_attach_fast(self, parameters: ServerParameters, backend: BackendState) -> bool:
-        """The same, if the last server owes nothing and the next one differs in nothing that the client knows."""
+        """Switch connections if no reported parameter differs. No response may be pending."""
         reported = self.reported_parameters
         if (
             parameters.equality_key is None or parameters.equality_key is not reported.equality_key
@@ -124,12 +103,12 @@ class ResponseTracker:
         return True
 
     def buffer_partial(self, data: bytes) -> None:
-        """The beginning of a message that was kept elsewhere until now."""
+        """Take over the start of an incomplete message from the fast path."""
         if data:
             self._decoder.append(data)
 
     def reports_success(self, data: bytes) -> bool:
-        """Return whether `take` would complete a statement or a batch without an error. Raises ProtocolViolation."""
+        """Return whether `feed` would complete a statement or a batch without an error. Raises ProtocolViolation."""
         buffer, frames = self._decoder.peek(data)
         has_failed = self.queue.batch_failed
         for kind, start, end in frames:
@@ -142,11 +121,11 @@ class ResponseTracker:
         return False
 
     def feed(self, data: bytes) -> bytes:
-        """Walk what came; returns what the client gets of it. Raises ProtocolViolation."""
+        """Process server data and return the bytes to forward. Raises `ProtocolViolationError`."""
         buffer, frames = self._decoder.feed(data)
         queue, names = self.queue, self._names
         self.became_idle, self.completed_count = False, 0
-        out = b""  # what is the client's, before something that is not
+        out = b""  # output that precedes a removed or replaced message
         previous = CONTINUED
         begin = end = 0
         for kind, start, end in frames:
@@ -182,7 +161,7 @@ class ResponseTracker:
                 queue.on_ready(buffer[start + 5])
                 self._state.on_ready(queue.status, failed)
                 if head is not None and head.is_simple:
-                    self._state.remove_prepared(b"")  # a simple Query takes the unnamed statement away
+                    self._state.remove_prepared(b"")  # a simple query drops the unnamed statement
                 self.became_idle = queue.is_idle
                 if self.became_idle:
                     self._requests.clear_portals()
@@ -215,14 +194,13 @@ class ResponseTracker:
             self._state.shapes[name] = UNMATCHABLE
 
     def _on_error(self, head: PendingResponse, error: bytes) -> None:
-        """What was owed ended with an error."""
         if head.is_token_statement:
             self._on_token_error()
         if head.sql is not None:
             self._state.on_error(head.sql)
             if head.state is ResponseState.PARSE and head.name is not None and not head.is_hidden:
                 if head.name == b"":
-                    self._state.remove_prepared(b"")  # a Parse takes the unnamed statement away before it fails
+                    self._state.remove_prepared(b"")  # even a failed Parse drops the unnamed statement
                 self._requests.on_parse_error(self._state, head.name, head.sql)
         if head.used_name is not None and self._names is not None:
             self._names.on_error(head.used_name, m.read_error_report(error), self._backend)
@@ -230,7 +208,7 @@ class ResponseTracker:
     def _translate_error(self, head: PendingResponse, message: bytes) -> bytes:
         following = self.queue.head
         if head.is_hidden and not head.is_token_statement and following is not None and following.is_hidden:
-            return b""  # the client's own message comes behind that, and fails by itself
+            return b""  # the client's own message follows and will fail too
         if (head.is_hidden or self._state.stale) and CHANGED_MARKER in message:
             return CHANGED_ERROR
         if head.used_name is not None:
@@ -238,7 +216,7 @@ class ResponseTracker:
         return message
 
     def _inspect_message(self, kind: int, body: bytes) -> bool:
-        """Read a message of `_INSPECTED`."""
+        """Process an error, notice or parameter status, and return whether the connection must be abandoned."""
         if kind == m.PARAMETER_STATUS:
             name, value = m.read_parameter_status(body)
             self.reported_parameters = intern_parameters({**self.reported_parameters, name: value})
@@ -248,21 +226,21 @@ class ResponseTracker:
             if report.is_fatal:
                 self.abandon_reason, self.fatal = f"{report.severity}: {report.text}", report
         elif _SYNC_REP_WAIT_ROUTINE.encode() in body and m.read_error_report(body).routine == _SYNC_REP_WAIT_ROUTINE:
-            self.abandon_reason = "the server gave up waiting for its standbys to confirm the commit"
+            self.abandon_reason = "the wait for synchronous replication was interrupted"
             self.is_commit_unconfirmed, self.fatal = True, None
         return self.abandon_reason is not None
 
     def _translate_notification(self, message: bytes) -> bytes:
-        """With the number of the process that the client knows: it tells its own notifications from others by that."""
+        """Replace the backend's PID with the one known to the client, which uses it to recognize its own NOTIFY."""
         if len(message) < _SENDER_PID_END:
-            raise ProtocolViolationError("a notification does not say from whom")
+            raise ProtocolViolationError("NotificationResponse message is too short")
         if int.from_bytes(message[HEADER_BYTES:_SENDER_PID_END], "big") != self._backend.process_id:
             return message
         return message[:HEADER_BYTES] + self.process_id.to_bytes(4, "big") + message[_SENDER_PID_END:]
 
     @property
     def withheld(self) -> bytes:
-        """What the server said of a statement that is complete and not committed yet."""
+        """Completion messages that are held back until their transaction commits."""
         return b"".join(self._withheld_parts)
 
     def _take_withheld(self, *, discard: bool) -> bytes:
@@ -271,13 +249,13 @@ class ResponseTracker:
         return withheld
 
     def _on_token_error(self) -> None:
-        """The client is told, in place of the COMMIT that comes to nothing now."""
+        """Suppress the completion of the COMMIT, which now rolls back. The client receives the error instead."""
         self._withheld_parts.clear()
         for response in self.queue.pending():
             response.is_suppressed = response.token is not None
 
     def _filter_completion(self, kind: int, head: PendingResponse, buffer: bytes, start: int, end: int) -> bool:
-        """``head``, or a statement of it, is complete; whether the client is not told, or not yet."""
+        """Return whether a completion message is dropped or withheld."""
         if head.is_withheld:
             self._withheld_parts.append(buffer[start:end])
         return (
@@ -287,7 +265,6 @@ class ResponseTracker:
     def _update_prepared_names(
         self, names: PreparedStatementMap, head: PendingResponse, dropped: DroppedStatements | None
     ) -> None:
-        """On a shared connection ``head`` is complete, and took this away."""
         if head.state is ResponseState.PARSE and head.name == b"":
             names.on_unnamed_parsed()
         prepared = self._backend.prepared

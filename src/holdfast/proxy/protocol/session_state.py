@@ -1,4 +1,4 @@
-"""What a session holds, and how it is replayed on another server."""
+"""Tracking of session state, and its replay on another server connection."""
 
 from __future__ import annotations
 
@@ -34,8 +34,8 @@ from holdfast.sql.lexer import (
 )
 from holdfast.sql.script import Script, extract_code, split_statement_texts
 
-LOST_SAVEPOINT = "holdfast_transaction_lost_with_its_server"
-"""Rolling back to it, which does not exist, makes a fresh transaction a failed one; the server's log shows the name."""
+LOST_SAVEPOINT = "holdfast_server_connection_lost"
+"""Nonexistent savepoint. Rolling back to it aborts a new transaction; the name appears in the server log."""
 
 
 _PINS: Final = {
@@ -59,10 +59,10 @@ _TRANSACTION_CONTROLS: Final = frozenset(
 
 @dataclass(frozen=True, slots=True)
 class ReplayStep:
-    """One thing to send to a fresh server before the client's next statement.
+    """Messages that restore one piece of session state.
 
-    ``name`` is the prepared statement that it makes, if any. The statement is stale if the step fails, or
-    describes another ``shape`` than the given one. ``may_fail`` steps are meant to.
+    `name` is the prepared statement that the step creates, if any. The statement is stale if the step fails or
+    describes a different `shape`. `may_fail` marks a step that is expected to fail.
     """
 
     message: bytes
@@ -73,33 +73,33 @@ class ReplayStep:
 
 @dataclass(slots=True)
 class DroppedStatements:
-    """Prepared statements that SQL took away: the names and messages of those that a Parse had made."""
+    """Statements dropped by DEALLOCATE or DISCARD. `parses` maps their names to their Parse messages."""
 
     parses: dict[bytes, bytes] = field(default_factory=dict)
     is_all: bool = False
-    """Everything on the server's session went with them."""
+    """True if all prepared statements on the connection were dropped."""
 
 
 class SessionState(SessionStateBase):
-    """The part of a session that its server keeps and that another server must be told again."""
+    """Settings, prepared statements and pins of a session. A pin is state that cannot be replayed."""
 
     __slots__ = ("_cursors", "_dropped", "_script", "has_run_ddl", "proxy_settings", "substituted")
 
     def __init__(self) -> None:
         super().__init__()
         self.proxy_settings: dict[str, str] = {}
-        """As ``settings``, those that are meant for the proxy (`wire.own`): no other server needs to be told."""
+        """Like `settings`, for the `holdfast.*` parameters. These are not replayed."""
         self.substituted: frozenset[bytes] = EMPTY_SET
         """Statements that were stale on this server. It lists them as protocol-level, even if PREPARE made them."""
         self.has_run_ddl = False
         """A permanent object was created or altered; reset by the reader."""
         self._dropped = DroppedStatements()
         self._cursors: frozenset[str] = EMPTY_SET
-        """Names of those WITH HOLD that are open."""
-        self._script: Script | None = None  # what is being completed, if it is long
+        """Names of the open WITH HOLD cursors."""
+        self._script: Script | None = None  # the long multi-statement query in progress
 
     def on_command_complete(self, sql: bytes, index: int, tag: bytes, values: Sequence[bytes | None] = ()) -> None:
-        """Statement ``index`` of ``sql`` ended with the CommandComplete ``tag``."""
+        """Apply the effects of statement number `index` in `sql`, which completed with `tag`."""
         if len(sql) > LONG_SQL_BYTES:
             if self._script is None or self._script.sql is not sql:
                 self._script = Script(sql)
@@ -126,19 +126,18 @@ class SessionState(SessionStateBase):
 
     def _find_effects(self, statement: Statement, values: Sequence[bytes | None] = ()) -> list[SessionEffect]:
         effects = find_effects(statement, values)
-        # The values are expressions here: a setting made of them is not known.
+        # EXECUTE takes expressions as arguments, so their values are unknown.
         return effects + [
             effect for item in self._iter_executed(statement) for effect in find_effects(get_prepared_body(item))
         ]
 
     def _iter_executed(self, statement: Statement) -> Iterator[Statement]:
-        """What is prepared and executed: EXECUTE p, also behind EXPLAIN ANALYZE or CREATE TABLE … AS."""
+        """Yield the prepared statements run by EXECUTE, including under EXPLAIN ANALYZE or CREATE TABLE AS."""
         for index, token in enumerate(statement.tokens):
             if token == (TokenKind.WORD, "execute"):
                 yield from split_statements(self._get_prepared_sql(statement.name(index + 1).encode("latin-1")))
 
     def _get_prepared_sql(self, name: bytes) -> bytes:
-        """The text that made a prepared statement; empty if there is none of that name."""
         message = self.prepared.get(name)
         if message is None:
             return b""
@@ -154,13 +153,13 @@ class SessionState(SessionStateBase):
                 self._uncommitted.pop()
         elif control is TransactionControl.RELEASE:
             self._release_savepoint(get_savepoint_name(statement))
-        elif tag.startswith(b"ROLLBACK"):  # also the answer to COMMIT in a failed transaction
+        elif tag.startswith(b"ROLLBACK"):  # also the tag of COMMIT in a failed transaction
             self._uncommitted.clear()
         else:
             self._commit()
 
     def _release_savepoint(self, name: str) -> None:
-        """A savepoint is gone, and those that were made after it; another one of that name may be before it."""
+        """Release the most recent savepoint of that name and all later ones, keeping their effects."""
         kept: list[SessionEffect | str] = []
         while self._uncommitted:
             last = self._uncommitted.pop()
@@ -171,7 +170,7 @@ class SessionState(SessionStateBase):
         self._uncommitted += reversed(kept)
 
     def on_ready(self, status: int, failed: bool) -> None:
-        """ReadyForQuery: ends an implicit transaction."""
+        """Handle ReadyForQuery, which ends an implicit transaction."""
         self._script = None
         if status == m.IDLE:
             self._transaction_key = b""
@@ -183,7 +182,7 @@ class SessionState(SessionStateBase):
             self._commit()
 
     def on_error(self, sql: bytes) -> None:
-        """A statement failed. A session-level advisory lock that it took before is kept nevertheless."""
+        """Pin the session if a failed statement may have taken a session-level advisory lock, which survives."""
         code = extract_code(sql)
         texts = self.find_executed(sql) if mentions_execute(code) else []
         if b"advisory" in code or any(b"advisory" in text.lower() for text in texts):
@@ -242,12 +241,11 @@ class SessionState(SessionStateBase):
             self.proxy_settings[WAIT_FOR] = f"SET {WAIT_FOR} = '{reported[0]}:{reported[1]}'"
 
     def on_connection_lost(self) -> None:
-        """The server is gone, and what was not committed with it."""
         self._uncommitted.clear()
         self._transaction_key = b""
 
     def take_dropped(self) -> DroppedStatements | None:
-        """What DEALLOCATE and DISCARD took away since this was last asked, if anything."""
+        """Return and reset the statements dropped by DEALLOCATE or DISCARD since the last call."""
         dropped = self._dropped
         if not (dropped.parses or dropped.is_all):
             return None
@@ -293,20 +291,20 @@ class SessionState(SessionStateBase):
             case EffectKind.DEALLOCATE:
                 self._drop_prepared([effect.key.encode("latin-1")])
             case EffectKind.DEALLOCATE_ALL:
-                self._drop_prepared(filter(None, list(self.prepared)))  # the unnamed one stays
+                self._drop_prepared(filter(None, list(self.prepared)))  # except the unnamed statement
                 self._dropped.is_all = True
             case EffectKind.DISCARD_ALL:
                 self.has_reset_application_name = True
                 self.settings.clear()
                 self.proxy_settings.clear()
                 self.pins = self._cursors = EMPTY_SET
-                self._drop_prepared(filter(None, list(self.prepared)))  # the unnamed one stays
+                self._drop_prepared(filter(None, list(self.prepared)))  # except the unnamed statement
                 self._dropped.is_all = True
 
     def _unset(self, key: str) -> None:
         self.settings.pop(key, None)
         self.proxy_settings.pop(key, None)
-        if key == "session authorization":  # it takes the role with it
+        if key == "session authorization":  # this also resets the role
             self.settings.pop("role", None)
 
     def _drop_prepared(self, names: Iterable[bytes]) -> None:
@@ -317,9 +315,9 @@ class SessionState(SessionStateBase):
             self.remove_prepared(name)
 
     def build_replay(self, status: int) -> list[ReplayStep]:
-        """What makes a fresh server's session this one; ``status`` other than idle makes a failed transaction of it.
+        """Build the steps that restore this session on a new connection. Each ends with one ReadyForQuery.
 
-        Each step is answered up to one ReadyForQuery.
+        Unless `status` is idle, the steps leave the connection in a failed transaction.
         """
         return [
             *self._build_settings_steps(),
@@ -328,15 +326,15 @@ class SessionState(SessionStateBase):
         ]
 
     def build_pooled_replay(self, status: int, backend: BackendState, application_name: str) -> list[ReplayStep]:
-        """The same for a connection that another session used before: only what differs.
+        """Build the steps that restore this session on a pooled connection in state `backend`.
 
-        ``application_name`` is this client's own. Prepared statements of the protocol are made when they are used.
+        Protocol-level prepared statements are omitted; they are prepared on first use.
         """
         settings = self.build_settings_diff(backend, application_name)
         return [*settings, *self._build_prepared_steps(self.prepared_by_sql), *_build_transaction_steps(status)]
 
     def build_settings_diff(self, backend: BackendState, application_name: str) -> list[ReplayStep]:
-        """Of `replay_shared`, what has to do with settings."""
+        """Build the steps that change the settings of a pooled connection to those of this session."""
         steps: list[ReplayStep] = []
         has_application_name = "application_name" in self.settings
         if list(backend.settings.items()) != list(self.settings.items()) or not (

@@ -36,12 +36,12 @@ PLACEHOLDER: Final = b"SELECT '" + CHANGED_MARKER + b"'::pg_catalog.text::pg_cat
 
 
 def is_result_type_changed(report: m.ErrorReport) -> bool:
-    """Tell whether an error is "cached plan must not change result type", in any language."""
+    """Return whether an error is "cached plan must not change result type", in any language."""
     return (report.sqlstate, report.routine) == ("0A000", "RevalidateCachedQuery")
 
 
 def has_fixed_shape(sql: bytes) -> bool:
-    """Tell whether PostgreSQL enforces a statement's shape. FETCH and EXECUTE take theirs from another object."""
+    """Return whether PostgreSQL enforces a statement's shape. FETCH and EXECUTE take theirs from another object."""
     return _NOT_REVALIDATED.match(sql) is None
 
 

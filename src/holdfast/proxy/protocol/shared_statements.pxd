@@ -1,4 +1,4 @@
-# Types for compiling sharing.py with Cython (tools/compile.py); the module itself is plain Python.
+# Types for compiling shared_statements.py with Cython (tools/compile.py); the module itself is plain Python.
 
 cimport cython
 

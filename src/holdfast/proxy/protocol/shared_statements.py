@@ -1,8 +1,8 @@
-"""Prepared statements on a server connection that several sessions use in turn.
+"""Translation of prepared statement names for transaction pooling.
 
-Two clients may give the same name to different statements. On a shared connection a statement is called after its
-text, so that it is made there once and serves all who have it. A server that does not know it yet is told before the
-client's message; the client sees nothing of that.
+Two clients may use the same name for different statements. On a pooled connection, a statement therefore has a *shared
+name*, a hash of its definition and the session's settings. If the connection lacks the statement, the proxy sends a
+hidden Parse before the client's message.
 """
 
 from __future__ import annotations
@@ -25,18 +25,18 @@ from holdfast.proxy.protocol.state_base import BackendState
 from holdfast.sql.lexer import LONG_SQL_BYTES, split_statements
 
 PREPARED_MAX: Final = 500
-"""Statements that a shared server connection keeps; of more, those used longest ago are closed."""
+"""Maximum number of prepared statements per pooled connection. The least recently used are closed."""
 LRU_THRESHOLD: Final = PREPARED_MAX // 2
-"""With fewer of them they stay in the order in which they were made: none has to go soon."""
+"""Below this number of statements, the order of use is not maintained."""
 
 _STATEMENT: Final = b"S"
 _UNNAMED: Final = b""
 _PREFIX: Final = b"holdfast_"
 _DEALLOCATE: Final = b"deallocate"
 _HEAD_BYTES: Final = 64
-"""A comment may stand before it; not a long one."""
+"""Length of the prefix that is searched for DEALLOCATE, which allows for a short leading comment."""
 _DEFINITION_BYTES_MAX: Final = 16 * 1024
-"""Of longer statements fewer names are remembered: their texts take much room."""
+"""Longer definitions use a smaller name cache, to bound memory use."""
 _DUMMY_DEFINITION: Final = b"SELECT 1\0\0\0"
 _EXECUTING_MESSAGES: Final = frozenset((m.QUERY, m.EXECUTE))
 _SETTING_COMMANDS: Final = ("set", "reset", "discard")
@@ -45,72 +45,58 @@ _MAY_NAME_A_STATEMENT: Final = frozenset((m.QUERY, m.PARSE, m.BIND, m.DESCRIBE, 
 
 
 _UNDEFINED_STATEMENT: Final = "26000"
-"""SQLSTATE of a prepared statement that does not exist: a function or a block has taken all of them away."""
+"""invalid_sql_statement_name. For a shared name, it means that a function has deallocated all statements."""
 
 _HiddenMessage = tuple[bytes, PendingResponse]
-"""A message, and the answer to it."""
 
 
 @dataclass(frozen=True, slots=True)
 class _Translation:
-    """What goes to the server in place of a client's message."""
+    """The replacement of a client message. The name fields are copied to its `PendingResponse`."""
 
     message: bytes
     prefix: Sequence[_HiddenMessage] = ()
-    """Messages that go first; their answers are not the client's."""
+    """Hidden messages that are sent first."""
     created_name: bytes | None = None
     dropped_name: bytes | None = None
     used_name: bytes | None = None
-    """Shared names, as in `PendingResponse`."""
     client_name: bytes = b""
-    """By the client, as in `PendingResponse`."""
 
 
 class PreparedStatementMap:
-    """One client's prepared statements, by its own names."""
+    """One client's prepared statements, and their translation to shared names."""
 
     __slots__ = (
-        *(
-            "_pending_settings_key",
-            "_last_settings_key",
-            "_last_shared_name",
-            "_last_definition",
-            "_definitions",
-            "_settings_key",
-            "_pending_parses",
-        ),
-        *("_has_unnamed", "may_have_stale_names"),
-        *("has_prepared", "has_unconfirmed_changes"),
-    )
+        "_definitions", "_has_unnamed", "_last_definition", "_last_settings_key", "_last_shared_name",
+        "_pending_parses", "_pending_settings_key", "_settings_key", "has_prepared", "has_unconfirmed_changes",
+        "may_have_stale_names",
+    )  # fmt: skip
 
     def __init__(self) -> None:
-        self._definitions: dict[bytes, bytes] = {}  # its name → the rest of its Parse: text and types
-        self._pending_parses: dict[
-            bytes, bytes
-        ] = {}  # shared name → client's name, of statements prepared in this batch
+        self._definitions: dict[bytes, bytes] = {}  # client name → SQL and parameter types
+        self._pending_parses: dict[bytes, bytes] = {}  # shared name → client name, for the current batch
         self._has_unnamed = False
         self.has_unconfirmed_changes = False
-        """What was sent since `settled` may have failed."""
+        """True if a change sent since the last `reconcile` may have failed."""
         self.may_have_stale_names = False
-        """A name that it made may be free: what was sent since `settled` may have failed, or freed it."""
+        """True if a recorded name may have been dropped, or never created, since the last `reconcile`."""
         self.has_prepared = False
-        """The client has prepared a statement, if only an unnamed one, and if only once."""
+        """True if the client has ever prepared a statement, named or not."""
         self._settings_key = self._last_definition = self._last_settings_key = self._last_shared_name = b""
-        self._pending_settings_key = b""  # the mark of what is sent while a change of settings is under way
+        self._pending_settings_key = b""  # unique key used while a change of settings is in flight
 
     def on_attach(self) -> None:
-        """The client has another server connection."""
+        """Reset the per-connection state when the session acquires another connection."""
         if self._pending_parses:
             self._pending_parses.clear()
         self._has_unnamed = False
-        self.may_have_stale_names |= self.has_unconfirmed_changes  # the one before was lost
+        self.may_have_stale_names |= self.has_unconfirmed_changes  # the previous connection was lost
 
     def on_unnamed_parsed(self) -> None:
-        """The server has made the client's unnamed statement."""
         self._has_unnamed = True
 
     def reconcile(self, prepared: Mapping[bytes, bytes]) -> None:
-        """Nothing is owed any more: ``prepared`` (as `SessionState.prepared`) is what the client has."""
+        """Adopt the confirmed statements in `SessionState.prepared`. No response may be pending."""
         self.may_have_stale_names = False
         if self.has_unconfirmed_changes:
             parse_messages = {name: parse for name, parse in prepared.items() if parse[0] == m.PARSE}
@@ -127,12 +113,12 @@ class PreparedStatementMap:
         queue: ResponseQueue,
         settings_key: bytes = b"",
     ) -> bytes:
-        """What goes to the server instead of a message that will be answered by ``owed``; nothing: itself.
+        """Return the bytes to send instead of a client message, or `b""` to send it unchanged.
 
-        ``mark`` is `SessionState.mark`. Raises ProtocolViolation.
+        Hidden messages are added to `queue`. Raises `ProtocolViolationError`.
         """
         self._update_settings_key(queue, settings_key)
-        if kind == m.SYNC:  # what was told before it may have failed, and then the server has what another client told
+        if kind == m.SYNC:  # if the batch fails, the connection may keep another client's statements
             self._pending_parses.clear()
             self._has_unnamed = False
             self.may_have_stale_names |= self.has_unconfirmed_changes
@@ -141,12 +127,8 @@ class PreparedStatementMap:
             self.may_have_stale_names = True
         elif kind == m.EXECUTE and response is not None:
             self._on_execute(response, backend)
-        if (
-            kind in _EXECUTING_MESSAGES
-            and response is not None
-            and response.sql is not None
-            and _may_change_setting(response.sql)
-        ):
+        sql = response.sql if response is not None and kind in _EXECUTING_MESSAGES else None
+        if sql is not None and _may_change_setting(sql):
             self._pending_settings_key = b"changing %d" % next(_change_counter)
         if kind not in _MAY_NAME_A_STATEMENT:
             return b""
@@ -162,13 +144,13 @@ class PreparedStatementMap:
 
     def _update_settings_key(self, queue: ResponseQueue, settings_key: bytes) -> None:
         if self._pending_settings_key and queue.head is None:
-            self._pending_settings_key = b""  # `SessionState.mark` knows of it by now
+            self._pending_settings_key = b""  # `settings_key` now reflects the change
         self._settings_key = self._pending_settings_key or settings_key
 
     def is_ready(
         self, name: bytes, shape: bytes, backend: BackendState, queue: ResponseQueue, settings_key: bytes
     ) -> bool:
-        """Tell whether the client's statement can be used on this connection without verifying its ``shape``."""
+        """Return whether the client's statement can be used on this connection without verifying its ``shape``."""
         definition = self._definitions.get(name)
         if definition is None or name == _UNNAMED:
             return definition is None or self._has_unnamed
@@ -189,9 +171,9 @@ class PreparedStatementMap:
     def translate_fast(
         self, batch: FastBatch, backend: BackendState, settings_key: bytes, shapes: dict[bytes, bytes]
     ) -> bytes | None:
-        """What `send` makes of a common batch, if the server needs to be told nothing before it; nothing is noted.
+        """Translate a fast-path batch, or return None if it needs hidden messages and hence `translate`.
 
-        None: `send` must be asked.
+        The caller must call `record_fast_batch` when the batch has succeeded.
         """
         if batch.parse_end:
             return None if batch.name else batch.data
@@ -208,11 +190,8 @@ class PreparedStatementMap:
                 if len(definition) <= _DEFINITION_BYTES_MAX
                 else _long_shared_name_cached(definition, settings_key)
             )
-            self._last_definition, self._last_settings_key, self._last_shared_name = (
-                definition,
-                settings_key,
-                shared_name,
-            )
+            self._last_definition, self._last_settings_key = definition, settings_key
+            self._last_shared_name = shared_name
         shape = backend.prepared.get(shared_name)
         if shape is None or shape != shapes.get(batch.name, shape):
             return None
@@ -221,9 +200,9 @@ class PreparedStatementMap:
         return headers.replace_name(batch.data, batch.bind_start, name_start, name_start + len(batch.name), shared_name)
 
     def record_fast_batch(self, batch: FastBatch, backend: BackendState, settings_key: bytes, is_new: bool) -> None:
-        """What `send` and `settled` would have noted of a common batch that was answered well.
+        """Record a successful fast-path batch, as `translate` and `reconcile` would have.
 
-        ``is_new``: its Parse is not the one that the client's statement of that name was made by.
+        `is_new` means that its Parse differs from the previous definition of that name.
         """
         self._settings_key = settings_key
         if self._pending_parses:
@@ -236,14 +215,14 @@ class PreparedStatementMap:
             self._has_unnamed = self.has_prepared = True
         elif batch.bind_end:
             _touch(backend, batch.shared_name)
-            self._has_unnamed = False  # as after any Sync: only a Parse of the batch before is known of
+            self._has_unnamed = False  # as after any Sync on the general path
 
     def record_fast_query(self) -> None:
-        """The same of a simple Query."""
+        """Record a fast-path simple query, which drops the unnamed statement."""
         self._definitions.pop(_UNNAMED, None)
 
     def record_external_batch(self, batch: FastBatch) -> None:
-        """A server that has nothing to do with these names answered a common batch."""
+        """Record a fast-path batch that did not run on the session's own connection, such as a standby read."""
         if batch.parse_end:
             self._definitions[batch.name] = _get_definition(batch.name, batch.parse)
             self.has_prepared = True
@@ -252,7 +231,6 @@ class PreparedStatementMap:
         self._has_unnamed = False
 
     def on_deallocate(self, dropped: DroppedStatements, backend: BackendState) -> None:
-        """A DEALLOCATE or a DISCARD ALL is complete."""
         for name, parse in dropped.parses.items():
             definition = _get_definition(name, parse)
             backend.prepared.pop(self._get_shared_name(definition), None)
@@ -262,7 +240,7 @@ class PreparedStatementMap:
             backend.prepared.clear()
 
     def on_error(self, shared_name: bytes, report: m.ErrorReport, backend: BackendState) -> None:
-        """What used a statement has failed."""
+        """Invalidate the connection's cached statements if the error shows that they are outdated or missing."""
         if is_result_type_changed(report):
             backend.prepared.pop(shared_name, None)
         elif report.sqlstate == _UNDEFINED_STATEMENT and shared_name.startswith(_PREFIX):
@@ -277,11 +255,9 @@ class PreparedStatementMap:
             return self._translate_parse(name, message[rest:], backend)
         if kind in (m.DESCRIBE, m.CLOSE) and message[5:6] == _STATEMENT:
             (name,), _ = m.read_strings(message, 1, 6)
-            return (
-                self._translate_reference(kind, _STATEMENT, name, b"", backend)
-                if kind == m.DESCRIBE
-                else self._translate_close(name, backend)
-            )
+            if kind == m.DESCRIBE:
+                return self._translate_reference(kind, _STATEMENT, name, b"", backend)
+            return self._translate_close(name, backend)
         if kind == m.QUERY and (client_name := self._parse_deallocate(message[5:-1])) is not None:
             text, prefix = self._translate_deallocate(client_name, backend)
             if prefix:
@@ -292,9 +268,8 @@ class PreparedStatementMap:
 
     def _translate_parse(self, name: bytes, definition: bytes, backend: BackendState) -> _Translation | None:
         if name != _UNNAMED and name in self._definitions and not self.may_have_stale_names:
-            shared_name, prefix = self._ensure_prepared(
-                name, definition, backend
-            )  # made twice, so that the server refuses this one
+            # Duplicate name: make sure that the statement exists, so that the server rejects this Parse.
+            shared_name, prefix = self._ensure_prepared(name, definition, backend)
             return _Translation(m.parse(shared_name, definition), prefix, used_name=shared_name, client_name=name)
         sql = definition[: definition.find(b"\0")]
         prefix = []
@@ -314,7 +289,7 @@ class PreparedStatementMap:
         )
 
     def _on_execute(self, response: PendingResponse, backend: BackendState) -> None:
-        """A DEALLOCATE of the client's statements may be on its way."""
+        """Track DEALLOCATE and DISCARD sent with the extended protocol."""
         client_name = self._parse_deallocate(response.sql) if response.sql is not None else None
         if client_name is not None:
             self._invalidate(self._definitions.pop(client_name), backend)
@@ -349,7 +324,7 @@ class PreparedStatementMap:
     def _ensure_prepared(
         self, name: bytes, definition: bytes, backend: BackendState
     ) -> tuple[bytes, list[_HiddenMessage]]:
-        """The shared name of a statement, and what makes sure that the server has it."""
+        """Return the shared name, and the messages that prepare the statement if the connection lacks it."""
         shared_name = self._get_shared_name(definition)
         if shared_name in backend.prepared:
             _touch(backend, shared_name)
@@ -369,7 +344,6 @@ class PreparedStatementMap:
         return [_build_close(shared_name), *self._evict_oldest(backend), parse]
 
     def _evict_oldest(self, backend: BackendState) -> list[_HiddenMessage]:
-        """What makes room on the server for one more: those that were used longest ago go."""
         closes = []
         while len(backend.prepared) >= PREPARED_MAX:
             oldest = next(iter(backend.prepared))
@@ -379,7 +353,7 @@ class PreparedStatementMap:
         return closes
 
     def _translate_close(self, name: bytes, backend: BackendState) -> _Translation | None:
-        """The statement is closed for this client; for others it is made again when they need it."""
+        """Close the shared statement. It is prepared again when another client needs it."""
         definition = self._definitions.pop(name, None)
         self.has_unconfirmed_changes = True
         if definition is None or name == _UNNAMED:
@@ -388,17 +362,11 @@ class PreparedStatementMap:
         return _Translation(m.message(m.CLOSE, _STATEMENT + shared_name + b"\0"), dropped_name=shared_name)
 
     def _translate_deallocate(self, client_name: bytes, backend: BackendState) -> tuple[bytes, list[_HiddenMessage]]:
-        """The DEALLOCATE of one of the client's statements, and what makes sure that it finds something."""
+        """Return a DEALLOCATE for the shared name, and the messages that ensure that the name exists."""
         shared_name = self._get_shared_name(self._definitions[client_name])
         exists = shared_name in backend.prepared or shared_name in self._pending_parses
-        prefix = (
-            []
-            if exists
-            else [
-                _build_close(shared_name),
-                (m.parse(shared_name, _DUMMY_DEFINITION), PendingResponse(ResponseState.PARSE, is_hidden=True)),
-            ]
-        )
+        parse = (m.parse(shared_name, _DUMMY_DEFINITION), PendingResponse(ResponseState.PARSE, is_hidden=True))
+        prefix = [] if exists else [_build_close(shared_name), parse]
         self.has_unconfirmed_changes = True
         return b"DEALLOCATE " + shared_name, prefix
 
@@ -409,14 +377,11 @@ class PreparedStatementMap:
         return shared_name
 
     def _get_shared_name(self, definition: bytes) -> bytes:
-        return (
-            _shared_name_cached(definition, self._settings_key)
-            if len(definition) <= _DEFINITION_BYTES_MAX
-            else _long_shared_name_cached(definition, self._settings_key)
-        )
+        compute = _shared_name_cached if len(definition) <= _DEFINITION_BYTES_MAX else _long_shared_name_cached
+        return compute(definition, self._settings_key)
 
     def _parse_deallocate(self, sql: bytes) -> bytes | None:
-        """The client's own name in a lone ``DEALLOCATE [PREPARE] name``."""
+        """Return the name in a lone `DEALLOCATE [PREPARE] name`, if the client has such a statement."""
         if _DEALLOCATE not in sql[:_HEAD_BYTES].lower() or len(sql) > LONG_SQL_BYTES:
             return None
         statements = split_statements(sql)
@@ -442,7 +407,7 @@ _long_shared_name_cached = lru_cache(maxsize=64)(_compute_shared_name)
 
 
 def _may_change_setting(sql: bytes) -> bool:
-    """Whether a text may change a setting, so that what is parsed behind it may be another statement."""
+    """Return whether `sql` may change a setting, and thereby the meaning of statements parsed after it."""
     lowered = sql.lower()
     if b"set" not in lowered and b"discard" not in lowered:
         return False
@@ -464,12 +429,12 @@ def _drops_all(sql: bytes) -> bool:
 
 
 def _get_definition(name: bytes, parse: bytes) -> bytes:
-    """What a Parse message says after the name: text and types."""
+    """Return the SQL and parameter types of a Parse message."""
     return parse[6 + len(name) :]
 
 
 def _translate_unknown(kind: int, head: bytes, name: bytes, rest: bytes) -> _Translation | None:
-    """The server says that there is no such statement, also if the name is that of somebody else's there."""
+    """Make a reference to an unknown statement fail, even if another client's statement has that name."""
     if name == _UNNAMED:
         return _Translation(m.message(kind, head + b"\0" + rest), (_build_close(name),))
     if not name.startswith(_PREFIX):
@@ -478,6 +443,4 @@ def _translate_unknown(kind: int, head: bytes, name: bytes, rest: bytes) -> _Tra
 
 
 def _build_close(name: bytes) -> _HiddenMessage:
-    return m.message(m.CLOSE, _STATEMENT + name + b"\0"), PendingResponse(
-        ResponseState.CLOSE, is_hidden=True, dropped_name=name
-    )
+    return m.close_statement(name), PendingResponse(ResponseState.CLOSE, is_hidden=True, dropped_name=name)

@@ -1,7 +1,6 @@
-"""Reads that may be answered by an older answer: how a client says so, and what two of them must have in common.
+"""Hints and cache keys for reads that accept a stale cached result.
 
-A read says for itself how old its answer may be, in a comment at the beginning or at the end of its text:
-``/* holdfast: stale=300 */``, in seconds.
+A query opts in with a leading or trailing comment that gives the maximum age in seconds: `/* holdfast: stale=300 */`.
 """
 
 from __future__ import annotations
@@ -23,17 +22,16 @@ READY_BYTES: Final = len(m.ready_for_query(m.IDLE))
 
 @lru_cache(maxsize=2048)
 def parse_max_staleness(text: bytes) -> int | None:
-    """How old the answer may be (seconds), by the text itself; None: it does not say."""
+    """Return the maximum age in seconds from the query's hint, or None if it has none."""
     match = _STALE_HINT.search(text)
     return None if match is None else int(match[1] or match[2])
 
 
 def build_cache_key(batch: FastBatch, prepared: Mapping[bytes, bytes]) -> tuple[bytes, ...] | None:
-    """What the answer to a common batch depends on, but for who asks; None: it is not kept.
+    """Return the part of the cache key that depends on the batch, or None if its result cannot be cached.
 
-    ``prepared`` is what the session has (`SessionState.prepared`): it says of what types the values are. The names that
-    a client gives to statements are no part of it. A batch that makes a named one is not kept, nor one that leaves a
-    portal with a name.
+    `prepared` is `SessionState.prepared`, which supplies the parameter types. Statement names are not part of the key.
+    A batch that creates a named statement or portal is not cached.
     """
     data = batch.data
     if batch.is_simple:
@@ -43,13 +41,12 @@ def build_cache_key(batch: FastBatch, prepared: Mapping[bytes, bytes]) -> tuple[
     parse = data[: batch.parse_end] or prepared.get(batch.name, b"")
     text_start = HEADER_BYTES + len(batch.name) + 1
     if parse[:1] != _PARSE or not parse.startswith(batch.sql + b"\0", text_start):
-        return None  # made by SQL, or the text that was sent last was not taken
+        return None  # created by PREPARE, or the most recent Parse failed
     types = parse[text_start + len(batch.sql) + 1 :]
     values = data[batch.bind_start + HEADER_BYTES + len(batch.portal) + len(batch.name) + 2 : batch.bind_end]
     return (b"P" if batch.parse_end else b"", batch.sql, types, values, data[batch.bind_end :])
 
 
 def build_stale_notice(age_s: float) -> bytes:
-    """What comes in front of an older answer."""
-    text = f"this answer is {age_s:.1f} s old: the database cannot be asked now"
+    text = f"returning a cached result that is {age_s:.1f} s old because the database is unavailable"
     return m.ErrorReport("WARNING", "01000", text, detail=f"stale_ms={round(age_s * 1000)}").encode(m.NOTICE)

@@ -1,8 +1,7 @@
-"""A read that a standby answers in place of the primary: what it is sent, and what the client gets of the answer.
+"""Execution of a read-only batch on a standby instead of the primary.
 
-The client is shown nothing until the answer is complete or large. Whatever goes wrong before (an error, a setting that
-the standby does not take, a lost connection) is not its business: the same batch, which only reads, goes to the primary
-after all.
+The response is buffered until it is complete or large. Until then, a failure (an error, a rejected setting or a lost
+connection) is hidden from the client, and the batch is sent to the primary instead.
 """
 
 from __future__ import annotations
@@ -21,7 +20,7 @@ from holdfast.proxy.protocol.shared_statements import PREPARED_MAX
 from holdfast.proxy.protocol.state_base import BackendState
 
 BUFFERED_BYTES_MAX: Final = 64 * 1024
-"""A larger answer is passed on as it comes; what goes wrong then is told to the client."""
+"""Larger responses are streamed, after which errors can no longer be hidden from the client."""
 _EXPECTED_MESSAGES: Final = frozenset(
     (
         m.DATA_ROW,
@@ -37,56 +36,49 @@ _EXPECTED_MESSAGES: Final = frozenset(
     )
 )
 _CANCELLED: Final = "57014"
-"""query_canceled: by the client, its statement_timeout or a person; what is in the way of replay has another one."""
+"""query_canceled: a cancel request or `statement_timeout`. Recovery conflicts use other SQLSTATEs."""
 _UNNAMED: Final = b""
 _SERVER_SPECIFIC_PARAMETERS: Final = frozenset(("in_hot_standby", "default_transaction_read_only", "server_version"))
-"""Reported parameters that may differ between servers without changing an answer."""
+"""Reported parameters that may differ between servers without affecting results."""
 
 
 @dataclass(frozen=True, slots=True)
 class StandbyRequest:
-    """What goes to the standby, and how much of its answer is not the client's."""
+    """Messages for a standby, and the number of leading responses to hide from the client."""
 
     data: bytes
     hidden_ready_count: int
-    """So many ReadyForQuery come before the client's answer begins,"""
+    """Number of ReadyForQuery messages that respond to replayed settings."""
     hidden_completion_count: int
-    """and then so many completions of messages that the client did not send."""
+    """Number of completions that then respond to hidden Parse, Describe and Close messages."""
     created_name: bytes | None = None
-    """The prepared statement that the standby has then,"""
+    """The prepared statement that the connection has afterwards."""
     evicted_name: bytes | None = None
-    """and the one that it has not any more, because there were as many as may be."""
+    """The statement that was closed to stay within `PREPARED_MAX`."""
     shape: bytes = b""
-    """The shape that the statement must have, if one of the completions describes it."""
+    """The shape that a hidden Describe must return."""
 
 
 def build_standby_request(
     fast_batch: FastBatch, state: SessionState, backend: BackendState, application_name: str
 ) -> StandbyRequest | None:
-    """What to send a standby, on whose connection is what ``held`` says; None: the batch is not for a standby.
+    """Build the request for a standby connection in state `backend`, or return None if the batch is ineligible.
 
-    It is a common batch (`FastBatch`) of a session that has nothing that cannot be told to another server.
+    The session must not be pinned.
     """
     steps = state.build_settings_diff(backend, application_name)
     request = _translate_batch(fast_batch, state, backend)
-    return (
-        None
-        if request is None
-        else replace(request, data=_join_steps(steps) + request.data, hidden_ready_count=len(steps))
-    )
-
-
-def _join_steps(steps: Sequence[ReplayStep]) -> bytes:
-    return b"".join(step.message for step in steps)
+    if request is None:
+        return None
+    settings = b"".join(step.message for step in steps)
+    return replace(request, data=settings + request.data, hidden_ready_count=len(steps))
 
 
 def _translate_batch(fast_batch: FastBatch, state: SessionState, backend: BackendState) -> StandbyRequest | None:
-    """The batch with the names that the standby knows, after what makes sure that it does."""
+    """Translate the statement name, and prepend the messages that prepare the statement on the standby."""
     data = fast_batch.data
     if fast_batch.is_simple or fast_batch.parse_end:
-        outlives_batch = bool(fast_batch.parse_end) and (
-            fast_batch.name != _UNNAMED or not fast_batch.bind_end
-        )  # for a later batch
+        outlives_batch = bool(fast_batch.parse_end) and (fast_batch.name != _UNNAMED or not fast_batch.bind_end)
         return None if outlives_batch else StandbyRequest(data, 0, 0)
     parse = state.prepared.get(fast_batch.name)
     if parse is None or parse[0] != m.PARSE:
@@ -97,10 +89,8 @@ def _translate_batch(fast_batch: FastBatch, state: SessionState, backend: Backen
         prefix = _build_prepare(_UNNAMED, definition, shape)
         return StandbyRequest(b"".join(prefix) + data, 0, len(prefix), shape=shape)
     name = b"holdfast_" + blake2b(definition + state.settings_key + shape, digest_size=16).hexdigest().encode()
-    bind_body = data[
-        fast_batch.bind_start + HEADER_BYTES + len(fast_batch.portal) + 1 + len(fast_batch.name) : fast_batch.bind_end
-    ]
-    bind = m.message(m.BIND, fast_batch.portal + b"\0" + name + bind_body)
+    name_end = fast_batch.bind_start + HEADER_BYTES + len(fast_batch.portal) + 1 + len(fast_batch.name)
+    bind = m.message(m.BIND, fast_batch.portal + b"\0" + name + data[name_end : fast_batch.bind_end])
     batch = data[: fast_batch.bind_start] + bind + data[fast_batch.bind_end :]
     if name in backend.prepared:
         return StandbyRequest(batch, 0, 0, name)
@@ -118,7 +108,7 @@ def _build_prepare(name: bytes, definition: bytes, shape: bytes) -> list[bytes]:
 def update_backend_state(
     backend: BackendState, state: SessionState, application_name: str, created_name: bytes | None
 ) -> None:
-    """The standby has answered well: what is on its connection now."""
+    """Record the state of a standby connection after a successful request."""
     backend.application_name = application_name
     backend.settings = dict(state.settings)
     if created_name is not None:
@@ -129,7 +119,7 @@ def update_backend_state(
 
 
 def are_parameters_compatible(parameters: dict[str, str], reported: dict[str, str]) -> bool:
-    """Whether a client that knows one server's reported parameters can read the other one's answers."""
+    """Return whether a client that was sent `reported` can interpret results produced under `parameters`."""
     if parameters == reported:
         return True
     names = (parameters.keys() | reported.keys()) - _SERVER_SPECIFIC_PARAMETERS - {"application_name"}
@@ -137,34 +127,31 @@ def are_parameters_compatible(parameters: dict[str, str], reported: dict[str, st
 
 
 class StandbyResponse:
-    """The answer of a standby to one batch."""
+    """A standby's response to one batch."""
 
     def __init__(self, request: StandbyRequest) -> None:
         self.has_failed = False
-        """It is not for the client; the primary must be asked."""
+        """True if the response was discarded and the batch must be sent to the primary."""
         self.is_complete = False
-        """The standby has said all."""
         self.is_connection_dirty = False
-        """What is on the connection is not known."""
+        """True if the connection's session state is unknown."""
         self.is_partly_forwarded = False
-        """The client has got a part of it."""
         self.sqlstate = ""
-        """Of the error that was met."""
         self.setting_sqlstate = ""
         """The SQLSTATE with which the standby refused a setting of the session."""
         self.forwards_errors = False
-        """The client is told of an error: it asked for one, by a request to cancel."""
+        """True if the client sent a cancel request, and must therefore receive any error."""
         self.parameters: dict[str, str] = {}
-        """What changed while the session's settings were told."""
+        """Parameters that changed while the session's settings were replayed."""
         self._hidden_ready_count = request.hidden_ready_count
         self._hidden_completion_count = request.hidden_completion_count
         self._shape, self._parameter_types = request.shape, b""
-        self._decoder = FrameDecoder()  # whole messages: what the primary may say meanwhile does not come inside of one
+        self._decoder = FrameDecoder()  # whole messages only, because the primary may interleave notifications
         self._buffered: list[bytes] = []
         self._buffered_bytes = 0
 
     def feed(self, data: bytes) -> bytes:
-        """Walk what came; returns what the client gets now. Raises ProtocolViolation."""
+        """Process data from the standby and return the bytes to forward. Raises `ProtocolViolationError`."""
         buffer, frames = self._decoder.feed(data)
         for kind, start, end in frames:
             if self._is_hidden(kind, buffer, start, end):
@@ -191,12 +178,12 @@ class StandbyResponse:
         return out
 
     def _is_hidden(self, kind: int, buffer: bytes, start: int, end: int) -> bool:
-        """Whether a message is not the client's; what it says is noted."""
+        """Consume a message that must be hidden from the client, and return whether it was one."""
         if kind == m.PARAMETER_STATUS:
             name, value = m.read_parameter_status(buffer[start + HEADER_BYTES : end])
             self.parameters[name] = value
             if not self._hidden_ready_count:
-                self._fail(is_connection_dirty=True)  # a read changes no setting
+                self._fail(is_connection_dirty=True)  # a read must not change a setting
             return True
         if self._hidden_ready_count:
             if kind == m.READY_FOR_QUERY:
@@ -211,13 +198,13 @@ class StandbyResponse:
             elif kind in (m.ROW_DESCRIPTION, m.NO_DATA):
                 self._hidden_completion_count -= 1
                 if compute_shape(self._parameter_types, buffer[start + HEADER_BYTES : end]) != self._shape:
-                    self._fail()  # the standby may only be behind, so the primary decides
+                    self._fail()  # the standby may only be lagging, so the primary decides
             self._hidden_completion_count -= kind in (m.PARSE_COMPLETE, m.CLOSE_COMPLETE)
             return kind != m.ERROR and kind != m.READY_FOR_QUERY
         return False
 
     def reject(self) -> None:
-        """The client cannot be given this answer."""
+        """Discard the response unless part of it has been forwarded."""
         self._fail()
 
     def _fail(self, *, is_connection_dirty: bool = False) -> None:

@@ -1,4 +1,4 @@
-# Types for compiling held.py with Cython (tools/compile.py); the module itself is plain Python.
+# Types for compiling state_base.py with Cython (tools/compile.py); the module itself is plain Python.
 
 cimport cython
 
