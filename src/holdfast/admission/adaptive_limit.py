@@ -1,14 +1,11 @@
-"""How many statements at once a server bears, found by trial: the limit follows the latency that is measured.
+"""Concurrency limit that adapts to the measured latency.
 
-A trial compares the latency at the limit with that at a limit one step away, and with that at the limit again. Where
-letting more in makes them slower they only queue, inside the server instead of before it: the limit is at the knee
-when a step up makes such a queue and a step down does not. Trials in both directions in place of a remembered latency
-are those of PCC (Dong et al., PCC: Re-architecting Congestion Control for Consistent High Performance, NSDI 2015);
-moving the bound of a database step by step to where its throughput ends to grow is that of Heiss and Wagner (Adaptive
-Load Control in Transaction Processing Systems, VLDB 1991). Why not a gradient against a long-term average:
-docs/decisions/2026-11-26-the-limit-is-found-by-trial.md.
+A trial measures latency in three windows: at the current limit, one step away, and at the current limit again. If
+higher concurrency only raises latency, statements are queueing inside the server. The limit settles at the knee, where
+a step up causes queueing and a step down does not reduce it. Times are milliseconds of a monotonic clock.
 
-Pure: every call takes the time, in milliseconds of any steady clock, and what is left to chance is drawn from outside.
+See Dong et al., "PCC: Re-architecting Congestion Control for Consistent High Performance" (NSDI 2015), and Heiss and
+Wagner, "Adaptive Load Control in Transaction Processing Systems" (VLDB 1991).
 """
 
 from __future__ import annotations
@@ -22,54 +19,52 @@ from typing import Final
 from holdfast.admission.ramp import MIN_CONCURRENCY
 
 STEP_FACTOR: Final = 1.25
-"""A step lets in so many times as many, or as few."""
 STEPS_MAX: Final = 2
-"""After a step in one direction the next trial goes so many steps at once: a limit that is far off moves faster."""
+"""After a successful trial, the next one takes this many steps at once, to converge faster."""
 
 QUEUEING_EXPONENT: Final = 0.25
-"""They queue where latency grows with more than this power of the number inside. Below the knee it is 0; above it 1
-for a proxy that is alone, and 1/n for each of n that load the server alike, so that two of them find the knee, too."""
+"""Threshold for the exponent of latency over concurrency, above which the server is queueing.
+
+The exponent is 0 below the knee, and 1/n above it if n proxies load the server equally.
+"""
 CERTAIN_QUEUEING_EXPONENT: Final = 0.6
-"""From this power on one trial is enough to let fewer in; below it a second one must say the same."""
+"""Above this exponent, a single trial lowers the limit. Below it, a second trial must agree."""
 
 LATENCY_TOLERANCE: Final = 1.25
-"""A trial counts only if both latencies at the limit itself differ by no more: else the work has changed meanwhile."""
+"""A trial is discarded if its two baseline latencies differ by more than this factor: the workload changed."""
 
 WINDOW_MIN_MS: Final = 1000
 WINDOW_MAX_MS: Final = 10_000
 COMPLETED_TARGET: Final = 200
-"""A latency is measured over at least a second, and until so many statements were done, but no longer than ten."""
+"""A window ends after this many completed statements, within `WINDOW_MIN_MS` and `WINDOW_MAX_MS`."""
 COMPLETED_MIN: Final = 50
-"""Fewer are no measure, and the limit stays."""
+"""A window with fewer completed statements yields no measurement."""
 SETTLE_FACTOR: Final = 3
-"""After the limit has moved so many times the latency pass before it is measured: what was inside must have left."""
+"""After a change of limit, measurement starts after this multiple of the latency."""
 SETTLE_MAX_MS: Final = 3000
 
 JITTER_MAX_MS: Final = 2000
-"""Before its window a trial waits for up to so long, at random: two proxies in step would take each other's trials for
-the ground that they stand on, and each find that a step up makes nothing slower (seen: both ran away)."""
+"""Random delay before a trial.
+
+Proxies whose trials coincide distort each other's baselines, and both keep raising their limits.
+"""
 
 SATURATED_FRACTION: Final = 0.5
-"""The limit is met, and worth a trial, if all places were taken at this share of the looks."""
+"""Fraction of samples in which all slots must be taken for a trial to run."""
 COOLDOWN_MS: Final = 10_000
-"""Between two rounds of trials that changed nothing, as long as the latency stays the same."""
+"""Pause after trials in both directions have failed, unless latency changes."""
 
 
 class TrialDirection(StrEnum):
-    """Where a trial goes."""
-
     UP = "up"
     DOWN = "down"
 
     @property
     def opposite(self) -> TrialDirection:
-        """The other way."""
         return TrialDirection.DOWN if self is TrialDirection.UP else TrialDirection.UP
 
 
 class _TrialStage(Enum):
-    """Which window of a trial is being measured."""
-
     BEFORE = auto()
     TRIAL = auto()
     AFTER = auto()
@@ -77,10 +72,8 @@ class _TrialStage(Enum):
 
 @dataclass(slots=True)
 class _Window:
-    """What one window has seen so far."""
-
     settled_ms: float
-    """Before this nothing counts: the number inside still moves."""
+    """Samples before this time are ignored."""
     started_ms: float = 0
     completed_at_start: int = 0
     samples: int = 0
@@ -90,30 +83,28 @@ class _Window:
 
 @dataclass(frozen=True, slots=True)
 class _WindowResult:
-    """What one window says. ``latency_ms`` is None where too few statements were done."""
+    """`latency_ms` is None if too few statements completed."""
 
     latency_ms: float | None
     is_saturated: bool
 
 
 class AdaptiveLimit:
-    """The limit of one port. `look` is told what is seen; nothing else moves it but `bound`."""
+    """The adaptive concurrency limit of one proxy port."""
 
     def __init__(self, start: int, max_limit: int | None = None, random: Callable[[], float] = lambda: 0.0) -> None:
-        """``draw``: a number from 0 to 1 by chance, another one in each proxy."""
+        """`random` returns a number from 0 to 1, and must differ between proxies."""
         self.base_limit = max(start, MIN_CONCURRENCY)
-        """The limit that trials start from and come back to."""
+        """The limit between trials."""
         self.latency_ms: float | None = None
-        """The mean time inside that was last measured at that limit; None before."""
+        """The last mean latency measured at `base_limit`."""
         self.trial: TrialDirection | None = None
-        """The trial that is under way now."""
         self._random = random
         self._max_limit: int | None = None
         self._direction = TrialDirection.UP
         self._consecutive_moves = 0
         self._rejected_trials = 0
         self._needs_confirmation = False
-        """A trial has said that fewer would do, and the next is to confirm it."""
         self._cooldown_until_ms = -math.inf
         self._stage = _TrialStage.BEFORE
         self._before_ms = 0.0
@@ -124,38 +115,35 @@ class AdaptiveLimit:
 
     @property
     def min_limit(self) -> int:
-        """No limit is lower."""
         return MIN_CONCURRENCY if self._max_limit is None else min(MIN_CONCURRENCY, self._max_limit)
 
     @property
     def limit(self) -> int:
-        """Statements that may be inside now, by the trial if there is one."""
+        """The limit in force, including a trial in progress."""
         return self.base_limit if self.trial is None else self._get_trial_limit(self.trial)
 
     @property
     def is_measuring(self) -> bool:
-        """Whether it wants to `look` also if nobody waits."""
+        """True if `sample` must be called even while no statement waits."""
         return self._window is not None
 
     def set_max_limit(self, max_limit: int | None) -> None:
-        """From now on the limit is at most ``most``; None: as high as it is found."""
         if max_limit != self._max_limit:
             self._max_limit = max_limit
             self.base_limit = self._clamp(self.base_limit)
             self.restart()
 
     def restart(self) -> None:
-        """What was seen so far says nothing any more: another server, or none. The limit stays."""
+        """Discard all measurements but keep the limit, for example after a change of server."""
         self.trial, self._window, self._stage = None, None, _TrialStage.BEFORE
         self._consecutive_moves = self._rejected_trials = 0
         self._needs_confirmation = False
         self._cooldown_until_ms, self.latency_ms = -math.inf, None
 
     def sample(self, now_ms: float, in_flight: int, is_full: bool, completed: int) -> None:
-        """See how things are, some ten times a second while there is something to see.
+        """Add a sample. Call about ten times per second while the limiter is full or `is_measuring` is true.
 
-        ``inside``: statements inside now. ``is_full``: whether the limit keeps others out. ``done``: statements that
-        have ended since any fixed moment.
+        `completed` is a cumulative count of statements.
         """
         window = self._window
         if window is None:
@@ -174,26 +162,24 @@ class AdaptiveLimit:
             return
         self._handle_window(_summarize_window(window, elapsed_ms, count), now_ms)
 
-    # rules
-
     def _handle_window(self, result: _WindowResult, now_ms: float) -> None:
         if self._stage is _TrialStage.TRIAL:
             self._trial_ms = result.latency_ms
             self._start_stage(_TrialStage.AFTER, None, now_ms)
         elif result.latency_ms is None or not result.is_saturated:
             self._start_stage(_TrialStage.BEFORE, None, now_ms)
-            self._window = None  # until the limit is met again
+            self._window = None  # until the limit is reached again
         elif self._stage is _TrialStage.BEFORE:
             self._handle_baseline(result.latency_ms, now_ms)
         else:
             self._evaluate_trial(result.latency_ms, now_ms)
 
     def _handle_baseline(self, latency_ms: float, now_ms: float) -> None:
-        """A latency at the limit: begin a trial, or go on resting."""
+        """Start a trial, unless the cooldown is running and latency has not changed."""
         previous_ms, self.latency_ms = self.latency_ms, latency_ms
         if now_ms < self._cooldown_until_ms and previous_ms is not None:
             if _are_similar(previous_ms, latency_ms):
-                self.latency_ms = previous_ms  # slow changes add up
+                self.latency_ms = previous_ms  # keep the old value, so that gradual drift is detected
                 self._start_stage(_TrialStage.BEFORE, None, now_ms)
                 return
             self._direction = TrialDirection.DOWN if latency_ms > previous_ms else TrialDirection.UP
@@ -206,19 +192,16 @@ class AdaptiveLimit:
             self._consecutive_moves = 0
         self._before_ms = self.latency_ms or 0.0
         if self._get_trial_limit(self._direction) == self.base_limit:
-            self._start_stage(_TrialStage.BEFORE, None, now_ms)  # there is only one limit
+            self._start_stage(_TrialStage.BEFORE, None, now_ms)  # the minimum equals the maximum
         else:
             self._start_stage(_TrialStage.TRIAL, self._direction, now_ms)
 
     def _evaluate_trial(self, after_ms: float, now_ms: float) -> None:
-        """The third window is over: take the step, or stay."""
         trial_ms, self.latency_ms = self._trial_ms, after_ms
         if trial_ms is None or not _are_similar(self._before_ms, after_ms):
             self._consecutive_moves = 0
             if trial_ms is None:
-                self._direction = (
-                    self._direction.opposite
-                )  # too few were done there to say: it would end the same way for ever
+                self._direction = self._direction.opposite  # the same trial would fail again
             self._start_trial(now_ms)
             return
         trial_limit = self._get_trial_limit(self._direction)
@@ -238,11 +221,8 @@ class AdaptiveLimit:
             self._consecutive_moves, self._rejected_trials = self._consecutive_moves + 1, 0
             self._start_stage(_TrialStage.BEFORE, None, now_ms)
             return
-        self._consecutive_moves, self._rejected_trials, self._direction = (
-            0,
-            self._rejected_trials + 1,
-            self._direction.opposite,
-        )
+        self._consecutive_moves, self._direction = 0, self._direction.opposite
+        self._rejected_trials += 1
         if self._rejected_trials >= 2:
             self._rejected_trials, self._cooldown_until_ms = 0, now_ms + COOLDOWN_MS
             self._start_stage(_TrialStage.BEFORE, None, now_ms)
@@ -267,8 +247,7 @@ class AdaptiveLimit:
 
 
 def _summarize_window(window: _Window, elapsed_ms: float, count: int) -> _WindowResult:
-    """The mean time inside by Little's law (A Proof for the Queuing Formula L = λW, 1961): one report of a minute
-    that ends in a window does not weigh more than the place that it had."""
+    """Derive mean latency by Little's law, so that one long statement ending in the window does not distort it."""
     in_flight = window.in_flight_sum / window.samples
     latency_ms = in_flight * elapsed_ms / count if count >= COMPLETED_MIN and in_flight > 0 else None
     return _WindowResult(latency_ms, window.saturated_samples >= SATURATED_FRACTION * window.samples)

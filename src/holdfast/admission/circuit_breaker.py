@@ -1,13 +1,7 @@
-"""Whether a server is tried at all: after failures in a row nobody goes there but one probe at a time.
+"""Circuit breaker for connections to one server (Nygard, Release It!, 2007).
 
-closed     everybody may try; failures in a row are counted
-open       nobody may try until the pause is over
-half-open  one probe is under way, however many ask; what becomes of it decides
-
-The pattern is that of Nygard (Release It!, 2007). A failure is a time-out or a connection that came to nothing. A
-server that answers is alive, whatever it answers.
-
-Pure: every call takes the time, in milliseconds of any steady clock.
+Consecutive timeouts or connection failures open the breaker. After a pause, it becomes half-open and allows one probe.
+Any response, including an error, closes it. Times are milliseconds of a monotonic clock.
 """
 
 from __future__ import annotations
@@ -17,64 +11,55 @@ from enum import StrEnum
 from typing import Final
 
 DOUBLINGS_MAX: Final = 3
-"""The pause is doubled with each probe that fails, so many times at most."""
+"""Maximum number of times that failed probes double the pause."""
 
 
 class BreakerState(StrEnum):
-    """Who may try a server."""
-
     CLOSED = "closed"
     OPEN = "open"
     HALF_OPEN = "half-open"
 
 
 class AttemptOutcome(StrEnum):
-    """What a trial says of the server."""
-
     ALIVE = "alive"
-    """It answered."""
     FAILED = "failed"
-    """It did not answer in time, or the connection came to nothing."""
+    """The attempt timed out, or the connection failed."""
     UNKNOWN = "unknown"
-    """The trial was given up before it could tell."""
+    """The attempt was abandoned."""
 
 
 @dataclass(frozen=True, slots=True)
 class BreakerLimits:
-    """``failures_max`` in a row open it, 0: never. ``open_ms`` is the first pause. A probe that is not settled after
-    ``probe_ms`` does not keep others from probing any more."""
-
     failures_max: int
+    """Consecutive failures that open the breaker; 0 disables it."""
     open_ms: float
+    """The initial pause."""
     probe_ms: float
+    """Time after which an unfinished probe no longer blocks another."""
 
 
 @dataclass(slots=True, eq=False)
 class BreakerAttempt:
-    """Leave to try a server, to be settled in any case."""
+    """Permission to contact the server. It must always be passed to `record_outcome`."""
 
     generation: int
     expires_ms: float | None = None
-    """Of a probe."""
+    """Set only for a probe."""
 
 
 class CircuitBreaker:
-    """The breaker of one server."""
-
     def __init__(self, limits: BreakerLimits) -> None:
         self.limits = limits
         self.state = BreakerState.CLOSED
         self.failures = 0
-        """In a row, while it is closed; then those that opened it and the probes that failed."""
+        """Consecutive failures, including failed probes."""
         self.opened_ms = 0.0
-        """When it was opened, unless it is closed."""
         self._next_probe_ms = 0.0
         self._backoff_exponent = 0
         self._probe: BreakerAttempt | None = None
         self._generation = 0
 
     def allows_attempt(self, now_ms: float) -> bool:
-        """Whether `ask` would say yes."""
         if self.state is BreakerState.CLOSED:
             return True
         probe = self._probe
@@ -83,7 +68,7 @@ class CircuitBreaker:
         return now_ms >= self._next_probe_ms
 
     def try_acquire(self, now_ms: float) -> BreakerAttempt | None:
-        """Leave to try the server now; None: not now."""
+        """Return permission to contact the server, or None if the breaker forbids it."""
         if not self.allows_attempt(now_ms):
             return None
         if self.state is BreakerState.CLOSED:
@@ -93,7 +78,7 @@ class CircuitBreaker:
         return self._probe
 
     def record_outcome(self, attempt: BreakerAttempt, outcome: AttemptOutcome, now_ms: float) -> None:
-        """What became of a trial. A failure counts if nothing has been learnt since the trial began."""
+        """Record the result of an attempt. A failure is ignored if the breaker changed state since it began."""
         if outcome is AttemptOutcome.ALIVE:
             self._close()
         elif attempt is self._probe:
@@ -113,11 +98,10 @@ class CircuitBreaker:
                 self._open(now_ms)
 
     def allow_probe(self, now_ms: float) -> None:
-        """Something was heard of the server: the next one who asks may probe."""
+        """End the current pause, because there is other evidence that the server is alive."""
         self._next_probe_ms = min(self._next_probe_ms, now_ms)
 
     def set_limits(self, limits: BreakerLimits) -> None:
-        """Other limits are in force."""
         self.limits = limits
         if limits.failures_max == 0 and self.state is not BreakerState.CLOSED:
             self._close()

@@ -1,7 +1,7 @@
-"""When a proxy gives a session up that the server's agent should have stopped long since (`overruns`).
+"""Proxy-side enforcement of traffic class timeouts.
 
-A process that stands still hears no signal, and an agent may be away: the limits of a class hold for its clients even
-then.
+The agent normally enforces them on the server (`tuning.workload`). The proxy ends the session later, in case the
+backend does not react to signals or the agent is down.
 """
 
 from __future__ import annotations
@@ -12,24 +12,24 @@ from holdfast.config.timeouts import Timeouts
 from holdfast.config.traffic_classes import TrafficClass
 
 AGENT_POLLS = 4
-"""One to cancel, one to end the session, and as many to spare."""
+"""Agent checks to allow for: one to cancel, one to terminate, and two as a margin."""
 
 
 @dataclass(frozen=True, slots=True)
 class SessionWait:
-    """What a session that has a server waits for: an answer, or its client's next statement."""
+    """A period in which a session waits for a server response or for the client's next statement."""
 
     identity: object
-    """Stays equal for as long as it is the same wait."""
+    """A value that compares equal for as long as the same wait lasts."""
     statements: int
-    """So many may have to run before the server says anything; 0: it is the client's turn, in an open transaction."""
+    """Number of statements that may run before the server responds; 0 if idle in a transaction."""
     text: bytes = b""
-    """Of the first of them."""
+    """SQL of the first statement."""
 
 
 @dataclass(frozen=True, slots=True)
 class DeadlineViolation:
-    """A wait has lasted too long, by this rule of `overruns.RULES`."""
+    """An exceeded timeout. `rule` is a key of `tuning.workload.rules.RULES`."""
 
     rule: str
     setting: str
@@ -40,7 +40,7 @@ class DeadlineViolation:
 def check_deadline(
     wait: SessionWait, elapsed_ms: float, limits: TrafficClass, timeouts: Timeouts
 ) -> DeadlineViolation | None:
-    """Whether a wait is to be ended now; the agent has had its time before, since it can do with less than that."""
+    """Return the violation, if the wait exceeds the class's timeout plus the time that the agent needs to act."""
     if wait.statements:
         rule, setting, limit_ms = "limit.no-response", "statement_timeout_ms", limits.statement_timeout_ms
     else:

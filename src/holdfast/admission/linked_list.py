@@ -1,4 +1,4 @@
-"""A row of things, each of which knows its neighbours: it can leave from anywhere without a search."""
+"""Intrusive doubly linked list with constant-time removal."""
 
 from __future__ import annotations
 
@@ -7,19 +7,18 @@ from typing import Any
 
 
 class ListNode:
-    """Can have a place in one `LinkedList` at a time."""
+    """Base class of list members. A node can be in one list at a time."""
 
     __slots__ = ("linked_list", "next_node", "prev_node")
 
     def __init__(self) -> None:
         self.linked_list: LinkedList | None = None
-        """Where it is."""
         self.prev_node: Any = None
         self.next_node: Any = None
 
 
 class LinkedList:
-    """In the order of coming, unless somebody came `prepend`ed. The last one may leave while the row is walked."""
+    """A list of `ListNode` objects. The current node may be removed during iteration."""
 
     __slots__ = ("first", "last", "length")
 
@@ -39,7 +38,7 @@ class LinkedList:
             node = next_node
 
     def append(self, node: ListNode) -> None:
-        """Behind all others; it must be in no row."""
+        """Add a node that is not in any list at the end."""
         last = self.last
         node.linked_list, node.prev_node = self, last
         if last is None:
@@ -50,7 +49,7 @@ class LinkedList:
         self.length += 1
 
     def prepend(self, node: ListNode) -> None:
-        """Before all others; it must be in no row."""
+        """Add a node that is not in any list at the front."""
         first = self.first
         node.linked_list, node.next_node = self, first
         if first is None:
@@ -61,7 +60,7 @@ class LinkedList:
         self.length += 1
 
     def remove(self, node: ListNode) -> None:
-        """Wherever it is, if it is there."""
+        """Remove the node if it is in this list."""
         if node.linked_list is not self:
             return
         prev_node, next_node = node.prev_node, node.next_node

@@ -1,10 +1,7 @@
-"""How a suspect is let in on trial at one proxy: alone first, then with others, until it is seen to do no harm.
+"""Gradual readmission of a quarantined query.
 
-A step is over when as many as it lets in have run to their ends, each about as fast as the first did alone, and it has
-lasted for a while. Each step lets in twice as many as the one before. When more are let in than were in flight when the
-primary was lost, the suspect is harmless.
-
-Pure: every call takes the time, in milliseconds of any steady clock.
+The query first runs alone. Its concurrency limit doubles each time that `limit` executions complete about as fast as it
+did alone. Probation ends when the limit exceeds the query's concurrency at the time of the crash.
 """
 
 from __future__ import annotations
@@ -15,39 +12,36 @@ from typing import Final
 from holdfast.admission.ramp import DEGRADED_FACTOR, MIN_CONCURRENCY, SLACK_MS
 
 STEP_MIN_MS: Final = 500
-"""A step lasts so long at least: the harm may show a little after the statement's end."""
+"""Minimum duration of a step, because a crash may occur shortly after the statement completes."""
 
 
 @dataclass(slots=True)
 class Probation:
-    """One suspect at one proxy."""
+    """The probation of one query at one proxy. Times are milliseconds of a monotonic clock."""
 
     sessions: int
-    """In which it was in flight when the primary was lost."""
+    """Number of sessions that were running the query at the time of the crash."""
     step_started_ms: float
-    """When this step began."""
     limit: int = 1
     in_flight: int = 0
     completed: int = 0
-    """Ran to their ends in this step, with no harm."""
+    """Consecutive normal completions in this step."""
     solo_duration_ms: float | None = None
-    """How long the quickest of those took that ran alone."""
+    """Duration of the fastest execution that ran alone."""
 
     @property
     def has_capacity(self) -> bool:
-        """Whether one more may go in."""
         return self.in_flight < self.limit
 
     def admit(self) -> None:
-        """One goes in."""
         self.in_flight += 1
 
     def release(self) -> None:
-        """One is out that proves nothing: it failed, was cancelled, or its server was lost."""
+        """End an execution that does not count: it failed, was canceled, or lost its server."""
         self.in_flight -= 1
 
     def complete(self, duration_ms: float, now_ms: float) -> bool:
-        """One ran to its end; whether the suspect is harmless by that."""
+        """Record a successful execution, and return whether the query has passed probation."""
         self.in_flight -= 1
         if self.limit == 1 and (self.solo_duration_ms is None or duration_ms < self.solo_duration_ms):
             self.solo_duration_ms = duration_ms

@@ -1,27 +1,25 @@
-"""What one class, or each user or database of it, may have at most: statements at once, and statements a second.
+"""Quotas on concurrent statements and statement rate, per traffic class, user or database.
 
-Pure. The rate is a token bucket (Turner 1986, "New Directions in Communications"): it holds what may begin in one
-second, and at least one.
+The rate limit is a token bucket that holds one second's worth of statements, and at least one.
 """
 
 from __future__ import annotations
 
 from dataclasses import dataclass, field
-from typing import Final
+from typing import Final, Generic, TypeVar
 
 from holdfast.config.traffic_classes import QuotaScope, TrafficClass
 from holdfast.model.formatting import pluralize
 
-if TYPE_CHECKING:
-    from holdfast.admission.limiter import Permit
+_Waiter = TypeVar("_Waiter")
 
 _ALMOST_ONE: Final = 1 - 1e-6
-"""A token: the clock is a float."""
+"""One token, allowing for floating-point error."""
 
 
 @dataclass(frozen=True, slots=True)
 class Quota:
-    """The bounds of a class; None: no bound."""
+    """The limits of a traffic class. None means unlimited."""
 
     scope: QuotaScope
     max_concurrent_statements: int | None
@@ -29,39 +27,37 @@ class Quota:
 
     @classmethod
     def from_class(cls, settings: TrafficClass) -> Quota | None:
-        """That of a class, if it has one."""
         if settings.max_concurrent_statements is None and settings.max_statements_per_s is None:
             return None
         return cls(settings.quota_scope, settings.max_concurrent_statements, settings.max_statements_per_s)
 
     @property
     def capacity(self) -> float:
-        """Statements that may begin at once after a pause."""
+        """The size of the token bucket."""
         return max(1.0, self.max_statements_per_s or 1.0)
 
 
 @dataclass(slots=True)
-class Tenant:
-    """Whom a quota is for: a class (its name is empty), a user or a database."""
+class Tenant(Generic[_Waiter]):
+    """The quota usage of a user, a database, or a whole class (empty name)."""
 
     name: str
     tokens: float
     refilled_ms: float
-    """When there were so many."""
     in_flight: int = 0
-    waiting: dict[Permit, None] = field(default_factory=dict)
-    """In the order in which they came."""
+    waiting: dict[_Waiter, None] = field(default_factory=dict)
+    """Waiting statements, in order of arrival."""
 
     def find_exceeded_quota(self, quota: Quota, now_ms: float) -> str | None:
-        """What of its quota is used up, in words; None if it may begin a statement."""
+        """Describe the limit that has been reached, or return None if a statement may start."""
         if quota.max_concurrent_statements is not None and self.in_flight >= quota.max_concurrent_statements:
-            return f"{quota.max_concurrent_statements} at once"
+            return pluralize(quota.max_concurrent_statements, "concurrent statement")
         if quota.max_statements_per_s is not None and self._get_available_tokens(quota, now_ms) < _ALMOST_ONE:
-            return f"{quota.max_statements_per_s:g} a second"
+            return f"{quota.max_statements_per_s:g} statements per second"
         return None
 
     def charge(self, quota: Quota, now_ms: float, *, force: bool = False) -> None:
-        """A statement of it begins. One that ``must``, whether or not it may, takes no token that others wait for."""
+        """Count a statement that starts. A forced one takes a token only if it is available and not waited for."""
         self.in_flight += 1
         if quota.max_statements_per_s is None:
             return
@@ -70,11 +66,14 @@ class Tenant:
             self.tokens -= 1
 
     def refund(self) -> None:
-        """A statement of it has not begun after all. The bucket holds no more for that than it ever does."""
+        """Return the token of a statement that did not start.
+
+        The excess over capacity is removed at the next refill.
+        """
         self.tokens += 1
 
     def get_token_delay_ms(self, quota: Quota, now_ms: float) -> float | None:
-        """When its next statement may begin as far as the rate goes; None if that is not what it waits for."""
+        """Return the time until the next token, or None if the rate is not the limiting factor."""
         if quota.max_statements_per_s is None:
             return None
         if quota.max_concurrent_statements is not None and self.in_flight >= quota.max_concurrent_statements:
@@ -83,7 +82,7 @@ class Tenant:
         return None if tokens >= _ALMOST_ONE else (1 - tokens) * 1000 / quota.max_statements_per_s
 
     def is_idle(self, quota: Quota | None, now_ms: float) -> bool:
-        """Whether nothing needs to be remembered of it."""
+        """Return whether this record is equivalent to a new one and can be discarded."""
         if self.in_flight or self.waiting:
             return False
         return (

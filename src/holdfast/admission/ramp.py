@@ -1,7 +1,7 @@
-"""How the limit climbs after a promotion: from a tenth of what was usual to all of it, in steps, and back if it hurts.
+"""Stepwise increase of the concurrency limit after a promotion.
 
-A promoted standby has cold caches and meets all of the backlog at once. `evaluate_ramp` looks at one step and says what the next
-is, by the first rule of `RULES` that applies.
+A promoted standby has cold caches and receives the whole backlog at once. The limit therefore starts at a fraction of
+the baseline (the normal concurrency) and doubles with each step. It steps back if the server degrades.
 """
 
 from __future__ import annotations
@@ -16,55 +16,49 @@ from holdfast.model.node_health import UNKNOWN_LOAD, ServerLoad
 from holdfast.model.ramp import RampAction
 
 MIN_CONCURRENCY: Final = 8
-"""Statements at once that crush nobody: no limit is lower."""
+"""Lower bound of every concurrency limit."""
 
 STEP_MIN_MS: Final = 1000
-"""No step is judged before: a second of statements says something."""
 
 HEALTHY_FACTOR: Final = 2.0
-"""Statements that take at most so many times as long as usual are healthy: the next step comes early."""
+"""Latency up to this multiple of the baseline allows the next step early."""
 DEGRADED_FACTOR: Final = 4.0
-"""Statements that take more than so many times as long as usual are a reason to step back."""
+"""Latency above this multiple of the baseline causes a step back."""
 SLACK_MS: Final = 5.0
-"""Added to what is usual before it is multiplied: statements of microseconds prove nothing by taking milliseconds."""
+"""Added to the baseline latency before it is multiplied, so that noise in very short statements is ignored."""
 SAMPLES_MIN: Final = 5
-"""Fewer statements in a step are no measure."""
 
 RULES: Final = {
-    "ramp.end": "a person said that it is over, or the policy does",
-    "ramp.faster": "a person said to take the next step now",
-    "ramp.hold": "a person said to stay at this step",
-    "ramp.step-back": "statements wait, and are far slower than usual: one step back",
-    "ramp.saturated": "standbys confirm later, more waits for the disk, or less is in the cache than a step before: one "
-    "step back, once for each of these",
-    "ramp.early": "statements are as fast as usual, or nobody has to wait: the next step need not wait either",
-    "ramp.time": "this step has lasted for its part of the window",
-    "ramp.stay": "neither healthy nor worse: wait for this step's time",
+    "ramp.end": "the operator or the policy ended the ramp",
+    "ramp.faster": "the operator requested the next step",
+    "ramp.hold": "the operator paused the ramp at this step",
+    "ramp.step-back": "statements are queued and much slower than the baseline: step back",
+    "ramp.saturated": "replication waits, I/O waits or cache misses rose since the last step: step back, once for each",
+    "ramp.early": "latency is near the baseline, or no statement is queued: advance early",
+    "ramp.time": "the step has used its part of the ramp window: advance",
+    "ramp.stay": "no other rule applies: stay at this step",
 }
-"""What each rule is for."""
 
 
 @dataclass(frozen=True, slots=True)
 class RampStepHealth:
-    """How the statements of one step went."""
+    """Measurements taken during one step."""
 
     latency_ms: float | None
-    """The median time inside; None: too few to say."""
+    """Median latency, or None if there are too few samples."""
     baseline_ms: float | None
-    """The same before the incident."""
+    """Median latency before the failover."""
     queued: int
-    """Statements that had to wait in this step, those included that still do."""
+    """Number of statements that had to wait during the step, including those still waiting."""
     load: ServerLoad = UNKNOWN_LOAD
-    """What the server says itself, in this step."""
 
     @property
     def is_healthy(self) -> bool:
-        """Whether the server bears this step well."""
         return self.queued == 0 or self._is_latency_within(HEALTHY_FACTOR) is True
 
     @property
     def is_degraded(self) -> bool:
-        """Whether the server bears it badly, and letting fewer in would change that."""
+        """True if latency is too high and a lower limit would reduce it."""
         return self.queued > 0 and self._is_latency_within(DEGRADED_FACTOR) is False
 
     def _is_latency_within(self, factor: float) -> bool | None:
@@ -75,44 +69,39 @@ class RampStepHealth:
 
 @dataclass(frozen=True, slots=True)
 class Ramp:
-    """One climb. Times are milliseconds of the caller's clock."""
+    """The state of a ramp. Times are milliseconds of a monotonic clock."""
 
     baseline: int
-    """Statements at once before the incident."""
+    """Normal concurrency before the failover."""
     start_percent: int
-    """Of what was usual, in the first step; each further step is twice the one before."""
+    """The first step's limit, as a percentage of `baseline`."""
     window_ms: int
     started_ms: float
     step: int = 0
     step_started_ms: float = 0
-    """When this step began."""
     is_held: bool = False
     advance_requested: bool = False
-    """A person wants the next step now."""
     end_requested: bool = False
-    """A person wants no more of it."""
     previous_load: ServerLoad = UNKNOWN_LOAD
-    """What the server said at the end of the step before: with fewer inside."""
+    """Server load at the end of the previous step."""
     handled_signals: frozenset[str] = frozenset()
-    """The readings by which it has stepped back: none does so twice."""
+    """Load metrics that have already caused a step back. Each does so only once."""
 
     @property
     def percent(self) -> int:
-        """Of what was usual; beyond 100 while a backlog is left."""
+        """The limit as a percentage of `baseline`. It exceeds 100 while a backlog remains."""
         return self.start_percent << self.step
 
     @property
     def limit(self) -> int:
-        """Statements at once in this step."""
         return _compute_limit(self.baseline, self.percent)
 
     @property
     def step_max_ms(self) -> float:
-        """How long a step may last: by the end of the window what was usual is let in."""
+        """The longest duration of a step that still reaches the baseline within the window."""
         return self.window_ms / max(1, math.ceil(math.log2(100 / self.start_percent)))
 
     def apply_request(self, request: RampAction) -> Ramp:
-        """With a person's word."""
         match request:
             case RampAction.HOLD:
                 return replace(self, is_held=True)
@@ -126,38 +115,33 @@ class Ramp:
 
 @dataclass(frozen=True, slots=True)
 class RampDecision:
-    """What comes next. ``ramp`` is None when it is over."""
+    """The next state of a ramp (None if it has ended), and the key in `RULES` that decided it."""
 
     ramp: Ramp | None
     rule: str
 
     @property
     def is_change(self) -> bool:
-        """Whether something changes."""
         return self.rule not in ("ramp.hold", "ramp.stay")
 
 
 def start_ramp(
     baseline: int, *, start_percent: int, window_ms: int, now_ms: float, max_limit: int | None = None
 ) -> Ramp | None:
-    """The climb after a promotion; None if there is nothing to climb, because so few statements crush nobody.
-
-    ``most`` statements may be inside in any case, and a step that lets in as many is none.
-    """
+    """Return a new ramp, or None if the baseline is too small or the first step would reach `max_limit`."""
     if start_percent >= 100 or baseline <= MIN_CONCURRENCY:
         return None
     while 2 * start_percent < 100 and _compute_limit(baseline, 2 * start_percent) == MIN_CONCURRENCY:
-        start_percent *= 2  # the next step lets in as many
+        start_percent *= 2  # skip steps that have the same limit
     ramp = Ramp(baseline, start_percent, window_ms, started_ms=now_ms, step_started_ms=now_ms)
     return ramp if max_limit is None or ramp.limit < max_limit else None
 
 
 def evaluate_ramp(ramp: Ramp, now_ms: float, health: RampStepHealth, max_limit: int | None = None) -> RampDecision:
-    """The next step of a ramp; the first rule that applies counts. ``most`` as in `start_ramp`.
+    """Decide the next step of a ramp.
 
-    It ends when what is usual was let in and nobody had to wait any more: no crowd is left before the gate when it is
-    opened. Until then each step lets in twice as many. Nothing steps back once the window is over; until then a step
-    that the server bears worse than the one before, by its own readings, lasts for its whole time.
+    The ramp ends when it reaches `max_limit`, or when it reaches the baseline with no statement queued. It steps back
+    only within its window. A step whose load metrics are worse than those of the previous step lasts its full time.
     """
     elapsed_ms = now_ms - ramp.step_started_ms
     if ramp.end_requested:
@@ -197,9 +181,9 @@ def _compute_limit(baseline: int, percent: int) -> int:
 
 
 def compute_baseline(peaks: Sequence[int]) -> int:
-    """What is usual, from the most statements that were inside at once in each of the last seconds.
+    """Return the 90th percentile of recent per-second concurrency peaks.
 
-    The ninth decile: a burst is not usual, and neither are the last seconds of a primary on which everything piles up.
+    This excludes bursts, and the pile-up in the last seconds of a failing primary.
     """
     if not peaks:
         return 0
@@ -208,6 +192,6 @@ def compute_baseline(peaks: Sequence[int]) -> int:
 
 
 def compute_median(durations_ms: Iterable[float]) -> float | None:
-    """The median; None if there are too few to say."""
+    """Return the median, or None for fewer than `SAMPLES_MIN` values."""
     ordered = sorted(durations_ms)
     return ordered[len(ordered) // 2] if len(ordered) >= SAMPLES_MIN else None

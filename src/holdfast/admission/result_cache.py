@@ -1,4 +1,4 @@
-"""The last good answers to some reads, within a bound of memory: the one that was asked for least lately goes. Pure."""
+"""Size-bounded LRU cache of query results."""
 
 from __future__ import annotations
 
@@ -7,14 +7,12 @@ from collections.abc import Hashable
 from typing import Final, NamedTuple
 
 ENTRY_SIZE_DIVISOR: Final = 8
-"""No answer takes more than this part (one of so many) of the room for all."""
+"""A single result may use at most 1/8 of the cache."""
 ENTRY_OVERHEAD_BYTES: Final = 400
-"""What an answer takes beside its bytes and its question's: measured, about."""
+"""Measured memory overhead per entry."""
 
 
 class CachedResult(NamedTuple):
-    """An answer, and how old it is."""
-
     data: bytes
     age_s: float
 
@@ -26,7 +24,7 @@ class _CacheEntry(NamedTuple):
 
 
 class ResultCache:
-    """Answers by question; ``bytes_max`` of 0 keeps none."""
+    """Cache of results by key. A `bytes_max` of 0 disables it."""
 
     def __init__(self, bytes_max: int = 0) -> None:
         self.bytes_max = bytes_max
@@ -38,16 +36,14 @@ class ResultCache:
 
     @property
     def max_entry_bytes(self) -> int:
-        """The largest answer that is kept."""
         return self.bytes_max // ENTRY_SIZE_DIVISOR
 
     def resize(self, bytes_max: int) -> None:
-        """Another bound is in force."""
         self.bytes_max = bytes_max
         self._evict()
 
     def put(self, key: Hashable, key_bytes: int, data: bytes, now_s: float) -> None:
-        """Keep an answer in place of an older one to the same question."""
+        """Replace the entry for `key`. A result that is too large is not stored."""
         self.remove(key)
         size_bytes = len(data) + key_bytes + ENTRY_OVERHEAD_BYTES
         if size_bytes <= self.max_entry_bytes:
@@ -56,7 +52,6 @@ class ResultCache:
             self._evict()
 
     def get(self, key: Hashable, now_s: float, max_age_s: float) -> CachedResult | None:
-        """The answer, if it is not older than is tolerated."""
         entry = self._entries.get(key)
         if entry is None or now_s - entry.stored_s > max_age_s:
             return None
@@ -64,7 +59,6 @@ class ResultCache:
         return CachedResult(entry.data, max(0.0, now_s - entry.stored_s))
 
     def remove(self, key: Hashable) -> None:
-        """There is no answer any more."""
         entry = self._entries.pop(key, None)
         if entry is not None:
             self.size_bytes -= entry.size_bytes

@@ -1,4 +1,4 @@
-"""Whether a server bears what was let in worse than what was inside before, by its own readings."""
+"""Comparison of server load metrics between ramp steps."""
 
 from __future__ import annotations
 
@@ -8,11 +8,11 @@ from typing import Final
 from holdfast.model.node_health import ServerLoad
 
 MARGINS: Final = {"sync_wait_ms": 200.0, "io_wait_percent": 25.0, "cache_miss_percent": 20.0}
-"""By how much more a reading has to be: less is chance, as a few looks at a few statements are."""
+"""The increase of each metric that is attributed to sampling noise."""
 
 
 def find_worsened_metrics(before: ServerLoad, current: ServerLoad) -> frozenset[str]:
-    """The names of the readings that are clearly worse; one that is missing on either side is not."""
+    """Return the names of the metrics that rose by more than their margin. Missing values are ignored."""
     pairs = ((name, getattr(before, name), getattr(current, name), margin) for name, margin in MARGINS.items())
     return frozenset(
         name for name, old, new, margin in pairs if old is not None and new is not None and new > old + margin
@@ -20,5 +20,5 @@ def find_worsened_metrics(before: ServerLoad, current: ServerLoad) -> frozenset[
 
 
 def merge_load(before: ServerLoad, current: ServerLoad) -> ServerLoad:
-    """What is known now; what is not, is as it was."""
+    """Return `current`, with missing values taken from `before`."""
     return replace(before, **{name: value for name, value in asdict(current).items() if value is not None})

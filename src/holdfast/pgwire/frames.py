@@ -1,4 +1,4 @@
-"""Cutting a byte stream into messages of one type byte, a length and a body."""
+"""Splitting of a byte stream into protocol messages: a type byte, a length and a body."""
 
 from __future__ import annotations
 
@@ -8,26 +8,26 @@ from typing import Final
 from holdfast.model.errors import ProtocolViolationError
 
 Frame = tuple[int, int, int]
-"""Type byte, start and end of one message in the buffer it was cut from; the body begins at ``start + 5``."""
+"""Type byte, start offset and end offset of a message in a buffer. The body begins at `start + 5`."""
 
 HEADER_BYTES: Final = 5
 CONTINUED: Final = 0
-"""The type of a piece that continues a message whose head was handed out before."""
+"""Pseudo-type of a frame that continues a streamed message."""
 
 BUFFERED_BYTES_MAX: Final = 256 * 1024
-"""A message up to this size is handed out whole, so that what is forwarded never ends inside of one."""
+"""Messages up to this size are never streamed, so that a lost connection cannot truncate them."""
 
 FRAME_BYTES_MAX: Final = 0x3FFFFFFF
-"""PostgreSQL's own limit of a message (PQ_LARGE_MESSAGE_LIMIT, MaxAllocSize - 1)."""
+"""PostgreSQL's message size limit (PQ_LARGE_MESSAGE_LIMIT)."""
 
 _HEADER = struct.Struct("!BI")
 
 
 class FrameDecoder:
-    """Cuts one direction of a connection into messages.
+    """Decoder for one direction of a connection.
 
-    Types in ``passable`` that are larger than ``WHOLE_BYTES_MAX`` are handed out in pieces (the first with its type,
-    the others as ``CONTINUED``); everything else only once it is complete.
+    Messages are returned only when complete, except for `streamable` types larger than `BUFFERED_BYTES_MAX`. These are
+    returned in pieces: the first with its type, the rest as `CONTINUED`.
     """
 
     __slots__ = ("_buffer", "_needed_bytes", "_remaining_bytes", "_size_max", "_streamable")
@@ -41,21 +41,19 @@ class FrameDecoder:
 
     @property
     def inside_frame(self) -> bool:
-        """Whether a message was handed out whose end has not come yet."""
+        """True if a streamed message is incomplete."""
         return self._remaining_bytes > 0
 
     @property
     def is_empty(self) -> bool:
-        """Whether nothing is kept and no message is half handed out."""
         return not (self._buffer or self._remaining_bytes)
 
     @property
     def buffered_bytes(self) -> int:
-        """How many bytes wait for more, or to be handed out again."""
         return len(self._buffer)
 
     def feed(self, data: bytes) -> tuple[bytes, list[Frame]]:
-        """Take more bytes; returns a buffer and the messages in it. Raises ProtocolViolation on an absurd length."""
+        """Add data, and return a buffer and its frames. Raises `ProtocolViolationError` for an invalid length."""
         if self._buffer:
             self._buffer += data
             if len(self._buffer) < self._needed_bytes:
@@ -73,9 +71,7 @@ class FrameDecoder:
         while size - position >= HEADER_BYTES:
             kind, length = unpack(data, position)
             if not 4 <= length <= self._size_max:
-                raise ProtocolViolationError(
-                    f"a message of type {format_message_type(kind)} claims a length of {length} bytes"
-                )
+                raise ProtocolViolationError(f"invalid length {length} for message type {format_message_type(kind)}")
             end = position + 1 + length
             if end > size:
                 if length > BUFFERED_BYTES_MAX and kind in self._streamable:
@@ -103,17 +99,16 @@ class FrameDecoder:
         self._needed_bytes = needed
 
     def push_back(self, data: bytes) -> None:
-        """Take back what the last `feed` handed out from some message on, up to the end of the last one."""
+        """Return the unprocessed trailing frames of the last `feed` to the buffer."""
         self._buffer[:0] = data
         self._needed_bytes = 0
         self._remaining_bytes = 0
 
     def append(self, data: bytes) -> None:
-        """Take more bytes without cutting them; a later ``feed(b"")`` does."""
+        """Buffer data without decoding it. A later `feed(b"")` decodes it."""
         self._buffer += data
         self._needed_bytes = 0
 
 
 def format_message_type(kind: int) -> str:
-    """A type byte for a human."""
     return repr(chr(kind)) if 32 < kind < 127 else f"0x{kind:02x}"

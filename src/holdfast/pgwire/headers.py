@@ -1,27 +1,26 @@
-"""What is looked at in every message: head and words. The compiled proxy has other bodies for it: `heads.pxd`."""
+"""Byte-level primitives of the fast path. Compiled modules use the C versions in `headers.pxd` instead."""
 
 from __future__ import annotations
 
 import struct
 
 read_header = struct.Struct("!BI").unpack_from
-"""``header(data, position)``: type and length of the message that begins there; the length counts itself."""
+"""`read_header(data, position)` returns a message's type and length. The length excludes the type byte."""
 
 find = bytes.find
-"""``find(data, byte, start, end)``: where that one byte is first; -1: nowhere."""
+"""`find(data, byte, start, end)`. The C version supports only a single byte."""
 
 
 def slice_bytes(data: bytes, start: int, end: int) -> bytes:
-    """What is between the two; the caller knows that they are in order and within it."""
+    """Return `data[start:end]`. The C version does not check bounds."""
     return data[start:end]
 
 
 has_prefix_at = bytes.startswith
-"""``has(data, word, start)``: whether that word is there."""
 
 
 def replace_name(data: bytes, message_start: int, name_start: int, name_end: int, name: bytes) -> bytes:
-    """A batch in which something in the message at ``message_at`` has another name."""
+    """Replace `data[name_start:name_end]` with `name`, and adjust the length of the enclosing message."""
     _, length = read_header(data, message_start)
     new_length = struct.pack("!I", length + len(name) - (name_end - name_start))
     return data[: message_start + 1] + new_length + data[message_start + 5 : name_start] + name + data[name_end:]
@@ -40,12 +39,12 @@ KEYWORDS = (
     "currval",
     "lastval",
 )
-"""What a statement may leave behind in its session, or say to the proxy, needs one of these (`flight.is_plain`)."""
+"""Words without which a statement always satisfies `fast_batch.is_plain`."""
 
 
 def may_contain_keyword(text: bytes) -> bool:
-    """Whether one of `KEYWORDS` is in it, in upper or lower case; the compiled body may say so of a text that has none."""
-    lowered = text.lower().decode("latin-1")  # to look for bytes in bytes takes ten times as long
+    """Return whether the text contains one of `KEYWORDS`, ignoring case. The C version has false positives."""
+    lowered = text.lower().decode("latin-1")  # `in` is ten times slower on bytes
     return (
         "temp" in lowered
         or "execute" in lowered

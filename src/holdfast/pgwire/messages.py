@@ -1,4 +1,7 @@
-"""Single messages: the type bytes, how they are built, and how the few that matter are read."""
+"""Message type codes, and functions that build and parse messages.
+
+The `read_*` functions raise `ProtocolViolationError` for malformed input.
+"""
 
 from __future__ import annotations
 
@@ -62,12 +65,10 @@ _LENGTH = struct.Struct("!I")
 
 
 def message(kind: int, body: bytes = b"") -> bytes:
-    """One message of any type."""
     return bytes((kind,)) + _LENGTH.pack(len(body) + 4) + body
 
 
 def query(sql: str | bytes) -> bytes:
-    """A simple Query."""
     return message(QUERY, (sql.encode() if isinstance(sql, str) else sql) + b"\0")
 
 
@@ -77,12 +78,10 @@ def parse(name: bytes, definition: bytes) -> bytes:
 
 
 def describe_statement(name: bytes) -> bytes:
-    """Build a Describe for a prepared statement."""
     return message(DESCRIBE, b"S" + name + b"\0")
 
 
 def close_statement(name: bytes) -> bytes:
-    """Build a Close for a prepared statement."""
     return message(CLOSE, b"S" + name + b"\0")
 
 
@@ -90,7 +89,7 @@ SYNC_MESSAGE: Final = message(SYNC)
 
 
 def extended_query(sql: str, values: Sequence[str]) -> bytes:
-    """A question with values for ``$1`` and so on, all of it up to Sync."""
+    """Build Parse, Bind, Execute and Sync for a statement with text parameters."""
     encoded = b"".join(_LENGTH.pack(len(value)) + value for value in (text.encode() for text in values))
     return b"".join(
         (
@@ -106,55 +105,47 @@ TERMINATE_MESSAGE: Final = message(TERMINATE)
 
 
 def ready_for_query(status: int) -> bytes:
-    """ReadyForQuery with one of `IDLE`, `IN_TRANSACTION`, `IN_FAILED_TRANSACTION`."""
     return message(READY_FOR_QUERY, bytes((status,)))
 
 
 def authentication(code: int, body: bytes = b"") -> bytes:
-    """One of the Authentication messages."""
     return message(AUTHENTICATION, _LENGTH.pack(code) + body)
 
 
 def sasl_mechanisms(names: Sequence[str]) -> bytes:
-    """AuthenticationSASL: the mechanisms on offer."""
     return authentication(AUTH_SASL, b"".join(name.encode() + b"\0" for name in names) + b"\0")
 
 
 def sasl_initial_response(mechanism: str, data: bytes) -> bytes:
-    """SASLInitialResponse."""
     return message(PASSWORD, mechanism.encode() + b"\0" + _LENGTH.pack(len(data)) + data)
 
 
 def parameter_status(name: str, value: str) -> bytes:
-    """ParameterStatus."""
     return message(PARAMETER_STATUS, name.encode() + b"\0" + value.encode() + b"\0")
 
 
 def backend_key_data(process_id: int, secret: bytes) -> bytes:
-    """BackendKeyData; ``secret`` is 4 bytes in protocol 3.0 and up to 256 from 3.2 on."""
+    """Build BackendKeyData. `secret` has 4 bytes in protocol 3.0, and up to 256 since 3.2."""
     return message(BACKEND_KEY_DATA, _LENGTH.pack(process_id) + secret)
 
 
 def negotiate_version(minor: int, unknown_options: Sequence[str]) -> bytes:
-    """NegotiateProtocolVersion: the newest minor version supported, and the options that are not."""
     body = _LENGTH.pack((3 << 16) | minor) + _LENGTH.pack(len(unknown_options))
     return message(NEGOTIATE_VERSION, body + b"".join(name.encode() + b"\0" for name in unknown_options))
 
 
 def startup_message(parameters: Mapping[str, str], minor: int = 0) -> bytes:
-    """StartupMessage (it has no type byte)."""
     body = b"".join(k.encode() + b"\0" + v.encode() + b"\0" for k, v in parameters.items()) + b"\0"
     return _LENGTH.pack(len(body) + 8) + _LENGTH.pack((3 << 16) | minor) + body
 
 
 def cancel_request(process_id: int, secret: bytes) -> bytes:
-    """CancelRequest (it has no type byte)."""
     return struct.pack("!III", 12 + len(secret), (1234 << 16) | 5678, process_id) + secret
 
 
 @dataclass(frozen=True, slots=True)
 class ErrorReport:
-    """An ErrorResponse or NoticeResponse: the fields that Holdfast uses."""
+    """The fields of an ErrorResponse or NoticeResponse that Holdfast uses."""
 
     severity: str
     sqlstate: str
@@ -163,15 +154,13 @@ class ErrorReport:
     hint: str | None = None
     routine: str | None = None
     body: bytes = field(default=b"", compare=False, repr=False)
-    """The server's message, if it came from one. It is passed on unchanged, with all fields and in its encoding."""
+    """The original body, if a server sent the message. `encode` preserves its fields and encoding."""
 
     @property
     def is_fatal(self) -> bool:
-        """Whether the server closes the connection after it."""
         return self.severity in ("FATAL", "PANIC")
 
     def encode(self, kind: int = ERROR) -> bytes:
-        """The message; ``kind`` is `ERROR` or `NOTICE`."""
         if self.body:
             return message(kind, self.body)
         fields = [("S", self.severity), ("V", self.severity), ("C", self.sqlstate), ("M", self.text)]
@@ -180,17 +169,15 @@ class ErrorReport:
 
 
 def error(sqlstate: str, text: str, *, detail: str | None = None, hint: str | None = None) -> ErrorReport:
-    """An ERROR: the session goes on."""
     return ErrorReport("ERROR", sqlstate, text, detail, hint)
 
 
 def fatal(sqlstate: str, text: str, *, detail: str | None = None, hint: str | None = None) -> ErrorReport:
-    """A FATAL: the connection is closed after it."""
     return ErrorReport("FATAL", sqlstate, text, detail, hint)
 
 
 def read_error_report(body: bytes) -> ErrorReport:
-    """Read the body of an ErrorResponse or NoticeResponse; unknown fields are ignored, as the manual asks."""
+    """Parse an ErrorResponse or NoticeResponse. Unknown fields are ignored, as the protocol requires."""
     fields: dict[str, str] = {}
     for part in body.split(b"\0"):
         if part:
@@ -201,25 +188,23 @@ def read_error_report(body: bytes) -> ErrorReport:
 
 
 def read_strings(body: bytes, count: int, offset: int = 0) -> tuple[list[bytes], int]:
-    """``count`` zero-terminated strings and where they end; raises ProtocolViolation."""
+    """Return `count` zero-terminated strings and the offset after them."""
     strings = []
     for _ in range(count):
         end = body.find(b"\0", offset)
         if end < 0:
-            raise ProtocolViolationError("a string in a message has no end")
+            raise ProtocolViolationError("unterminated string in message")
         strings.append(body[offset:end])
         offset = end + 1
     return strings, offset
 
 
 def read_parameter_status(body: bytes) -> tuple[str, str]:
-    """Name and value; raises ProtocolViolation."""
     (name, value), _ = read_strings(body, 2)
     return name.decode(errors="replace"), value.decode(errors="replace")
 
 
 def read_data_row(body: bytes) -> list[bytes | None]:
-    """The columns of a DataRow; raises ProtocolViolation."""
     try:
         (count,) = struct.unpack_from("!H", body)
         offset = 2
@@ -230,27 +215,24 @@ def read_data_row(body: bytes) -> list[bytes | None]:
             columns.append(None if size < 0 else body[offset : offset + size])
             offset += max(size, 0)
     except struct.error as exc:
-        raise ProtocolViolationError("a row in a message has no end") from exc
+        raise ProtocolViolationError("truncated column values in message") from exc
     if offset > len(body):
-        raise ProtocolViolationError("a row in a message has no end")
+        raise ProtocolViolationError("truncated column values in message")
     return columns
 
 
 @dataclass(frozen=True, slots=True)
 class BindMessage:
-    """The head of a Bind: portal, statement and the values of its parameters."""
-
     portal: bytes
     statement: bytes
     values: tuple[bytes | None, ...]
 
 
 def read_bind(body: bytes) -> BindMessage:
-    """Read a Bind; raises ProtocolViolation."""
     (portal, statement), offset = read_strings(body, 2)
     try:
         (formats,) = struct.unpack_from("!H", body, offset)
         offset += 2 + 2 * formats
         return BindMessage(portal, statement, tuple(read_data_row(body[offset:])))
     except struct.error as exc:
-        raise ProtocolViolationError("a Bind message has no end") from exc
+        raise ProtocolViolationError("truncated Bind message") from exc

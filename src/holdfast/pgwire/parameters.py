@@ -1,7 +1,7 @@
-"""The parameters that a server reports, compared at a glance.
+"""ParameterStatus values with a cheap equality test.
 
-A session that is given a shared connection must know whether the server there reports what the client was told. The
-two are nearly always equal, and comparing a dozen names and values each time costs more than most of a statement does.
+Each time a session acquires a pooled connection, the proxy compares its parameters with those reported to the client.
+They are almost always equal, and a full comparison would cost more than forwarding a statement.
 """
 
 from __future__ import annotations
@@ -12,21 +12,20 @@ from typing import Any
 
 
 class ServerParameters(dict):  # type: ignore[type-arg]
-    """Names and values. They change by item, by ``update`` and by ``|=``, and in no other way."""
+    """Parameter values by name. Modify only by item assignment, `update` or `|=`, which reset `equality_key`."""
 
     __slots__ = ("equality_key",)
 
     def __init__(self, values: Mapping[str, str] | Iterable[tuple[str, str]] = ()) -> None:
         super().__init__(values)
         self.equality_key: object | None = None
-        """One for all that are equal, once they were compared and until they change."""
+        """An object shared by equal instances once `equals` has compared them."""
 
     def __setitem__(self, name: str, value: str) -> None:
         self.equality_key = None
         super().__setitem__(name, value)
 
     def update(self, *values: Any, **kwargs: str) -> None:
-        """As of any dictionary."""
         self.equality_key = None
         super().update(*values, **kwargs)
 
@@ -35,7 +34,7 @@ class ServerParameters(dict):  # type: ignore[type-arg]
         return self
 
     def equals(self, other: ServerParameters) -> bool:
-        """Whether the two are equal; where the stamps are, nobody needs to ask."""
+        """Compare two instances, and set their keys so that callers can next compare those by identity."""
         if self.equality_key is None:
             self.equality_key = _get_equality_key(frozenset(self.items()))
         if other.equality_key is None:
@@ -44,7 +43,7 @@ class ServerParameters(dict):  # type: ignore[type-arg]
 
 
 def intern_parameters(values: Mapping[str, str]) -> ServerParameters:
-    """One object for all that know the same, so that many sessions take little room; nobody may change it."""
+    """Return a shared instance with these values, to save memory. It must not be modified."""
     return _intern_cached(frozenset(values.items()))
 
 
@@ -55,5 +54,4 @@ def _intern_cached(items: frozenset[tuple[str, str]]) -> ServerParameters:
 
 @lru_cache(maxsize=256)
 def _get_equality_key(items: frozenset[tuple[str, str]]) -> object:
-    """One for all that are equal, as long as it is remembered."""
     return object()

@@ -1,4 +1,4 @@
-"""SASLprep (RFC 4013), as PostgreSQL applies it to passwords: what cannot be prepared is used as it is."""
+"""SASLprep (RFC 4013), as PostgreSQL applies it to passwords."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ _PROHIBITED = (
 
 
 def prepare_password(password: str) -> bytes:
-    """The bytes that are hashed. Prohibited or wrongly mixed characters leave the password as it is (pg_saslprep)."""
+    """Normalize a password. Like `pg_saslprep`, leave it unchanged if it contains prohibited characters."""
     if password.isascii():
         return password.encode()
     mapped = "".join(" " if stringprep.in_table_c12(c) else c for c in password if not stringprep.in_table_b1(c))
@@ -31,7 +31,7 @@ def prepare_password(password: str) -> bytes:
 
 
 def _passes_bidi_check(text: str) -> bool:
-    """RFC 3454, section 6: right-to-left text neither mixes with left-to-right nor ends in anything else."""
+    """Check the rules for bidirectional text in RFC 3454, section 6."""
     if not any(stringprep.in_table_d1(c) for c in text):
         return True
     if any(stringprep.in_table_d2(c) for c in text):

@@ -1,10 +1,9 @@
-"""SCRAM-SHA-256 (RFC 5802, RFC 7677), both sides. Nonces come from the caller.
+"""Client and server side of SCRAM-SHA-256 (RFC 5802, RFC 7677), with `tls-server-end-point` channel binding.
 
-Where a connection is encrypted the login is bound to the certificate that was shown on it (``end_point``, see
-`certificates`), if both sides can do that: so nobody can stand between them and pass it on.
+A server that holds only the stored secret (`pg_authid.rolpassword`) recovers the ClientKey from a successful exchange.
+With that key, the proxy can authenticate as the user to any server that has the same secret, without the password.
 
-A server that only has stored secrets (PostgreSQL's ``rolpassword``) learns the *client key* when a client logs in. With
-it, and no password, it can log in as that user wherever the secret has the same salt and iterations.
+The caller supplies the nonces. Malformed messages raise `ProtocolViolationError`.
 """
 
 from __future__ import annotations
@@ -24,25 +23,25 @@ from holdfast.pgwire.saslprep import prepare_password
 MECHANISM: Final = "SCRAM-SHA-256"
 PLUS_MECHANISM: Final = "SCRAM-SHA-256-PLUS"
 ITERATIONS: Final = 4096
-"""What PostgreSQL uses by default (scram_iterations)."""
+"""PostgreSQL's default for `scram_iterations`."""
 
 ITERATIONS_MAX: Final = 1_000_000
-"""More than this asked for by a server is an attack on our time."""
+"""Limit that prevents a malicious server from consuming CPU time."""
 
 _SECRET = re.compile(r"\ASCRAM-SHA-256\$(\d{1,9}):([A-Za-z0-9+/=]+)\$([A-Za-z0-9+/=]+):([A-Za-z0-9+/=]+)\Z")
 
 
 class AuthenticationError(Exception):
-    """The other side did not prove that it knows the password."""
+    """Failure of the peer to prove that it knows the password."""
 
 
 class ChannelBindingError(Exception):
-    """The other side sees another certificate, or other mechanisms on offer, than this one has shown."""
+    """Evidence of a man in the middle: the peer saw a different certificate or mechanism list."""
 
 
 @dataclass(frozen=True, slots=True)
 class ScramSecret:
-    """What a server stores instead of a password."""
+    """The verifier that a server stores instead of a password."""
 
     salt: bytes
     iterations: int
@@ -58,11 +57,11 @@ class ScramSecret:
         salt, stored_key, server_key = (base64.b64decode(part, validate=True) for part in match.group(2, 3, 4))
         iterations = int(match[1])
         if not salt or len(stored_key) != 32 or len(server_key) != 32 or iterations < 1:
-            raise ValueError("a SCRAM secret with keys of the wrong length")
+            raise ValueError("invalid salt, iteration count or key length in SCRAM secret")
         return cls(salt, iterations, stored_key, server_key)
 
     def to_stored(self) -> str:
-        """What `parse` reads, and PostgreSQL takes in place of a password; asked for by name, so that no log has it."""
+        """Return the `rolpassword` format. This is not `__str__`, so that it is not logged by accident."""
         salt, stored_key, server_key = (
             base64.b64encode(part).decode() for part in (self.salt, self.stored_key, self.server_key)
         )
@@ -71,7 +70,7 @@ class ScramSecret:
 
 @dataclass(frozen=True, slots=True)
 class ScramKeys:
-    """What a client needs to prove itself for one salt and iteration count."""
+    """The keys with which a client authenticates, for one salt and iteration count."""
 
     salt: bytes
     iterations: int
@@ -79,12 +78,11 @@ class ScramKeys:
     server_key: bytes = field(repr=False)
 
     def to_secret(self) -> ScramSecret:
-        """What a server would store for them."""
         return ScramSecret(self.salt, self.iterations, _hash(self.client_key), self.server_key)
 
 
 def derive_keys(password: str, salt: bytes, iterations: int) -> ScramKeys:
-    """The keys of a password. Slow on purpose: 1 to 2 ms for 4096 iterations."""
+    """Derive the keys from a password. This takes 1 to 2 ms for 4096 iterations."""
     salted = hashlib.pbkdf2_hmac("sha256", prepare_password(password), salt, iterations)
     return ScramKeys(salt, iterations, _hmac(salted, b"Client Key"), _hmac(salted, b"Server Key"))
 
@@ -102,14 +100,14 @@ def _xor(a: bytes, b: bytes) -> bytes:
 
 
 def _parse_attributes(message: str, *expected: str) -> list[str]:
-    """The values of the attributes that must come first, in this order; raises ProtocolViolation."""
+    """Return the values of the leading attributes, which must be `expected`, in order."""
     parts = message.split(",")
     if len(parts) < len(expected):
-        raise ProtocolViolationError("a SCRAM message lacks an attribute")
+        raise ProtocolViolationError("missing attribute in SCRAM message")
     values = []
     for part, name in zip(parts, expected, strict=False):
         if not part.startswith(name + "="):
-            raise ProtocolViolationError(f"a SCRAM message has {part[:2]!r} where {name}= belongs")
+            raise ProtocolViolationError(f"expected attribute {name}= in SCRAM message, found {part[:2]!r}")
         values.append(part[2:])
     return values
 
@@ -118,24 +116,24 @@ def _decode_base64(text: str) -> bytes:
     try:
         return base64.b64decode(text, validate=True)
     except (binascii.Error, ValueError) as error:
-        raise ProtocolViolationError("a SCRAM message has broken base64") from error
+        raise ProtocolViolationError("invalid base64 in SCRAM message") from error
 
 
 def _decode_utf8(data: bytes) -> str:
     try:
         return data.decode()
     except UnicodeDecodeError as error:
-        raise ProtocolViolationError("a SCRAM message is not UTF-8") from error
+        raise ProtocolViolationError("invalid UTF-8 in SCRAM message") from error
 
 
 _END_POINT: Final = "p=tls-server-end-point"
 
 
 class ScramServer:
-    """The server's side of one login: `first`, then `final`.
+    """The server side of one SCRAM exchange.
 
-    ``end_point`` is what the client can bind the login to, if there is something. ``known`` False plays the whole
-    exchange with a made-up secret and always refuses, so that a stranger cannot learn which users exist.
+    `end_point` is the certificate hash for channel binding, if available. If `user_exists` is false, the exchange runs
+    with a mock secret and always fails, so that clients cannot discover user names.
     """
 
     def __init__(
@@ -151,27 +149,26 @@ class ScramServer:
 
     @property
     def mechanisms(self) -> list[str]:
-        """Those on offer."""
         return [MECHANISM] if self._end_point is None else [PLUS_MECHANISM, MECHANISM]
 
     def handle_client_first(self, data: bytes, mechanism: str = MECHANISM) -> bytes:
-        """Answer the client's first message; raises BindingFailed or ProtocolViolation."""
+        """Return the server-first-message. Raises `ChannelBindingError` on a downgrade."""
         if mechanism not in self.mechanisms:
             raise ProtocolViolationError("the client chose a SASL mechanism that was not offered")
         message = _decode_utf8(data)
         parts = message.split(",", 2)
         if len(parts) != 3 or parts[0] not in ([_END_POINT] if mechanism == PLUS_MECHANISM else ["n", "y"]):
-            raise ProtocolViolationError(f"a SCRAM message does not begin as one of {mechanism}")
+            raise ProtocolViolationError(f"invalid channel binding flag for {mechanism}")
         if parts[0] == "y" and self._end_point is not None:
-            raise ChannelBindingError("the client was not told that channel binding is on offer")
+            raise ChannelBindingError("the client supports channel binding but did not receive the offer")
         if parts[1] and not parts[1].startswith("a="):
-            raise ProtocolViolationError("a SCRAM message has a broken header")
+            raise ProtocolViolationError("malformed header in SCRAM message")
         self._binding = f"{parts[0]},{parts[1]},".encode()
         if mechanism == PLUS_MECHANISM:
             self._binding += self._end_point or b""
         _, client_nonce = _parse_attributes(parts[2], "n", "r")
         if not client_nonce:
-            raise ProtocolViolationError("a SCRAM message has an empty nonce")
+            raise ProtocolViolationError("empty nonce in SCRAM message")
         self._nonce = client_nonce + self._nonce
         salt = base64.b64encode(self._secret.salt).decode()
         response = f"r={self._nonce},s={salt},i={self._secret.iterations}"
@@ -179,18 +176,18 @@ class ScramServer:
         return response.encode()
 
     def handle_client_final(self, data: bytes) -> bytes:
-        """Check the client's proof and return ours; raises AuthenticationFailed, BindingFailed or ProtocolViolation."""
+        """Verify the proof and return the server-final-message. Raises `AuthenticationError`, `ChannelBindingError`."""
         message = _decode_utf8(data)
         without_proof, _, proof_text = message.rpartition(",p=")
         binding, nonce = _parse_attributes(without_proof, "c", "r")
         is_bound = self._binding.startswith(_END_POINT.encode())
         if is_bound and _decode_base64(binding) != self._binding:
-            raise ChannelBindingError("the client sees another certificate than it was shown here")
+            raise ChannelBindingError("the client received another certificate than the proxy's")
         if _decode_base64(binding) != self._binding or nonce != self._nonce:
-            raise ProtocolViolationError("a SCRAM message does not continue the one before")
+            raise ProtocolViolationError("SCRAM nonce or channel binding does not match")
         proof = _decode_base64(proof_text)
         if len(proof) != 32:
-            raise ProtocolViolationError("a SCRAM proof has the wrong length")
+            raise ProtocolViolationError("invalid length of SCRAM proof")
         auth_message = f"{self._auth_prefix},{without_proof}".encode()
         client_key = _xor(proof, _hmac(self._secret.stored_key, auth_message))
         if not (hmac.compare_digest(_hash(client_key), self._secret.stored_key) and self._user_exists):
@@ -199,17 +196,14 @@ class ScramServer:
         return b"v=" + base64.b64encode(_hmac(self._secret.server_key, auth_message))
 
     def get_keys(self) -> ScramKeys:
-        """What the client proved to have, for logging in elsewhere as that user."""
+        """Return the keys recovered from a successful exchange. Raises `AuthenticationError` before that."""
         if self.client_key is None:
             raise AuthenticationError
         return ScramKeys(self._secret.salt, self._secret.iterations, self.client_key, self._secret.server_key)
 
 
 class ScramClient:
-    """The client's side of one login: `choose`, `first`, `challenge`, (derive keys,) `prove`, `verify`.
-
-    ``end_point`` is what the login can be bound to, if there is something.
-    """
+    """The client side of one SCRAM exchange. `end_point` is the certificate hash for channel binding, if available."""
 
     def __init__(self, nonce: str, end_point: bytes | None = None) -> None:
         self._end_point = end_point
@@ -222,31 +216,30 @@ class ScramClient:
         self._signature = b""
 
     def choose_mechanism(self, offered: Collection[str]) -> str | None:
-        """The mechanism to use; None: there is none that is known here."""
+        """Return the strongest supported mechanism that is offered, or None."""
         if self._end_point is not None and PLUS_MECHANISM in offered:
             self._header = f"{_END_POINT},,"
             self._binding = self._header.encode() + self._end_point
             return PLUS_MECHANISM
-        if self._end_point is not None:  # a server that has offered it after all knows then that somebody took it out
+        if self._end_point is not None:  # "y" lets the server detect that an attacker removed the offer
             self._header, self._binding = "y,,", b"y,,"
         return MECHANISM if MECHANISM in offered else None
 
     def build_client_first(self) -> bytes:
-        """The first message. PostgreSQL takes the user's name from the start-up message and ignores this one."""
+        """Build the client-first-message. The user name is empty, because PostgreSQL ignores it."""
         return f"{self._header}{self._client_first_bare}".encode()
 
     def handle_server_first(self, data: bytes) -> tuple[bytes, int]:
-        """Read the server's first message: salt and iterations. Raises ProtocolViolation."""
+        """Return the salt and iteration count in the server-first-message."""
         self._server_first = _decode_utf8(data)
         self._server_nonce, salt, iterations = _parse_attributes(self._server_first, "r", "s", "i")
         if not self._server_nonce.startswith(self._nonce) or len(self._server_nonce) == len(self._nonce):
-            raise ProtocolViolationError("the server's SCRAM nonce does not continue ours")
+            raise ProtocolViolationError("the server's SCRAM nonce does not extend the client's")
         if not iterations.isdecimal() or not 1 <= int(iterations) <= ITERATIONS_MAX:
-            raise ProtocolViolationError("the server asks for an impossible number of SCRAM iterations")
+            raise ProtocolViolationError("the server sent an invalid SCRAM iteration count")
         return _decode_base64(salt), int(iterations)
 
     def build_client_final(self, keys: ScramKeys) -> bytes:
-        """The final message."""
         without_proof = f"c={base64.b64encode(self._binding).decode()},r={self._server_nonce}"
         auth_message = f"{self._client_first_bare},{self._server_first},{without_proof}".encode()
         self._signature = _hmac(keys.server_key, auth_message)
@@ -254,7 +247,7 @@ class ScramClient:
         return f"{without_proof},p={base64.b64encode(proof).decode()}".encode()
 
     def verify_server_final(self, data: bytes) -> None:
-        """Check that the server knows the secret too; raises AuthenticationFailed or ProtocolViolation."""
+        """Verify the server's signature. Raises `AuthenticationError`."""
         (signature,) = _parse_attributes(_decode_utf8(data), "v")
         if not self._signature or not hmac.compare_digest(_decode_base64(signature), self._signature):
             raise AuthenticationError

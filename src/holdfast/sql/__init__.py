@@ -1,1 +1,1 @@
-"""Package holdfast.sql."""
+"""Lexical analysis and classification of SQL statements, without a parser or I/O."""

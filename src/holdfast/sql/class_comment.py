@@ -1,7 +1,7 @@
-"""The class of traffic that a statement gives itself, in a comment at the beginning or at the end of its text.
+"""Traffic class hints in a statement's leading or trailing comment.
 
-``/* holdfast: class=background */``, or as a tag among others in the way of sqlcommenter
-(https://google.github.io/sqlcommenter/spec/): ``/*action='report',holdfast_class='background'*/``.
+The forms are `/* holdfast: class=background */` and, as in sqlcommenter (https://google.github.io/sqlcommenter/spec/),
+`/*action='report',holdfast_class='background'*/`.
 """
 
 from __future__ import annotations
@@ -10,13 +10,12 @@ import re
 from typing import Final
 
 TEXT_BYTES_MAX: Final = 64 * 1024
-"""Longer statements are not looked into."""
 
 _CLASS_COMMENT: Final = re.compile(rb"holdfast:\s*class\s*=\s*([a-z0-9_-]{1,63})\b|holdfast_class='([a-z0-9_-]{1,63})'")
 
 
 def parse_traffic_class(text: bytes) -> str:
-    """The name of the class; empty: it names none."""
+    """Return the class that the statement names, or an empty string."""
     if len(text) > TEXT_BYTES_MAX or b"holdfast" not in text:
         return ""
     text = text.strip(b" \t\r\n;")

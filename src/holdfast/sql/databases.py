@@ -1,4 +1,4 @@
-"""Statements that PostgreSQL refuses while others are connected to a database, if only idly."""
+"""Detection of statements that fail while other sessions, even idle ones, are connected to a database."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ _KEYWORD: Final = b"database"
 
 
 def find_exclusive_database(sql: bytes) -> str | None:
-    """The database that nobody may be connected to when ``sql`` begins; None for nearly all statements."""
+    """Return the database that `sql` drops, renames, moves or uses as a template, if any."""
     if len(sql) > LONG_SQL_BYTES or _KEYWORD not in sql.lower():
         return None
     return next((name for statement in split_statements(sql) if (name := _get_exclusive_database(statement))), None)
@@ -28,7 +28,6 @@ def _get_exclusive_database(statement: Statement) -> str:
             words = [token.text if token.kind is TokenKind.WORD else "" for token in statement.tokens]
             if "template" in words[3:]:
                 index = words.index("template", 3) + 1
-                return statement.name(
-                    index + (index < len(words) and statement.tokens[index] == (TokenKind.SYMBOL, "="))
-                )
+                has_equals = index < len(words) and statement.tokens[index] == (TokenKind.SYMBOL, "=")
+                return statement.name(index + has_equals)
     return ""

@@ -1,8 +1,8 @@
-"""What statements have in common that differ only in their literals: a short text, and an id made of it.
+"""Fingerprints, which identify statements that differ only in their literals.
 
-Left out are white space, comments, the case of words, literals and parameters, how many there are in a list, and how
-many rows VALUES has. As in `sql` this is no parser: TRUE, FALSE, NULL and DEFAULT count as literals in lists only, and
-a sign before a number as a part of it where no operand can be before it.
+White space, comments, letter case, literals, parameters and the lengths of value lists are ignored. Without a parser,
+TRUE, FALSE, NULL and DEFAULT count as literals only in lists, and a sign counts as part of a number only where it
+cannot be a binary operator.
 """
 
 from __future__ import annotations
@@ -17,9 +17,9 @@ from holdfast.model.quarantine import FINGERPRINT_DIGITS
 from holdfast.sql.lexer import SqlToken, TokenKind, TransactionControl, classify_control, split_statements
 
 READ_BYTES_MAX: Final = 4096
-"""No more of a statement is looked at: what is longer and differs only after that has one fingerprint."""
+"""Statements that differ only after this many bytes have the same fingerprint."""
 TEXT_LENGTH_MAX: Final = 200
-"""Longer texts are cut; their ids still differ."""
+"""Limit for the display text. It does not affect the ID."""
 
 _LITERALS: Final = (TokenKind.STRING, TokenKind.NUMBER, TokenKind.PARAMETER)
 _WORD_LITERALS: Final = ("true", "false", "null", "default")
@@ -31,7 +31,7 @@ _BEFORE_SIGN: Final = frozenset(
         *("returning", "set", "by", "on", "values", "return", "is", "from", "to"),
     )
 )
-"""No operand is before it."""
+"""Tokens after which a sign is unary."""
 _MANTISSA: Final = re.compile(r"[\d._]+e\Z")
 _LIST: Final = re.compile(r"\?(?: , \?)+")
 _ROWS: Final = re.compile(r"\( \? \)(?: , \( \? \))+")
@@ -40,7 +40,7 @@ _REDUNDANT_SPACE: Final = re.compile(r" (?=[,);.\]])|(?<=[(.\[]) |(?<=:) (?=:)|(
 
 
 class Fingerprint(NamedTuple):
-    """``id``: twelve hexadecimal digits. ``text`` is for people."""
+    """A hexadecimal ID and the normalized text for display."""
 
     id: str
     text: str
@@ -48,7 +48,6 @@ class Fingerprint(NamedTuple):
 
 @lru_cache(maxsize=512)
 def fingerprint(sql: bytes) -> Fingerprint:
-    """The fingerprint of a statement, or of several that are sent as one."""
     normalized = _normalize(sql)
     text = _REDUNDANT_SPACE.sub("", normalized)
     if len(text) > TEXT_LENGTH_MAX:
@@ -58,7 +57,7 @@ def fingerprint(sql: bytes) -> Fingerprint:
 
 @lru_cache(maxsize=512)
 def has_data_statement(sql: bytes) -> bool:
-    """Whether any of the statements does more than to begin or end a transaction, or to set something."""
+    """Return whether `sql` contains anything other than transaction control and session commands."""
     statements = split_statements(sql[:READ_BYTES_MAX])
     return any(
         classify_control(s) is TransactionControl.OTHER and s.word(0) not in ("commit", "rollback") for s in statements
@@ -70,13 +69,12 @@ def _normalize(sql: bytes) -> str:
     statements = split_statements(sql[:READ_BYTES_MAX])
     words = [word for statement in statements for word in (*_normalize_tokens(statement.tokens), ";")][:-1]
     if is_truncated:
-        words = words[:-1]  # it may have been cut in the middle
+        words = words[:-1]  # the last token may be incomplete
     joined = _ROWS.sub("( ? )", _LIST.sub("?", " ".join(words)))
     return _TRUNCATED_LIST.sub("", joined) if is_truncated else joined
 
 
 def _normalize_tokens(tokens: tuple[SqlToken, ...]) -> Iterator[str]:
-    """Each token as it counts; a sign waits for what comes after it."""
     previous, sign, before_sign = "", "", ""
     in_exponent = False
     for token in tokens:

@@ -1,8 +1,6 @@
-"""Tokens and statements of SQL, as far as a session's state depends on them.
+"""SQL lexer: tokens, statement boundaries and transaction control commands.
 
-This is no parser. It knows strings, comments, quoting and where statements end, and it recognises by their first words
-(and a few function names) the statements that change what a session holds. Of a DO block the text is searched for the
-same; the effects of functions are left to `hazards`. Text is decoded as Latin-1, which keeps every byte.
+Text is decoded as Latin-1, which preserves the bytes of any client encoding.
 """
 
 from __future__ import annotations
@@ -17,7 +15,7 @@ from typing import Final, NamedTuple
 _STRING_CONTINUATION: Final = (
     r"'(?>(?:[ \t\f\v]|--[^\n\r]*+)*)[\n\r](?>(?:[ \t\n\r\f\v]|--[^\n\r]*+[\n\r])*)'"  # quote, a new line, quote
 )
-"""A string goes on behind it (PostgreSQL manual, 4.1.2.1); one with escapes does so with escapes."""
+"""Separator that continues a string constant on the next line (PostgreSQL manual, section 4.1.2.1)."""
 _TOKEN = re.compile(
     rf"""
     (?P<space>[ \t\n\r\f\v]+|--[^\n\r]*)
@@ -42,12 +40,10 @@ _CONTROL_CHARACTERS: Final = {"b": "\b", "f": "\f", "n": "\n", "r": "\r", "t": "
 _COMMENT_DELIMITER = re.compile(r"/\*|\*/")
 
 LONG_SQL_BYTES: Final = 4096
-"""To take a text apart costs a second, and thirty times its room, for each megabyte: see `script` for longer ones."""
+"""Size above which callers use `script` instead. Tokenizing takes 1 s and 30 MB of memory per megabyte."""
 
 
 class TokenKind(StrEnum):
-    """What a token is."""
-
     WORD = "word"
     QUOTED = "quoted"
     STRING = "string"
@@ -57,7 +53,7 @@ class TokenKind(StrEnum):
 
 
 class SqlToken(NamedTuple):
-    """A token: words in lower case, strings and quoted names without their quotes."""
+    """A token. Words are in lower case; strings and quoted identifiers are unquoted."""
 
     kind: TokenKind
     text: str
@@ -71,24 +67,23 @@ class Statement:
     tokens: tuple[SqlToken, ...]
 
     def word(self, index: int) -> str:
-        """The word at ``index``, or an empty string."""
+        """Return the unquoted word at `index`, or an empty string."""
         if index < len(self.tokens) and self.tokens[index].kind is TokenKind.WORD:
             return self.tokens[index].text
         return ""
 
     def name(self, index: int) -> str:
-        """The name (quoted or not) at ``index``, or an empty string."""
+        """Return the quoted or unquoted identifier at `index`, or an empty string."""
         if index < len(self.tokens) and self.tokens[index].kind in (TokenKind.WORD, TokenKind.QUOTED):
             return self.tokens[index].text
         return ""
 
     def has_word(self, *words: str) -> bool:
-        """Whether any of the words occurs unquoted."""
         return any(token.kind is TokenKind.WORD and token.text in words for token in self.tokens)
 
 
 def _tokenize(sql: str) -> Iterator[tuple[SqlToken | None, int, int]]:
-    """Tokens with start and end; None for white space and comments."""
+    """Yield each token with its start and end. White space and comments yield None."""
     position = 0
     while position < len(sql):
         match = _TOKEN.match(sql, position)
@@ -117,7 +112,6 @@ def _tokenize(sql: str) -> Iterator[tuple[SqlToken | None, int, int]]:
 
 
 def _unescape(match: re.Match[str]) -> str:
-    """What a part of a string with escapes stands for."""
     hexadecimal, octal, short, long, other = match.groups()
     if hexadecimal or octal:
         return chr(int(hexadecimal, 16) if hexadecimal else int(octal, 8) & 0xFF)
@@ -129,7 +123,7 @@ def _unescape(match: re.Match[str]) -> str:
 
 
 def find_comment_end(sql: str, position: int) -> int:
-    """Where a comment ends that has begun before ``position``; others may be in it."""
+    """Return the end of the possibly nested block comment that is open at `position`."""
     depth = 1
     while depth:
         delimiter = _COMMENT_DELIMITER.search(sql, position)
@@ -148,7 +142,7 @@ def get_text_after(sql: bytes, word: str) -> bytes:
 
 
 def split_statements(sql: bytes) -> tuple[Statement, ...]:
-    """The statements of a simple Query, in the order in which the server completes them; empty ones are left out."""
+    """Split a simple query into the non-empty statements for which the server sends CommandComplete."""
     return _split_cached(sql) if len(sql) <= LONG_SQL_BYTES else _split(sql)
 
 
@@ -179,7 +173,7 @@ _split_cached = lru_cache(maxsize=512)(_split)
 
 
 def _update_atomic_depth(depth: int, word: str, preceding: Sequence[SqlToken]) -> int:
-    """How deep inside of ``BEGIN ATOMIC … END``, whose semicolons end nothing (a CASE has an END of its own)."""
+    """Track nesting in `BEGIN ATOMIC ... END`, where a semicolon does not end the statement."""
     if word == "atomic" and preceding and preceding[-1] == (TokenKind.WORD, "begin"):
         return depth + 1
     if depth and word == "case":
@@ -188,7 +182,7 @@ def _update_atomic_depth(depth: int, word: str, preceding: Sequence[SqlToken]) -
 
 
 class TransactionControl(StrEnum):
-    """What a statement does to the transaction."""
+    """The effect of a statement on the transaction."""
 
     BEGIN = "begin"
     COMMIT = "commit"
@@ -197,18 +191,16 @@ class TransactionControl(StrEnum):
     ROLLBACK_TO = "rollback to"
     RELEASE = "release"
     NON_WRITING = "non_writing"
-    """Changes nothing that a commit would keep."""
     OTHER = "other"
 
 
 _NON_WRITING: Final = frozenset(
     ("set", "show", "reset", "deallocate", "discard", "listen", "unlisten", "close", "fetch")
 )
-"""Not DECLARE: the query of a cursor may write."""
+"""DECLARE is excluded because a cursor's query may write."""
 
 
 def classify_control(statement: Statement) -> TransactionControl:
-    """Classify by the first words."""
     first, second = statement.word(0), statement.word(1)
     if first == "begin" or (first == "start" and second == "transaction"):
         return TransactionControl.BEGIN
@@ -229,5 +221,5 @@ def classify_control(statement: Statement) -> TransactionControl:
 
 
 def get_savepoint_name(statement: Statement) -> str:
-    """The name in ``SAVEPOINT x``, ``RELEASE [SAVEPOINT] x`` or ``ROLLBACK TO [SAVEPOINT] x``: the last token."""
+    """Return the name in SAVEPOINT, RELEASE or ROLLBACK TO."""
     return statement.name(len(statement.tokens) - 1)

@@ -1,10 +1,8 @@
-"""Which statements surely only read, so that a standby may answer them.
+"""Detection of read-only statements that a standby may execute.
 
-It is judged by the text alone, and by what is allowed rather than by what is forbidden: one SELECT, VALUES, TABLE or
-WITH, no word in it that could be part of anything else, and every name before a parenthesis known as a function of
-PostgreSQL that is immutable or stable (`READ_ONLY_FUNCTIONS`), as a type, or as a word of the grammar. What a text does not show is
-not seen: a view, an operator, a cast or a row policy may call a function. A standby refuses all that writes, whoever
-calls it; then the primary is asked.
+The test is an allowlist: a single SELECT, VALUES, TABLE or WITH, in which every name before a parenthesis is a keyword,
+a type, or an immutable or stable built-in function. Functions called through views, operators, casts or row security
+policies are not detected. If one of them writes, the standby raises an error and the proxy uses the primary.
 """
 
 from __future__ import annotations
@@ -16,13 +14,11 @@ from typing import Final
 from holdfast.sql.lexer import SqlToken, TokenKind, split_statements
 
 TEXT_BYTES_MAX: Final = 16 * 1024
-"""Longer statements are not looked into: that costs time."""
 
 _READ_COMMANDS: Final = frozenset(("select", "with", "values", "table"))
 
 
 def _parse_word_list(text: str) -> frozenset[str]:
-    """The words of a list; lines that begin with ``#`` say what follows."""
     lines = (line.strip() for line in text.splitlines())
     return frozenset(word for line in lines if not line.startswith("#") for word in line.split())
 
@@ -33,10 +29,9 @@ _FORBIDDEN: Final = _parse_word_list(
     create alter drop truncate grant do declare fetch move prepare operator xmltable json_table cursor uescape
     """
 )
-"""Words that begin another kind of statement, take locks, name sequences, or hide a function or a name behind them. A
-column of such a name is read from the primary."""
+"""Words that may indicate a write, a lock, a sequence or a hidden function call, even if used as a column name."""
 _SEQUENCE_COLUMNS: Final = frozenset(("last_value", "log_cnt", "is_called"))
-"""Columns of sequences, of which the log tells 32 values ahead: a standby shows others than the primary."""
+"""Sequences are WAL-logged 32 values ahead, so these columns differ on a standby."""
 KEYWORDS: Final = _parse_word_list(
     """
     all and any array as between case coalesce distinct else except exists extract from greatest group grouping having
@@ -44,12 +39,11 @@ KEYWORDS: Final = _parse_word_list(
     symmetric then trim union using values when where window with
     """
 )
-"""What may stand before a parenthesis and is no function: words of the grammar, or functions that it knows by heart.
-Nobody can call a function of his own so (PostgreSQL manual, appendix C: reserved, or "cannot be function or type")."""
+"""Keywords that may precede a parenthesis and cannot name a user-defined function (manual, appendix C)."""
 TYPES: Final = _parse_word_list(
     "bit char character dec decimal float int integer interval numeric precision time timestamp varchar"
 )
-"""Types that have something in parentheses, of which that is so as well."""
+"""Type names with the same property."""
 _CONTEXTUAL_KEYWORDS: Final = {
     "by": _parse_word_list("group order partition"),
     "cube": frozenset(("group by",)),
@@ -60,7 +54,7 @@ _CONTEXTUAL_KEYWORDS: Final = {
     "filter": frozenset(")"),
     "over": frozenset(")"),
 }
-"""Other words of the grammar, which are that after these only: elsewhere they are functions of somebody's."""
+"""Keywords that could name a function, each with the preceding words that rule this out."""
 READ_ONLY_FUNCTIONS: Final = _parse_word_list(
     """
     # aggregates and windows
@@ -73,14 +67,14 @@ READ_ONLY_FUNCTIONS: Final = _parse_word_list(
     abs acos acosd acosh asin asind asinh atan atan2 atan2d atand atanh cbrt ceil ceiling cos cosd cosh cot cotd degrees
     div erf erfc exp factorial floor gcd lcm ln log log10 min_scale mod pi power radians round scale sign sin sind sinh
     sqrt tan tand tanh trim_scale trunc width_bucket generate_series
-    # texts and bytes
+    # strings
     ascii bit_count bit_length btrim char_length character_length chr concat concat_ws convert convert_from convert_to
     decode encode format get_bit get_byte initcap left length lower lpad ltrim md5 octet_length quote_ident
     quote_literal quote_nullable regexp_count regexp_instr regexp_like regexp_match regexp_matches regexp_replace
     regexp_split_to_array regexp_split_to_table regexp_substr repeat replace reverse right rpad rtrim set_bit set_byte
     sha224 sha256 sha384 sha512 split_part starts_with string_to_array string_to_table strpos substr to_ascii to_hex
     translate unistr upper
-    # times
+    # date and time
     age date_bin date_part date_trunc isfinite justify_days justify_hours justify_interval make_date make_interval
     make_time make_timestamp make_timestamptz now statement_timestamp to_char to_date to_number to_timestamp
     transaction_timestamp timezone
@@ -98,23 +92,23 @@ READ_ONLY_FUNCTIONS: Final = _parse_word_list(
     jsonb_path_match jsonb_path_query jsonb_path_query_array jsonb_path_query_first jsonb_populate_record
     jsonb_populate_recordset jsonb_pretty jsonb_set jsonb_set_lax jsonb_strip_nulls jsonb_to_record jsonb_to_recordset
     jsonb_typeof row_to_json to_json to_jsonb
-    # searching texts, networks, shapes, and what is left
+    # text search, network, geometric and other functions
     numnode phraseto_tsquery plainto_tsquery querytree setweight strip to_tsquery to_tsvector ts_headline ts_rank
     ts_rank_cd tsvector_to_array websearch_to_tsquery abbrev broadcast family host hostmask masklen netmask network area
     center diameter point circle box path polygon num_nonnulls num_nulls enum_first enum_last enum_range
     """
 )
-"""Functions of ``pg_catalog`` of which every one by that name is immutable or stable; a test asks PostgreSQL."""
+"""Functions in `pg_catalog` whose overloads are all immutable or stable. A test checks this against PostgreSQL."""
 _CATALOG: Final = "pg_catalog"
 _UNICODE_NAME: Final = b'u&"'
-"""Begins a name whose letters may be written as numbers: it is not looked into."""
+"""Prefix of identifiers with Unicode escapes, which could conceal any name."""
 _ALIAS_KEYWORDS: Final = tuple(SqlToken(TokenKind.WORD, word) for word in ("as", "with", "recursive"))
-"""After these a name before a parenthesis is no function."""
+"""After these words, a name before a parenthesis is an alias."""
 _BY: Final = SqlToken(TokenKind.WORD, "by")
 
 
 def is_read_only(sql: bytes) -> bool:
-    """Whether the text is one statement that surely only reads, and that reads nothing of one server alone."""
+    """Return whether `sql` is a single statement that reads no server-specific data and does not write."""
     if not sql or len(sql) > TEXT_BYTES_MAX:
         return False
     return _is_read_only(sql)
@@ -137,7 +131,7 @@ def _is_read_only_token(tokens: Sequence[SqlToken], index: int, token: SqlToken)
     if token.kind is TokenKind.WORD or token.kind is TokenKind.QUOTED:
         text = token.text
         if text.startswith("pg_") and text != _CATALOG:
-            return False  # statistics, locks, settings: each server has its own
+            return False  # statistics, locks and settings differ between servers
         if token.kind is TokenKind.WORD and text in _FORBIDDEN:
             return False
         if text in _SEQUENCE_COLUMNS and not _is_before_parenthesis(tokens, index):
@@ -151,10 +145,7 @@ def _is_before_parenthesis(tokens: Sequence[SqlToken], index: int) -> bool:
 
 
 def _is_allowed_call(tokens: Sequence[SqlToken], index: int, token: SqlToken) -> bool:
-    """Whether a name before a parenthesis is a function that only reads, a type, or a word of the grammar.
-
-    Or one that has names of columns there: after AS, and at the beginning of a WITH.
-    """
+    """Return whether a name before a parenthesis is a read-only function, a type, a keyword or an alias."""
     if index > 0 and tokens[index - 1] in _ALIAS_KEYWORDS:
         return True
     if index > 0 and tokens[index - 1] == (TokenKind.SYMBOL, "."):
@@ -172,7 +163,7 @@ def _is_allowed_call(tokens: Sequence[SqlToken], index: int, token: SqlToken) ->
 
 
 def _get_previous_text(tokens: Sequence[SqlToken], index: int) -> str:
-    """The word or sign before a token; with what BY belongs to."""
+    """Return the preceding token, or the two preceding tokens if the last is BY."""
     previous = tokens[index - 1]
     if previous.kind is TokenKind.QUOTED:
         return ""

@@ -1,7 +1,7 @@
-"""Long texts: scripts of thousands of statements, and statements with thousands of rows of data in them.
+"""Fast scanning of long SQL texts, such as scripts and multi-row inserts.
 
-Everybody else waits while a text is read. So a long one is read once, however many statements of it are completed, and
-not token by token: only its statements' ends are looked for, and what is data in it is passed over.
+Scanning blocks the proxy's event loop. Long texts are therefore not tokenized: only statement boundaries are found, and
+literal data is skipped.
 """
 
 from __future__ import annotations
@@ -20,19 +20,17 @@ _DELIMITER: Final = re.compile(
     """,
     re.VERBOSE | re.ASCII,
 )
-"""A sign that may end a statement or keep another from it, or all of a quoted name or comment, or a string with what
-data follows it, also in the next row."""
+"""A semicolon, bracket, comment, quoted identifier, or run of string and numeric literals across rows."""
 _ESCAPED: Final = re.compile(r"'(?>(?:[^'\\]++|\\.?+|'')*)(?:'|\Z)", re.DOTALL)
 _ATOMIC: Final = b"atomic"
-"""Only with this word in a text there may be statements inside of a statement."""
+"""BEGIN ATOMIC bodies contain semicolons and need the full lexer."""
 _TRAILING_CHARACTERS: Final = b"; \t\n\r\f\v"
 _DML_PREFIX: Final = re.compile(rb"\s*+(?:select|insert|update|delete|merge|with)\b", re.IGNORECASE)
-"""How nearly all long statements begin; what follows does not matter to their transaction."""
 _LITERAL_OR_COMMENT_STARTS: Final = ("'", "-", "/")
 
 
 def _scan_delimiters(text: str) -> Iterator[tuple[str, int, int]]:
-    """First character, start and end of each `_DELIMITER` outside of the others."""
+    """Yield the first character, start and end of each top-level `_DELIMITER`."""
     position = 0
     while (match := _DELIMITER.search(text, position)) is not None:
         start, position = match.span()
@@ -53,13 +51,13 @@ def _scan_delimiters(text: str) -> Iterator[tuple[str, int, int]]:
 
 
 def _is_in_name(text: str, position: int) -> bool:
-    """Whether what stands there goes on with a name that began before it."""
+    """Return whether the character at `position` continues an identifier."""
     previous = text[position - 1 : position]
     return previous.isalnum() or previous in ("_", "$") or previous >= "\x80"
 
 
 def split_statement_texts(sql: bytes) -> list[bytes]:
-    """The text of each statement, as `split_statements` has them."""
+    """Return the text of each statement, with the same boundaries as `split_statements`."""
     if len(sql) > LONG_SQL_BYTES and b";" not in sql.rstrip(_TRAILING_CHARACTERS):
         return [sql]
     if len(sql) <= LONG_SQL_BYTES or _ATOMIC in sql.lower():
@@ -86,7 +84,7 @@ def split_statement_texts(sql: bytes) -> list[bytes]:
 
 
 def extract_code(sql: bytes) -> bytes:
-    """A text in lower case; a long one without its strings and comments, but for strings between dollar signs."""
+    """Return lower-case SQL. Comments and strings, except dollar-quoted ones, are removed from a long text."""
     if len(sql) <= LONG_SQL_BYTES:
         return sql.lower()
     text = sql.decode("latin-1")
@@ -101,7 +99,7 @@ def extract_code(sql: bytes) -> bytes:
 
 
 def classify_controls(sql: bytes) -> list[TransactionControl]:
-    """What each statement does to the transaction."""
+    """Return the effect of each statement on the transaction."""
     if len(sql) > LONG_SQL_BYTES:
         return [
             control
@@ -112,7 +110,7 @@ def classify_controls(sql: bytes) -> list[TransactionControl]:
 
 
 def _get_statement_prefix(text: bytes) -> bytes:
-    """Enough of one statement for `classify_control`, however long the comments in front of its first words are."""
+    """Return a prefix that suffices for `classify_control`, skipping leading comments."""
     if len(text) <= LONG_SQL_BYTES:
         return text
     match = _DML_PREFIX.match(text)
@@ -120,7 +118,7 @@ def _get_statement_prefix(text: bytes) -> bytes:
 
 
 class Script:
-    """A long text whose statements are completed one after the other."""
+    """A long multi-statement query, which is split at most once."""
 
     __slots__ = ("_texts", "sql")
 
@@ -129,7 +127,7 @@ class Script:
         self._texts: list[bytes] | None = None
 
     def get_statement(self, index: int) -> bytes:
-        """Statement ``index``; empty if there is none."""
+        """Return the text of statement number `index`, or `b""`."""
         if self._texts is None:
             self._texts = split_statement_texts(self.sql)
         return self._texts[index] if index < len(self._texts) else b""

@@ -257,7 +257,7 @@ def test_a_person_decides_about_suspects(running: Running) -> None:
     assert "kept" in answer("quarantine", "keep", suspect.id, *place)["message"]
     text = holdfast("quarantine", "list", *place).stdout
     assert re.search(
-        rf"{suspect.id}  refused .*select \? from quarantined\n.*the operator decided so\n.*3 sessions", text
+        rf"{suspect.id}  refused .*select \? from quarantined\n.*the operator set this state\n.*3 sessions", text
     )
     assert "released" in holdfast("quarantine", "release", suspect.id, *place).stdout
     until(lambda: not running.status()["proxy_restrictions"], "nobody is held", deadline_s=DEADLINE_S)

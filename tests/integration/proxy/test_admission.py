@@ -144,7 +144,9 @@ async def test_a_quota_holds_one_user_back_and_nobody_else(served: Cluster) -> N
         status = admission(served).status()["classes"]["tenants"]
         assert (status["in_flight"], status["waiting"], status["over_quota"]) == (1, 1, 1)
         await rule(served, classes={"tenants": {**quota, "max_queue_length": 0}})
-        with pytest.raises(psycopg.errors.TooManyConnections, match=rf"user {name} may have 1 at once \(quota of"):
+        with pytest.raises(
+            psycopg.errors.TooManyConnections, match=rf"user {name} is limited to 1 concurrent statement"
+        ):
             await third.execute("select 1")
         await first.execute("commit")
         assert await blocked == 7

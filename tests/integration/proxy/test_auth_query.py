@@ -248,7 +248,7 @@ async def test_what_hinders_the_question_is_logged_once(
     with capture_logs() as logs:
         await cluster.start(**{"auth_user": ASKER, **settings})
         for user in ("other", "postgres"):
-            assert "the proxy cannot ask the servers who may log in" in await refusal(cluster, user=user)
+            assert "could not run authentication query" in await refusal(cluster, user=user)
     (told,) = [entry for entry in logs if entry["event"] == "auth_query.failed"]
     assert reason in told["reason"]
     async with await cluster.connect() as client:

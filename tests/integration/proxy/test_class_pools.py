@@ -230,7 +230,7 @@ async def test_a_statement_that_was_held_counts_once_towards_a_rate(cluster: Clu
         await until(lambda: lane(cluster).held_count == 1)
         proxy.admin_console.commands.resume("app")
         assert await held == 2
-        with pytest.raises(psycopg.OperationalError, match=r"0\.01 a second"):
+        with pytest.raises(psycopg.OperationalError, match=r"0\.01 statements per second"):
             await session.execute("select 3")
 
 

@@ -94,7 +94,7 @@ async def test_one_token_does_not_speak_for_two_transactions(guarded: Cluster) -
             async with session.pipeline():
                 await session.execute(first)
                 await session.execute("commit")
-            made = "select exists (select from pg_prepared_statements where name = 'holdfast_guard')"
+            made = "select exists (select from pg_prepared_statements where name = 'holdfast_commit_token')"
             assert await fetch(session, made) is is_guarded
 
 

@@ -67,7 +67,7 @@ async def test_open_transaction_is_lost(pair: Pair) -> None:
         await connection.execute("begin")
         await connection.execute("update ledger set balance = 7")
         await pair.fail_over()
-        with pytest.raises(psycopg.errors.AdminShutdown, match="nothing of the transaction was committed"):
+        with pytest.raises(psycopg.errors.AdminShutdown, match="the transaction was not committed"):
             await connection.execute("update ledger set balance = 8")
         with pytest.raises(psycopg.errors.InFailedSqlTransaction):
             await connection.execute("update ledger set balance = 9")

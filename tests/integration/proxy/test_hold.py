@@ -82,7 +82,7 @@ async def test_too_many_held(cluster: Cluster, lasting: Server) -> None:
     await cluster.open_epoch()
     held = asyncio.create_task(first.execute("select 1"))
     await until(lambda: proxy.endpoints[EndpointKind.WRITE].held_count == 1)
-    with pytest.raises(psycopg.errors.CannotConnectNow, match="1 clients wait already"):
+    with pytest.raises(psycopg.errors.CannotConnectNow, match="limit of 1 waiting clients"):
         await second.execute("select 1")
     await first.cancel_safe()
     with pytest.raises(psycopg.errors.QueryCanceled):

@@ -88,7 +88,7 @@ async def test_while_no_primary_serves_a_read_that_says_so_gets_the_last_answer(
         await shop.close()
         for connection in (one, two):
             assert await fetch(connection, READ) == 10
-        assert [notice[:21] for notice in shop.notices] == ["01000 this answer is "] * 2
+        assert [notice[:31] for notice in shop.notices] == ["01000 returning a cached result"] * 2
         await refused(one, "select price from goods where id = 1")
         await refused(one, READ.replace("id = 1", "id = 2"))
         await refused(one, "/* holdfast: stale=300 */ update goods set price = 12")

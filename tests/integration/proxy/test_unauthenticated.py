@@ -27,7 +27,7 @@ from holdfast.proxy.endpoint.endpoint import EndpointKind
 from holdfast.proxy.endpoint.impact import ImpactMonitor
 from holdfast.proxy.net.limits import CONCURRENT_AUTH_QUERIES_MAX, PENDING_LOGINS_MIN
 from holdfast.proxy.online_restart import TakeoverChannel, _build_takeover_address, find_predecessor
-from holdfast.proxy.protocol.commit_tracking import CommitToken
+from holdfast.proxy.protocol.response_queue import CommitToken
 from holdfast.proxy.run import Proxy
 from holdfast.system.http_server import HttpRoute, HttpServer
 from holdfast.system.sockets import listen

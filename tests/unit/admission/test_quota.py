@@ -109,10 +109,14 @@ def test_a_refusal_names_the_quota_and_when_the_rate_allows_more() -> None:
     queue(g, "bi")
     refusal = g.enqueue(Permit(tenant="bi"), 0, 0.5)
     assert refusal is not None
-    assert (refusal.exceeded_quota, refusal.waiting, refusal.retry_ms) == ("database bi may have 2 a second", 1, 1000)
+    assert (refusal.exceeded_quota, refusal.waiting, refusal.retry_ms) == (
+        "database bi is limited to 2 statements per second",
+        1,
+        1000,
+    )
     enter(g, "shop")  # another's full line is not in its way
     ((_, overdue),) = g.expire_waiting(400, 0.5)
-    assert (overdue.exceeded_quota, overdue.waited_ms) == ("database bi may have 2 a second", 400)
+    assert (overdue.exceeded_quota, overdue.waited_ms) == ("database bi is limited to 2 statements per second", 400)
 
 
 def test_those_who_wait_when_the_quota_changes_wait_by_the_new_one() -> None:

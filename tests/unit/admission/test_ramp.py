@@ -235,7 +235,7 @@ def test_readings_a_little_worse_or_before_which_nobody_waits_are_no_reason() ->
 
 LOADS = st.builds(
     ServerLoad,
-    standbys_ms=st.none() | st.floats(0, 60_000),
+    sync_wait_ms=st.none() | st.floats(0, 60_000),
     io_wait_percent=st.none() | st.floats(0, 100),
     cache_miss_percent=st.none() | st.floats(0, 100),
 )

@@ -11,7 +11,7 @@ import pytest
 from holdfast.model.outcome import TransactionOutcome
 from holdfast.pgwire import messages as m
 from holdfast.proxy.endpoint.commit_tracker import CommitTracker
-from holdfast.proxy.protocol.commit_tracking import CommitToken
+from holdfast.proxy.protocol.response_queue import CommitToken
 from holdfast.proxy.routing.router import Routing
 from tests.support.proxy.session_harness import World
 

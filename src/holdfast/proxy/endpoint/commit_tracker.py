@@ -27,7 +27,7 @@ from holdfast.model.errors import StoredStateError
 from holdfast.model.lsn import Lsn
 from holdfast.model.outcome import TransactionOutcome
 from holdfast.proxy.pool.server_connection import ServerConnection
-from holdfast.proxy.protocol.commit_tracking import CommitToken
+from holdfast.proxy.protocol.response_queue import CommitToken
 from holdfast.proxy.routing.route_cache import OptionalFeature
 from holdfast.proxy.routing.router import Routing, ServerTarget
 

@@ -105,7 +105,10 @@ def build_token_messages(token_text: str) -> OutgoingMessages:
     return [
         *_build_prepare(_TOKEN_STATEMENT, EMIT_TOKEN_SQL, b"\0\1" + _TEXT_OID, is_token_statement=True),
         (bind, _hidden(ResponseState.BIND, is_token_statement=True)),
-        (m.message(m.EXECUTE, _TOKEN_STATEMENT + b"\0\0\0\0\0"), _hidden(ResponseState.EXECUTE, is_token_statement=True)),
+        (
+            m.message(m.EXECUTE, _TOKEN_STATEMENT + b"\0\0\0\0\0"),
+            _hidden(ResponseState.EXECUTE, is_token_statement=True),
+        ),
     ]
 
 

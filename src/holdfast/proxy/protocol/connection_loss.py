@@ -9,8 +9,8 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from holdfast.pgwire import messages as m
-from holdfast.proxy.protocol.commit_tracking import CommitToken, find_commit_token
-from holdfast.proxy.protocol.response_queue import PendingResponse, ResponseQueue, ResponseState
+from holdfast.proxy.protocol.commit_tracking import find_commit_token
+from holdfast.proxy.protocol.response_queue import CommitToken, PendingResponse, ResponseQueue, ResponseState
 from holdfast.sql.lexer import TransactionControl
 from holdfast.sql.script import classify_controls
 

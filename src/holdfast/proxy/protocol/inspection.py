@@ -194,7 +194,7 @@ class Inspection:
             self._write(data)
 
     def feed(self, data: bytes) -> None:
-        """Process bytes from the server. Raises ProtocolViolation."""
+        """Process bytes from the server. Raises `ProtocolViolationError`."""
         buffer, frames = self._buffer.feed(data)
         for kind, start, end in frames:
             if self.is_done or kind in (m.NOTIFICATION, m.PARAMETER_STATUS):

@@ -34,7 +34,7 @@ class Prerequisites(NamedTuple):
 
 
 def read_prerequisites(buffer: bytes, start: int, texts: Mapping[bytes, bytes], *, entire_batch: bool) -> Prerequisites:
-    """Examine the message at ``start``, or the part of its batch that has arrived. Raises ProtocolViolation.
+    """Examine the message at ``start``, or the part of its batch that has arrived. Raises `ProtocolViolationError`.
 
     `texts` maps the session's prepared statement names to SQL.
     """

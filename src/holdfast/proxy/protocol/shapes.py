@@ -49,7 +49,7 @@ def has_fixed_shape(sql: bytes) -> bool:
 def compute_shape(parameters: bytes, columns: bytes) -> bytes:
     """Compute a shape from the bodies of ParameterDescription and of RowDescription or NoData.
 
-    Source table and column number are ignored, as in PostgreSQL. Raises ProtocolViolation.
+    Source table and column number are ignored, as in PostgreSQL. Raises `ProtocolViolationError`.
     """
     if not columns and parameters == _NO_PARAMETERS:
         return b""

@@ -8,7 +8,6 @@ from holdfast.model.lsn import Lsn
 from holdfast.pgwire import messages as m
 from holdfast.proxy.protocol.commit_tracking import (
     TEXT_BYTES_MAX,
-    CommitToken,
     StatementKind,
     build_committed_response,
     build_extended_query,
@@ -19,7 +18,7 @@ from holdfast.proxy.protocol.commit_tracking import (
     may_need_commit_token,
 )
 from holdfast.proxy.protocol.connection_loss import classify_connection_loss
-from holdfast.proxy.protocol.response_queue import PendingResponse, ResponseQueue, ResponseState
+from holdfast.proxy.protocol.response_queue import CommitToken, PendingResponse, ResponseQueue, ResponseState
 
 TOKEN = CommitToken("t-1", 3, Lsn(5), 7)
 COMMIT, READY = m.message(m.COMMAND_COMPLETE, b"COMMIT\0"), m.ready_for_query(m.IDLE)

@@ -48,7 +48,7 @@ def test_what_is_right_goes_to_the_server_as_it_is(sql: str) -> None:
     [
         ("set holdfast.route = 'fast'", 'invalid value for parameter "holdfast.route": "fast"'),
         ("set holdfast.wait_for = '0/3000148'", 'invalid value for parameter "holdfast.wait_for": "0/3000148"'),
-        ("set local holdfast.route = auto", "holdfast.route cannot be set for a transaction alone"),
+        ("set local holdfast.route = auto", "holdfast.route cannot be set with SET LOCAL"),
         ("set holdfast.other = 1", 'unrecognized configuration parameter "holdfast.other"'),
         ("set holdfast.route = 'it''s $holdfast$'", 'parameter "holdfast.route": "it\'\'s holdfast"'),
     ],
