@@ -56,6 +56,8 @@ COOLDOWN_MS: Final = 10_000
 
 
 class TrialDirection(StrEnum):
+    """The direction in which a trial moves the limit."""
+
     UP = "up"
     DOWN = "down"
 

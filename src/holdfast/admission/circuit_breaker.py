@@ -15,12 +15,16 @@ DOUBLINGS_MAX: Final = 3
 
 
 class BreakerState(StrEnum):
+    """Closed allows all attempts, open none, and half-open a single probe."""
+
     CLOSED = "closed"
     OPEN = "open"
     HALF_OPEN = "half-open"
 
 
 class AttemptOutcome(StrEnum):
+    """The result of an attempt to contact the server."""
+
     ALIVE = "alive"
     FAILED = "failed"
     """The attempt timed out, or the connection failed."""
@@ -30,6 +34,8 @@ class AttemptOutcome(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class BreakerLimits:
+    """Circuit breaker settings."""
+
     failures_max: int
     """Consecutive failures that open the breaker; 0 disables it."""
     open_ms: float
@@ -48,6 +54,8 @@ class BreakerAttempt:
 
 
 class CircuitBreaker:
+    """The circuit breaker of one server."""
+
     def __init__(self, limits: BreakerLimits) -> None:
         self.limits = limits
         self.state = BreakerState.CLOSED

@@ -343,7 +343,7 @@ class ConcurrencyLimiter:
     def enqueue(self, permit: Permit, now_ms: float, jitter: float) -> AdmissionRejection | None:
         """Queue a statement that was not admitted, or reject it if the queue is full. `jitter` is from 0 to 1."""
         queue = self._resolve_queue(permit)
-        # A tenant over its quota is measured against its own queue, so that it cannot crowd out others.
+        # A tenant over its quota is measured against its own queue, so that it cannot displace others.
         is_over_quota = queue.find_exceeded_quota(permit, now_ms) is not None
         ahead = len(queue.get_tenant(permit, now_ms).waiting) if is_over_quota else queue.count_eligible(now_ms)
         if ahead >= queue.settings.max_queue_length:

@@ -12,6 +12,8 @@ RETRY_MAX_MS: Final = 10_000
 
 @dataclass(frozen=True, slots=True)
 class AdmissionRejection:
+    """A rejected statement. `waiting` is the length of its queue."""
+
     traffic_class: str
     waiting: int
     waited_ms: int | None

@@ -13,6 +13,8 @@ ENTRY_OVERHEAD_BYTES: Final = 400
 
 
 class CachedResult(NamedTuple):
+    """A cached response and its age."""
+
     data: bytes
     age_s: float
 

@@ -20,6 +20,8 @@ def _create_window(count: int) -> deque[int]:
 
 @dataclass(slots=True)
 class PoolUtilization:
+    """Recent utilization of one connection pool."""
+
     is_nearly_full: bool = False
     _percents: deque[int] = field(default_factory=lambda: _create_window(WINDOW_SAMPLES))
 

@@ -223,6 +223,8 @@ def read_data_row(body: bytes) -> list[bytes | None]:
 
 @dataclass(frozen=True, slots=True)
 class BindMessage:
+    """The names and parameter values of a Bind message."""
+
     portal: bytes
     statement: bytes
     values: tuple[bytes | None, ...]

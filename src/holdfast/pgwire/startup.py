@@ -42,6 +42,8 @@ class GssRequest:
 
 @dataclass(frozen=True, slots=True)
 class CancelRequest:
+    """A request to cancel the query of the session with this key."""
+
     process_id: int
     secret: bytes
 

@@ -27,6 +27,8 @@ class PinReason(StrEnum):
 
 
 class EffectKind(StrEnum):
+    """The type of a change to session state."""
+
     SET = "set"
     RESET = "reset"
     RESET_ALL = "reset all"

@@ -44,6 +44,8 @@ LONG_SQL_BYTES: Final = 4096
 
 
 class TokenKind(StrEnum):
+    """The lexical class of a token."""
+
     WORD = "word"
     QUOTED = "quoted"
     STRING = "string"

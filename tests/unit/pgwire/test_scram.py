@@ -64,13 +64,13 @@ def test_who_sees_another_certificate_is_refused() -> None:
 def test_a_header_that_changes_on_the_way_is_noticed() -> None:
     server = ScramServer(KEYS.to_secret(), "server")
     server.handle_client_first(b"y,,n=,r=client")
-    with pytest.raises(ProtocolViolationError, match="does not continue"):
+    with pytest.raises(ProtocolViolationError, match="does not match"):
         server.handle_client_final(b"c=biws,r=clientserver,p=" + b"A" * 43 + b"=")
 
 
 def test_nobody_can_take_the_binding_out_of_the_offer() -> None:
     server = ScramServer(KEYS.to_secret(), "server", end_point=b"certificate")
-    with pytest.raises(ChannelBindingError, match="not told"):
+    with pytest.raises(ChannelBindingError, match="did not receive the offer"):
         log_in(server, ScramClient("client", b"certificate"), KEYS, [MECHANISM])
 
 

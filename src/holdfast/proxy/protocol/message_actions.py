@@ -15,6 +15,8 @@ WORK_STARTING_MESSAGES: Final = frozenset((*SELF_CONTAINED_MESSAGES, *EXTENDED_M
 
 
 class MessageAction(Enum):
+    """The proxy's decision on one client message."""
+
     FORWARD = auto()
     DROP = auto()
     WAIT = auto()

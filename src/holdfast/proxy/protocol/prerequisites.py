@@ -26,6 +26,8 @@ _NOT_READING: Final = frozenset(("set", "reset", "show", "discard", "commit", "e
 
 
 class Prerequisites(NamedTuple):
+    """The requirements of one request."""
+
     token: tuple[int, Lsn] | None
     """The highest epoch and LSN that the request may assign to ``holdfast.wait_for``."""
     snapshot: bytes

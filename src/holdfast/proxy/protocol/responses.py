@@ -108,7 +108,7 @@ class ResponseTracker:
             self._decoder.append(data)
 
     def reports_success(self, data: bytes) -> bool:
-        """Return whether `feed` would complete a statement or a batch without an error. Raises `ProtocolViolationError`."""
+        """Return whether `feed` would complete a statement or a batch without an error."""
         buffer, frames = self._decoder.peek(data)
         has_failed = self.queue.batch_failed
         for kind, start, end in frames:

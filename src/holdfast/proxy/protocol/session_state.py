@@ -230,7 +230,7 @@ class SessionState(SessionStateBase):
 
     @property
     def may_create_temporary(self) -> bool:
-        """Whether ``search_path`` names ``pg_temp``, so that a plain CREATE may make a temporary object."""
+        """True if ``search_path`` names ``pg_temp``, so that a plain CREATE may make a temporary object."""
         sql = self.settings.get("search_path", "")
         return "pg_temp" in sql or b"pg_temp".hex() in sql  # see `_build_set`
 

@@ -6,7 +6,6 @@ connection) is hidden from the client, and the batch is sent to the primary inst
 
 from __future__ import annotations
 
-from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from hashlib import blake2b
 from typing import Final
@@ -14,7 +13,7 @@ from typing import Final
 from holdfast.pgwire import messages as m
 from holdfast.pgwire.frames import HEADER_BYTES, FrameDecoder
 from holdfast.proxy.protocol.fast_batch import FastBatch
-from holdfast.proxy.protocol.session_state import ReplayStep, SessionState
+from holdfast.proxy.protocol.session_state import SessionState
 from holdfast.proxy.protocol.shapes import build_definition, compute_shape
 from holdfast.proxy.protocol.shared_statements import PREPARED_MAX
 from holdfast.proxy.protocol.state_base import BackendState
