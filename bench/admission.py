@@ -1,6 +1,6 @@
 """What admission costs when nothing is wrong: one load through one proxy, while the policy changes by turns.
 
-    python bench/admission.py [--turns 100] [--clients 32] [--mode simple] [--json FILE]
+    python bench/admission.py [--turns 100] [--clients 32] [--mode simple] [--output FILE]
 
 Makes a cluster of its own, and in front of it a proxy that pools transactions: compiled, and then not compiled. pgbench
 reads as fast as it can, and each of these has a quarter of a second, again and again, in an order that is drawn:
@@ -140,7 +140,7 @@ async def main() -> None:
     parser.add_argument("--turns", type=int, default=100, help="that each way has")
     parser.add_argument("--clients", type=int, default=32)
     parser.add_argument("--mode", choices=("simple", "extended", "prepared"), default="simple")
-    parser.add_argument("--json", type=Path)
+    parser.add_argument("--output", type=Path)
     arguments, console, results = parser.parse_args(), Console(stderr=True), {}
     if arguments.turns < 2:
         parser.error("--turns must be at least 2")
@@ -160,8 +160,8 @@ async def main() -> None:
                 finally:
                     launcher.stop()
     print_results(results)
-    if arguments.json:
-        arguments.json.write_text(json.dumps(results, indent=2) + "\n")
+    if arguments.output:
+        arguments.output.write_text(json.dumps(results, indent=2) + "\n")
 
 
 if __name__ == "__main__":

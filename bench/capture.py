@@ -1,6 +1,6 @@
 """What the capture of a failed primary costs its clients, and its agent in memory.
 
-    python bench/capture.py [--data-gib 0.0625] [--log-gib 0.0625] [--rounds 3] [--json FILE]
+    python bench/capture.py [--data-gib 0.0625] [--log-gib 0.0625] [--rounds 3] [--output FILE]
 
 Makes a cluster of its own. In each round, once with captures off and once with them on: a primary with so much data is
 cut off from its standbys, writes so much log that nobody else has, and is killed with all its processes. A client that
@@ -331,15 +331,15 @@ async def main() -> None:
     parser.add_argument("--data-gib", type=float, default=0.0625, help="of tables [0.0625]; of a large node: 10")
     parser.add_argument("--log-gib", type=float, default=0.0625, help="of divergent log [0.0625]; of a large node: 1")
     parser.add_argument("--rounds", type=int, default=3, help="each with captures off and on [3]")
-    parser.add_argument("--json", type=Path, help="write every round there")
+    parser.add_argument("--output", type=Path, help="write every round there")
     arguments = parser.parse_args()
     console = Console(stderr=True)
     async with temporary_cluster(nodes=3, progress=lambda step: console.print(f"  {step}")) as cluster:
         rounds, killed = await measure(cluster, arguments, console)
     added_ms = print_results(rounds, killed, Console())
-    if arguments.json:
+    if arguments.output:
         results = {"rounds": [asdict(r) for r in rounds], "killed": asdict(killed), "added_ms": round(added_ms, 1)}
-        arguments.json.write_text(json.dumps(results, indent=2))
+        arguments.output.write_text(json.dumps(results, indent=2))
     peak = max(r.agent_peak_bytes for r in rounds)
     passed = (
         added_ms < MAX_ADDED_STALL_MS

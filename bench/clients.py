@@ -47,7 +47,7 @@ def parse_args() -> argparse.Namespace:
     parser.add_argument("--pool-size", type=int, default=60, help="server connections that its clients share [60]")
     parser.add_argument("--cache", type=Path, default=peers.cache_directory() / "clients", help="[%(default)s]")
     parser.add_argument("--words", type=int, default=600, help="characters to print of each failure [600]")
-    parser.add_argument("--json", type=Path, help="write what was found there")
+    parser.add_argument("--output", type=Path, help="write what was found there")
     argv = sys.argv[1:]
     separator = argv.index("--") if "--" in argv else len(argv)
     options = parser.parse_args(argv[:separator])
@@ -140,7 +140,7 @@ async def main() -> None:
                 await asyncio.to_thread(launcher.stop)
     for name, comparison in comparisons.items():
         print_results(name, SUITES[name], comparison, options.words, Console())
-    if options.json:
+    if options.output:
         counts = {
             name: {
                 "version": SUITES[name].version,
@@ -152,7 +152,7 @@ async def main() -> None:
             }
             for name, result in comparisons.items()
         }
-        options.json.write_text(json.dumps(counts, indent=2) + "\n")
+        options.output.write_text(json.dumps(counts, indent=2) + "\n")
     sys.exit(1 if any(result.failed for result in comparisons.values()) else 0)
 
 

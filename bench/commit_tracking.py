@@ -1,7 +1,7 @@
 """What guarded commits cost, and whether their clients are told the truth.
 
-    python bench/commit_tracking.py [--rounds 5] [--seconds 5] [--clients 8] [--json FILE]
-    python bench/commit_tracking.py --crashes 200 [--clients 8] [--json FILE]
+    python bench/commit_tracking.py [--rounds 5] [--seconds 5] [--clients 8] [--output FILE]
+    python bench/commit_tracking.py --crashes 200 [--clients 8] [--output FILE]
 
 Makes a cluster of its own. The first form measures the throughput of writing transactions through the proxy, with
 ``commit_tracking`` off and on in each round (in turn, which is first), in three ways of writing, and prints the medians
@@ -209,12 +209,12 @@ def main() -> int:
     parser.add_argument("--clients", type=int, default=8)
     parser.add_argument("--crashes", type=int, default=0, help="kill the primary so often instead")
     parser.add_argument("--limit", type=float, default=86_400.0, help="seconds after which no other crash begins")
-    parser.add_argument("--json", type=Path, help="write the figures there, too")
+    parser.add_argument("--output", type=Path, help="write the figures there, too")
     arguments = parser.parse_args()
     console = Console(stderr=True)
     results = asyncio.run(run(arguments, console))
-    if arguments.json is not None:
-        arguments.json.write_text(json.dumps(results, indent=2) + "\n")
+    if arguments.output is not None:
+        arguments.output.write_text(json.dumps(results, indent=2) + "\n")
     return 1 if results.get("mismatches") or results.get("unknown") else 0
 
 

@@ -1,6 +1,6 @@
 """Ten thousand clients on one proxy: what each takes of its memory, and how they come through failovers.
 
-    python bench/crowd.py [--clients 10000] [--rounds 3] [--how failover] [--json FILE]
+    python bench/crowd.py [--clients 10000] [--rounds 3] [--how failover] [--output FILE]
 
 Makes a cluster of its own and a proxy in front of it that shares its server connections. The clients log in, run one
 statement each, and stay; the proxy's memory is measured before and after. Then, in each round, the primary's PostgreSQL
@@ -31,6 +31,7 @@ from holdfast.dcs.interface import KeyPut
 from holdfast.model.cluster_state import ClusterState, EpochPhase
 from holdfast.model.dcs_keys import DcsKeys
 from holdfast.model.errors import StoredStateError
+from holdfast.ops.switchover import switch_over
 from holdfast.sandbox.cluster import LocalCluster
 from holdfast.sandbox.layout import APP_DATABASE, APP_USER, LOOPBACK
 from holdfast.sandbox.startup import temporary_cluster
@@ -103,7 +104,7 @@ async def fail_over(
         await wait_until_pool_empty(cluster, pooler)
     else:
         began_s = time.time()
-        switching = asyncio.create_task(cluster.switch_over(None))
+        switching = asyncio.create_task(switch_over(cluster, None))
         await asyncio.sleep(0)
         await wait_for_switchover_start(cluster)
     responses = await asyncio.to_thread(clients.query_all, build_statement, TIMEOUT_S)
@@ -175,7 +176,7 @@ def parse_args() -> argparse.Namespace:
     parser.add_argument("--how", choices=(FAILOVER, SWITCHOVER, "both"), default=FAILOVER, help="both: in turn")
     parser.add_argument("--pool-size", type=int, default=20, help="server connections that they share [20]")
     parser.add_argument("--compiled", action="store_true", help="compile the proxy first (needs a C compiler)")
-    parser.add_argument("--json", type=Path, help="write what was found there")
+    parser.add_argument("--output", type=Path, help="write what was found there")
     options = parser.parse_args()
     if options.clients <= WARM_CLIENTS:
         parser.error(f"--clients must be more than {WARM_CLIENTS}")
@@ -227,13 +228,13 @@ async def main() -> None:
     with tempfile.TemporaryDirectory(prefix="holdfast-bench-") as scratch:
         memory_bytes, rounds, errors = await measure(options, Path(scratch), console)
     print_results(memory_bytes, rounds, errors, Console())
-    if options.json:
+    if options.output:
         results = {
             "memory_bytes": round(memory_bytes),
             "rounds": [asdict(result) for result in rounds],
             "errors": errors,
         }
-        options.json.write_text(json.dumps(results, indent=2) + "\n")
+        options.output.write_text(json.dumps(results, indent=2) + "\n")
     sys.exit(1 if errors or any(result.misrouted for result in rounds) else 0)
 
 

@@ -17,9 +17,10 @@ import psutil
 from cells import COMPILED, HAPROXY, INTERPRETED, PGBOUNCER, RELAY, RELAY_URING
 from peers import PeerProgram
 
+from holdfast.config.toml_writer import to_toml
 from holdfast.sandbox import prerequisites
 from holdfast.sandbox.cluster import LocalCluster
-from holdfast.sandbox.configs import build_proxy_settings, to_toml
+from holdfast.sandbox.configs import build_proxy_settings
 from holdfast.sandbox.layout import APP_DATABASE, APP_USER, LOOPBACK
 from holdfast.sandbox.ports import iter_free_ports
 

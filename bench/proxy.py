@@ -1,6 +1,6 @@
 """What a transaction costs in the proxy, beside PgBouncer and HAProxy: pgbench through each, in interleaved rounds.
 
-    python bench/proxy.py [--fetch] [--rounds 5] [--seconds 5] [--clients 8,32,128,1000] [--json FILE]
+    python bench/proxy.py [--fetch] [--rounds 5] [--seconds 5] [--clients 8,32,128,1000] [--output FILE]
 
 Makes a cluster of its own, and in front of its primary starts Holdfast's proxy (its sources compiled, and not
 compiled), PgBouncer, and HAProxy as what a relay costs that pools nothing. In each round every load (script, protocol
@@ -148,7 +148,7 @@ def parse_args() -> argparse.Namespace:
     add("--idle", type=int, default=1000, help="idle connections that the memory is measured with; 0: it is not")
     add("--fetch", action="store_true", help="download Debian's packages of PgBouncer and HAProxy, without installing")
     add("--cache", type=Path, default=peers.cache_directory(), help="where --fetch puts them")
-    add("--json", type=Path)
+    add("--output", type=Path)
     arguments = parser.parse_args()
     if arguments.seconds < 1 or arguments.rounds < 1:
         parser.error("--seconds and --rounds must be at least 1")
@@ -230,8 +230,8 @@ async def main() -> None:
             finally:
                 launcher.stop()
     print_results(build_rows(samples), memory, Console(width=160))
-    if arguments.json:
-        arguments.json.write_text(json.dumps(figures_of(samples, memory), indent=2) + "\n")
+    if arguments.output:
+        arguments.output.write_text(json.dumps(figures_of(samples, memory), indent=2) + "\n")
 
 
 if __name__ == "__main__":

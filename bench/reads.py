@@ -1,6 +1,6 @@
 """Whether a session is ever shown less than what it has written, and how many reads the standbys take over.
 
-    python bench/reads.py [--pairs 100000] [--clients 8] [--think-ms 20] [--json FILE]
+    python bench/reads.py [--pairs 100000] [--clients 8] [--think-ms 20] [--output FILE]
 
 Makes a cluster of its own with two standbys that lag: one by 30 ms at least, and replay is paused on one or both of
 them for up to two seconds again and again. Clients write a number and read it, half of them in the same session, half
@@ -118,14 +118,14 @@ def main() -> int:
     parser.add_argument("--pairs", type=int, default=100_000)
     parser.add_argument("--clients", type=int, default=8)
     parser.add_argument("--think-ms", type=float, default=20.0)
-    parser.add_argument("--json", type=Path)
+    parser.add_argument("--output", type=Path)
     options = parser.parse_args()
     console = Console(stderr=True)
     results = asyncio.run(run(options, console))
     text = json.dumps(results, indent=2)
     print(text)
-    if options.json is not None:
-        options.json.write_text(text + "\n")
+    if options.output is not None:
+        options.output.write_text(text + "\n")
     routed = results["routed"]
     stale = routed["session"]["stale"] + routed["token"]["stale"]
     return 1 if stale or not routed["reads_on_standbys"] else 0

@@ -1,6 +1,6 @@
 """Fifty rejoins in a row under load: is the lost primary always back, by itself, as a standby, and nothing lost?
 
-    python bench/rejoins.py [--rounds 50] [--minutes M] [--rate 100] [--plain-every 4] [--spoil-every 10] [--json FILE]
+    python bench/rejoins.py [--rounds 50] [--minutes M] [--rate 100] [--plain-every 4] [--spoil-every 10] [--output FILE]
 
 Makes a cluster of its own. In each round every process of the primary is killed while clients write, and the next
 round begins when all nodes stream again. The primary's walsenders stand still for a moment before, so that its log goes
@@ -264,7 +264,7 @@ async def main() -> int:
     parser.add_argument("--plain-every", type=int, default=4, help="kill without log of its own so often [4]")
     parser.add_argument("--spoil-every", type=int, default=10, help="make pg_rewind fail so often; 0: never [10]")
     parser.add_argument("--patience-s", type=float, default=300.0, help="for a node to be back [300]")
-    parser.add_argument("--json", type=Path, help="write every round there")
+    parser.add_argument("--output", type=Path, help="write every round there")
     options = parser.parse_args()
     console = Console(stderr=True)
     async with temporary_cluster(nodes=3, progress=lambda step: console.print(f"  {step}")) as cluster:
@@ -292,8 +292,8 @@ async def main() -> int:
         finally:
             await run.workload.close()
     results = build_summary(run.rounds, check_result, problems)
-    if options.json is not None:
-        options.json.write_text(json.dumps(results, indent=2) + "\n")
+    if options.output is not None:
+        options.output.write_text(json.dumps(results, indent=2) + "\n")
     brief = {key: value for key, value in results.items() if key not in ("rounds", "agents")}
     sys.stdout.write(json.dumps(brief, indent=2) + "\n")
     return 1 if problems else 0

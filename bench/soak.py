@@ -2,7 +2,7 @@
 
     .venv/bin/python bench/soak.py --minutes 60                       # faults at random, seed 1
     .venv/bin/python bench/soak.py --minutes 60 --no-faults           # no fault: both cores busy, jitter, pauses
-    .venv/bin/python bench/soak.py --minutes 5 --only host-loss --only agent-crash --json soak.json
+    .venv/bin/python bench/soak.py --minutes 5 --only host-loss --only agent-crash --output soak.json
     .venv/bin/python bench/soak.py --minutes 60 --statements 24000000 # so many besides, each with a number of its own
 
 With ``--statements`` clients share server connections (transaction pooling), every answer is compared to the byte
@@ -97,7 +97,7 @@ def parse_args() -> argparse.Namespace:
     parser.add_argument("--seed", type=int, default=1, help="of faults, pauses and load [1]")
     parser.add_argument("--rate", type=float, default=100.0, help="writes a second [100]")
     parser.add_argument("--statements", type=int, default=0, help="of clients that know their answers, in all [0]")
-    parser.add_argument("--json", type=Path, help="write what was found there")
+    parser.add_argument("--output", type=Path, help="write what was found there")
     parser.add_argument("--only", action="append", choices=SOAK_DRILLS, help="only these drills")
     parser.add_argument("--no-faults", action="store_true", help="a bad machine and a bad network, but no fault")
     parser.add_argument("--jitter-ms", type=float, default=200.0, help="with --no-faults: delay between hosts [200]")
@@ -443,8 +443,8 @@ async def run_soak(options: argparse.Namespace) -> int:
         "processes": {name: asdict(usage) for name, usage in sorted(results.processes.items())},
     }
     text = json.dumps(result, indent=2) + "\n"
-    if options.json is not None:
-        options.json.write_text(text)
+    if options.output is not None:
+        options.output.write_text(text)
     else:
         sys.stdout.write(text)
     print_summary(results, check_result, passed=bool(result["passed"]))

@@ -1,6 +1,6 @@
 """What a switchover costs its clients, and how much of that PostgreSQL itself would take.
 
-    python bench/switchover.py [--rounds 10] [--json FILE]
+    python bench/switchover.py [--rounds 10] [--output FILE]
 
 Makes a cluster of its own with writers through the proxy and idle sessions, and hands the primary's part over again
 and again. For each round: how long no write was acknowledged, and the parts of that time from the journal. The *floor*
@@ -32,6 +32,7 @@ from rich.console import Console
 from rich.table import Table
 
 from holdfast.model.event import Event
+from holdfast.ops.switchover import switch_over
 from holdfast.sandbox.cluster import LocalCluster
 from holdfast.sandbox.ports import iter_free_ports
 from holdfast.sandbox.startup import temporary_cluster
@@ -171,7 +172,7 @@ async def measure(
         async with load.running():
             await asyncio.sleep(2)
             since_ms = time.time() * 1000
-            await cluster.switch_over(None)
+            await switch_over(cluster, None)
             await asyncio.sleep(1)
         cluster_state = await cluster.read_cluster_state()
         if cluster_state is None:
@@ -211,7 +212,7 @@ async def main() -> None:
     parser.add_argument("--writers", type=int, default=8, help="[8]")
     parser.add_argument("--idle", type=int, default=100, help="idle sessions [100]")
     parser.add_argument("--rate", type=float, default=400.0, help="writes a second, all writers together [400]")
-    parser.add_argument("--json", type=Path, help="write what was found there")
+    parser.add_argument("--output", type=Path, help="write what was found there")
     options = parser.parse_args()
     console = Console(stderr=True)
     with tempfile.TemporaryDirectory(prefix="holdfast-bench-") as scratch:
@@ -220,8 +221,8 @@ async def main() -> None:
             baseline = BareSwitchover(Path(cluster.file.postgresql.path), Path(scratch))
             results = await measure(cluster, load, baseline, options.rounds, console)
     print_results(results, load.errors, Console())
-    if options.json:
-        options.json.write_text(json.dumps({"rounds": results, "errors": load.errors}, indent=2))
+    if options.output:
+        options.output.write_text(json.dumps({"rounds": results, "errors": load.errors}, indent=2))
     sys.exit(1 if load.errors else 0)
 
 

@@ -1,6 +1,6 @@
 """What a new primary has in its cache, when nobody kept it warm and when the agents did.
 
-    python bench/warm_up.py [--table-mib 60] [--json FILE]
+    python bench/warm_up.py [--table-mib 60] [--output FILE]
 
 Makes a cluster of its own with a table that only the primary reads. Twice the other server starts anew, with an empty
 cache, and takes over; the second time the policy has it kept warm before. Then the table is read there for the first
@@ -129,13 +129,13 @@ def main() -> int:
     """See the module's text."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--table-mib", type=int, default=60)
-    parser.add_argument("--json", type=Path)
+    parser.add_argument("--output", type=Path)
     options = parser.parse_args()
     results = asyncio.run(run(options, Console(stderr=True)))
     text = json.dumps(results, indent=2)
     print(text)
-    if options.json is not None:
-        options.json.write_text(text + "\n")
+    if options.output is not None:
+        options.output.write_text(text + "\n")
     return 0 if results["kept_warm"]["from_files"] < results["cold"]["from_files"] / 10 else 1
 
 

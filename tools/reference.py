@@ -68,12 +68,12 @@ def render_settings_page() -> str:
         NOTICE,
         "# Settings",
         "",
-        "`holdfast node`, `holdfast witness` and `holdfast proxy` read one TOML file each (`--config FILE`). An",
+        "`holdfast agent`, `holdfast witness` and `holdfast proxy` read one TOML file each (`--config FILE`). An",
         "unknown setting, a wrong type or a value out of range is an error that names the setting. Passwords stand in",
         "files of their own.",
     ]
     for title, model in (
-        ("holdfast node", NodeSettings),
+        ("holdfast agent", NodeSettings),
         ("holdfast witness", WitnessSettings),
         ("holdfast proxy", ProxySettings),
     ):

@@ -12,7 +12,7 @@ from dataclasses import dataclass, replace
 import psycopg
 import pytest
 
-from holdfast.api.requests import build_auth_headers, send_request
+from holdfast.api.requests import send_request
 from holdfast.forensics.lost.operations import read_lost_reports
 from holdfast.model.cluster_state import ClusterState, EpochPhase
 from holdfast.model.lsn import Lsn
@@ -245,7 +245,7 @@ async def test_the_command_and_the_endpoint(ordered: LocalCluster) -> None:
     assert_refused(holdfast("outcome", "a", "--lsn", "1", "--dir", root), "LSN '1'", "pg_logical_emit_message")
     assert_refused(holdfast("outcome", "a", "--epoch", "999", "--dir", root), "epoch 999 has not begun")
     assert holdfast("outcome", "4711", "--lsn", "0/1", "--dir", root).returncode == 2
-    url, right = ordered.api_url(leader), build_auth_headers(ordered)
+    url, right = ordered.api_url(leader), ordered.auth_headers
     for query in ("?xid=5&token=a", "?token=", "?token=a&lsn=x", "?xid=5&lsn=0/1"):
         async with ordered.http().get(f"{url}/outcome{query}", headers=right) as answer:
             assert (answer.status, "message" in await answer.json()) == (400, True), query

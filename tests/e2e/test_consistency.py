@@ -109,7 +109,9 @@ async def test_a_hostile_database_is_compared_without_elevating_its_code(cluster
     database = HostileDatabase(cluster.layout.root / "hostile")
     try:
         await (await database.create(dsn)).close()
-        status, report = await holdfast(cluster, "parity", "--share=1", "--table", format_name(DATABASE, SCHEMA, TABLE))
+        status, report = await holdfast(
+            cluster, "check", "consistency", "--share=1", "--table", format_name(DATABASE, SCHEMA, TABLE)
+        )
         assert status == 0
         assert {(node["rows"], len(node["skipped"])) for node in report["nodes"]} == {(3, 0)}
         assert database.take_evidence() == []
@@ -134,7 +136,7 @@ async def test_what_cannot_be_compared_is_said(cluster: LocalCluster) -> None:
 async def test_a_forged_loss_is_found_and_nobody_reads_there(cluster: LocalCluster, installation: Installation) -> None:
     victim = another(cluster, await the_leader(cluster))
     block = await forged(cluster, installation, "paid", victim, seal=True)
-    status, said = await holdfast(cluster, "parity", "--share", "1.0")
+    status, said = await holdfast(cluster, "check", "consistency", "--share", "1.0")
     assert (status, said["holds"], said["taken_out"]) == (1, False, [victim])
     found = {node["node"]: node for node in said["nodes"]}
     (mismatch,) = found.pop(victim)["mismatches"]
@@ -150,14 +152,16 @@ async def test_a_forged_loss_is_found_and_nobody_reads_there(cluster: LocalClust
         while port in [await read_port(cluster) for _ in range(4)]:
             continue
     assert port not in [await read_port(cluster) for _ in range(10)]
-    status, _ = await holdfast(cluster, "parity", "--table", f"{database_of(cluster)}.public.busy", "--share", "1.0")
+    status, _ = await holdfast(
+        cluster, "check", "consistency", "--table", f"{database_of(cluster)}.public.busy", "--share", "1.0"
+    )
     assert status == 0, "the other tables are whole"
 
 
 async def test_what_a_standby_cannot_read_is_damaged(cluster: LocalCluster, installation: Installation) -> None:
     victim = cluster.nodes[-1] if await the_leader(cluster) != cluster.nodes[-1] else cluster.nodes[0]
     block = await forged(cluster, installation, "owed", victim, seal=False)
-    status, said = await holdfast(cluster, "parity", victim, "--share", "1.0")
+    status, said = await holdfast(cluster, "check", "consistency", victim, "--share", "1.0")
     assert (status, said["holds"], said["taken_out"]) == (1, False, [victim])
     (damage,) = said["nodes"][0]["corruptions"]
     assert damage["node"] == victim

@@ -29,7 +29,7 @@ async def wait_until_alarmed(cluster: LocalCluster) -> None:
 
 
 async def recovered(cluster: LocalCluster, *words: str) -> dict[str, object]:
-    done = await asyncio.to_thread(holdfast, "recover", "--dir", cluster.layout.root, "--json", *words)
+    done = await asyncio.to_thread(holdfast, "dcs", "rebuild", "--dir", cluster.layout.root, "--json", *words)
     assert done.returncode == 0, done.stderr
     found: dict[str, object] = json.loads(done.stdout)
     return found
@@ -85,7 +85,7 @@ async def test_an_older_register_raises_alarms_and_is_replaced(cluster: LocalClu
     await wait_until_epoch_serves(cluster, old.epoch + 1)
     await until_whole(cluster)
     now = await the_register(cluster)
-    refused = await asyncio.to_thread(holdfast, "recover", "--dir", cluster.layout.root, "--yes")
+    refused = await asyncio.to_thread(holdfast, "dcs", "rebuild", "--dir", cluster.layout.root, "--yes")
     assert refused.returncode == 1
     assert f"the register of epoch {now.epoch} is in force: nothing to do" in refused.stderr
     async with await connect(cluster.write_dsn) as connection:
@@ -105,11 +105,11 @@ async def test_a_missing_agent_is_named_before_anything_is_written(cluster: Loca
     await cluster.dcs().delete(DcsKeys(cluster.name).cluster_state)
     await wait_until_alarmed(cluster)
     async with cluster_without(cluster, absent):
-        refused = await asyncio.to_thread(holdfast, "recover", "--dir", cluster.layout.root, "--yes")
+        refused = await asyncio.to_thread(holdfast, "dcs", "rebuild", "--dir", cluster.layout.root, "--yes")
         assert refused.returncode == 1
         assert f"{absent}: its agent does not answer" in refused.stderr
         told = await asyncio.to_thread(
-            holdfast, "recover", "--dir", cluster.layout.root, "--ignore", absent, "--dry-run"
+            holdfast, "dcs", "rebuild", "--dir", cluster.layout.root, "--ignore", absent, "--dry-run"
         )
         assert f"RISK {absent}: could not have taken over alone" in told.stdout
         await recovered(cluster, "--ignore", absent, "--yes")

@@ -14,6 +14,7 @@ from holdfast.drill.primary_crash import run_primary_crash
 from holdfast.drill.runner import DrillOptions
 from holdfast.drill.scenario import WorkloadSpec
 from holdfast.model.event import Event
+from holdfast.ops.switchover import switch_over
 from holdfast.sandbox.cluster import LocalCluster
 from tests.support.e2e.fixtures import (
     WHOLE_S,
@@ -185,7 +186,7 @@ async def test_a_switchover_loses_nobody(cluster: LocalCluster) -> None:
             return written
 
         writing = asyncio.ensure_future(write())
-        await cluster.switch_over(target)
+        await switch_over(cluster, target)
         stop.set()
         written = await writing
         assert await the_leader(cluster) == target

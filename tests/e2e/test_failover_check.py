@@ -42,20 +42,20 @@ async def told(cluster: LocalCluster, *words: str, status: int = 0) -> Any:
 async def test_the_forecast_comes_true_and_the_story_says_why(cluster: LocalCluster) -> None:
     before = await the_register(cluster)
     leader = await the_leader(cluster)
-    foretold = await told(cluster, "forecast")
+    foretold = await told(cluster, "check", "failover")
     assert foretold["primary"] == leader
     assert foretold["on_primary_loss"]["candidate"] in set(cluster.nodes) - {leader}
     assert foretold["on_primary_loss"]["rpo_bytes"] == 0
     await cluster.kill_postgres(leader)
     await wait_until_told(cluster, before.epoch + 1)
-    story = (await told(cluster, "explain", "--last"))["history"]
+    story = (await told(cluster, "incident", "show"))["history"]
     assert (story["old"], story["new"], story["switchover"]) == (leader, await the_leader(cluster), False)
     opened = next(at for at, line in enumerate(story["lines"]) if line["kind"] == "epoch.opened")
     noticed = [line["rule"] for line in story["lines"][:opened] if line["rule"] != "health.slow"]  # maybe long before
     assert noticed[0] == "health.process-gone"
     kinds = [line["kind"] for line in story["lines"]]
     assert [kind for kind in dict.fromkeys(kinds) if kind in STEPS] == STEPS
-    again = await told(cluster, "forecast")
+    again = await told(cluster, "check", "failover")
     assert again["on_primary_loss"]["rto"]["ms"] == story["serving_ms"] - story["opened_ms"]
 
 
@@ -80,14 +80,14 @@ async def test_the_agents_tell_the_story_while_the_store_is_away(cluster: LocalC
     epoch = (await the_register(cluster)).epoch
     await cluster.kill_postgres(await the_leader(cluster))
     await wait_until_told(cluster, epoch + 1)
-    by_store = await told(cluster, "explain", "--last")
+    by_store = await told(cluster, "incident", "show")
     etcd = cluster.read_supervisor_state().processes["etcd"].process
     assert etcd is not None
     etcd.send_signal(signal.SIGSTOP)
     try:
-        by_agents = await told(cluster, "explain", "--last")
+        by_agents = await told(cluster, "incident", "show")
     finally:
         etcd.send_signal(signal.SIGCONT)
-    assert (by_store["source"], by_agents["source"]) == ("store", "agents")
+    assert (by_store["source"], by_agents["source"]) == ("dcs", "agents")
     for field in ("old", "new", "epoch", "began_at_ms", "opened_ms", "chosen_ms", "promoted_ms", "serving_ms"):
         assert by_agents["history"][field] == by_store["history"][field]

@@ -22,6 +22,7 @@ from holdfast.incident.operations import read_incident_log
 from holdfast.model.event import Event
 from holdfast.model.node_report import HealthState
 from holdfast.ops.status import read_status
+from holdfast.ops.switchover import switch_over
 from holdfast.postgres.installation import Installation
 from holdfast.sandbox.cluster import LocalCluster
 from holdfast.sandbox.layout import remove_cluster
@@ -253,7 +254,7 @@ async def sick(sick_directory: Path) -> AsyncIterator[LocalCluster]:
     try:
         await until_whole(opened)
         if await the_leader(opened) != "n1":
-            await opened.switch_over("n1")
+            await switch_over(opened, "n1")
             await until_whole(opened)
         yield opened
     finally:

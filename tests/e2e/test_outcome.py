@@ -10,7 +10,6 @@ from collections.abc import Mapping
 import psycopg
 import pytest
 
-from holdfast.api.requests import build_auth_headers
 from holdfast.model.cluster_state import ClusterState, EpochPhase
 from holdfast.model.errors import ConfigurationError
 from holdfast.model.outcome import TransactionOutcome
@@ -148,7 +147,7 @@ async def test_the_command_and_the_endpoint(ordered: LocalCluster) -> None:
 
     async def status(node: str, query: str) -> int:
         async with ordered.http().get(
-            f"{ordered.api_url(node)}/outcome{query}", headers=build_auth_headers(ordered)
+            f"{ordered.api_url(node)}/outcome{query}", headers=ordered.auth_headers
         ) as answer:
             return answer.status
 

@@ -23,6 +23,7 @@ from holdfast.model.errors import HoldfastError
 from holdfast.model.event import Event
 from holdfast.model.node_report import NodeReport
 from holdfast.model.server_view import ServerStatus
+from holdfast.ops.switchover import switch_over
 from holdfast.sandbox.cluster import LocalCluster
 from holdfast.sandbox.processes import kill_postgres
 from tests.e2e.test_processes import postmaster_pid
@@ -260,7 +261,7 @@ async def test_a_node_that_is_not_promotable_confirms_nothing_and_is_never_chose
     await send_request(ordered, "/policy", {"durability": "degrading", "nodes": {reporting: {"promotable": False}}})
     await until(ordered, lambda r: {m.node for m in r.committed.quorum.members} == {able})
     with pytest.raises(HoldfastError, match="not to be promoted by policy"):
-        await ordered.switch_over(reporting)
+        await switch_over(ordered, reporting)
 
 
 async def test_a_wrong_policy_changes_nothing(ordered: LocalCluster) -> None:

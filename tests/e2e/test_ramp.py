@@ -12,6 +12,7 @@ import pytest
 
 from holdfast.api.proxy_status import read_admission
 from holdfast.api.requests import send_request
+from holdfast.ops.switchover import switch_over
 from holdfast.sandbox.cluster import LocalCluster
 from tests.support.cli.runner import holdfast
 from tests.support.e2e.fixtures import WHOLE_S, connect
@@ -47,7 +48,7 @@ async def test_readings_of_the_new_primary_reach_the_ramp_and_who_looks_at_it(cl
     clients = [asyncio.create_task(work(cluster.write_dsn)) for _ in range(CLIENTS)]
     try:
         await until_told(cluster, lambda now: now["baseline"] >= CLIENTS - 2)
-        await cluster.switch_over(None)
+        await switch_over(cluster, None)
         await until_told(cluster, lambda now: now["ramp"] is not None)
         await send_request(cluster, "/ramp", {"action": "hold"})
         now = await until_told(cluster, lambda now: None not in now["ramp"]["server"].values())

@@ -56,7 +56,7 @@ async def lose(cluster: LocalCluster, *payments: tuple[int, str]) -> None:
 
 def match(cluster: LocalCluster, *arguments: object, status: int = 1) -> dict[str, Any]:
     done = holdfast(
-        "lost", "match", "--dir", cluster.layout.root, "--table", "app.public.payments", "--json", *arguments
+        "lost", "reconcile", "--dir", cluster.layout.root, "--table", "app.public.payments", "--json", *arguments
     )
     assert done.returncode == status, done.stderr + done.stdout
     found: dict[str, Any] = json.loads(done.stdout)
@@ -93,7 +93,7 @@ async def test_what_the_ledger_has_is_brought_back_and_nothing_is_left(ordered: 
     assert [t["reapply"] for t in found["transactions"]] == [True, False]
     assert len(everything.read_text().splitlines()) == 4
     assert {path.stat().st_mode & 0o777 for path in (script, everything)} == {0o600}
-    said = holdfast("lost", "match", "--dir", ordered.layout.root, "--table", "app.public.payments",
+    said = holdfast("lost", "reconcile", "--dir", ordered.layout.root, "--table", "app.public.payments",
                     "--ledger", ledger, *ours).stdout  # fmt: skip
     assert f"line 3: reference '{number(1).upper()}', charged '20.000', at '2026-11-21 06:00:00-05'" in said
     assert "1 transaction to re-apply, each of them whole" in said
@@ -125,10 +125,10 @@ def _refuses_passwords_and_reads_a_query(cluster: LocalCluster) -> None:
     where = ("--dir", cluster.layout.root)
     with_password = cluster.write_dsn
     password = with_password.split(":")[2].split("@")[0]
-    refused = holdfast("lost", "match", *where, "--ledger", with_password, *asked)
+    refused = holdfast("lost", "reconcile", *where, "--ledger", with_password, *asked)
     assert_refused(refused, "--ledger", "PGPASSFILE")
     assert password not in refused.stderr
     dsn = with_password.replace(f":{password}@", "@")
-    done = holdfast("lost", "match", *where, "--ledger", dsn, *asked, environment={"PGPASSWORD": password})
+    done = holdfast("lost", "reconcile", *where, "--ledger", dsn, *asked, environment={"PGPASSWORD": password})
     assert done.returncode == 1, done.stderr
     assert some(json.loads(done.stdout)["entries"]) == {"differs": 1, "nothing to do": 1}

@@ -16,6 +16,7 @@ from holdfast.ops.switchover import (
     dry_run_switchover,
     read_scheduled_switchover,
     schedule_switchover,
+    switch_over,
 )
 from holdfast.sandbox.cluster import LocalCluster
 from tests.e2e.test_failure_detection import frozen, walreceiver
@@ -81,7 +82,7 @@ async def test_a_planned_one_whose_target_is_not_fit_then_is_not_done(cluster: L
 async def test_of_two_at_once_one_is_done_and_the_other_is_told_why_not(cluster: LocalCluster) -> None:
     before = await the_register(cluster)
     leader = await the_leader(cluster)
-    both = await asyncio.gather(*(cluster.switch_over(None) for _ in range(2)), return_exceptions=True)
+    both = await asyncio.gather(*(switch_over(cluster, None) for _ in range(2)), return_exceptions=True)
     refused = [said for said in both if isinstance(said, BaseException)]
     assert all(isinstance(said, HoldfastError) and "try again" in str(said) for said in refused), both
     after = await the_register(cluster)
@@ -101,7 +102,7 @@ async def test_a_target_that_does_not_get_the_last_record_leaves_the_leader_lead
         with frozen(walreceiver(cluster, target)):
             await connection.execute("INSERT INTO gone_on VALUES (1)")
             with pytest.raises(HoldfastError, match=f"given up, and {leader} goes on as primary"):
-                await cluster.switch_over(target)
+                await switch_over(cluster, target)
         await connection.execute("INSERT INTO gone_on VALUES (2)")
     after = await the_register(cluster)
     assert (after.epoch, after.leader, after.switchover_target) == (before.epoch, before.leader, None)

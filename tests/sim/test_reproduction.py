@@ -79,7 +79,7 @@ def test_a_failing_run_is_made_smaller() -> None:
 
 def test_figures_are_written_for_programs(tmp_path: Path) -> None:
     file = tmp_path / "figures.json"
-    done = CliRunner().invoke(main, ["sim", "run", "--seeds", "4", "--jobs", "1", "--json", str(file)])
+    done = CliRunner().invoke(main, ["sim", "run", "--seeds", "4", "--jobs", "1", "--output", str(file)])
     assert done.exit_code == 0, done.output
     figures = json.loads(file.read_text())
     assert (figures["seeds"], figures["violations"]) == (4, [])
@@ -91,7 +91,7 @@ def test_figures_are_written_for_programs(tmp_path: Path) -> None:
 def test_ranges_of_seeds_can_be_collected(tmp_path: Path) -> None:
     def steps(*args: str) -> int:
         file = tmp_path / "figures.json"
-        done = CliRunner().invoke(main, ["sim", "run", *args, "--jobs", "1", "--json", str(file)])
+        done = CliRunner().invoke(main, ["sim", "run", *args, "--jobs", "1", "--output", str(file)])
         assert done.exit_code == 0, done.output
         figures = json.loads(file.read_text())
         assert figures["first"] == int(args[-1])

@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
+from holdfast.api.client import ClusterClient
 from holdfast.model.dcs_keys import DcsKeys
 from holdfast.model.quarantine import QuarantinedQuery
-from holdfast.sandbox.cluster import LocalCluster
 
 
-async def read_quarantined_queries(cluster: LocalCluster) -> tuple[QuarantinedQuery, ...]:
+async def read_quarantined_queries(cluster: ClusterClient) -> tuple[QuarantinedQuery, ...]:
     """All that are remembered, the newest first; raises StoreUnavailable, and RegisterError for a bad record."""
     snapshot = await cluster.dcs().list(DcsKeys(cluster.name).quarantined_queries)
     queries = [QuarantinedQuery.from_json(entry.value) for entry in snapshot.entries]

@@ -1,45 +1,64 @@
-"""What people tell a local cluster through its agents: another policy, their approval."""
+"""Operator requests to the agents, and audit events that identify the operator."""
 
 from __future__ import annotations
 
-import json
+import os
+import pwd
 import socket
 import time
 from dataclasses import replace
 from http import HTTPStatus
+from pathlib import Path
 from typing import Any
 
 import structlog
 from pydantic import JsonValue
 
+from holdfast.api.agent_client import AgentTimeoutError, AgentUnavailableError
+from holdfast.api.client import ClusterClient
 from holdfast.model.errors import DcsUnavailableError, HoldfastError, StoredStateError
 from holdfast.model.event import Event
 from holdfast.model.requester import ORIGIN_HEADER, USER_HEADER, Requester
-from holdfast.sandbox.cluster import LocalCluster
-from holdfast.sandbox.prerequisites import describe_requester, get_ssh_origin
 
 log = structlog.get_logger(__name__)
 
 
-def build_auth_headers(cluster: LocalCluster) -> dict[str, str]:
-    """What a question carries whose answer tells of clients."""
-    return {"Authorization": f"Bearer {cluster.layout.read_secret('api-token')}"}
+def describe_requester() -> str:
+    """Identify the operator, for example as ``alice as root on db1``."""
+    try:
+        user = pwd.getpwuid(os.geteuid()).pw_name
+    except KeyError:
+        user = f"uid {os.geteuid()}"
+    login_user = os.environ.get("SUDO_USER") or _get_login_user() or user
+    description = user if login_user == user else f"{login_user} as {user}"
+    return f"{description} on {socket.gethostname()}".encode("ascii", "replace").decode()
 
 
-def build_request_headers(cluster: LocalCluster) -> dict[str, str]:
-    """What an order carries: the right to give it, and who gives it."""
+def _get_login_user() -> str | None:
+    """Return the user who logged in before any ``su`` or ``sudo``, if the kernel recorded one."""
+    try:
+        return pwd.getpwuid(int(Path("/proc/self/loginuid").read_text())).pw_name
+    except (OSError, ValueError, KeyError, OverflowError):
+        return None
+
+
+def get_ssh_origin() -> str | None:
+    """Return the client address of the operator's SSH connection, if there is one."""
+    connection = os.environ.get("SSH_CONNECTION", "").split()
+    return connection[0].encode("ascii", "replace").decode() if connection else None
+
+
+def build_requester_headers() -> dict[str, str]:
     origin = get_ssh_origin()
-    origin_header = {} if origin is None else {ORIGIN_HEADER: origin}
-    return {**build_auth_headers(cluster), USER_HEADER: describe_requester(), **origin_header}
+    return {USER_HEADER: describe_requester(), **({} if origin is None else {ORIGIN_HEADER: origin})}
 
 
 def get_requester() -> Requester:
-    """Who does something to the cluster with this command, past the agents."""
     return Requester(describe_requester(), socket.gethostname(), get_ssh_origin())
 
 
-async def record_audit_event(cluster: LocalCluster, kind: str, **detail: JsonValue) -> None:
-    """Put into the journal what a person does with a command, past the agents; without the store it is only done."""
+async def record_audit_event(cluster: ClusterClient, kind: str, **detail: JsonValue) -> None:
+    """Record an operator action that does not go through an agent. A failure to record it is only logged."""
     try:
         cluster_state = await cluster.read_cluster_state()
         event = Event(time.time() * 1000, "commands", kind, cluster_state.epoch if cluster_state is not None else 0)
@@ -49,37 +68,35 @@ async def record_audit_event(cluster: LocalCluster, kind: str, **detail: JsonVal
         log.info("audit.record_failed", kind=kind, reason=str(error))
 
 
-async def send_request(cluster: LocalCluster, path: str, body: dict[str, Any]) -> str:
-    """Give one order to the first agent that can take it; returns what it says, raises HoldfastError if refused."""
-    from aiohttp import ClientError
+async def send_request(cluster: ClusterClient, path: str, body: dict[str, Any]) -> str:
+    """Send a request to the first agent that is ready for it, and return that agent's message.
 
-    headers = build_request_headers(cluster)
+    Raises `HoldfastError` if the request is refused or no agent responds.
+    """
     timed_out: list[str] = []
     starting: list[str] = []
     for name in cluster.nodes:
-        url = f"{cluster.api_url(name)}{path}"
         try:
-            async with cluster.http().post(url, json=body, headers=headers) as response:
-                payload = await response.json(content_type=None)
-        except TimeoutError:
+            reply = await cluster.agent_client(name, build_requester_headers()).submit(path, body)
+        except AgentTimeoutError:
             timed_out.append(name)
             continue
-        except (ClientError, OSError, json.JSONDecodeError):
+        except AgentUnavailableError:
             continue
-        if response.status == HTTPStatus.SERVICE_UNAVAILABLE:
+        if reply.status == HTTPStatus.SERVICE_UNAVAILABLE:
             starting.append(name)
-            continue
-        if isinstance(payload, dict) and payload.get("ok"):
-            return str(payload.get("message"))
-        raise HoldfastError(str(payload.get("message")) if isinstance(payload, dict) else str(payload))
+        elif reply.ok:
+            return reply.message
+        else:
+            raise HoldfastError(reply.message)
     if timed_out:
         raise HoldfastError(
-            f"{' and '.join(timed_out)} did not answer in time, maybe because the store does not: whether the order took "
-            "effect is not known. Look at `holdfast status` and `holdfast policy show` before you give it again"
+            f"request to {' and '.join(timed_out)} timed out, possibly because the DCS is unavailable. It may have "
+            "taken effect. Check `holdfast status` and `holdfast policy show` before you repeat it"
         )
     if starting:
         raise HoldfastError(
-            f"nothing was done: the agents that answer ({', '.join(starting)}) have only just started, or have not "
-            "reached the store since. Try again; `holdfast status` shows whether the store answers"
+            f"request was not applied: the responding agents ({', '.join(starting)}) have not reached the DCS since "
+            "they started. Check the DCS with `holdfast status` and try again"
         )
-    raise HoldfastError(f"no agent answers in {cluster.layout.root}: is the cluster up? (`holdfast status`)")
+    raise HoldfastError(f"no agent responds in {cluster.description.location}: check `holdfast status`")

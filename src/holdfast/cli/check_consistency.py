@@ -1,4 +1,4 @@
-"""``holdfast parity``: whether the standbys have the primary's rows."""
+"""``holdfast check consistency``: whether the standbys have the primary's rows."""
 
 from __future__ import annotations
 
@@ -8,11 +8,13 @@ from typing import TYPE_CHECKING
 
 import click
 
-from holdfast.cli.exit_status import EXIT_FAILED, run_async
+from holdfast.cli.connection import run_with_cluster
+from holdfast.cli.exit_status import EXIT_FAILED
 from holdfast.cli.output import ProgressBars, directory_option, echo, expand_commands, json_option, print_json
 from holdfast.model.formatting import pluralize
 
 if TYPE_CHECKING:
+    from holdfast.api.client import ClusterClient
     from holdfast.forensics.consistency.operations import ComparisonProgress
     from holdfast.forensics.consistency.types import ConsistencyReport, TableMismatch
 
@@ -36,7 +38,7 @@ if TYPE_CHECKING:
 @directory_option
 @json_option
 @click.pass_context
-def parity(
+def consistency(
     ctx: click.Context,
     nodes: tuple[str, ...],
     tables: tuple[str, ...],
@@ -55,37 +57,32 @@ def parity(
     """
     from holdfast.api.requests import record_audit_event
     from holdfast.forensics.consistency.operations import DutyCycle, compare_standbys, exclude_from_reads
-    from holdfast.sandbox.cluster import LocalCluster
-    from holdfast.system.logging_setup import configure_quiet_logs
 
-    configure_quiet_logs()
-    cluster = LocalCluster.open(directory)
     bars = ProgressBars(hidden=as_json)
 
     def show(progress: ComparisonProgress) -> None:
         bars.show(progress.node, progress.done_blocks, progress.total_blocks)
 
-    async def work() -> tuple[list[ConsistencyReport], list[str]]:
+    async def work(cluster: ClusterClient) -> tuple[list[ConsistencyReport], list[str]]:
         try:
             results = await compare_standbys(
                 cluster, nodes, tables, DutyCycle(share), check_indexes=indexes, progress=show
             )
-            inconsistent = [] if keep_reading else [parity.node for parity in results if not parity.is_standby_intact]
+            inconsistent = [] if keep_reading else [r.node for r in results if not r.is_standby_intact]
             for node in inconsistent:
                 await exclude_from_reads(cluster, node)
-            outcome = "; ".join(_format_summary(parity) for parity in results)
+            outcome = "; ".join(_format_summary(result) for result in results)
             await record_audit_event(
                 cluster, "parity.checked", outcome=outcome, holds=all(p.is_consistent for p in results)
             )
             return results, inconsistent
         finally:
             bars.finish()
-            await cluster.close()
 
-    results, excluded = run_async(work())
-    consistent = all(parity.is_consistent for parity in results)
+    results, excluded = run_with_cluster(directory, work)
+    consistent = all(result.is_consistent for result in results)
     if as_json:
-        print_json({"holds": consistent, "taken_out": excluded, "nodes": [asdict(parity) for parity in results]})
+        print_json({"holds": consistent, "taken_out": excluded, "nodes": [asdict(result) for result in results]})
     else:
         for result in results:
             _print_result(result)

@@ -1,4 +1,4 @@
-"""``holdfast forecast``: what the loss of each node would mean now."""
+"""``holdfast check failover``: what the loss of each node would mean now."""
 
 from __future__ import annotations
 
@@ -13,8 +13,8 @@ from holdfast.cli.exit_status import EXIT_FAILED
 from holdfast.cli.output import directory_option, echo, expand_commands, json_option, print_json
 
 if TYPE_CHECKING:
+    from holdfast.api.client import ClusterClient
     from holdfast.ha.failover_forecast import ClusterForecast, DurationEstimate, FailoverForecast
-    from holdfast.sandbox.cluster import LocalCluster
 
 
 @click.command()
@@ -29,7 +29,7 @@ if TYPE_CHECKING:
 )
 @json_option
 @click.pass_context
-def forecast(ctx: click.Context, directory: Path, report_dir: Path, as_json: bool) -> None:
+def failover(ctx: click.Context, directory: Path, report_dir: Path, as_json: bool) -> None:
     """Say what would happen if the primary, or a standby, died now; exit status 1 if nobody could take over.
 
     The same rules that decide in a failover are applied to what the agents report at this moment. Nothing is changed.
@@ -47,7 +47,7 @@ def forecast(ctx: click.Context, directory: Path, report_dir: Path, as_json: boo
     ctx.exit(0 if prediction.on_primary_loss.candidate is not None else EXIT_FAILED)
 
 
-def _estimate_from_drills(cluster: LocalCluster, report_dir: Path) -> DurationEstimate | None:
+def _estimate_from_drills(cluster: ClusterClient, report_dir: Path) -> DurationEstimate | None:
     """How long writes stalled in drills of a crash under the settings of this cluster."""
     from holdfast.drill.results.archive import DrillArchive, summarize
     from holdfast.ha.failover_forecast import DurationEstimate

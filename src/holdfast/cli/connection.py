@@ -1,4 +1,4 @@
-"""What commands do with the cluster of a directory: open it, ask it, let go of it."""
+"""Resolution of ``--dir`` to a cluster client."""
 
 from __future__ import annotations
 
@@ -10,15 +10,15 @@ from holdfast.cli.exit_status import run_async
 from holdfast.model.errors import DcsUnavailableError, HoldfastError
 
 if TYPE_CHECKING:
-    from holdfast.sandbox.cluster import LocalCluster
+    from holdfast.api.client import ClusterClient
 
 T = TypeVar("T")
 
 
-def run_with_cluster(directory: Path, operation: Callable[[LocalCluster], Awaitable[T]]) -> T:
-    """Run ``work`` on the cluster of a directory.
+def run_with_cluster(directory: Path, operation: Callable[[ClusterClient], Awaitable[T]]) -> T:
+    """Run ``operation`` with a client for the cluster in ``directory``, then close the client.
 
-    Raises ConfigurationError if there is none, HoldfastError if nothing of it runs, and what ``work`` raises.
+    Raises `ConfigurationError` if there is no cluster, and `HoldfastError` if the operation fails because it is stopped.
     """
     from holdfast.sandbox.cluster import LocalCluster
     from holdfast.system.logging_setup import configure_quiet_logs
@@ -26,14 +26,14 @@ def run_with_cluster(directory: Path, operation: Callable[[LocalCluster], Awaita
     configure_quiet_logs()
     cluster = LocalCluster.open(directory)
 
-    async def whole() -> T:
+    async def run() -> T:
         try:
             return await operation(cluster)
         except DcsUnavailableError as error:
-            if cluster.read_supervisor_state().is_alive or cluster.has_running_processes():
+            if cluster.is_running():
                 raise
-            raise HoldfastError(f"nothing runs of the cluster in {directory}: `holdfast up` starts it again") from error
+            raise HoldfastError(f"the cluster in {directory} is not running: start it with `holdfast up`") from error
         finally:
             await cluster.close()
 
-    return run_async(whole())
+    return run_async(run())

@@ -1,4 +1,4 @@
-"""``holdfast recover``: a new register after the store was lost or restored from a backup."""
+"""``holdfast dcs rebuild``: a new register after the store was lost or restored from a backup."""
 
 from __future__ import annotations
 
@@ -8,15 +8,20 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from holdfast.cli.exit_status import run_async
+from holdfast.cli.connection import run_with_cluster
 from holdfast.cli.output import StepPrinter, directory_option, expand_commands, json_option, print_json
 
 if TYPE_CHECKING:
+    from holdfast.api.client import ClusterClient
     from holdfast.ops.dcs_rebuild import RebuildProposal
-    from holdfast.sandbox.cluster import LocalCluster
 
 
-@click.command()
+@click.group()
+def dcs() -> None:
+    """Repair the cluster state in the DCS (etcd)."""
+
+
+@dcs.command()
 @directory_option
 @click.option("--dry-run", is_flag=True, help="Only say what would be written, and why.")
 @click.option(
@@ -24,42 +29,32 @@ if TYPE_CHECKING:
 )
 @click.option("--yes", is_flag=True, help="Do not ask.")
 @json_option
-def recover(directory: Path, dry_run: bool, ignored: tuple[str, ...], yes: bool, as_json: bool) -> None:
+def rebuild(directory: Path, dry_run: bool, ignored: tuple[str, ...], yes: bool, as_json: bool) -> None:
     """Build the register anew from what all agents say, when the store has lost it or has an older one.
 
     Nobody is promoted or stopped until then: agents that find no register, or one that is older than their promise,
     raise an alarm and touch nothing. The new register opens an epoch above every promise and timeline; the node with
     the newest log, or one that has all of it, leads in it. Clients wait as in a failover.
     """
-    from holdfast.sandbox.cluster import LocalCluster
-    from holdfast.system.logging_setup import configure_quiet_logs
-
-    configure_quiet_logs()
     if not (dry_run or yes) and (as_json or not sys.stdin.isatty()):
         raise click.UsageError("nobody can be asked here: look with --dry-run first, then say --yes.")
-    run_async(_recover(LocalCluster.open(directory), frozenset(ignored), dry_run=dry_run, yes=yes, as_json=as_json))
-
-
-async def _recover(cluster: LocalCluster, ignored: frozenset[str], *, dry_run: bool, yes: bool, as_json: bool) -> None:
     from holdfast.ops.dcs_rebuild import apply_rebuild, propose_rebuild
 
-    try:
-        proposal = await propose_rebuild(cluster, ignored)
+    async def run(cluster: ClusterClient) -> RebuildProposal:
+        proposal = await propose_rebuild(cluster, frozenset(ignored))
         if not as_json:
             _print_proposal(proposal)
-        if dry_run:
-            _print_result(proposal, as_json, done=False)
-            return
-        if not yes:
-            click.confirm("Write this register?", abort=True)
-        steps = StepPrinter(quiet=as_json)
-        await apply_rebuild(cluster, proposal)
-        steps(f"epoch {proposal.recovery.cluster_state.epoch} is open")
-        await cluster.wait_until_serving(steps)
-        steps("a primary serves")
-        _print_result(proposal, as_json, done=True)
-    finally:
-        await cluster.close()
+        if not dry_run:
+            if not yes:
+                click.confirm("Write this cluster state?", abort=True)
+            steps = StepPrinter(quiet=as_json)
+            await apply_rebuild(cluster, proposal)
+            steps(f"opened epoch {proposal.recovery.cluster_state.epoch}")
+            await cluster.wait_until_serving(steps)
+            steps("the primary accepts writes")
+        return proposal
+
+    _print_result(run_with_cluster(directory, run), as_json, done=not dry_run)
 
 
 def _print_proposal(proposal: RebuildProposal) -> None:

@@ -10,7 +10,6 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from holdfast.cli.drill_options import (
-    STANDARD_OUTPUT,
     DrillArguments,
     check_output_paths,
     drill_options,
@@ -18,7 +17,7 @@ from holdfast.cli.drill_options import (
     run_on_temporary_cluster,
 )
 from holdfast.cli.exit_status import EXIT_FAILED, run_async
-from holdfast.cli.output import StepPrinter, expand_commands, json_option, print_json
+from holdfast.cli.output import StepPrinter, emit_result, expand_commands, json_option, print_json
 
 if TYPE_CHECKING:
     from holdfast.drill.results.archive import ArchiveEntry
@@ -141,7 +140,7 @@ async def _run_campaign(
     from holdfast.drill.results.progress import make_observer
     from holdfast.drill.runner import DrillOptions
 
-    to_stderr = drill_args.json_file == STANDARD_OUTPUT
+    to_stderr = drill_args.as_json
     steps = StepPrinter(err=to_stderr)
     drills = list(_load_catalogue().values()) if name == ALL else [_load_catalogue()[name]]
     archive = DrillArchive(drill_args.report_dir.absolute() / HISTORY_FILE)
@@ -167,14 +166,11 @@ async def _run_campaign(
 
 
 def _write_json(drill_args: DrillArguments, entries: list[ArchiveEntry], *, single_run: bool) -> None:
-    if drill_args.json_file is None:
+    if not drill_args.as_json and drill_args.output is None:
         return
     runs: Any = [entry.to_run_dict() for entry in entries]
     text = json.dumps(runs[-1] if single_run else {"runs": runs}, indent=2) + "\n"
-    if drill_args.json_file == STANDARD_OUTPUT:
-        click.echo(text, nl=False)
-    else:
-        drill_args.json_file.write_text(text)
+    emit_result(text, as_json=drill_args.as_json, output=drill_args.output)
 
 
 @drill.command("history")

@@ -12,13 +12,11 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from holdfast.cli.output import StepPrinter
+from holdfast.cli.output import StepPrinter, emit_result, json_option, output_option
 
 if TYPE_CHECKING:
     from holdfast.drill.results.result import DrillResult
     from holdfast.sandbox.cluster import LocalCluster
-
-STANDARD_OUTPUT = Path("-")
 
 
 @dataclass(frozen=True, slots=True)
@@ -28,7 +26,8 @@ class DrillArguments:
     seed: int
     plain: bool
     hard: bool
-    json_file: Path | None
+    as_json: bool
+    output: Path | None
     report_dir: Path
 
 
@@ -37,12 +36,20 @@ def drill_options(command: Callable[..., Any]) -> Callable[..., Any]:
 
     @functools.wraps(command)
     def with_trial(
-        *args: Any, seed: int, plain: bool, hard: bool, json_file: Path | None, report_dir: Path, **rest: Any
+        *args: Any,
+        seed: int,
+        plain: bool,
+        hard: bool,
+        as_json: bool,
+        output: Path | None,
+        report_dir: Path,
+        **rest: Any,
     ) -> Any:
-        return command(*args, trial=DrillArguments(seed, plain, hard, json_file, report_dir), **rest)
+        return command(*args, trial=DrillArguments(seed, plain, hard, as_json, output, report_dir), **rest)
 
     options = (
-        click.option("--json", "json_file", type=click.Path(path_type=Path), help="Write the result there (- prints)."),
+        json_option,
+        output_option,
         click.option("--seed", type=int, default=1, show_default=True, help="Seed of load and fault."),
         click.option("--plain", is_flag=True, help="Print lines instead of a moving picture."),
         click.option(
@@ -71,7 +78,7 @@ async def run_on_temporary_cluster(
 
     configure_quiet_logs()
     check_output_paths(trial)
-    steps = StepPrinter(err=trial.json_file == STANDARD_OUTPUT)
+    steps = StepPrinter(err=trial.as_json)
     cluster_context = temporary_cluster(
         nodes=nodes, progress=steps, directory=directory, on_primary_ready=_preload_drill_modules
     )
@@ -100,7 +107,7 @@ async def run_on_existing_cluster(trial: DrillArguments, directory: Path) -> boo
             f"--dir {directory}: the cluster does not run; `holdfast up --dir {directory}` starts it"
         )
     try:
-        result = await _run_drill(trial, cluster, StepPrinter(err=trial.json_file == STANDARD_OUTPUT))
+        result = await _run_drill(trial, cluster, StepPrinter(err=trial.as_json))
     finally:
         await cluster.close()
     return result.passed
@@ -123,15 +130,12 @@ async def _run_drill(trial: DrillArguments, cluster: LocalCluster, steps: StepPr
         checkpoint=trial.hard,
         report_path=trial.report_dir.absolute() / "report.html",
     )
-    observer = make_observer(plain=trial.plain, err=trial.json_file == STANDARD_OUTPUT)
+    observer = make_observer(plain=trial.plain, err=trial.as_json)
     try:
         result = await run_primary_crash(cluster, options, observer)
     finally:
         observer.close()
-    if trial.json_file == STANDARD_OUTPUT:
-        click.echo(result.to_json(), nl=False)
-    elif trial.json_file is not None:
-        trial.json_file.write_text(result.to_json())
+    emit_result(result.to_json(), as_json=trial.as_json, output=trial.output)
     return result
 
 
@@ -139,11 +143,11 @@ def check_output_paths(trial: DrillArguments) -> None:
     """Say now, not after the drill, that its result could not be written."""
     from holdfast.model.errors import ConfigurationError
 
-    if trial.json_file is not None and trial.json_file != STANDARD_OUTPUT:
-        parent = trial.json_file.absolute().parent
-        if trial.json_file.is_dir() or not parent.is_dir() or not os.access(parent, os.W_OK):
+    if trial.output is not None:
+        parent = trial.output.absolute().parent
+        if trial.output.is_dir() or not parent.is_dir() or not os.access(parent, os.W_OK):
             raise ConfigurationError(
-                f"--json {trial.json_file}: cannot be written: choose a file in a directory that exists"
+                f"--output {trial.output}: cannot be written: choose a file in a directory that exists"
             )
     existing_dir = trial.report_dir.absolute()
     while not existing_dir.exists():

@@ -1,4 +1,4 @@
-"""``holdfast history``: the whole journal, entry by entry."""
+"""``holdfast events``: the whole journal, entry by entry."""
 
 from __future__ import annotations
 
@@ -16,9 +16,9 @@ from holdfast.cli.output import directory_option, echo, json_option, print_json
 from holdfast.model.quoting import escape_for_terminal
 
 if TYPE_CHECKING:
+    from holdfast.api.client import ClusterClient
     from holdfast.incident.event_filter import EventFilter
     from holdfast.model.event import Event
-    from holdfast.sandbox.cluster import LocalCluster
 
 _UNITS_S = {"s": 1, "min": 60, "h": 3600, "d": 86_400}
 
@@ -38,7 +38,7 @@ def _parse_time_ms(ctx: click.Context, param: click.Parameter, value: str | None
     return (parsed if parsed.tzinfo is not None else parsed.replace(tzinfo=UTC)).timestamp() * 1000
 
 
-@click.command()
+@click.command("events")
 @click.option(
     "--since", "since_ms", metavar="TIME", callback=_parse_time_ms, help="From then on: 10min, 2h, or a date."
 )
@@ -50,7 +50,7 @@ def _parse_time_ms(ctx: click.Context, param: click.Parameter, value: str | None
 @click.option("--follow", is_flag=True, help="Go on with what comes, until Ctrl-C; with --json a line each.")
 @directory_option
 @json_option
-def history(
+def show_events(
     since_ms: float | None,
     until_ms: float | None,
     kinds: tuple[str, ...],
@@ -72,7 +72,7 @@ def history(
     if follow:
         run_with_cluster(directory, lambda cluster: _follow(cluster, event_filter, last, as_json))
         return
-    from holdfast.ops.failover_check import read_events
+    from holdfast.api.events import read_events
 
     events, from_dcs = run_with_cluster(directory, read_events)
     matching = filter_events(events, event_filter, last)
@@ -87,7 +87,7 @@ def history(
         echo("\nThe store does not answer: this is what the agents that answer remember.")
 
 
-async def _follow(cluster: LocalCluster, event_filter: EventFilter, last: int | None, as_json: bool) -> None:
+async def _follow(cluster: ClusterClient, event_filter: EventFilter, last: int | None, as_json: bool) -> None:
     from holdfast.incident.event_export import follow_events
     from holdfast.incident.event_filter import filter_events
 

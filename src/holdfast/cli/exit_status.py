@@ -19,7 +19,7 @@ from holdfast.model.errors import ConfigurationError, DcsUnavailableError, Holdf
 
 EXIT_FAILED, EXIT_BAD_INPUT, EXIT_BUG, EXIT_INTERRUPTED, EXIT_TERMINATED = 1, 2, 70, 130, 143
 
-_DAEMON_COMMANDS = {"node", "proxy", "supervise", "witness"}
+_DAEMON_COMMANDS = {"agent", "proxy", "supervise", "witness"}
 
 T = TypeVar("T")
 

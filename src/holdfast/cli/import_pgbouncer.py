@@ -1,4 +1,4 @@
-"""``holdfast import``: a proxy's configuration made of PgBouncer's."""
+"""``holdfast config import-pgbouncer``: a proxy's configuration made of PgBouncer's."""
 
 from __future__ import annotations
 
@@ -20,23 +20,28 @@ _MAX_INCLUDE_DEPTH = 10
 _DEFAULT_DCS_URL = "http://127.0.0.1:2379"
 
 
-@click.command("import")
+@click.group()
+def config() -> None:
+    """Generate configuration files."""
+
+
+@config.command("import-pgbouncer")
 @click.argument("file", type=click.Path(path_type=Path), metavar="PGBOUNCER.INI")
 @click.option("--cluster", default="main", show_default=True, help="The cluster that the proxy is to lead to.")
 @click.option(
-    "--store", "stores", multiple=True, metavar="URL", help=f"A member of its etcd; repeat it. [{_DEFAULT_DCS_URL}]"
+    "--dcs", "dcs_urls", multiple=True, metavar="URL", help=f"A member of its etcd; repeat it. [{_DEFAULT_DCS_URL}]"
 )
 @click.option("--output", type=click.Path(dir_okay=False, path_type=Path), help="Write there, not to standard output.")
 @json_option
-def import_(file: Path, cluster: str, stores: tuple[str, ...], output: Path | None, as_json: bool) -> None:
+def import_pgbouncer(file: Path, cluster: str, dcs_urls: tuple[str, ...], output: Path | None, as_json: bool) -> None:
     """Write the configuration of a proxy that does what PgBouncer did, and name what it cannot carry over.
 
     PGBOUNCER.INI is only read, with the files that it includes. Start the result with `holdfast proxy --config FILE`.
     """
+    from holdfast.config.toml_writer import to_toml
     from holdfast.proxy.admin.pgbouncer.conversion import import_config
     from holdfast.proxy.admin.pgbouncer.ini import PgBouncerIni
-    from holdfast.sandbox.configs import to_toml
-    from holdfast.sandbox.layout import write_atomically
+    from holdfast.system.files import write_atomically
 
     if output is not None and output.exists():
         raise ConfigurationError(f"--output {output} exists already: name another file, or remove it first")
@@ -44,13 +49,13 @@ def import_(file: Path, cluster: str, stores: tuple[str, ...], output: Path | No
         converted = import_config(PgBouncerIni.parse("\n".join(_read_lines(file))))
     except ValueError as error:
         raise ConfigurationError(f"{file}: {error}") from error
-    settings = _build_settings(converted, file, cluster, stores or (_DEFAULT_DCS_URL,))
-    title = "\n# ".join(
+    settings = _build_settings(converted, file, cluster, dcs_urls or (_DEFAULT_DCS_URL,))
+    title = "\n".join(
         (f"The proxy, made of {file.name}: holdfast proxy --config FILE", *map(_format_remark, converted.needs_review))
     )
     text = to_toml(settings, title)
     if output is not None:
-        write_atomically(output, text, 0o600)
+        write_atomically(output, text, None, synced=True)
     if as_json:
         remarks = {name: [remark._asdict() for remark in getattr(converted, name)] for name in _TITLES}
         print_json({"configuration": text, **remarks})
@@ -104,7 +109,7 @@ def _resolve_relative(file: Path, included_path: Path) -> Path:
     return included_path if included_path.is_absolute() else file.parent / included_path
 
 
-def _build_settings(converted: ImportResult, file: Path, cluster: str, stores: tuple[str, ...]) -> ProxySettings:
+def _build_settings(converted: ImportResult, file: Path, cluster: str, dcs_urls: tuple[str, ...]) -> ProxySettings:
     """Raises ConfigurationError for what the command line says wrongly."""
     from pydantic import ValidationError
 
@@ -129,7 +134,7 @@ def _build_settings(converted: ImportResult, file: Path, cluster: str, stores: t
     sections: dict[str, Any] = {"proxy": {**converted.proxy, "users_file": users_file}}
     if converted.timeouts:
         sections["timeouts"] = converted.timeouts
-    sections |= {"cluster": {"name": cluster}, "dcs": {"endpoints": stores}}
+    sections |= {"cluster": {"name": cluster}, "dcs": {"endpoints": dcs_urls}}
     try:
         return ProxySettings.model_validate(sections)
     except ValidationError as error:

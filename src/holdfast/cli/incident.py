@@ -18,11 +18,11 @@ from holdfast.cli.lost import print_clients
 from holdfast.cli.output import directory_option, echo, expand_commands, json_option, print_json
 
 if TYPE_CHECKING:
+    from holdfast.api.client import ClusterClient
     from holdfast.dcs.hash_chain import ChainReport
     from holdfast.incident.analysis import Incident
     from holdfast.incident.operations import IncidentLog
     from holdfast.incident.slo_impact import ServiceObjectives
-    from holdfast.sandbox.cluster import LocalCluster
 
 _UNITS_MS = {"ms": 1, "s": 1000, "min": 60_000}
 
@@ -124,7 +124,9 @@ def show(
         _resolve_objectives(incident_log, rto_ms, rpo_ms, availability),
     )
     if as_json:
-        print_json(_serialize_incident(selected, objectives))
+        print_json(
+            {**_serialize_incident(selected, objectives), "source": "dcs" if incident_log.from_dcs else "agents"}
+        )
         return
     _print_incident(selected, objectives)
     _warn_if_dcs_unavailable(incident_log)
@@ -249,13 +251,13 @@ def _print_chain(chain: ChainReport) -> None:
         echo(f"  {chain_break.kind.value}: {range_text}{event_text} {chain_break.message}")
 
 
-async def _record_report(cluster: LocalCluster, number: int, files: list[str]) -> None:
+async def _record_report(cluster: ClusterClient, number: int, files: list[str]) -> None:
     from holdfast.api.requests import record_audit_event
 
     await record_audit_event(cluster, "incident.reported", incident=number, files=[*files])
 
 
-async def _follow(cluster: LocalCluster, number: int | None) -> None:
+async def _follow(cluster: ClusterClient, number: int | None) -> None:
     """Draw the steps whenever the journal grows, and each second while one runs; a report may be written later."""
     from holdfast.incident.event_export import wait_for_events
     from holdfast.incident.operations import read_incident_log

@@ -15,7 +15,7 @@ from holdfast.cli.output import ProgressBars, directory_option, echo, expand_com
 from holdfast.model.formatting import pluralize
 
 if TYPE_CHECKING:
-    from holdfast.sandbox.cluster import LocalCluster
+    from holdfast.api.client import ClusterClient
     from holdfast.tuning.advisor.build_rules import IndexBuildProgress
     from holdfast.tuning.advisor.operations import IndexSuggestion
 
@@ -75,7 +75,7 @@ def build(statement: str, directory: Path, as_json: bool) -> None:
     def tell(progress: IndexBuildProgress) -> None:
         bars.show(progress.phase, progress.done, progress.total)
 
-    async def built(cluster: LocalCluster) -> tuple[str, int]:
+    async def built(cluster: ClusterClient) -> tuple[str, int]:
         try:
             return await build_index(cluster, statement, tell)
         finally:

@@ -12,15 +12,15 @@ import click
 from holdfast.cli.connection import run_with_cluster
 from holdfast.cli.exit_status import EXIT_FAILED
 from holdfast.cli.output import directory_option, echo, json_option, print_json
-from holdfast.cli.reconcile import match
+from holdfast.cli.reconcile import reconcile
 from holdfast.model.errors import ConfigurationError
 
 if TYPE_CHECKING:
+    from holdfast.api.client import ClusterClient
     from holdfast.forensics.lost.attribution import Attribution
     from holdfast.forensics.lost.loss_proof import LossAssessment
     from holdfast.forensics.lost.operations import SalvagedRow
     from holdfast.model.lost_transactions import LostTransaction, LostTransactionReport
-    from holdfast.sandbox.cluster import LocalCluster
 
 _MAX_VALUE_LENGTH = 60
 """Of a value in a line for people; ``--json`` and the files have all of it."""
@@ -37,7 +37,7 @@ def lost() -> None:
     """What an old primary had committed and nobody else had: the transactions, their rows, and a script of them."""
 
 
-lost.add_command(match)
+lost.add_command(reconcile)
 
 
 @lost.command("show")
@@ -55,7 +55,7 @@ def show(ctx: click.Context, directory: Path, as_json: bool) -> None:
     from holdfast.forensics.lost.operations import read_attribution, read_loss_assessment, read_lost_reports
 
     async def work(
-        cluster: LocalCluster,
+        cluster: ClusterClient,
     ) -> tuple[list[LostTransactionReport], list[str], LossAssessment, list[LostTransactionReport], Attribution]:
         reports, unreachable = await read_lost_reports(cluster)
         return (

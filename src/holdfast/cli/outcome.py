@@ -16,7 +16,7 @@ from holdfast.model.commit_token import parse_token
 from holdfast.model.outcome import AppTokenQuery, OutcomeResult, TransactionOutcome, parse_epoch, parse_lsn, parse_xid
 
 if TYPE_CHECKING:
-    from holdfast.sandbox.cluster import LocalCluster
+    from holdfast.api.client import ClusterClient
 
 
 _XID = re.compile(r"[0-9]+|0x[0-9a-fA-F]+")
@@ -53,7 +53,7 @@ def outcome(
     if is_token or _XID.fullmatch(transaction) is None:
         query = AppTokenQuery(parse_token(transaction), in_epoch, parse_lsn(lsn))
 
-        async def work(cluster: LocalCluster) -> OutcomeResult:
+        async def work(cluster: ClusterClient) -> OutcomeResult:
             return await find_outcome_by_token(cluster, query)
 
     else:
@@ -61,7 +61,7 @@ def outcome(
             raise click.UsageError(f"--lsn tells where a token was written, and {transaction} is an id: add --token.")
         xid = parse_xid(transaction)
 
-        async def work(cluster: LocalCluster) -> OutcomeResult:
+        async def work(cluster: ClusterClient) -> OutcomeResult:
             return await find_outcome(cluster, xid, in_epoch)
 
     answer = run_with_cluster(directory, work)

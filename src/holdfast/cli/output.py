@@ -36,7 +36,8 @@ directory_option = click.option(
     callback=_remember_directory,
     help="Directory of the cluster.",
 )
-json_option = click.option("--json", "as_json", is_flag=True, help="Print one JSON object instead of text.")
+json_option = click.option("--json", "as_json", is_flag=True, help="Print JSON on standard output instead of text.")
+output_option = click.option("--output", type=click.Path(path_type=Path), help="Write the result to this file as JSON.")
 
 
 COMMAND_ENV_VAR = "HOLDFAST_COMMAND"
@@ -120,3 +121,14 @@ class ProgressBars:
 def print_json(value: Any) -> None:
     """One object, indented, on standard output."""
     click.echo(json.dumps(value, indent=2))
+
+
+def emit_result(json_text: str, *, as_json: bool, output: Path | None) -> None:
+    """Print a result if ``--json`` was given, and write it to the file named by ``--output``."""
+    if as_json:
+        click.echo(json_text, nl=False)
+    if output is not None:
+        try:
+            output.write_text(json_text)
+        except OSError as error:
+            raise click.UsageError(f"--output {output}: cannot be written ({error.strerror}).") from error

@@ -1,4 +1,4 @@
-"""``holdfast node``, ``holdfast proxy``, and the hidden ``supervise``: the processes themselves."""
+"""``holdfast agent``, ``holdfast proxy``, and the hidden ``supervise``: the processes themselves."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ def _load_settings(path: Path, settings_type: type[SettingsT]) -> SettingsT:
 @click.command()
 @_config_option
 @click.option("--bootstrap", is_flag=True, help="Create the cluster if its store knows none yet.")
-def node(config: Path, bootstrap: bool) -> None:
+def agent(config: Path, bootstrap: bool) -> None:
     """Run the agent beside one PostgreSQL server."""
     from holdfast.config.settings import NodeSettings
     from holdfast.system.clock import BootTimeLoop

@@ -14,8 +14,8 @@ from holdfast.cli.connection import run_with_cluster
 from holdfast.cli.output import directory_option, echo, expand_commands, json_option, print_json
 
 if TYPE_CHECKING:
+    from holdfast.api.client import ClusterClient
     from holdfast.model.quarantine import QuarantinedQuery
-    from holdfast.sandbox.cluster import LocalCluster
 
 
 @click.group()
@@ -83,7 +83,7 @@ def keep(suspect: str, directory: Path, as_json: bool) -> None:
 def _send_decision(directory: Path, query_id: str, decision: str, as_json: bool) -> None:
     from holdfast.api.requests import send_request
 
-    async def given(cluster: LocalCluster) -> str:
+    async def given(cluster: ClusterClient) -> str:
         return await send_request(cluster, "/quarantine", {"query": query_id, "decision": decision})
 
     message = run_with_cluster(directory, given)

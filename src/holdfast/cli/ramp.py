@@ -12,7 +12,7 @@ from holdfast.cli.connection import run_with_cluster
 from holdfast.cli.output import directory_option, expand_commands, json_option, print_json
 
 if TYPE_CHECKING:
-    from holdfast.sandbox.cluster import LocalCluster
+    from holdfast.api.client import ClusterClient
 
 
 @click.group()
@@ -74,7 +74,7 @@ def end(directory: Path, as_json: bool) -> None:
 def _send_request(directory: Path, action: str, as_json: bool) -> None:
     from holdfast.api.requests import send_request
 
-    async def given(cluster: LocalCluster) -> str:
+    async def given(cluster: ClusterClient) -> str:
         return await send_request(cluster, "/ramp", {"action": action})
 
     message = run_with_cluster(directory, given)

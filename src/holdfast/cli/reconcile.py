@@ -1,4 +1,4 @@
-"""``holdfast lost match``: what was lost, held against a ledger of the world outside."""
+"""``holdfast lost reconcile``: what was lost, held against a ledger of the world outside."""
 
 from __future__ import annotations
 
@@ -17,17 +17,17 @@ from holdfast.model.errors import ConfigurationError, HostEnvironmentError
 from holdfast.model.formatting import format_count, pluralize
 
 if TYPE_CHECKING:
+    from holdfast.api.client import ClusterClient
     from holdfast.forensics.reconcile.matcher import ColumnPair
     from holdfast.forensics.reconcile.operations import ExternalLedger, ReconcileFinding, ReconcileResult
     from holdfast.forensics.reconcile.rules import ReconcileAction
-    from holdfast.sandbox.cluster import LocalCluster
 
 _MAX_SHOWN = 20
 """Of each rule; ``--list`` has all of them."""
 _PROGRESS_INTERVAL_S = 2.0
 
 
-@click.command("match")
+@click.command()
 @click.option("--ledger", required=True, metavar="FILE|DSN", help="A CSV file, a file of JSON lines, - or a database.")
 @click.option("--query", metavar="SQL", help="What to ask the database for, one row for each entry.")
 @click.option("--table", metavar="DATABASE.SCHEMA.TABLE", help="The table that the ledger is of.")
@@ -64,7 +64,7 @@ _PROGRESS_INTERVAL_S = 2.0
 @directory_option
 @json_option
 @click.pass_context
-def match(
+def reconcile(
     ctx: click.Context,
     ledger: str,
     query: str | None,
@@ -87,7 +87,7 @@ def match(
     to be done, or if a node does not answer: what it lost is missing.
     """
     from holdfast.forensics.reconcile.operations import ReconcileRequest
-    from holdfast.forensics.reconcile.operations import reconcile as match_ledger
+    from holdfast.forensics.reconcile.operations import reconcile as reconcile_ledger
     from holdfast.forensics.reconcile.script import write_script
 
     request = ReconcileRequest(
@@ -99,9 +99,9 @@ def match(
     progress = _ProgressPrinter(hidden=as_json)
     with _FindingsFile(list_file) as findings_file:
 
-        async def work(cluster: LocalCluster) -> ReconcileResult:
+        async def work(cluster: ClusterClient) -> ReconcileResult:
             try:
-                return await match_ledger(
+                return await reconcile_ledger(
                     cluster, request, lambda finding: findings_file.add(_serialize_finding(finding)), progress.show
                 )
             finally:

@@ -1,22 +1,18 @@
-"""``holdfast explain``: the tables by which the cluster is led."""
+"""``holdfast rules``: the tables by which the cluster is led."""
 
 from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import asdict
-from datetime import UTC, datetime
 from itertools import groupby
-from pathlib import Path
 from typing import TYPE_CHECKING
 
 import click
 
-from holdfast.cli.connection import run_with_cluster
-from holdfast.cli.exit_status import EXIT_FAILED
-from holdfast.cli.output import directory_option, echo, json_option, print_json
+from holdfast.cli.output import echo, json_option, print_json
 
 if TYPE_CHECKING:
-    from holdfast.incident.failover_history import FailoverHistory, HistoryEntry
+    from holdfast.incident.failover_history import HistoryEntry
 
 _TITLES = {
     "cluster": "What a voter does about the register: phase of the epoch, what it sees",
@@ -27,18 +23,12 @@ _TITLES = {
 
 
 @click.command()
-@click.option("--last", is_flag=True, help="Tell the last failover or switchover instead: who did what, and why.")
-@directory_option
 @json_option
-@click.pass_context
-def explain(ctx: click.Context, last: bool, directory: Path, as_json: bool) -> None:
-    """Print every rule of the leadership protocol: what is seen, which rule fires, and why.
+def rules(as_json: bool) -> None:
+    """Print the decision rules of the failover protocol.
 
-    With --last it tells what happened in the last change of leadership of the cluster of --dir, from its journal, or
-    from what the agents remember while the store is away. Exit status 1 if there has been none.
+    Events name the rule that caused them. To see the rules applied in the last failover, run `holdfast incident show`.
     """
-    if last:
-        ctx.exit(_explain_last(directory, as_json))
     from holdfast.ops.rule_tables import list_rules
 
     rule_rows = list_rules()
@@ -53,43 +43,6 @@ def explain(ctx: click.Context, last: bool, directory: Path, as_json: bool) -> N
         for row in table_rows:
             echo(f"  {row.state:{state}}  {row.input:{input_width}}  {row.rule:{rule}}  {row.description}")
         echo("")
-
-
-def _explain_last(directory: Path, as_json: bool) -> int:
-    from holdfast.ops.failover_check import read_last_failover
-
-    history, from_dcs = run_with_cluster(directory, read_last_failover)
-    if as_json:
-        print_json(
-            {"source": "store" if from_dcs else "agents", "history": None if history is None else asdict(history)}
-        )
-    elif history is None:
-        echo("Nobody has taken over from anybody yet.")
-    else:
-        _print_history(history, from_dcs)
-    return EXIT_FAILED if history is None else 0
-
-
-def _print_history(history: FailoverHistory, from_dcs: bool) -> None:
-    began = datetime.fromtimestamp(history.began_at_ms / 1000, UTC)
-    echo(history.headline)
-    echo(f"It began on {began:%Y-%m-%d} at {began:%H:%M:%S.%f}"[:-3] + " UTC.")
-    if not from_dcs:
-        echo("The store does not answer: this is what the agents that answer remember.")
-    echo("")
-    print_timeline(history.entries)
-    echo("")
-    for name, text in (
-        ("opened_ms", "an epoch was open"),
-        ("chosen_ms", "a candidate was chosen"),
-        ("promoted_ms", "it had left recovery"),
-        ("serving_ms", "it served writes"),
-        ("rejoined_ms", f"{history.old_primary} was back as a standby"),
-    ):
-        value = getattr(history, name)
-        echo(
-            f"{'-' if value is None else _format_offset(value):>10}  {text if value is not None else 'not yet: ' + text}"
-        )
 
 
 def print_timeline(lines: Sequence[HistoryEntry]) -> None:

@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import json
+import sys
+from contextlib import redirect_stdout
 from dataclasses import asdict
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -9,7 +12,7 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from holdfast.cli.exit_status import EXIT_FAILED
-from holdfast.cli.output import json_option, print_json
+from holdfast.cli.output import emit_result, json_option, output_option, print_json
 from holdfast.model.formatting import pluralize
 
 if TYPE_CHECKING:
@@ -44,38 +47,44 @@ def list_rules(as_json: bool) -> None:
 @click.option("--seeds", type=click.IntRange(1), default=None, help=f"How many seeds.  [default: {DEFAULT_SEEDS}]")
 @click.option("--first", type=click.IntRange(0), default=None, help="The first of these seeds.  [default: 0]")
 @click.option("--seed", type=click.IntRange(0), default=None, help="Run this seed alone, and print its timeline.")
-@click.option("--break", "omitted", default=None, metavar="RULE", help="Leave a rule out (see `holdfast sim rules`).")
-@click.option("--jobs", type=click.IntRange(1), default=None, help="Processes.  [default: one per processor]")
 @click.option(
-    "--json", "file", type=click.Path(dir_okay=False, path_type=Path), default=None, help="Write the figures there."
+    "--break", "disabled_rule", default=None, metavar="RULE", help="Leave a rule out (see `holdfast sim rules`)."
 )
+@click.option("--jobs", type=click.IntRange(1), default=None, help="Processes.  [default: one per processor]")
+@json_option
+@output_option
 @click.pass_context
 def run_seeds(
     ctx: click.Context,
     seeds: int | None,
     first: int | None,
     seed: int | None,
-    left_out: str | None,
+    disabled_rule: str | None,
     jobs: int | None,
-    file: Path | None,
+    as_json: bool,
+    output: Path | None,
 ) -> None:
     """Run seeds; exit status 1 if a property was violated in one of them."""
     from holdfast.sim.campaign import silence_logs
     from holdfast.sim.mutants import MUTANT_DESCRIPTIONS
 
-    if left_out is not None and left_out not in MUTANT_DESCRIPTIONS:
+    if disabled_rule is not None and disabled_rule not in MUTANT_DESCRIPTIONS:
         raise click.UsageError(
-            f"--break {left_out}: there is no such rule; known are {', '.join(MUTANT_DESCRIPTIONS)}."
+            f"--break {disabled_rule}: there is no such rule; known are {', '.join(MUTANT_DESCRIPTIONS)}."
         )
     if seed is not None and (seeds is not None or first is not None):
         raise click.UsageError("--seed runs one seed alone; for many give --seeds and --first.")
     silence_logs()
-    if seed is not None:
-        ctx.exit(_run_single_seed(seed, left_out, file))
-    ctx.exit(_run_many(first or 0, seeds or DEFAULT_SEEDS, left_out, jobs, file))
+    with redirect_stdout(sys.stderr if as_json else sys.stdout):
+        if seed is not None:
+            stats = _run_single_seed(seed, disabled_rule)
+        else:
+            stats = _run_many(first or 0, seeds or DEFAULT_SEEDS, disabled_rule, jobs)
+    emit_result(_serialize_stats(seed or first or 0, stats, disabled_rule), as_json=as_json, output=output)
+    ctx.exit(EXIT_FAILED if stats.violations else 0)
 
 
-def _run_single_seed(seed: int, disabled_rule: str | None, file: Path | None) -> int:
+def _run_single_seed(seed: int, disabled_rule: str | None) -> CampaignStats:
     from holdfast.sim.campaign import CampaignStats, create_factory
     from holdfast.sim.plan import generate_plan
     from holdfast.sim.run import run_simulation
@@ -90,11 +99,10 @@ def _run_single_seed(seed: int, disabled_rule: str | None, file: Path | None) ->
     click.echo(f"{outcome}; {result.acknowledged} writes acknowledged, {pluralize(result.failovers, 'failover')}")
     if result.violation is not None:
         _show_shrunk(seed, disabled_rule)
-    _write_json(file, seed, stats, disabled_rule)
-    return EXIT_FAILED if result.violation is not None else 0
+    return stats
 
 
-def _run_many(first: int, count: int, disabled_rule: str | None, jobs: int | None, file: Path | None) -> int:
+def _run_many(first: int, count: int, disabled_rule: str | None, jobs: int | None) -> CampaignStats:
     from holdfast.sim.campaign import CampaignStats, run_campaign
 
     stats = CampaignStats()
@@ -117,8 +125,7 @@ def _run_many(first: int, count: int, disabled_rule: str | None, jobs: int | Non
         click.echo(f"  … and {len(stats.violations) - _MAX_VIOLATIONS_SHOWN} more")
     if stats.violations:
         _show_shrunk(stats.violations[0].seed, disabled_rule)
-    _write_json(file, first, stats, disabled_rule)
-    return EXIT_FAILED if stats.violations else 0
+    return stats
 
 
 def _format_progress(stats: CampaignStats | None) -> str | None:
@@ -143,11 +150,7 @@ def _show_shrunk(seed: int, disabled_rule: str | None) -> None:
         click.echo(str(note))
 
 
-def _write_json(file: Path | None, first: int, stats: CampaignStats, disabled_rule: str | None) -> None:
-    if file is None:
-        return
-    import json
-
+def _serialize_stats(first: int, stats: CampaignStats, disabled_rule: str | None) -> str:
     summary: dict[str, Any] = {
         "first": first,
         "seeds": stats.seeds,
@@ -162,7 +165,4 @@ def _write_json(file: Path | None, first: int, stats: CampaignStats, disabled_ru
         "simulated_s": round(stats.simulated_s, 1),
         "seconds": round(stats.elapsed_s, 1),
     }
-    try:
-        file.write_text(json.dumps(summary, indent=2) + "\n")
-    except OSError as error:
-        raise click.UsageError(f"--json {file}: cannot be written ({error.strerror}).") from error
+    return json.dumps(summary, indent=2) + "\n"

@@ -11,7 +11,8 @@ from typing import TYPE_CHECKING
 
 import click
 
-from holdfast.cli.exit_status import EXIT_FAILED, run_async
+from holdfast.cli.connection import run_with_cluster
+from holdfast.cli.exit_status import EXIT_FAILED
 from holdfast.cli.output import directory_option, expand_commands, json_option, print_json
 from holdfast.model.findings import Severity
 from holdfast.model.quoting import escape_for_terminal
@@ -19,8 +20,8 @@ from holdfast.model.quoting import escape_for_terminal
 if TYPE_CHECKING:
     from rich.console import RenderableType
 
+    from holdfast.api.client import ClusterClient
     from holdfast.ops.status import ClusterStatus, NodeStatus
-    from holdfast.sandbox.cluster import LocalCluster
 
 
 @click.command()
@@ -30,27 +31,16 @@ if TYPE_CHECKING:
 @click.pass_context
 def status(ctx: click.Context, directory: Path, watch: bool, as_json: bool) -> None:
     """Show every node, the quorum, and which losses are tolerated now; exit status 1 if it is not healthy."""
-    from holdfast.sandbox.cluster import LocalCluster
-    from holdfast.system.logging_setup import configure_quiet_logs
-
-    configure_quiet_logs()
-    cluster = LocalCluster.open(directory)
-    healthy = run_async(_watch(cluster, as_json) if watch else _show_once(cluster, as_json))
-    ctx.exit(0 if healthy else EXIT_FAILED)
-
-
-async def _show_once(cluster: LocalCluster, as_json: bool) -> bool:
     from holdfast.ops.status import read_status
 
-    try:
-        snapshot = await read_status(cluster)
-    finally:
-        await cluster.close()
+    if watch:
+        run_with_cluster(directory, lambda cluster: _watch(cluster, as_json))
+    snapshot = run_with_cluster(directory, read_status)
     _show(snapshot, as_json)
-    return snapshot.healthy
+    ctx.exit(0 if snapshot.healthy else EXIT_FAILED)
 
 
-async def _watch(cluster: LocalCluster, as_json: bool) -> bool:
+async def _watch(cluster: ClusterClient, as_json: bool) -> None:
     from rich.console import Console
     from rich.live import Live
 
@@ -58,17 +48,14 @@ async def _watch(cluster: LocalCluster, as_json: bool) -> bool:
 
     interval_s = cluster.timeouts.local_watch_interval_ms / 1000
     console = Console()
-    try:
-        if as_json or not console.is_terminal:
-            while True:
-                _show(await read_status(cluster), as_json)
-                await asyncio.sleep(interval_s)
-        with Live(console=console, auto_refresh=False) as live:
-            while True:
-                live.update(_render_status(await read_status(cluster)), refresh=True)
-                await asyncio.sleep(interval_s)
-    finally:
-        await cluster.close()
+    if as_json or not console.is_terminal:
+        while True:
+            _show(await read_status(cluster), as_json)
+            await asyncio.sleep(interval_s)
+    with Live(console=console, auto_refresh=False) as live:
+        while True:
+            live.update(_render_status(await read_status(cluster)), refresh=True)
+            await asyncio.sleep(interval_s)
 
 
 def _show(snapshot: ClusterStatus, as_json: bool) -> None:

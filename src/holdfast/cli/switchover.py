@@ -49,10 +49,12 @@ def switchover(
 
 
 def _switch_over(directory: Path, target: str | None, as_json: bool) -> None:
+    from holdfast.ops.switchover import switch_over
+
     steps = StepPrinter(quiet=as_json)
     steps(f"asking the primary to hand over to {target or 'the most suitable standby'}")
     started_at = time.monotonic()
-    message = run_with_cluster(directory, lambda cluster: cluster.switch_over(target))
+    message = run_with_cluster(directory, lambda cluster: switch_over(cluster, target))
     if as_json:
         duration_ms = round((time.monotonic() - started_at) * 1000)
         print_json({"ok": True, "message": message, "duration_ms": duration_ms})

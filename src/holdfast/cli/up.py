@@ -40,7 +40,7 @@ def up(directory: Path, nodes: int | None, witness: bool, port: int | None, as_j
 
     description, started = run_async(work())
     if as_json:
-        print_json({**description, "started_at": started})
+        print_json({**description, "started": started})
         return
     click.echo("" if started else "It runs already.\n")
     click.echo(f"write  {description['write_dsn_hint']}\nread   {description['read_dsn_hint']}")
@@ -71,23 +71,30 @@ def describe_cluster(cluster: LocalCluster) -> dict[str, Any]:
 @json_option
 def down(directory: Path, as_json: bool) -> None:
     """Stop the cluster of a directory; its data stay."""
-    from holdfast.sandbox.cluster import LocalCluster
     from holdfast.system.logging_setup import configure_quiet_logs
 
     configure_quiet_logs()
-    cluster = LocalCluster.open(directory)
     steps = StepPrinter(quiet=as_json)
-    steps("stopping the proxy, the nodes and the store")
-    was_running = run_async(_stop(cluster))
+    was_running = run_async(_stop(directory, steps))
     if as_json:
-        print_json({"directory": str(cluster.layout.root), "stopped": was_running})
+        print_json({"directory": str(directory.expanduser().absolute()), "stopped": was_running})
     else:
-        steps("everything has stopped" if was_running else "nothing ran")
+        steps("the cluster is stopped" if was_running else "the cluster was not running")
 
 
-async def _stop(cluster: LocalCluster) -> bool:
+async def _stop(directory: Path, steps: StepPrinter) -> bool:
     from holdfast.api.requests import record_audit_event
+    from holdfast.sandbox.cluster import LocalCluster
+    from holdfast.sandbox.layout import ClusterLayout, DirectoryFormatError
+    from holdfast.sandbox.supervisor import stop_processes
+    from holdfast.sandbox.supervisor_plan import RunFiles
 
+    try:
+        cluster = LocalCluster.open(directory)
+    except DirectoryFormatError:
+        steps("stopping a cluster that was created by another version of Holdfast")
+        return await stop_processes(RunFiles(ClusterLayout.from_directory(directory).run_dir))
+    steps("stopping the proxy, the nodes and etcd")
     try:
         if cluster.read_supervisor_state().supervisor is not None:
             await record_audit_event(cluster, "cluster.stopped")

@@ -265,7 +265,7 @@ class HookSettings(_Section):
 
 
 class NodeSettings(_Section):
-    """Configuration of ``holdfast node``."""
+    """Configuration of ``holdfast agent``."""
 
     cluster: ClusterSettings = ClusterSettings()
     node: NodeIdentity

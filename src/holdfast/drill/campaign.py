@@ -19,7 +19,7 @@ from holdfast.drill.runner import DrillOptions, run_drill
 from holdfast.drill.scenario import Drill, FaultInjectionError
 from holdfast.model.errors import ConfigurationError
 from holdfast.sandbox.cluster import StartupProgressCallback
-from holdfast.sandbox.layout import write_atomically
+from holdfast.system.files import write_atomically
 
 OVERHEAD_S = 40.0
 """Of a run, beside its own pauses: hosts, cluster and load come up, the cluster becomes whole, rows are compared."""
@@ -115,7 +115,9 @@ class Campaign:
             return
         self.state_path.parent.mkdir(parents=True, exist_ok=True)
         planned = [[run.drill.name, run.seed] for run in self.runs]
-        write_atomically(self.state_path, json.dumps({"runs": planned, "done": self.done}) + "\n", 0o644)
+        write_atomically(
+            self.state_path, json.dumps({"runs": planned, "done": self.done}) + "\n", None, 0o644, synced=True
+        )
 
     def estimate_s(self, archive: Sequence[ArchiveEntry]) -> float:
         """How long what is left will take: as long as each drill's last run, else by its own pauses."""

@@ -34,18 +34,18 @@ class ClusterStateProblem(StrEnum):
 
 _STALE_DCS_HINT = (
     "the store was restored from a backup, or dcs.endpoints names an old one: correct the setting, or run "
-    "`holdfast recover`"
+    "`holdfast dcs rebuild`"
 )
 _HINTS = {
     ClusterStateProblem.MISSING: "if dcs.endpoints and cluster.name name another store or cluster, correct them; if the "
-    "store has lost its data, run `holdfast recover`",
+    "store has lost its data, run `holdfast dcs rebuild`",
     ClusterStateProblem.FOREIGN: "correct dcs.endpoints or cluster.name; a node that is to change to that cluster must "
     "begin with an empty node.state_dir and without postgres.data_dir",
     ClusterStateProblem.SYSTEM_ID_MISMATCH: "correct postgres.data_dir, dcs.endpoints or cluster.name; if nobody needs the "
     "data, move postgres.data_dir away, and the node clones",
     ClusterStateProblem.OLDER_THAN_PROMISED_EPOCH: _STALE_DCS_HINT,
     ClusterStateProblem.OLDER_THAN_SEEN: _STALE_DCS_HINT,
-    ClusterStateProblem.UNREADABLE: "run the same version of Holdfast everywhere; if it is damaged, run `holdfast recover`",
+    ClusterStateProblem.UNREADABLE: "run the same version of Holdfast everywhere; if it is damaged, run `holdfast dcs rebuild`",
     ClusterStateProblem.UNKNOWN_DATA_DIRECTORY: "correct dcs.endpoints, cluster.name, node.state_dir or postgres.data_dir; "
     "to begin a new cluster, move postgres.data_dir away",
 }

@@ -67,7 +67,9 @@ def find_bootstrap_blocker(reports: Mapping[str, NodeReport | None]) -> Failover
         return None
     message = f"the store knows no cluster, and nothing is heard of {', '.join(unresponsive)}"
     return FailoverBlocker(
-        message, unresponsive, f"{format_restore_hint(unresponsive)}, or start another with `holdfast node --bootstrap`"
+        message,
+        unresponsive,
+        f"{format_restore_hint(unresponsive)}, or start another with `holdfast agent --bootstrap`",
     )
 
 

@@ -1,6 +1,6 @@
 """The leadership table: what a node does, given what it is (situation) and what the register asks of it (duty).
 
-One table for everything: the agent obeys it, the tests walk every pair of it, ``holdfast explain`` prints it and the
+One table for everything: the agent obeys it, the tests walk every pair of it, ``holdfast rules`` prints it and the
 diagram in the docs is drawn from it. A pair that is not in it raises ProtocolViolation, and the agent fences itself.
 """
 

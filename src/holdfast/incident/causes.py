@@ -245,7 +245,7 @@ def _find_policy_changes(history: FailoverHistory, earlier_events: Sequence[Even
             evidence.append(f"{ago} before: {text}")
     if evidence:
         yield PossibleCause(
-            "the policy was changed shortly before", tuple(evidence[-_MAX_EVIDENCE:]), "`holdfast history`"
+            "the policy was changed shortly before", tuple(evidence[-_MAX_EVIDENCE:]), "`holdfast events`"
         )
 
 
@@ -350,7 +350,7 @@ def _recommend_for_standbys(history: FailoverHistory, incident_events: Sequence[
         and 0 < len(served[-1].members) == served[-1].num_sync
         and not history.rejoined_ms
     ):
-        yield Recommendation("No standby could be spared afterwards: have one more of them", "holdfast forecast")
+        yield Recommendation("No standby could be spared afterwards: have one more of them", "holdfast check failover")
 
 
 def _recommend_drill(history: FailoverHistory, incident_events: Sequence[Event]) -> Iterator[Recommendation]:

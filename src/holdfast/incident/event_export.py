@@ -10,6 +10,8 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import cast
 
+from holdfast.api.client import ClusterClient
+from holdfast.api.events import read_agent_events
 from holdfast.dcs import interface
 from holdfast.dcs.hash_chain import ChainBounds, ChainEntry, ChainReport, verify_chains
 from holdfast.dcs.hlc import sort_causally
@@ -17,8 +19,6 @@ from holdfast.dcs.interface import KeyPut, WatchEvent, WatchResync
 from holdfast.model.dcs_keys import DcsKeys
 from holdfast.model.errors import ConfigurationError, StoredStateError
 from holdfast.model.event import ChainHead, Event
-from holdfast.ops.failover_check import read_agent_events
-from holdfast.sandbox.cluster import LocalCluster
 
 
 @dataclass(frozen=True, slots=True)
@@ -34,7 +34,7 @@ class EventLogVerification:
         return not self.unreadable and all(chain.is_intact for chain in self.chains)
 
 
-async def verify_cluster(cluster: LocalCluster) -> EventLogVerification:
+async def verify_cluster(cluster: ClusterClient) -> EventLogVerification:
     """Check what the store has, against its own ends and what the agents remember; raises StoreUnavailable."""
     agent_events = await read_agent_events(cluster)  # first: what they remember must be in the store then
     keys = DcsKeys(cluster.name)
@@ -67,7 +67,7 @@ def verify_file(path: Path) -> EventLogVerification:
     return EventLogVerification(verify_chains(entries), unreadable)
 
 
-async def follow_events(cluster: LocalCluster) -> AsyncIterator[list[Event]]:
+async def follow_events(cluster: ClusterClient) -> AsyncIterator[list[Event]]:
     """First all of the journal, then what is new, for ever; what nobody can read is passed over."""
     keys, seen = DcsKeys(cluster.name), set[str]()
     changes = cast("AsyncGenerator[WatchEvent, None]", cluster.dcs().watch(keys.events))
@@ -85,7 +85,7 @@ async def follow_events(cluster: LocalCluster) -> AsyncIterator[list[Event]]:
             yield sort_causally(entry.event for entry in entries)
 
 
-async def wait_for_events(cluster: LocalCluster, *, max_interval_s: float) -> AsyncIterator[None]:
+async def wait_for_events(cluster: ClusterClient, *, max_interval_s: float) -> AsyncIterator[None]:
     """Once now, then whenever the journal has grown or so much time is over."""
     changed = asyncio.Event()
 

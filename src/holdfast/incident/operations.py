@@ -6,6 +6,8 @@ import time
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 
+from holdfast.api.client import ClusterClient
+from holdfast.api.events import read_events
 from holdfast.config.policy import Policy
 from holdfast.dcs.hash_chain import fill_gaps
 from holdfast.forensics.lost.operations import read_lost_reports
@@ -15,8 +17,6 @@ from holdfast.incident.slo_impact import ServiceObjectives
 from holdfast.model.errors import ConfigurationError, DcsUnavailableError
 from holdfast.model.event import Event
 from holdfast.model.lost_transactions import LostTransactionReport
-from holdfast.ops.failover_check import read_events
-from holdfast.sandbox.cluster import LocalCluster
 
 
 @dataclass(frozen=True, slots=True)
@@ -61,7 +61,7 @@ class IncidentLog:
         return fill_gaps(self.get_events(incident), self.events)
 
 
-async def read_incident_log(cluster: LocalCluster) -> IncidentLog:
+async def read_incident_log(cluster: ClusterClient) -> IncidentLog:
     """Ask the store and every agent; raises StoreUnavailable if neither tells anything."""
     events, from_dcs = await read_events(cluster)
     try:

@@ -216,7 +216,9 @@ class VerificationEvidence:
             if self.divergence_lsn is not None
             else ""
         )
-        return "; ".join((lost + wal_text, *(self.compared or ("contents not compared: `holdfast parity`",))))
+        return "; ".join(
+            (lost + wal_text, *(self.compared or ("contents not compared: `holdfast check consistency`",)))
+        )
 
 
 @dataclass(frozen=True, slots=True)

@@ -6,6 +6,7 @@ from dataclasses import dataclass
 
 from pydantic import JsonValue
 
+from holdfast.api.client import ClusterClient
 from holdfast.api.requests import get_requester
 from holdfast.dcs.interface import ABSENT_REVISION
 from holdfast.ha.dcs_rebuild import RebuildInput, RebuildPlan, RebuildRefusal, plan_rebuild
@@ -13,7 +14,6 @@ from holdfast.model.cluster_state import ClusterState
 from holdfast.model.dcs_keys import DcsKeys
 from holdfast.model.errors import HoldfastError, StoredStateError
 from holdfast.model.event import Event
-from holdfast.sandbox.cluster import LocalCluster
 
 
 @dataclass(frozen=True, slots=True)
@@ -26,7 +26,7 @@ class RebuildProposal:
     """Why the register that is there cannot be read, if it cannot."""
 
 
-async def propose_rebuild(cluster: LocalCluster, ignored: frozenset[str]) -> RebuildProposal:
+async def propose_rebuild(cluster: ClusterClient, ignored: frozenset[str]) -> RebuildProposal:
     """Ask everybody; raises StoreUnavailable, and HoldfastError with every reason why nothing may be written."""
     entry = await cluster.dcs().get(DcsKeys(cluster.name).cluster_state)
     existing, parse_error = None, None
@@ -35,15 +35,14 @@ async def propose_rebuild(cluster: LocalCluster, ignored: frozenset[str]) -> Reb
             existing = ClusterState.from_json(entry.value)
         except StoredStateError as error:
             parse_error = str(error)
-    witnesses = (cluster.file.witness,) if cluster.file.witness is not None else ()
     reports = await cluster.fetch_reports()
-    result = plan_rebuild(RebuildInput(cluster.name, cluster.nodes, witnesses, reports, ignored, existing))
+    result = plan_rebuild(RebuildInput(cluster.name, cluster.nodes, cluster.witnesses, reports, ignored, existing))
     if isinstance(result, RebuildRefusal):
         raise HoldfastError("; ".join(result.reasons))
     return RebuildProposal(result, entry.revision if entry is not None else ABSENT_REVISION, parse_error)
 
 
-async def apply_rebuild(cluster: LocalCluster, proposal: RebuildProposal) -> None:
+async def apply_rebuild(cluster: ClusterClient, proposal: RebuildProposal) -> None:
     """Write the register; raises StoreUnavailable, and HoldfastError if somebody wrote another one meanwhile."""
     keys, cluster_state = DcsKeys(cluster.name), proposal.recovery.cluster_state
     dcs = cluster.dcs()

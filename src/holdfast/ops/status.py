@@ -7,6 +7,7 @@ from collections.abc import Collection, Iterable
 from dataclasses import asdict, dataclass, field, replace
 from typing import Any
 
+from holdfast.api.client import ClusterClient
 from holdfast.api.proxy_status import read_proxy_status
 from holdfast.config.policy import DEFAULT_POLICY, Durability, Policy
 from holdfast.ha.durability import is_async
@@ -23,8 +24,6 @@ from holdfast.model.scheduled_switchover import PlannedSwitchover
 from holdfast.model.server_view import ServerStatus
 from holdfast.ops.proxy_warnings import describe_restrictions
 from holdfast.ops.switchover import read_scheduled_switchover
-from holdfast.sandbox.cluster import LocalCluster
-from holdfast.sandbox.diagnostics import find_problems
 
 
 @dataclass(frozen=True, slots=True)
@@ -123,14 +122,14 @@ class ClusterStatus:
         return asdict(self)
 
 
-async def read_status(cluster: LocalCluster) -> ClusterStatus:
+async def read_status(cluster: ClusterClient) -> ClusterStatus:
     """Ask the store and every agent; never raises because one of them does not answer."""
     cluster_state: ClusterState | None = None
     records: dict[str, NodeRecord] = {}
     policy, plan, lease = DEFAULT_POLICY, None, None
     reachable = True
-    supervised = cluster.read_supervisor_state().is_alive
-    running = supervised or cluster.has_running_processes()
+    supervised = cluster.is_supervised()
+    running = cluster.is_running()
     reports = await cluster.fetch_voter_reports()  # before the store is asked: waiting for a silent one takes a while
     try:
         if running:
@@ -143,9 +142,10 @@ async def read_status(cluster: LocalCluster) -> ClusterStatus:
             )
     except DcsUnavailableError:
         reachable = False
-    ports = cluster.file.ports
+    description = cluster.description
     nodes = tuple(
-        _build_node_status(n, records.get(n), cluster_state, reports, ports.nodes[n].postgres) for n in cluster.nodes
+        _build_node_status(n, records.get(n), cluster_state, reports, address.postgres_port)
+        for n, address in description.nodes.items()
     )
     leader = cluster_state.leader if cluster_state else None
     voters = cluster_state.voters if cluster_state else cluster.nodes
@@ -158,7 +158,7 @@ async def read_status(cluster: LocalCluster) -> ClusterStatus:
     proxy_alarm = any(finding.severity is Severity.ALARM for finding in proxy_findings)
     findings = _collect_findings(reports, cluster.nodes) | ({"proxy": proxy_findings} if proxy_findings else {})
     return ClusterStatus(
-        directory=str(cluster.layout.root),
+        directory=description.location,
         running=running,
         supervised=supervised,
         dcs_reachable=running and reachable,
@@ -176,8 +176,8 @@ async def read_status(cluster: LocalCluster) -> ClusterStatus:
         tolerates=_summarize_tolerance(
             cluster_state, prediction, tolerated, max_loss_bytes, policy, reports, running, reachable
         ),
-        write_address=f"127.0.0.1:{ports.write}",
-        read_address=f"127.0.0.1:{ports.read}",
+        write_address=description.proxies[0].write_address,
+        read_address=description.proxies[0].read_address,
         healthy=supervised
         and reachable
         and not proxy_alarm
@@ -192,9 +192,7 @@ async def read_status(cluster: LocalCluster) -> ClusterStatus:
         else (),
         proxy_restrictions=restrictions,
         findings=findings if running else {},
-        problems=(*map(str, await find_problems(cluster, reports)), *_describe_primary_alarms(reports))
-        if running
-        else (),
+        problems=(*await cluster.diagnose(reports), *_describe_primary_alarms(reports)) if running else (),
         policy=policy.flatten() if running and reachable else {},
         policy_changes=policy.get_non_default_values(),
         metrics=_build_metrics_urls(cluster, reports) if running else {},
@@ -243,12 +241,12 @@ def _collect_findings(reports: NodeReports, nodes: Collection[str]) -> dict[str,
     }
 
 
-def _build_metrics_urls(cluster: LocalCluster, voters: Iterable[str]) -> dict[str, str]:
+def _build_metrics_urls(cluster: ClusterClient, voters: Iterable[str]) -> dict[str, str]:
     urls = {"proxy": cluster.proxy_url, **{name: cluster.api_url(name) for name in voters}}
     return {name: f"{url}/metrics" for name, url in urls.items()}
 
 
-async def _check_proxy(cluster: LocalCluster, *, serving: bool) -> tuple[tuple[str, ...], tuple[HealthFinding, ...]]:
+async def _check_proxy(cluster: ClusterClient, *, serving: bool) -> tuple[tuple[str, ...], tuple[HealthFinding, ...]]:
     """Return the restrictions that the proxy applies, and the findings about it and its sessions."""
     try:
         proxy = await read_proxy_status(cluster)

@@ -4,23 +4,23 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import json
 import re
 import time
 from datetime import datetime, timedelta, tzinfo
 from typing import Any
 
-from holdfast.api.requests import build_request_headers, send_request
+from holdfast.api.agent_client import AgentUnavailableError
+from holdfast.api.client import ClusterClient
+from holdfast.api.requests import build_requester_headers, send_request
 from holdfast.model.cluster_state import ClusterState
 from holdfast.model.dcs_keys import DcsKeys
 from holdfast.model.errors import ConfigurationError, DcsUnavailableError, HoldfastError
 from holdfast.model.scheduled_switchover import PlannedSwitchover
-from holdfast.sandbox.cluster import LocalCluster
 
 _TIME_OF_DAY = re.compile(r"\A([01]?\d|2[0-3]):([0-5]\d)\Z")
 
 
-async def switch_over(cluster: LocalCluster, target: str | None) -> str:
+async def switch_over(cluster: ClusterClient, target: str | None) -> str:
     """Ask the primary to hand over, and wait; returns what came of it. Raises HoldfastError with the reason if not."""
     _check_target(cluster, target)
     cluster_state = await _require_serving(cluster)
@@ -28,7 +28,7 @@ async def switch_over(cluster: LocalCluster, target: str | None) -> str:
     return await _wait_for_switchover(cluster, cluster_state, target)
 
 
-async def dry_run_switchover(cluster: LocalCluster, target: str | None) -> list[str]:
+async def dry_run_switchover(cluster: ClusterClient, target: str | None) -> list[str]:
     """What a switchover would do, line by line; raises HoldfastError with the reason if it would be refused."""
     _check_target(cluster, target)
     return (
@@ -36,18 +36,18 @@ async def dry_run_switchover(cluster: LocalCluster, target: str | None) -> list[
     ).splitlines()
 
 
-async def schedule_switchover(cluster: LocalCluster, target: str | None, at: datetime) -> str:
+async def schedule_switchover(cluster: ClusterClient, target: str | None, at: datetime) -> str:
     """Keep a switchover for later; raises HoldfastError."""
     _check_target(cluster, target)
     return await send_request(cluster, "/switchover", {"target": target, "at_ms": round(at.timestamp() * 1000)})
 
 
-async def cancel_switchover(cluster: LocalCluster) -> str:
+async def cancel_switchover(cluster: ClusterClient) -> str:
     """Drop the planned switchover; raises HoldfastError if there is none."""
     return await send_request(cluster, "/switchover", {"cancel": True})
 
 
-async def read_scheduled_switchover(cluster: LocalCluster) -> PlannedSwitchover | None:
+async def read_scheduled_switchover(cluster: ClusterClient) -> PlannedSwitchover | None:
     """The switchover that is planned; raises StoreUnavailable."""
     entry = await cluster.dcs().get(DcsKeys(cluster.name).planned_switchover)
     return PlannedSwitchover.from_json(entry.value) if entry is not None else None
@@ -80,22 +80,20 @@ def _localize(clock: datetime, zone: tzinfo | None) -> datetime:
     return naive.astimezone() if zone is None else naive.replace(tzinfo=zone)
 
 
-def _check_target(cluster: LocalCluster, target: str | None) -> None:
+def _check_target(cluster: ClusterClient, target: str | None) -> None:
     if target is not None and target not in cluster.nodes:
         raise ConfigurationError(f"--to {target}: no such node (there are {', '.join(cluster.nodes)})")
 
 
-async def _require_serving(cluster: LocalCluster) -> ClusterState:
+async def _require_serving(cluster: ClusterClient) -> ClusterState:
     cluster_state = await cluster.read_cluster_state()
     if cluster_state is None or cluster_state.leader is None:
         raise HoldfastError("no primary serves at the moment, so there is nobody to hand over: see `status`")
     return cluster_state
 
 
-async def _request_switchover(cluster: LocalCluster, cluster_state: ClusterState, body: dict[str, Any]) -> str:
+async def _request_switchover(cluster: ClusterClient, cluster_state: ClusterState, body: dict[str, Any]) -> str:
     """Ask the primary's agent, which alone knows how far its standbys are; raises HoldfastError."""
-    from aiohttp import ClientError, ClientTimeout
-
     leader = cluster_state.committed.leader.node
     if (await cluster.fetch_reports())[leader] is None:
         raise HoldfastError(
@@ -103,22 +101,17 @@ async def _request_switchover(cluster: LocalCluster, cluster_state: ClusterState
             f"if {leader} is lost, the others replace it, without being asked or once a person approves: "
             "`holdfast status` says which"
         )
-    limit = ClientTimeout(total=cluster.timeouts.local_start_timeout_ms / 1000)
-    url = f"{cluster.api_url(leader)}/switchover"
+    agent = cluster.agent_client(leader, build_requester_headers())
     try:
-        async with cluster.http().post(
-            url, json=body, headers=build_request_headers(cluster), timeout=limit
-        ) as response:
-            payload = await response.json(content_type=None)
-    except (ClientError, TimeoutError, OSError, json.JSONDecodeError) as error:
-        reason = error if str(error) else f"nothing for {cluster.timeouts.local_start_timeout_ms} ms"
-        raise HoldfastError(f"the agent of {leader} did not answer: {reason}") from error
-    if not isinstance(payload, dict) or not payload.get("ok"):
-        raise HoldfastError(f"{leader} refused: {payload.get('message') if isinstance(payload, dict) else payload}")
-    return str(payload.get("message"))
+        reply = await agent.submit("/switchover", body, cluster.timeouts.local_start_timeout_ms)
+    except AgentUnavailableError as error:
+        raise HoldfastError(f"the agent of {leader} did not respond: {error}") from error
+    if not reply.ok:
+        raise HoldfastError(f"{leader} refused: {reply.message}")
+    return reply.message
 
 
-async def _wait_for_switchover(cluster: LocalCluster, before: ClusterState, target: str | None) -> str:
+async def _wait_for_switchover(cluster: ClusterClient, before: ClusterState, target: str | None) -> str:
     """Wait for the end of a switchover that has begun; raises HoldfastError if it led elsewhere."""
     deadline = time.monotonic() + cluster.timeouts.local_start_timeout_ms / 1000
     started = False

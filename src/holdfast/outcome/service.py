@@ -8,8 +8,8 @@ from dataclasses import replace
 
 import aiohttp
 from aiohttp import web
-from pydantic import TypeAdapter, ValidationError
 
+from holdfast.api.agent_client import AgentClient, AgentUnavailableError
 from holdfast.api.service import AgentContext, NotPrimaryError, ServiceRoute, build_error_response
 from holdfast.dcs.interface import APPENDS_PER_TRIM, MAX_EVENTS
 from holdfast.model.cluster_state import ClusterState, NodeRecord
@@ -47,8 +47,6 @@ from holdfast.postgres.activity_stats import write_quorum_heartbeat
 from holdfast.postgres.epochs import read_epoch_starts
 from holdfast.postgres.instance import Instance
 from holdfast.postgres.replication import read_flush_lsn, read_timeline_history
-
-_LOST_REPORTS_ADAPTER = TypeAdapter(tuple[LostTransactionReport, ...])
 
 
 class OutcomeService:
@@ -207,10 +205,8 @@ class OutcomeService:
         async with aiohttp.ClientSession(timeout=timeout, headers=self._headers) as session:
             for other in (o for o in others if o.member.node != self._node):
                 try:
-                    async with session.get(f"{other.api_url}/lost") as response:
-                        response.raise_for_status()
-                        lost_reports += _LOST_REPORTS_ADAPTER.validate_json(await response.read())
-                except (aiohttp.ClientError, TimeoutError, OSError, ValidationError):
+                    lost_reports += await AgentClient(session, other.api_url).fetch_lost_reports()
+                except AgentUnavailableError:
                     unreachable.append(other.member.node)
         return tuple(lost_reports), tuple(unreachable)
 

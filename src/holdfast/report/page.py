@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import re
-from contextlib import suppress
 from datetime import UTC, datetime
 from importlib import resources
 from pathlib import Path
@@ -13,6 +12,7 @@ from markupsafe import Markup, escape
 
 from holdfast.model.errors import HostEnvironmentError
 from holdfast.model.formatting import format_duration
+from holdfast.system.files import get_default_mode, write_atomically
 
 _BACKQUOTED = re.compile(r"`([^`]+)`")
 
@@ -66,14 +66,10 @@ def to_datetime(at_ms: float) -> datetime:
 
 def write_report_file(path: Path, text: str) -> None:
     """Write a file, whole or not at all; raises EnvironmentFault."""
-    temp_path = path.with_name(f".{path.name}.part")
     try:
         path.parent.mkdir(parents=True, exist_ok=True)
-        temp_path.write_text(text, encoding="utf-8")
-        temp_path.replace(path)
+        write_atomically(path, text, None, get_default_mode())
     except OSError as error:
-        with suppress(OSError):
-            temp_path.unlink(missing_ok=True)
         raise HostEnvironmentError(
             f"the report cannot be written to {path}: {error.strerror}. Choose another place for it, or free some space"
         ) from error

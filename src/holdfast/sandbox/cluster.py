@@ -1,10 +1,9 @@
-"""A whole cluster on one machine, as ``up``, ``down``, ``status``, ``demo`` and the drills see it."""
+"""Life cycle of a sandbox cluster: create, start, wait for and stop it."""
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
-import signal
 import subprocess
 import sys
 import time
@@ -14,30 +13,22 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 from urllib.parse import quote
 
-from holdfast.config.policy import DEFAULT_POLICY, Durability, Policy
-from holdfast.config.timeouts import LocalTimeouts, Timeouts
-from holdfast.model.cluster_state import ClusterState, EpochPhase, NodeRecord, NodeState
-from holdfast.model.dcs_keys import DcsKeys
-from holdfast.model.errors import DcsUnavailableError, HoldfastError, HostEnvironmentError, StoredStateError
-from holdfast.model.event import Event
-from holdfast.model.lease import LeaseRecord
+from holdfast.api.client import ClusterClient
+from holdfast.model.errors import HoldfastError, HostEnvironmentError
 from holdfast.model.node_report import NodeReport
-from holdfast.model.server_view import ServerStatus
 from holdfast.sandbox import layout as rooms
 from holdfast.sandbox import prerequisites
-from holdfast.sandbox.configs import build_dcs_settings, compute_settings_hash, write_configs
-from holdfast.sandbox.diagnostics import ClusterStartupError, StartupMonitor, find_crash_loops, read_last_error
+from holdfast.sandbox.configs import build_description, compute_settings_hash, write_configs
+from holdfast.sandbox.diagnostics import ClusterStartupError, Diagnostics, StartupMonitor, read_last_error
 from holdfast.sandbox.layout import APP_DATABASE, APP_USER, LOOPBACK, ClusterFile, ClusterLayout
 from holdfast.sandbox.processes import find_postmaster, open_postgres_processes
 from holdfast.sandbox.servers import find_servers, make_plan
 from holdfast.sandbox.startup_progress import PRIMARY_STATUS_TEXT, describe_node
 from holdfast.sandbox.supervisor_plan import RunFiles, SupervisorState
+from holdfast.system.files import write_atomically
 
 if TYPE_CHECKING:
     import psycopg
-    from aiohttp import ClientSession
-
-    from holdfast.dcs.interface import Dcs
 
 StartupProgressCallback = Callable[[str], None]
 _LAGGING_STANDBYS_SQL = """
@@ -45,21 +36,16 @@ SELECT FROM pg_stat_replication WHERE state = 'streaming' AND (replay_lsn IS NUL
 """
 
 
-class LocalCluster:
-    """One directory's cluster. Satisfies ``holdfast.drill.cluster.ClusterUnderTest``."""
+class LocalCluster(ClusterClient):
+    """The cluster in a sandbox directory: a `ClusterClient` that also controls the cluster's processes."""
 
     def __init__(self, layout: ClusterLayout, file: ClusterFile) -> None:
+        super().__init__(build_description(layout, file))
         self.layout = layout
         self.file = file
-        self.timeouts = LocalTimeouts()
-        self._files = RunFiles(layout.run_dir)
-        self._keys = DcsKeys(file.cluster)
-        self._supervisor: subprocess.Popen[bytes] | None = None
         self.detached = False
-        self._dcs: Dcs | None = None
-        self._http: ClientSession | None = None
-
-    # -- making, opening ----------------------------------------------------------------------------------------
+        self._files = RunFiles(layout.run_dir)
+        self._supervisor: subprocess.Popen[bytes] | None = None
 
     @classmethod
     def create(
@@ -97,18 +83,6 @@ class LocalCluster:
         """The cluster of a directory; raises ConfigurationError if there is none."""
         layout = ClusterLayout.from_directory(directory)
         return cls(layout, layout.load())
-
-    # -- what a drill asks --------------------------------------------------------------------------------------
-
-    @property
-    def name(self) -> str:
-        """The cluster's name in the store."""
-        return self.file.cluster
-
-    @property
-    def nodes(self) -> tuple[str, ...]:
-        """The names of the nodes."""
-        return self.file.nodes
 
     @property
     def settings_hash(self) -> str:
@@ -148,47 +122,6 @@ class LocalCluster:
         """Past the proxy, as the superuser, to the application's database."""
         return self.superuser_dsn(node, APP_DATABASE)
 
-    def superuser_dsn(self, node: str, database: str) -> str:
-        """Past the proxy, as the superuser, to any database; never log it."""
-        port, host = self.file.ports.nodes[node].postgres, self.file.address(node)
-        return self.dsn(port, "postgres", "superuser", database, host)
-
-    def api_url(self, node: str) -> str:
-        """Where a node's agent answers."""
-        ports = self.file.ports
-        port = ports.witness_api if node == self.file.witness else ports.nodes[node].api
-        return f"http://{self.file.address(node)}:{port}"
-
-    @property
-    def proxy_url(self) -> str:
-        """Where the first proxy answers."""
-        return f"http://{self.file.address(self.file.proxies[0])}:{self.file.ports.proxy_api}"
-
-    async def read_cluster_state(self) -> ClusterState | None:
-        """The register as the store has it; raises StoreUnavailable."""
-        entry = await self.dcs().get(self._keys.cluster_state)
-        return ClusterState.from_json(entry.value) if entry else None
-
-    async def read_policy(self) -> Policy:
-        """The policy in the store; raises StoreUnavailable, and RegisterError if it cannot be read."""
-        entry = await self.dcs().get(DcsKeys(self.name).policy)
-        return DEFAULT_POLICY if entry is None else Policy.from_json(entry.value)
-
-    async def read_lease(self) -> LeaseRecord | None:
-        """The lease in the store; raises StoreUnavailable, and RegisterError if it cannot be read."""
-        entry = await self.dcs().get(self._keys.lease)
-        return None if entry is None else LeaseRecord.from_json(entry.value)
-
-    async def node_records(self) -> dict[str, NodeRecord]:
-        """What each node says of itself in the store; raises StoreUnavailable."""
-        snapshot = await self.dcs().list(self._keys.nodes)
-        records = [NodeRecord.from_json(entry.value) for entry in snapshot.entries]
-        return {record.member.node: record for record in records}
-
-    async def events(self) -> tuple[Event, ...]:
-        """The journal, oldest first; raises StoreUnavailable."""
-        return await self.dcs().read_events(100_000)
-
     async def kill_postgres(self, node: str) -> float:
         """SIGKILL every process of a node's PostgreSQL; returns when (Unix milliseconds).
 
@@ -201,93 +134,18 @@ class LocalCluster:
         processes.kill()
         return at_ms
 
-    async def wait_until_healthy(self, deadline_s: float) -> bool:
-        """Whether within the deadline a primary serves and all others are members, stream from it and let people in."""
-        deadline = time.monotonic() + deadline_s
-        while True:
-            with contextlib.suppress(DcsUnavailableError):
-                if await self._is_healthy():
-                    return True
-            if time.monotonic() >= deadline:
-                return False
-            await asyncio.sleep(self.timeouts.local_poll_interval_ms / 1000)
+    def is_supervised(self) -> bool:
+        return self.read_supervisor_state().is_alive
 
-    async def _is_healthy(self) -> bool:
-        cluster_state = await self.read_cluster_state()
-        if cluster_state is None or cluster_state.phase is not EpochPhase.SERVING:
-            return False
-        leader = cluster_state.committed.leader
-        if {m.node for m in cluster_state.committed.quorum.members} != set(self.nodes) - {leader.node}:
-            return False
-        if (
-            cluster_state.committed.quorum.num_sync == 0
-            and (await self.read_policy()).durability is not Durability.ASYNCHRONOUS
-        ):
-            return False
-        reports = await self.fetch_reports()
-        records = await self.node_records()
-        return (
-            reports[leader.node] is not None  # its record in the store outlives an agent
-            and all(
-                report is not None
-                and report.status is ServerStatus.STANDBY
-                and report.streaming
-                and report.isolation_reason is None
-                for name, report in reports.items()
-                if name != leader.node
-            )
-            and set(records) - {self.file.witness} == set(self.nodes)
-            and all((r.state is NodeState.PRIMARY) == (n == leader.node) for n, r in records.items())
-        )
+    def is_running(self) -> bool:
+        return self.is_supervised() or self.has_running_processes()
 
-    # -- asking the agents --------------------------------------------------------------------------------------
+    async def diagnose(self, reports: Mapping[str, NodeReport | None]) -> tuple[str, ...]:
+        return tuple(map(str, await self._diagnostics.find_problems(reports)))
 
-    def dcs(self) -> Dcs:
-        """A client of the cluster's store."""
-        if self._dcs is None:
-            from holdfast.dcs.etcd import EtcdDcs
-
-            self._dcs = EtcdDcs(build_dcs_settings(self.file), self.file.cluster, Timeouts(), owner="commands")
-        return self._dcs
-
-    def http(self) -> ClientSession:
-        """A client for the agents' API."""
-        if self._http is None:
-            from aiohttp import ClientSession, ClientTimeout
-
-            self._http = ClientSession(timeout=ClientTimeout(total=Timeouts().dcs_request_timeout_ms / 1000))
-        return self._http
-
-    async def fetch_reports(self) -> dict[str, NodeReport | None]:
-        """What each agent says now; None for one that does not answer."""
-        return await self._fetch_reports(self.nodes, Timeouts().peer_timeout_ms)
-
-    async def fetch_voter_reports(self) -> dict[str, NodeReport | None]:
-        """Return the reports of the agents and the witness, waiting long enough not to take a busy one for silent."""
-        voters = (*self.nodes, *((self.file.witness,) if self.file.witness else ()))
-        return await self._fetch_reports(voters, Timeouts().probe_timeout_ms)
-
-    async def _fetch_reports(self, names: tuple[str, ...], timeout_ms: int) -> dict[str, NodeReport | None]:
-        responses = await asyncio.gather(*(self._fetch_report(name, timeout_ms) for name in names))
-        return dict(zip(names, responses, strict=True))
-
-    async def _fetch_report(self, name: str, timeout_ms: int) -> NodeReport | None:
-        from aiohttp import ClientError, ClientTimeout
-
-        limit = ClientTimeout(total=timeout_ms / 1000)
-        try:
-            async with self.http().get(f"{self.api_url(name)}/node", timeout=limit) as response:
-                return NodeReport.from_json(await response.read()) if response.status == 200 else None
-        except (ClientError, TimeoutError, StoredStateError, OSError):
-            return None
-
-    async def switch_over(self, target: str | None) -> str:
-        """Ask the primary to hand over; returns what it says. Raises HoldfastError with its reason if it refuses."""
-        from holdfast.ops.switchover import switch_over
-
-        return await switch_over(self, target)
-
-    # -- life ---------------------------------------------------------------------------------------------------
+    @property
+    def _diagnostics(self) -> Diagnostics:
+        return Diagnostics(self, self.layout, self.file, self.read_supervisor_state)
 
     def read_supervisor_state(self) -> SupervisorState:
         """What the supervisor says of itself and of its processes."""
@@ -320,7 +178,7 @@ class LocalCluster:
 
     def _write_plan(self) -> None:
         plan = make_plan(self.layout, self.file, self.timeouts)
-        rooms.write_atomically(self._files.plan, plan.to_json(), 0o600)
+        write_atomically(self._files.plan, plan.to_json(), None, synced=True)
 
     def has_running_processes(self) -> bool:
         """Whether processes of it run, whoever started them."""
@@ -341,7 +199,7 @@ class LocalCluster:
         Raises InTrouble if a process does not stay up or a node does not come up, HoldfastError if it takes too long.
         """
         last_status: dict[str, str] = {}
-        monitor = StartupMonitor(self, progress)
+        monitor = StartupMonitor(self._diagnostics, progress)
         deadline = time.monotonic() + self.timeouts.local_start_timeout_ms / 1000
         while True:
             self._check_processes()
@@ -355,7 +213,7 @@ class LocalCluster:
             if on_primary_ready is not None and PRIMARY_STATUS_TEXT in last_status.values():
                 on_primary_ready()
                 on_primary_ready = None
-            primary = await self._find_serving_primary()
+            primary = await self.find_serving_primary()
             if primary is not None:
                 break
             if time.monotonic() > deadline:
@@ -371,7 +229,7 @@ class LocalCluster:
 
     async def wait_until_joined(self, progress: StartupProgressCallback) -> None:
         """Wait until every node takes part, or is on its way; raises InTrouble if one will not come by itself."""
-        monitor, prefix = StartupMonitor(self, progress, fatal_grace_s=0), "the cluster serves without "
+        monitor, prefix = StartupMonitor(self._diagnostics, progress, fatal_grace_s=0), "the cluster serves without "
         deadline = time.monotonic() + self.timeouts.local_join_timeout_ms / 1000
         while not await self.wait_until_healthy(0):
             self._check_processes()
@@ -381,19 +239,6 @@ class LocalCluster:
                 progress("not every node takes part yet: `holdfast status` shows how it goes on")
                 return
             await asyncio.sleep(self.timeouts.local_poll_interval_ms / 1000)
-
-    async def _find_serving_primary(self) -> str | None:
-        """The node that the register names as leader and that says itself that it serves."""
-        from aiohttp import ClientError
-
-        try:
-            cluster_state = await self.read_cluster_state()
-            if cluster_state is None or cluster_state.leader is None:
-                return None
-            async with self.http().get(f"{self.api_url(cluster_state.leader.node)}/primary") as response:
-                return cluster_state.leader.node if response.status == 200 else None
-        except (DcsUnavailableError, ClientError, TimeoutError, OSError):
-            return None
 
     async def wait_until_proxy_ready(self) -> None:
         """Wait until the proxy's port takes connections; raises EnvironmentFault, HoldfastError."""
@@ -420,7 +265,7 @@ class LocalCluster:
         """
         if self._supervisor is not None and self._supervisor.poll() is not None:
             raise HostEnvironmentError(f"the supervisor ended: {read_last_error(self._files.log) or 'without a word'}")
-        for problem in find_crash_loops(self):
+        for problem in self._diagnostics.find_crash_loops():
             if not (self.file.complete and problem.process_name in self.nodes):
                 raise ClusterStartupError(problem)
 
@@ -472,25 +317,14 @@ class LocalCluster:
 
     async def stop(self) -> bool:
         """Stop everything of the cluster, also what a killed supervisor left; False if nothing ran."""
-        from holdfast.sandbox.supervisor import stop_in_order, wait_for_exit
-        from holdfast.sandbox.supervisor_plan import SupervisorPlan
+        from holdfast.sandbox.supervisor import stop_processes
 
-        state = self.read_supervisor_state()
-        was_running = state.is_alive or self._supervisor is not None or self.has_running_processes()
+        was_running = self._supervisor is not None or self.is_running()
         if self._supervisor is not None:
             self.terminate_supervisor()
             await asyncio.to_thread(self._supervisor.wait)
             self._supervisor = None
-            state = self.read_supervisor_state()
-        # Ours may have ended long ago, and somebody else's may have come after it.
-        if state.is_alive and state.supervisor is not None:
-            state.supervisor.send_signal(signal.SIGTERM)
-            await wait_for_exit(state.supervisor)
-        if self._files.plan.exists() and self.has_running_processes():
-            await stop_in_order(
-                SupervisorPlan.load(self._files.plan), self.read_supervisor_state(), lambda event, **detail: None
-            )
-            self._files.state.unlink(missing_ok=True)
+        await stop_processes(self._files)  # another supervisor may have replaced ours
         return was_running
 
     def terminate_supervisor(self) -> None:
@@ -502,12 +336,3 @@ class LocalCluster:
                 self._supervisor.stdin = None
             with contextlib.suppress(ProcessLookupError):
                 self._supervisor.terminate()
-
-    async def close(self) -> None:
-        """Release connections; the cluster goes on."""
-        if self._http is not None:
-            await self._http.close()
-            self._http = None
-        if self._dcs is not None:
-            await self._dcs.close()
-            self._dcs = None

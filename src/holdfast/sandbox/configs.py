@@ -9,6 +9,7 @@ from typing import Any
 
 from pydantic import BaseModel
 
+from holdfast.api.client import ClusterDescription, NodeAddress, ProxyAddress
 from holdfast.config.settings import (
     ApiSettings,
     ClusterSettings,
@@ -21,7 +22,9 @@ from holdfast.config.settings import (
     WitnessIdentity,
     WitnessSettings,
 )
-from holdfast.sandbox.layout import APP_USER, LOOPBACK, PROXY_NAME, ClusterFile, ClusterLayout, write_atomically
+from holdfast.config.toml_writer import to_toml
+from holdfast.sandbox.layout import APP_USER, LOOPBACK, PROXY_NAME, ClusterFile, ClusterLayout
+from holdfast.system.files import write_atomically
 
 _HOST_SPECIFIC_KEYS = {
     "data_dir",
@@ -44,6 +47,28 @@ def build_dcs_settings(file: ClusterFile, nearest: str | None = None) -> DcsSett
     names = sorted(file.nodes, key=lambda name: name != nearest)
     addresses = [file.address(name) for name in names] if file.addresses else [LOOPBACK]
     return DcsSettings(endpoints=tuple(f"http://{address}:{file.ports.etcd_client}" for address in addresses))
+
+
+def build_description(layout: ClusterLayout, file: ClusterFile) -> ClusterDescription:
+    ports = file.ports
+    return ClusterDescription(
+        name=file.cluster,
+        location=str(layout.root),
+        dcs=build_dcs_settings(file),
+        nodes={
+            name: NodeAddress(
+                f"http://{file.address(name)}:{ports.nodes[name].api}", file.address(name), ports.nodes[name].postgres
+            )
+            for name in file.nodes
+        },
+        witnesses={file.witness: f"http://{file.address(file.witness)}:{ports.witness_api}"} if file.witness else {},
+        proxies=tuple(
+            ProxyAddress(f"http://{host}:{ports.proxy_api}", f"{host}:{ports.write}", f"{host}:{ports.read}")
+            for host in map(file.address, file.proxies)
+        ),
+        api_token_file=layout.secret_file("api-token"),
+        superuser_password_file=layout.secret_file("superuser"),
+    )
 
 
 def build_node_settings(layout: ClusterLayout, file: ClusterFile, name: str) -> NodeSettings:
@@ -118,16 +143,16 @@ def write_configs(layout: ClusterLayout, file: ClusterFile) -> None:
     """(Re)write every configuration file from cluster.json."""
     for name in file.nodes:
         text = to_toml(
-            build_node_settings(layout, file, name), f"Agent of node {name}: holdfast node --config {name}.toml"
+            build_node_settings(layout, file, name), f"Agent of node {name}: holdfast agent --config {name}.toml"
         )
-        write_atomically(layout.node_config(name), text, 0o600)
+        write_atomically(layout.node_config(name), text, None, synced=True)
     if file.witness is not None and file.ports.witness_api is not None:
         settings = build_witness_settings(layout, file, file.witness, file.ports.witness_api)
         text = to_toml(settings, f"The witness: holdfast witness --config {file.witness}.toml")
-        write_atomically(layout.node_config(file.witness), text, 0o600)
+        write_atomically(layout.node_config(file.witness), text, None, synced=True)
     for name in file.proxies:
         text = to_toml(build_proxy_settings(layout, file, name), f"The proxy: holdfast proxy --config {name}.toml")
-        write_atomically(layout.proxy_config(name), text, 0o600)
+        write_atomically(layout.proxy_config(name), text, None, synced=True)
 
 
 def compute_settings_hash(layout: ClusterLayout, file: ClusterFile) -> str:
@@ -148,47 +173,3 @@ def _strip_host_specific(settings: BaseModel) -> dict[str, Any]:
 
     stripped: dict[str, Any] = strip(settings.model_dump(mode="json"))
     return stripped
-
-
-def to_toml(settings: BaseModel, title: str) -> str:
-    """The settings that were set, as TOML with each one's description; what is left out keeps its default."""
-    lines = [f"# {title}"]
-    for section in type(settings).model_fields:
-        if section not in settings.model_fields_set:
-            continue
-        value = getattr(settings, section)
-        lines += ["", f"[{section}]", *_format_section(value)]
-    return "\n".join(lines) + "\n"
-
-
-def _format_section(section: BaseModel) -> list[str]:
-    lines = []
-    for name, field in type(section).model_fields.items():
-        value = getattr(section, name)
-        if name not in section.model_fields_set or value is None:
-            continue
-        if field.description:
-            lines.append(f"# {field.description}")
-        lines.append(f"{name} = {_format_value(value)}")
-    return lines
-
-
-def _format_value(value: Any) -> str:
-    if isinstance(value, bool):
-        return "true" if value else "false"
-    if isinstance(value, int | float):
-        return repr(value)
-    if isinstance(value, list | tuple):
-        return "[" + ", ".join(_format_value(item) for item in value) + "]"
-    if isinstance(value, dict):
-        return (
-            "{ " + ", ".join(f"{_format_string(str(k))} = {_format_value(v)}" for k, v in value.items()) + " }"
-            if value
-            else "{}"
-        )
-    return _format_string(str(value))
-
-
-def _format_string(text: str) -> str:
-    """A basic string (TOML 1.0, "String"): JSON's escapes, except that JSON leaves DEL as it is."""
-    return json.dumps(text, ensure_ascii=False).replace("\x7f", "\\u007f")

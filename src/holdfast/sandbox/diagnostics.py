@@ -10,8 +10,9 @@ import time
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
+from holdfast.api.client import ClusterClient
 from holdfast.ha.health_checks import find_finding
 from holdfast.ha.repair_backoff import REPAIR_FAILING
 from holdfast.model.errors import DcsUnavailableError, HostEnvironmentError
@@ -20,10 +21,9 @@ from holdfast.model.node_report import NodeReport
 from holdfast.model.server_view import ServerStatus
 from holdfast.postgres.layout import InstanceLayout as ServerLayout
 from holdfast.postgres.startup_errors import find_recent_fatal_error
+from holdfast.sandbox.layout import ClusterFile, ClusterLayout
 from holdfast.sandbox.servers import make_plan
-
-if TYPE_CHECKING:
-    from holdfast.sandbox.cluster import LocalCluster
+from holdfast.sandbox.supervisor_plan import SupervisorState
 
 FATAL_GRACE_S = 5.0
 """For the other nodes of a cluster to serve without one that will not come up."""
@@ -71,73 +71,68 @@ class ClusterStartupError(HostEnvironmentError):
         self.problem = problem
 
 
-async def find_problems(cluster: LocalCluster, reports: Mapping[str, NodeReport | None]) -> tuple[ProcessProblem, ...]:
-    """What troubles the cluster now, first the processes that keep ending; never raises because something is away."""
-    problems = list(find_crash_loops(cluster))
-    events: tuple[Event, ...] = ()
-    problems += [alarm for name, report in reports.items() if (alarm := _find_alarm(cluster, name, report)) is not None]
-    known = {problem.process_name for problem in problems}
-    stalled = [n for n, r in reports.items() if n not in known and r is not None and _is_stalled(r)]
-    if stalled:
-        with contextlib.suppress(DcsUnavailableError):
-            events = await cluster.dcs().read_events(_MAX_EVENTS)
-    for name in stalled:
-        problem = _find_agent_problem(cluster, name, events) or _find_postgres_problem(cluster, name)
-        if problem is not None:
-            problems.append(problem)
-    return tuple(problems)
+@dataclass(frozen=True, slots=True)
+class Diagnostics:
+    """Finds problems in the supervisor's state, the event log and the log files of a sandbox."""
 
+    client: ClusterClient
+    layout: ClusterLayout
+    file: ClusterFile
+    read_supervisor_state: Callable[[], SupervisorState]
 
-def _find_alarm(cluster: LocalCluster, name: str, report: NodeReport | None) -> ProcessProblem | None:
-    alarm = None if report is None else report.alarm or find_finding(report, {REPAIR_FAILING})
-    if alarm is None:
-        return None
-    return ProcessProblem(name, f"ALARM: {alarm}", cluster.layout.agent_log(name))
+    async def find_problems(self, reports: Mapping[str, NodeReport | None]) -> tuple[ProcessProblem, ...]:
+        """Return the current problems, crash loops first. An unavailable DCS or agent is not an error."""
+        problems = list(self.find_crash_loops())
+        for name, report in reports.items():
+            if report is not None and (alarm := report.alarm or find_finding(report, {REPAIR_FAILING})) is not None:
+                problems.append(ProcessProblem(name, f"ALARM: {alarm}", self.layout.agent_log(name)))
+        known = {problem.process_name for problem in problems}
+        stalled = [n for n, r in reports.items() if n not in known and r is not None and _is_stalled(r)]
+        events: tuple[Event, ...] = ()
+        if stalled:
+            with contextlib.suppress(DcsUnavailableError):
+                events = await self.client.dcs().read_events(_MAX_EVENTS)
+        for name in stalled:
+            if problem := self._find_agent_problem(name, events) or self._find_postgres_problem(name):
+                problems.append(problem)
+        return tuple(problems)
 
+    def find_crash_loops(self) -> tuple[ProcessProblem, ...]:
+        looping = {name: s for name, s in self.read_supervisor_state().processes.items() if s.is_crash_looping()}
+        if not looping:
+            return ()
+        plan = make_plan(self.layout, self.file, self.client.timeouts)
+        problems = []
+        for name, state in looping.items():
+            if spec := plan.get_spec(name):
+                log = Path(spec.log_file)
+                message = f"does not stay up (exit status {state.last_status}): {read_last_error(log) or 'no output'}"
+                problems.append(ProcessProblem(name, message, log, fatal=True))
+        return tuple(problems)
 
-def find_crash_loops(cluster: LocalCluster) -> tuple[ProcessProblem, ...]:
-    """Processes that keep ending, however often they are started again."""
-    looping = {
-        name: state for name, state in cluster.read_supervisor_state().processes.items() if state.is_crash_looping()
-    }
-    if not looping:
-        return ()
-    plan = make_plan(cluster.layout, cluster.file, cluster.timeouts)
-    problems = []
-    for name, state in looping.items():
-        spec = plan.get_spec(name)
-        if spec is not None:
-            log = Path(spec.log_file)
-            message = f"does not stay up (exit status {state.last_status}): {read_last_error(log) or 'it says nothing'}"
-            problems.append(ProcessProblem(name, message, log, fatal=True))
-    return tuple(problems)
+    def _find_agent_problem(self, name: str, events: Iterable[Event]) -> ProcessProblem | None:
+        since_ms = (time.time() - self._get_lookback_s()) * 1000
+        failed = [e for e in events if (e.source, e.kind) == (name, "action.failed") and e.at_ms > since_ms]
+        if not failed:
+            return None
+        detail = failed[-1].detail
+        return ProcessProblem(name, f"{detail.get('action')} fails: {detail.get('error')}", self.layout.agent_log(name))
+
+    def _find_postgres_problem(self, name: str) -> ProcessProblem | None:
+        server = ServerLayout(self.layout.data_dir(name), self.layout.socket_dir(self.file, name), None)
+        last_error = find_recent_fatal_error(server, self._get_lookback_s())
+        if last_error is None or _IGNORED_ERRORS.search(last_error[0]):
+            return None
+        return ProcessProblem(name, f"PostgreSQL: {last_error[0]}", last_error[1])
+
+    def _get_lookback_s(self) -> float:
+        supervisor = self.read_supervisor_state().supervisor
+        return _RECENT_S if supervisor is None else min(_RECENT_S, supervisor.age_s())
 
 
 def _is_stalled(report: NodeReport) -> bool:
-    """Whether a node takes no part, and nothing is under way that would change it."""
+    """Return whether a node is neither primary nor streaming, and no clone or rewind is in progress."""
     return not report.streaming and report.status is not ServerStatus.PRIMARY and report.progress is None
-
-
-def _find_agent_problem(cluster: LocalCluster, name: str, events: Iterable[Event]) -> ProcessProblem | None:
-    since_ms = (time.time() - _get_lookback_s(cluster)) * 1000
-    failed = [e for e in events if (e.source, e.kind) == (name, "action.failed") and e.at_ms > since_ms]
-    if not failed:
-        return None
-    detail = failed[-1].detail
-    return ProcessProblem(name, f"{detail.get('action')} fails: {detail.get('error')}", cluster.layout.agent_log(name))
-
-
-def _find_postgres_problem(cluster: LocalCluster, name: str) -> ProcessProblem | None:
-    server = ServerLayout(cluster.layout.data_dir(name), cluster.layout.socket_dir(cluster.file, name), None)
-    last_error = find_recent_fatal_error(server, _get_lookback_s(cluster))
-    if last_error is not None and _IGNORED_ERRORS.search(last_error[0]):
-        return None
-    return None if last_error is None else ProcessProblem(name, f"PostgreSQL: {last_error[0]}", last_error[1])
-
-
-def _get_lookback_s(cluster: LocalCluster) -> float:
-    supervisor = cluster.read_supervisor_state().supervisor
-    return _RECENT_S if supervisor is None else min(_RECENT_S, supervisor.age_s())
 
 
 def read_last_error(log: Path) -> str:
@@ -167,9 +162,9 @@ class StartupMonitor:
     """Tells the troubles of a cluster that starts, each once, and gives up on one that does not pass."""
 
     def __init__(
-        self, cluster: LocalCluster, progress: Callable[[str], None], fatal_grace_s: float = FATAL_GRACE_S
+        self, diagnostics: Diagnostics, progress: Callable[[str], None], fatal_grace_s: float = FATAL_GRACE_S
     ) -> None:
-        self._cluster = cluster
+        self._diagnostics = diagnostics
         self._fatal_grace_s = fatal_grace_s
         self._progress = progress
         self._first_seen: dict[str, float] = {}
@@ -183,7 +178,7 @@ class StartupMonitor:
         if now < self._next_poll_at:
             return
         self._next_poll_at = now + POLL_INTERVAL_S
-        problems = await find_problems(self._cluster, reports)
+        problems = await self._diagnostics.find_problems(reports)
         self._persistent = tuple(problem for problem in problems if not _TRANSIENT_ERRORS.search(problem.message))
         persistent = {problem.process_name for problem in self._persistent}
         self._first_seen = {name: self._first_seen.get(name, now) for name in persistent}

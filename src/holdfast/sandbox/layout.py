@@ -20,7 +20,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import asdict, dataclass, field, replace
 from pathlib import Path
-from typing import Annotated, Any, ClassVar
+from typing import Annotated, ClassVar
 
 from pydantic import ConfigDict, Field, TypeAdapter, ValidationError
 from pydantic_core import ErrorDetails
@@ -31,8 +31,10 @@ from holdfast.model.cluster_state import NodeName
 from holdfast.model.errors import ConfigurationError, HostEnvironmentError
 from holdfast.postgres.shared_memory import find_orphaned_shared_memory, remove_shared_memory
 from holdfast.sandbox.ports import choose_proxy_ports, is_port_free, iter_free_ports
+from holdfast.system.files import read_secret, write_atomically
 
-FORMAT_VERSION = 1
+FORMAT_VERSION = 2
+"""Covers cluster.json, the generated settings, the agents' state files and Holdfast's tables in the database."""
 MIN_NODES = 3
 MIN_NODES_WITH_WITNESS = 2
 WITNESS_NAME = "w1"
@@ -50,6 +52,10 @@ APP_USER = "app"
 APP_DATABASE = "app"
 PROXY_NAME = "proxy"
 LOOPBACK = "127.0.0.1"
+
+
+class DirectoryFormatError(ConfigurationError):
+    """A sandbox directory was created by a version of Holdfast with another format."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -133,9 +139,11 @@ class ClusterFile:
         try:
             raw = json.loads(text)
             if isinstance(raw, dict) and raw.get("format") not in (FORMAT_VERSION, None):
-                raise ConfigurationError(
-                    f"{origin}: the directory has format {raw['format']}, this version of Holdfast reads {FORMAT_VERSION}: "
-                    "use the version that made it, or another --dir"
+                raise DirectoryFormatError(
+                    f"{origin}: the directory has format {raw['format']}, but this version of Holdfast requires format "
+                    f"{FORMAT_VERSION}. Nothing was changed. To keep the data, run the version that created the "
+                    f"directory and export it with pg_dump. Stop the cluster with `holdfast down --dir {origin.parent}`, "
+                    "and create a new one with another --dir"
                 )
             file = _CLUSTER_FILE.validate_json(text)
         except json.JSONDecodeError as error:
@@ -259,13 +267,7 @@ class ClusterLayout:
         return self.secrets / name
 
     def read_secret(self, name: str) -> str:
-        """One secret; raises ConfigurationError if it cannot be read."""
-        path = self.secret_file(name)
-        try:
-            return path.read_text().strip()
-        except (OSError, UnicodeDecodeError) as error:
-            reason = error.strerror if isinstance(error, OSError) else "it is not text"
-            raise ConfigurationError(f"{path}: {reason}: restore the file, as the user who made the cluster") from error
+        return read_secret(self.secret_file(name))
 
     def exists(self) -> bool:
         """Whether there is a cluster here; raises ConfigurationError if that may not be looked at."""
@@ -290,18 +292,7 @@ class ClusterLayout:
 
     def save(self, file: ClusterFile) -> None:
         """Write cluster.json, all or nothing."""
-        write_atomically(self.cluster_file, json.dumps(asdict(file), indent=2) + "\n", 0o644)
-
-
-def write_atomically(path: Path, text: str, mode: int) -> None:
-    """Replace a file so that a reader sees the old or the new text, and a crash leaves one of them."""
-    temporary = path.with_name(f".{path.name}.{os.getpid()}")
-    descriptor = os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, mode)
-    with os.fdopen(descriptor, "w") as file:
-        file.write(text)
-        file.flush()
-        os.fsync(file.fileno())
-    temporary.replace(path)
+        write_atomically(self.cluster_file, json.dumps(asdict(file), indent=2) + "\n", None, 0o644, synced=True)
 
 
 def make_node_names(count: int, *, witness: bool = False) -> tuple[str, ...]:
@@ -377,8 +368,8 @@ def make_directories(layout: ClusterLayout, file: ClusterFile, owner: tuple[int,
     if file.witness is not None:
         _make_directory(layout.agent_log(file.witness).parent, 0o700)
     for name in SECRETS:
-        write_atomically(layout.secret_file(name), secrets.token_urlsafe(24) + "\n", 0o600)
-    write_atomically(layout.users_file, f"{APP_USER} {layout.read_secret('app')}\n", 0o600)
+        write_atomically(layout.secret_file(name), secrets.token_urlsafe(24) + "\n", None, synced=True)
+    write_atomically(layout.users_file, f"{APP_USER} {layout.read_secret('app')}\n", None, synced=True)
     layout.save(file)
     return file
 
@@ -446,8 +437,3 @@ def claim_directory(layout: ClusterLayout) -> Iterator[None]:
         if existed:
             layout.root.mkdir(exist_ok=True)
         raise
-
-
-def dump_json(value: Any) -> str:
-    """Pretty JSON, as in the files of the directory."""
-    return json.dumps(value, indent=2, default=str)

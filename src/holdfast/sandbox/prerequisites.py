@@ -5,7 +5,6 @@ from __future__ import annotations
 import os
 import pwd
 import shutil
-import socket
 import subprocess
 import tempfile
 from pathlib import Path
@@ -46,31 +45,6 @@ def find_server_user() -> str | None:
         "PostgreSQL does not run as root, and there is neither a user `postgres` nor `nobody` to run it as: "
         "run Holdfast as an ordinary user, or create one with `useradd --system postgres`"
     )
-
-
-def describe_requester() -> str:
-    """The person at the keyboard, as far as the system knows: ``alice as root on db1``."""
-    try:
-        user = pwd.getpwuid(os.geteuid()).pw_name
-    except KeyError:
-        user = f"uid {os.geteuid()}"
-    login_user = os.environ.get("SUDO_USER") or _get_login_user() or user
-    description = user if login_user == user else f"{login_user} as {user}"
-    return f"{description} on {socket.gethostname()}".encode("ascii", "replace").decode()
-
-
-def _get_login_user() -> str | None:
-    """Who logged in before any `su` or `sudo`, where the kernel keeps that; None: nobody, or a service."""
-    try:
-        return pwd.getpwuid(int(Path("/proc/self/loginuid").read_text())).pw_name
-    except (OSError, ValueError, KeyError, OverflowError):
-        return None
-
-
-def get_ssh_origin() -> str | None:
-    """Where the person at the keyboard sits: the address that the SSH connection comes from; None: not by SSH."""
-    connection = os.environ.get("SSH_CONNECTION", "").split()
-    return connection[0].encode("ascii", "replace").decode() if connection else None
 
 
 def get_owner_ids(os_user: str | None) -> tuple[int, int] | None:

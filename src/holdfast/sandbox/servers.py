@@ -71,7 +71,7 @@ def build_agent_spec(layout: ClusterLayout, file: ClusterFile, name: str, timeou
     is_first = name == file.nodes[0]
     return ProcessSpec(
         name,
-        _build_command("node", "--config", str(layout.node_config(name))),
+        _build_command("agent", "--config", str(layout.node_config(name))),
         extra=("--bootstrap",) if is_first and not file.complete else (),
         log_file=str(layout.agent_log(name)),
         stage=AGENT_STAGE,

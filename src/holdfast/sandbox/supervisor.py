@@ -34,6 +34,7 @@ from holdfast.sandbox.supervisor_plan import (
     SupervisorPlan,
     SupervisorState,
 )
+from holdfast.system.files import write_atomically
 
 _LOG_ROTATION_INTERVAL_S = 60.0
 
@@ -170,9 +171,7 @@ class Supervisor:
         return [s for s in self._plan.processes if (state := self._state.processes.get(s.name)) and state.adopted]
 
     def _write_state(self) -> None:
-        temporary = self._files.state.with_suffix(".new")
-        temporary.write_text(self._state.to_json())
-        temporary.replace(self._files.state)
+        write_atomically(self._files.state, self._state.to_json(), None, 0o644)
 
     async def _monitor_process(self, name: str, orphan: ProcessHandle | None) -> None:
         """Keep one process alive for ever."""
@@ -249,6 +248,25 @@ class Supervisor:
         self._log("supervisor.ended")
         if self._remove_dir is not None:
             _remove_cluster(self._remove_dir)
+
+
+async def stop_processes(files: RunFiles) -> bool:
+    """Stop a directory's supervisor and any process that a killed supervisor left. Return whether anything ran.
+
+    Only the supervisor's own files are read, so this also works for a directory in an older format.
+    """
+    state = SupervisorState.load(files.state)
+    supervised = state.is_alive
+    if supervised and state.supervisor is not None:
+        state.supervisor.send_signal(signal.SIGTERM)
+        await wait_for_exit(state.supervisor)
+    if files.plan.exists():
+        plan, state = SupervisorPlan.load(files.plan), SupervisorState.load(files.state)
+        if _find_running(plan, state) or any(s.data_dir and find_postmaster(Path(s.data_dir)) for s in plan.processes):
+            await stop_in_order(plan, state, lambda event, **detail: None)
+            files.state.unlink(missing_ok=True)
+            return True
+    return supervised
 
 
 async def stop_in_order(plan: SupervisorPlan, state: SupervisorState, log: Callable[..., Any]) -> None:

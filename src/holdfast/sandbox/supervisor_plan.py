@@ -59,6 +59,8 @@ class SupervisorPlan:
     def load(cls, path: Path) -> SupervisorPlan:
         """Read the stored form."""
         raw = json.loads(path.read_text())
+        for process in raw["processes"]:
+            process.pop("hidden_environment", None)  # directory format 1, which `holdfast down` must still stop
         specs = tuple(
             ProcessSpec(**{**p, "command": tuple(p["command"]), "extra": tuple(p["extra"])})
             for p in raw.pop("processes")

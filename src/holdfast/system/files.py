@@ -5,8 +5,12 @@ from __future__ import annotations
 import fcntl
 import os
 import tempfile
+from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
+from typing import BinaryIO
 
+from holdfast.model.errors import ConfigurationError
 from holdfast.system.account import OsUser
 
 _FICLONE = 0x40049409  # ioctl_ficlone(2)
@@ -21,12 +25,21 @@ def write_durably(path: Path, data: bytes | str, owner: OsUser | None, mode: int
 def write_atomically(
     path: Path, data: bytes | str, owner: OsUser | None, mode: int = 0o600, *, synced: bool = False
 ) -> None:
-    """Replace ``path`` in one step; unless ``synced``, for files that are written anew before they matter again."""
-    raw = data.encode() if isinstance(data, str) else data
+    """Replace the content of ``path`` with ``data``. See `open_atomically`."""
+    with open_atomically(path, owner, mode, synced=synced) as stream:
+        stream.write(data.encode() if isinstance(data, str) else data)
+
+
+@contextmanager
+def open_atomically(path: Path, owner: OsUser | None, mode: int = 0o600, *, synced: bool = False) -> Iterator[BinaryIO]:
+    """Yield a temporary file that is renamed to ``path`` on success and removed on failure.
+
+    Readers see either the old or the new content. Only with ``synced`` does this also hold after a power failure.
+    """
     descriptor, temporary = tempfile.mkstemp(prefix=f".{path.name}.", dir=path.parent)
     try:
         with os.fdopen(descriptor, "wb") as stream:
-            stream.write(raw)
+            yield stream
             os.fchmod(stream.fileno(), mode)
             if owner is not None:
                 os.fchown(stream.fileno(), owner.uid, owner.gid)
@@ -37,6 +50,22 @@ def write_atomically(
     except BaseException:
         Path(temporary).unlink(missing_ok=True)
         raise
+
+
+def read_secret(path: Path) -> str:
+    """Return the password or token in a file. Raises `ConfigurationError` if the file cannot be read."""
+    try:
+        return path.read_text().strip()
+    except (OSError, UnicodeDecodeError) as error:
+        reason = error.strerror if isinstance(error, OSError) else "not a text file"
+        raise ConfigurationError(f"{path}: {reason}: restore the file, or run as the cluster's owner") from error
+
+
+def get_default_mode() -> int:
+    """Return the permissions that the umask gives a new file. Not thread-safe."""
+    umask = os.umask(0o077)
+    os.umask(umask)
+    return 0o666 & ~umask
 
 
 def write_if_changed(path: Path, data: str, owner: OsUser | None, mode: int = 0o600) -> bool:

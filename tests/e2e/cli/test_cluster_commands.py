@@ -17,6 +17,7 @@ from typing import Any
 import psycopg
 import pytest
 
+from holdfast.api.requests import describe_requester
 from holdfast.model.cluster_state import Member
 from holdfast.model.dcs_keys import DcsKeys
 from holdfast.model.lost_transactions import (
@@ -29,7 +30,6 @@ from holdfast.model.lost_transactions import (
 from holdfast.model.lsn import Lsn
 from holdfast.model.quarantine import QuarantinedQuery, QuarantineState
 from holdfast.sandbox.cluster import LocalCluster
-from holdfast.sandbox.prerequisites import describe_requester
 from holdfast.sandbox.processes import ProcessHandle, find_postmaster
 from holdfast.sql.fingerprint import fingerprint
 from tests.support.cli.runner import DEADLINE_S, assert_refused, holdfast
@@ -114,7 +114,7 @@ def test_status_says_what_may_be_lost(running: Running) -> None:
 
 def test_up_again_finds_it_running(running: Running) -> None:
     before = running.cluster.read_supervisor_state()
-    assert answer("up", "--dir", running.root)["started_at"] is False
+    assert answer("up", "--dir", running.root)["started"] is False
     assert running.cluster.read_supervisor_state().supervisor == before.supervisor
     assert_refused(holdfast("up", "--dir", running.root, "--port", "1"), "--port 1", "stop it first")
 
@@ -181,7 +181,7 @@ def test_a_killed_supervisor_takes_nothing_with_it(running: Running) -> None:
     assert f"its supervisor is gone: what dies stays dead until `./holdfast up --dir {running.root}`" in " ".join(
         text.split()
     )
-    assert answer("up", "--dir", running.root)["started_at"] is True
+    assert answer("up", "--dir", running.root)["started"] is True
     after = running.cluster.read_supervisor_state()
     assert {n: p.process for n, p in after.processes.items()} == {n: p.process for n, p in state.processes.items()}
     assert running.wait_until_healthy()["running"]
@@ -273,7 +273,7 @@ def test_a_drill_on_a_running_cluster(running: Running) -> None:
     running.wait_until_healthy()
     result, report = running.root.parent / "result.json", running.root.parent / "report"
     done = holdfast(
-        "drill", "run", "primary-crash", "--dir", running.root, "--seed", 7, "--json", result, "--report", report
+        "drill", "run", "primary-crash", "--dir", running.root, "--seed", 7, "--output", result, "--report", report
     )
     assert done.returncode == 0, f"{done.stdout}\n{done.stderr}"
     found = json.loads(result.read_text())
@@ -325,21 +325,21 @@ def test_what_people_did_is_in_the_journal_with_who_and_from_where(running: Runn
         change = ("policy", "set", f"max_concurrent_statements={limit}", "--dir", running.root)
         assert holdfast(*change, environment=over_ssh).returncode == 0
     mine = {"author": describe_requester(), "address": "127.0.0.1", "origin": "192.0.2.7"}
-    found = answer("history", "--people", "--last", 2, "--dir", running.root)
+    found = answer("events", "--people", "--last", 2, "--dir", running.root)
     assert [event["detail"] for event in found] == [
         {**mine, "changes": {"max_concurrent_statements": limit}} for limit in (51, None)
     ]
-    told = holdfast("history", "--people", "--kind", "policy.*", "--last", 1, "--dir", running.root).stdout
+    told = holdfast("events", "--people", "--kind", "policy.*", "--last", 1, "--dir", running.root).stdout
     assert f"was given another policy by {describe_requester()}, from 192.0.2.7 (127.0.0.1)" in told
-    everything = answer("history", "--dir", running.root)
+    everything = answer("events", "--dir", running.root)
     assert [e["timestamp"] for e in everything] == sorted(
         (e["timestamp"] for e in everything), key=lambda s: tuple(s.values())
     )
     assert {"n1", "n2", "n3", "commands"} <= {event["source"] for event in everything}
-    assert answer("history", "--since", "2026-01-01", "--until", "2026-01-02T00:00Z", "--dir", running.root) == []
-    opened = answer("history", "--host", "n*", "--kind", "epoch.opened", "--since", "1d", "--dir", running.root)
+    assert answer("events", "--since", "2026-01-01", "--until", "2026-01-02T00:00Z", "--dir", running.root) == []
+    opened = answer("events", "--host", "n*", "--kind", "epoch.opened", "--since", "1d", "--dir", running.root)
     assert {event["kind"] for event in opened} == {"epoch.opened"}
-    assert_refused(holdfast("history", "--since", "soon", "--dir", running.root), "--since", "'soon'")
+    assert_refused(holdfast("events", "--since", "soon", "--dir", running.root), "--since", "'soon'")
 
 
 def test_whoever_changes_the_journal_is_found_out(running: Running, tmp_path: Path) -> None:
@@ -458,7 +458,7 @@ def test_down_stops_everything_and_up_brings_it_back(running: Running) -> None:
     assert done.returncode == 0
     assert processes_below(running.root) == []
     assert "stopped" in holdfast("status", "--dir", running.root).stdout
-    assert answer("up", "--dir", running.root)["started_at"] is True
+    assert answer("up", "--dir", running.root)["started"] is True
     assert "before down" in running.read()
     after = running.wait_until_healthy()
     # Standbys stop first, so that nobody fails over on the way down.
@@ -470,7 +470,7 @@ def test_a_password_that_was_changed_in_its_file_is_given_to_the_role(running: R
     running.wait_until_healthy()
     assert holdfast("down", "--dir", running.root).returncode == 0
     running.cluster.layout.secret_file("replication").write_text("another one\n")
-    assert answer("up", "--dir", running.root)["started_at"] is True
+    assert answer("up", "--dir", running.root)["started"] is True
     running.wait_until_healthy()
 
 
@@ -512,7 +512,7 @@ async def test_a_handle_stops_the_supervisor_that_came_after_its_own(running: Ru
         assert processes_below(running.root) == []
     finally:
         await handle.close()
-    assert answer("up", "--dir", running.root)["started_at"] is True
+    assert answer("up", "--dir", running.root)["started"] is True
     running.wait_until_healthy()
 
 
@@ -525,7 +525,7 @@ def test_everything_killed_at_once_is_whole_after_up(running: Running) -> None:
     for process in victims:
         process.send_signal(signal.SIGKILL)
     assert all(process.wait(DEADLINE_S) for process in victims)
-    assert answer("up", "--dir", running.root)["started_at"] is True
+    assert answer("up", "--dir", running.root)["started"] is True
     running.wait_until_healthy()
     assert "before the crash" in running.read()
     assert running.process("etcd") == spared

@@ -36,7 +36,7 @@ def clusters(place: Path) -> list[Path]:
 
 
 def test_a_demo_passes_and_can_be_kept(place: Path) -> None:
-    demo = start_demo(place, "--keep", "--seed", "3", "--json", str(place / "result.json"))
+    demo = start_demo(place, "--keep", "--seed", "3", "--output", str(place / "result.json"))
     assert demo.wait(DEADLINE_S) == 0, (place / "output").read_text()
     output = (place / "output").read_text()
     assert "PostgreSQL" in output

@@ -53,7 +53,7 @@ def check_retrospective(result: dict[str, Any], scratch: Path) -> None:
 @pytest.mark.live
 def test_a_host_is_lost(tmp_path: Path) -> None:
     found = tmp_path / "found.json"
-    drill = start(tmp_path, "host-loss", "--seed", "3", "--json", str(found))
+    drill = start(tmp_path, "host-loss", "--seed", "3", "--output", str(found))
     try:
         said, errors = drill.communicate(timeout=350)
     finally:
@@ -82,7 +82,7 @@ def test_a_host_is_lost(tmp_path: Path) -> None:
 @pytest.mark.live
 def test_what_an_asynchronous_cluster_loses_is_listed_and_comes_back(tmp_path: Path) -> None:
     found = tmp_path / "found.json"
-    drill = start(tmp_path, "asynchronous-crash", "--seed", "4", "--json", str(found))
+    drill = start(tmp_path, "asynchronous-crash", "--seed", "4", "--output", str(found))
     try:
         said, errors = drill.communicate(timeout=350)
     finally:

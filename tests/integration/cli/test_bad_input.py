@@ -121,7 +121,7 @@ def test_a_drill_on_a_cluster_that_does_not_run(stopped: ClusterLayout) -> None:
 
 
 def test_results_that_could_not_be_written(place: Path) -> None:
-    assert_refused(holdfast("demo", "--json", place / "no" / "file", cwd=place), "--json", "cannot be written")
+    assert_refused(holdfast("demo", "--output", place / "no" / "file", cwd=place), "--output", "cannot be written")
     (place / "taken").write_text("x")
     for unwritable in (place / "taken", place / "taken" / "below", Path("/proc/holdfast")):
         assert_refused(holdfast("demo", "--report", unwritable), "--report", str(unwritable))
@@ -133,7 +133,7 @@ def test_words_that_are_no_command() -> None:
     assert_refused(holdfast("drill", "run", "flood"), "flood", "primary-crash")
 
 
-@pytest.mark.parametrize("command", ["node", "proxy"])
+@pytest.mark.parametrize("command", ["agent", "proxy"])
 @pytest.mark.parametrize(
     ("text", "words"),
     [
@@ -176,6 +176,6 @@ def test_wrong_configuration(place: Path, command: str, text: bytes | None, word
 def test_a_match_that_cannot_be_made(
     stopped: ClusterLayout, arguments: tuple[str, ...], words: tuple[str, ...]
 ) -> None:
-    refused = holdfast("lost", "match", "--dir", stopped.root, *arguments)
+    refused = holdfast("lost", "reconcile", "--dir", stopped.root, *arguments)
     assert_refused(refused, *words)
     assert "hidden" not in refused.stderr

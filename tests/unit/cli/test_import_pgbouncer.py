@@ -1,4 +1,4 @@
-"""`holdfast import`: a proxy's configuration made of PgBouncer's."""
+"""`holdfast config import-pgbouncer`: a proxy's configuration made of PgBouncer's."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ admin_users = postgres, ops
 
 
 def run(*arguments: str) -> Result:
-    return CliRunner().invoke(main, ["import", *arguments])
+    return CliRunner().invoke(main, ["config", "import-pgbouncer", *arguments])
 
 
 @pytest.fixture
@@ -53,7 +53,7 @@ def ini(tmp_path: Path) -> Path:
 
 def test_the_result_is_a_configuration_and_every_setting_has_its_word(ini: Path) -> None:
     output = ini.with_name("proxy.toml")
-    told = json.loads(run(str(ini), "--store", "http://10.0.0.9:2379", "--output", str(output), "--json").stdout)
+    told = json.loads(run(str(ini), "--dcs", "http://10.0.0.9:2379", "--output", str(output), "--json").stdout)
     assert output.read_text() == told["configuration"]
     settings = parse_settings(output.read_text(), ProxySettings, "proxy.toml")
     proxy = settings.proxy

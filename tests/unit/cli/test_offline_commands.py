@@ -39,7 +39,7 @@ def test_version_waits_for_nothing_that_it_does_not_need() -> None:
 
 def test_help_lists_every_command_but_the_hidden() -> None:
     text = holdfast("--help").stdout
-    for command in ("up", "down", "status", "switchover", "demo", "drill", "explain", "version", "node", "proxy"):
+    for command in ("up", "down", "status", "switchover", "demo", "drill", "rules", "version", "agent", "proxy"):
         assert f"\n  {command} " in text
     assert "supervise" not in text
 
@@ -47,9 +47,9 @@ def test_help_lists_every_command_but_the_hidden() -> None:
 def test_explain_prints_every_rule() -> None:
     from holdfast.ops.rule_tables import list_rules
 
-    text = holdfast("explain").stdout
+    text = holdfast("rules").stdout
     assert all(row.rule in text for row in list_rules())
-    assert len(json.loads(holdfast("explain", "--json").stdout)) == len(list_rules())
+    assert len(json.loads(holdfast("rules", "--json").stdout)) == len(list_rules())
 
 
 def test_drill_list() -> None:

@@ -95,8 +95,13 @@ def test_hints_can_be_typed_for_the_cluster_that_was_asked_for(monkeypatch: pyte
 
 def test_troubles_and_alarms_are_told_once() -> None:
     dead = "n3: does not stay up (exit status 2): no such setting; its log is /data/n3/log/agent.log"
-    alarm = "n2: ALARM: the register is older than this node's promise: run `holdfast recover`; its log is /data/log"
-    nodes = (PRIMARY, replace(COPIED, alarm="the register is older than this node's promise: run `holdfast recover`"))
+    alarm = (
+        "n2: ALARM: the register is older than this node's promise: run `holdfast dcs rebuild`; its log is /data/log"
+    )
+    nodes = (
+        PRIMARY,
+        replace(COPIED, alarm="the register is older than this node's promise: run `holdfast dcs rebuild`"),
+    )
     lines = shown(replace(NOW, problems=(dead, alarm), nodes=nodes))
     assert dead in lines
     assert sum("ALARM" in line for line in lines) == 1

@@ -259,7 +259,7 @@ def test_a_register_that_must_not_be_obeyed_touches_nothing() -> None:
             assert acts(observation(state_problem=trouble, server=server, stopped_end_of_wal=at(1, 5))) == (
                 a.RaiseAlarm(trouble.description),
             )
-        assert "dcs.endpoints" in trouble.description or "`holdfast recover`" in trouble.description
+        assert "dcs.endpoints" in trouble.description or "`holdfast dcs rebuild`" in trouble.description
 
 
 def test_a_leader_whose_directory_was_lost_waits_for_another_leader() -> None:

@@ -9,11 +9,11 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from holdfast.config.settings import NodeSettings, ProxySettings, parse_settings
+from holdfast.config.toml_writer import to_toml
 from holdfast.sandbox.configs import (
     build_node_settings,
     build_proxy_settings,
     compute_settings_hash,
-    to_toml,
     write_configs,
 )
 from tests.unit.sandbox.test_layout import made

@@ -13,6 +13,7 @@ from holdfast.config.policy import Durability
 from holdfast.drill.hosts.probes import wait_until
 from holdfast.drill.scenario import DrillAction, DrillContext, FaultInjectionError, FaultTarget
 from holdfast.model.errors import DcsUnavailableError, HoldfastError
+from holdfast.ops.switchover import switch_over
 
 
 @dataclass(frozen=True, slots=True)
@@ -26,7 +27,7 @@ class RunSwitchover(DrillAction):
 
     async def perform(self, context: DrillContext) -> None:
         """See `DrillAction`."""
-        context.save("answer", await context.namespace_cluster.switch_over(None))
+        context.save("answer", await switch_over(context.namespace_cluster, None))
 
     async def verify(self, context: DrillContext) -> str:
         """See `DrillAction`."""
@@ -51,7 +52,7 @@ class RequestInvalidSwitchover(DrillAction):
         """See `DrillAction`."""
         target = await context.resolve_node(self.role)
         try:
-            response = await context.namespace_cluster.switch_over(target)
+            response = await switch_over(context.namespace_cluster, target)
         except HoldfastError as error:
             context.save("refusal", str(error))
             return

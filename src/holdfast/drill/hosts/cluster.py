@@ -43,6 +43,7 @@ from holdfast.sandbox.layout import APP_DATABASE, APP_USER, ClusterFile, Cluster
 from holdfast.sandbox.processes import ProcessHandle, find_postmaster
 from holdfast.sandbox.servers import build_agent_spec, build_etcd_spec, build_plan, build_proxy_spec, find_servers
 from holdfast.sandbox.supervisor_plan import ProcessSpec, RunFiles, SupervisorState
+from holdfast.system.files import write_atomically
 
 DIRECTORY_PREFIX = "holdfast-drill-"
 LOCK_FILE = "drill.lock"
@@ -188,7 +189,7 @@ class NamespaceCluster(LocalCluster):
     def _write_plan(self) -> None:
         for name in self.hosts:
             plan = build_plan(self._build_specs(name), self.timeouts)
-            rooms.write_atomically(self.run_files(name).plan, plan.to_json(), 0o600)
+            write_atomically(self.run_files(name).plan, plan.to_json(), None, synced=True)
 
     def start(self, *, remove_unless_detached: bool = False) -> None:
         """Start every host."""

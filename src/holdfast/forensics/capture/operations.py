@@ -2,29 +2,20 @@
 
 from __future__ import annotations
 
-from pydantic import TypeAdapter, ValidationError
-
-from holdfast.api.requests import build_auth_headers
+from holdfast.api.agent_client import AgentUnavailableError
+from holdfast.api.client import ClusterClient
 from holdfast.model.capture import CaptureManifest
 from holdfast.model.errors import ConfigurationError
-from holdfast.sandbox.cluster import LocalCluster
-
-_CAPTURES = TypeAdapter(tuple[CaptureManifest, ...])
 
 
-async def read_captures(cluster: LocalCluster) -> tuple[list[CaptureManifest], list[str]]:
+async def read_captures(cluster: ClusterClient) -> tuple[list[CaptureManifest], list[str]]:
     """Every capture, oldest first, and the nodes whose agents do not answer."""
-    from aiohttp import ClientError
-
     captures: list[CaptureManifest] = []
     unreachable: list[str] = []
     for name in cluster.nodes:
         try:
-            async with cluster.http().get(
-                f"{cluster.api_url(name)}/captures", headers=build_auth_headers(cluster)
-            ) as response:
-                captures += _CAPTURES.validate_json(await response.read())
-        except (ClientError, TimeoutError, OSError, ValidationError):
+            captures += await cluster.agent_client(name).fetch_captures()
+        except AgentUnavailableError:
             unreachable.append(name)
     return sorted(captures, key=lambda c: (c.started_at_ms, c.node)), unreachable
 

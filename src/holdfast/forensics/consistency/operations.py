@@ -8,6 +8,7 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractAsyncContextManager, AsyncExitStack
 from dataclasses import dataclass, field
 
+from holdfast.api.client import ClusterClient
 from holdfast.api.requests import send_request
 from holdfast.forensics.consistency.queries import (
     BlockRange,
@@ -26,7 +27,6 @@ from holdfast.forensics.consistency.rules import (
 from holdfast.forensics.consistency.types import ConsistencyReport, Corruption, TableMismatch
 from holdfast.model.errors import ConfigurationError, HoldfastError, PostgresError
 from holdfast.model.quoting import format_name
-from holdfast.sandbox.cluster import LocalCluster
 
 CHUNKS_PER_BATCH = 16
 """So many chunks of the primary are summed up before the standby is waited for once."""
@@ -57,7 +57,7 @@ class ComparisonProgress:
 
 
 async def compare_standbys(
-    cluster: LocalCluster,
+    cluster: ClusterClient,
     nodes: Sequence[str],
     tables: Sequence[str],
     duty_cycle: DutyCycle,
@@ -87,14 +87,14 @@ async def compare_standbys(
     ]
 
 
-async def exclude_from_reads(cluster: LocalCluster, node: str) -> str:
+async def exclude_from_reads(cluster: ClusterClient, node: str) -> str:
     """Let no client read from a node any more, until a person says otherwise; raises HoldfastError."""
     return await send_request(cluster, "/policy", {"nodes": {node: {"readable": False}}})
 
 
 @dataclass(slots=True)
 class _StandbyComparison:
-    cluster: LocalCluster
+    cluster: ClusterClient
     primary_name: str
     node: str
     timeline: int

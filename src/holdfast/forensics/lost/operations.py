@@ -9,9 +9,8 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
-from pydantic import TypeAdapter, ValidationError
-
-from holdfast.api.requests import build_auth_headers
+from holdfast.api.agent_client import AgentUnavailableError
+from holdfast.api.client import ClusterClient
 from holdfast.forensics.lost.attribution import Attribution, attribute_transactions
 from holdfast.forensics.lost.loss_proof import (
     LossAssessment,
@@ -23,9 +22,7 @@ from holdfast.forensics.lost.loss_proof import (
 from holdfast.model.errors import ConfigurationError, DcsUnavailableError, HostEnvironmentError
 from holdfast.model.lost_transactions import RECOVERY_SCRIPT, LostTransactionReport
 from holdfast.model.quoting import format_name
-from holdfast.sandbox.cluster import LocalCluster
 
-_REPORTS_ADAPTER = TypeAdapter(tuple[LostTransactionReport, ...])
 _RELFILENODE_KEY = re.compile(r"\d+/\d+/\d+")
 _DATABASES_SQL = "SELECT oid, datname FROM pg_database WHERE datallowconn"
 _RELATION_NAMES_SQL = """
@@ -36,19 +33,14 @@ SELECT k.key, current_database(), n.nspname, c.relname
 """
 
 
-async def read_lost_reports(cluster: LocalCluster) -> tuple[list[LostTransactionReport], list[str]]:
+async def read_lost_reports(cluster: ClusterClient) -> tuple[list[LostTransactionReport], list[str]]:
     """Every account, oldest epoch first, and the nodes whose agents do not answer."""
-    from aiohttp import ClientError
-
     reports: list[LostTransactionReport] = []
     unreachable: list[str] = []
     for name in cluster.nodes:
         try:
-            async with cluster.http().get(
-                f"{cluster.api_url(name)}/lost", headers=build_auth_headers(cluster)
-            ) as response:
-                reports += _REPORTS_ADAPTER.validate_json(await response.read())
-        except (ClientError, TimeoutError, OSError, ValidationError):
+            reports += await cluster.agent_client(name).fetch_lost_reports()
+        except AgentUnavailableError:
             unreachable.append(name)
     return sorted(await _resolve_relation_names(cluster, reports), key=lambda a: (a.epoch, a.member.node)), unreachable
 
@@ -60,7 +52,7 @@ def drop_duplicate_reports(reports: list[LostTransactionReport]) -> list[LostTra
 
 
 async def read_loss_assessment(
-    cluster: LocalCluster, reports: list[LostTransactionReport], unreachable: list[str]
+    cluster: ClusterClient, reports: list[LostTransactionReport], unreachable: list[str]
 ) -> tuple[LossAssessment, list[LostTransactionReport]]:
     """Return the result of the accounting, and the accounts whose commits required a quorum."""
     try:
@@ -74,7 +66,7 @@ async def read_loss_assessment(
     ), synchronous
 
 
-async def read_attribution(cluster: LocalCluster) -> Attribution:
+async def read_attribution(cluster: ClusterClient) -> Attribution:
     """The clients of transactions that lost servers took with them, as far as the journal reaches back."""
     try:
         return attribute_transactions(await cluster.events())
@@ -134,7 +126,7 @@ def _read_lines(report: LostTransactionReport, file: str) -> Iterator[str]:
 
 
 async def _resolve_relation_names(
-    cluster: LocalCluster, reports: list[LostTransactionReport]
+    cluster: ClusterClient, reports: list[LostTransactionReport]
 ) -> list[LostTransactionReport]:
     numbers = {key for a in reports for t in a.transactions for key in t.relations if _RELFILENODE_KEY.fullmatch(key)}
     names = await _query_relation_names(cluster, numbers) if numbers else {}
@@ -149,7 +141,7 @@ async def _resolve_relation_names(
     return [named(a) for a in reports]
 
 
-async def _query_relation_names(cluster: LocalCluster, keys: Iterable[str]) -> dict[str, str]:
+async def _query_relation_names(cluster: ClusterClient, keys: Iterable[str]) -> dict[str, str]:
     """Of relations that the primary still has; without a primary they keep their numbers."""
     import psycopg
 

@@ -8,6 +8,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Protocol
 
+from holdfast.api.client import ClusterClient
 from holdfast.forensics.lost.loss_proof import find_salvage_gaps
 from holdfast.forensics.lost.operations import drop_duplicate_reports, read_lost_reports
 from holdfast.forensics.reconcile.ledger_file import ReadProgressCallback
@@ -28,7 +29,6 @@ from holdfast.forensics.reconcile.selection import DependencyTracker, ReapplySel
 from holdfast.forensics.reconcile.values import is_supported_type
 from holdfast.model.errors import ConfigurationError, HoldfastError
 from holdfast.model.quoting import format_name
-from holdfast.sandbox.cluster import LocalCluster
 
 LOOKUP_BATCH_SIZE = 1000
 MAX_LISTED = 1000
@@ -100,7 +100,7 @@ class ReconcileResult:
 
 
 async def reconcile(
-    cluster: LocalCluster,
+    cluster: ClusterClient,
     request: ReconcileRequest,
     on_finding: FindingCallback,
     on_progress: ReconcileProgressCallback,

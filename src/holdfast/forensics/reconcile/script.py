@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
-import os
 from collections import defaultdict
 from collections.abc import Iterator
 from pathlib import Path
@@ -14,9 +12,10 @@ from holdfast.forensics.reconcile.lost_rows import LostTransactionRef
 from holdfast.forensics.reconcile.operations import ReconcileResult
 from holdfast.model.errors import HostEnvironmentError
 from holdfast.model.formatting import pluralize
+from holdfast.system.files import open_atomically
 
 _HEADER = """\
--- {count} to bring back: {table} is in the ledger and was lost. Written by `holdfast lost match`.
+-- {count} to bring back: {table} is in the ledger and was lost. Written by `holdfast lost reconcile`.
 -- Holdfast runs none of this. Read it, take out what must not come back, and run it on the primary with psql, once.
 -- A transaction is here whole, with what it wrote to other tables and to rows that the ledger does not have.
 -- A row that was inserted meanwhile under the same key stays as it is; one that was changed or removed meanwhile is
@@ -29,19 +28,13 @@ def write_script(path: Path, result: ReconcileResult) -> int:
 
     Returns how many transactions in it end with ROLLBACK, for a person to decide.
     """
-    temp_path = path.with_name(f".{path.name}.part")
     rolled_back = 0
     try:
-        temp_path.unlink(missing_ok=True)
-        descriptor = os.open(temp_path, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_NOFOLLOW, 0o600)
-        with os.fdopen(descriptor, "w", encoding="utf-8", errors="surrogateescape", newline="\n") as file:
+        with open_atomically(path, None) as file:
             for line in _generate_lines(result):
                 rolled_back += line.startswith("ROLLBACK; --")
-                file.write(line)
-        temp_path.replace(path)
+                file.write(line.encode(errors="surrogateescape"))
     except OSError as error:
-        with contextlib.suppress(OSError):
-            temp_path.unlink(missing_ok=True)
         raise HostEnvironmentError(
             f"--sql {path}: the script cannot be written: {error.strerror}. Choose another place, or free some space"
         ) from error

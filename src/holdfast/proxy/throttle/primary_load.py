@@ -8,8 +8,7 @@ from typing import Final
 import aiohttp
 import structlog
 
-from holdfast.model.errors import StoredStateError
-from holdfast.model.node_report import NodeReport
+from holdfast.api.agent_client import AgentClient, AgentUnavailableError
 from holdfast.proxy.routing.router import Routing
 from holdfast.proxy.throttle.admission import Admission
 
@@ -35,10 +34,9 @@ async def _poll_load(session: aiohttp.ClientSession, admission: Admission, routi
     if primary is None or not primary.api_url:
         return
     try:
-        async with session.get(f"{primary.api_url}/node", headers=routing.agent_token.headers) as response:
-            report = NodeReport.from_json(await response.read()) if response.status == 200 else None
-    except (aiohttp.ClientError, TimeoutError, OSError, StoredStateError) as error:
+        report = await AgentClient(session, primary.api_url, routing.agent_token.headers).fetch_report()
+    except AgentUnavailableError as error:
         log.debug("load.poll_failed", node=primary.node, reason=str(error))
         return
-    if report is not None and report.health is not None and report.health.load is not None:
+    if report.health is not None and report.health.load is not None:
         admission.update_server_load(report.health.load, report.cluster_epoch)

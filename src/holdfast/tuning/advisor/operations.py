@@ -8,12 +8,12 @@ from contextlib import AbstractAsyncContextManager
 from dataclasses import dataclass, field, replace
 from enum import StrEnum
 
+from holdfast.api.client import ClusterClient
+from holdfast.api.events import read_events
 from holdfast.api.requests import record_audit_event
 from holdfast.config.thresholds import Thresholds
 from holdfast.model.errors import ConfigurationError, HoldfastError, PostgresError
 from holdfast.model.event import Event
-from holdfast.ops.failover_check import read_events
-from holdfast.sandbox.cluster import LocalCluster
 from holdfast.tuning.advisor.build_rules import IndexBuildProgress, build_index_name, check_free_space
 from holdfast.tuning.advisor.index_builder import IndexBuilder, InvalidIndex
 from holdfast.tuning.advisor.proposal import is_covered
@@ -54,7 +54,7 @@ class IndexReport:
     invalid_indexes: Mapping[str, tuple[InvalidIndex, ...]] = field(default_factory=dict)
 
 
-async def read_indexes(cluster: LocalCluster) -> IndexReport:
+async def read_indexes(cluster: ClusterClient) -> IndexReport:
     """What the journal has, and what the primary says of it now; raises StoreUnavailable without a journal."""
     events, _ = await read_events(cluster)
     newest = {suggestion.id: suggestion for suggestion in map(_parse_suggestion, events) if suggestion is not None}
@@ -72,7 +72,7 @@ async def read_indexes(cluster: LocalCluster) -> IndexReport:
 
 
 async def build_index(
-    cluster: LocalCluster, key: str, on_progress: Callable[[IndexBuildProgress], None]
+    cluster: ClusterClient, key: str, on_progress: Callable[[IndexBuildProgress], None]
 ) -> tuple[str, int]:
     """Build the index that was suggested for a statement; returns its name, and how long it took (milliseconds).
 
@@ -105,7 +105,7 @@ async def build_index(
     return name, duration_ms
 
 
-async def drop_invalid_indexes(cluster: LocalCluster) -> list[str]:
+async def drop_invalid_indexes(cluster: ClusterClient) -> list[str]:
     """Remove what is left of builds that did not end; returns the names. Raises HoldfastError."""
     primary, dropped = await _find_primary(cluster), []
     try:
@@ -135,7 +135,7 @@ def _parse_suggestion(event: Event) -> IndexSuggestion | None:
     )
 
 
-async def _prepare_build(cluster: LocalCluster, primary: str, builder: IndexBuilder, proposal: IndexProposal) -> None:
+async def _prepare_build(cluster: ClusterClient, primary: str, builder: IndexBuilder, proposal: IndexProposal) -> None:
     """See that it can be built, and is not there; what is left of an earlier build of it goes."""
     table = await builder.describe_table(proposal.schema, proposal.table)
     if table is None:
@@ -150,7 +150,7 @@ async def _prepare_build(cluster: LocalCluster, primary: str, builder: IndexBuil
             await builder.drop(invalid_index)
 
 
-async def _check_status(cluster: LocalCluster, primary: str, proposal: IndexProposal) -> SuggestionStatus:
+async def _check_status(cluster: ClusterClient, primary: str, proposal: IndexProposal) -> SuggestionStatus:
     try:
         async with _open_builder(cluster, primary, proposal.database) as builder:
             table = await builder.describe_table(proposal.schema, proposal.table)
@@ -161,7 +161,7 @@ async def _check_status(cluster: LocalCluster, primary: str, proposal: IndexProp
     return SuggestionStatus.EXISTS if is_covered(table, proposal.columns) else SuggestionStatus.MISSING
 
 
-async def _find_invalid_indexes(cluster: LocalCluster, primary: str) -> dict[str, tuple[InvalidIndex, ...]]:
+async def _find_invalid_indexes(cluster: ClusterClient, primary: str) -> dict[str, tuple[InvalidIndex, ...]]:
     by_database = {}
     async with _open_builder(cluster, primary, "postgres") as builder:
         databases = await builder.list_databases()
@@ -171,14 +171,14 @@ async def _find_invalid_indexes(cluster: LocalCluster, primary: str) -> dict[str
     return {database: invalid_indexes for database, invalid_indexes in by_database.items() if invalid_indexes}
 
 
-async def _find_primary(cluster: LocalCluster) -> str:
+async def _find_primary(cluster: ClusterClient) -> str:
     cluster_state = await cluster.read_cluster_state()
     if cluster_state is None or cluster_state.leader is None:
         raise HoldfastError("no primary serves now, and an index is built there: `holdfast status` says why")
     return cluster_state.leader.node
 
 
-def _open_builder(cluster: LocalCluster, primary: str, database: str) -> AbstractAsyncContextManager[IndexBuilder]:
+def _open_builder(cluster: ClusterClient, primary: str, database: str) -> AbstractAsyncContextManager[IndexBuilder]:
     return IndexBuilder.open(cluster.superuser_dsn(primary, "postgres"), database)
 
 

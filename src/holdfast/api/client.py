@@ -1,0 +1,245 @@
+"""Client for a running cluster: its DCS, agents, proxies and PostgreSQL servers."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import time
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass
+from pathlib import Path
+from typing import TYPE_CHECKING
+from urllib.parse import quote
+
+from holdfast.api.agent_client import AgentClient, AgentUnavailableError
+from holdfast.config.policy import DEFAULT_POLICY, Durability, Policy
+from holdfast.config.settings import DcsSettings
+from holdfast.config.timeouts import LocalTimeouts, Timeouts
+from holdfast.model.cluster_state import ClusterState, EpochPhase, NodeRecord, NodeState
+from holdfast.model.dcs_keys import DcsKeys
+from holdfast.model.errors import DcsUnavailableError, HoldfastError
+from holdfast.model.event import Event
+from holdfast.model.lease import LeaseRecord
+from holdfast.model.node_report import NodeReport
+from holdfast.model.server_view import ServerStatus
+from holdfast.system.files import read_secret
+
+if TYPE_CHECKING:
+    from aiohttp import ClientSession
+
+    from holdfast.dcs.interface import Dcs
+
+
+@dataclass(frozen=True, slots=True)
+class NodeAddress:
+    api_url: str
+    postgres_host: str
+    postgres_port: int
+
+
+@dataclass(frozen=True, slots=True)
+class ProxyAddress:
+    """A proxy's HTTP API, and its read-write and read-only ports as ``host:port``."""
+
+    api_url: str
+    write_address: str
+    read_address: str
+
+
+@dataclass(frozen=True, slots=True)
+class ClusterDescription:
+    """The addresses and credentials of a cluster. A credential file is read only when it is needed."""
+
+    name: str
+    location: str
+    """The source of this description, such as a sandbox directory, for messages."""
+    dcs: DcsSettings
+    nodes: Mapping[str, NodeAddress]
+    witnesses: Mapping[str, str]
+    """API URLs by witness name."""
+    proxies: tuple[ProxyAddress, ...]
+    api_token_file: Path
+    superuser_password_file: Path
+
+
+class ClusterClient:
+    """Connections to one cluster, opened on first use and released by `close`.
+
+    Methods that read the DCS raise `DcsUnavailableError`, and `StoredStateError` for an invalid value.
+    """
+
+    def __init__(self, description: ClusterDescription) -> None:
+        self.description = description
+        self.name = description.name
+        self.nodes = tuple(description.nodes)
+        self.witnesses = tuple(description.witnesses)
+        self.timeouts = LocalTimeouts()
+        self._keys = DcsKeys(description.name)
+        self._dcs: Dcs | None = None
+        self._http: ClientSession | None = None
+
+    def dcs(self) -> Dcs:
+        if self._dcs is None:
+            from holdfast.dcs.etcd import EtcdDcs
+
+            self._dcs = EtcdDcs(self.description.dcs, self.name, Timeouts(), owner="commands")
+        return self._dcs
+
+    def http(self) -> ClientSession:
+        if self._http is None:
+            from aiohttp import ClientSession, ClientTimeout
+
+            self._http = ClientSession(timeout=ClientTimeout(total=Timeouts().dcs_request_timeout_ms / 1000))
+        return self._http
+
+    async def close(self) -> None:
+        if self._http is not None:
+            await self._http.close()
+            self._http = None
+        if self._dcs is not None:
+            await self._dcs.close()
+            self._dcs = None
+
+    def api_url(self, node: str) -> str:
+        """Return the base URL of the HTTP API of a node's agent, or of a witness."""
+        return self.description.witnesses.get(node) or self.description.nodes[node].api_url
+
+    @property
+    def proxy_url(self) -> str:
+        """The base URL of the first proxy's HTTP API."""
+        return self.description.proxies[0].api_url
+
+    @property
+    def auth_headers(self) -> dict[str, str]:
+        return {"Authorization": f"Bearer {read_secret(self.description.api_token_file)}"}
+
+    def agent_client(self, node: str, headers: Mapping[str, str] | None = None) -> AgentClient:
+        """Return a client for a node's agent that sends the API token and ``headers``."""
+        return AgentClient(self.http(), self.api_url(node), {**self.auth_headers, **(headers or {})})
+
+    def superuser_dsn(self, node: str, database: str) -> str:
+        """Return a connection string that bypasses the proxy. It contains the password; never log it."""
+        address, password = self.description.nodes[node], read_secret(self.description.superuser_password_file)
+        server = f"{address.postgres_host}:{address.postgres_port}"
+        return f"postgresql://postgres:{quote(password, safe='')}@{server}/{quote(database, safe='')}"
+
+    async def read_cluster_state(self) -> ClusterState | None:
+        entry = await self.dcs().get(self._keys.cluster_state)
+        return ClusterState.from_json(entry.value) if entry else None
+
+    async def read_policy(self) -> Policy:
+        entry = await self.dcs().get(self._keys.policy)
+        return DEFAULT_POLICY if entry is None else Policy.from_json(entry.value)
+
+    async def read_lease(self) -> LeaseRecord | None:
+        entry = await self.dcs().get(self._keys.lease)
+        return None if entry is None else LeaseRecord.from_json(entry.value)
+
+    async def node_records(self) -> dict[str, NodeRecord]:
+        """Return the record that each node has published in the DCS, by node name."""
+        snapshot = await self.dcs().list(self._keys.nodes)
+        records = [NodeRecord.from_json(entry.value) for entry in snapshot.entries]
+        return {record.member.node: record for record in records}
+
+    async def events(self) -> tuple[Event, ...]:
+        """Return the event log, oldest first."""
+        return await self.dcs().read_events(100_000)
+
+    async def fetch_reports(self) -> dict[str, NodeReport | None]:
+        """Return each node's current report, or None if its agent does not respond."""
+        return await self._fetch_reports(self.nodes, Timeouts().peer_timeout_ms)
+
+    async def fetch_voter_reports(self) -> dict[str, NodeReport | None]:
+        """Return the reports of nodes and witnesses, with a timeout long enough for a busy agent."""
+        return await self._fetch_reports((*self.nodes, *self.witnesses), Timeouts().probe_timeout_ms)
+
+    async def _fetch_reports(self, names: tuple[str, ...], timeout_ms: int) -> dict[str, NodeReport | None]:
+        async def fetch(name: str) -> NodeReport | None:
+            try:
+                return await AgentClient(self.http(), self.api_url(name)).fetch_report(timeout_ms)
+            except AgentUnavailableError:
+                return None
+
+        return dict(zip(names, await asyncio.gather(*map(fetch, names)), strict=True))
+
+    async def find_serving_primary(self) -> str | None:
+        """Return the leader named in the cluster state, if its agent confirms that it accepts writes."""
+        with contextlib.suppress(DcsUnavailableError, AgentUnavailableError):
+            cluster_state = await self.read_cluster_state()
+            leader = cluster_state.leader if cluster_state else None
+            if leader is not None and await AgentClient(self.http(), self.api_url(leader.node)).is_primary():
+                return leader.node
+        return None
+
+    async def wait_until_serving(self, progress: Callable[[str], None]) -> None:
+        """Wait until a primary accepts writes. Raises `HoldfastError` on timeout."""
+        progress("waiting for a primary")
+        deadline = time.monotonic() + self.timeouts.local_start_timeout_ms / 1000
+        while await self.find_serving_primary() is None:
+            if time.monotonic() > deadline:
+                raise HoldfastError(f"timed out waiting for a primary; {self.format_log_hint()}")
+            await asyncio.sleep(self.timeouts.local_poll_interval_ms / 1000)
+
+    async def wait_until_healthy(self, deadline_s: float) -> bool:
+        """Wait until a primary serves and every other node is a streaming, non-isolated quorum member.
+
+        Returns False if that does not happen within ``deadline_s`` seconds.
+        """
+        deadline = time.monotonic() + deadline_s
+        while True:
+            with contextlib.suppress(DcsUnavailableError):
+                if await self._is_healthy():
+                    return True
+            if time.monotonic() >= deadline:
+                return False
+            await asyncio.sleep(self.timeouts.local_poll_interval_ms / 1000)
+
+    async def _is_healthy(self) -> bool:
+        cluster_state = await self.read_cluster_state()
+        if cluster_state is None or cluster_state.phase is not EpochPhase.SERVING:
+            return False
+        leader = cluster_state.committed.leader
+        if {m.node for m in cluster_state.committed.quorum.members} != set(self.nodes) - {leader.node}:
+            return False
+        if (
+            cluster_state.committed.quorum.num_sync == 0
+            and (await self.read_policy()).durability is not Durability.ASYNCHRONOUS
+        ):
+            return False
+        reports = await self.fetch_reports()
+        records = await self.node_records()
+        return (
+            reports[leader.node] is not None  # a node record in the DCS outlives its agent
+            and all(
+                report is not None
+                and report.status is ServerStatus.STANDBY
+                and report.streaming
+                and report.isolation_reason is None
+                for name, report in reports.items()
+                if name != leader.node
+            )
+            and set(records) - set(self.witnesses) == set(self.nodes)
+            and all((r.state is NodeState.PRIMARY) == (n == leader.node) for n, r in records.items())
+        )
+
+    # The remaining members need access to the cluster's hosts. Their defaults report no fault; a sandbox overrides them.
+
+    @property
+    def settings_hash(self) -> str | None:
+        """A hash of the effective settings, to match drill results with a cluster; None if unknown."""
+        return None
+
+    def is_supervised(self) -> bool:
+        """Return whether processes that exit are restarted."""
+        return True
+
+    def is_running(self) -> bool:
+        """Return False if no process of the cluster is running."""
+        return True
+
+    async def diagnose(self, reports: Mapping[str, NodeReport | None]) -> tuple[str, ...]:
+        """Describe crashing processes and nodes that fail to join."""
+        return tuple(f"{name}: ALARM: {report.alarm}" for name, report in reports.items() if report and report.alarm)
+
+    def format_log_hint(self) -> str:
+        return "see the agent and proxy logs"
