@@ -141,10 +141,10 @@ class LocalCluster(ClusterClient):
         return self.is_supervised() or self.has_running_processes()
 
     async def diagnose(self, reports: Mapping[str, NodeReport | None]) -> tuple[str, ...]:
-        return tuple(map(str, await self._diagnostics.find_problems(reports)))
+        return tuple(map(str, await self.diagnostics.find_problems(reports)))
 
     @property
-    def _diagnostics(self) -> Diagnostics:
+    def diagnostics(self) -> Diagnostics:
         return Diagnostics(self, self.layout, self.file, self.read_supervisor_state)
 
     def read_supervisor_state(self) -> SupervisorState:
@@ -199,7 +199,7 @@ class LocalCluster(ClusterClient):
         Raises InTrouble if a process does not stay up or a node does not come up, HoldfastError if it takes too long.
         """
         last_status: dict[str, str] = {}
-        monitor = StartupMonitor(self._diagnostics, progress)
+        monitor = StartupMonitor(self.diagnostics, progress)
         deadline = time.monotonic() + self.timeouts.local_start_timeout_ms / 1000
         while True:
             self._check_processes()
@@ -229,7 +229,7 @@ class LocalCluster(ClusterClient):
 
     async def wait_until_joined(self, progress: StartupProgressCallback) -> None:
         """Wait until every node takes part, or is on its way; raises InTrouble if one will not come by itself."""
-        monitor, prefix = StartupMonitor(self._diagnostics, progress, fatal_grace_s=0), "the cluster serves without "
+        monitor, prefix = StartupMonitor(self.diagnostics, progress, fatal_grace_s=0), "the cluster serves without "
         deadline = time.monotonic() + self.timeouts.local_join_timeout_ms / 1000
         while not await self.wait_until_healthy(0):
             self._check_processes()
@@ -265,7 +265,7 @@ class LocalCluster(ClusterClient):
         """
         if self._supervisor is not None and self._supervisor.poll() is not None:
             raise HostEnvironmentError(f"the supervisor ended: {read_last_error(self._files.log) or 'without a word'}")
-        for problem in self._diagnostics.find_crash_loops():
+        for problem in self.diagnostics.find_crash_loops():
             if not (self.file.complete and problem.process_name in self.nodes):
                 raise ClusterStartupError(problem)
 

@@ -11,7 +11,7 @@ import pytest
 from holdfast.model.cluster_state import Member
 from holdfast.postgres.layout import InstanceLayout as ServerLayout
 from holdfast.sandbox.cluster import LocalCluster
-from holdfast.sandbox.diagnostics import find_problems, read_last_error
+from holdfast.sandbox.diagnostics import read_last_error
 from holdfast.sandbox.processes import ProcessHandle
 from holdfast.sandbox.supervisor_plan import CRASH_LOOP_EXITS, ProcessState, RunFiles, SupervisorState
 from tests.support.ha.builders import report
@@ -46,15 +46,15 @@ async def test_words_from_before_the_last_start_are_not_of_now(tmp_path: Path) -
     log.write_text("2026-11-26 00:29:50 UTC [7] FATAL:  password authentication failed\n")
     reports = {"n2": report(Member("n2", "00000002"), streaming=False)}
     try:
-        (found,) = await find_problems(cluster, reports)
+        (found,) = await cluster.diagnostics.find_problems(reports)
         assert (found.process_name, found.message) == ("n2", "PostgreSQL: password authentication failed")
         me = ProcessHandle.from_pid(os.getpid())
         assert me is not None
         RunFiles(layout.run_dir).state.write_text(SupervisorState(me).to_json())
-        (found,) = await find_problems(cluster, reports)
+        (found,) = await cluster.diagnostics.find_problems(reports)
         before = time.time() - me.age_s() - 1
         os.utime(log, (before, before))
-        assert await find_problems(cluster, reports) == ()
+        assert await cluster.diagnostics.find_problems(reports) == ()
     finally:
         await cluster.close()
 
