@@ -1,4 +1,4 @@
-"""One connection of a client, up to the end of its start-up; then a Session takes over."""
+"""A client connection: startup, TLS negotiation and authentication, after which a session takes over."""
 
 from __future__ import annotations
 
@@ -49,38 +49,32 @@ from holdfast.system.unauthenticated import PendingConnections
 
 log = structlog.get_logger(__name__)
 
-_ENABLE_HINT = "ENABLE in the console (database pgbouncer) lets clients in again."
-_CHANNEL_BINDING_HINT = "Somebody decrypts the connection on its way. If he may, connect with channel_binding=disable."
+_ENABLE_HINT = "Run ENABLE in the admin console (database pgbouncer) to accept clients again."
+_CHANNEL_BINDING_HINT = "An intermediary terminates TLS. If that is intended, connect with channel_binding=disable."
 _APPLICATION_NAME = "application_name"
-"""The one parameter of a start-up message that differs between clients that are otherwise alike."""
+"""Left out of the parameter cache key, because it differs between otherwise identical clients."""
 
 
 class ClientHandler(Protocol):
-    """What a client's messages go to once it has logged in."""
+    """Receiver of a client's messages after login: a `Session` or a console session."""
 
     @property
-    def login(self) -> StartupMessage:
-        """What it logged in with."""
+    def login(self) -> StartupMessage: ...
 
     @property
-    def waiting_since_s(self) -> float | None:
-        """Since when its statement has waited, on the monotonic clock."""
+    def waiting_since_s(self) -> float | None: ...
 
-    def on_client_data(self, data: bytes) -> None:
-        """Take bytes of the client."""
+    def on_client_data(self, data: bytes) -> None: ...
 
-    def on_client_lost(self) -> None:
-        """The client is gone."""
+    def on_client_lost(self) -> None: ...
 
-    def on_client_backpressure(self, is_backlogged: bool) -> None:
-        """The client reads slowly, or has caught up."""
+    def on_client_backpressure(self, is_backlogged: bool) -> None: ...
 
-    def terminate(self, report: m.ErrorReport | None) -> None:
-        """Close, after a last word."""
+    def terminate(self, report: m.ErrorReport | None) -> None: ...
 
 
 class ProxyContext(Protocol):
-    """What all clients of a proxy share."""
+    """State and services that all clients of a proxy share."""
 
     users: UserRegistry
     tls: FrontendTlsContext | None
@@ -91,30 +85,23 @@ class ProxyContext(Protocol):
     pending_logins: PendingConnections
     login_log_limit: LogRateLimiter
 
-    def has_client_capacity(self, client: ProxyClient) -> bool:
-        """Whether one more client may log in."""
+    def has_client_capacity(self, client: ProxyClient) -> bool: ...
 
-    def register_session(self, session: Session) -> None:
-        """A session begins: make its cancel key known."""
+    def register_session(self, session: Session) -> None: ...
 
-    def remove_client(self, client: ProxyClient) -> None:
-        """A connection has ended."""
+    def remove_client(self, client: ProxyClient) -> None: ...
 
-    def begin_cancel(self, process_id: int, secret: bytes) -> asyncio.Task[None]:
-        """A client asks to cancel what the session with this key runs; the task ends once the server was told."""
+    def begin_cancel(self, process_id: int, secret: bytes) -> asyncio.Task[None]: ...
 
-    def get_cached_parameters(self, key: Hashable) -> dict[str, str] | None:
-        """The parameters that a server last reported to a client that logged in like this one."""
+    def get_cached_parameters(self, key: Hashable) -> dict[str, str] | None: ...
 
-    def cache_parameters(self, key: Hashable, parameters: dict[str, str]) -> None:
-        """Keep them."""
+    def cache_parameters(self, key: Hashable, parameters: dict[str, str]) -> None: ...
 
-    def next_process_id(self) -> int:
-        """A number that no other session of this proxy has."""
+    def next_process_id(self) -> int: ...
 
 
 class _LoginRejectedError(Exception):
-    """The client must be told and closed."""
+    """Rejection of a login, with the error to send to the client."""
 
     def __init__(self, report: m.ErrorReport) -> None:
         super().__init__(report.text)
@@ -122,14 +109,13 @@ class _LoginRejectedError(Exception):
 
 
 class _ClientDisconnectedError(Exception):
-    """The client said goodbye, or its connection broke."""
+    """Termination or loss of the connection during login."""
 
 
 class ProxyClient(asyncio.Protocol):
-    """A client's connection."""
+    """A client's connection. With ``snapshot``, it resumes a session from another process instead of logging in."""
 
     def __init__(self, context: ProxyContext, endpoint: Endpoint, snapshot: SessionSnapshot | None = None) -> None:
-        """``moving``: its session comes from another process."""
         self._snapshot = snapshot
         self._context = context
         self._endpoint = endpoint
@@ -141,17 +127,13 @@ class ProxyClient(asyncio.Protocol):
         self._is_lost = False
         self._is_paused = False
         self._address = ""
-        self._user: UserCredentials | None = None  # kept for the keys, which a new server connection needs
+        self._user: UserCredentials | None = None  # keeps alive the SCRAM keys that server logins need
         self.session: ClientHandler | None = None
-        """The session: a Session, or one of the console."""
         self.connected_at_s = time.time() if snapshot is None else snapshot.connected_at_s
         self.output: ByteSink = self
-        """Where a session sends to."""
-
-    # asyncio.Protocol
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        """Begin the start-up, or go on with it when the connection has become encrypted."""
+        """Begin the startup sequence, or continue it on the transport that the TLS handshake has created."""
         self._transport = cast(asyncio.Transport, transport)
         self._transport.set_write_buffer_limits(WRITE_BUFFER_BYTES)
         sock: socket.socket = transport.get_extra_info("socket")
@@ -164,7 +146,6 @@ class ProxyClient(asyncio.Protocol):
             self._task = asyncio.get_running_loop().create_task(self._run_startup())
 
     def data_received(self, data: bytes) -> None:
-        """Hand bytes on."""
         if self.session is not None:
             self.session.on_client_data(data)
             return
@@ -180,7 +161,6 @@ class ProxyClient(asyncio.Protocol):
         self._wake()
 
     def connection_lost(self, exc: Exception | None) -> None:
-        """The client is gone."""
         self._is_lost = True
         self._wake()
         if self._task is not None and self.session is None:
@@ -195,40 +175,32 @@ class ProxyClient(asyncio.Protocol):
         self._context.remove_client(self)
 
     def _forward_buffered_cancel(self) -> None:
-        """A request to cancel that came together with the end of its connection."""
+        """Forward a cancel request that arrived together with the end of its connection."""
         with contextlib.suppress(ProtocolViolationError):
             packet = pop_startup_packet(self._buffer) if self._buffer else None
             if isinstance(packet, CancelRequest):
                 self._context.begin_cancel(packet.process_id, packet.secret)
 
     def pause_writing(self) -> None:
-        """The client reads slowly."""
         if self.session is not None:
             self.session.on_client_backpressure(True)
 
     def resume_writing(self) -> None:
-        """The client has caught up."""
         if self.session is not None:
             self.session.on_client_backpressure(False)
 
     @property
     def transport(self) -> asyncio.Transport | None:
-        """The connection itself."""
         return self._transport
 
-    # for the relay
-
     def build_identity(self, login: StartupMessage) -> ClientIdentity:
-        """Who the client is, for those who must know whose a transaction was."""
         return ClientIdentity(login.user, login.database, login.parameters.get(_APPLICATION_NAME, ""), self._address)
 
     def write(self, data: bytes) -> None:
-        """Send bytes."""
         if self._transport is not None and not self._transport.is_closing():
             self._transport.write(data)
 
     def pause_reading(self, pause: bool) -> None:
-        """Stop or go on reading."""
         if self._transport is None or self._transport.is_closing() or pause == self._is_paused:
             return
         self._is_paused = pause
@@ -238,21 +210,19 @@ class ProxyClient(asyncio.Protocol):
             self._transport.resume_reading()
 
     def close(self, report: m.ErrorReport | None = None) -> None:
-        """Close after a last word."""
+        """Send ``report``, and close once all output is written."""
         if report is not None:
             self.write(report.encode())
         if self._transport is not None:
             self._transport.close()
 
     def abort(self) -> None:
-        """Close at once, with nothing more to say."""
+        """Close at once, discarding unsent output."""
         if self._transport is not None:
             self._transport.abort()
 
-    # start-up
-
     def evict(self) -> None:
-        """Close this unauthenticated connection in favour of a newer one."""
+        """Close this unauthenticated connection in favor of a newer one."""
         self._reject(m.fatal("53300", "too many connections are waiting for authentication", hint="Connect again."))
         if self._task is not None:
             self._task.cancel()  # during a TLS handshake the task owns the socket
@@ -284,18 +254,18 @@ class ProxyClient(asyncio.Protocol):
         except (_LoginRejectedError, HoldFailedError, ServerRefusedError, ConsoleError) as error:
             report = replace(error.report, severity="FATAL")
         except TimeoutError:
-            report = m.fatal("08006", "the login took too long")
+            report = m.fatal("08006", "login timed out")
         except _ClientDisconnectedError:
             pass
         except BaseException:
-            self.abort()  # also for what nobody foresaw: a client that is told nothing waits for ever
+            self.abort()  # otherwise the client would wait forever
             raise
         finally:
             del login_timeout  # it refers to the task, whose exception refers to this frame
         self._reject(report)
 
     async def _receive_login(self) -> StartupMessage | None:
-        """The start-up packets; None if the client wanted no session."""
+        """Process startup packets up to the startup message; return None after a cancel request."""
         requested: set[type] = set()
         while True:
             packet = await self._read_startup_packet()
@@ -306,7 +276,7 @@ class ProxyClient(asyncio.Protocol):
             match packet:
                 case StartupMessage():
                     if self._context.requires_tls and not self._is_encrypted():
-                        hint = "Use sslmode=require, or a stricter one."
+                        hint = "Connect with sslmode=require or a stricter mode."
                         raise _LoginRejectedError(
                             m.fatal("28000", "connections to this proxy must be encrypted", hint=hint)
                         )
@@ -316,7 +286,7 @@ class ProxyClient(asyncio.Protocol):
                 case GssRequest():
                     self.write(b"N")
                 case CancelRequest(process_id, secret):
-                    # Whoever waits for the end of this connection knows that it was passed on; not everybody waits.
+                    # Closing the connection confirms delivery. Shielded, because some clients do not wait for that.
                     await asyncio.shield(self._context.begin_cancel(process_id, secret))
                     return None
                 case UnsupportedVersion(major, minor):
@@ -345,7 +315,7 @@ class ProxyClient(asyncio.Protocol):
         return self._transport is not None and self._transport.get_extra_info("ssl_object") is not None
 
     async def _negotiate_tls(self) -> None:
-        """Go on encrypted, if there is a certificate."""
+        """Answer an SSLRequest, and perform the handshake if a certificate is configured."""
         transport = self._transport
         if not isinstance(transport, SocketTransport) or self._context.tls is None:
             self.write(b"N")
@@ -362,14 +332,14 @@ class ProxyClient(asyncio.Protocol):
             )
             SocketTransport(self._endpoint.reactor, encrypted, self, WRITE_BUFFER_BYTES)
         except OSError as error:
-            raise ProtocolViolationError(f"the TLS handshake failed: {error}") from error
+            raise ProtocolViolationError(f"TLS handshake failed: {error}") from error
         finally:
-            if self._transport is transport:  # nobody will say that the connection is lost
+            if self._transport is transport:  # the detached transport will not report the loss
                 sock.close()
                 self._endpoint.reactor.loop.call_soon(self.connection_lost, None)
 
     async def _read_message(self, kind: int) -> bytes:
-        """The body of the next message, which must be of ``kind``."""
+        """Return the body of the next message, which must be of type ``kind``."""
         while (message := pop_sasl_message(self._buffer)) is None:
             await self._wait_for_data()
         actual_kind, body = message
@@ -388,9 +358,9 @@ class ProxyClient(asyncio.Protocol):
     async def _authenticate(self, login: StartupMessage) -> None:
         self._check_client_limit(login)
         if login.parameters.get("replication", "false").lower() not in ("false", "off", "no", "0"):
-            hint = "Connect to the server itself for replication."
+            hint = "Connect directly to the server for replication."
             raise _LoginRejectedError(
-                m.fatal("0A000", "replication connections do not go through the proxy", hint=hint)
+                m.fatal("0A000", "replication connections are not supported by the proxy", hint=hint)
             )
         if login.needs_negotiation:
             self.write(m.negotiate_version(min(login.minor, MAX_MINOR_VERSION), login.unknown_options))
@@ -431,7 +401,7 @@ class ProxyClient(asyncio.Protocol):
         users.add_keys(login.user, scram.get_keys())
 
     async def _start_session(self, login: StartupMessage) -> None:
-        """Find a server, or remember what one last said; then let the client go on."""
+        """Complete the login, with parameters from a server or, if none is needed or available, from the cache."""
         context = self._context
         process_id, secret = context.next_process_id(), secrets.token_bytes(32 if login.minor >= 2 else 4)
         if login.database == CONSOLE_DATABASE:
@@ -463,11 +433,11 @@ class ProxyClient(asyncio.Protocol):
         self._activate_session(session, server, parameters)
 
     def _restore_session(self, snapshot: SessionSnapshot) -> None:
-        """Go on where another process has left off."""
+        """Resume a session that was received in an online restart."""
         login = snapshot.login
         self._user = self._context.users.find_valid_user(login.user)
         if self._user is None and not self._endpoint.auth_query.is_enabled:
-            self.close(m.fatal("57P01", "the proxy was replaced, and the new one does not let you in"))
+            self.close(m.fatal("57P01", "terminating connection because the restarted proxy does not accept this user"))
             return
         session = create_session(
             self, self._endpoint, login, snapshot.process_id, snapshot.cancel_key.encode("latin-1")
@@ -477,10 +447,9 @@ class ProxyClient(asyncio.Protocol):
         session.apply_route_setting()
 
     def _activate_session(self, session: Session, server: ServerConnection | None, parameters: dict[str, str]) -> None:
-        """From now on the session has the word."""
         self._context.register_session(session)
         self.session = session
-        self._task = self._data_future = None  # it may be idle for long, and very many may be
+        self._task = self._data_future = None  # saves memory on idle connections
         if isinstance(self._transport, SocketTransport):
             self.output = self._transport.socket
             session.attach_socket(self._transport.socket)
@@ -496,7 +465,7 @@ class ProxyClient(asyncio.Protocol):
         self.write(b"".join(messages))
 
     def _attach_handler(self, session: ClientHandler) -> None:
-        """From now on everything is the session's, also what the client has sent too early."""
+        """Send all further input to ``session``, including data that arrived before the login completed."""
         self.session = session
         if isinstance(self._transport, SocketTransport):
             self._transport.socket.data_callback = session.on_client_data
@@ -509,7 +478,7 @@ class ProxyClient(asyncio.Protocol):
 def create_session(
     client: ProxyClient, endpoint: Endpoint, login: StartupMessage, process_id: int, secret: bytes
 ) -> Session:
-    """A session of the kind that its route asks for."""
+    """Create a session, with read routing if the startup message or the policy selects it."""
     session = Session(client, endpoint, login, process_id, secret)
     if endpoint.kind is EndpointKind.WRITE:
         route = ReadRoute(
@@ -521,7 +490,7 @@ def create_session(
 
 
 def _format_peer_address(sock: socket.socket) -> str:
-    """``host:port`` of the other side; empty if it has gone already."""
+    """Return the peer's ``host:port``, or an empty string if it has disconnected."""
     try:
         peer = sock.getpeername()
     except OSError:

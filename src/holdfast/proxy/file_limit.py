@@ -1,4 +1,4 @@
-"""How many files the proxy may have open: each connection is one."""
+"""The proxy's limit on open files."""
 
 from __future__ import annotations
 
@@ -10,20 +10,18 @@ import structlog
 log = structlog.get_logger(__name__)
 
 RESERVED_FILES: Final = 100
-"""Open files besides the clients' and their servers' connections."""
+"""File descriptors needed in addition to client and server connections."""
 
 
 def raise_file_limit(connections: int) -> None:
-    """Take as many as the system allows; says so if that is less than ``connections`` need.
+    """Raise the soft limit to the hard limit, and log a warning if that is too low for ``connections``.
 
-    The soft limit is kept low (1024 in most places) for programs that use select(2), which this one does not.
+    The soft limit is usually 1024 for the sake of select(2), which the proxy does not use.
     """
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     if soft != hard:
         resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))
     needed = connections + RESERVED_FILES
     if hard != resource.RLIM_INFINITY and hard < needed:
-        fix = (
-            f"raise the hard limit of open files to {needed} (LimitNOFILE=, ulimit -Hn), or lower proxy.max_client_conn"
-        )
+        fix = f"raise the hard open file limit to {needed} (LimitNOFILE=, ulimit -Hn), or lower proxy.max_client_conn"
         log.warning("proxy.file_limit_too_low", allowed=hard, needed=needed, fix=fix)

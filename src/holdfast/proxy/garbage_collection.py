@@ -1,7 +1,7 @@
-"""When Python looks for objects that only refer to each other.
+"""Scheduling of full garbage collections.
 
-Its look at the oldest ones takes a third of a second with ten thousand clients, in which everybody waits, and comes
-just when many log in. Only clients that have gone leave something to be found, so it waits until nobody is at work.
+With 10,000 clients, a full collection blocks the proxy for about 0.3 s, and Python would start one just when many
+clients log in. Only disconnected clients leave cyclic garbage, so collections are postponed until the proxy is idle.
 """
 
 from __future__ import annotations
@@ -14,11 +14,11 @@ from typing import Final
 
 COLLECT_INTERVAL_S: Final = 60.0
 MAX_COLLECT_INTERVAL_S: Final = 600.0
-"""Whether or not there is such a moment."""
+"""The interval after which a collection runs even under load."""
 QUIET_PERIOD_S: Final = 1.0
-"""Without a statement. A shorter gap is no such moment: a busy proxy has many of them in each second."""
+"""Time without statements after which the proxy counts as idle. Even a busy proxy has many shorter gaps."""
 MAX_GROWTH_FACTOR: Final = 2
-"""Nor is one waited for with so many times the memory of after the last look."""
+"""Memory growth since the last collection that forces one under load."""
 POLL_INTERVAL_S: Final = 0.5
 _DISABLED_THRESHOLD: Final = 1 << 30
 
@@ -29,10 +29,10 @@ async def collect_garbage_when_idle(
     max_interval_s: float = MAX_COLLECT_INTERVAL_S,
     poll_interval_s: float = POLL_INTERVAL_S,
 ) -> None:
-    """For ever: look while ``is_quiet`` says that no statement is under way. For the whole process."""
+    """Disable automatic full collections in this process, and run them when ``is_quiet`` returns True."""
     original_thresholds = gc.get_threshold()
     gc.set_threshold(*original_thresholds[:2], _DISABLED_THRESHOLD)
-    gc.freeze()  # modules and classes stay anyway, and are most of what there is to look at with few clients
+    gc.freeze()  # modules and classes are permanent, and with few clients they are most of the heap
     loop = asyncio.get_running_loop()
     collected_s, pause_s, blocks = loop.time(), interval_s, sys.getallocatedblocks()
     try:

@@ -1,11 +1,12 @@
-"""One proxy takes the place of another: its ports, and its clients as they come between two transactions.
+"""Online restart: a new proxy process takes over the ports and the client sessions of a running one.
 
-Nobody is refused, and who moves does not notice: open files go from process to process (unix(7), SCM_RIGHTS). The old
-proxy serves on until its last client has moved or left. A client is the old one's until the new one says that it has
-him; if the new one ends before it has everybody, the old one keeps the others and lets clients in again.
+Sockets are passed with SCM_RIGHTS (unix(7)), so no connection is refused. Each session is transferred between
+transactions, and the old proxy serves the others until they have been transferred or have disconnected. A session
+belongs to the old proxy until the new one acknowledges it. If the new proxy exits early, the old one keeps the
+remaining sessions and accepts connections again.
 
-They meet at an abstract Unix socket that is named after the address of the write port. Only processes of the same user,
-or of root, are talked to.
+The processes communicate through an abstract Unix socket that is named after the address of the write port. The peer
+must run as the same user or as root.
 """
 
 from __future__ import annotations
@@ -42,16 +43,16 @@ from holdfast.proxy.session.snapshot import SessionSnapshot, detach_session
 log = structlog.get_logger(__name__)
 
 PROTOCOL_VERSION: Final = 2
-"""Of what they tell each other; another one is not understood."""
+"""Version of the messages and of `SessionSnapshot`. Both processes must have the same."""
 DESCRIPTORS_PER_MESSAGE_MAX: Final = 64
 TRANSFER_BATCH_SIZE: Final = 20
-"""Sessions that move in one turn of the event loop."""
+"""Sessions transferred per event loop iteration."""
 RESPONSE_TIMEOUT_S: Final = 5.0
-"""For the old proxy to say what it has."""
+"""Time to wait for a response from the old proxy."""
 READY_TIMEOUT_S: Final = 5.0
-"""A new proxy takes over after so long even if it cannot serve yet."""
+"""Time after which the new proxy takes over even if it has no primary."""
 POLL_INTERVAL_S: Final = 0.1
-"""Between two looks at who could not move yet; doubled while nobody can, up to the next."""
+"""Interval between attempts to transfer busy sessions. It doubles while none can be transferred."""
 MAX_POLL_INTERVAL_S: Final = 2.0
 RETRY_INTERVAL_S: Final = 0.5
 _HEADER = struct.Struct("!I")
@@ -80,7 +81,7 @@ class RestartableProxy(Protocol):
 
 
 class TakeoverChannel:
-    """Words, and open files with them, between two processes of a machine."""
+    """Length-prefixed JSON messages with file descriptors, between the old and the new proxy."""
 
     def __init__(self, sock: socket.socket) -> None:
         self._sock = sock
@@ -89,35 +90,32 @@ class TakeoverChannel:
 
     @property
     def is_trusted(self) -> bool:
-        """Whether the other process is this user's, or root's."""
+        """True if the peer runs as the same user or as root."""
         credentials = self._sock.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _CREDENTIALS.size)
         _, uid, _ = _CREDENTIALS.unpack(credentials)
         return uid in (0, os.geteuid())
 
     async def send(self, message: Mapping[str, Any], descriptors: Sequence[int] = ()) -> None:
-        """Say something; raises OSError."""
-        raw = json.dumps(message).encode()
+        """Send a message. Raises `OSError`."""
+        loop, raw = asyncio.get_running_loop(), json.dumps(message).encode()
         data = _HEADER.pack(len(raw)) + raw
-        async with self._send_lock:  # one word after the other
+        async with self._send_lock:  # messages must not interleave
             while True:
                 try:
                     sent = socket.send_fds(self._sock, [data], descriptors)
                     break
                 except BlockingIOError:
-                    await self._wait_ready(
-                        asyncio.get_running_loop().add_writer, asyncio.get_running_loop().remove_writer
-                    )
-            if sent < len(data):  # who has heard all may be gone already
-                await asyncio.get_running_loop().sock_sendall(self._sock, data[sent:])
+                    await self._wait_ready(loop.add_writer, loop.remove_writer)
+            if sent < len(data):  # a peer that has the whole message may already have exited
+                await loop.sock_sendall(self._sock, data[sent:])
 
     async def receive(self) -> tuple[dict[str, Any], list[int]]:
-        """What the other one says next; raises OSError, also when he has ended."""
+        """Return the next message and its descriptors. Raises `OSError`, also if the peer has exited."""
         header, descriptors = await self._receive_exactly(_HEADER.size)
         raw, more = await self._receive_exactly(*_HEADER.unpack(header))
         return json.loads(raw), descriptors + more
 
     def close(self) -> None:
-        """Say no more."""
         self._sock.close()
 
     async def _receive_exactly(self, size: int) -> tuple[bytes, list[int]]:
@@ -131,7 +129,7 @@ class TakeoverChannel:
                 await self._wait_ready(asyncio.get_running_loop().add_reader, asyncio.get_running_loop().remove_reader)
                 continue
             if not more:
-                raise ConnectionResetError("the other proxy has ended")
+                raise ConnectionResetError("the other proxy has exited")
             data += more
             descriptors += received_descriptors
         return data, descriptors
@@ -146,19 +144,19 @@ class TakeoverChannel:
 
 
 class TakeoverServer:
-    """The proxy that runs: it waits for a successor."""
+    """The old proxy's side of an online restart."""
 
     def __init__(self, proxy: RestartableProxy) -> None:
         self._proxy = proxy
         self.completed = asyncio.Event()
-        """There is a successor, and nobody is left here."""
+        """Set when the transfer to a successor has finished or timed out."""
         self._in_transfer: dict[int, tuple[socket.socket, SessionSnapshot]] = {}
-        """Who is on his way, by his number, until the successor says that it has him."""
+        """Sessions that the successor has not acknowledged yet, by process ID."""
         self._cancel_tasks: set[asyncio.Task[None]] = set()
 
     async def run(self) -> None:
-        """Until it is over."""
-        await self._proxy.ports.accepting.wait()  # until then there is nothing to pass on
+        """Wait for successors until one has completed the takeover."""
+        await self._proxy.ports.accepting.wait()  # until then there is nothing to transfer
         while not self.completed.is_set():
             channel = await self._accept_successor()
             try:
@@ -169,7 +167,7 @@ class TakeoverServer:
                 channel.close()
 
     async def _accept_successor(self) -> TakeoverChannel:
-        """Somebody wants to take the place."""
+        """Wait for a connection from a trusted process."""
         listening = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
         try:
             listening.setblocking(False)
@@ -178,7 +176,7 @@ class TakeoverServer:
             while True:
                 try:
                     sock, _ = await asyncio.get_running_loop().sock_accept(listening)
-                except OSError as error:  # no file is free
+                except OSError as error:  # out of file descriptors
                     log.warning("proxy.takeover_accept_failed", reason=str(error))
                     await asyncio.sleep(RETRY_INTERVAL_S)
                     continue
@@ -199,22 +197,26 @@ class TakeoverServer:
             except OSError as error:
                 attempts += 1
                 if attempts == 10:
-                    log.warning("proxy.takeover_bind_failed", reason=str(error), fix="see who has the name: ss -xlp")
+                    log.warning(
+                        "proxy.takeover_bind_failed",
+                        reason=str(error),
+                        fix="find the process that holds the socket name with ss -xlp",
+                    )
                 await asyncio.sleep(RETRY_INTERVAL_S)
 
     async def _transfer_to(self, channel: TakeoverChannel) -> None:
-        """Pass everything on; raises OSError if the successor ends before it has everything."""
+        """Transfer the ports and sessions. Raises `OSError` if the successor exits before the end."""
         proxy = self._proxy
         ports = {setting: [sock.fileno() for sock in sockets] for setting, sockets in proxy.ports.sockets.items()}
         message = {
             "format": PROTOCOL_VERSION,
             "ports": {setting: len(descriptors) for setting, descriptors in ports.items()},
-            "process_ids_from": (next(proxy.process_ids) + PROCESS_ID_BASE // 2) % PROCESS_ID_BASE,
+            "first_process_id": (next(proxy.process_ids) + PROCESS_ID_BASE // 2) % PROCESS_ID_BASE,
             "keys": {
                 user: [[k.salt.hex(), k.iterations, k.client_key.hex(), k.server_key.hex()] for k in keys]
                 for user, keys in proxy.users.iter_learned_keys()
             },
-            "said": proxy.databases.export_admin_state(),
+            "admin_state": proxy.databases.export_admin_state(),
             "baseline": {
                 endpoint_kind.value: endpoint.admission.export_baseline()
                 for endpoint_kind, endpoint in proxy.endpoints.items()
@@ -224,11 +226,13 @@ class TakeoverServer:
         ready_message, _ = await channel.receive()
         await proxy.ports.stop_accepting()
         proxy.ports.close_except(ready_message["ports"])
-        receive_task = asyncio.get_running_loop().create_task(self._receive_messages(channel))
+        receive_task = asyncio.create_task(self._receive_messages(channel))
         try:
             log.info("proxy.replaced", clients=len(proxy.clients))
             self._close_admin_sessions()
-            await channel.send({"said": proxy.databases.export_admin_state()})  # also what was said since
+            await channel.send(
+                {"admin_state": proxy.databases.export_admin_state()}
+            )  # it may have changed since the greeting
             await self._transfer_sessions(channel, receive_task)
         except Exception:
             for sock, snapshot in self._in_transfer.values():
@@ -243,18 +247,18 @@ class TakeoverServer:
             await asyncio.gather(receive_task, return_exceptions=True)
 
     def _close_admin_sessions(self) -> None:
-        """What people say has to be heard where the clients are."""
+        """Terminate console sessions, so that further admin commands reach the new proxy."""
         for client in list(self._proxy.clients):
             if isinstance(client.session, ConsoleSession):
                 client.session.terminate(m.fatal("57P01", "the proxy was replaced", hint="Connect again."))
 
     async def _transfer_sessions(self, channel: TakeoverChannel, receive_task: asyncio.Task[None]) -> None:
-        """As long as this proxy's own predecessor is there, this one is the way to it."""
+        """Transfer sessions as they become idle, including those still arriving from this proxy's own predecessor."""
         proxy = self._proxy
         loop = asyncio.get_running_loop()
         until_s, pause_s = loop.time() + proxy.settings.proxy.online_restart_timeout_s, POLL_INTERVAL_S
         while (proxy.clients or self._in_transfer or proxy.predecessor is not None) and loop.time() < until_s:
-            moved = 0
+            transferred = 0
             for client in list(proxy.clients):
                 session, stream = client.session, client.transport
                 if not isinstance(session, Session) or not isinstance(stream, SocketTransport):
@@ -265,29 +269,29 @@ class TakeoverServer:
                 proxy.remove_client(client)
                 sock, snapshot = self._in_transfer[detached[1].process_id] = detached
                 await channel.send(asdict(snapshot), [sock.fileno()])
-                moved += 1
-                if moved % TRANSFER_BATCH_SIZE == 0:
+                transferred += 1
+                if transferred % TRANSFER_BATCH_SIZE == 0:
                     await asyncio.sleep(0)
-            for endpoint in proxy.endpoints.values() if moved else ():  # those who stay make what they need again
+            for endpoint in proxy.endpoints.values() if transferred else ():  # remaining sessions reconnect on demand
                 endpoint.pools.close()
-            pause_s = POLL_INTERVAL_S if moved or self._in_transfer else min(2 * pause_s, MAX_POLL_INTERVAL_S)
+            pause_s = POLL_INTERVAL_S if transferred or self._in_transfer else min(2 * pause_s, MAX_POLL_INTERVAL_S)
             if proxy.clients or self._in_transfer or proxy.predecessor is not None:
                 await asyncio.wait({receive_task}, timeout=pause_s)
             if receive_task.done():
-                raise ConnectionResetError("the other proxy has ended")
-        await channel.send({"over": True})
+                raise ConnectionResetError("the other proxy has exited")
+        await channel.send({"done": True})
         self.completed.set()
 
     async def _receive_messages(self, channel: TakeoverChannel) -> None:
-        """Who has arrived there; and requests to cancel what runs here, which come to the new proxy."""
+        """Process acknowledgments, and cancel requests that the new proxy forwards."""
         while True:
             message, _ = await channel.receive()
-            if "has" in message:
-                self._in_transfer.pop(message["has"])[0].close()
-            elif "lacks" in message:
-                self._proxy.adopt_client(*self._in_transfer.pop(message["lacks"]))
+            if "accepted" in message:
+                self._in_transfer.pop(message["accepted"])[0].close()
+            elif "rejected" in message:
+                self._proxy.adopt_client(*self._in_transfer.pop(message["rejected"]))
             else:
-                cancel_task = asyncio.get_running_loop().create_task(self._cancel(channel, message))
+                cancel_task = asyncio.create_task(self._cancel(channel, message))
                 self._cancel_tasks.add(cancel_task)
                 cancel_task.add_done_callback(self._cancel_tasks.discard)
 
@@ -298,7 +302,7 @@ class TakeoverServer:
 
 
 class TakeoverClient:
-    """The proxy whose place this one takes."""
+    """The new proxy's side of an online restart."""
 
     def __init__(self, channel: TakeoverChannel, message: Mapping[str, Any], descriptors: Sequence[int]) -> None:
         self._channel = channel
@@ -311,25 +315,25 @@ class TakeoverClient:
         self._pending_cancels: dict[asyncio.Future[None], int] = {}
 
     def start(self, proxy: RestartableProxy) -> None:
-        """Go by what it knows, and begin to take over all that it has."""
+        """Import the old proxy's state and start the takeover."""
         proxy.predecessor = self
-        proxy.process_ids = itertools.count(self._greeting["process_ids_from"])
-        proxy.databases.import_admin_state(self._greeting["said"])
+        proxy.process_ids = itertools.count(self._greeting["first_process_id"])
+        proxy.databases.import_admin_state(self._greeting["admin_state"])
         for port, baseline in self._greeting["baseline"].items():
             proxy.endpoints[EndpointKind(port)].admission.import_baseline(baseline)
         for user, keys in self.parse_user_keys():
             if user in proxy.users or proxy.settings.proxy.auth_user is not None:
                 proxy.users.import_keys(user, keys)
-        self._takeover_task = asyncio.get_running_loop().create_task(self._take_over(proxy))
+        self._takeover_task = asyncio.create_task(self._take_over(proxy))
 
     async def stop(self) -> None:
-        """Take nobody over any more: who is still there stays there."""
+        """Stop the takeover. Sessions that have not been transferred stay with the old proxy."""
         if self._takeover_task is not None:
             self._takeover_task.cancel()
             await asyncio.gather(self._takeover_task, return_exceptions=True)
 
     def parse_user_keys(self) -> list[tuple[str, ScramKeys]]:
-        """The keys of users that have proved to have them."""
+        """Return the SCRAM keys that the old proxy has learned from client logins."""
         return [
             (user, ScramKeys(bytes.fromhex(salt), iterations, bytes.fromhex(client_key), bytes.fromhex(server_key)))
             for user, keys in self._greeting["keys"].items()
@@ -337,15 +341,15 @@ class TakeoverClient:
         ]
 
     async def _take_over(self, proxy: RestartableProxy) -> None:
-        """Take over everything that it has, once ``proxy`` can serve."""
+        """Start accepting connections and receive the sessions, once ``proxy`` can serve."""
         try:
             await proxy.dcs_synced.wait()
-            with suppress(TimeoutError):  # else there is no primary, for the old proxy as little as for this one
+            with suppress(TimeoutError):  # on a timeout, the old proxy has no primary either
                 async with asyncio.timeout(READY_TIMEOUT_S):
                     while not proxy.endpoints[EndpointKind.WRITE].is_known_available():
                         await proxy.routing.wait_changed()
-            with suppress(OSError):  # it has ended: `hear` says so, when the ports are open
-                await self._channel.send({"serves_writes": True, "ports": proxy.ports.port_numbers})
+            with suppress(OSError):  # `_receive_sessions` reports the loss, once the ports are open
+                await self._channel.send({"ports": proxy.ports.port_numbers})
             await proxy.ports.start_accepting()
             log.info("proxy.takeover_completed", clients=await self._receive_sessions(proxy))
         except OSError as error:
@@ -355,21 +359,21 @@ class TakeoverClient:
             proxy.predecessor = None
 
     async def _receive_sessions(self, proxy: RestartableProxy) -> int:
-        moved = 0
+        transferred = 0
         while True:
             message, descriptors = await self._channel.receive()
-            if "over" in message:
-                return moved
-            if "said" in message:
-                proxy.databases.import_admin_state(message["said"])
+            if "done" in message:
+                return transferred
+            if "admin_state" in message:
+                proxy.databases.import_admin_state(message["admin_state"])
             elif "cancelled" in message:
                 self._on_cancel_confirmed(message["cancelled"])
-            elif not descriptors:  # no file was free for it (recvmsg(2), MSG_CTRUNC)
-                await self._channel.send({"lacks": message["process_id"]})
+            elif not descriptors:  # out of file descriptors (recvmsg(2), MSG_CTRUNC)
+                await self._channel.send({"rejected": message["process_id"]})
             else:
-                await self._channel.send({"has": message["process_id"]})  # before anything is read of the client
+                await self._channel.send({"accepted": message["process_id"]})  # before reading from the client
                 proxy.adopt_client(_wrap_descriptor(descriptors[0]), SessionSnapshot(**message))
-                moved += 1
+                transferred += 1
 
     def _on_cancel_confirmed(self, process_id: int) -> None:
         for future, pending_id in self._pending_cancels.items():
@@ -378,10 +382,7 @@ class TakeoverClient:
                 return
 
     async def cancel(self, process_id: int, secret: bytes) -> None:
-        """Pass a request to cancel on: the session may be there still, unless the proxy has ended.
-
-        Returns when it has reached the server, as whoever asks relies on.
-        """
+        """Forward a cancel request to the old proxy, which may still have the session, and wait for its delivery."""
         if len(self._pending_cancels) >= FORWARDED_CANCELS_MAX:
             return
         done = asyncio.get_running_loop().create_future()
@@ -396,31 +397,34 @@ class TakeoverClient:
 
 
 async def find_predecessor(settings: ListenerSettings) -> TakeoverClient | None:
-    """The proxy that runs at the same address, if one does; raises EnvironmentFault if its place cannot be taken."""
+    """Connect to the proxy at the same address; return None if there is none.
+
+    Raises `HostEnvironmentError` if it does not respond or has an incompatible version.
+    """
     sock = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
     try:
         await _connect(sock, _build_takeover_address(settings))
-    except TimeoutError as error:  # others wait there already
+    except TimeoutError as error:
         sock.close()
-        raise _build_no_response_error("others wait for it, too") from error
+        raise _build_no_response_error("its listen queue is full") from error
     except OSError:
         sock.close()
         log.info("proxy.no_predecessor", host=settings.host, write_port=settings.write_port)
         return None
     channel = TakeoverChannel(sock)
-    if not channel.is_trusted:  # no proxy, or one that does not trust us either: then its ports are in use
+    if not channel.is_trusted:  # if it is a proxy, binding the ports will fail next
         channel.close()
-        log.warning("proxy.takeover_peer_untrusted", fix="a proxy to be replaced has to run as the same user")
+        log.warning("proxy.takeover_peer_untrusted", fix="run both proxies as the same user")
         return None
     try:
         async with asyncio.timeout(RESPONSE_TIMEOUT_S):
             message, descriptors = await channel.receive()
-    except OSError as error:  # also if it took too long
+    except OSError as error:  # includes TimeoutError
         channel.close()
         raise _build_no_response_error(str(error) or f"not within {RESPONSE_TIMEOUT_S:g} s") from error
     if message["format"] != PROTOCOL_VERSION:
         raise HostEnvironmentError(
-            "--take-over: the proxy that runs is of another version: stop it, then start this one"
+            "--take-over: the running proxy has an incompatible version: stop it, then start this one"
         )
     return TakeoverClient(channel, message, descriptors)
 
@@ -437,8 +441,8 @@ async def _connect(sock: socket.socket, address: str) -> None:
 
 
 def _build_no_response_error(reason: str) -> HostEnvironmentError:
-    fix = "stop it, then start this one; or is it another user's?"
-    return HostEnvironmentError(f"--take-over: the proxy that runs does not answer ({reason}): {fix}")
+    fix = "check that it runs as the same user, or stop it and then start this one"
+    return HostEnvironmentError(f"--take-over: the running proxy does not respond ({reason}): {fix}")
 
 
 def _wrap_descriptor(descriptor: int) -> socket.socket:

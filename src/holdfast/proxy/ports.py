@@ -1,4 +1,4 @@
-"""The ports of a proxy: bound, or inherited from the one whose place it takes (`succession`)."""
+"""The proxy's listening sockets, bound at startup or inherited in an online restart."""
 
 from __future__ import annotations
 
@@ -6,6 +6,7 @@ import asyncio
 import errno
 import socket
 from collections.abc import Callable, Collection, Mapping, Sequence
+from functools import partial
 from typing import Final
 
 from holdfast.config.settings import ListenerSettings
@@ -24,7 +25,7 @@ ListenSockets = Mapping[str, Sequence[socket.socket]]
 
 
 class ListenPorts:
-    """Use: `open`, then `accept`, and `pause`, as often as wanted; at last `close`."""
+    """The client ports and the status port. Between `open` and `close`, accepting can be started and stopped."""
 
     def __init__(
         self,
@@ -39,16 +40,15 @@ class ListenPorts:
         self.status_server = create_status_server(status_source)
         self.sockets: dict[str, Sequence[socket.socket]] = {}
         self.listeners: list[SocketListener] = []
-        """Those of clients, while they are accepted."""
+        """Listeners of the client ports; empty while not accepting."""
         self.accepting = asyncio.Event()
 
     @property
     def port_numbers(self) -> list[int]:
-        """Of all ports."""
         return sorted({sock.getsockname()[1] for sockets in self.sockets.values() for sock in sockets})
 
     async def open(self, settings: ListenerSettings, inherited: ListenSockets) -> None:
-        """Bind every port that is not ``inherited``; raises EnvironmentFault that names the setting."""
+        """Bind every port that is not ``inherited``. Raises `HostEnvironmentError`, naming the setting."""
         for setting in (*_ENDPOINT_KINDS, API_PORT_SETTING):
             port: int | None = getattr(settings, setting)
             if port is None:
@@ -61,23 +61,20 @@ class ListenPorts:
                     raise _build_listen_error(setting, settings.host, port, error) from error
         used = {sock for sockets in self.sockets.values() for sock in sockets}
         for sock in {sock for sockets in inherited.values() for sock in sockets} - used:
-            sock.close()  # a port that this proxy does not have any more refuses clients
+            sock.close()  # the port is no longer configured
 
     async def start_accepting(self) -> None:
-        """Let clients in, from now on."""
         for setting, endpoint_kind in _ENDPOINT_KINDS.items():
             sockets = [sock.dup() for sock in self.sockets.get(setting, ())]
             self.listeners.append(
-                SocketListener(
-                    self._reactor, sockets, _bind_endpoint_kind(endpoint_kind, self._on_accept), self._pending_logins
-                )
+                SocketListener(self._reactor, sockets, partial(self._on_accept, endpoint_kind), self._pending_logins)
             )
         if API_PORT_SETTING in self.sockets:
             await self.status_server.start(sock.dup() for sock in self.sockets[API_PORT_SETTING])
         self.accepting.set()
 
     async def stop_accepting(self) -> None:
-        """Let nobody in any more; whoever comes waits in the socket, for this process or another one."""
+        """Stop accepting. New connections wait in the listen queue, for this process or its successor."""
         for listener in self.listeners:
             listener.close()
         self.listeners.clear()
@@ -85,34 +82,25 @@ class ListenPorts:
         self.accepting.clear()
 
     def close_except(self, port_numbers: Collection[int]) -> None:
-        """Whoever knocks at another port than these is refused from now on."""
+        """Close all ports other than ``port_numbers``."""
         for setting, sockets in list(self.sockets.items()):
             if sockets and sockets[0].getsockname()[1] not in port_numbers:
                 for sock in self.sockets.pop(setting):
                     sock.close()
 
     async def close(self) -> None:
-        """Listen no more. Idempotent."""
+        """Close all ports. Idempotent."""
         await self.stop_accepting()
         for sock in [sock for sockets in self.sockets.values() for sock in sockets]:
             sock.close()
         self.sockets.clear()
 
 
-def _bind_endpoint_kind(
-    endpoint_kind: EndpointKind, on_accept: Callable[[EndpointKind, socket.socket], None]
-) -> Callable[[socket.socket], None]:
-    return lambda sock: on_accept(endpoint_kind, sock)
-
-
 def _build_listen_error(setting: str, host: str, port: int, error: OSError) -> HostEnvironmentError:
     if error.errno == errno.EADDRINUSE:
-        fix = (
-            "it is in use; stop what listens there, choose another port, or, if it is a proxy that this one is to "
-            "replace, start this one with --take-over"
-        )
+        fix = "the port is in use; stop the other process, choose another port, or use --take-over to replace a proxy"
     elif error.errno == errno.EACCES:
-        fix = "ports below 1024 need a right that this process lacks; choose another port"
+        fix = "ports below 1024 require privileges that this process lacks; choose another port"
     else:
         fix = f"{error.strerror or error}; check proxy.host and the port"
     return HostEnvironmentError(f"setting proxy.{setting}: cannot listen on {host}:{port}: {fix}")

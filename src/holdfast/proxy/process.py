@@ -1,4 +1,4 @@
-"""A proxy as a process: from its start to the signal, or the successor, that ends it."""
+"""Startup, signal handling and shutdown of the proxy process."""
 
 from __future__ import annotations
 
@@ -18,10 +18,10 @@ from holdfast.proxy.run import Proxy
 async def run_proxy(
     settings: ProxySettings, dcs: Dcs, read_settings: Callable[[], ProxySettings], *, take_over: bool = False
 ) -> None:
-    """Serve until SIGTERM or SIGINT, or until another proxy has everything; SIGHUP makes it ``read`` its configuration
-    again. With ``takes_over`` it takes the place of the proxy that runs at the same address.
+    """Serve until SIGTERM or SIGINT, or until a successor has taken over. SIGHUP reloads the configuration.
 
-    Raises ConfigurationError or EnvironmentFault before anything is served.
+    With ``take_over``, replace the proxy that is running at the same address. Raises `ConfigurationError` or
+    `HostEnvironmentError` if the proxy cannot start.
     """
     proxy = Proxy(settings, dcs, UserRegistry.load(settings.proxy.users_file), read_settings)
     stopping = asyncio.Event()

@@ -1,4 +1,4 @@
-"""Listeners and their life."""
+"""Assembly of the proxy from its components, and its reaction to changes in the DCS."""
 
 from __future__ import annotations
 
@@ -79,7 +79,10 @@ log = structlog.get_logger(__name__)
 
 
 class Proxy:
-    """Both ports, and everything their clients share."""
+    """The read-write and read-only endpoints, and the state that their clients share.
+
+    ``read_settings`` reads the configuration file again for a reload.
+    """
 
     def __init__(
         self,
@@ -88,7 +91,6 @@ class Proxy:
         users: UserRegistry,
         read_settings: Callable[[], ProxySettings] | None = None,
     ) -> None:
-        """``read``: the configuration as its file has it now; without a file nothing changes there."""
         self.users = users
         self.routing = Routing(settings.cluster.name)
         self._apply_settings(settings)
@@ -109,14 +111,6 @@ class Proxy:
         self._event_log = EventLog(dcs, f"proxy {name}", settings.timeouts)
         self.services = OptionalServices(settings.timeouts)
         self._reactor = Reactor()
-        shared_args = (
-            self._reactor,
-            self.routing,
-            users,
-            settings,
-            health_reporter.report_outcome,
-            self._read_lease.deadline,
-        )
         self.breakers = CircuitBreakers(
             settings.timeouts.server_connect_timeout_ms, self._record_breaker_event, self._refresh_routing
         )
@@ -131,14 +125,22 @@ class Proxy:
             admissions[EndpointKind.WRITE], self._quarantine_records.update, self._record_quarantine_event
         )
         databases = DatabaseRegistry()
-        endpoint_args = {
-            endpoint_kind: (admissions[endpoint_kind], self.breakers, self.quarantine) for endpoint_kind in EndpointKind
-        }
         self.endpoints = {
-            endpoint_kind: Endpoint(
-                endpoint_kind, *shared_args, *endpoint_args[endpoint_kind], self.replicas, databases
+            kind: Endpoint(
+                kind,
+                self._reactor,
+                self.routing,
+                users,
+                settings,
+                health_reporter.report_outcome,
+                self._read_lease.deadline,
+                admissions[kind],
+                self.breakers,
+                self.quarantine,
+                self.replicas,
+                databases,
             )
-            for endpoint_kind in EndpointKind
+            for kind in EndpointKind
         }
         self.endpoints[EndpointKind.WRITE].opt_outs = DurabilityOptOuts(
             lambda reason: self._record_event("durability.weakened", None, {"reason": reason})
@@ -157,7 +159,7 @@ class Proxy:
         self.ports = ListenPorts(self._reactor, self._accept_client, self, self.pending_logins)
         self.takeover_server = TakeoverServer(self)
         self.predecessor: TakeoverClient | None = None
-        """The proxy whose place this one is taking."""
+        """The proxy that this one is replacing, during an online restart."""
         self._watch_task: asyncio.Task[None] | None = None
         self._health_report_task: asyncio.Task[None] | None = None
         self._read_lease_task: asyncio.Task[None] | None = None
@@ -169,7 +171,6 @@ class Proxy:
         self.admin_console = AdminConsole(self._build_view(databases, read_settings or (lambda: self.settings)))
 
     def _build_view(self, databases: DatabaseRegistry, read_settings: Callable[[], ProxySettings]) -> ProxyView:
-        """What the console sees."""
         return ProxyView(
             settings=lambda: self.settings,
             users=self.users,
@@ -186,9 +187,9 @@ class Proxy:
         )
 
     async def start(self, predecessor: TakeoverClient | None = None) -> None:
-        """Bind the ports and begin to watch the store; raises EnvironmentFault that names the setting.
+        """Bind the ports and start watching the DCS. Raises `HostEnvironmentError`, naming the setting.
 
-        The place of a ``predecessor`` is taken once the store was heard of.
+        The takeover from a ``predecessor`` begins once the DCS has been read.
         """
         proxy = self.settings.proxy
         servers = proxy.max_client_conn if proxy.pool_mode == "session" else proxy.default_pool_size
@@ -201,25 +202,20 @@ class Proxy:
             raise
         if predecessor is None:
             await self.ports.start_accepting()
-        self._watch_task = asyncio.get_running_loop().create_task(self._watch_dcs())
-        self._health_report_task = asyncio.get_running_loop().create_task(self.services.run(self._health_record.run))
-        self._read_lease_task = asyncio.get_running_loop().create_task(self._read_lease.run())
+        self._watch_task = asyncio.create_task(self._watch_dcs())
+        self._health_report_task = asyncio.create_task(self.services.run(self._health_record.run))
+        self._read_lease_task = asyncio.create_task(self._read_lease.run())
+        write_admission = self.endpoints[EndpointKind.WRITE].admission
+        timeout_enforcer = SessionTimeoutEnforcer(
+            self._sessions.values(), self.routing, lambda: self.settings.timeouts, self._record_event
+        )
         services: list[Service] = [
             self._event_log.run,
             self._impact.run,
             self._quarantine_records.run,
             self.quarantine.run,
-        ]
-        load_poll_args = (
-            self.endpoints[EndpointKind.WRITE].admission,
-            self.routing,
-            self.settings.timeouts.peer_timeout_ms,
-        )
-        timeout_enforcer = SessionTimeoutEnforcer(
-            self._sessions.values(), self.routing, lambda: self.settings.timeouts, self._record_event
-        )
-        services += [partial(poll_load_during_ramp, *load_poll_args), timeout_enforcer.run]
-        services += [
+            partial(poll_load_during_ramp, write_admission, self.routing, self.settings.timeouts.peer_timeout_ms),
+            timeout_enforcer.run,
             self.replicas.run,
             self.admin_console.commands.run,
             self.admin_console.averages.run,
@@ -237,7 +233,7 @@ class Proxy:
         log.info("proxy.listening", host=proxy.host, write_port=proxy.write_port, read_port=proxy.read_port)
 
     async def stop(self) -> None:
-        """Close the ports, tell every client, end every session. Idempotent."""
+        """Close the ports, terminate all sessions and stop the background tasks. Idempotent."""
         if self.predecessor is not None:
             await self.predecessor.stop()
         await self.ports.close()
@@ -253,24 +249,13 @@ class Proxy:
             endpoint.pools.close()
             await endpoint.commit_tracker.close()
             await endpoint.commit_verifier.close()
-        if self._watch_task is not None:
-            self._watch_task.cancel()
-            await asyncio.gather(self._watch_task, return_exceptions=True)
-            self._watch_task = None
-        if self._close_idle_task is not None:
-            self._close_idle_task.cancel()
-            await asyncio.gather(self._close_idle_task, return_exceptions=True)
-            self._close_idle_task = None
-        if self._health_report_task is not None:
-            self._health_report_task.cancel()
-            await asyncio.gather(self._health_report_task, return_exceptions=True)
-            self._health_report_task = None
+        await _cancel_task(self._watch_task)
+        await _cancel_task(self._close_idle_task)
+        if await _cancel_task(self._health_report_task):
             await self._health_record.withdraw()
-        if self._read_lease_task is not None:
-            self._read_lease_task.cancel()
-            await asyncio.gather(self._read_lease_task, return_exceptions=True)
-            self._read_lease_task = None
+        if await _cancel_task(self._read_lease_task):
             await self._read_lease.close()
+        self._watch_task = self._close_idle_task = self._health_report_task = self._read_lease_task = None
         for task in self._service_tasks:
             task.cancel()
         await asyncio.gather(*self._service_tasks, return_exceptions=True)
@@ -279,7 +264,7 @@ class Proxy:
             await self._event_log.flush()
         self._service_tasks.clear()
         for client in list(self.clients):
-            client.abort()  # what it has not read by now
+            client.abort()  # discard output that the client has not read
         self._reactor.close()
 
     def _accept_client(
@@ -304,17 +289,21 @@ class Proxy:
         return self._pending_capacity() / EVICTIONS_PER_S
 
     def adopt_client(self, sock: socket.socket, snapshot: SessionSnapshot) -> None:
-        """A client of another proxy goes on here."""
+        """Resume a session that was detached for an online restart."""
         self._accept_client(EndpointKind(snapshot.endpoint_kind), sock, snapshot)
 
     def is_quiet(self) -> bool:
-        """Whether no statement is under way or held, nor has been for a while."""
+        """Return whether no statement has been running or held for `QUIET_PERIOD_S`."""
         cutoff_ms = (time.monotonic() - QUIET_PERIOD_S) * 1000
         limiters = [(endpoint.held_count, endpoint.admission.limiter) for endpoint in self.endpoints.values()]
         return not any(held or limiter.in_flight or limiter.last_completed_ms > cutoff_ms for held, limiter in limiters)
 
     async def run_until(self, stopping: asyncio.Event) -> None:
-        """Serve; raises what ends the watch, and EnvironmentFault if the store is not heard of at all."""
+        """Serve until ``stopping`` is set.
+
+        Raises `HostEnvironmentError` if the DCS is unreachable at startup, and any error that ends the DCS watch or the
+        read lease task.
+        """
         if self._watch_task is None or self._read_lease_task is None:
             raise RuntimeError("start the proxy first")
         stopped = asyncio.ensure_future(stopping.wait())
@@ -327,7 +316,7 @@ class Proxy:
             if not (stopped.done() or synced.done() or self._watch_task.done()):
                 dcs_endpoints = ", ".join(self.settings.dcs.endpoints)
                 raise HostEnvironmentError(
-                    f"dcs.endpoints: no etcd answers at {dcs_endpoints}: start it, or correct the setting"
+                    f"dcs.endpoints: could not reach etcd at {dcs_endpoints}: start etcd or correct the setting"
                 )
             await asyncio.wait((stopped, self._watch_task, self._read_lease_task), return_when=asyncio.FIRST_COMPLETED)
             for task in (self._watch_task, self._read_lease_task):
@@ -360,7 +349,7 @@ class Proxy:
         elif isinstance(change, KeyPut) and change.entry.key == self._switchover_announcement_key:
             is_closing_idle = self._close_idle_task is not None and not self._close_idle_task.done()
             if change.entry.value == str(self.routing.epoch).encode() and not is_closing_idle:
-                self._close_idle_task = asyncio.get_running_loop().create_task(self._close_idle_servers_gradually())
+                self._close_idle_task = asyncio.create_task(self._close_idle_servers_gradually())
 
     def _collect_opt_outs(self) -> list[str]:
         for session in self._sessions.values():
@@ -380,7 +369,7 @@ class Proxy:
             self.endpoints[EndpointKind.WRITE].admission.on_primary_serving(cluster_state.epoch)
 
     def _replay_ramp_request(self, change: WatchResync) -> None:
-        """After a while without the store: the last order may have been missed."""
+        """Apply the last ramp request, which may have been missed while the DCS was unreachable."""
         for entry in change.snapshot.entries:
             if entry.key == self._ramp_request_key:
                 self._apply_ramp_request(entry.value, may_be_duplicate=True)
@@ -399,7 +388,7 @@ class Proxy:
         self._event_log.record(kind, self.routing.epoch, rule, timestamp=None, **detail)
 
     def _close_idle_servers(self) -> None:
-        """Whoever is between statements waits now, and then for another server: this one need not end the session."""
+        """Close idle connections to the primary at the start of a switchover, which shortens its shutdown."""
         self.endpoints[EndpointKind.WRITE].pools.close_idle_on_primary()
         for session in self._sessions.values():
             if session.endpoint.kind is EndpointKind.WRITE:
@@ -407,7 +396,7 @@ class Proxy:
                 session.close_unused_server()
 
     async def _close_idle_servers_gradually(self) -> None:
-        """A switchover is announced: the fewer sessions the primary has to end, the shorter it stands still."""
+        """Close idle connections to the primary in steps, once a switchover has been announced."""
         timeouts = ProxyTimeouts()
         self.endpoints[EndpointKind.WRITE].pools.close_idle_on_primary()
         sessions = [session for session in self._sessions.values() if session.endpoint.kind is EndpointKind.WRITE]
@@ -437,7 +426,7 @@ class Proxy:
         self._event_log.record(kind, epoch, None, timestamp=None, **detail)
 
     def _refresh_routing(self) -> None:
-        """What may be used has changed, though the store has said nothing."""
+        """Reroute after a change in server availability that did not come from the DCS."""
         self.routing.notify_changed()
         self._reroute()
 
@@ -449,27 +438,23 @@ class Proxy:
             endpoint.orphans.reroute(endpoint.get_drop_reason)
             endpoint.pools.reroute()
 
-    # Endpoint
-
     def has_client_capacity(self, client: ProxyClient) -> bool:
-        """Whether one more client may log in."""
         return len(self.clients) - len(self.pending_logins) < self.settings.proxy.max_client_conn
 
     def register_session(self, session: Session) -> None:
-        """Make a session's cancel key known."""
+        """Make the session known to cancel requests, rerouting and the admin console."""
         self._sessions[session.process_id] = session
         session.endpoint.databases.get(session.login.database).is_used = True
 
     def remove_client(self, client: ProxyClient) -> None:
-        """A connection has ended."""
         self.clients.discard(client)
         self.pending_logins.discard(client)
         if isinstance(client.session, Session):
             self._sessions.pop(client.session.process_id, None)
 
     def begin_cancel(self, process_id: int, secret: bytes) -> asyncio.Task[None]:
-        """Pass a cancel request on to the server that runs the session's statement now, also if its sender has left."""
-        task = asyncio.get_running_loop().create_task(self._cancel(process_id, secret))
+        """Forward a cancel request in a task, which ends on delivery and outlives the requesting connection."""
+        task = asyncio.create_task(self._cancel(process_id, secret))
         self._cancel_tasks.add(task)
         task.add_done_callback(self._cancel_tasks.discard)
         return task
@@ -500,36 +485,34 @@ class Proxy:
                 session.release_pooled_server()
 
     def get_cached_parameters(self, key: Hashable) -> dict[str, str] | None:
-        """What a server last reported to a client that logged in like this one."""
+        """Return the parameters that a server last reported for an equivalent login."""
         return self._parameter_cache.get(key)
 
     def cache_parameters(self, key: Hashable, parameters: dict[str, str]) -> None:
-        """Keep it, for clients that come while no primary serves."""
+        """Store server parameters, for clients that log in while no primary is available."""
         self._parameter_cache.pop(key, None)
         if len(self._parameter_cache) >= PARAMETER_CACHE_MAX:
             self._parameter_cache.pop(next(iter(self._parameter_cache)))
         self._parameter_cache[key] = parameters
 
     def next_process_id(self) -> int:
-        """A number that no other session of this proxy has, and no process of a server: whoever ends or cancels it by
-        SQL hits no stranger.
-        """
+        """Return an unused ID outside the range of real PIDs, so that pg_cancel_backend() cannot hit a backend."""
         while True:
             process_id = PROCESS_ID_BASE + next(self.process_ids) % PROCESS_ID_BASE
             if process_id not in self._sessions:
                 return process_id
 
     def reload(self) -> None:
-        """Read the configuration and the users again; what is wrong is logged, and changes nothing."""
+        """Reload the configuration and the users file. An error is logged and changes nothing."""
         try:
             log.info("proxy.reloaded", needs_restart=reload(self.admin_console.proxy))
         except ConfigurationError as error:
             log.error("proxy.reload_failed", error=str(error))
 
     def configure(self, settings: ProxySettings) -> list[str]:
-        """Take other settings; returns the names of those that a running proxy does not take.
+        """Apply new settings, and return the names of those that need a restart.
 
-        Raises ConfigurationError, and changes nothing then.
+        Raises `ConfigurationError` without changing anything.
         """
         settings, needs_restart = merge_reloadable(self.settings, settings)
         transport_changed = self._apply_settings(settings)
@@ -540,7 +523,7 @@ class Proxy:
         return needs_restart
 
     def _apply_settings(self, settings: ProxySettings) -> bool:
-        """What is made of settings, all of it or nothing; returns whether servers are reached in another way now."""
+        """Apply TLS and authentication settings; return whether the transport to the servers has changed."""
         proxy = settings.proxy
         tls, server_tls = create_frontend_context(proxy), ServerTls.from_settings(proxy)
         self.routing.agent_token = AgentToken(proxy.agent_token_file)
@@ -554,9 +537,9 @@ class Proxy:
         return self.endpoints[EndpointKind.WRITE].has_target()
 
     def status(self) -> dict[str, object]:
-        """What ``/status`` says."""
+        """Return the document that ``/status`` serves."""
         cluster_state = self.routing.cluster_state
-        servers = Counter(r.server.target.node for r in self._sessions.values() if r.server is not None)
+        servers = Counter(s.server.target.node for s in self._sessions.values() if s.server is not None)
         findings = self.services.findings + self.routing.agent_token.findings
         return {
             "serving": self.is_serving(),
@@ -570,29 +553,28 @@ class Proxy:
             "findings": [str(finding) for finding in findings],
             "clients": len(self.clients),
             "unauthenticated": {"connections": len(self.pending_logins), "evicted": self.pending_logins.evicted},
-            "held": {endpoint_kind.value: endpoint.held_count for endpoint_kind, endpoint in self.endpoints.items()},
+            "held": {kind.value: endpoint.held_count for kind, endpoint in self.endpoints.items()},
             "servers": dict(servers),
             "databases": self.databases.status(),
-            "counters": {
-                endpoint_kind.value: endpoint.counters.status() for endpoint_kind, endpoint in self.endpoints.items()
-            },
-            "pools": {
-                endpoint_kind.value: endpoint.pools.status() for endpoint_kind, endpoint in self.endpoints.items()
-            },
+            "counters": {kind.value: endpoint.counters.status() for kind, endpoint in self.endpoints.items()},
+            "pools": {kind.value: endpoint.pools.status() for kind, endpoint in self.endpoints.items()},
             "breakers": self.breakers.status(),
             "quarantine": self.quarantine.status(),
             "breakers_opened": self.breakers.opened_count,
             "reads": self.replicas.status(),
-            "stale_results": {
-                endpoint_kind.value: endpoint.stale_cache.status() for endpoint_kind, endpoint in self.endpoints.items()
-            },
+            "stale_results": {kind.value: endpoint.stale_cache.status() for kind, endpoint in self.endpoints.items()},
             "durability_opt_outs": self._collect_opt_outs(),
             "commit_tracking": self.endpoints[EndpointKind.WRITE].commit_tracker.status(),
-            "admission": {
-                endpoint_kind.value: endpoint.admission.status() for endpoint_kind, endpoint in self.endpoints.items()
-            },
+            "admission": {kind.value: endpoint.admission.status() for kind, endpoint in self.endpoints.items()},
         }
 
     def metrics(self) -> bytes:
-        """What ``/metrics`` says."""
         return render_metrics(PROXY_METRICS, self.status()) + render_metrics(POLICY_METRICS, self.routing.policy)
+
+
+async def _cancel_task(task: asyncio.Task[None] | None) -> bool:
+    """Cancel ``task`` and wait for it to end; return whether there was a task."""
+    if task is not None:
+        task.cancel()
+        await asyncio.gather(task, return_exceptions=True)
+    return task is not None

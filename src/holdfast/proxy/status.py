@@ -1,4 +1,4 @@
-"""The proxy's own HTTP endpoint: ``/health`` for load balancers, ``/status`` for people, ``/metrics``."""
+"""The proxy's HTTP API: ``/health`` for load balancers, ``/status`` (JSON) and ``/metrics`` (Prometheus)."""
 
 from __future__ import annotations
 
@@ -12,16 +12,13 @@ from holdfast.system.http_server import HttpServer, cache_under_load
 
 
 class ProxyStatusSource(Protocol):
-    """What the endpoint tells about."""
+    """Source of the data that the HTTP API serves."""
 
-    def is_serving(self) -> bool:
-        """Return whether writes can be served."""
+    def is_serving(self) -> bool: ...
 
-    def status(self) -> dict[str, object]:
-        """As an object of JSON."""
+    def status(self) -> dict[str, object]: ...
 
-    def metrics(self) -> bytes:
-        """As Prometheus reads it."""
+    def metrics(self) -> bytes: ...
 
 
 def create_status_server(source: ProxyStatusSource) -> HttpServer:

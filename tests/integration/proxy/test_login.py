@@ -155,7 +155,7 @@ async def test_unknown_database(served: Cluster) -> None:
 
 
 async def test_replication_goes_elsewhere(served: Cluster) -> None:
-    assert "replication connections do not go through the proxy" in await refusal(served, replication="database")
+    assert "replication connections are not supported by the proxy" in await refusal(served, replication="database")
 
 
 async def test_too_many_clients(cluster: Cluster, lasting: Server) -> None:

@@ -273,7 +273,7 @@ async def test_one_that_stands_still_is_told(cluster: Cluster, monkeypatch: pyte
     with socket.socket(socket.AF_UNIX) as silent:
         silent.bind(_build_takeover_address(settings))
         silent.listen()
-        with pytest.raises(HostEnvironmentError, match=r"does not answer \(not within 0.1 s\): stop it"):
+        with pytest.raises(HostEnvironmentError, match=r"does not respond \(not within 0.1 s\): check that .* stop it"):
             await find_predecessor(settings)
 
 
@@ -305,7 +305,7 @@ async def test_who_has_heard_all_may_go(monkeypatch: pytest.MonkeyPatch) -> None
         return sent
 
     monkeypatch.setattr(socket, "send_fds", send_and_lose)
-    await TakeoverChannel(ours).send({"over": True})
+    await TakeoverChannel(ours).send({"done": True})
     ours.close()
 
 
@@ -326,7 +326,7 @@ async def test_whoever_is_not_among_the_new_users_is_told_so(cluster: Cluster, l
     await new.start(await predecessor_of(old))
     try:
         await old.takeover_server.completed.wait()
-        with pytest.raises(psycopg.OperationalError, match="the new one does not let you in"):
+        with pytest.raises(psycopg.OperationalError, match="restarted proxy does not accept this user"):
             await client.execute("select 1")
     finally:
         await new.stop()

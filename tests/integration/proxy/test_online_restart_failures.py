@@ -78,7 +78,7 @@ async def test_the_new_one_is_killed_before_it_has_anybody(change: Change) -> No
     clients = await crowd(change, 20)
     predecessor = await change.predecessor()
     ports = [sock.getsockname()[1] for sockets in predecessor.ports.values() for sock in sockets]
-    await predecessor._channel.send({"serves_writes": True, "ports": ports})
+    await predecessor._channel.send({"ports": ports})
     await until(lambda: not change.old.clients)
     assert not change.old.takeover_server.completed.is_set()
     predecessor._channel.close()
