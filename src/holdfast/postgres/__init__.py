@@ -1,1 +1,1 @@
-"""One PostgreSQL server: process, settings, probes, replication, rewind, clone."""
+"""Management of one PostgreSQL instance: its process, configuration, replication, rewind and cloning."""

@@ -1,4 +1,4 @@
-"""How busy a server is, and how the heartbeat rows go: evidence for verdicts, never for a decision on data."""
+"""Session statistics and heartbeat rows. They inform failure detection, but never a decision about data."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ SELECT count(*) FILTER (WHERE backend_type = 'client backend'),
           FROM pg_stat_wal_receiver)
   FROM pg_stat_activity
 """
-# Before PostgreSQL 15 who asks for counters waits for a process that writes them into a file.
+# Before PostgreSQL 15, reading the counters waits for the statistics collector to write a file.
 HEARTBEAT_SQL = f"""
 {OWNERSHIP_CHECKS["heartbeat"]};
 INSERT INTO holdfast.heartbeat (id, epoch, at) VALUES ({{row:d}}, {{epoch:d}}, clock_timestamp())
@@ -33,9 +33,9 @@ _HEARTBEATS_QUERY = "SELECT id, at::text FROM holdfast.heartbeat"
 
 
 async def sample_activity(instance: Instance) -> ActivityStats:
-    """Ask the server; raises PostgresError."""
+    """Return the server's activity. Raises `PostgresError`."""
     deadline_ms = instance.timeouts.heartbeat_interval_ms * 2
-    session = instance.get_session("survey", settings=NO_LOCK_WAIT)
+    session = instance.get_session("activity", settings=NO_LOCK_WAIT)
     try:
         await session.fetch(OWNERSHIP_CHECKS["heartbeat"], deadline_ms=deadline_ms)
         heartbeats = dict(await session.fetch(_HEARTBEATS_QUERY, deadline_ms=deadline_ms))
@@ -52,10 +52,10 @@ async def sample_activity(instance: Instance) -> ActivityStats:
 
 
 async def write_quorum_heartbeat(instance: Instance, epoch: int) -> None:
-    """Commit the row that the standbys have to confirm, however long that takes.
+    """Commit the quorum heartbeat and wait, without a timeout, for the synchronous standbys.
 
-    A session that waits for them cannot be ended by closing it (the server looks at its socket only later), so a new
-    one for each try would pile them up: there is one, and it waits.
+    Closing the connection does not end a backend that waits for synchronous replication. Retrying on new connections
+    would therefore accumulate backends.
     """
     session = instance.get_session("confirm", synchronous_commit="on", settings=NO_LOCK_WAIT)
     await commit_with_fallback(session, HEARTBEAT_SQL.format(row=QUORUM_ROW, epoch=epoch), deadline_ms=None)

@@ -1,8 +1,7 @@
 """Reading of user tables with their owner's privileges, from a superuser connection to a primary or its standbys.
 
 Any query on a table can run its owner's code: the planner evaluates constant parts of index expressions. ``SET ROLE``
-does not contain that code, which could reset the role. A ``SECURITY DEFINER`` function does
-(docs/decisions/2026-12-25-user-code-runs-as-its-owner.md).
+does not contain that code, which could reset the role. A ``SECURITY DEFINER`` function does.
 """
 
 from __future__ import annotations
@@ -75,8 +74,8 @@ class OwnerReader:
     async def bind(self, oid: int, name_parts: tuple[str, str], query: str) -> str:
         """Return the statement for `fetch_bound` that runs ``query``, which selects one column of type ``text[]``.
 
-        ``parts`` are the schema and name by which the query refers to table ``oid``. Raises PostgresError if the table
-        no longer has that name.
+        ``name_parts`` are the schema and name by which the query refers to table ``oid``. Raises PostgresError if the
+        table no longer has that name.
         """
         name, regclass = format_name(*name_parts), quote_regclass(*name_parts)
         if query not in self._views:

@@ -1,4 +1,4 @@
-"""Makes a new cluster: initdb, the roles and Holdfast's own schema."""
+"""Creation of a new database cluster: initdb, the roles and the `holdfast` schema."""
 
 from __future__ import annotations
 
@@ -28,13 +28,14 @@ _INITDB_OPTIONS = (
     *("--username=postgres", "--auth=trust", "--data-checksums", "--encoding=UTF8", "--lc-collate=C"),
     *("--lc-messages=C", "--lc-monetary=C", "--lc-numeric=C", "--lc-time=C"),
 )
-"""pg_hba.conf is written before the first start. Collation C: an index must not depend on the machine's C library."""
+"""`pg_hba.conf` is replaced before the first start. Collation C makes indexes independent of the C library."""
 
 
 async def initialize(instance: Instance) -> None:
-    """Make a new cluster in the data directory; complete, or not there at all.
+    """Create a new database cluster in the data directory, atomically.
 
-    Raises ConfigurationError if the directory is not empty, and EnvironmentFault or PostgresError from the programs.
+    Raises `ConfigurationError` if the directory is not empty, and `HostEnvironmentError` or `PostgresError` if a
+    program fails.
     """
     layout = instance.layout
     superuser = read_secret(instance.settings.superuser_password_file, "postgres.superuser_password_file")
@@ -60,7 +61,7 @@ async def initialize(instance: Instance) -> None:
             working_dir=layout.agent_dir,
         )
         if result.status != 0 or "ERROR:" in result.combined_output:
-            raise _build_error("cannot make Holdfast's roles and schema", result)
+            raise _build_error("could not create Holdfast's roles and schema", result)
         volumes = Volumes(read_system_identifier(layout.staging_dir), None, {})
         await run_in_thread(install_staged, layout, volumes, instance.installation.major, _INITDB_MARKER)
     except OSError as error:
@@ -84,7 +85,7 @@ async def _initdb(instance: Instance) -> None:
             return
         if "locale" not in result.stderr:
             break
-    raise _build_error("initdb fails", result)
+    raise _build_error("initdb failed", result)
 
 
 async def _skip_system_oids(instance: Instance) -> None:
@@ -99,8 +100,8 @@ def _require_empty(layout: InstanceLayout) -> None:
     was_interrupted = layout.incomplete_marker.exists() and layout.incomplete_marker.read_bytes() == _INITDB_MARKER
     if not was_interrupted and not is_empty(layout.data_dir):
         raise ConfigurationError(
-            f"postgres.data_dir = {str(layout.data_dir)!r} is not empty: a new cluster is made only in an empty "
-            "directory; name another one, or move its content away"
+            f"postgres.data_dir = {str(layout.data_dir)!r} is not empty: a new cluster requires an empty "
+            "directory; choose another directory or move its contents"
         )
 
 

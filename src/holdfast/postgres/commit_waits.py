@@ -46,7 +46,7 @@ _NAMES_CHANGED: Final = re.compile(
     rb'^(?!\t)(?:(?!:  ).)*LOG:  (?:00000: )?parameter "synchronous_standby_names" changed to "(.*)"', re.MULTILINE
 )
 _BACKLOG_BYTES: Final = 8 * 1024 * 1024
-"""How far back a log file is read. The entry that a proxy asks about is milliseconds old."""
+"""Limit on the part of a log file that is read. The entry that a proxy asks about is milliseconds old."""
 _MAX_PREFIXES: Final = 100_000
 _COLLECTOR_POLLS: Final = 50
 _COLLECTOR_POLL_S: Final = 0.001
@@ -108,7 +108,7 @@ class CommitWaitMonitor:
                     self._expected_empty_count -= 1
                 elif _bypasses_quorum(value):
                     self._may_be_bypassed = True
-                    if not is_backlog:  # which has the values of an earlier agent too
+                    if not is_backlog:  # the backlog also has values set by a previous agent
                         self._external_names.add(value)
         return is_log_current
 
@@ -138,7 +138,7 @@ class CommitWaitMonitor:
         )
 
     def _read_log(self) -> tuple[dict[Path, int], list[bytes], list[str], bool]:
-        """Return the new offsets, the prefixes of cancelled waits, new standby names, and whether they are all."""
+        """Return the new offsets, the prefixes of canceled waits, new standby names, and whether that is complete."""
         is_complete = self._wait_for_collector()
         offsets, prefixes, names = {}, [], []
         # Two files, because the log may just have been rotated.

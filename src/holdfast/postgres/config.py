@@ -1,4 +1,4 @@
-"""The server's configuration: ``holdfast.conf``, which the agent owns, ``pg_hba.conf`` and the password file."""
+"""The configuration files that the agent manages: `holdfast.conf`, `pg_hba.conf` and the password file."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ REPLICATION_ROLE = "holdfast_replication"
 BARRIER = f"ANY 1 ({BARRIER_NAME})"
 SLOT_PREFIX = "holdfast_"
 MAX_SOCKET_PATH_BYTES = 107
-"""What fits into ``sun_path`` (unix(7)), without the closing zero."""
+"""The size of `sun_path` (unix(7)), excluding the terminator."""
 
 _SETTING_NAME = re.compile(r"\A[a-z_][a-z0-9_]*(\.[a-z_][a-z0-9_]*)*\Z")
 _SETTING_LINE = re.compile(r"\A\s*([A-Za-z_][A-Za-z0-9_.]*)\s*(?:=|\s)\s*(.*?)\s*\Z")
@@ -35,23 +35,22 @@ _INCLUDE_LINE = re.compile(rf"\A\s*include\s*=?\s*'{re.escape(CONF_FILE)}'")
 
 DEFAULTS: Mapping[str, str] = {
     "max_connections": "300",
-    # The agent holds a dozen sessions. It has to get in also when it is started anew beside a server that is full.
+    # The agent needs about a dozen connections, even if it restarts while the server is full.
     "superuser_reserved_connections": "16",
     "max_wal_senders": "20",
     "max_replication_slots": "20",
-    # As PostgreSQL has them for files of 16 MB; initdb makes them less where files are smaller.
+    # The defaults for 16 MB segments. initdb lowers them for smaller segments.
     "min_wal_size": "80MB",
     "max_wal_size": "1GB",
     "wal_keep_size": "256MB",
     "max_slot_wal_keep_size": "4GB",
     "wal_sender_timeout": "10s",
-    # What replay is behind has to be replayed before a promotion ends: a reader may hold it up for this long, not for
-    # PostgreSQL's 30 s.
+    # Promotion waits for replay to catch up, so queries may delay replay for less than the default 30 s.
     "max_standby_streaming_delay": "5s",
     "max_standby_archive_delay": "5s",
     "log_line_prefix": "%m [%p] %q%u@%d ",
 }
-"""What ``postgres.parameters`` may change."""
+"""Defaults that `postgres.parameters` can override."""
 
 _FIXED: Mapping[str, str] = {
     "fsync": "on",
@@ -64,7 +63,7 @@ _FIXED: Mapping[str, str] = {
     "restore_command": "",
     "wal_receiver_timeout": "5s",
     "wal_receiver_status_interval": "1s",
-    # A standby that meets a new timeline waits out this pause before it asks for it, and the barrier with it.
+    # A standby waits this long before it requests a new timeline, which delays the end of the barrier.
     "wal_retrieve_retry_interval": "50ms",
     "recovery_min_apply_delay": "0",
     "update_process_title": "on",
@@ -76,13 +75,14 @@ _FIXED: Mapping[str, str] = {
     "log_rotation_age": "1d",
     "log_file_mode": "0600",
 }
-"""What the protocol, or the agent's own reading of the server, stands on."""
+"""Settings on which the failover protocol and the agent's monitoring depend."""
 
 _WALSENDER_OPTIONS = "-c wal_sender_timeout=5s -c tcp_user_timeout=5s -c idle_session_timeout=0"
-"""What a standby asks of its own walsender, whatever the upstream's settings: that it gives a broken connection up when
-the walreceiver does (wal_receiver_timeout), for it holds the slot, also while nobody takes its output.
+"""Options for a standby's walsender, so that it releases the slot as soon as the walreceiver times out.
+
 A physical walsender runs no SQL and ignores role and database defaults. The full set of session options could exceed
-the 1024 bytes that PostgreSQL keeps of ``primary_conninfo``."""
+the 1024 bytes that PostgreSQL keeps of `primary_conninfo`.
+"""
 
 _COMPUTED = frozenset(
     {"listen_addresses", "port", "unix_socket_directories", "cluster_name", "log_directory"}
@@ -97,21 +97,20 @@ _RESTRICTED: Mapping[str, frozenset[str]] = {
     "wal_level": frozenset({"replica", "logical"}),
     "synchronous_commit": frozenset({"on", "remote_apply"}),
 }
-"""What may be set, but not to anything: below these, an acknowledged commit may be nowhere else."""
+"""Settings that accept only these values. Lower ones could lose acknowledged commits."""
 _PINNED = ("synchronous_commit", "fsync", "full_page_writes", "wal_log_hints")
 _IDENT_MAP = "holdfast"
 _STANDBY_DELAY_SETTINGS = ("max_standby_streaming_delay", "max_standby_archive_delay")
 _DYNAMIC = frozenset({"synchronous_standby_names", "primary_conninfo", "primary_slot_name", *_STANDBY_DELAY_SETTINGS})
-"""The settings that follow `RuntimeConfig`."""
 
 MANAGED_SETTINGS = _COMPUTED | _FORBIDDEN | frozenset(_FIXED)
-"""What ``postgres.parameters`` may not set."""
+"""Settings that are not allowed in `postgres.parameters`."""
 STRIPPED_SETTINGS = MANAGED_SETTINGS | frozenset(_RESTRICTED) | frozenset(_STANDBY_DELAY_SETTINGS)
-"""What is taken out of ``postgresql.auto.conf``, which PostgreSQL reads last."""
+"""Settings that are removed from `postgresql.auto.conf`, which would override `holdfast.conf`."""
 
 
 class HbaState(Enum):
-    """Differences between ``pg_hba.conf`` and what the agent writes."""
+    """Differences between `pg_hba.conf` and the rules that the agent generates."""
 
     UNCHANGED = auto()
     EDITED = auto()
@@ -131,41 +130,41 @@ class RuntimeConfig:
 
     @property
     def uses_slot(self) -> bool:
-        """Whether it streams through its node's slot: not under a name that no member has, which counts for nothing."""
+        """True if the standby streams through its replication slot, which requires a member's `application_name`."""
         is_member = self.application_name is None or Member.parse(self.application_name) is not None
         return self.upstream is not None and is_member
 
 
 class ConfigWriter:
-    """Writes the configuration of one server. The caller reloads.
+    """Writer of one server's configuration files. The caller must reload the server.
 
-    Nothing is brought to the disk by force, which could take long on the way to a promotion: every start writes it all.
+    Files are not synced, because that could delay a promotion and every start rewrites them.
     """
 
     def __init__(
         self, settings: PostgresSettings, node: str, installation: Installation, layout: InstanceLayout
     ) -> None:
-        """Raises ConfigurationError for a setting that cannot be, naming it and the fix."""
+        """Validate the settings. Raises `ConfigurationError`."""
         self._settings = settings
         self._node = node
         self._layout = layout
         self._hba_file = layout.data_dir / "pg_hba.conf"
         self.peer_addresses: Collection[str] = ()
         self.isolation_hba: Collection[str] | None = None
-        """Lines of pg_hba.conf that stand for those of the settings while the node is isolated."""
+        """Rules that replace `postgres.hba` while the node is isolated."""
         self.agent_user: str | None = None
-        """The system user by which the agent is known while its role has another password than its file."""
+        """OS user for peer authentication of the agent, set while the superuser password does not match its file."""
         self._parameters = _validate_parameters(settings.parameters)
         self.socket = settings.socket_dir / f".s.PGSQL.{settings.port}"
         length = len(bytes(self.socket))
         if length > MAX_SOCKET_PATH_BYTES:
             raise ConfigurationError(
-                f"postgres.socket_dir makes the socket's path {self.socket} {length} bytes long, and a Unix "
-                f"socket's path has at most {MAX_SOCKET_PATH_BYTES}: choose a shorter directory"
+                f"socket path {self.socket} is {length} bytes long, but the maximum is {MAX_SOCKET_PATH_BYTES}: "
+                "choose a shorter postgres.socket_dir"
             )
 
     def write(self, runtime: RuntimeConfig) -> None:
-        """Bring everything on the disk to ``runtime``: the password file first, the settings last."""
+        """Write all files for `runtime`: the password file first, the settings last."""
         data_dir, owner = self._layout.data_dir, self._layout.owner
         if runtime.upstream is None:
             self._layout.passfile.unlink(missing_ok=True)
@@ -183,16 +182,16 @@ class ConfigWriter:
         write_if_changed(self._layout.data_dir / CONF_FILE, self.render(RuntimeConfig()), self._layout.owner)
 
     def write_passfile(self, path: Path, *, superuser: bool = False) -> None:
-        """Write a password file for the replication role or the ``superuser``, whatever the host."""
+        """Write a password file that applies to any host, for the replication role or the superuser."""
         role, kind = ("postgres", "superuser") if superuser else (REPLICATION_ROLE, "replication")
         password = read_secret(getattr(self._settings, f"{kind}_password_file"), f"postgres.{kind}_password_file")
         escaped = password.replace("\\", "\\\\").replace(":", "\\:")
         write_if_changed(path, f"*:*:*:{role}:{escaped}\n", self._layout.owner)
 
     def render(self, runtime: RuntimeConfig) -> str:
-        """The text of ``holdfast.conf``."""
+        """Return the contents of `holdfast.conf`."""
         lines = "".join(f"{name} = {quote_setting(value)}\n" for name, value in self._merge_settings(runtime).items())
-        return f"# Written by Holdfast, whole, whenever something changes. Use postgres.parameters instead.\n{lines}"
+        return f"# Written by Holdfast. Edits are overwritten; use postgres.parameters instead.\n{lines}"
 
     def build_upstream(self, runtime: RuntimeConfig) -> tuple[str, str]:
         """Return the values of ``primary_conninfo`` and ``primary_slot_name``."""
@@ -229,10 +228,10 @@ class ConfigWriter:
         return [f"--{name}={values[name].strip().lower()}" for name in _PINNED]
 
     def render_hba(self) -> str:
-        """The text of ``pg_hba.conf``: Holdfast's own lines first, then those of the settings."""
+        """Return the contents of `pg_hba.conf`: Holdfast's rules, then those of `postgres.hba`."""
         extra_rules = ["# postgres.hba", *self._settings.hba]
         if self.isolation_hba is not None:
-            extra_rules = ["# Isolated: postgres.hba counts again once the node is back.", *self.isolation_hba]
+            extra_rules = ["# Isolated: postgres.hba applies again when isolation ends.", *self.isolation_hba]
         return "\n".join(
             ["# Written by Holdfast. Use postgres.hba instead.", *self._build_managed_hba(), *extra_rules, ""]
         )
@@ -260,13 +259,13 @@ class ConfigWriter:
         write_atomically(self._hba_file, b"\n".join([*managed, *rest, b""]), self._layout.owner)
 
     def write_hba(self) -> bool:
-        """Bring ``pg_hba.conf`` alone to what it should say; returns whether it said something else."""
+        """Write `pg_hba.conf`, and return whether it changed."""
         if self.agent_user is not None:
             self._write_ident(self.agent_user)
         return write_if_changed(self._hba_file, self.render_hba(), self._layout.owner)
 
     def _write_ident(self, user: str) -> None:
-        """Name the agent in ``pg_ident.conf``, and no other node's; the rest of it is the administrator's."""
+        """Map the agent's OS user in `pg_ident.conf`, replacing any other node's entry and keeping all other lines."""
         path, line = self._layout.data_dir / "pg_ident.conf", f'{_IDENT_MAP} "{user}" postgres'.encode()
         lines = path.read_bytes().splitlines() if path.exists() else []
         desired = [*(other for other in lines if not other.startswith(f"{_IDENT_MAP} ".encode())), line]
@@ -274,7 +273,7 @@ class ConfigWriter:
             write_atomically(path, b"\n".join([*desired, b""]), self._layout.owner)
 
     def read_runtime_config(self) -> RuntimeConfig:
-        """The runtime settings that a former agent wrote."""
+        """Read the runtime settings that a previous agent process wrote."""
         runtime, slot = RuntimeConfig(), ""
         for name, value in read_settings(self._layout.data_dir / CONF_FILE):
             if name == "synchronous_standby_names":
@@ -290,7 +289,7 @@ class ConfigWriter:
                 runtime = replace(runtime, upstream=upstream, application_name=application_name)
             elif name == "primary_slot_name":
                 slot = value
-        # What an older agent wrote streams through no slot: it counts as unnamed, so that it is written anew.
+        # Without a slot, omit the name so that the configuration differs and is rewritten.
         return runtime if slot else replace(runtime, application_name=None)
 
     def _build_conninfo(self, runtime: RuntimeConfig) -> str:
@@ -311,12 +310,12 @@ class ConfigWriter:
 
 
 def get_slot_name(node: str) -> str:
-    """The physical slot through which a node streams, by the same name on every server."""
+    """Return the name of a node's physical replication slot, which is the same on every server."""
     return f"{SLOT_PREFIX}{node}"
 
 
 def build_upstream_conninfo(upstream: Upstream, application_name: str, passfile: Path, **extra: str | int) -> str:
-    """How to reach another server as the replication role: no secret in it, and no long waits."""
+    """Return a connection string for the replication role, with short timeouts and no password."""
     return make_conninfo(
         "",
         host=upstream.host,
@@ -337,7 +336,7 @@ def build_upstream_conninfo(upstream: Upstream, application_name: str, passfile:
 
 
 def parse_upstream_address(conninfo: str) -> str | None:
-    """``host:port`` of a primary_conninfo; None if it is empty."""
+    """Return `host:port` of a `primary_conninfo`, or None if it is empty."""
     if not conninfo.strip():
         return None
     try:
@@ -348,21 +347,21 @@ def parse_upstream_address(conninfo: str) -> str | None:
 
 
 def read_secret(path: Path, setting: str) -> str:
-    """The first line of a file that holds a password; raises ConfigurationError naming the setting."""
+    """Return the first line of a password file. Raises `ConfigurationError`, which names `setting`."""
     try:
         text = path.read_text()
     except OSError as error:
         raise ConfigurationError(f"{setting} = {str(path)!r} cannot be read: {error.strerror}") from error
     except UnicodeDecodeError as error:
-        raise ConfigurationError(f"{setting} = {str(path)!r} is not UTF-8: write the password anew") from error
+        raise ConfigurationError(f"{setting} = {str(path)!r} is not UTF-8: save the file in UTF-8") from error
     secret = text.splitlines()[0] if text else ""
     if not secret:
-        raise ConfigurationError(f"{setting} = {str(path)!r} is empty: write the password into its first line")
+        raise ConfigurationError(f"{setting} = {str(path)!r} is empty: write the password on its first line")
     return secret
 
 
 def strip_managed_settings(auto_conf: Path, layout: InstanceLayout) -> list[str]:
-    """Take what Holdfast owns out of ``postgresql.auto.conf``; returns the names taken out."""
+    """Remove the settings that Holdfast manages from `postgresql.auto.conf`, and return their names."""
     try:
         lines = auto_conf.read_text().splitlines()
     except FileNotFoundError:
@@ -382,7 +381,7 @@ def strip_managed_settings(auto_conf: Path, layout: InstanceLayout) -> list[str]
 
 
 def read_settings(path: Path) -> list[tuple[str, str]]:
-    """Names and values of a file in the format of postgresql.conf that ``Configuration`` wrote."""
+    """Parse a file that `ConfigWriter` wrote. Return an empty list if it is unreadable."""
     try:
         lines = path.read_text().splitlines()
     except OSError:
@@ -399,7 +398,6 @@ def read_settings(path: Path) -> list[tuple[str, str]]:
 
 
 def quote_setting(value: str) -> str:
-    """A value as postgresql.conf wants it."""
     return "'" + value.replace("\\", "\\\\").replace("'", "''") + "'"
 
 
@@ -408,7 +406,7 @@ def _validate_parameters(parameters: Mapping[str, str]) -> dict[str, str]:
     for raw_name, value in parameters.items():
         name = raw_name.strip().lower()
         if name in MANAGED_SETTINGS:
-            raise ConfigurationError(f"postgres.parameters may not set {name}: Holdfast owns it; remove it there")
+            raise ConfigurationError(f"postgres.parameters cannot set {name}: Holdfast manages it; remove the entry")
         if not _SETTING_NAME.match(name):
             raise ConfigurationError(f"postgres.parameters: {raw_name!r} is not the name of a PostgreSQL setting")
         if "\n" in value or "\0" in value:
@@ -417,7 +415,7 @@ def _validate_parameters(parameters: Mapping[str, str]) -> dict[str, str]:
         if allowed is not None and value.strip().lower() not in allowed:
             raise ConfigurationError(
                 f"postgres.parameters: {name} = {value!r} would break the cluster's guarantees; "
-                f"it may be {' or '.join(sorted(allowed))}"
+                f"use {' or '.join(sorted(allowed))}"
             )
         checked[name] = value
     return checked

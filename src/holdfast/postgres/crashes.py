@@ -110,7 +110,7 @@ def _read_counters(file: str, *names: str) -> list[int]:
 
 
 async def is_crashed_primary(instance: Instance) -> bool:
-    """Return whether the stopped data directory is that of a primary that was not shut down, and no base backup."""
+    """Return whether the stopped data directory belongs to a crashed primary and is not a base backup."""
     layout = instance.layout
     if instance.running or not layout.is_complete():
         return False

@@ -165,7 +165,8 @@ def _describe_functions(database: str, rows: list[tuple[str, str, str, bool]]) -
     user_functions = [(name, body) for name, body, _, in_extension in rows if not in_extension]
     if names := [name for name, body in user_functions if scan_settings(body.encode()) & HIDES_WARNINGS]:
         message = f'functions in database "{database}" can suppress the warning about a cancelled commit'
-        detail = f"Their callers commit more slowly. They change client_min_messages: {', '.join(names[:_MAX_LISTED_NAMES])}."
+        listed = ", ".join(names[:_MAX_LISTED_NAMES])
+        detail = f"Their callers commit more slowly. They change client_min_messages: {listed}."
         hint = "Use the SET clause of CREATE FUNCTION instead, which ends before the commit."
         findings.append(HealthFinding("commit_warning_hidden", Severity.WARNING, message, detail, hint))
     return findings

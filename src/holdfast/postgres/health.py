@@ -37,7 +37,7 @@ SELECT oldest, files, archived_count, coalesce(last_failed_time > coalesce(last_
 
 async def sample_health(instance: Instance) -> ServerSample:
     """Sample a running server. Raise PostgresError if it does not answer."""
-    session = instance.get_session("survey", settings=NO_LOCK_WAIT)
+    session = instance.get_session("activity", settings=NO_LOCK_WAIT)
     ((standby, archive_mode, children, configuration_error, *recovery),) = await session.fetch(_SAMPLE_QUERY)
     archives = archive_mode == "always" or (archive_mode == "on" and not standby)
     archiver = await session.fetch(_ARCHIVER_QUERY) if archives else []

@@ -1,4 +1,4 @@
-"""Finds the PostgreSQL programs to use."""
+"""Discovery of the PostgreSQL binaries."""
 
 from __future__ import annotations
 
@@ -18,9 +18,9 @@ MIN_MAJOR_VERSION = 14
 PROGRAMS = ("initdb", "postgres", "pg_basebackup", "pg_rewind", "pg_waldump", "pg_controldata", "pg_resetwal")
 ENVIRONMENT_VARIABLE = "HOLDFAST_PG_BINDIR"
 SYSTEM_BIN_PATTERNS = ("usr/lib/postgresql/*/bin", "usr/pgsql-*/bin")
-"""Of Debian's packages and of PostgreSQL's own RPMs; others are on PATH."""
+"""Locations of the Debian and PGDG RPM packages. Other installations are found through PATH."""
 FETCHED_BIN_DIR = Path(sys.prefix, "holdfast-programs", "postgresql", "bin")
-"""Where ./holdfast puts them if the machine has none; nowhere for who installed Holdfast otherwise."""
+"""Location to which the `./holdfast` launcher downloads PostgreSQL if the host has none."""
 _HINT = (
     f"set postgres.bin_dir or {ENVIRONMENT_VARIABLE} to the bin directory of PostgreSQL {MIN_MAJOR_VERSION} or newer"
 )
@@ -29,7 +29,7 @@ _VERSION_TIMEOUT_S = 20
 
 @dataclass(frozen=True, slots=True)
 class Installation:
-    """One set of PostgreSQL programs. ``source`` says where it was found: setting, environment, system or fetched."""
+    """A set of PostgreSQL binaries. `source` is "setting", "environment", "system" or "fetched"."""
 
     bin_dir: Path
     version: tuple[int, int]
@@ -37,11 +37,9 @@ class Installation:
 
     @property
     def major(self) -> int:
-        """The major version: data directories of another one cannot be used."""
         return self.version[0]
 
     def get_program_path(self, name: str) -> str:
-        """The full path of one program."""
         return str(self.bin_dir / name)
 
     def __str__(self) -> str:
@@ -51,32 +49,28 @@ class Installation:
 def find_installation(
     explicit: Path | None, private_copy_dir: Path | None = None, os_user: str | None = None, major: int | None = None
 ) -> Installation:
-    """The PostgreSQL to use: the setting, else the environment variable, else the system's, else the fetched.
+    """Return the installation named by the setting or the environment variable, or else the default one.
 
-    Of the system's it is the newest of the ``major`` version that a data directory was made by, else the newest of all.
-
-    ``private_copy_dir``: where to copy what ./holdfast fetched if the user that runs PostgreSQL cannot read it; what
-    was named is used where it is or not at all. Raises ConfigurationError for a wrong setting and EnvironmentFault if
-    there is none; both name the fix.
+    If the server's OS user cannot read a downloaded installation, it is copied to `private_copy_dir`. Raises
+    `ConfigurationError` for an invalid setting, and `HostEnvironmentError` if no installation is usable.
     """
     if explicit is not None:
-        return ensure_readable(
-            resolve_os_user(os_user), _require_installation(explicit, "setting", "postgres.bin_dir"), None
-        )
-    if env_dir := os.environ.get(ENVIRONMENT_VARIABLE):
-        return ensure_readable(
-            resolve_os_user(os_user), _require_installation(Path(env_dir), "environment", ENVIRONMENT_VARIABLE), None
-        )
-    installation = find_default_installation(major)
-    return (
-        installation
-        if installation.source == "system"
-        else ensure_readable(resolve_os_user(os_user), installation, private_copy_dir)
-    )
+        installation = _require_installation(explicit, "setting", "postgres.bin_dir")
+    elif env_dir := os.environ.get(ENVIRONMENT_VARIABLE):
+        installation = _require_installation(Path(env_dir), "environment", ENVIRONMENT_VARIABLE)
+    else:
+        installation = find_default_installation(major)
+    if installation.source == "system":
+        return installation
+    copy_dir = private_copy_dir if installation.source == "fetched" else None
+    return ensure_readable(resolve_os_user(os_user), installation, copy_dir)
 
 
 def find_default_installation(major: int | None = None) -> Installation:
-    """What is used if nothing is named, of this major version if there is one; raises EnvironmentFault."""
+    """Return the newest system installation, preferring version `major`, or else the downloaded one.
+
+    Raises `HostEnvironmentError` if there is none.
+    """
     candidates = [
         i for i in (inspect_bin_dir(d, "system") for d in _list_system_directories()) if isinstance(i, Installation)
     ]
@@ -94,7 +88,7 @@ def find_default_installation(major: int | None = None) -> Installation:
 
 
 def ensure_readable(user: OsUser | None, installation: Installation, private_copy_dir: Path | None) -> Installation:
-    """The installation, or a copy of it that ``user`` can read; raises EnvironmentFault if there can be none."""
+    """Return the installation, or a copy that `user` can execute. Raises `HostEnvironmentError`."""
     if user is None or _can_run_as(installation, user):
         return installation
     return _make_private_copy(installation, private_copy_dir, user)
@@ -110,7 +104,7 @@ def _require_installation(bin_dir: Path, source: str, name: str) -> Installation
 
 
 def inspect_bin_dir(bin_dir: Path, source: str) -> Installation | str:
-    """The installation in a directory, or what is wrong with it."""
+    """Return the installation in a directory, or a description of the problem."""
     missing = [p for p in PROGRAMS if not os.access(bin_dir / p, os.X_OK)]
     if missing:
         return f"{', '.join(missing)} cannot be executed there"
@@ -119,10 +113,10 @@ def inspect_bin_dir(bin_dir: Path, source: str) -> Installation | str:
             [bin_dir / "postgres", "--version"], capture_output=True, text=True, timeout=_VERSION_TIMEOUT_S, check=True
         ).stdout
     except (OSError, subprocess.SubprocessError) as error:
-        return f"`postgres --version` fails: {error}"
+        return f"`postgres --version` failed: {error}"
     match = re.search(r"(\d+)(?:\.(\d+))?", out)
     if match is None:
-        return f"`postgres --version` says {out!r}"
+        return f"`postgres --version` printed {out!r}"
     return Installation(bin_dir.absolute(), (int(match[1]), int(match[2] or 0)), source)
 
 
@@ -158,11 +152,11 @@ def _can_run_as(installation: Installation, user: OsUser) -> bool:
 
 
 def _make_private_copy(installation: Installation, directory: Path | None, user: OsUser) -> Installation:
-    """Copy the programs to where ``user`` can read them; done once per version, complete or not at all."""
+    """Copy the installation atomically, once per version, to a directory that `user` can read."""
     if directory is None:
         raise HostEnvironmentError(
-            f"user {user.name}, who runs PostgreSQL, cannot read {installation.bin_dir}: "
-            f"make the directories above it searchable for that user, or {_HINT}"
+            f"user {user.name}, which runs PostgreSQL, cannot read {installation.bin_dir}: "
+            f"make its parent directories searchable for that user, or {_HINT}"
         )
     major, minor = installation.version
     target = directory / f"postgresql-{major}.{minor}"
@@ -176,12 +170,12 @@ def _make_private_copy(installation: Installation, directory: Path | None, user:
             staging.rename(target)
         except OSError as error:
             shutil.rmtree(staging, ignore_errors=True)
-            if not target.is_dir():  # somebody else may have been faster
+            if not target.is_dir():  # another process may have created it
                 raise HostEnvironmentError(f"cannot copy PostgreSQL to {target}: {error}; {_HINT}") from error
     copy = Installation(target / "bin", installation.version, installation.source)
     if not _can_run_as(copy, user):
         raise HostEnvironmentError(
-            f"user {user.name}, who runs PostgreSQL, cannot read the copy in {target}: "
-            f"make the directories above it searchable for that user, or {_HINT}"
+            f"user {user.name}, which runs PostgreSQL, cannot read the copy in {target}: "
+            f"make its parent directories searchable for that user, or {_HINT}"
         )
     return copy

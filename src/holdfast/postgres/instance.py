@@ -1,4 +1,4 @@
-"""What the parts of a server share: its paths, its process, its settings in force and its sessions."""
+"""The state shared by all operations on a server: paths, postmaster, configuration and connections."""
 
 from __future__ import annotations
 
@@ -45,8 +45,8 @@ _log = structlog.get_logger(__name__)
 _POLL_S = 0.002
 _STARTED_STATUSES = frozenset({"starting", "ready", "standby"})
 _SETTINGS_PURPOSE = "settings"
-"""Whatever writes them is one purpose: a write that hung never ends after a later one."""
-_CLEANUP_PURPOSE = "leftovers"
+"""All configuration writes share one disk queue, so that a stalled write cannot overwrite a later one."""
+_CLEANUP_PURPOSE = "cleanup"
 _RELOAD_STATE_QUERY = """
 SELECT extract(epoch FROM pg_conf_load_time())::text,
        current_setting('synchronous_standby_names'), current_setting('primary_conninfo') <> ''
@@ -54,7 +54,7 @@ SELECT extract(epoch FROM pg_conf_load_time())::text,
 
 
 class Instance:
-    """One server with its process and sessions. ``Server`` is its face."""
+    """One PostgreSQL instance. The HA loop uses it through `Server`."""
 
     def __init__(
         self, settings: PostgresSettings, node: str, installation: Installation, timeouts: Timeouts, state_dir: Path
@@ -73,15 +73,14 @@ class Instance:
         self.postmaster: Postmaster | None = None
         self.runtime = RuntimeConfig()
         self.is_config_applied = False
-        """Whether the server is known to use ``runtime``."""
+        """True if the server is known to use `runtime`."""
         self.reload_tracker = ReloadTracker()
         self.is_wal_end_known = False
-        """Whether this postmaster's standby has once come to the end of its local log."""
+        """True once this standby has replayed all local WAL."""
         self.receive_tracker = WalReceiveTracker()
         self.last_receive_s: float | None = None
-        """When the standby, detached since, last can have received log (seconds on the loop's clock)."""
+        """The latest event loop time at which the standby can have received WAL before it was detached."""
         self.has_accepted_connection = False
-        """Whether this postmaster has ever accepted a session."""
         self.promoting_to: int | None = None
         self.is_adopted = False
         """True if this process did not start the postmaster."""
@@ -89,44 +88,38 @@ class Instance:
         """Settings of this postmaster that no reload changes; None until they have been read."""
         self.command_line: dict[str, str] = {}
         self.smart_shutdown_pid: int | None = None
-        """The last postmaster that was found waiting for its sessions to end."""
+        """The last postmaster that was found in a smart shutdown."""
         self.promoted_externally = False
-        """See `is_promoted_externally`; as of the last look at the data directory."""
+        """The result of `is_promoted_externally` at the last `inspect_data_dir`."""
         self.log_cursor: ServerLogCursor | None = None
         self.checkpoints = CheckpointTracker()
         self.disk = DiskExecutor()
         self.system_identifier = self.layout.read_system_identifier() if self.layout.is_complete() else None
-        """The system identifier of a complete data directory, as of the last look at it."""
+        """The result of the last `inspect_data_dir`; None unless the data directory is complete."""
         self.primary_history: tuple[int, TimelineHistory] | None = None
-        """The timeline that this life of the server leads, with its history, which does not change any more."""
+        """Cached timeline and history while this postmaster is a primary."""
         self.epoch_starts: dict[int, EpochStart] = {}
         """The epoch records seen since the server started, from which deleted rows are restored."""
         self._sessions: dict[str, SuperuserSession] = {}
         self.password = ""
-        """The superuser's, as its file had it last: read beside the loop, which a silent disk must not hold up."""
+        """Cached superuser password, so that a stalled disk does not block the event loop."""
         self._config_lock = asyncio.Lock()
         self._hba_reload_pending = False
-        """Whether this postmaster may not have read pg_hba.conf since it was changed."""
         self._prune_after = 0.0
         self._cleanup_task: asyncio.Task[None] | None = None
 
-    # -- the process -------------------------------------------------------------------------------------------------
-
     @property
     def running(self) -> bool:
-        """Whether there is a postmaster that we know of."""
         return self.postmaster is not None and not self.exited.is_set()
 
     def require_postmaster(self) -> Postmaster:
-        """The postmaster; raises PostgresError if there is none."""
         if self.postmaster is None or self.exited.is_set():
-            raise PostgresError(f"the server in {self.layout.data_dir} does not run")
+            raise PostgresError(f"the server in {self.layout.data_dir} is not running")
         return self.postmaster
 
     async def start(self, *, standby: bool) -> None:
-        """Start the postmaster; see ``Server.start``."""
         if self.running:
-            raise PostgresError(f"the server in {self.layout.data_dir} runs already (process {self.postmaster_pid})")
+            raise PostgresError(f"the server in {self.layout.data_dir} is already running (PID {self.postmaster_pid})")
         await asyncio.to_thread(self._check_startable)
         await self.inspect_data_dir()
         await self.kill_orphans()
@@ -141,7 +134,7 @@ class Instance:
     async def spawn(
         self, runtime: RuntimeConfig, exited: asyncio.Event, *, standby: bool, options: Sequence[str] = ()
     ) -> Postmaster:
-        """Write the files and start a postmaster; raises EnvironmentFault or ConfigurationError."""
+        """Write the configuration and start a postmaster. Raises `HostEnvironmentError` or `ConfigurationError`."""
         try:
             prepare = partial(self._prepare_start, runtime, standby)
             await self.disk.call(_SETTINGS_PURPOSE, prepare, self.timeouts.postmaster_listen_timeout_ms)
@@ -158,7 +151,7 @@ class Instance:
         )
 
     async def adopt(self) -> bool:
-        """Pick up a running postmaster; see ``Server.adopt``."""
+        """Take over a running postmaster, and return whether there is one."""
         if self.running:
             return True
         try:
@@ -219,7 +212,7 @@ class Instance:
             watcher.cancel()
 
     async def _is_reachable(self) -> bool:
-        """Whether the agent's sessions lead to its own server, and not to whoever else may listen there."""
+        """Return whether the agent's connections reach this instance, not another server at the same address."""
         session = self.new_session()
         try:
             ((data_dir,),) = await session.fetch("SELECT current_setting('data_directory')")
@@ -230,36 +223,34 @@ class Instance:
             await session.close()
 
     async def stop(self, mode: StopMode, deadline_ms: int, *, escalate: bool) -> None:
-        """Stop the postmaster; see ``Server.stop``."""
         if self.running:
             stopped = await self.require_postmaster().stop(mode, deadline_ms)
             if not stopped and not escalate:
                 raise PostgresError(f"PostgreSQL did not stop within {deadline_ms} ms ({mode} shutdown)")
         if mode == "fast" and self.exited.is_set() and self.postmaster is not None and self.postmaster.exited_cleanly:
-            await self.close_sessions()  # nothing is left to kill, and a search would take part of a switchover's stall
+            await self.close_sessions()  # no process is left, and searching would prolong a switchover
         else:
             await self.kill()
 
     async def kill(self) -> None:
-        """End every process of the server."""
         await kill_server_processes(self.layout.data_dir, self.postmaster, self.timeouts.kill_timeout_ms, self.disk)
         await self.close_sessions()
 
     async def kill_orphans(self) -> None:
-        """End what a dead postmaster or rewind left behind; raises PostgresError if a postmaster is alive there."""
+        """Kill processes left by a dead postmaster or rewind. Raises `PostgresError` if a postmaster is running."""
         postmaster = Postmaster.find(self.layout.data_dir, asyncio.Event())
         if postmaster is not None:
             postmaster.stop_watching()
             raise PostgresError(
-                f"a server runs in {self.layout.data_dir} (process {postmaster.pid}): adopt or kill it first"
+                f"a server is running in {self.layout.data_dir} (PID {postmaster.pid}): adopt or kill it first"
             )
         await kill_server_processes(self.layout.data_dir, None, self.timeouts.kill_timeout_ms, self.disk)
-        if await asyncio.to_thread(self.salvage_dir.exists):  # its agent was killed while it read lost rows
+        if await asyncio.to_thread(self.salvage_dir.exists):  # the agent was killed during a salvage
             await kill_server_processes(self.salvage_dir / "data", None, self.timeouts.kill_timeout_ms, self.disk)
             await asyncio.to_thread(shutil.rmtree, self.salvage_dir, ignore_errors=True)
 
     async def remove_stale_staging(self) -> None:
-        """See `leftovers.remove_leftovers`; raises DiskSilent while that is being done already."""
+        """Remove leftover staging directories. Raises `DiskTimeoutError` if a removal is already in progress."""
         await self.disk.call(_CLEANUP_PURPOSE, partial(remove_stale_staging, self.layout), None)
 
     async def _clean_up_staging(self) -> None:
@@ -268,35 +259,29 @@ class Instance:
 
     @property
     def salvage_dir(self) -> Path:
-        """Where the isolated copy is from which lost rows are read."""
+        """The directory of the isolated copy from which lost rows are extracted."""
         configured = self.settings.salvage_dir
         return self.layout.agent_dir / "salvage" if configured is None else configured / f"holdfast-salvage-{self.node}"
 
     @property
     def postmaster_pid(self) -> int | None:
-        """The postmaster's process id, None if there is none."""
         return self.postmaster.pid if self.postmaster is not None and not self.exited.is_set() else None
 
     def find_exit_error(self) -> HoldfastError | None:
-        """What the server complained of since its start, translated; None if it did not."""
+        """Return the error that the server has logged since its start, if any."""
         return self.log_cursor.find_exit_error() if self.log_cursor is not None else None
 
-    # -- settings in force -------------------------------------------------------------------------------------------
-
     async def apply_config(self, runtime: RuntimeConfig) -> None:
-        """Write the settings, reload, and wait until every new session uses them; raises PostgresError."""
+        """Write the settings, reload, and wait until new sessions use them. Raises `PostgresError`."""
         async with self._config_lock:
             postmaster = self.require_postmaster()
             session = self.get_session("work")
             deadline_ms = self.timeouts.reload_timeout_ms
             expected = (runtime.synchronous_names, runtime.upstream is not None)
-            previous_loaded_at = (
-                None  # what is in force differs visibly from what is wanted, so that seeing that is enough
-            )
-            if (
-                not self.is_config_applied
-                or (self.runtime.synchronous_names, self.runtime.upstream is not None) == expected
-            ):
+            # If the queried settings change, seeing the new values proves the reload. Otherwise, the load time does.
+            previous_loaded_at = None
+            current = (self.runtime.synchronous_names, self.runtime.upstream is not None)
+            if not self.is_config_applied or current == expected:
                 previous_loaded_at = (await session.fetch(_RELOAD_STATE_QUERY, deadline_ms=deadline_ms))[0][0]
             self.runtime, self.is_config_applied = runtime, False
             try:
@@ -310,17 +295,17 @@ class Instance:
             postmaster.signal(signal.SIGHUP)
             deadline = asyncio.get_running_loop().time() + deadline_ms / 1000
             while True:
-                # The postmaster reads the files before it signals its children: what this session sees, new ones use.
+                # The postmaster reloads before it signals its children, so new sessions have these values too.
                 loaded_at, *actual = (await session.fetch(_RELOAD_STATE_QUERY, deadline_ms=deadline_ms))[0]
                 if loaded_at != previous_loaded_at and tuple(actual) == expected:
                     self.is_config_applied = True
                     return
                 if asyncio.get_running_loop().time() > deadline:
-                    raise PostgresError(f"PostgreSQL did not take its new settings within {deadline_ms} ms")
+                    raise PostgresError(f"PostgreSQL did not reload its configuration within {deadline_ms} ms")
                 await asyncio.sleep(_POLL_S)
 
     async def reload_hba(self) -> None:
-        """Bring ``pg_hba.conf`` alone to what it should say, until new sessions meet it; raises PostgresError."""
+        """Write `pg_hba.conf` and wait until it applies to new sessions. Raises `PostgresError`."""
         async with self._config_lock:
             postmaster = self.require_postmaster()
             try:
@@ -336,14 +321,14 @@ class Instance:
             previous_loaded_at = await self._read_conf_load_time()
             postmaster.signal(signal.SIGHUP)
             deadline = asyncio.get_running_loop().time() + deadline_ms / 1000
-            # The postmaster takes in the next session only when it is done with all of the reload.
+            # The postmaster accepts the next connection only after it has completed the reload.
             while (loaded_at := await self._read_conf_load_time()) == previous_loaded_at:
                 if loaded_at is None:
                     raise AgentAuthenticationError(
-                        "PostgreSQL does not let its agent in; its log says why (pg_ident.conf?)"
+                        "agent authentication failed: check the server log and pg_ident.conf"
                     )
                 if asyncio.get_running_loop().time() > deadline:
-                    raise PostgresError(f"PostgreSQL did not read its pg_hba.conf within {deadline_ms} ms")
+                    raise PostgresError(f"PostgreSQL did not reload pg_hba.conf within {deadline_ms} ms")
                 await asyncio.sleep(_POLL_S)
             self._hba_reload_pending = False
 
@@ -357,7 +342,7 @@ class Instance:
             postmaster.signal(signal.SIGHUP)
 
     async def _read_conf_load_time(self) -> object:
-        """When the server last read its files; None while it does not let the agent in."""
+        """Return the time of the last reload, or None if the agent cannot authenticate."""
         try:
             return (
                 await self.get_session("hba").fetch(_RELOAD_STATE_QUERY, deadline_ms=self.timeouts.reload_timeout_ms)
@@ -366,29 +351,23 @@ class Instance:
             return None
 
     async def set_agent_auth(self, *, password: bool) -> None:
-        """Let new sessions of the agent in by its password, or else as the system user that it runs as.
-
-        Raises PostgresError.
-        """
+        """Switch the agent between password and peer authentication. Raises `PostgresError`."""
         try:
             user = None if password else pwd.getpwuid(os.geteuid()).pw_name
         except KeyError as error:
-            raise AgentAuthenticationError(f"the system has no name for the agent's user {os.geteuid()}") from error
+            raise AgentAuthenticationError(
+                f"could not look up the name of the agent's user ID {os.geteuid()}"
+            ) from error
         if user != self.configuration.agent_user:
-            _log.warning("the agent is let in by its " + ("system user" if user else "password"), node=self.node)
-            self._hba_reload_pending = (
-                True  # also if it cannot be written now, or is written later than anybody waits for
-            )
+            _log.warning("changed agent authentication", method="peer" if user else "password", node=self.node)
+            self._hba_reload_pending = True  # stays set if the write fails or times out
         elif not self._hba_reload_pending:
             return
         self.configuration.agent_user = user
         await self.reload_hba()
 
     async def update_config(self, **fields: object) -> None:
-        """``apply`` with some fields of the settings in force changed."""
         await self.apply_config(replace(self.runtime, **fields))  # type: ignore[arg-type]
-
-    # -- sessions ----------------------------------------------------------------------------------------------------
 
     def get_session(
         self,
@@ -396,7 +375,10 @@ class Instance:
         synchronous_commit: Literal["local", "on"] = "local",
         settings: Mapping[str, str] | None = None,
     ) -> SuperuserSession:
-        """The held session for a purpose; a statement that hangs holds up only its own purpose."""
+        """Return the persistent session for `purpose`.
+
+        Separate sessions keep one hung statement from blocking others.
+        """
         if purpose not in self._sessions:
             self._sessions[purpose] = self.new_session(synchronous_commit, settings=settings)
         return self._sessions[purpose]
@@ -408,7 +390,7 @@ class Instance:
         database: str = "postgres",
         settings: Mapping[str, str] | None = None,
     ) -> SuperuserSession:
-        """A session of its own, with these settings of PostgreSQL; the caller closes it."""
+        """Return a new session, which the caller must close."""
         self.password = self.password or read_secret(
             self.settings.superuser_password_file, "postgres.superuser_password_file"
         )
@@ -424,12 +406,11 @@ class Instance:
         )
 
     def _get_session_host(self) -> str:
-        """The socket's directory; or the address, if somebody has removed the socket of a running server."""
+        """Return the socket directory, or the TCP address if the socket file of the running server was removed."""
         is_removed = self.running and not self.configuration.socket.exists()
         return self.settings.host if is_removed else str(self.layout.socket_dir)
 
     async def prune_logs_if_due(self) -> None:
-        """Remove old server logs, at most once in an interval."""
         now = asyncio.get_running_loop().time()
         if now >= self._prune_after:
             self._prune_after = now + self.timeouts.log_prune_interval_ms / 1000
@@ -437,7 +418,7 @@ class Instance:
                 await self.disk.call("logs", partial(prune_logs, self.layout), self.timeouts.agent_statement_timeout_ms)
 
     async def inspect_data_dir(self) -> bool:
-        """Whether there is a complete data directory; while its file system is silent, what was seen last."""
+        """Return whether the data directory is complete. If the disk does not respond, return the last result."""
         with contextlib.suppress(DiskTimeoutError):
             self.system_identifier = await self.disk.call(
                 "directory", self._read_system_identifier, self.timeouts.agent_statement_timeout_ms
@@ -452,23 +433,20 @@ class Instance:
         return self.layout.read_system_identifier()
 
     async def close_sessions(self) -> None:
-        """Close the held sessions."""
         sessions, self._sessions = self._sessions, {}
         for session in sessions.values():
             await session.close()
 
     async def close(self) -> None:
-        """Let go of the process and the sessions; the server runs on."""
+        """Close all sessions and stop watching the postmaster, which keeps running."""
         await self.close_sessions()
         if self._cleanup_task is not None:
             self._cleanup_task.cancel()
         if self.postmaster is not None:
             self.postmaster.stop_watching()
 
-    # -- the stopped directory ---------------------------------------------------------------------------------------
-
     async def find_end_of_wal(self) -> WalPosition:
-        """Where the log of the stopped directory ends."""
+        """Return the end of WAL of the stopped server."""
         self.require_stopped()
         # The position is published, so a start by the operator or a service manager must not continue this WAL.
         with contextlib.suppress(DiskTimeoutError, OSError):
@@ -478,9 +456,9 @@ class Instance:
         return await WalEndFinder(self.installation, self.layout.data_dir, self.user).find_end()
 
     def require_stopped(self) -> None:
-        """Raises PostgresError unless there is a complete data directory that nobody runs."""
+        """Raise `PostgresError` unless the data directory is complete and the server is stopped."""
         if self.running:
-            raise PostgresError(f"the server in {self.layout.data_dir} runs: stop it first")
+            raise PostgresError(f"the server in {self.layout.data_dir} is running: stop it first")
         if not self.layout.is_complete():
             raise PostgresError(f"{self.layout.data_dir} holds no complete data directory")
 
@@ -490,18 +468,18 @@ class Instance:
         major = self.layout.read_major_version()
         if major != self.installation.major:
             raise ConfigurationError(
-                f"postgres.data_dir = {str(self.layout.data_dir)!r} was made by PostgreSQL {major}, and "
-                f"postgres.bin_dir is {self.installation}: use the programs of version {major}"
+                f"postgres.data_dir = {str(self.layout.data_dir)!r} was created by PostgreSQL {major}, and "
+                f"postgres.bin_dir is {self.installation}: use the binaries of version {major}"
             )
         pid_file = PidFile.read(self.layout.data_dir)
         if pid_file is not None and Path(f"/proc/{pid_file.pid}").exists() and pid_file.pid != self.postmaster_pid:
-            _log.warning("a pid file names a process that lives", pid=pid_file.pid, node=self.node)
+            _log.warning("postmaster.pid names a running process", pid=pid_file.pid, node=self.node)
 
     async def _remove_unreached_histories(self) -> None:
-        """Remove what names timelines that this log does not have: placeholders, and an abandoned promotion's file.
+        """Remove history files beyond the end of WAL: placeholders, and the file of an abandoned promotion.
 
-        A start would aim at the newest of them. A timeline that the log does reach keeps its file and those below it,
-        or the start would stop short of log that was acknowledged.
+        Recovery would target the newest of them. Files of timelines that the WAL does reach must stay, or recovery
+        would stop before acknowledged commits.
         """
         wal_dir = self.layout.wal_dir
         timelines = await asyncio.to_thread(list_timelines, wal_dir)
@@ -514,7 +492,9 @@ class Instance:
         newest = max(end.timeline, control.newest_timeline)
         removed = await asyncio.to_thread(remove_histories_above, wal_dir, newest)
         if removed:
-            _log.info("removed history files above the log's end", timelines=removed, end=str(end.lsn), node=self.node)
+            _log.info(
+                "removed history files beyond the end of WAL", timelines=removed, end=str(end.lsn), node=self.node
+            )
 
     def _prepare_start(self, runtime: RuntimeConfig, standby: bool) -> None:
         self.layout.prepare()
@@ -542,7 +522,7 @@ class Instance:
         except OSError as error:
             raise HostEnvironmentError(
                 f"cannot listen on postgres.host = {host!r}, postgres.port = {port}: {error.strerror}; "
-                "choose another port or address, or end the process that has it"
+                "choose another port or address, or stop the process that uses it"
             ) from error
 
     def _reset_postmaster_state(self, runtime: RuntimeConfig, *, adopted: bool) -> None:
@@ -558,7 +538,7 @@ class Instance:
         self._cleanup_task = asyncio.create_task(self._clean_up_staging())
 
     async def _wait_for_sockets(self) -> None:
-        """Until its sockets are open, so that a port or directory that it cannot have is told at once."""
+        """Wait until the postmaster listens, so that an unusable port or directory is reported immediately."""
         postmaster = self.postmaster
         assert postmaster is not None
         deadline = asyncio.get_running_loop().time() + self.timeouts.postmaster_listen_timeout_ms / 1000
@@ -568,9 +548,9 @@ class Instance:
                     async with asyncio.timeout(5):
                         await self.exited.wait()
                 error = await asyncio.to_thread(self.find_exit_error)
-                raise error or PostgresError(f"PostgreSQL ended right after its start; see {self.layout.startup_log}")
+                raise error or PostgresError(f"PostgreSQL exited during startup; see {self.layout.startup_log}")
             pid_file = await asyncio.to_thread(PidFile.read, self.layout.data_dir)
             if pid_file is not None and pid_file.pid == postmaster.pid and pid_file.status in _STARTED_STATUSES:
                 return
             await asyncio.sleep(_POLL_S)
-        _log.warning("postmaster takes long to open its sockets", pid=postmaster.pid, node=self.node)
+        _log.warning("postmaster is slow to open its sockets", pid=postmaster.pid, node=self.node)

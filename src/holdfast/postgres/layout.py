@@ -1,4 +1,4 @@
-"""Where one server's files are: its data directory, and what the agent keeps beside it."""
+"""File locations of one server."""
 
 from __future__ import annotations
 
@@ -21,10 +21,10 @@ _INCARNATION_FILE = "holdfast.incarnation"
 
 @dataclass(frozen=True, slots=True)
 class InstanceLayout:
-    """Paths of one server.
+    """The paths of one server.
 
-    ``<data_dir>.holdfast`` is a directory beside the data directory, for what neither a base backup nor a rewind may
-    copy from another server: logs, the password file, the half-done mark and directories in the making.
+    `agent_dir` (`<data_dir>.holdfast`) holds the files that a base backup or rewind must not copy: server logs,
+    password files, markers and staging directories.
     """
 
     data_dir: Path
@@ -33,22 +33,20 @@ class InstanceLayout:
 
     @property
     def agent_dir(self) -> Path:
-        """The directory beside."""
         return self.data_dir.with_name(f"{self.data_dir.name}.holdfast")
 
     @property
     def log_dir(self) -> Path:
-        """Where the server writes its logs."""
         return self.agent_dir / "log"
 
     @property
     def startup_log(self) -> Path:
-        """What the postmaster says before its log collector runs."""
+        """The postmaster's output before the logging collector starts."""
         return self.agent_dir / "startup.log"
 
     @property
     def passfile(self) -> Path:
-        """The password file of the walreceiver; absent while the server must not stream."""
+        """The walreceiver's password file. It is absent while the server must not stream."""
         return self.agent_dir / "upstream.pass"
 
     @property
@@ -58,12 +56,12 @@ class InstanceLayout:
 
     @property
     def staging_dir(self) -> Path:
-        """Where a data directory is made before it takes its place."""
+        """The directory in which a new data directory is built."""
         return self._work_dir / "staging"
 
     @property
     def retired_dir(self) -> Path:
-        """Where a replaced data directory waits for its removal."""
+        """The directory that holds a replaced data directory until it is removed."""
         return self._work_dir / "retired"
 
     @property
@@ -77,33 +75,30 @@ class InstanceLayout:
 
     @property
     def wal_dir(self) -> Path:
-        """The log."""
         return self.data_dir / "pg_wal"
 
     @property
     def incomplete_marker(self) -> Path:
-        """Present while the data directory is being changed and must not be started."""
+        """A file that exists while the data directory is being modified and must not be started."""
         return self.agent_dir / "half-done"
 
     @property
     def standby_record(self) -> Path:
-        """The file of `holdfast.postgres.standby_record`."""
         return self.agent_dir / "standby-record"
 
     def prepare(self) -> None:
-        """Make the directories that must exist; raises EnvironmentFault."""
+        """Create the agent, log and socket directories. Raises `HostEnvironmentError`."""
         try:
             make_directory(self.agent_dir, self.owner)
             make_directory(self.log_dir, self.owner)
             make_directory(self.socket_dir, self.owner, 0o711)
         except OSError as error:
             raise HostEnvironmentError(
-                f"cannot make {error.filename}: {error.strerror}; the directories above postgres.data_dir and "
+                f"cannot create {error.filename}: {error.strerror}; the parent directories of postgres.data_dir and "
                 "postgres.socket_dir must be writable"
             ) from error
 
     def is_complete(self) -> bool:
-        """Whether the data directory is one that could be started."""
         return (
             not self.incomplete_marker.exists()
             and (self.data_dir / "PG_VERSION").is_file()
@@ -111,18 +106,16 @@ class InstanceLayout:
         )
 
     def read_major_version(self) -> int | None:
-        """The major version that the data directory was made by; None if there is none."""
         try:
             return int((self.data_dir / "PG_VERSION").read_text().strip())
         except (OSError, ValueError):
             return None
 
     def read_system_identifier(self) -> str | None:
-        """The first eight bytes of the control file; None if there is none."""
         return read_system_identifier(self.data_dir)
 
     def read_incarnation(self) -> str | None:
-        """The incarnation of the data directory; None if it has none."""
+        """Return the data directory's incarnation (a random ID that changes when its contents are replaced), if any."""
         try:
             text = (self.data_dir / _INCARNATION_FILE).read_text().strip()
         except (OSError, UnicodeDecodeError):
@@ -130,9 +123,8 @@ class InstanceLayout:
         return text if INCARNATION.match(text) else None
 
     def set_incarnation(self, incarnation: str, directory: Path | None = None) -> None:
-        """Write the incarnation of a data directory; raises ValueError for what is none."""
         if not INCARNATION.match(incarnation):
-            raise ValueError(f"{incarnation!r} is no incarnation: eight hexadecimal digits are")
+            raise ValueError(f"invalid incarnation {incarnation!r}: expected eight hexadecimal digits")
         write_durably((directory or self.data_dir) / _INCARNATION_FILE, f"{incarnation}\n", self.owner)
 
     def remove_incarnation(self) -> None:
@@ -141,7 +133,7 @@ class InstanceLayout:
 
 
 def read_system_identifier(data_dir: Path) -> str | None:
-    """The system identifier of any data directory, as ``pg_controldata`` prints it."""
+    """Return the system identifier as `pg_controldata` prints it, or None if there is no control file."""
     try:
         with (data_dir / "global" / "pg_control").open("rb") as stream:
             raw = stream.read(8)
@@ -156,6 +148,5 @@ def is_mount_point(path: Path) -> bool:
 
 
 def get_free_bytes(path: Path) -> int:
-    """How many bytes can still be written below ``path``."""
     fs_stat = os.statvfs(path)
     return fs_stat.f_bavail * fs_stat.f_frsize

@@ -1,8 +1,8 @@
-"""The guard: a process of its own that kills a server whose lease has run out, whatever became of its agent.
+"""A separate process that kills PostgreSQL when the lease expires, even if the agent has hung or died.
 
-It touches no file, so that storage that hangs cannot stop it: it is reached at an abstract Unix socket (unix(7)), takes
-orders from its own user and root only, and keeps nothing but one deadline on CLOCK_BOOTTIME, which goes on while the
-machine sleeps. An agent that is started again finds the guard of the former one.
+The watchdog uses no files, so stalled storage cannot block it. It listens on an abstract Unix socket (unix(7)) and
+accepts requests only from its own user and root. Its deadline is on CLOCK_BOOTTIME, which advances during suspend. A
+restarted agent reconnects to the existing watchdog.
 """
 
 from __future__ import annotations
@@ -36,9 +36,9 @@ _STATUS = b"what"
 
 @dataclass(frozen=True, slots=True)
 class KillDeadline:
-    """Kill the postmaster ``pid``, born at ``started`` (seconds since 1970), at ``deadline_ms`` on CLOCK_BOOTTIME.
+    """An instruction to kill postmaster `pid` at `deadline_ms` on CLOCK_BOOTTIME.
 
-    ``about`` is the agent's own word for whose lease it is.
+    `started_at` (Unix time) protects against PID reuse. `lease_id` is opaque to the watchdog.
     """
 
     pid: int
@@ -48,7 +48,6 @@ class KillDeadline:
 
     @classmethod
     def parse(cls, raw: bytes) -> KillDeadline | None:
-        """Read what travels between agent and guard; None for anything else."""
         try:
             fields = json.loads(raw)
             return cls(
@@ -58,33 +57,32 @@ class KillDeadline:
             return None
 
     def to_json(self) -> bytes:
-        """The form that travels."""
         return json.dumps(asdict(self)).encode()
 
 
 class LeaseWatchdog:
-    """An agent's way to the guard of its data directory."""
+    """The agent's client for the watchdog process of one data directory."""
 
     def __init__(self, data_dir: Path) -> None:
         self._name = "holdfast-guard-" + hashlib.sha256(bytes(data_dir)).hexdigest()[:24]
         self._process: subprocess.Popen[bytes] | None = None
 
     async def arm(self, pid: int, deadline_ms: int, lease_id: str, timeout_ms: int) -> None:
-        """Set the deadline (CLOCK_BOOTTIME); starts a guard if there is none. Raises PostgresError without a guard."""
+        """Set the deadline, starting the watchdog if necessary. Raises `PostgresError`."""
         try:
             request = KillDeadline(pid, psutil.Process(pid).create_time(), deadline_ms, lease_id).to_json()
         except psutil.NoSuchProcess as error:
-            raise PostgresError("there is no server to guard") from error
+            raise PostgresError("could not arm the lease watchdog: the server is not running") from error
         try:
             async with asyncio.timeout(timeout_ms / 1000):
                 while await self._request(request) is None:
                     self._spawn()
                     await asyncio.sleep(_POLL_S)
         except TimeoutError as error:
-            raise PostgresError(f"the guard of the lease did not answer within {timeout_ms} ms") from error
+            raise PostgresError(f"the lease watchdog did not respond within {timeout_ms} ms") from error
 
     async def disarm(self, timeout_ms: int) -> None:
-        """Let the guard go, if there is one."""
+        """Stop the watchdog, if it is running."""
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(timeout_ms / 1000):
                 await self._request(_DISARM)
@@ -92,7 +90,7 @@ class LeaseWatchdog:
             self._process.poll()
 
     async def read_deadline(self, pid: int, timeout_ms: int) -> KillDeadline | None:
-        """What a guard, also a former agent's, holds against this server; None if there is none."""
+        """Return the deadline set for this postmaster, possibly by a previous agent process, or None."""
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(timeout_ms / 1000):
                 response = await self._request(_STATUS)
@@ -101,7 +99,7 @@ class LeaseWatchdog:
         return None
 
     async def _request(self, request: bytes) -> bytes | None:
-        """What the guard answers; None if there is no guard."""
+        """Return the response, or None if no watchdog is running."""
         loop = asyncio.get_running_loop()
         with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as sock:
             sock.setblocking(False)
@@ -123,13 +121,13 @@ class LeaseWatchdog:
 
 
 def main() -> int:
-    """Be the guard of the name given as the only argument; ends with the server, when released, or after the kill."""
+    """Run the watchdog on the socket named by the argument, until it is disarmed or the server exits."""
     with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as sock:
         sock.setsockopt(socket.SOL_SOCKET, socket.SO_PASSCRED, 1)
         try:
             sock.bind(f"\0{sys.argv[1]}")
         except OSError:
-            return 0  # there is one already
+            return 0  # another watchdog is running
         for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
             signal.signal(number, signal.SIG_IGN)
         return _watch(sock)
@@ -162,12 +160,12 @@ def _watch(sock: socket.socket) -> int:
 
 
 def _compute_timeout_s(deadline: KillDeadline | None) -> float:
-    """At most a moment, to see that the server has ended by itself."""
+    """Return the time to the deadline, capped so that the server's exit is noticed."""
     return 0.25 if deadline is None else min(0.25, max(0.0, (deadline.deadline_ms - _read_boottime_ms()) / 1000))
 
 
 def _receive(sock: socket.socket) -> tuple[bytes, bytes | None]:
-    """One order, and whom to answer; nothing and nobody if it is a stranger's."""
+    """Return a request and its sender, or an empty request if the sender is not authorized."""
     message, ancillary, _, sender = sock.recvmsg(_MAX_MESSAGE_BYTES, socket.CMSG_SPACE(_CREDENTIALS.size))
     users = {
         _CREDENTIALS.unpack(data[: _CREDENTIALS.size])[1]
@@ -180,7 +178,7 @@ def _receive(sock: socket.socket) -> tuple[bytes, bytes | None]:
 
 
 def _find_postmaster(deadline: KillDeadline) -> psutil.Process | None:
-    """The server of an order that has just come. Once the clock has been set, it was born at another time."""
+    """Look up the process when a request arrives, because its creation time shifts if the clock is set later."""
     with contextlib.suppress(psutil.NoSuchProcess):
         process = psutil.Process(deadline.pid)
         return process if process.create_time() == deadline.started_at else None
@@ -194,7 +192,7 @@ def _is_alive(server: psutil.Process) -> bool:
 
 
 def _kill(postmaster: psutil.Process) -> None:
-    """SIGKILL the postmaster, stopped first so that it makes no new backend, and every process of it."""
+    """Stop the postmaster so that it cannot fork, then kill it and all of its children."""
     with contextlib.suppress(psutil.NoSuchProcess):
         postmaster.suspend()
         children = postmaster.children(recursive=True)

@@ -46,7 +46,7 @@ class ServerRepairs:
         self._retried: set[str] = set()
 
     async def restore_objects(self) -> list[str]:
-        """Repair Holdfast's database objects on a primary that serves, and describe what was repaired."""
+        """Repair Holdfast's database objects on a writable primary, and describe what was repaired."""
         session = self._instance.get_session("objects", settings=schema.NO_LOCK_WAIT)
         return (
             await schema.restore_objects(session)
@@ -55,20 +55,19 @@ class ServerRepairs:
         )
 
     async def restore_slots(self) -> None:
-        """Recreate dropped replication slots on a primary at the barrier, which no standby could follow without."""
+        """Recreate dropped replication slots on a primary at the barrier. Standbys need them to reconnect."""
         instance = self._instance
         is_primary = instance.running and instance.primary_history is not None
         if is_primary and instance.runtime.synchronous_names == BARRIER and self.slot_nodes:
             await replication.ensure_slots(instance, self.slot_nodes)
 
     async def check_parameters(self) -> list[HealthFinding]:
-        """See `find_masked_parameters`."""
         return await find_masked_parameters(self._instance)
 
     async def check_hba(self) -> bool:
         """Restore the rules that the agents and standbys need; return whether the operator has edited pg_hba.conf.
 
-        Only what two consecutive checks find counts, because the agent changes the rules before it writes them.
+        Two consecutive checks must find a difference, because the agent changes the rules before it writes them.
         """
         instance = self._instance
         state = HbaState.UNCHANGED
@@ -98,13 +97,12 @@ class ServerRepairs:
 
         def scan() -> tuple[list[Path], bool]:
             record_volumes(layout)
-            return foreign_files.find_unreadable(layout, instance.installation.major), any(
-                layout.set_aside_dir.glob("*")
-            )
+            unreadable = foreign_files.find_unreadable(layout, instance.installation.major)
+            return unreadable, any(layout.set_aside_dir.glob("*"))
 
         unreadable, is_any_aside = await instance.disk.call("files", scan, None)
         if unreadable or is_any_aside:
-            ((is_needed,),) = await instance.get_session("upkeep").fetch(_IS_NODE_MISSING_QUERY, (REWIND_SLOT,))
+            ((is_needed,),) = await instance.get_session("maintenance").fetch(_IS_NODE_MISSING_QUERY, (REWIND_SLOT,))
             set_aside = partial(foreign_files.set_aside, layout, unreadable)
             restore = partial(foreign_files.restore_set_aside, layout, replace=False)
             await instance.disk.call("files", set_aside if is_needed else restore, None)
@@ -117,7 +115,7 @@ class ServerRepairs:
         to overwrite it. An outage looks the same, so the placeholder is tried again after another file was archived.
         """
         instance = self._instance
-        for archived_count, failed_count, name, pid in await instance.get_session("upkeep").fetch(_ARCHIVER_QUERY):
+        for archived_count, failed_count, name, pid in await instance.get_session("maintenance").fetch(_ARCHIVER_QUERY):
             failed = name if failed_count != self._failed_count and name.endswith(".history") else None
             if await instance.disk.call("archiver", partial(self._requeue, failed, archived_count), None):
                 with contextlib.suppress(ProcessLookupError):

@@ -23,12 +23,12 @@ SELECT name, setting, configured
 
 
 async def find_restart_reason(instance: Instance, *, replay_paused: bool, deadline_ms: int) -> str | None:
-    """Return why the server must be restarted by the agent, or None. Raises PostgresError and EnvironmentFault."""
+    """Return why the server must be restarted by the agent, or None. Raises PostgresError and HostEnvironmentError."""
     if instance.smart_shutdown_pid is not None and instance.smart_shutdown_pid == instance.postmaster_pid:
         return "it refuses new connections, and its smart shutdown cannot end while Holdfast is connected"
     if instance.startup_settings is None:
         names = [*RECOVERY_PARAMETERS, *_CONFIG_FILES, "data_directory"]
-        rows = await instance.get_session("look").fetch(_STARTUP_SETTINGS_QUERY, (names,), deadline_ms=deadline_ms)
+        rows = await instance.get_session("poll").fetch(_STARTUP_SETTINGS_QUERY, (names,), deadline_ms=deadline_ms)
         instance.startup_settings = {name: value for name, value, _ in rows}
         instance.command_line = {name: value for name, value, is_option in rows if is_option}
     settings = instance.startup_settings
@@ -55,7 +55,7 @@ async def find_masked_parameters(instance: Instance) -> list[HealthFinding]:
     hint = "Configure the same value on all nodes. To lower it, restart the primary first and the standbys afterwards."
     return [
         HealthFinding("parameter_raised", Severity.WARNING, f"{name} is {value} instead of {configured}", detail, hint)
-        for name, value, configured in await instance.get_session("upkeep").fetch(
+        for name, value, configured in await instance.get_session("maintenance").fetch(
             _MASKED_PARAMETERS_QUERY, (list(RECOVERY_PARAMETERS),)
         )
     ]

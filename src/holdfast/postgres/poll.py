@@ -1,4 +1,4 @@
-"""One look at a running server: a single statement, turned into a ``ServerView``."""
+"""The status query of the HA loop, and its conversion to a `ServerView`."""
 
 from __future__ import annotations
 
@@ -18,8 +18,8 @@ from holdfast.postgres.instance import Instance
 from holdfast.postgres.session import SuperuserSession
 from holdfast.postgres.wal.timelines import locate_lsn, read_history, truncate_history
 
-# What tells that the log's end is known is read before the positions: a CTE's row is made before the select list.
-# The views pg_stat_activity and pg_stat_replication would wait for a lock on pg_authid or pg_database.
+# The CTE is evaluated first, so the evidence that replay has reached the end of WAL is older than the LSNs. The views
+# pg_stat_activity and pg_stat_replication are avoided: they wait for locks on pg_authid and pg_database.
 _POLL_QUERY = f"""
 WITH seen AS MATERIALIZED (
   SELECT pg_is_in_recovery() AS standby,
@@ -61,14 +61,14 @@ _TIMELINE = re.compile(r"\A[0-9A-F]{8}")
 
 @dataclass(frozen=True, slots=True)
 class ServerPoll:
-    """What the statement said, before the log's files are looked at."""
+    """The result of the status query."""
 
     is_standby: bool
     startup_wait_event: str | None
     walreceiver_pids: tuple[int, ...]
     walreceiver_status: str | None
     has_received_wal: bool
-    """Whether the upstream answered this walreceiver with log; its status says streaming from the connection on."""
+    """True if the upstream has sent data. The status alone is "streaming" as soon as the walreceiver connects."""
     flush_lsn: Lsn | None
     flush_segment: str | None
     replay_lsn: Lsn | None
@@ -80,27 +80,24 @@ class ServerPoll:
     replicas: tuple[Replica, ...]
     replay_paused: bool
     replay_blocked: bool
-    """Whether the startup process waits for a session (a recovery conflict)."""
+    """True if the startup process is waiting on a recovery conflict."""
     primary_slot_name: str
     syncrep_processes: Mapping[int, bool]
-    """Processes that decide whether a commit waits on, and whether each has nothing to do."""
+    """PIDs of the checkpointer and the walsenders, each with True if the process is idle (see `reload`)."""
 
     @property
     def is_wal_end_known(self) -> bool:
-        """Whether the end of the log is known from this look alone.
-
-        A walreceiver is started only once the startup process has come to the end of the local log.
-        """
+        """True if the standby has replayed all local WAL. It starts a walreceiver only after that."""
         is_waiting = self.startup_wait_event in (_WAL_STREAM_WAIT_EVENT, _RETRY_WAIT_EVENT)
         return is_waiting or self.walreceiver_status is not None
 
     @property
     def end_lsn(self) -> Lsn | None:
-        """Where a standby's log ends.
+        """The standby's end of WAL.
 
-        What was received counts, unless the startup process waits to try again, and there is no walreceiver: it has
-        read the whole log after the last walreceiver left, and what lies behind the last replayed record is a part of
-        a record, no commit. (While it waits for a walreceiver, it may just not have run since more log came.)
+        Normally this includes received WAL. But if the startup process is waiting to retry and there is no walreceiver,
+        it has replayed every complete record, and anything further is a partial record. That does not hold while it
+        waits for a walreceiver, because it may not have run since more WAL arrived.
         """
         if self.startup_wait_event == _RETRY_WAIT_EVENT and not self.walreceiver_pids:
             return self.replay_lsn
@@ -109,7 +106,7 @@ class ServerPoll:
 
 
 async def poll_server(session: SuperuserSession, deadline_ms: int) -> ServerPoll:
-    """Ask the server; raises NotAccepting, NoAnswer or PostgresError."""
+    """Run the status query. Raises `NotAcceptingError`, `NoResponseError` or `PostgresError`."""
     (row,) = await session.fetch(_POLL_QUERY, deadline_ms=deadline_ms)
     return ServerPoll(
         is_standby=row[0],
@@ -134,14 +131,14 @@ async def poll_server(session: SuperuserSession, deadline_ms: int) -> ServerPoll
 
 
 async def find_wal_position(poll: ServerPoll, instance: Instance) -> tuple[WalPosition, TimelineHistory]:
-    """Where the log of a server ends; raises PostgresError if its files do not tell, or not in time."""
+    """Return the end of WAL and its timeline history. Raises `PostgresError` if the files cannot be read in time."""
     timeline = None if poll.is_standby else _parse_timeline(poll)
     if timeline is not None and poll.flush_lsn is not None and instance.primary_history is not None:
         cached_timeline, history = instance.primary_history
         if cached_timeline == timeline:
             return WalPosition(timeline, poll.flush_lsn), history
     find = partial(_read_wal_position, poll, instance.layout.wal_dir)
-    position, history = await instance.disk.call("log", find, instance.timeouts.agent_statement_timeout_ms)
+    position, history = await instance.disk.call("wal", find, instance.timeouts.agent_statement_timeout_ms)
     if timeline is not None:
         instance.primary_history = timeline, history
     return position, history
@@ -155,7 +152,6 @@ def has_managed_upstream(poll: ServerPoll, instance: Instance) -> bool:
 def build_server_view(
     poll: ServerPoll, position: WalPosition, history: TimelineHistory, instance: Instance
 ) -> ServerView:
-    """The view of a server whose log's end is known."""
     pid = instance.postmaster_pid
     return ServerView(
         status=ServerStatus.STANDBY if poll.is_standby else ServerStatus.PRIMARY,
@@ -176,21 +172,20 @@ def build_server_view(
 def _read_wal_position(poll: ServerPoll, wal_dir: Path) -> tuple[WalPosition, TimelineHistory]:
     if poll.is_standby:
         if poll.end_lsn is None:
-            raise PostgresError("the standby does not know yet where its log ends")
+            raise PostgresError("the standby has not reported a WAL position yet")
         return locate_lsn(wal_dir, poll.end_lsn, poll.segment_bytes)
     assert poll.flush_lsn is not None
     timeline = _parse_timeline(poll)
     history = read_history(wal_dir, timeline)
     if history is None:
-        raise PostgresError(f"the history file of the primary's own timeline {timeline} is missing in {wal_dir}")
+        raise PostgresError(f"the history file of the primary's timeline {timeline} is missing in {wal_dir}")
     return WalPosition(timeline, poll.flush_lsn), truncate_history(timeline, history)
 
 
 def _parse_timeline(poll: ServerPoll) -> int:
-    """The timeline that a primary leads."""
     match = _TIMELINE.match(poll.flush_segment or "")
     if match is None:
-        raise PostgresError(f"PostgreSQL names its log file {poll.flush_segment!r}")
+        raise PostgresError(f"invalid WAL segment name {poll.flush_segment!r}")
     return int(match[0], 16)
 
 

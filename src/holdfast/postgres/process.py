@@ -1,4 +1,4 @@
-"""The postmaster as a process: started so that it outlives us, adopted, watched, stopped, killed with its children."""
+"""Control of the postmaster process, which outlives the agent: start, adoption, monitoring, shutdown and kill."""
 
 from __future__ import annotations
 
@@ -35,14 +35,14 @@ _PROCESS_NAMES = ("postgres", "postmaster")
 
 @dataclass(frozen=True, slots=True)
 class PidFile:
-    """What ``postmaster.pid`` says; ``status`` is empty until the postmaster has opened its sockets."""
+    """The contents of `postmaster.pid`. `status` is empty until the postmaster has opened its sockets."""
 
     pid: int
     status: str
 
     @classmethod
     def read(cls, data_dir: Path) -> PidFile | None:
-        """The file of ``data_dir``; None if there is none, it is not complete, or a single-user server wrote it."""
+        """Return None if the file is missing or incomplete, or was written in single-user mode."""
         try:
             lines = (data_dir / "postmaster.pid").read_text().splitlines()
             pid, status = int(lines[0]), lines[7].strip() if len(lines) > 7 else ""
@@ -52,7 +52,7 @@ class PidFile:
 
 
 class Postmaster:
-    """One running postmaster. ``exited`` is set as soon as it has ended."""
+    """A running postmaster. The `exited` event is set when it exits."""
 
     def __init__(self, process: psutil.Process, child: subprocess.Popen[bytes] | None, exited: asyncio.Event) -> None:
         self.process = process
@@ -64,14 +64,13 @@ class Postmaster:
 
     @property
     def pid(self) -> int:
-        """Its process id."""
         return self.process.pid
 
     @classmethod
     def spawn(
         cls, arguments: Sequence[str], log_file: Path, user: OsUser | None, working_dir: Path, exited: asyncio.Event
     ) -> Postmaster:
-        """Start a postmaster in a session of its own, its output in ``log_file``; raises EnvironmentFault."""
+        """Start a postmaster in a new process session. Raises `HostEnvironmentError`."""
         try:
             descriptor = os.open(log_file, os.O_WRONLY | os.O_CREAT | os.O_APPEND | os.O_NOFOLLOW, 0o600)
             try:
@@ -93,7 +92,7 @@ class Postmaster:
 
     @classmethod
     def find(cls, data_dir: Path, exited: asyncio.Event) -> Postmaster | None:
-        """The postmaster that runs on ``data_dir``, whoever started it; None if its pid file is stale or absent."""
+        """Return the postmaster running on `data_dir`, or None if `postmaster.pid` is stale or missing."""
         pid_file = PidFile.read(data_dir)
         if pid_file is None:
             return None
@@ -104,7 +103,7 @@ class Postmaster:
             postmaster = cls(process, None, exited)
         except (psutil.NoSuchProcess, psutil.AccessDenied, ProcessLookupError):
             return None
-        if not process.is_running():  # the pid changed hands between the look and the watch
+        if not process.is_running():  # the PID was reused before the watch began
             postmaster.stop_watching()
             exited.set()
             return None
@@ -112,11 +111,10 @@ class Postmaster:
 
     @property
     def exited_cleanly(self) -> bool:
-        """Whether it is known to have ended by itself and in good order, which it does as the last of its processes."""
+        """True if the postmaster is known to have exited with status 0, which implies that no child is left."""
         return self._child is not None and self._child.returncode == 0
 
     def is_alive(self) -> bool:
-        """Whether it still runs (a zombie does not)."""
         if self.exited.is_set():
             return False
         if self._child is not None:
@@ -124,32 +122,30 @@ class Postmaster:
         return _is_alive(self.process)
 
     def signal(self, number: signal.Signals) -> None:
-        """Send a signal, unless the process is gone."""
         if not self.exited.is_set():
             with contextlib.suppress(psutil.NoSuchProcess):
                 self.process.send_signal(number)
 
     async def stop(self, mode: StopMode, deadline_ms: int) -> bool:
-        """Ask for a shutdown; returns whether it has ended by the deadline."""
+        """Request a shutdown, and return whether it completed in time."""
         self.signal(_SIGNALS[mode])
         return await self.wait(deadline_ms)
 
     async def wait(self, deadline_ms: int) -> bool:
-        """Wait for the end; returns whether it came by the deadline."""
+        """Return whether the postmaster exited in time."""
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(deadline_ms / 1000):
                 await self.exited.wait()
         return self.exited.is_set()
 
     def list_children(self) -> list[psutil.Process]:
-        """Its direct and indirect children; they have sessions of their own, so the process group is not enough."""
+        """Return all descendants. Each has its own session, so signaling the process group would miss them."""
         try:
             return self.process.children(recursive=True)
         except psutil.NoSuchProcess:
             return []
 
     def stop_watching(self) -> None:
-        """Stop watching; the postmaster goes on."""
         if self._pidfd is not None:
             asyncio.get_running_loop().remove_reader(self._pidfd)
             os.close(self._pidfd)
@@ -176,8 +172,8 @@ class Postmaster:
             try:
                 self._child.wait(timeout=1)  # reap
             except subprocess.TimeoutExpired:
-                _log.warning("postmaster ended but cannot be reaped yet", pid=self.pid)
-        _log.info("postmaster ended", pid=self.pid, status=self._child.returncode if self._child else None)
+                _log.warning("postmaster exited but cannot be reaped yet", pid=self.pid)
+        _log.info("postmaster exited", pid=self.pid, status=self._child.returncode if self._child else None)
         self.exited.set()
 
     async def _poll(self) -> None:
@@ -190,9 +186,9 @@ class Postmaster:
 async def kill_server_processes(
     data_dir: Path, postmaster: Postmaster | None, deadline_ms: int, disk: DiskExecutor
 ) -> None:
-    """End every process of the server for certain: freeze the postmaster so that it forks no more, then SIGKILL all.
+    """Kill every process of the server. The postmaster is stopped first so that it cannot fork.
 
-    Raises PostgresError if a process does not go (uninterruptible sleep: the storage hangs).
+    Raises `PostgresError` if a process survives, for example in uninterruptible sleep on stalled storage.
     """
     deadline = time.monotonic() + deadline_ms / 1000
     while True:
@@ -200,11 +196,11 @@ async def kill_server_processes(
         if postmaster is not None and postmaster.is_alive():
             postmaster.signal(signal.SIGSTOP)
             processes = {postmaster.process, *postmaster.list_children()}
-            _kill(processes)  # before anything is asked of the file system, which may hang
+            _kill(processes)  # before any file system access, which may hang
         try:
             orphans = await disk.call("processes", partial(find_server_processes, data_dir), deadline_ms)
         except DiskTimeoutError:
-            _log.warning("processes left behind cannot be looked for: the file system is silent")
+            _log.warning("could not search for orphaned processes: the file system is not responding")
             orphans = []
         processes.update(orphans)
         processes = {p for p in processes if _is_alive(p)}
@@ -229,12 +225,12 @@ async def _wait_for_exit(processes: Iterable[psutil.Process], deadline: float, p
             postmaster.is_alive()  # reaps it
         if time.monotonic() > deadline:
             pids = ", ".join(str(p.pid) for p in waiting)
-            raise PostgresError(f"processes {pids} do not end although killed: the storage below them may hang")
+            raise PostgresError(f"processes {pids} did not exit after SIGKILL: the storage may be unresponsive")
         await asyncio.sleep(_POLL_S)
 
 
 def find_server_processes(data_dir: Path) -> list[psutil.Process]:
-    """Every server process whose working directory is ``data_dir``: also those a dead postmaster left behind."""
+    """Return the server processes whose working directory is `data_dir`, including orphans."""
     try:
         directory = os.stat(data_dir)
     except OSError:
@@ -250,11 +246,10 @@ def find_server_processes(data_dir: Path) -> list[psutil.Process]:
 
 
 def read_child_titles(pid: int) -> dict[int, str]:
-    """Process id and title of each direct child; an empty title is one that has not introduced itself yet.
+    """Return the title of each child process by PID. It is empty if the child has not set one yet.
 
-    A recruit waits for it, so that those of other users are passed over: what ``/proc/PID/stat`` costs adds up. A child
-    has the owner of its parent there, for it has its parent's user and may be looked at as much. The kernel's own list
-    of children (``/proc/PID/task/TID/children``) may miss some while others end (proc(5)).
+    This delays an election, so other users' processes are skipped without reading `/proc/PID/stat`. The kernel's
+    `children` file is not used because it can omit children while others exit (proc(5)).
     """
     parent_title = _read_command_line(pid)
     titles: dict[int, str] = {}
@@ -272,11 +267,10 @@ def read_child_titles(pid: int) -> dict[int, str]:
 
 
 def read_timeslice_counts(pid: int) -> dict[int, int] | None:
-    """How often the processor was given to a postmaster and each of its children; None where the kernel does not tell.
+    """Return the scheduler timeslice counts of a postmaster and its oldest children, or None if unavailable.
 
-    Only whether it changes matters: it does as long as any of them runs. (A sum could stay as it is while one ends and
-    another begins.) The kernel's own list of children is exact while they stand still (proc(5)). Of many the oldest are
-    looked at: PostgreSQL's own are among them.
+    The result changes as long as any of them runs, whereas a sum could stay constant when processes are replaced. The
+    `children` file is exact while they are all blocked (proc(5)). The oldest include the background processes.
     """
     try:
         children = Path(f"/proc/{pid}/task/{pid}/children").read_text().split()[:_MAX_WATCHED_CHILDREN]
@@ -286,11 +280,11 @@ def read_timeslice_counts(pid: int) -> dict[int, int] | None:
         }
     except (OSError, ValueError, IndexError):
         return None
-    return counts if any(counts.values()) else None  # a kernel that does not count says 0 of everybody
+    return counts if any(counts.values()) else None  # all zero if scheduler statistics are disabled
 
 
 def read_runnable_ms(pid: int) -> float | None:
-    """For how long a process has run or waited for the processor, in all; None where the kernel does not tell."""
+    """Return the total time that a process has run or waited for a CPU, or None if unavailable."""
     try:
         ran_ns, waited_ns = Path(f"/proc/{pid}/schedstat").read_text().split()[:2]
         return (int(ran_ns) + int(waited_ns)) / 1e6 or None
@@ -299,7 +293,6 @@ def read_runnable_ms(pid: int) -> float | None:
 
 
 def _is_child(entry: os.DirEntry[str], owner: int, parent: int) -> bool:
-    """Whether a process, given by its entry of ``/proc``, lives and is a child."""
     try:
         if entry.stat().st_uid != owner:
             return False
@@ -319,9 +312,9 @@ def _read_command_line(pid: int) -> str:
 
 
 def _is_postmaster_of(process: psutil.Process, data_dir: Path) -> bool:
-    """Whether a process that a pid file names is that postmaster, and not one that was given its pid later.
+    """Return whether the process is the postmaster of `data_dir`, and not another process that reused its PID.
 
-    Its age says nothing: the time of the file is by a clock that may have been set since.
+    Start times are not compared, because the clock may have been set since.
     """
     if not _is_alive(process) or not process.name().startswith(_PROCESS_NAMES):
         return False

@@ -1,4 +1,4 @@
-"""Runs PostgreSQL's own programs as the server's user, with nothing secret on the command line."""
+"""Execution of PostgreSQL's programs as the server's OS user."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ _SEPARATOR = re.compile(rb"[\r\n]")
 
 @dataclass(frozen=True, slots=True)
 class ProgramResult:
-    """How a program ended. ``errors`` holds the last lines of its standard error."""
+    """The exit status and output of a program. `stderr` has only the last lines."""
 
     status: int
     stdout: str
@@ -34,23 +34,22 @@ class ProgramResult:
 
     @property
     def combined_output(self) -> str:
-        """Everything it said, for searching and for messages."""
         return f"{self.stdout}\n{self.stderr}".strip()
 
     @property
     def last_error(self) -> str:
-        """The last line of its standard error that is no progress report."""
+        """The last line of standard error that is not a progress report."""
         lines = [line.strip() for line in self.stderr.splitlines() if line.strip() and "kB (" not in line]
         return lines[-1] if lines else f"exit status {self.status}"
 
 
 def build_environment(**extra: str) -> dict[str, str]:
-    """The environment of the programs: nothing of ours but where programs are; messages in English."""
+    """Return a minimal environment, with messages in English."""
     return {"PATH": os.environ.get("PATH", "/usr/bin:/bin"), "LC_ALL": "C", "LANG": "C", **extra}
 
 
 def build_user_arguments(user: OsUser | None) -> dict[str, Any]:
-    """Arguments for subprocess that make a child run as ``user``."""
+    """Return the `subprocess` arguments that run a child as `user`."""
     return {} if user is None else {"user": user.uid, "group": user.gid, "extra_groups": []}
 
 
@@ -63,9 +62,9 @@ async def run_program(
     on_line: Callable[[str], None] | None = None,
     working_dir: Path | None = None,
 ) -> ProgramResult:
-    """Run ``arguments[0]`` of the installation to its end; cancelled, it ends the program and all it started.
+    """Run a program of the installation. On cancellation, kill its process group.
 
-    ``on_line`` is given each line of standard error, progress reports too. Raises EnvironmentFault if it cannot start.
+    `on_line` receives each line of standard error. Raises `HostEnvironmentError` if the program cannot be started.
     """
     try:
         process = await asyncio.create_subprocess_exec(
@@ -92,7 +91,7 @@ async def run_program(
         await asyncio.shield(_kill_process_group(process))
         raise
     result = ProgramResult(status, output.decode(errors="replace"), errors)
-    _log.debug("program ended", program=arguments[0], status=status, last_words=result.last_error)
+    _log.debug("program exited", program=arguments[0], status=status, last_error=result.last_error)
     return result
 
 
@@ -104,7 +103,7 @@ async def _write_stdin(process: asyncio.subprocess.Process, text: str | None) ->
         await process.stdin.drain()
         process.stdin.close()
     except (BrokenPipeError, ConnectionResetError):
-        pass  # it ended early; its exit status tells
+        pass  # the exit status reports the failure
 
 
 async def _read_lines(stream: asyncio.StreamReader, on_line: Callable[[str], None] | None) -> str:
@@ -122,7 +121,6 @@ async def _read_lines(stream: asyncio.StreamReader, on_line: Callable[[str], Non
 
 
 async def _kill_process_group(process: asyncio.subprocess.Process) -> None:
-    """SIGKILL the program's whole session: it has a session, hence a process group, of its own."""
     with contextlib.suppress(ProcessLookupError):
         os.killpg(process.pid, signal.SIGKILL)
     await process.wait()

@@ -26,14 +26,14 @@ RECOVERY_PARAMETERS: Final[Mapping[str, str]] = {
 
 
 async def read_required_parameters(installation: Installation, data_dir: Path, user: OsUser | None) -> dict[str, int]:
-    """Return the minimum value of each parameter; empty if the control file is unreadable. Raises EnvironmentFault."""
+    """Return each parameter's minimum; empty if the control file is unreadable. Raises HostEnvironmentError."""
     result = await run_program(installation, ["pg_controldata", "-D", str(data_dir)], user)
     fields = dict(line.split(":", 1) for line in result.stdout.splitlines() if ":" in line)
     return {name: int(fields[label]) for name, label in RECOVERY_PARAMETERS.items() if label in fields}
 
 
 async def build_recovery_options(installation: Installation, data_dir: Path, user: OsUser | None) -> list[str]:
-    """Return postmaster options that raise each parameter that is configured too low. Raises EnvironmentFault.
+    """Return postmaster options that raise each parameter that is configured too low. Raises HostEnvironmentError.
 
     An invalid configuration yields no options; the start that follows reports it.
     """

@@ -1,9 +1,8 @@
-"""Whether everybody who lets commits end has taken the settings that were loaded last.
+"""Detection of when a new `synchronous_standby_names` has taken effect.
 
-A commit waits for standbys only if the checkpointer has told the sessions that there are names to wait for, and a
-walsender lets go whoever the names confirm that it read last (PostgreSQL's syncrep.c). Both read settings when they get
-round to it: a checkpointer that waits for the disk may take a minute. PostgreSQL does not say whether they have; but
-the kernel says of a process whether a signal is still on its way to it, and whether it sleeps (proc(5)).
+Commits wait only after the checkpointer has published that the setting is non-empty, and each walsender releases them
+according to the value that it last read (syncrep.c). Both reload late: a checkpointer that waits for I/O can take a
+minute. PostgreSQL does not report this, so pending signals and process states are read from /proc (proc(5)).
 """
 
 from __future__ import annotations
@@ -18,25 +17,24 @@ _SIGHUP_MASK: Final = 1 << signal.SIGHUP - 1
 
 
 class ReloadTracker:
-    """Follows one reload after the other, look by look."""
+    """Tracker of the latest configuration reload across successive polls."""
 
     def __init__(self) -> None:
         self._loaded_at = ""
         self._pending: dict[int, bool] | None = None
-        """Processes that may still have the settings of before; True: the signal has arrived. None: not known yet."""
+        """Processes that may still have the old settings, each with True once it has received SIGHUP."""
 
     def is_applied(self, loaded_at: str, idle_by_pid: Mapping[int, bool], postmaster_pid: int) -> bool:
-        """Whether nobody works by older settings any more.
+        """Return whether all relevant processes have reloaded.
 
-        ``loaded_at`` tells reloads apart, as a session sees them. ``at_rest`` has the processes in question, and
-        whether each waited for something to do when the session looked: they take new settings on the way there.
+        `loaded_at` is `pg_conf_load_time()`. `idle_by_pid` tells whether each process was in its main wait loop, which
+        it enters only after handling SIGHUP.
         """
         if loaded_at != self._loaded_at:
             self._loaded_at, self._pending = loaded_at, None
         if self._pending is None:
-            if not _is_asleep_without_sighup(
-                postmaster_pid
-            ):  # it passes the signal on; who comes later has the new settings
+            # Wait until the postmaster has forwarded the signal. Later children inherit the new settings.
+            if not _is_asleep_without_sighup(postmaster_pid):
                 return False
             self._pending = dict.fromkeys(idle_by_pid, False)
         for pid, is_delivered in list(self._pending.items()):
@@ -48,9 +46,8 @@ class ReloadTracker:
 
 
 def _is_asleep_without_sighup(pid: int) -> bool:
-    """Whether a process sleeps, and has got every SIGHUP that was sent to it."""
     status: dict[str, str] = {}
-    with suppress(OSError):  # it has ended
+    with suppress(OSError):  # the process has exited
         for line in Path(f"/proc/{pid}/status").read_text().splitlines():
             name, _, value = line.partition(":")
             status[name] = value.strip()

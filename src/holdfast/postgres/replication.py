@@ -1,4 +1,7 @@
-"""Leading and following: what the protocol makes a running server do."""
+"""Replication operations on a running server: detach, follow, promote, quorum changes and replication slots.
+
+The corresponding methods of `Server` document their contracts.
+"""
 
 from __future__ import annotations
 
@@ -31,7 +34,7 @@ from holdfast.postgres.wal.timelines import read_history, write_placeholders
 _log = structlog.get_logger(__name__)
 _POLL_S = 0.003
 _PROMOTION_WATCH_S = 0.05
-"""For as long the agent looks at nothing else; a session that comes in the way of replay is seen after it."""
+"""Duration of rapid polling after a promotion request. Recovery conflicts are handled only after it."""
 _WALRECEIVER = re.compile(r"\Apostgres: (?!.*(?:\(\d+\)|\[local\])).*\bwalreceiver\b", re.DOTALL)
 """The title of a client's backend has its role and database, which can have any name, followed by its address."""
 
@@ -46,7 +49,7 @@ SELECT CASE WHEN state = 'active' THEN pg_cancel_backend(pid) ELSE pg_terminate_
   FROM pg_stat_activity
  WHERE backend_type = 'client backend' AND xact_start IS NOT NULL AND pid <> pg_backend_pid()
 """
-"""The agent's own, too: to look at a large cache takes seconds."""
+"""This includes the agent's own sessions, since inspecting a large buffer cache takes seconds."""
 _SLOTS_QUERY = """
 SELECT slot_name, coalesce(wal_status, 'lost') = 'lost', active FROM pg_replication_slots
  WHERE slot_type = 'physical' AND slot_name LIKE 'holdfast\\_%'
@@ -81,19 +84,19 @@ SELECT extract(epoch FROM clock_timestamp() - last_msg_receipt_time)::float8, wr
 
 
 async def stop_streaming(instance: Instance) -> WalPosition:
-    """The recruit step (protocol.md, "Failover", 2). See ``Server.detach``."""
-    poll = await poll_server(instance.get_session("look"), instance.timeouts.agent_statement_timeout_ms)
+    """Stop the walreceiver and return the final end of WAL, as required to join an election."""
+    poll = await poll_server(instance.get_session("poll"), instance.timeouts.agent_statement_timeout_ms)
     _require_standby(poll)
     if instance.promoting_to is not None:
         await instance.kill()
-        raise PostgresError("a standby that was told to promote cannot be told otherwise: it was stopped")
+        raise PostgresError("the standby was stopped because a requested promotion cannot be canceled")
     await _record_last_receive_time(instance)
     desired = RuntimeConfig(synchronous_names=BARRIER, upstream=None, application_name=None, cancel_conflicts=True)
-    # The password goes first: a walreceiver that is started from here on, by a startup process that has not read the
-    # new settings yet, cannot log in. One that was started before is among the children we look at next.
+    # The password file is removed first, so a walreceiver started with the old settings cannot authenticate. One that
+    # started earlier is found among the postmaster's children below.
     await instance.apply_config(desired)
     if poll.replay_paused:
-        await instance.get_session("look").fetch("SELECT pg_wal_replay_resume()")
+        await instance.get_session("poll").fetch("SELECT pg_wal_replay_resume()")
     await _wait_until_no_walreceiver(instance)
     end = await _wait_for_wal_end(instance)
     instance.last_receive_s = instance.receive_tracker.get_last_receive_s(end.lsn, asyncio.get_running_loop().time())
@@ -101,8 +104,8 @@ async def stop_streaming(instance: Instance) -> WalPosition:
 
 
 async def _record_last_receive_time(instance: Instance) -> None:
-    """When its last message came, if there is one; a message that comes later moves the end of the log."""
-    rows = await instance.get_session("look").fetch(
+    """Record the time of the walreceiver's last message. A later one moves the end of WAL and invalidates it."""
+    rows = await instance.get_session("poll").fetch(
         _LAST_MESSAGE_QUERY, deadline_ms=instance.timeouts.agent_statement_timeout_ms
     )
     for age_s, written in rows:
@@ -118,7 +121,7 @@ async def _wait_until_no_walreceiver(instance: Instance) -> None:
     while True:
         postmaster = instance.require_postmaster()
         titles = await asyncio.to_thread(read_child_titles, postmaster.pid)
-        poll = await poll_server(instance.get_session("look"), instance.timeouts.agent_statement_timeout_ms)
+        poll = await poll_server(instance.get_session("poll"), instance.timeouts.agent_statement_timeout_ms)
         _require_standby(poll)
         await _resolve_recovery_conflict(instance, poll)
         now_untitled = {pid for pid, title in titles.items() if not title}
@@ -128,11 +131,11 @@ async def _wait_until_no_walreceiver(instance: Instance) -> None:
             return
         if clock() - started > grace_s:
             for pid in receivers - terminated:
-                _log.info("the walreceiver is still there after the reload", pid=pid, node=instance.node)
+                _log.info("terminating a walreceiver that survived the reload", pid=pid, node=instance.node)
                 _terminate(pid)
                 terminated.add(pid)
         if clock() - started > grace_s + instance.timeouts.agent_statement_timeout_ms / 1000:
-            raise PostgresError(f"a walreceiver (process {sorted(receivers)}) goes on after SIGTERM: not detached")
+            raise PostgresError(f"could not detach the standby: walreceiver {sorted(receivers)} ignored SIGTERM")
         await asyncio.sleep(_POLL_S)
 
 
@@ -140,10 +143,10 @@ async def _wait_for_wal_end(instance: Instance) -> WalPosition:
     clock = asyncio.get_running_loop().time
     deadline = clock() + instance.timeouts.election_timeout_ms / 1000
     while True:
-        poll = await poll_server(instance.get_session("look"), instance.timeouts.agent_statement_timeout_ms)
+        poll = await poll_server(instance.get_session("poll"), instance.timeouts.agent_statement_timeout_ms)
         _require_standby(poll)
         if poll.walreceiver_pids:
-            raise PostgresError("a walreceiver came back while the standby was being detached")
+            raise PostgresError("a walreceiver restarted while the standby was being detached")
         await _resolve_recovery_conflict(instance, poll)
         if poll.is_wal_end_known:
             instance.is_wal_end_known = True
@@ -151,18 +154,18 @@ async def _wait_for_wal_end(instance: Instance) -> WalPosition:
             position, _ = await find_wal_position(poll, instance)
             return position
         if clock() > deadline:
-            raise PostgresError("the standby still replays its own log, so that its end is not known yet")
+            raise PostgresError("could not determine end of WAL: standby is still replaying local WAL")
         await asyncio.sleep(_POLL_S)
 
 
 async def _resolve_recovery_conflict(instance: Instance, poll: ServerPoll) -> None:
-    """Make the sessions give way that replay waits for right now.
+    """Cancel the sessions that currently block replay.
 
-    The delay of zero takes effect with the next record only: a startup process that waits does not read new settings.
+    Setting the standby delays to zero is not enough: a waiting startup process does not reload its configuration.
     """
     if poll.replay_blocked:
         rows = await instance.get_session("work").fetch(_CANCEL_CONFLICTS_QUERY)
-        _log.info("sessions were ended for replay", count=len(rows), node=instance.node)
+        _log.info("canceled sessions that may block WAL replay", count=len(rows), node=instance.node)
 
 
 def _terminate(pid: int) -> None:
@@ -171,7 +174,6 @@ def _terminate(pid: int) -> None:
 
 
 async def follow(instance: Instance, upstream: Upstream, member: Member) -> None:
-    """Point a running standby at ``upstream``. See ``Server.follow``."""
     poll = await poll_server(instance.get_session("work"), instance.timeouts.agent_statement_timeout_ms)
     _require_standby(poll)
     desired = RuntimeConfig(BARRIER, upstream, member.application_name, cancel_conflicts=False)
@@ -180,14 +182,16 @@ async def follow(instance: Instance, upstream: Upstream, member: Member) -> None
 
 
 async def promote(instance: Instance, epoch: int) -> None:
-    """Promote to timeline ``epoch``. See ``Server.promote``."""
+    """Promote the standby so that its new timeline equals `epoch`."""
     session = instance.get_session("work")
     poll = await poll_server(session, instance.timeouts.agent_statement_timeout_ms)
     if not poll.is_standby:
         position, _ = await find_wal_position(poll, instance)
         if position.timeline == epoch:
             return
-        raise PostgresError(f"cannot promote to epoch {epoch}: the server leads timeline {position.timeline} already")
+        raise PostgresError(
+            f"cannot promote to epoch {epoch}: the server is already primary on timeline {position.timeline}"
+        )
     await _resolve_recovery_conflict(instance, poll)
     if instance.promoting_to == epoch:
         await _watch_promotion(instance)
@@ -207,13 +211,13 @@ async def promote(instance: Instance, epoch: int) -> None:
     _log.info("promoting", epoch=epoch, placeholders=written, node=instance.node)
     ((promoted,),) = await session.fetch("SELECT pg_promote(false)")
     if not promoted:
-        raise PostgresError("PostgreSQL refused to promote itself")
+        raise PostgresError("pg_promote() failed")
     instance.promoting_to = epoch
     await _watch_promotion(instance)
 
 
 async def _watch_promotion(instance: Instance) -> None:
-    """Look closely for a moment, so that the end is seen when it comes; clients wait for it."""
+    """Poll rapidly for a short time, because clients are waiting for the promotion."""
     deadline = asyncio.get_running_loop().time() + _PROMOTION_WATCH_S
     while asyncio.get_running_loop().time() < deadline:
         ((standby,),) = await instance.get_session("work").fetch("SELECT pg_is_in_recovery()")
@@ -223,13 +227,13 @@ async def _watch_promotion(instance: Instance) -> None:
 
 
 async def set_quorum(instance: Instance, quorum: Quorum | None) -> None:
-    """Set the synchronous names. See ``Server.set_quorum``."""
+    """Set `synchronous_standby_names`. None sets the barrier, which blocks all commits."""
     names = BARRIER if quorum is None else str(quorum) if quorum.num_sync else ""
     await instance.update_config(synchronous_names=names)
     sync_members = quorum.members if quorum is not None and quorum.num_sync else frozenset()
     clock = asyncio.get_running_loop().time
     deadline = clock() + instance.timeouts.quorum_reload_wait_ms / 1000
-    while clock() < deadline:  # each walsender takes the new names by itself, a stuck one when it counts nothing anyway
+    while clock() < deadline:  # each walsender reloads separately; a stuck one confirms nothing anyway
         poll = await poll_server(instance.get_session("work"), instance.timeouts.agent_statement_timeout_ms)
         if all(r.is_sync_candidate == (r.member in sync_members) for r in poll.replicas if r.state == "streaming"):
             return
@@ -237,19 +241,17 @@ async def set_quorum(instance: Instance, quorum: Quorum | None) -> None:
 
 
 async def write_epoch_record(instance: Instance, epoch: int) -> Lsn:
-    """Write the record of an epoch's start. See ``Server.write_epoch_record``."""
     await record_epoch_start(instance, epoch)
     return await read_flush_lsn(instance)
 
 
 async def read_flush_lsn(instance: Instance) -> Lsn:
-    """What a primary has flushed; raises PostgresError on a standby."""
+    """Return a primary's flush LSN. Raises `PostgresError` on a standby."""
     ((text,),) = await instance.get_session("work").fetch("SELECT pg_current_wal_flush_lsn()::text")
     return Lsn.parse(text)
 
 
 async def write_heartbeat(instance: Instance, epoch: int, deadline_ms: float | None) -> None:
-    """Commit the heartbeat row."""
     await commit_with_fallback(
         instance.get_session("heartbeat", settings=NO_LOCK_WAIT),
         HEARTBEAT_SQL.format(row=LOCAL_ROW, epoch=epoch),
@@ -258,14 +260,14 @@ async def write_heartbeat(instance: Instance, epoch: int, deadline_ms: float | N
 
 
 async def count_active_transactions(instance: Instance) -> int:
-    """How many client sessions are in a transaction, or have only just ended one."""
+    """Count the client sessions that are in a transaction or were active within the switchover quiet period."""
     quiet_period_s = instance.timeouts.switchover_quiet_period_ms / 1000
     ((count,),) = await instance.get_session("work").fetch(_ACTIVE_TRANSACTIONS_QUERY, (quiet_period_s,))
     return int(count)
 
 
 async def ensure_slots(instance: Instance, nodes: Collection[str]) -> None:
-    """Make and drop slots. See ``Server.ensure_slots``."""
+    """Keep one replication slot for each other node and, on a primary, the rewind slot. Replace lost slots."""
     session = instance.get_session("slots")
     desired = {get_slot_name(node) for node in nodes if node != instance.node}
     checkpoint_rows = await session.fetch(_CHECKPOINT_QUERY, (sorted(desired),))
@@ -286,7 +288,6 @@ async def ensure_slots(instance: Instance, nodes: Collection[str]) -> None:
 
 
 async def advance_slots(instance: Instance, flushed: Mapping[str, Lsn]) -> None:
-    """Move slots forward. See ``Server.advance_slots``."""
     if not flushed:
         return
     names = [get_slot_name(node) for node in flushed]
@@ -297,18 +298,16 @@ async def advance_slots(instance: Instance, flushed: Mapping[str, Lsn]) -> None:
 
 
 async def list_walsenders(instance: Instance) -> dict[str, WalSender]:
-    """Who streams through the slots. See ``Server.walsenders``."""
     rows = await instance.get_session("slots").fetch(_WALSENDERS_QUERY)
     return {name.removeprefix(SLOT_PREFIX): WalSender(pid, replied) for name, pid, replied in rows}
 
 
 async def terminate_walsender(instance: Instance, node: str, sender: WalSender) -> None:
-    """End a walsender. See ``Server.end_walsender``."""
     await instance.get_session("slots").fetch(_TERMINATE_WALSENDER_QUERY, (get_slot_name(node), sender.pid))
 
 
 async def kill_walsender(instance: Instance, sender: WalSender) -> None:
-    """Kill a walsender, if it is still one of this server. See ``Server.kill_walsender``."""
+    """Send SIGKILL to a walsender if it still belongs to this server."""
     pid = instance.postmaster_pid
     titles = {} if pid is None else await asyncio.to_thread(read_child_titles, pid)
     if "walsender" in titles.get(sender.pid, ""):

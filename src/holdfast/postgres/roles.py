@@ -1,8 +1,7 @@
-"""Holdfast's own roles have the passwords of its files, whoever changes them: else no node could log in to another.
+"""Repair of the superuser and replication roles, so that they always match the password files.
 
-A session that is open goes on after its role was given another password; the next one is refused. So a change is
-noticed only when something else breaks, and then nobody can follow a new primary any more. The agent itself may have no
-session when it happens: until the password is right again, the server knows it by its system user.
+Open sessions survive a password change, so it would otherwise go unnoticed until standbys cannot connect to a new
+primary. If the agent itself is locked out, it uses peer authentication until the password is restored.
 """
 
 from __future__ import annotations
@@ -28,12 +27,12 @@ _NO_LOGGING_SETTINGS = {"log_statement": "none", "log_min_duration_statement": "
 
 
 class RoleManager:
-    """The roles of one server."""
+    """Periodic check of Holdfast's roles on one server."""
 
     def __init__(self, instance: Instance) -> None:
         self._instance = instance
         self._verified: dict[str, tuple[str, str]] = {}
-        """What was found to belong together: stored secret and password of each role."""
+        """The last matching pair of stored secret and password, by role."""
 
     def _read_passwords(self) -> dict[str, str]:
         settings = self._instance.settings
@@ -43,10 +42,10 @@ class RoleManager:
         }
 
     async def restore(self, *, is_primary: bool) -> tuple[str, ...]:
-        """Let those that could not log in any more do so again; returns who could not.
+        """Restore the roles that can no longer log in, and return their names.
 
-        Only who ``leads`` can change them; elsewhere the agent gets in until the primary has. Raises PostgresError, and
-        ConfigurationError if a file cannot be read.
+        A standby only keeps the agent's access until the primary's repair is replicated. Raises `PostgresError`, or
+        `ConfigurationError` if a password file is unreadable.
         """
         instance = self._instance
         passwords = await instance.disk.call(
@@ -68,7 +67,7 @@ class RoleManager:
             except PostgresError:
                 if not restored:
                     raise
-                break  # the next time; who was let in is told of now
+                break  # report the restored roles now, and retry the rest next time
             restored.append(role)
         try:
             await instance.set_agent_auth(password=True)

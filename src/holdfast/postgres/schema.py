@@ -1,7 +1,7 @@
-"""Holdfast's objects in database ``postgres``: their definitions, their repair, and writes that do not depend on them.
+"""Holdfast's objects in database `postgres`: their definitions, their repair, and writes that do not need them.
 
-An administrator can lock, truncate, drop or restore these objects at any time, so neither the heartbeat nor a
-promotion requires them (docs/decisions/2026-12-25-own-objects-and-files.md).
+An administrator can lock, truncate, drop or restore these objects at any time, so neither the heartbeat nor a promotion
+requires them.
 """
 
 from __future__ import annotations
@@ -20,7 +20,8 @@ NO_LOCK_WAIT: Final[Mapping[str, str]] = {"lock_timeout": "50ms"}
 
 _BOOTSTRAP_SUPERUSER_OID: Final = 10
 _TABLES: Final[Mapping[str, str]] = {
-    "epochs": "epoch bigint PRIMARY KEY, divergence_lsn pg_lsn NOT NULL, next_xid text NOT NULL, at timestamptz NOT NULL",
+    "epochs": "epoch bigint PRIMARY KEY, divergence_lsn pg_lsn NOT NULL, next_xid text NOT NULL, "
+    "at timestamptz NOT NULL",
     "heartbeat": "id int PRIMARY KEY, epoch bigint NOT NULL, at timestamptz NOT NULL",
 }
 _FUNCTIONS: Final = (

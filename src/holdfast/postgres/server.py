@@ -405,7 +405,7 @@ class Server:
 
     async def _poll_running(self, deadline_ms: int) -> ServerView:
         instance = self.instance
-        poll = await poll_server(instance.get_session("look"), deadline_ms)
+        poll = await poll_server(instance.get_session("poll"), deadline_ms)
         instance.has_accepted_connection = True
         reason = await find_restart_reason(instance, replay_paused=poll.replay_paused, deadline_ms=deadline_ms)
         if not poll.is_standby and instance.primary_history is None and instance.promoting_to is None:

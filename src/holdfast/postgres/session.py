@@ -1,4 +1,4 @@
-"""One held session as the superuser over the Unix socket: bounded in time, reopened by itself."""
+"""The agent's superuser connections, with timeouts and automatic reconnection."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from holdfast.model.session_options import TRANSACTION_TIMEOUT_MAJOR, build_opti
 APPLICATION_NAME = "holdfast_agent"
 DATABASE = "postgres"
 DEFAULT_DEADLINE = -1.0
-"""The deadline that the session was made with."""
+"""Sentinel for the session's default timeout."""
 _SHUTDOWN_WAIT_S = 1.0
 SUPERUSER_SETTINGS = {
     "session_replication_role": "replica",  # no triggers or event triggers
@@ -39,7 +39,7 @@ _SERVER_ERROR_CLASSES = ("08", "53", "57", "58", "XX")
 
 
 class NotAcceptingError(PostgresError):
-    """The server refuses sessions. ``starting``: it says that it is starting up."""
+    """The server is not accepting connections. `starting` is true if it is starting up."""
 
     def __init__(self, message: str, *, starting: bool) -> None:
         super().__init__(message)
@@ -47,15 +47,15 @@ class NotAcceptingError(PostgresError):
 
 
 class NoResponseError(PostgresError):
-    """The server did not answer within the deadline, or the session broke."""
+    """A timeout or a broken connection."""
 
 
 class AgentAuthenticationError(NoResponseError):
-    """The server does not take the agent for who it is: the role has another password by now, or none."""
+    """Failure of the agent to authenticate, typically after a password change."""
 
 
 class _LenientTextLoader(Loader):
-    """Shared catalogs and statistics views hold names and queries in the encoding of the database they came from."""
+    """Text loader for shared catalogs and statistics views, which mix the encodings of different databases."""
 
     def load(self, data: Buffer) -> str:
         return bytes(data).decode(errors="replace")
@@ -85,13 +85,11 @@ async def connect(
 
 
 class SuperuserSession:
-    """A connection that is opened when it is needed and again when it broke. One statement at a time.
+    """A connection that opens on demand, reconnects, and runs one statement at a time.
 
-    ``host`` (the socket's directory, or an address) and ``password`` are asked for whenever one is opened: they may be
-    others by then.
-
-    Commits are local unless asked for: what the agent writes must not wait for the quorum that it establishes.
-    While database ``postgres`` is unavailable, each statement meant for it runs in ``template1``.
+    `host` and `password` are called for each connection attempt. `synchronous_commit` defaults to `local`, because the
+    agent must not wait for the quorum that it is establishing. While database `postgres` is unavailable, statements
+    run in `template1`.
     """
 
     def __init__(
@@ -118,15 +116,15 @@ class SuperuserSession:
         self._lock = asyncio.Lock()
         self._running_task: asyncio.Task[Any] | None = None
         self._abandoned_task: asyncio.Task[Any] | None = None
-        """Whose statement nobody waits for any more: it is not tried again."""
+        """A task whose statement timed out and must not be retried."""
         self._closed = False
 
     async def fetch(
         self, query: str, parameters: Sequence[Any] = (), *, deadline_ms: float | None = DEFAULT_DEADLINE
     ) -> list[tuple[Any, ...]]:
-        """Run one statement and return its rows; without a deadline (None) it may take as long as it likes.
+        """Run one statement and return its rows. A `deadline_ms` of None disables the timeout.
 
-        Raises NotAccepting, NoAnswer (LockedOut), or PostgresError with what the server said against the statement.
+        Raises `NotAcceptingError`, `NoResponseError`, or `PostgresError` if the statement fails.
         """
         if deadline_ms == DEFAULT_DEADLINE:
             deadline_ms = self._deadline_ms
@@ -142,7 +140,7 @@ class SuperuserSession:
         return task.result()
 
     async def close(self) -> None:
-        """Close the session for good; a statement that is under way fails."""
+        """Close the session permanently. A running statement fails."""
         self._closed = True
         await self._close()
 
@@ -150,13 +148,10 @@ class SuperuserSession:
         connection, self._connection = self._connection, None
         if connection is None:
             return
-        if (
-            self._running_task is not None
-            and not self._running_task.done()
-            and self._running_task is not asyncio.current_task()
-        ):
-            _shutdown_socket(connection)  # closed under a statement that waits, it would wait for ever
-            await asyncio.wait({self._running_task}, timeout=_SHUTDOWN_WAIT_S)
+        task = self._running_task
+        if task is not None and not task.done() and task is not asyncio.current_task():
+            _shutdown_socket(connection)  # merely closing it would leave the statement waiting forever
+            await asyncio.wait({task}, timeout=_SHUTDOWN_WAIT_S)
         await connection.close()
 
     async def _fetch(self, query: str, parameters: Sequence[Any]) -> list[tuple[Any, ...]]:
@@ -173,7 +168,7 @@ class SuperuserSession:
                     raise _classify_connection_error(error) from error
             except psycopg.Error as error:
                 raise PostgresError(f"PostgreSQL: {format_error(error)}") from error
-            try:  # the held session was from before a restart
+            try:  # the connection predates a server restart
                 return await self._execute(query, parameters)
             except (psycopg.OperationalError, psycopg.InterfaceError) as error:
                 await self._close()
@@ -204,7 +199,7 @@ class SuperuserSession:
         )
 
     async def _abandon(self, task: asyncio.Task[list[tuple[Any, ...]]]) -> None:
-        """End a statement that is still under way, without asking a server that may be frozen."""
+        """Abort a running statement without contacting the server, which may be frozen."""
         connection = self._connection
         if self._running_task is not task or connection is None or connection.closed:
             task.cancel()
@@ -216,7 +211,6 @@ class SuperuserSession:
 
 
 def _shutdown_socket(connection: psycopg.AsyncConnection[tuple[Any, ...]]) -> None:
-    """End the connection's socket: a statement that waits on it fails at once."""
     with contextlib.suppress(OSError, psycopg.Error):
         sock = socket.socket(fileno=os.dup(connection.fileno()))
         with sock:
@@ -227,10 +221,10 @@ def _classify_connection_error(error: psycopg.Error) -> PostgresError:
     text = format_error(error)
     starting = "starting up" in text or "not yet accepting connections" in text
     if starting or any(phrase in text for phrase in ("Connection refused", "No such file", "shutting down")):
-        return NotAcceptingError(f"PostgreSQL accepts no session: {text}", starting=starting)
+        return NotAcceptingError(f"PostgreSQL is not accepting connections: {text}", starting=starting)
     if "authentication failed" in text:
-        return AgentAuthenticationError(f"PostgreSQL does not let its agent in: {text}")
-    return NoResponseError(f"the session with PostgreSQL broke: {text}")
+        return AgentAuthenticationError(f"agent authentication failed: {text}")
+    return NoResponseError(f"connection to PostgreSQL failed: {text}")
 
 
 def is_rejection(error: PostgresError) -> bool:
@@ -240,5 +234,4 @@ def is_rejection(error: PostgresError) -> bool:
 
 
 def format_error(error: psycopg.Error) -> str:
-    """What the server said, in one line."""
     return str(error.diag.message_primary or error).strip().replace("\n", " ")

@@ -1,9 +1,7 @@
-"""Shared memory that a killed PostgreSQL leaves behind, until one is started in its data directory again.
+"""Removal of the shared memory that a killed server leaves behind.
 
-There are files in ``/dev/shm`` (PostgreSQL manual, section 20.4.1, ``dynamic_shared_memory_type``) and, for every
-postmaster, one small System V segment that tells others that it runs (section 19.4.1). The kernel has room for a few
-thousand of those (``kernel.shmmni``), and without one no server starts. So where a directory goes for good, what its
-servers left goes with it.
+PostgreSQL frees its files in `/dev/shm` and its System V segment only at the next start in the same data directory. The
+number of segments is limited (`kernel.shmmni`), so they must be removed together with a data directory.
 """
 
 from __future__ import annotations
@@ -18,7 +16,7 @@ _DSM_FILE_PREFIX = "/dev/shm/PostgreSQL."
 _SYSV_MAPPING_PREFIX = "/SYSV"
 _SYSV_SEGMENTS_FILE = Path("/proc/sysvipc/shm")
 _KEY_LINE = 6
-"""In ``postmaster.pid``: the key and the id of the segment."""
+"""Index of the line in `postmaster.pid` with the segment's key and ID."""
 _IPC_RMID = 0
 _SHM_RDONLY = 0o10000
 _SEGMENT_HEADER = struct.Struct("=I20xI")
@@ -26,23 +24,21 @@ _SEGMENT_MAGIC = 679834894
 _CONTROL_HEADER = struct.Struct("=II8x")
 _CONTROL_MAGIC = 0x9A503D32
 _CONTROL_ITEM = struct.Struct("=I36x")
-"""As in PostgreSQL 14 to 18, on 64 bits; where a magic number is another, nothing is removed."""
+"""Layouts of PostgreSQL 14 to 18 on 64-bit hosts. No file is removed if a magic number differs."""
 
 
 @dataclass(frozen=True, slots=True)
 class SharedMemory:
-    """What is to be removed once nobody uses it."""
+    """Dynamic shared memory files and System V segment IDs."""
 
     files: frozenset[Path] = frozenset()
     segments: frozenset[int] = frozenset()
-    """Ids of System V segments."""
 
     def __or__(self, other: SharedMemory) -> SharedMemory:
         return SharedMemory(self.files | other.files, self.segments | other.segments)
 
 
 def find_mapped_shared_memory(*pids: int) -> SharedMemory:
-    """What processes of PostgreSQL have mapped."""
     files: set[Path] = set()
     segments: set[int] = set()
     for pid in pids:
@@ -54,23 +50,23 @@ def find_mapped_shared_memory(*pids: int) -> SharedMemory:
             if f" {_DSM_FILE_PREFIX}" in line:
                 files.add(Path(line.split()[5]))
             elif f" {_SYSV_MAPPING_PREFIX}" in line:
-                segments.add(int(line.split()[4]))  # its id stands where files have their inode
+                segments.add(int(line.split()[4]))  # the inode column holds the segment ID
     return SharedMemory(frozenset(files), frozenset(segments))
 
 
 def find_orphaned_shared_memory(data_dir: Path) -> SharedMemory:
-    """What the last server of a data directory left, if that was killed and none was started after it."""
+    """Return the shared memory left by the last server of a data directory, if it was killed."""
     try:
         key, segment = map(int, (data_dir / "postmaster.pid").read_text().splitlines()[_KEY_LINE].split())
     except (OSError, ValueError, IndexError):
         return SharedMemory()
     if (key, 0) != _list_segments().get(segment):
-        return SharedMemory()  # it is another's by now, or a server uses it
+        return SharedMemory()  # the ID was reused, or the segment is in use
     return SharedMemory(_find_dsm_files(segment), frozenset({segment}))
 
 
 def _find_dsm_files(segment: int) -> frozenset[Path]:
-    """The files that a segment leads to: it names one (storage/pg_shmem.h), and that the others (storage/ipc/dsm.c)."""
+    """Follow the segment header (storage/pg_shmem.h) to the control file, which lists the others (dsm.c)."""
     libc = ctypes.CDLL(None)
     libc.shmat.restype = ctypes.c_void_p
     address = libc.shmat(segment, None, _SHM_RDONLY)
@@ -94,7 +90,7 @@ def _find_dsm_files(segment: int) -> frozenset[Path]:
 
 
 def remove_shared_memory(shared: SharedMemory) -> None:
-    """Remove what killed processes had; a segment goes with the last of them that ends."""
+    """Remove shared memory. The kernel frees a segment when its last process detaches."""
     for file in shared.files:
         with contextlib.suppress(OSError):
             file.unlink()
@@ -104,7 +100,7 @@ def remove_shared_memory(shared: SharedMemory) -> None:
 
 
 def _list_segments() -> dict[int, tuple[int, int]]:
-    """Every segment: its key, and how many processes use it (proc(5), ``/proc/sysvipc``)."""
+    """Return the key and the number of attached processes of each segment, by ID."""
     try:
         lines = _SYSV_SEGMENTS_FILE.read_text().splitlines()[1:]
     except OSError:

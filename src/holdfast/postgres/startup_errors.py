@@ -1,4 +1,4 @@
-"""Why a server did not start or went away: its last words, told in the terms of our settings."""
+"""Analysis of the server log after a failed start or an exit, with hints that name Holdfast's settings."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ _MAX_KEPT_LOGS = 10
 _TAIL_BYTES = 32 * 1024
 _ERROR_LINE = re.compile(r"\b(FATAL|PANIC|ERROR):\s+(.*)")
 _MATCH_SERVER_ERROR = re.compile(r"(?!\t)[^\]]*\] (?:FATAL|PANIC):\s+(.*)").match
-"""log_line_prefix names user and database of a client's session before that."""
+"""Match an error of a server process. Client sessions have `user@database` in their `log_line_prefix`."""
 _CLIENT_MESSAGE = re.compile(
     r"^[^\]\n]*\[\d+\] (?![A-Z]+:  )[^\n]*?@[^\n]*? (?:(PANIC)|[A-Z]+):  .*(?:\n\t.*)*", re.MULTILINE
 )
@@ -31,13 +31,13 @@ _KNOWN_ERRORS: tuple[tuple[re.Pattern[str], type[HoldfastError], str], ...] = (
     (
         re.compile(r"No space left on device|Disk quota exceeded"),
         HostEnvironmentError,
-        "the disk below postgres.data_dir is full: free some space",
+        "the file system of postgres.data_dir is full: free some space",
     ),
     (
         re.compile(r"could not (bind|create any TCP/IP sockets)|Address already in use|could not create listen socket"),
         HostEnvironmentError,
-        "postgres.host and postgres.port cannot be listened on: another process has the port, or the address is not "
-        "this machine's; choose another port or end that process",
+        "postgres.host and postgres.port are unavailable: another process uses the port, or the address is not "
+        "local; choose another port or stop that process",
     ),
     (
         re.compile(r"could not create (lock file|Unix-domain socket)|could not set permissions of file \".*\.s\.PGSQL"),
@@ -47,17 +47,17 @@ _KNOWN_ERRORS: tuple[tuple[re.Pattern[str], type[HoldfastError], str], ...] = (
     (
         re.compile(r"database files are incompatible with server|initialized by PostgreSQL version"),
         ConfigurationError,
-        "the data directory was made by another major version: point postgres.bin_dir at that version",
+        "the data directory was created by another major version: point postgres.bin_dir at that version",
     ),
     (
         re.compile(r"data directory \".*\" has (wrong ownership|invalid permissions)"),
         HostEnvironmentError,
-        "postgres.data_dir must belong to the server's user (postgres.os_user) and be closed to others",
+        "postgres.data_dir must belong to the server's user (postgres.os_user) and be inaccessible to others",
     ),
     (
         re.compile(r"Permission denied"),
         HostEnvironmentError,
-        "the server's user (postgres.os_user) lacks a right to postgres.data_dir or a directory above it",
+        "the server's user (postgres.os_user) cannot access postgres.data_dir or a parent directory",
     ),
     (
         re.compile(r"could not (create|map|resize).*shared memory|out of memory|Cannot allocate memory"),
@@ -88,14 +88,13 @@ _KNOWN_ERRORS: tuple[tuple[re.Pattern[str], type[HoldfastError], str], ...] = (
 
 
 class ServerLogCursor:
-    """Remembers how long the logs were, so that only what came later is read."""
+    """A position in the server log files, from which later entries are read."""
 
     def __init__(self, layout: InstanceLayout) -> None:
         self._layout = layout
         self._sizes = {path: _get_file_size(path) for path in _list_logs(layout)}
 
     def read_text(self) -> str:
-        """What has been logged since."""
         parts = []
         for path in _list_logs(self._layout):
             try:
@@ -108,7 +107,7 @@ class ServerLogCursor:
         return "\n".join(parts)
 
     def find_exit_error(self) -> HoldfastError | None:
-        """What the server died of, if it said so."""
+        """Return the logged cause of the server's exit, if any."""
         return classify_log_error(_CLIENT_MESSAGE.sub(lambda match: match[0] if match[1] else "", self.read_text()))
 
     def find_server_error(self) -> str | None:
@@ -122,7 +121,7 @@ class ServerLogCursor:
 
 
 def find_recent_fatal_error(layout: InstanceLayout, within_s: float) -> tuple[str, Path] | None:
-    """What the server itself, no client's session, last gave up over, and in which log, if that was just now."""
+    """Return the last FATAL or PANIC message of a server process and its log file, if that was just written."""
     newest = max(_list_logs(layout), key=_get_mtime, default=None)
     if newest is None or time.time() - _get_mtime(newest) > within_s:
         return None
@@ -136,7 +135,7 @@ def find_recent_fatal_error(layout: InstanceLayout, within_s: float) -> tuple[st
 
 
 def classify_log_error(text: str) -> HoldfastError | None:
-    """The error that a log tells of; None if it tells of none."""
+    """Return the error that log text reports, with a hint if it is a known one."""
     errors = [match[2].strip() for match in map(_ERROR_LINE.search, text.splitlines()) if match]
     for pattern, error_type, hint in _KNOWN_ERRORS:
         for line in text.splitlines():
@@ -148,7 +147,6 @@ def classify_log_error(text: str) -> HoldfastError | None:
 
 
 def prune_logs(layout: InstanceLayout) -> None:
-    """Keep only the newest server logs, so that they are bounded in size."""
     for path in sorted(layout.log_dir.glob("postgresql-*.log"))[:-_MAX_KEPT_LOGS]:
         path.unlink(missing_ok=True)
 

@@ -1,4 +1,4 @@
-"""What a killed agent leaves beside a data directory: copies that are half made, or replaced, as large as that one."""
+"""Cleanup of the staged and replaced data directories that a killed agent leaves behind."""
 
 from __future__ import annotations
 
@@ -11,19 +11,17 @@ from holdfast.postgres.volumes import discard_staging, list_work_directories
 
 
 def remove_stale_staging(layout: InstanceLayout) -> None:
-    """Remove them, and end who still writes there, or into the data directory: somebody is about to make a new one."""
+    """Kill any initdb or pg_basebackup that is still writing, and remove the directories."""
     _kill_programs_in(layout.agent_dir)
     discard_staging(layout)
 
 
 def remove_stale_staging_if_present(layout: InstanceLayout) -> None:
-    """The same if there are any, beside a server that was just started: then nobody needs them."""
     if any(path.exists() for path in list_work_directories(layout)):
         remove_stale_staging(layout)
 
 
 def _kill_programs_in(directory: Path) -> None:
-    """End the initdb or pg_basebackup that a killed agent left behind."""
     killed = []
     for process in psutil.process_iter():
         try:

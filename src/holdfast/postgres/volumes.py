@@ -101,7 +101,7 @@ def list_entries(directory: Path) -> list[Path]:
 
 
 def is_empty(directory: Path) -> bool:
-    """Return whether a directory is missing or holds no more than a new file system does."""
+    """Return whether a directory is missing, or empty except for `lost+found`."""
     return all(entry.name == LOST_AND_FOUND for entry in list_entries(directory))
 
 
@@ -117,7 +117,7 @@ def is_data_directory(layout: InstanceLayout) -> bool:
 
 
 def require_exclusive(layout: InstanceLayout, target: Volumes, owned: Collection[Path], major: int) -> None:
-    """Raise EnvironmentFault unless all PostgreSQL files in the ``wanted`` directories are this node's alone."""
+    """Raise `HostEnvironmentError` unless all PostgreSQL files in the `target` directories belong to this node."""
     for path, pattern in target.build_entry_patterns(major).items():
         entries = [entry for entry in list_entries(path) if pattern.fullmatch(entry.name)]
         if path == target.wal:
@@ -199,7 +199,7 @@ def remove_entry(path: Path) -> None:
 
 
 def install_staged(layout: InstanceLayout, volumes: Volumes, major: int, marker: bytes) -> None:
-    """Replace the server's files with the staged ones. If interrupted, the half-done mark remains with ``mark``."""
+    """Replace the server's files with the staged ones. If interrupted, `incomplete_marker` remains with `marker`."""
     staging = layout.staging_dir
     for link in (staging / "pg_wal", *list_entries(staging / "pg_tblspc")):
         if link.is_symlink() and (target := link.readlink()).parent.name == WORK_DIR:
@@ -238,7 +238,7 @@ def is_extension_data(directory: Path) -> bool:
 
 
 def merge_missing(source: Path, target: Path, *, overwrite: bool = False) -> None:
-    """Move into ``target`` whatever it lacks of ``source``: a node's own certificates, for example, are kept."""
+    """Move the entries that `target` lacks from `source`. Existing files, such as certificates, are kept."""
     for entry in list_entries(source):
         destination = target / entry.name
         if not os.path.lexists(destination) or (overwrite and entry.is_file()):

@@ -109,7 +109,7 @@ async def test_a_line_that_postgresql_does_not_read_is_asked_about_once(lab: Lab
     (lab.data_dir("a") / "pg_ident.conf").write_text("half a-line\n")
     agent = await locked_out(lab, "a")
     before = lab.server_log("a").count("FATAL")
-    with pytest.raises(AgentAuthenticationError, match="its log says why"):
+    with pytest.raises(AgentAuthenticationError, match="check the server log"):
         await agent.restore_roles(is_primary=False)
     assert lab.server_log("a").count("FATAL") - before <= 4
 

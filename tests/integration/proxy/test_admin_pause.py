@@ -291,7 +291,7 @@ async def test_a_pause_that_lasts_too_long_is_named_to_who_waits(room: Room) -> 
     await room.console.execute("pause app; set query_wait_timeout = 0.2")
     with pytest.raises(psycopg.errors.CannotConnectNow, match='database "app" is paused') as refused:
         await client.execute("select 1")
-    assert "RESUME in the console" in str(refused.value)
+    assert "RESUME in the admin console" in str(refused.value)
     await room.console.execute("resume app")
     assert await fetch(client, "select 1") == 1
 

@@ -364,7 +364,7 @@ async def test_failover_restores_state_or_ends_session(pair: Pair, connect: Conn
     await wait_until_active(pair.n1, "select slow()")
     await pair.fail_over()
     pair.n2.query("select pg_terminate_backend(pid, 10000) from pg_stat_activity where usename = 'app'")
-    with pytest.raises(psycopg.OperationalError, match="could not be asked"):
+    with pytest.raises(psycopg.OperationalError, match="could not be verified"):
         await statement
     for client, (_, _, reason) in zip(pinned, PINS, strict=True):
         with pytest.raises(psycopg.OperationalError, match=reason):

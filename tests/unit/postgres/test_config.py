@@ -49,9 +49,9 @@ def configuration(directory: Path, **more: Any) -> ConfigWriter:
 @pytest.mark.parametrize(
     ("name", "value", "reason"),
     [
-        ("synchronous_standby_names", "", "Holdfast owns it"),
-        ("Port", "1", "Holdfast owns it"),
-        ("restart_after_crash", "on", "Holdfast owns it"),
+        ("synchronous_standby_names", "", "Holdfast manages it"),
+        ("Port", "1", "Holdfast manages it"),
+        ("restart_after_crash", "on", "Holdfast manages it"),
         ("wal_level", "minimal", "may be logical or replica"),
         ("synchronous_commit", "off", "may be on or remote_apply"),
         ("no such name", "1", "is not the name"),

@@ -33,7 +33,7 @@ def test_what_was_named_and_cannot_be_run_by_the_servers_user_is_told(tmp_path: 
     if resolve_os_user(None) is None:
         pytest.skip("only root runs PostgreSQL as somebody else")
     tmp_path.chmod(0o700)
-    with pytest.raises(HostEnvironmentError, match=r"cannot read .*make the directories above it searchable"):
+    with pytest.raises(HostEnvironmentError, match=r"cannot read .*make its parent directories searchable"):
         find_installation(fake(tmp_path / "a", "16.2"))
 
 

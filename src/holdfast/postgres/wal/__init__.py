@@ -1,1 +1,1 @@
-"""Package holdfast.postgres.wal."""
+"""Reading of WAL, timeline history files and the control file."""

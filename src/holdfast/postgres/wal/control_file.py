@@ -1,4 +1,4 @@
-"""The control file and the end of the log of a stopped data directory."""
+"""The control file and the end of WAL of a stopped server."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ _RECORD = re.compile(
 
 @dataclass(frozen=True, slots=True)
 class ControlFile:
-    """What ``pg_controldata`` says, as far as we need it."""
+    """Selected fields of `pg_controldata`."""
 
     state: str
     timeline: int
@@ -47,7 +47,6 @@ class ControlFile:
 
     @property
     def is_shut_down(self) -> bool:
-        """Whether the server was stopped cleanly."""
         return self.state in ("shut down", "shut down in recovery")
 
     @property
@@ -57,7 +56,7 @@ class ControlFile:
 
 
 async def read_control(installation: Installation, data_dir: Path, user: OsUser | None) -> ControlFile:
-    """Read the control file; raises PostgresError if it cannot be."""
+    """Run `pg_controldata`. Raises `PostgresError`."""
     result = await run_program(installation, ["pg_controldata", "-D", str(data_dir)], user)
     fields = dict(line.split(":", 1) for line in result.stdout.splitlines() if ":" in line)
     try:
@@ -75,28 +74,27 @@ async def read_control(installation: Installation, data_dir: Path, user: OsUser 
 
 
 def build_waldump_arguments(wal_dir: Path, timeline: int, start: Lsn, end: Lsn, segment_bytes: int) -> list[str]:
-    """What to read with ``pg_waldump``.
+    """Return the `pg_waldump` arguments for a range of WAL.
 
-    The first file is named: else it learns the size of segments from whichever file the directory lists first, and
-    gives up if PostgreSQL has made that one ahead and not written to it. Then the last one must be named, too.
-    Without an end it waits five seconds for a segment file that does not exist.
+    The segments are named explicitly. Otherwise, pg_waldump takes the segment size from an arbitrary file and fails if
+    that is preallocated and empty. Without an end LSN, it waits five seconds for the next segment.
     """
     files = (format_segment_name(timeline, start, segment_bytes), format_segment_name(timeline, end - 1, segment_bytes))
     return ["-p", str(wal_dir), "-s", str(start), "-e", str(end), *files]
 
 
 class WalEndFinder:
-    """Finds the end of a stopped server's log, the way a start would; with ``pg_waldump`` unless it ended cleanly."""
+    """Finder of the position at which recovery would end. It uses `pg_waldump` unless the shutdown was clean."""
 
     def __init__(self, installation: Installation, data_dir: Path, user: OsUser | None) -> None:
         self._installation = installation
         self._data_dir = data_dir
         self._wal_dir = data_dir / "pg_wal"
         self._user = user
-        self._last_error = "it ended without a word"
+        self._last_error = "pg_waldump reported no error"
 
     async def find_end(self) -> WalPosition:
-        """Where the log ends, brought to the disk first; raises PostgresError if it cannot be told."""
+        """Sync the WAL to disk and return its end. Raises `PostgresError`."""
         clean_position = await asyncio.to_thread(self._find_clean_end)
         if clean_position is not None:
             return clean_position
@@ -109,12 +107,12 @@ class WalEndFinder:
             await asyncio.to_thread(self._sync, start, end, control.segment_bytes)
             return WalPosition(find_timeline_at(end, timeline, history), end)
         raise PostgresError(
-            f"the log of {self._data_dir} has no valid record at {control.redo}, where recovery starts "
+            f"the WAL of {self._data_dir} has no valid record at {control.redo}, where recovery starts "
             f"({self._last_error})"
         )
 
     def _find_clean_end(self) -> WalPosition | None:
-        """The end that a clean shutdown left; None if there was none, or files of newer timelines must be looked at."""
+        """Return the end of WAL after a clean shutdown, unless newer timelines need to be examined."""
         shutdown = read_clean_shutdown(self._data_dir)
         if shutdown is None or max(list_timelines(self._wal_dir), default=0) > shutdown.timeline:
             return None
@@ -123,7 +121,7 @@ class WalEndFinder:
         return WalPosition(find_timeline_at(shutdown.end, shutdown.timeline, history), shutdown.end)
 
     def _list_candidates(self, control: ControlFile) -> list[tuple[int, Lsn, TimelineHistory]]:
-        """Timelines that the log may end on, newest first, each with where to begin to read."""
+        """Return the timelines on which the WAL may end, newest first, each with the LSN to start reading at."""
         candidates = []
         for timeline in reversed(list_timelines(self._wal_dir)):
             if timeline <= control.timeline or is_placeholder(self._wal_dir, timeline):
@@ -137,7 +135,7 @@ class WalEndFinder:
         return candidates
 
     async def _find_timeline_end(self, timeline: int, start: Lsn, segment_bytes: int) -> Lsn | None:
-        """The end of the log of ``timeline`` from ``start``; None if it has no record there."""
+        """Return the end of WAL on `timeline`, or None if it has no record at `start`."""
         limit = await asyncio.to_thread(self._find_segments_end, timeline, start, segment_bytes)
         if limit <= start:
             return None
@@ -152,14 +150,14 @@ class WalEndFinder:
         return last.compute_end(segment_bytes)
 
     def _find_segments_end(self, timeline: int, start: Lsn, segment_bytes: int) -> Lsn:
-        """The end of the last segment file of the unbroken row that begins at ``start``."""
+        """Return the end of the contiguous segments that begin at `start`."""
         lsn = start - start % segment_bytes
         while (self._wal_dir / format_segment_name(timeline, lsn, segment_bytes)).exists():
             lsn += segment_bytes
         return Lsn(lsn)
 
     async def _find_last_record(self, timeline: int, start: Lsn, limit: Lsn, segment_bytes: int) -> _WalRecord:
-        """The last record of a log that ends with a full segment, which ``pg_waldump`` ends without a complaint."""
+        """Find the last record if it fills its segment, in which case `pg_waldump` reports no error position."""
         begin = limit
         while begin > start:
             begin = Lsn(max(int(start), begin - segment_bytes))
@@ -168,7 +166,7 @@ class WalEndFinder:
             await run_waldump(self._installation, self._user, arguments, last.append)
             if records := _parse_records("".join(last)):
                 return records[0]
-        raise PostgresError(f"the log of timeline {timeline} in {self._wal_dir} cannot be read to its end")
+        raise PostgresError(f"the WAL of timeline {timeline} in {self._wal_dir} cannot be read to its end")
 
     async def _read_record(self, timeline: int, lsn: Lsn, limit: Lsn, segment_bytes: int) -> _WalRecord | None:
         records = _parse_records(await self._run_waldump(timeline, lsn, limit, segment_bytes, "--limit=1"))
@@ -182,7 +180,7 @@ class WalEndFinder:
         return result.combined_output
 
     def _sync(self, start: Lsn, end: Lsn, segment_bytes: int) -> None:
-        """What a killed server wrote may be in memory only; a position that is told to others must be on the disk."""
+        """Sync the segments. A killed server may not have flushed them, and a published position must be durable."""
         for number in range(start // segment_bytes, end // segment_bytes + 1):
             for timeline in (1, *list_timelines(self._wal_dir)):
                 path = self._wal_dir / format_segment_name(timeline, number * segment_bytes, segment_bytes)
@@ -198,7 +196,7 @@ class _WalRecord:
     is_switch: bool
 
     def compute_end(self, segment_bytes: int) -> Lsn:
-        """The first byte after the record (``xlogreader.c``, ``XLogDecodeNextRecord``)."""
+        """Return the LSN after the record, as `XLogDecodeNextRecord` in xlogreader.c computes it."""
         lsn, remaining = int(self.start), self.total_bytes
         while remaining > _PAGE_BYTES - lsn % _PAGE_BYTES:
             remaining -= _PAGE_BYTES - lsn % _PAGE_BYTES
@@ -211,7 +209,6 @@ class _WalRecord:
 
 
 def _skip_page_header(lsn: Lsn, segment_bytes: int) -> Lsn:
-    """Where the first record at or after ``at`` can start: behind the page's header."""
     if lsn % segment_bytes == 0:
         return Lsn(lsn + _LONG_HEADER_BYTES)
     if lsn % _PAGE_BYTES == 0:

@@ -1,7 +1,7 @@
-"""Which tuples a record of the log wrote, and where: what pg_waldump prints of the heap (its page in the manual).
+"""Extraction of tuple locations from pg_waldump's descriptions of heap records.
 
-The text differs between versions: ``DELETE off 2`` (14, 15), ``DELETE xmax: 740, off: 2`` (16 on); 14 and 15 do not
-print where the tuples of a MULTI_INSERT lie.
+The format depends on the version: `DELETE off 2` (14, 15) or `DELETE xmax: 740, off: 2` (16 and later). Versions 14 and
+15 do not print the offsets of a MULTI_INSERT.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from collections.abc import Iterator
 from typing import NamedTuple
 
 UNKNOWN_OFFSET = 0
-"""The offset of tuples of which only the block is known; offsets begin with 1."""
+"""Offset of a tuple for which only the block is known. Valid offsets start at 1."""
 
 _BLOCK = re.compile(r"blkref #(\d+): rel (\d+/\d+/\d+)(?: fork (\w+))? blk (\d+)")
 _OFFSET = re.compile(r"\boff:? (\d+)")
@@ -26,7 +26,7 @@ _FIELDS_PER_WRITE = 1 + 2 * len(_NO_LOCATION)
 
 
 class TupleLocation(NamedTuple):
-    """Where a tuple lies: ``relation`` is tablespace/database/filenode."""
+    """A tuple's physical location. `relation` is `tablespace/database/filenode`."""
 
     relation: str
     block: int
@@ -34,12 +34,11 @@ class TupleLocation(NamedTuple):
 
     @property
     def database(self) -> str:
-        """The database's number."""
         return self.relation.split("/")[1]
 
     @property
     def is_catalog(self) -> bool:
-        """Whether the relation came with the database (transam.h, FirstNormalObjectId): its catalog, in effect."""
+        """True if the filenode is below FirstNormalObjectId, which indicates a system catalog."""
         return int(self.relation.rsplit("/", 1)[1]) < 16384
 
 
@@ -53,33 +52,30 @@ class RowWrite(NamedTuple):
 
 
 class RelationInterner:
-    """Numbers for relations: a log names few of them, and each of them again and again."""
+    """Mapping between relation names and small integers, for `PackedWrites`."""
 
     def __init__(self) -> None:
         self._numbers: dict[str, int] = {}
         self._names: list[str] = []
 
     def intern(self, name: str) -> int:
-        """The same for the same name."""
         if name not in self._numbers:
             self._numbers[name] = len(self._names)
             self._names.append(name)
         return self._numbers[name]
 
     def get_name(self, number: int) -> str:
-        """What was given this number."""
         return self._names[number]
 
 
 class PackedWrites:
-    """Writes, in 56 bytes each: hundreds of thousands of them are remembered beside a server that wants its memory."""
+    """Compact list of writes, at 56 bytes each. The agent may hold hundreds of thousands."""
 
     def __init__(self, names: RelationInterner) -> None:
         self._names = names
         self._values = array("q")
 
     def append(self, write: RowWrite) -> None:
-        """Remember one more."""
         self._values.append(write.sequence)
         for location in (write.old, write.new):
             if location is None:
@@ -91,7 +87,6 @@ class PackedWrites:
         return len(self._values) // _FIELDS_PER_WRITE
 
     def unpack(self, xid: int) -> Iterator[RowWrite]:
-        """All of them, as written by ``xid``."""
         for start in range(0, len(self._values), _FIELDS_PER_WRITE):
             sequence, *locations = self._values[start : start + _FIELDS_PER_WRITE]
             yield RowWrite(sequence, xid, self._unpack_location(*locations[:3]), self._unpack_location(*locations[3:]))
@@ -101,7 +96,7 @@ class PackedWrites:
 
 
 def parse_tuple_locations(operation: str, desc: str) -> Iterator[tuple[TupleLocation | None, TupleLocation | None]]:
-    """Old and new place of each tuple that one heap record wrote; ``operation`` is without ``+INIT``."""
+    """Yield the old and new location of each tuple in a heap record. `operation` excludes `+INIT`."""
     blocks = {int(n): (rel, int(blk)) for n, rel, fork, blk in _BLOCK.findall(desc) if fork in ("", "main")}
     if 0 not in blocks:
         return

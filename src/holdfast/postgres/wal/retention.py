@@ -1,8 +1,8 @@
-"""Keeps a primary's log back to the last checkpoint that every node has: there a rewind of this primary would begin.
+"""Retention of the WAL that `pg_rewind` would need if this primary were replaced.
 
-The slots of the nodes keep log from where each of them is. A primary that goes on alone, commits being local, writes
-checkpoints and lets go of what lies before; if it is replaced then, `pg_rewind` looks in vain for the checkpoint before
-the fork, and a clone of everything is all that is left.
+A rewind reads WAL from the last checkpoint before the divergence point. The standbys' replication slots retain WAL only
+from their own positions, so a primary that continues asynchronously could remove that checkpoint, and would then have
+to be cloned.
 """
 
 from __future__ import annotations
@@ -13,18 +13,18 @@ from holdfast.model.lsn import Lsn
 from holdfast.postgres.config import SLOT_PREFIX
 
 REWIND_SLOT = f"{SLOT_PREFIX}_rewind"
-"""A slot that nobody streams through; no node's name begins with an underscore."""
+"""A slot with no consumer. Node names cannot begin with an underscore."""
 _MAX_CHECKPOINTS = 10_000
 
 
 class CheckpointTracker:
-    """Those of this primary that some node may not have yet, and the newest that all have."""
+    """The newest checkpoint that all standbys have received, and all later ones."""
 
     def __init__(self) -> None:
         self._checkpoints: deque[tuple[Lsn, Lsn]] = deque(maxlen=_MAX_CHECKPOINTS)
 
     def update_retention_lsn(self, checkpoint: Lsn, redo: Lsn, min_restart_lsn: Lsn | None) -> Lsn | None:
-        """From where log has to be kept, given the newest checkpoint and what all nodes have; None: not known."""
+        """Return the redo LSN of the newest checkpoint before `min_restart_lsn`, or None if it is unknown."""
         if not self._checkpoints or self._checkpoints[-1][0] != checkpoint:
             self._checkpoints.append((checkpoint, redo))
         if min_restart_lsn is None:

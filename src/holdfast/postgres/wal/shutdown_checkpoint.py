@@ -1,8 +1,7 @@
-"""Where the log of a cleanly stopped primary ends, read from its files without a program: a switchover waits for it.
+"""Direct reading of the shutdown checkpoint, which is faster than `pg_waldump` and shortens a switchover.
 
-The control file names the shutdown checkpoint, and nothing is written after it. What is read is believed only if the
-record itself is there, says the same and has its checksum, and if no record follows it (a start that is killed at once
-may leave one before the control file says that it started); else the caller asks ``pg_waldump``.
+The control file is trusted only if the checkpoint record matches it, has a valid CRC, and is the last record. A server
+that is killed during startup can write WAL before it updates the control file.
 """
 
 from __future__ import annotations
@@ -17,12 +16,11 @@ from holdfast.postgres.wal.timelines import format_segment_name
 
 _PAGE_BYTES = 8192
 _SHUT_DOWN = 1
-"""``DB_SHUTDOWNED`` (catalog/pg_control.h): a primary that was stopped; a standby has a state of its own."""
+"""`DB_SHUTDOWNED` in catalog/pg_control.h, which applies only to a primary."""
 _RECOVERY_STATES = (2, 5)
 """``DB_SHUTDOWNED_IN_RECOVERY`` and ``DB_IN_ARCHIVE_RECOVERY``."""
 _CONTROL = struct.Struct("=QIIi4xqQQI")
-"""The beginning of ``ControlFileData``, the same since PostgreSQL 11: system identifier, versions of the control file
-and the catalog, state, time, checkpoint, and of its copy the redo location and the timeline."""
+"""Start of `ControlFileData` since PostgreSQL 11: identifier, two versions, state, time, checkpoint, redo, timeline."""
 _RECORD_HEADER = struct.Struct("=IIQBB2xI")
 """``XLogRecord`` (access/xlogrecord.h): length, xid, previous, info, resource manager, CRC."""
 _CRC_OFFSET = 20
@@ -36,7 +34,7 @@ _MIN_SEGMENT_BYTES = 1 << 20
 
 @dataclass(frozen=True, slots=True)
 class CleanShutdown:
-    """The end of the log: its timeline, where the shutdown checkpoint begins and the first byte after it."""
+    """The shutdown checkpoint record, which ends the WAL at `end`."""
 
     timeline: int
     checkpoint: Lsn
@@ -45,7 +43,7 @@ class CleanShutdown:
 
 
 def read_clean_shutdown(data_dir: Path) -> CleanShutdown | None:
-    """Where the log ends, if the server was a primary and was stopped cleanly; None if that is not certain."""
+    """Return the shutdown checkpoint of a cleanly stopped primary, or None if there is any doubt."""
     try:
         raw = (data_dir / "global" / "pg_control").read_bytes()
         if len(raw) < _CONTROL.size:
@@ -72,7 +70,6 @@ def is_in_recovery(data_dir: Path) -> bool:
 
 
 def _read_segment_size(wal_dir: Path) -> int | None:
-    """The size of the segments, which all have the same."""
     for path in wal_dir.iterdir():
         if len(path.name) == _SEGMENT_NAME_LENGTH and path.is_file():
             size = path.stat().st_size
@@ -83,33 +80,29 @@ def _read_segment_size(wal_dir: Path) -> int | None:
 def _read_page_remainder(wal_dir: Path, timeline: int, lsn: int, segment_bytes: int) -> bytes:
     with (wal_dir / format_segment_name(timeline, Lsn(lsn), segment_bytes)).open("rb") as segment:
         if os.fstat(segment.fileno()).st_size != segment_bytes:
-            return b""  # a file that was cut
+            return b""  # truncated segment
         segment.seek(lsn % segment_bytes)
         return segment.read(_PAGE_BYTES - lsn % _PAGE_BYTES)
 
 
 def _validate_checkpoint_record(page: bytes, checkpoint: int, timeline: int) -> int | None:
-    """What the shutdown checkpoint at the beginning of ``page`` takes up; None if it is not a whole and sound one."""
+    """Return the aligned length of the shutdown checkpoint that starts `page`, or None if it is invalid or partial."""
     if len(page) < _RECORD_HEADER.size + _MAIN_DATA.size:
         return None
     length, _, _, info, manager, crc = _RECORD_HEADER.unpack_from(page)
     if manager != _XLOG_MANAGER or info & _INFO_MASK != _CHECKPOINT_SHUTDOWN:
         return None
     if not _RECORD_HEADER.size + _MAIN_DATA.size <= length <= len(page):
-        return None  # it goes on on the next page
-    if _MAIN_DATA.unpack_from(page, _RECORD_HEADER.size) != (
-        _DATA_SHORT,
-        length - _RECORD_HEADER.size - 2,
-        checkpoint,
-        timeline,
-    ):
+        return None  # the record continues on the next page
+    expected = (_DATA_SHORT, length - _RECORD_HEADER.size - 2, checkpoint, timeline)
+    if _MAIN_DATA.unpack_from(page, _RECORD_HEADER.size) != expected:
         return None
     actual_crc = _crc32c(page[_RECORD_HEADER.size : length] + page[:_CRC_OFFSET])
     return (length + 7) & ~7 if actual_crc == crc else None
 
 
 def _may_have_next_record(rest: bytes, checkpoint: int) -> bool:
-    """Whether a record may follow: it would name the checkpoint as the one before it. What is too short cannot tell."""
+    """Return whether the next header links back to the checkpoint, or is too short to tell."""
     return len(rest) < _RECORD_HEADER.size or _RECORD_HEADER.unpack_from(rest)[2] == checkpoint
 
 
@@ -127,7 +120,6 @@ _CRC_TABLE = _build_crc_table()
 
 
 def _crc32c(data: bytes) -> int:
-    """CRC-32C, as PostgreSQL has it for its log (port/pg_crc32c.h)."""
     value = 0xFFFFFFFF
     for byte in data:
         value = value >> 8 ^ _CRC_TABLE[(value ^ byte) & 0xFF]

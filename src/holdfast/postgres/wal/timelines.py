@@ -1,4 +1,8 @@
-"""Timelines on disk: history files, the placeholders that keep timeline == epoch, and where a log ends."""
+"""Timeline history files and WAL segment names.
+
+A promotion must create the timeline whose ID equals the epoch. PostgreSQL picks the first unused ID, so skipped IDs get
+*placeholder* history files.
+"""
 
 from __future__ import annotations
 
@@ -19,17 +23,16 @@ _PLACEHOLDER_MARKER = "# holdfast placeholder"
 
 
 def build_placeholder(timeline: int) -> str:
-    """The content of a placeholder: the same bytes for the same timeline everywhere; PostgreSQL reads a comment."""
+    """Return a placeholder, which is only a comment. It must be identical on all nodes, since they share an archive."""
     return f"{_PLACEHOLDER_MARKER}: timeline {timeline} is left out, so that timelines are epochs\n"
 
 
 def format_history_name(timeline: int) -> str:
-    """The name of a timeline's history file."""
     return f"{timeline:08X}.history"
 
 
 def parse_history(text: str) -> TimelineHistory:
-    """Read a history file; raises PostgresError for one that is none."""
+    """Parse a history file. Raises `PostgresError` if it is malformed."""
     switches = []
     for line in text.splitlines():
         fields = line.split(None, 2)
@@ -38,12 +41,12 @@ def parse_history(text: str) -> TimelineHistory:
         try:
             switches.append(TimelineSwitch(int(fields[0]), Lsn.parse(fields[1])))
         except (ValueError, IndexError) as error:
-            raise PostgresError(f"a timeline history file has the line {line!r}") from error
+            raise PostgresError(f"invalid line in timeline history file: {line!r}") from error
     return tuple(switches)
 
 
 def read_history(wal_dir: Path, timeline: int) -> TimelineHistory | None:
-    """The history of a timeline; None if the file is absent or a placeholder. Timeline 1 has an empty one."""
+    """Return a timeline's history, or None if its file is missing or a placeholder."""
     if timeline == 1:
         return ()
     try:
@@ -54,23 +57,22 @@ def read_history(wal_dir: Path, timeline: int) -> TimelineHistory | None:
 
 
 def list_timelines(wal_dir: Path) -> list[int]:
-    """All timelines that have a history file, placeholders too, in ascending order."""
+    """Return the timelines that have a history file or placeholder, in ascending order."""
     matches = (_HISTORY_FILE.match(name) for name in os.listdir(wal_dir))
     return sorted(int(match[1], 16) for match in matches if match)
 
 
 def write_placeholders(wal_dir: Path, epoch: int, owner: OsUser | None, *, archived: bool) -> list[int]:
-    """Fill every gap below ``epoch``, so that PostgreSQL picks it; durable. Returns the timelines filled.
+    """Durably create the missing history files below `epoch`, and return their timelines.
 
-    A clone has only the current history file: those of its ancestors are derived from it, and all other gaps get
-    placeholders. ``archived`` queues the timelines that this promotion skips for the archiver, which takes history
-    files first and in ascending order. Older ones were queued by earlier promotions.
-    Raises PostgresError if ``epoch`` or a later timeline is there already.
+    A clone has only the current history file. Those of its ancestors are derived from it, and the other gaps get
+    placeholders. `archived` queues the newly skipped timelines for the archiver, which handles history files first and
+    in ascending order. Raises `PostgresError` if timeline `epoch` or a later one exists.
     """
     existing = list_timelines(wal_dir)
-    newest = existing[-1] if existing else 1  # the first one has no history file
+    newest = existing[-1] if existing else 1  # timeline 1 has no history file
     if newest >= epoch:
-        raise PostgresError(f"cannot promote to epoch {epoch}: timeline {newest} exists already in {wal_dir}")
+        raise PostgresError(f"cannot promote to epoch {epoch}: timeline {newest} already exists in {wal_dir}")
     current = next((t for t in reversed(existing) if not is_placeholder(wal_dir, t)), 1)
     ancestors = _derive_ancestors((wal_dir / format_history_name(current)).read_bytes()) if current > 1 else {}
     missing = [t for t in range(2, epoch) if t not in existing or (t in ancestors and is_placeholder(wal_dir, t))]
@@ -95,7 +97,7 @@ def _derive_ancestors(history: bytes) -> dict[int, bytes]:
 
 
 def remove_histories_above(wal_dir: Path, timeline: int) -> list[int]:
-    """Remove the history files above ``timeline``; a later upstream sends the real ones again. Returns which."""
+    """Remove the history files above `timeline`, and return their timelines. Streaming fetches the real ones again."""
     removed = [t for t in list_timelines(wal_dir) if t > timeline]
     for removed_timeline in removed:
         name = format_history_name(removed_timeline)
@@ -108,7 +110,6 @@ def remove_histories_above(wal_dir: Path, timeline: int) -> list[int]:
 
 
 def is_placeholder(wal_dir: Path, timeline: int) -> bool:
-    """Whether the history file of ``timeline`` is a placeholder."""
     try:
         return (wal_dir / format_history_name(timeline)).read_text().startswith(_PLACEHOLDER_MARKER)
     except OSError:
@@ -116,22 +117,21 @@ def is_placeholder(wal_dir: Path, timeline: int) -> bool:
 
 
 def format_segment_name(timeline: int, lsn: int, segment_bytes: int) -> str:
-    """The name of the segment file that holds byte ``lsn``."""
     number, per_id = lsn // segment_bytes, 0x1_0000_0000 // segment_bytes
     return f"{timeline:08X}{number // per_id:08X}{number % per_id:08X}"
 
 
 def find_segment_timelines(names: Iterable[str], lsn: int, segment_bytes: int) -> list[int]:
-    """The timelines, newest first, that have a segment file for byte ``lsn``."""
+    """Return the timelines that have a segment containing `lsn`, newest first."""
     suffix = format_segment_name(0, lsn, segment_bytes)[8:]
     return sorted((int(n[:8], 16) for n in names if n[8:] == suffix and _SEGMENT_FILE.match(n)), reverse=True)
 
 
 def find_timeline_at(lsn: Lsn, timeline: int, history: TimelineHistory) -> int:
-    """The timeline that wrote the byte before ``lsn``, in the log of ``timeline``.
+    """Return the timeline in `history` that wrote the byte before `lsn`.
 
-    A standby that has just begun to receive a new timeline gets its segment from the start, long before the fork;
-    it is on the new timeline only once it has a byte beyond the fork.
+    A standby receives a new timeline's first segment from its start, but is on that timeline only after the switch
+    point.
     """
     for switch in history:
         if lsn <= switch.switch_lsn:
@@ -140,7 +140,7 @@ def find_timeline_at(lsn: Lsn, timeline: int, history: TimelineHistory) -> int:
 
 
 def locate_lsn(wal_dir: Path, lsn: Lsn, segment_bytes: int) -> tuple[WalPosition, TimelineHistory]:
-    """The position of a log that ends at ``lsn``, with its timeline's history; raises PostgresError if untellable."""
+    """Return the position and history of WAL that ends at `lsn`. Raises `PostgresError` if no segment has it."""
     names = os.listdir(wal_dir)
     for timeline in find_segment_timelines(names, max(lsn - 1, 0), segment_bytes):
         history = read_history(wal_dir, timeline)
@@ -148,11 +148,10 @@ def locate_lsn(wal_dir: Path, lsn: Lsn, segment_bytes: int) -> tuple[WalPosition
             continue
         end_timeline = find_timeline_at(lsn, timeline, history)
         return WalPosition(end_timeline, lsn), truncate_history(end_timeline, history)
-    raise PostgresError(f"no segment in {wal_dir} holds the end of the log, {lsn}")
+    raise PostgresError(f"no segment in {wal_dir} contains the end of WAL at {lsn}")
 
 
 def truncate_history(timeline: int, history: TimelineHistory) -> TimelineHistory:
-    """The part of a history that lies before ``timeline``."""
     return tuple(s for s in history if s.timeline < timeline)
 
 

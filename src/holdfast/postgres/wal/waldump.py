@@ -1,6 +1,6 @@
-"""Reads what pg_waldump prints (PostgreSQL manual, "pg_waldump"): commits, and the tuples that each wrote.
+"""Parsing of pg_waldump output into transactions and the tuples that they wrote.
 
-The text differs a little between versions: `desc: MULTI_INSERT 3 tuples` (14, 15), `MULTI_INSERT ntuples: 3` (16 on).
+The format depends on the version: `MULTI_INSERT 3 tuples` (14, 15) or `MULTI_INSERT ntuples: 3` (16 and later).
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from holdfast.model.lsn import Lsn
 from holdfast.postgres.wal.heap_records import PackedWrites, RelationInterner, RowWrite, parse_tuple_locations
 
 MAX_TRACKED_WRITES = 300_000
-"""More tuples than this are counted, but not remembered one by one: 56 bytes each."""
+"""Beyond this number, tuples are only counted."""
 
 RECORD_HEADER_PATTERN = (
     r"\Armgr: (?P<rmgr>\w+)\s+len [^,]*, tx:\s+(?P<xid>\d+), lsn: (?P<lsn>[0-9A-F]+/[0-9A-F]+), prev [^,]*, desc: "
@@ -38,7 +38,7 @@ _MESSAGE = re.compile(
 )
 _ZERO_LSN = Lsn(0)
 _XID_MODULUS = 1 << 32
-"""Ids of 32 bits come round again; of two the later one is less than half the circle ahead."""
+"""Transaction IDs wrap around, and are compared modulo 2^32."""
 _KINDS = {"INSERT": "inserted", "UPDATE": "updated", "HOT_UPDATE": "updated", "DELETE": "deleted"}
 
 
@@ -51,22 +51,22 @@ class _TupleCounter:
 
 @dataclass(slots=True)
 class DivergentWalParser:
-    """Takes the lines one by one; what lies before ``fork`` counts only as part of what is committed beyond it."""
+    """Collector of the transactions that commit or prepare at or after `divergence_lsn`, including earlier writes."""
 
     divergence_lsn: Lsn
     committed: list[LostTransaction] = field(default_factory=list)
     next_record: dict[Lsn, Lsn] = field(default_factory=dict)
-    """Where the record after each commit in ``ended`` begins; the last one of a log has none."""
+    """LSN of the record after each commit, if there is one."""
     previous_record: dict[Lsn, Lsn] = field(default_factory=dict)
-    """Where the record before each transaction's end begins."""
+    """LSN of the record before each commit or prepare."""
     lock_lsns: list[Lsn] = field(default_factory=list)
-    """Where tables were locked against readers, too."""
+    """LSNs at which ACCESS EXCLUSIVE locks were taken."""
     overflowed: bool = False
-    """Whether there were more than WRITES_MAX tuples at a time, so that ``writes_of`` knows nothing."""
+    """True if `MAX_TRACKED_WRITES` was exceeded, after which `get_writes` returns nothing."""
     next_xid: int | None = None
-    """One more than the newest id that the log beyond the fork names, whatever became of it; None: it names none."""
+    """One more than the newest transaction ID in the divergent WAL, regardless of its outcome."""
     first_seen_xid: int | None = None
-    """All of the writing of this transaction, and of later ones, was read; None: it is not known of any."""
+    """The oldest transaction ID whose writes are known to lie entirely within the WAL that was read."""
     _sequence: int = 0
     _last_lsn: Lsn = _ZERO_LSN
     _tracked_count: int = 0
@@ -79,7 +79,7 @@ class DivergentWalParser:
     _tokens: dict[int, list[str]] = field(default_factory=dict)
 
     def feed(self, line: str) -> None:
-        """One line of the output; what is no record is passed over."""
+        """Process one record of the output. Other text is ignored."""
         match = _RECORD.match(line)
         if match is None:
             return
@@ -103,12 +103,12 @@ class DivergentWalParser:
         self._last_lsn = lsn
 
     def list_transactions(self) -> tuple[LostTransaction, ...]:
-        """Commits beyond the fork, in their order, then what was prepared there and is still open."""
+        """Return the divergent commits in WAL order, then the transactions that are still prepared."""
         transactions = (*self.committed, *self._prepared.values())
         return tuple(replace(t, is_partial=self._may_have_begun_earlier(t)) for t in transactions)
 
     def get_writes(self, transaction: LostTransaction) -> list[RowWrite]:
-        """What a listed transaction wrote, its subtransactions included, in the order of the log."""
+        """Return the writes of a transaction and its subtransactions, in WAL order."""
         writers = (transaction.xid, *transaction.subxids)
         writes = [write for xid in writers if xid in self._writes for write in self._writes[xid].unpack(xid)]
         return sorted(writes, key=lambda write: write.sequence)
@@ -127,7 +127,6 @@ class DivergentWalParser:
             self.next_xid = candidate
 
     def _may_have_begun_earlier(self, transaction: LostTransaction) -> bool:
-        """Whether the transaction may have written before what was read of the log."""
         return self.first_seen_xid is None or transaction.xid < self.first_seen_xid
 
     def _handle_heap_record(self, xid: int, desc: str) -> None:
@@ -183,7 +182,8 @@ class DivergentWalParser:
             return
         subxids = subxids or (prepared.subxids if prepared is not None else ())
         lost = LostTransaction(
-            xid, lsn, match["at"], subxids, name, self._sum_tuple_counts(xid, subxids), self._prepared_before_divergence.get(xid),
+            xid, lsn, match["at"], subxids, name, self._sum_tuple_counts(xid, subxids),
+            self._prepared_before_divergence.get(xid),
             client=next((self._clients[x] for x in (xid, *subxids) if x in self._clients), None),
             tokens=tuple(token for x in (xid, *subxids) for token in self._tokens.get(x, ())),
         )  # fmt: skip
@@ -205,7 +205,7 @@ class DivergentWalParser:
 
 
 def parse_commit_marker(line: str) -> tuple[int, Lsn, TokenMessage] | None:
-    """The mark that a line of pg_waldump shows, with its xid and where it is; None: it shows none of ours."""
+    """Return the transaction ID, LSN and contents of a proxy's commit token, if the record is one."""
     match = _MESSAGE.match(line)
     if match is None or match["non"]:
         return None
@@ -214,10 +214,7 @@ def parse_commit_marker(line: str) -> tuple[int, Lsn, TokenMessage] | None:
 
 
 def parse_application_token(line: str) -> tuple[int | None, str] | None:
-    """The token of an application that a line of pg_waldump shows, with its xid; None: it shows none.
-
-    The xid is None for a message that belongs to no transaction.
-    """
+    """Return the transaction ID (None if non-transactional) and text of an application token, if the record is one."""
     match = _MESSAGE.match(line)
     if match is None:
         return None

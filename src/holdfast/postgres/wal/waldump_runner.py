@@ -1,7 +1,7 @@
-"""Runs pg_waldump and hands on what it prints, record by record.
+"""Streaming of pg_waldump output, one record at a time.
 
-It prints the prefix of a logical message and the name of a prepared transaction unescaped. Any role can put lines into
-them that look like records, so a newline does not always end a record.
+pg_waldump prints logical message prefixes and prepared transaction names unescaped. Any role can embed lines that
+resemble records in them, so a newline does not always end a record.
 """
 
 from __future__ import annotations
@@ -19,15 +19,17 @@ from holdfast.postgres.programs import build_environment, build_user_arguments
 from holdfast.system.account import OsUser
 
 MAX_RECORD_TEXT_BYTES = 4 * 1024 * 1024
-"""Of what pg_waldump prints for one record: enough for a commit with a few hundred thousand subtransactions."""
+"""Enough for a commit record with several hundred thousand subtransactions."""
 _READ_BYTES = 64 * 1024
 _FREE_TEXT = re.compile(
     rb"rmgr: \w+\s+len \(rec/tot\):\s*\d+/\s*(?P<total>\d+), tx:\s*\d+, lsn: \S+, prev \S+, desc: "
     rb'(?:(?P<message>MESSAGE (?:non-)?transactional, prefix ")|PREPARE gid )'
 )
 _MESSAGE_OVERHEAD_BYTES = 51
-"""Least size of a logical message's record without prefix and payload. It can be 11 bytes more, and at least 22 bytes
-are printed after the prefix. So the rest of the record's size reaches past the prefix, but not past the record's text.
+"""Minimum size of a logical message record without its prefix and payload.
+
+The actual overhead is at most 11 bytes more, and at least 22 bytes are printed after the prefix. The remaining size
+therefore reaches past the prefix, but not past the end of the record's text.
 """
 _MAX_GID_BYTES = 199
 _ZONE_LETTERS = 6
@@ -37,9 +39,9 @@ _ZONE_LETTERS = 6
 async def run_waldump(
     installation: Installation, user: OsUser | None, arguments: list[str], on_record: Callable[[str], None]
 ) -> tuple[int, str]:
-    """Run pg_waldump and pass each record's text to ``take``: a gigabyte of WAL must not become a gigabyte of text.
+    """Pass each record's text to `on_record`, and return the exit status and standard error.
 
-    Returns its exit status and what it complained of. Raises EnvironmentFault.
+    Raises `HostEnvironmentError` if pg_waldump cannot be started.
     """
     program = installation.get_program_path("pg_waldump")
     # A timestamp follows the name of a prepared transaction. Under a random name for UTC, it cannot be forged.

@@ -79,7 +79,7 @@ def build_pinned_session_error(loss: ConnectionLoss, reason: str, pins: list[str
         OUTCOME_UNKNOWN if unknown else ADMIN_SHUTDOWN,
         f"server connection lost, and the session cannot be moved to another server: {'; '.join(pins)}",
         detail=reason + "." + outcome,
-        hint="Reconnect.",
+        hint="Connect again.",
     )
 
 
