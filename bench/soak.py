@@ -45,7 +45,7 @@ from holdfast.model.errors import DcsUnavailableError, HoldfastError
 
 NONCES = Path(__file__).with_name("nonces.py")
 EXCLUDED_DRILLS = frozenset(
-    {"store-restored", "disk-full", "disk-full-everywhere", "storage-stall", "asynchronous-crash"}
+    {"dcs-restored", "disk-full", "disk-full-everywhere", "storage-stall", "asynchronous-crash"}
 )
 """Need a cluster that was made for them, or leave one that needs a person."""
 SOAK_DRILLS = sorted({*CATALOGUE} - EXCLUDED_DRILLS - {drill.name for drill in OVERLOAD_DRILLS})

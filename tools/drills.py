@@ -1,4 +1,4 @@
-"""Write the table of docs/drills.md from the catalogue; ``--check`` compares."""
+"""Generate the table in docs/internals/drills.md from the catalogue. With ``--check``, only verify it."""
 
 from __future__ import annotations
 
@@ -8,12 +8,11 @@ from pathlib import Path
 from holdfast.drill.catalogue import CATALOGUE
 from holdfast.drill.scenario import Drill
 
-PAGE = Path(__file__).parents[1] / "docs" / "drills.md"
+PAGE = Path(__file__).parents[1] / "docs" / "internals" / "drills.md"
 BEGIN, END = "<!-- drills -->\n", "<!-- /drills -->\n"
 
 
 def format_row(drill: Drill) -> str:
-    """One line of the table."""
     expect = drill.expect
     failover = {True: "yes", False: "no", None: "either"}[expect.failover]
     stall = f"{expect.target_stall_ms / 1000:g} s / {expect.max_stall_ms / 1000:g} s"
@@ -23,7 +22,6 @@ def format_row(drill: Drill) -> str:
 
 
 def main() -> int:
-    """Returns the exit status."""
     page = PAGE.read_text()
     before, _, rest = page.partition(BEGIN)
     _, _, after = rest.partition(END)
@@ -31,7 +29,7 @@ def main() -> int:
     if "--check" not in sys.argv[1:]:
         PAGE.write_text(expected)
     elif page != expected:
-        sys.stdout.write("docs/drills.md: run python tools/drills.py\n")
+        sys.stdout.write("docs/internals/drills.md is out of date: run python tools/drills.py\n")
         return 1
     return 0
 

@@ -10,8 +10,8 @@ import psycopg
 import pytest
 
 from holdfast.drill.observer import NullObserver
+from holdfast.drill.options import DrillOptions
 from holdfast.drill.primary_crash import run_primary_crash
-from holdfast.drill.runner import DrillOptions
 from holdfast.drill.scenario import WorkloadSpec
 from holdfast.model.event import Event
 from holdfast.ops.switchover import switch_over

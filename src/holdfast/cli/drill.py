@@ -136,9 +136,9 @@ async def _run_campaign(
     name: str, drill_args: DrillArguments, runs: int | None, afresh: bool
 ) -> tuple[list[ArchiveEntry], int]:
     from holdfast.drill.campaign import Campaign, PlannedRun, plan_runs, run_campaign
+    from holdfast.drill.options import DrillOptions
     from holdfast.drill.results.archive import DrillArchive, format_phase_table, format_table, summarize
     from holdfast.drill.results.progress import make_observer
-    from holdfast.drill.runner import DrillOptions
 
     to_stderr = drill_args.as_json
     steps = StepPrinter(err=to_stderr)

@@ -119,9 +119,9 @@ def _preload_drill_modules() -> None:
 
 
 async def _run_drill(trial: DrillArguments, cluster: LocalCluster, steps: StepPrinter) -> DrillResult:
+    from holdfast.drill.options import DrillOptions
     from holdfast.drill.primary_crash import run_primary_crash
     from holdfast.drill.results.progress import make_observer
-    from holdfast.drill.runner import DrillOptions
 
     options = DrillOptions(
         seed=trial.seed,

@@ -1,1 +1,1 @@
-"""Faults on purpose, on real processes, judged by what clients saw."""
+"""Drills: fault injection on real processes under load, evaluated by what the clients observed."""

@@ -1,4 +1,4 @@
-"""Many runs, one after the other, each on a cluster of its own; what was done is not done again after a break."""
+"""Sequences of drill runs, each on a new cluster. An interrupted campaign can be resumed."""
 
 from __future__ import annotations
 
@@ -12,36 +12,38 @@ from pathlib import Path
 
 import psycopg
 
+from holdfast.drill.errors import FaultInjectionError
 from holdfast.drill.hosts.cluster import namespace_cluster
 from holdfast.drill.observer import DrillObserver
+from holdfast.drill.options import DrillOptions
 from holdfast.drill.results.archive import ArchiveEntry, DrillArchive
-from holdfast.drill.runner import DrillOptions, run_drill
-from holdfast.drill.scenario import Drill, FaultInjectionError
+from holdfast.drill.runner import run_drill
+from holdfast.drill.scenario import Drill
 from holdfast.model.errors import ConfigurationError
 from holdfast.sandbox.cluster import StartupProgressCallback
 from holdfast.system.files import write_atomically
 
 OVERHEAD_S = 40.0
-"""Of a run, beside its own pauses: hosts, cluster and load come up, the cluster becomes whole, rows are compared."""
+"""Estimated time per run for setup, recovery and checking, in addition to the drill's own delays."""
 
 
 @dataclass(frozen=True, slots=True)
 class PlannedRun:
-    """One run to do."""
+    """One run of a campaign."""
 
     drill: Drill
     seed: int
 
 
 def plan_runs(drills: Sequence[Drill], runs: int, seed: int) -> list[PlannedRun]:
-    """Every drill once, then again, so that an early end leaves something of each."""
+    """Interleave the drills, so that an interrupted campaign has results for as many of them as possible."""
     return [PlannedRun(drill, seed + number) for number in range(runs) for drill in drills]
 
 
 async def run_on_hosts(
     run: PlannedRun, options: DrillOptions, observer: DrillObserver, progress: StartupProgressCallback
 ) -> ArchiveEntry:
-    """One run on hosts of its own; a fault that was not there makes it *not run*. Raises HoldfastError."""
+    """Run a drill on a new namespace cluster. A fault that cannot be injected is recorded as not run."""
     started_at = f"{datetime.now(UTC):%Y-%m-%dT%H:%M:%SZ}"
     drill = run.drill
     try:
@@ -60,14 +62,14 @@ async def run_on_hosts(
                     progress(f"the logs of this run are in {archive_logs(cluster.layout.root, options.report_path)}")
     except FaultInjectionError as error:
         return ArchiveEntry(drill.name, run.seed, started_at, None, str(error))
-    except psycopg.Error as error:  # of a step's own session: one run is not worth the series
-        reason = f"a session of the drill itself failed: {type(error).__name__}: {str(error).strip()}"
+    except psycopg.Error as error:  # a failed step must not abort the campaign
+        reason = f"a database session of the drill failed: {type(error).__name__}: {str(error).strip()}"
         return ArchiveEntry(drill.name, run.seed, started_at, None, reason)
     return ArchiveEntry(drill.name, run.seed, started_at, result)
 
 
 def archive_logs(root: Path, report_path: Path) -> Path:
-    """Pack what the processes of a cluster said into an archive beside the page of the run; returns its path."""
+    """Pack the cluster's log files into an archive next to the report and return its path."""
     archive_path = report_path.with_name(f"{report_path.stem}-logs.tar.gz")
     archive_path.parent.mkdir(parents=True, exist_ok=True)
     with tarfile.open(archive_path, "w:gz") as archive:
@@ -78,7 +80,7 @@ def archive_logs(root: Path, report_path: Path) -> Path:
 
 @dataclass(slots=True)
 class Campaign:
-    """Turns, of which some are done; ``place`` remembers them until the last one is."""
+    """Planned runs and their progress, which is saved in `state_path` until the last run finishes."""
 
     state_path: Path
     runs: list[PlannedRun]
@@ -86,7 +88,7 @@ class Campaign:
 
     @classmethod
     def resume(cls, state_path: Path, runs: list[PlannedRun], *, afresh: bool) -> Campaign:
-        """Go on where an earlier one with the same turns ended, unless ``afresh``. Raises ConfigurationError."""
+        """Resume a campaign with the same planned runs, unless `afresh`. Raises `ConfigurationError`."""
         planned = [[run.drill.name, run.seed] for run in runs]
         done: list[tuple[str, int]] = []
         if not afresh:
@@ -98,17 +100,15 @@ class Campaign:
                 pass
             except (OSError, ValueError, KeyError, TypeError) as error:
                 raise ConfigurationError(
-                    f"{state_path} cannot be read ({error}): remove it, or use --afresh"
+                    f"could not read {state_path}: {error}. Remove the file, or use --afresh"
                 ) from error
         return cls(state_path, runs, done)
 
     @property
     def remaining(self) -> list[PlannedRun]:
-        """What is still to be done."""
         return [run for run in self.runs if (run.drill.name, run.seed) not in self.done]
 
     def mark_finished(self, run: PlannedRun) -> None:
-        """Remember that a turn is done; after the last one nothing is remembered."""
         self.done.append((run.drill.name, run.seed))
         if not self.remaining:
             self.state_path.unlink(missing_ok=True)
@@ -120,7 +120,7 @@ class Campaign:
         )
 
     def estimate_s(self, archive: Sequence[ArchiveEntry]) -> float:
-        """How long what is left will take: as long as each drill's last run, else by its own pauses."""
+        """Estimate the remaining time from each drill's last run, or from its delays if it has never run."""
         durations_s: dict[str, float] = {}
         for entry in archive:
             if entry.result is not None:
@@ -135,7 +135,7 @@ async def run_campaign(
     make_observer: Callable[[], DrillObserver],
     progress: StartupProgressCallback,
 ) -> list[ArchiveEntry]:
-    """Do what is left, one run after the other; each is in the archive as soon as it is over. Raises HoldfastError."""
+    """Execute the remaining runs in order, archiving each result as soon as it is known."""
     entries = []
     for run in campaign.remaining:
         number = len(campaign.done) + 1

@@ -1,4 +1,4 @@
-"""Every drill there is. docs/drills.md says the same in sentences; a test compares."""
+"""Catalogue of all drills. tools/drills.py generates the table in docs/internals/drills.md from it."""
 
 from __future__ import annotations
 
@@ -58,18 +58,17 @@ from holdfast.drill.primary_crash import PRIMARY_CRASH, KillPostgres
 from holdfast.drill.scenario import Drill, DrillStep, Expectation, FaultTarget, WorkloadSpec
 
 EXPECT_FAILOVER = Expectation(failover=True, target_stall_ms=3000, max_stall_ms=5000)
-"""The loss of a primary that has to be noticed first."""
+"""Expectation for a primary failure that must be detected by timeout."""
 EXPECT_NO_FAILOVER = Expectation(failover=False, target_stall_ms=1000, max_stall_ms=1000)
-"""Something is lost that the primary does not need."""
 OUTAGE_S = 60.0
-"""How long what comes back by itself stays away: long enough for everybody to have given it up."""
+"""Duration of a temporary outage: longer than every failure detection timeout."""
 
 HOST_DRILLS = (
     PRIMARY_CRASH,
     Drill(
         "host-loss",
         "Every process of the primary's host is killed",
-        "agent, PostgreSQL and store member lost at once cost a short stall, and nothing acknowledged",
+        "losing the agent, PostgreSQL and etcd member together causes a short stall and loses no acknowledged write",
         steps=(DrillStep(KillHost(FaultTarget.PRIMARY)),),
         repair=(DrillStep(PowerOn()),),
         expect=EXPECT_FAILOVER,
@@ -77,8 +76,8 @@ HOST_DRILLS = (
     ),
     Drill(
         "power-loss",
-        "The primary's host is gone without a farewell",
-        "silence is enough to act on: no connection to the host is ever reset",
+        "The primary's host loses power",
+        "the failure is detected by timeout alone, without any TCP reset",
         steps=(DrillStep(PowerOff(FaultTarget.PRIMARY)),),
         repair=(DrillStep(PowerOn()),),
         expect=EXPECT_FAILOVER,
@@ -86,8 +85,8 @@ HOST_DRILLS = (
     ),
     Drill(
         "host-freeze",
-        "The primary's host stands still and wakes up a minute later",
-        "the old primary acknowledges nothing after it wakes up, and no stale read comes through the proxy",
+        "The primary's host freezes and resumes a minute later",
+        "the old primary acknowledges no write after it resumes, and the proxy returns no stale read",
         steps=(DrillStep(FreezeHost(FaultTarget.PRIMARY)),),
         repair=(DrillStep(ResumeProcesses(), OUTAGE_S),),
         expect=EXPECT_FAILOVER,
@@ -95,8 +94,8 @@ HOST_DRILLS = (
     ),
     Drill(
         "database-freeze",
-        "The primary's PostgreSQL stands still, its agent lives",
-        "a database that accepts connections and does nothing is replaced",
+        "The primary's PostgreSQL freezes while its agent keeps running",
+        "a server that accepts TCP connections but does not respond is replaced",
         steps=(DrillStep(FreezeDatabase(FaultTarget.PRIMARY, FreezeScope.ALL)),),
         repair=(DrillStep(ResumeProcesses(), 10.0),),
         expect=EXPECT_FAILOVER,
@@ -104,8 +103,8 @@ HOST_DRILLS = (
     ),
     Drill(
         "postmaster-freeze",
-        "The primary's postmaster stands still, its sessions live",
-        "held connections look healthy while no new one is possible: fresh sessions are what counts",
+        "The primary's postmaster freezes while existing sessions keep running",
+        "a primary that accepts no new sessions is replaced even though existing connections work",
         steps=(DrillStep(FreezeDatabase(FaultTarget.PRIMARY, FreezeScope.POSTMASTER)),),
         repair=(DrillStep(ResumeProcesses(), 10.0),),
         expect=EXPECT_FAILOVER,
@@ -113,8 +112,8 @@ HOST_DRILLS = (
     ),
     Drill(
         "walsender-freeze",
-        "The primary's walsenders stand still, and with them every commit",
-        "who is at fault is told by the standbys: they listen, and nobody sends",
+        "The primary's walsenders freeze, which blocks every commit",
+        "the standbys detect that the primary has stopped sending WAL",
         steps=(DrillStep(FreezeDatabase(FaultTarget.PRIMARY, FreezeScope.WALSENDERS)),),
         repair=(DrillStep(ResumeProcesses(), 10.0),),
         expect=Expectation(failover=None, target_stall_ms=9000, max_stall_ms=15_000),
@@ -123,7 +122,7 @@ HOST_DRILLS = (
     Drill(
         "agent-crash",
         "The primary's agent is killed",
-        "the database serves on without its agent, which finds it again",
+        "PostgreSQL keeps running without its agent, and the restarted agent adopts it",
         steps=(DrillStep(KillProcess(ProcessKind.AGENT)),),
         expect=EXPECT_NO_FAILOVER,
         observe_s=6.0,
@@ -131,8 +130,8 @@ HOST_DRILLS = (
     ),
     Drill(
         "agent-freeze",
-        "The primary's agent stands still for a minute, its PostgreSQL lives",
-        "an agent that does not answer is no reason to replace a database that does",
+        "The primary's agent freezes for a minute while PostgreSQL keeps running",
+        "an unresponsive agent does not cause a failover while PostgreSQL responds",
         steps=(DrillStep(FreezeProcess(ProcessKind.AGENT)),),
         repair=(DrillStep(ResumeProcesses(), OUTAGE_S),),
         expect=EXPECT_NO_FAILOVER,
@@ -140,8 +139,8 @@ HOST_DRILLS = (
     ),
     Drill(
         "agent-freeze-crash",
-        "The primary's agent stands still, then its PostgreSQL is killed",
-        "the others notice by themselves what the agent cannot tell them",
+        "The primary's agent freezes, then its PostgreSQL is killed",
+        "the other nodes detect the crash without a report from the primary's agent",
         prepare=(DrillStep(FreezeProcess(ProcessKind.AGENT), 1.0),),
         steps=(DrillStep(KillPostgres(FaultTarget.PRIMARY)),),
         repair=(DrillStep(ResumeProcesses(), 10.0),),
@@ -150,8 +149,8 @@ HOST_DRILLS = (
     ),
     Drill(
         "proxy-freeze",
-        "One of two proxies stands still for ten seconds",
-        "its clients wait, and go on when it does; those of the other one notice nothing",
+        "One of two proxies freezes for ten seconds",
+        "its clients continue when it resumes, and clients of the other proxy are unaffected",
         steps=(DrillStep(FreezeProcess(ProcessKind.PROXY)),),
         repair=(DrillStep(ResumeProcesses(), 10.0),),
         expect=EXPECT_NO_FAILOVER,
@@ -160,15 +159,15 @@ HOST_DRILLS = (
     Drill(
         "proxy-crash",
         "One of two proxies is killed",
-        "its clients go on through the other one",
+        "its clients reconnect through the other proxy",
         steps=(DrillStep(KillProcess(ProcessKind.PROXY)),),
         expect=EXPECT_NO_FAILOVER,
         scenarios=("A5",),
     ),
     Drill(
         "standby-loss",
-        "The host of a standby is lost",
-        "the other standby confirms; nobody waits and nobody fails over",
+        "A standby's host loses power",
+        "the other standby confirms commits, so there is no stall and no failover",
         steps=(DrillStep(PowerOff(FaultTarget.STANDBY)),),
         repair=(DrillStep(PowerOn()),),
         expect=EXPECT_NO_FAILOVER,
@@ -180,8 +179,8 @@ HOST_DRILLS = (
 NETWORK_DRILLS = (
     Drill(
         "partition-primary",
-        "The primary is cut off from everybody, and comes back",
-        "a primary that nobody reaches acknowledges nothing, and becomes a standby when it is back",
+        "The primary is partitioned from all other hosts, then reconnected",
+        "a partitioned primary acknowledges no write, and rejoins as a standby",
         steps=(DrillStep(PartitionHost(FaultTarget.PRIMARY)),),
         repair=(DrillStep(RestoreNetwork(), 10.0),),
         expect=EXPECT_FAILOVER,
@@ -189,8 +188,8 @@ NETWORK_DRILLS = (
     ),
     Drill(
         "partition-one-way",
-        "The primary is heard by nobody, but hears",
-        "one-sided silence is told from a healthy primary",
+        "The primary can receive packets but not send them",
+        "an asymmetric partition is detected as a primary failure",
         steps=(DrillStep(PartitionHost(FaultTarget.PRIMARY, TrafficDirection.OUT)),),
         repair=(DrillStep(RestoreNetwork(), 10.0),),
         expect=EXPECT_FAILOVER,
@@ -198,8 +197,8 @@ NETWORK_DRILLS = (
     ),
     Drill(
         "partition-standby",
-        "A standby is cut off from everybody, and comes back",
-        "a standby that hears nobody cannot take over, and disturbs nobody",
+        "A standby is partitioned from all other hosts, then reconnected",
+        "a partitioned standby cannot promote itself or disrupt the cluster",
         steps=(DrillStep(PartitionHost(FaultTarget.STANDBY)),),
         repair=(DrillStep(RestoreNetwork(), 12.0),),
         expect=EXPECT_NO_FAILOVER,
@@ -207,16 +206,16 @@ NETWORK_DRILLS = (
     ),
     Drill(
         "flapping",
-        "The primary's cable goes and comes eight times",
-        "interruptions shorter than the patience of the observers are no reason to fail over",
+        "The primary's network link goes down and up eight times",
+        "interruptions shorter than the failure detection timeout do not cause a failover",
         steps=(DrillStep(FlapLink(FaultTarget.PRIMARY)),),
         expect=Expectation(failover=False, target_stall_ms=1500, max_stall_ms=2500),
         scenarios=("A2",),
     ),
     Drill(
         "slow-link",
-        "The cable of a standby becomes slow",
-        "the other standby confirms: a slow one holds nobody up",
+        "A standby's network link is throttled",
+        "the other standby confirms commits, so a slow standby does not delay them",
         steps=(DrillStep(ThrottleLink(FaultTarget.STANDBY, kbit_per_s=256, queue_ms=200)),),
         repair=(DrillStep(RestoreNetwork(), 15.0), DrillStep(WaitUntilCaughtUp())),
         expect=EXPECT_NO_FAILOVER,
@@ -228,17 +227,17 @@ DOUBLE_FAULT_DRILLS = (
     Drill(
         "standby-then-primary",
         "A standby's host is lost, and later the primary's",
-        "the quorum was narrowed to the standby that is left, so that this one may take over",
+        "the quorum shrinks to the remaining standby, which can then be promoted",
         prepare=(DrillStep(PowerOff(FaultTarget.STANDBY)), DrillStep(WaitForQuorumSize(1))),
-        # Of three store members one is left: nobody can open an epoch before one of the hosts is back.
+        # With one of three etcd members left, no election can start until another host boots.
         steps=(DrillStep(PowerOff(FaultTarget.PRIMARY)), DrillStep(BootHost(FaultTarget.STANDBY), 3.0)),
         repair=(DrillStep(BootAllHosts()),),
         expect=Expectation(failover=True, target_stall_ms=15_000, max_stall_ms=30_000),
     ),
     Drill(
         "double-fault",
-        "The primary's PostgreSQL is lost, then the candidate's host while it promotes",
-        "a second loss in the middle of a failover costs nothing but time",
+        "The primary's PostgreSQL is killed, then the candidate's host fails during promotion",
+        "a second failure during a failover delays it but loses no data",
         steps=(DrillStep(KillPostgres(FaultTarget.PRIMARY)), DrillStep(KillCandidate())),
         repair=(DrillStep(BootAllHosts()),),
         expect=Expectation(failover=True, target_stall_ms=8000, max_stall_ms=20_000),
@@ -249,17 +248,17 @@ PLANNED_DRILLS = (
     Drill(
         "switchover",
         "A switchover under load",
-        "planned work is a wait that users do not notice",
+        "a planned switchover causes only a short wait",
         steps=(DrillStep(RunSwitchover()),),
         expect=Expectation(failover=True, target_stall_ms=300, max_stall_ms=1000, allow_errors=False),
-        # With transactions of 700 ms in it, the stall would be theirs: they are waited for.
+        # A switchover waits for open transactions, so long writers would dominate the stall.
         load=WorkloadSpec(long_writers=0),
         scenarios=("A13",),
     ),
     Drill(
         "switchover-under-long-transaction",
         "A switchover while a transaction is left open",
-        "one forgotten transaction delays a switchover by the time to drain and no more, and its client is told",
+        "an idle transaction delays a switchover by at most the drain timeout, and its client receives an error",
         prepare=(DrillStep(LeaveTransactionOpen()),),
         steps=(DrillStep(RunSwitchover()), DrillStep(CheckTransactionTerminated())),
         expect=Expectation(failover=True, target_stall_ms=1500, max_stall_ms=2500),
@@ -268,8 +267,8 @@ PLANNED_DRILLS = (
     ),
     Drill(
         "switchover-refused",
-        "A switchover to a node that is lost",
-        "what cannot succeed is refused with its reason, before anybody waits",
+        "A switchover to a node that is down",
+        "a switchover that cannot succeed is rejected with a reason before any client is held",
         prepare=(DrillStep(PowerOff(FaultTarget.STANDBY)),),
         steps=(DrillStep(RequestInvalidSwitchover(FaultTarget.STANDBY)),),
         repair=(DrillStep(PowerOn()),),
@@ -279,7 +278,7 @@ PLANNED_DRILLS = (
     Drill(
         "rolling-restart",
         "Every host is shut down and booted, the primary's last",
-        "a maintenance of all machines costs one switchover",
+        "rebooting all hosts requires only one switchover",
         steps=(
             DrillStep(ShutDownHost(FaultTarget.STANDBY)),
             DrillStep(PowerOn(), 1.0),
@@ -298,27 +297,27 @@ PLANNED_DRILLS = (
 
 DCS_DRILLS = (
     Drill(
-        "store-loss",
-        "The whole store is away for a minute",
-        "a healthy primary needs no store to serve, and nobody takes its place meanwhile",
+        "dcs-loss",
+        "The entire DCS is down for a minute",
+        "a healthy primary keeps serving without the DCS, and no standby is promoted",
         steps=(DrillStep(StopDcs()),),
         repair=(DrillStep(StartDcs(), OUTAGE_S),),
         expect=EXPECT_NO_FAILOVER,
         scenarios=("A18",),
     ),
     Drill(
-        "store-leader-loss",
-        "The store's leader is killed and stays away",
-        "an election of the store is nobody's business but its own",
+        "dcs-leader-loss",
+        "The etcd leader is killed and stays down",
+        "an etcd leader election does not affect the PostgreSQL cluster",
         steps=(DrillStep(StopDcs(leader_only=True)),),
         repair=(DrillStep(StartDcs(), 15.0),),
         expect=EXPECT_NO_FAILOVER,
         scenarios=("A18",),
     ),
     Drill(
-        "store-restored",
-        "The store is restored from a backup that is older than the last failover",
-        "a store that has forgotten an epoch brings nobody back who led before it; the agents say so",
+        "dcs-restored",
+        "The DCS is restored from a backup taken before the last failover",
+        "an outdated cluster state does not reinstate a former primary, and the agents report it",
         prepare=(DrillStep(BackUpDcs()), DrillStep(WaitUntilHealthy(), 5.0)),
         steps=(
             DrillStep(KillPostgres(FaultTarget.PRIMARY)),
@@ -341,8 +340,8 @@ DCS_DRILLS = (
 STORAGE_DRILLS = (
     Drill(
         "storage-stall",
-        "The primary's file system takes no write any more",
-        "a disk that hangs is told from a slow one, and the primary on it is replaced",
+        "The primary's file system blocks all writes",
+        "a hung disk is distinguished from a slow one, and the primary is replaced",
         steps=(DrillStep(StallStorage(FaultTarget.PRIMARY)),),
         repair=(DrillStep(ThawStorage(), 5.0),),
         expect=EXPECT_FAILOVER,
@@ -351,8 +350,8 @@ STORAGE_DRILLS = (
     ),
     Drill(
         "storage-stall-agent",
-        "The primary's only disk takes no write any more: its agent hangs with it",
-        "the others notice a hanging disk also when the agent beside it cannot tell them",
+        "The primary's only disk blocks all writes, so its agent hangs too",
+        "the other nodes detect a hung disk without a report from the primary's agent",
         steps=(DrillStep(StallStorage(FaultTarget.PRIMARY)),),
         repair=(DrillStep(ThawStorage(), 5.0),),
         expect=Expectation(failover=True, target_stall_ms=5000, max_stall_ms=8000),
@@ -361,8 +360,8 @@ STORAGE_DRILLS = (
     ),
     Drill(
         "disk-full",
-        "The primary's disk is full, those of the standbys are not",
-        "a primary that cannot write its log is replaced by one that can",
+        "The primary's disk is full while the standbys have free space",
+        "a primary that cannot write WAL is replaced",
         steps=(DrillStep(FillDisk((FaultTarget.PRIMARY,))),),
         repair=(DrillStep(FreeDisk(), 5.0),),
         expect=Expectation(failover=True, target_stall_ms=3000, max_stall_ms=10_000),
@@ -371,8 +370,8 @@ STORAGE_DRILLS = (
     ),
     Drill(
         "disk-full-everywhere",
-        "The disks of primary and standbys are full",
-        "nothing is lost when there is nobody to fail over to, and writing goes on once there is room",
+        "The disks of the primary and all standbys are full",
+        "no data is lost when there is no failover target, and writes resume once space is freed",
         steps=(DrillStep(FillDisk((FaultTarget.PRIMARY, FaultTarget.STANDBY, FaultTarget.OTHER_STANDBY))),),
         repair=(DrillStep(FreeDisk(), 15.0),),
         expect=Expectation(failover=None, target_stall_ms=30_000, max_stall_ms=90_000),
@@ -381,8 +380,8 @@ STORAGE_DRILLS = (
     ),
     Drill(
         "lost-disk",
-        "The primary's host is lost and comes back with an empty disk",
-        "a node under its old name is a new member: it is cloned, and counts for nothing before that",
+        "The primary's host fails and returns with an empty disk",
+        "the node is treated as a new member, and counts toward no quorum until it has been cloned",
         steps=(DrillStep(KillHost(FaultTarget.PRIMARY)),),
         repair=(DrillStep(WipeDisk(), 3.0), DrillStep(PowerOn())),
         expect=EXPECT_FAILOVER,
@@ -394,14 +393,14 @@ SESSION_DRILLS = (
     Drill(
         "crash-restart",
         "A backend of the primary is killed",
-        "what no standby has confirmed is not shown after the crash, and nobody waits for long",
+        "commits that no standby has confirmed are not visible after the crash, and the stall is short",
         steps=(DrillStep(CrashBackend(FaultTarget.PRIMARY)),),
         expect=Expectation(failover=None, target_stall_ms=1000, max_stall_ms=5000),
     ),
     Drill(
         "passwords-changed",
-        "Somebody changes the passwords of Holdfast's roles, and the primary's PostgreSQL is killed",
-        "the roles keep the passwords of their files, so that a new primary can be followed",
+        "The passwords of Holdfast's roles are changed, then the primary's PostgreSQL is killed",
+        "the roles keep the passwords from their password files, so standbys can follow the new primary",
         prepare=(DrillStep(ChangePasswords()), DrillStep(WaitUntilHealthy(), 3.0)),
         steps=(DrillStep(KillPostgres(FaultTarget.PRIMARY)),),
         expect=Expectation(failover=True, target_stall_ms=1500, max_stall_ms=5000),
@@ -409,17 +408,16 @@ SESSION_DRILLS = (
     Drill(
         "replay-paused",
         "The primary's PostgreSQL is killed while replay is paused on every standby",
-        "a forgotten pg_wal_replay_pause() neither keeps a standby listening to the old primary nor delays a promotion",
+        "pg_wal_replay_pause() neither keeps a standby streaming from the old primary nor delays promotion",
         prepare=(DrillStep(PauseReplay(), 1.0),),
         steps=(DrillStep(KillPostgres(FaultTarget.PRIMARY)),),
         expect=Expectation(failover=True, target_stall_ms=1500, max_stall_ms=5000),
-        # The read-only port shows what was replayed: nothing new.
         scenarios=("A3",),
     ),
     Drill(
         "reader-on-candidate",
-        "The primary's PostgreSQL is killed while readers hold up replay on every standby",
-        "a report that runs on the candidate does not delay its promotion",
+        "The primary's PostgreSQL is killed while readers block replay on every standby",
+        "a long query on the candidate does not delay its promotion",
         prepare=(DrillStep(StartLongReaders(), 1.0),),
         steps=(DrillStep(KillPostgres(FaultTarget.PRIMARY)),),
         expect=Expectation(failover=True, target_stall_ms=1500, max_stall_ms=5000),
@@ -427,8 +425,8 @@ SESSION_DRILLS = (
     ),
     Drill(
         "readonly-session-writes",
-        "The primary's PostgreSQL is killed while sessions past the proxy wait on the standbys",
-        "a session that was opened on a standby is acknowledged nothing before the new epoch stands",
+        "The primary's PostgreSQL is killed while direct sessions try to write on the standbys",
+        "a session opened on a standby has no write acknowledged before the new epoch is writable",
         prepare=(DrillStep(StartDirectWriters(), 1.0),),
         steps=(DrillStep(KillPostgres(FaultTarget.PRIMARY)),),
         expect=Expectation(failover=True, target_stall_ms=1500, max_stall_ms=5000),
@@ -436,8 +434,8 @@ SESSION_DRILLS = (
     ),
     Drill(
         "cancel-storm",
-        "Commits wait for standbys, every client cancels, and the primary dies",
-        "a cancelled wait is no acknowledgement: no client is told of success before a standby has the row",
+        "Clients cancel commits that wait for standbys, then the primary is killed",
+        "canceling the wait for synchronous replication never reports success before a standby has the row",
         prepare=(DrillStep(SuspendWalReceivers(), 1.0), DrillStep(CancelStorm())),
         steps=(DrillStep(KillPostgres(FaultTarget.PRIMARY)), DrillStep(ResumeWalReceivers())),
         expect=Expectation(failover=True, target_stall_ms=1500, max_stall_ms=5000),
@@ -446,8 +444,8 @@ SESSION_DRILLS = (
     ),
     Drill(
         "lowered-sync-commit",
-        "Sessions that gave up waiting for standbys lose their primary",
-        "what a session lost by its own setting is counted apart, and costs nobody else a row",
+        "The primary is killed while some sessions use synchronous_commit = local",
+        "losses of those sessions are counted separately, and other sessions lose nothing",
         prepare=(DrillStep(StartAsyncWriters()), DrillStep(SuspendWalReceivers(), 2.0)),
         steps=(DrillStep(KillPostgres(FaultTarget.PRIMARY)), DrillStep(ResumeWalReceivers())),
         expect=Expectation(failover=True, target_stall_ms=1500, max_stall_ms=5000),
@@ -460,8 +458,8 @@ SESSION_DRILLS = (
 POLICY_DRILLS = (
     Drill(
         "asynchronous-crash",
-        "The primary of an asynchronous cluster loses its power while its standbys are behind",
-        "what was acknowledged and not yet shipped is lost and no more, is listed whole, and can be brought back",
+        "The primary of an asynchronous cluster loses power while its standbys lag",
+        "only unreplicated transactions are lost, and all of them are reported and can be restored",
         prepare=(DrillStep(SetDurability(Durability.ASYNCHRONOUS)),),
         steps=(
             DrillStep(PartitionStandbys()),
@@ -471,7 +469,7 @@ POLICY_DRILLS = (
         repair=(DrillStep(PowerOn()),),
         load=WorkloadSpec(ledger_clients=8),
         parameters=(("max_prepared_transactions", "20"),),
-        # A lease is the fence, and has to end first.
+        # Promotion must wait for the old primary's lease to expire.
         expect=Expectation(failover=True, target_stall_ms=15_000, max_stall_ms=30_000, allow_data_loss=True),
         scenarios=("A9", "A14", "A17"),
     ),

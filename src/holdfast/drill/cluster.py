@@ -1,4 +1,4 @@
-"""What a drill needs of the cluster that it is let loose on."""
+"""Interface through which a drill accesses the cluster under test."""
 
 from __future__ import annotations
 
@@ -10,70 +10,55 @@ from holdfast.model.event import Event
 
 
 class ClusterUnderTest(Protocol):
-    """A cluster whose processes a drill may harm. DSNs carry their secrets in memory or by passfile only.
-
-    ``settings_hash`` is ``sha256:…`` over all settings in effect; two runs are comparable only if it is the same.
-    """
+    """A cluster whose processes a drill may kill. Methods that read the DCS raise `DcsUnavailableError`."""
 
     @property
-    def name(self) -> str:
-        """The cluster's name."""
-        ...
+    def name(self) -> str: ...
 
     @property
-    def nodes(self) -> tuple[str, ...]:
-        """The names of its nodes."""
-        ...
+    def nodes(self) -> tuple[str, ...]: ...
 
     @property
     def settings_hash(self) -> str:
-        """``sha256:…`` over all settings in effect."""
+        """``sha256:…`` of all effective settings. Runs are comparable only if it is equal."""
         ...
 
     @property
-    def postgresql_version(self) -> str:
-        """Such as 17.10."""
-        ...
+    def postgresql_version(self) -> str: ...
 
     @property
-    def etcd_version(self) -> str:
-        """Such as 3.5.1."""
-        ...
+    def etcd_version(self) -> str: ...
 
     @property
     def write_dsn(self) -> str:
-        """Through the proxy, to the primary."""
+        """Connection string of the proxy's read-write port."""
         ...
 
     @property
     def read_dsn(self) -> str:
-        """Through the proxy, to a standby."""
+        """Connection string of the proxy's read-only port."""
         ...
 
-    async def read_cluster_state(self) -> ClusterState | None:
-        """The register as the store has it; raises StoreUnavailable."""
-        ...
+    async def read_cluster_state(self) -> ClusterState | None: ...
 
-    async def node_records(self) -> Mapping[str, NodeRecord]:
-        """What each node says of itself; raises StoreUnavailable."""
-        ...
+    async def node_records(self) -> Mapping[str, NodeRecord]: ...
 
     async def events(self) -> tuple[Event, ...]:
-        """The whole journal, oldest first; raises StoreUnavailable."""
+        """Return the entire event log, oldest first."""
         ...
 
     async def wait_until_healthy(self, deadline_s: float) -> bool:
-        """Whether within ``deadline_s`` a primary serves, and every other node streams from it and is a member."""
+        """Wait until a primary is writable and all other nodes stream from it as members. Return False on timeout."""
         ...
 
     async def kill_postgres(self, node: str) -> float:
-        """SIGKILL the whole PostgreSQL process tree of ``node``; returns when (Unix milliseconds)."""
+        """Send SIGKILL to all PostgreSQL processes of a node and return the time in Unix milliseconds."""
         ...
 
     async def reader_dsn(self, node: str) -> str:
-        """Return a connection string for reading the workload's tables on a node, past the proxy."""
+        """Return a connection string for reading the workload's tables on a node, bypassing the proxy."""
         ...
 
     async def direct_dsn(self, node: str) -> str:
-        """Past the proxy, straight to that node's PostgreSQL, as a role that may CHECKPOINT."""
+        """Return a connection string that bypasses the proxy, for a role that may run CHECKPOINT."""
         ...

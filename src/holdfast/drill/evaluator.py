@@ -1,11 +1,10 @@
-"""From what clients saw, the rows found at the end and the journal to a result."""
+"""Evaluation of a drill from the client history, the final table contents and the event log."""
 
 from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Sequence
 from datetime import UTC, datetime
-from typing import TYPE_CHECKING
 
 import psycopg
 import structlog
@@ -15,6 +14,7 @@ from holdfast.drill.checks.lost_transactions import LossVerifier
 from holdfast.drill.cluster import ClusterUnderTest
 from holdfast.drill.load.history import WrittenRow
 from holdfast.drill.load.workload import Workload
+from holdfast.drill.options import DrillOptions
 from holdfast.drill.overload.compare import OverloadComparison
 from holdfast.drill.overload.summary import to_result_fields
 from holdfast.drill.results.incident_reports import write_incident_reports
@@ -39,28 +39,25 @@ from holdfast.model.event import Event
 from holdfast.model.formatting import format_duration
 from holdfast.sandbox.cluster import LocalCluster
 
-if TYPE_CHECKING:
-    from holdfast.drill.runner import DrillOptions
-
 log = structlog.get_logger(__name__)
 
 
 DEFAULT_DRILL = "primary-crash"
-"""The drill whose page says *kill* where those of the others say *fault*."""
+"""The drill whose result has an empty `fault`; its report uses a fixed description."""
 
 
 LOST_TAIL_MS = 1000.0
-"""An asynchronous standby on the same switch is never that far behind."""
+"""Upper bound on the lag of an asynchronous standby on the drill's network."""
 
 
 async def check_workload(cluster: ClusterUnderTest, workload: Workload, started_ms: float) -> HistoryCheckResult:
-    """Judge a load that has ended by the rows of the node that leads, whatever happened since ``began_ms``.
+    """Check the history of a stopped workload against the rows on the current primary.
 
-    Raises HoldfastError, StoreUnavailable and psycopg.Error.
+    Raises `HoldfastError` or `psycopg.Error`.
     """
     cluster_state = await cluster.read_cluster_state()
     if cluster_state is None:
-        raise HoldfastError("the store holds no register")
+        raise HoldfastError("no cluster state found in the DCS")
     return check_history(
         workload.history,
         await workload.fetch_rows(await cluster.reader_dsn(cluster_state.committed.leader.node)),
@@ -72,7 +69,7 @@ async def check_workload(cluster: ClusterUnderTest, workload: Workload, started_
 
 
 class Evaluator:
-    """Collects the evidence of one run, and says what it amounts to."""
+    """Collector of the observations of one run, from which it computes the result."""
 
     def __init__(
         self,
@@ -104,45 +101,34 @@ class Evaluator:
         self._fault_complete_at_ms = 0.0
         self.epoch_before = 0
 
-    # -- what the runner tells --------------------------------------------------------------------------------------
-
     def record_initial_state(self, cluster_state: ClusterState) -> None:
-        """The cluster as it was before the fault."""
         self._old_primary = cluster_state.committed.leader.node
         self._durability = f"ANY {cluster_state.committed.quorum.num_sync}"
         self.epoch_before = cluster_state.epoch
 
     def record_fault(self, at_ms: float, injection_ms: float) -> None:
-        """The fault came at that time, and its injection took so long."""
         self.fault_at_ms = at_ms
         self._injection_ms = injection_ms
 
     def record_fault_complete(self, at_ms: float) -> None:
-        """All that was to break was broken by then."""
         self._fault_complete_at_ms = at_ms
 
     def record_evidence(self, message: str) -> None:
-        """Something was done, or seen from outside."""
         if message:
             after_ms = self._now_ms() - self.fault_at_ms if self.fault_at_ms else None
             self._evidence.append(message if after_ms is None else f"+{format_duration(after_ms)}: {message}")
 
     def record_healthy(self, at_ms: float) -> None:
-        """The cluster was whole again."""
         self._healthy_at_ms = at_ms
 
     def record_comparison(self, comparison: object) -> None:
-        """What a drill of overload measured, if it was one."""
         self._comparison = comparison if isinstance(comparison, OverloadComparison) else None
 
     def record_problem(self, message: str) -> None:
-        """Something that must not be."""
         self._problems.append(message)
 
-    # -- the judgement ----------------------------------------------------------------------------------------------
-
     async def evaluate(self, events: Sequence[Event]) -> DrillResult:
-        """Compare, count, and write the page."""
+        """Run all checks and write the report."""
         check_result = await self._check_rows()
         failovers = len({e.epoch for e in events if e.kind == "epoch.serving" and e.epoch > self.epoch_before})
         effective_check = check_result or self._check_history([])
@@ -158,11 +144,11 @@ class Evaluator:
         )
 
     async def _check_rows(self) -> HistoryCheckResult | None:
-        """None if no primary is there to be asked."""
+        """Check the history against the primary's rows. Return None if no primary is available."""
         try:
             cluster_state = await self._cluster.read_cluster_state()
         except DcsUnavailableError as error:
-            self._problems.append(f"the store does not answer at the end: {error}")
+            self._problems.append(f"could not reach the DCS at the end of the run: {error}")
             return None
         if cluster_state is None or cluster_state.phase is not EpochPhase.SERVING:
             return None
@@ -172,7 +158,7 @@ class Evaluator:
         try:
             rows = await self._workload.fetch_rows(await self._cluster.reader_dsn(self._new_primary))
         except psycopg.Error as error:
-            self._problems.append(f"the rows on {self._new_primary} could not be read: {str(error).strip()}")
+            self._problems.append(f"could not read the rows on {self._new_primary}: {str(error).strip()}")
             return None
         await self._compare_standbys(self._new_primary, rows)
         return self._check_history(rows)
@@ -191,7 +177,7 @@ class Evaluator:
         )
 
     async def _compare_standbys(self, primary: str, rows: list[WrittenRow]) -> None:
-        """Every standby, the old primary among them, must end with the very same rows."""
+        """Check that every standby, including the old primary, ends with the same rows as the primary."""
         expected = sorted(rows, key=_row_key)
         for node in (name for name in self._cluster.nodes if name != primary):
             matches, problem = await self._wait_for_rows(node, expected)
@@ -209,7 +195,7 @@ class Evaluator:
                     return True, ""
                 problem = f"{node} has {len(rows)} rows that differ from the primary's {len(expected)}"
             except psycopg.Error as error:
-                problem = f"the rows on {node} could not be read: {str(error).strip()}"
+                problem = f"could not read the rows on {node}: {str(error).strip()}"
             if self._now_ms() > deadline_ms:
                 return False, problem
             await asyncio.sleep(self._timeouts.sample_interval_ms / 1000)
@@ -217,21 +203,21 @@ class Evaluator:
     def _add_violations(self, check_result: HistoryCheckResult) -> None:
         violations = {
             "{} acknowledged writes are lost": () if self._drill.expect.allow_data_loss else check_result.lost,
-            "{} rows are there more than once": check_result.duplicated,
-            "{} rows have another content than was written": check_result.altered,
-            "{} rows are there although their client was told that they failed": check_result.false_errors,
-            "{} rows are there that no client wrote": check_result.unexpected_rows,
-            "{} reads on the writable port went back in time": check_result.stale_reads,
-            "{} writes were acknowledged by a server after another had taken over": check_result.split_brain_writes,
+            "{} rows are duplicated": check_result.duplicated,
+            "{} rows differ from what the client wrote": check_result.altered,
+            "{} rows were committed although the client received an error": check_result.false_errors,
+            "{} rows exist that no client wrote": check_result.unexpected_rows,
+            "{} reads on the read-write port were stale": check_result.stale_reads,
+            "{} writes were acknowledged by a server after another had been promoted": check_result.split_brain_writes,
         }
         self._problems += [text.format(len(items)) for text, items in violations.items() if items]
         if not check_result.recovered and self._drill.expect.require_writes_resume:
-            self._problems.append("writing had not resumed when the load was stopped")
+            self._problems.append("writes had not resumed when the load was stopped")
 
     def _check_loss_window(self, check_result: HistoryCheckResult) -> None:
-        """What an asynchronous cluster loses must be the end of its log: acknowledged last, before all was broken."""
+        """Check that an asynchronous cluster lost only writes that were acknowledged around the time of the fault."""
         if not check_result.lost:
-            self._problems.append("nothing was lost, so that it was not seen whether losses are counted")
+            self._problems.append("no writes were lost, so loss reporting was not tested")
             return
         missing = set(check_result.lost)
         ends_ms = sorted(a.end_ms for a in self._workload.history if (a.writer, a.sequence) in missing)
@@ -241,57 +227,57 @@ class Evaluator:
         )
         if first_ms < -LOST_TAIL_MS or ends_ms[-1] > self._fault_complete_at_ms + LOST_TAIL_MS:
             self._problems.append(
-                f"writes are lost that were acknowledged more than {format_duration(LOST_TAIL_MS)} before or after the fault"
+                f"lost writes were acknowledged more than {format_duration(LOST_TAIL_MS)} before or after the fault"
             )
 
     async def _verify_lost_transactions(self, check_result: HistoryCheckResult) -> None:
-        """Whether the list of lost transactions is whole and true, and its script brings everything back."""
+        """Check that the lost transaction report is complete and correct, and that its script restores all rows."""
         if self._new_primary is None or not isinstance(self._cluster, LocalCluster):
             return
         verifier = LossVerifier(self._cluster, self._workload, self._new_primary)
         try:
             self._lost_transactions = await verifier.verify(check_result.lost)
         except (psycopg.Error, HoldfastError) as error:
-            self._problems.append(f"what was lost could not be examined: {str(error).strip()}")
+            self._problems.append(f"could not verify the lost transactions: {str(error).strip()}")
         self._problems += verifier.problems
         for message in verifier.evidence:
             self.record_evidence(message)
 
     async def _check_no_loss_proof(self, check_result: HistoryCheckResult) -> None:
-        """What the cluster says of its losses may be too careful, but not too bold."""
+        """Check that the cluster never claims zero data loss after a loss. It may fail to prove it when it is true."""
         if not isinstance(self._cluster, LocalCluster):
             return
         try:
             reports, unresponsive = await read_lost_reports(self._cluster)
             proof, _ = await read_loss_assessment(self._cluster, reports, unresponsive)
         except HoldfastError as error:
-            self._evidence.append(f"the cluster could not be asked what is lost: {error}")
+            self._evidence.append(f"could not query the cluster for lost transactions: {error}")
             return
         self._no_loss_proven = proof.nothing_lost
-        self._evidence += [f"the cluster does not say that nothing is lost: {doubt}" for doubt in proof.doubts]
+        self._evidence += [f"the cluster cannot prove zero data loss: {doubt}" for doubt in proof.doubts]
         if proof.nothing_lost and (check_result.lost or check_result.lost_async):
-            self._problems.append("the cluster says that nothing acknowledged is lost, and that is not true")
+            self._problems.append("the cluster reports zero data loss, but acknowledged writes are missing")
 
     def _check_expectations(self, check_result: HistoryCheckResult, failovers: int) -> None:
         expect, counters = self._drill.expect, self._workload.connection_counters
         if expect.failover is False and failovers:
-            self._problems.append(f"the cluster failed over {failovers} times, and should not have")
+            self._problems.append(f"the cluster failed over {failovers} times, but no failover was expected")
         if expect.failover and not failovers:
-            self._problems.append("no failover was seen")
+            self._problems.append("the expected failover did not occur")
         if check_result.rto_ms > expect.max_stall_ms:
             limit = format_duration(expect.max_stall_ms)
-            self._problems.append(
-                f"writes stood still for {format_duration(check_result.rto_ms)}; at most {limit} are allowed"
-            )
+            self._problems.append(f"writes stalled for {format_duration(check_result.rto_ms)}; the limit is {limit}")
         if not expect.allow_errors:
             error_counts = {
                 "writes were not acknowledged": check_result.errors + check_result.unknown,
-                "reads on the writable port failed": counters.primary_read_errors,
+                "reads on the read-write port failed": counters.primary_read_errors,
                 "connections were dropped": counters.dropped,
                 "connections were refused": counters.failed_connects,
             }
             self._problems += [
-                f"{count} {message}, and none should have" for message, count in error_counts.items() if count
+                f"{count} {message}, but this drill allows no client errors"
+                for message, count in error_counts.items()
+                if count
             ]
 
     def _compute_phases(self, events: Sequence[Event], acknowledged_at_ms: Sequence[float]) -> PhaseDurations:
@@ -377,7 +363,7 @@ class Evaluator:
             run_events = [e for e in events if e.epoch >= self.epoch_before]
             write_report(path, updated, samples, run_events, self._comparison)
         except HostEnvironmentError as error:
-            log.warning("the run stands, but it has no page", error=str(error))
+            log.warning("could not write the drill report", error=str(error))
             return result
         return updated
 

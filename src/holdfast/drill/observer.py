@@ -1,4 +1,4 @@
-"""What a drill tells whoever watches it. Renderings are in ``progress``."""
+"""Progress callbacks of a drill. The terminal displays are in `results.progress`."""
 
 from __future__ import annotations
 
@@ -12,22 +12,22 @@ from holdfast.model.event import Event
 
 
 class DrillStage(StrEnum):
-    """Where a drill stands. The value is what a person reads."""
+    """Stage of a drill. The value is the text shown to the operator."""
 
-    WAITING = "waiting until the cluster is whole"
+    WAITING = "waiting until the cluster is healthy"
     PREPARING = "preparing tables and sessions"
     WARM_UP = "warming up under load"
     FAULT = "injecting the fault"
     FAILING_OVER = "failing over"
-    SETTLING = "serving again, load goes on"
-    REJOINING = "waiting for the old primary to come back as a standby"
-    CHECKING = "comparing every acknowledged row"
+    SETTLING = "writes resumed, load continues"
+    REJOINING = "waiting for the old primary to rejoin as a standby"
+    CHECKING = "checking every acknowledged row"
     DONE = "done"
 
 
 @dataclass(frozen=True, slots=True)
 class DrillPlan:
-    """What is about to be done, for the first lines of the display."""
+    """Parameters of a run, shown when it starts."""
 
     drill: str
     title: str
@@ -44,56 +44,44 @@ class DrillPlan:
 
 
 class DrillObserver(Protocol):
-    """Called by the drill from its event loop; must return at once and never raise."""
+    """Callbacks that run in the drill's event loop. They must not block or raise. Times are Unix milliseconds."""
 
-    def on_start(self, plan: DrillPlan) -> None:
-        """The cluster is whole and the drill is about to start."""
+    def on_start(self, plan: DrillPlan) -> None: ...
 
-    def on_stage(self, stage: DrillStage, detail: str = "") -> None:
-        """The drill moved on."""
+    def on_stage(self, stage: DrillStage, detail: str = "") -> None: ...
 
-    def on_fault(self, at_ms: float, detail: str, epoch_before: int) -> None:
-        """The fault was injected at this Unix time in milliseconds; the cluster was in that epoch."""
+    def on_fault(self, at_ms: float, detail: str, epoch_before: int) -> None: ...
 
     def on_event(self, event: Event) -> None:
-        """The cluster wrote this into its journal after the fault."""
+        """Handle an event that the cluster recorded after the fault."""
 
     def on_first_write(self, at_ms: float) -> None:
-        """The first write under the new primary was acknowledged at this Unix time in milliseconds."""
+        """Handle the first write that the new primary acknowledged."""
 
     def on_sample(self, counters: WorkloadCounters) -> None:
-        """The workload stands here; about ten times a second."""
+        """Handle a sample of the workload counters, taken about ten times per second."""
 
-    def on_end(self, result: DrillResult) -> None:
-        """The drill is over."""
+    def on_end(self, result: DrillResult) -> None: ...
 
     def close(self) -> None:
-        """Give the terminal back; called in any case, also after ``end``."""
+        """Restore the terminal. Always called, even after `on_end` or an error."""
 
 
 class NullObserver:
-    """An observer that shows nothing."""
+    """Observer that displays nothing."""
 
-    def on_start(self, plan: DrillPlan) -> None:
-        """Nothing."""
+    def on_start(self, plan: DrillPlan) -> None: ...
 
-    def on_stage(self, stage: DrillStage, detail: str = "") -> None:
-        """Nothing."""
+    def on_stage(self, stage: DrillStage, detail: str = "") -> None: ...
 
-    def on_fault(self, at_ms: float, detail: str, epoch_before: int) -> None:
-        """Nothing."""
+    def on_fault(self, at_ms: float, detail: str, epoch_before: int) -> None: ...
 
-    def on_event(self, event: Event) -> None:
-        """Nothing."""
+    def on_event(self, event: Event) -> None: ...
 
-    def on_first_write(self, at_ms: float) -> None:
-        """Nothing."""
+    def on_first_write(self, at_ms: float) -> None: ...
 
-    def on_sample(self, counters: WorkloadCounters) -> None:
-        """Nothing."""
+    def on_sample(self, counters: WorkloadCounters) -> None: ...
 
-    def on_end(self, result: DrillResult) -> None:
-        """Nothing."""
+    def on_end(self, result: DrillResult) -> None: ...
 
-    def close(self) -> None:
-        """Nothing."""
+    def close(self) -> None: ...

@@ -1,6 +1,6 @@
-"""The drill *primary-crash*: under load, SIGKILL the primary's whole PostgreSQL; nothing acknowledged may be lost.
+"""The ``primary-crash`` drill: kill the primary's PostgreSQL under load and check that no acknowledged write is lost.
 
-The one drill that needs no hosts of its own: ``holdfast demo`` runs it on this machine's loopback.
+It is the only drill that needs no network namespaces, so ``holdfast demo`` runs it on the loopback interface.
 """
 
 from __future__ import annotations
@@ -10,40 +10,38 @@ from math import inf
 
 from holdfast.drill.cluster import ClusterUnderTest
 from holdfast.drill.observer import DrillObserver
+from holdfast.drill.options import DrillOptions
 from holdfast.drill.results.result import DrillResult
-from holdfast.drill.runner import DrillOptions, run_drill
+from holdfast.drill.runner import run_drill
 from holdfast.drill.scenario import Drill, DrillAction, DrillContext, DrillStep, Expectation, FaultTarget, WorkloadSpec
 
 NAME = "primary-crash"
 TITLE = "The primary's PostgreSQL is killed under load"
 DEMO_LOAD = WorkloadSpec(primary_readers=0, long_writers=0, idle=100)
-"""What a person sees in the first minute: the plain clients."""
 
 
 @dataclass(frozen=True, slots=True)
 class KillPostgres(DrillAction):
-    """SIGKILL a node's whole PostgreSQL; its agent lives."""
+    """SIGKILL of all PostgreSQL processes of a node. The agent keeps running."""
 
     role: FaultTarget
 
     @property
     def description(self) -> str:
-        """See `DrillAction`."""
-        return f"kill -9 of the whole PostgreSQL of {self.role}"
+        return f"SIGKILL of all PostgreSQL processes of {self.role}"
 
     async def perform(self, context: DrillContext) -> None:
-        """See `DrillAction`."""
         context.save("fault_at_ms", await context.cluster.kill_postgres(await context.resolve_node(self.role)))
 
     async def verify(self, context: DrillContext) -> str:
-        """`ClusterUnderTest.kill_postgres` holds every process when it signals it, and refuses if there is none."""
-        return "its processes were held, and took SIGKILL"
+        # ClusterUnderTest.kill_postgres has already failed if there was no process to kill.
+        return "all its processes received SIGKILL"
 
 
 PRIMARY_CRASH = Drill(
     name=NAME,
     title=TITLE,
-    proves="a primary whose PostgreSQL dies is replaced in about a second, and nothing acknowledged is lost",
+    proves="a primary whose PostgreSQL dies is replaced in about a second, and no acknowledged write is lost",
     steps=(DrillStep(KillPostgres(FaultTarget.PRIMARY)),),
     expect=Expectation(failover=True, target_stall_ms=1000, max_stall_ms=5000),
     scenarios=("A1", "A3", "A12", "A16"),
@@ -55,5 +53,5 @@ _DEMO = replace(PRIMARY_CRASH, load=DEMO_LOAD, observe_s=0.0, expect=Expectation
 async def run_primary_crash(
     cluster: ClusterUnderTest, options: DrillOptions, observer: DrillObserver, load: WorkloadSpec = DEMO_LOAD
 ) -> DrillResult:
-    """Run the drill once on any cluster; raises HoldfastError if it could not be tried (then nothing was killed)."""
+    """Run the drill once on any cluster. Raises `HoldfastError` if it cannot start; nothing is killed in that case."""
     return await run_drill(replace(_DEMO, load=load), cluster, options, observer)

@@ -1,8 +1,4 @@
-"""The runner of every drill: from a whole cluster under load, through the fault, to the verdict.
-
-It goes on until the cluster is whole again by itself, then compares every acknowledged row with what is on the
-primary and on every standby.
-"""
+"""Drill runner: start the load, inject the fault, wait for recovery, and check every acknowledged row on all nodes."""
 
 from __future__ import annotations
 
@@ -10,21 +6,20 @@ import asyncio
 import random
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
-from dataclasses import dataclass, field
 from datetime import UTC, datetime
-from pathlib import Path
 
 import psycopg
 import structlog
 
-from holdfast.config.timeouts import DrillTimeouts
 from holdfast.drill.cluster import ClusterUnderTest
+from holdfast.drill.errors import FaultInjectionError
 from holdfast.drill.evaluator import Evaluator
 from holdfast.drill.load.workload import Workload, make_monotonic_clock
 from holdfast.drill.observer import DrillObserver, DrillPlan, DrillStage
+from holdfast.drill.options import DrillOptions
 from holdfast.drill.overload.compare import COMPARISON_KEY
 from holdfast.drill.results.result import DrillResult
-from holdfast.drill.scenario import Drill, DrillContext, FaultInjectionError
+from holdfast.drill.scenario import Drill, DrillContext
 from holdfast.drill.scenario import DrillStep as DrillStep
 from holdfast.drill.stress_conditions import Stressor
 from holdfast.incident.phases import find_phase_end_times
@@ -35,42 +30,15 @@ from holdfast.model.event import Event
 log = structlog.get_logger(__name__)
 
 
-@dataclass(frozen=True, slots=True)
-class DrillOptions:
-    """How to run one. ``report_path`` is where the page goes (None: no page); ``keep_rows`` leaves the table behind.
-
-    ``large_data`` loads more than shared_buffers first, ``long_readers`` keeps a reader on each standby that replay
-    conflicts with, ``checkpoint`` breaks the primary in the middle of a CHECKPOINT.
-    """
-
-    seed: int = 1
-    large_data: bool = False
-    long_readers: bool = False
-    checkpoint: bool = False
-    keep_rows: bool = False
-    report_path: Path | None = None
-    timeouts: DrillTimeouts = field(default_factory=DrillTimeouts)
-
-    @property
-    def variants(self) -> tuple[str, ...]:
-        """What makes this run harder, in words."""
-        options = {
-            "data larger than shared_buffers": self.large_data,
-            "a long reader on each standby": self.long_readers,
-            "a checkpoint under way": self.checkpoint,
-        }
-        return tuple(name for name, enabled in options.items() if enabled)
-
-
 async def run_drill(
     drill: Drill, cluster: ClusterUnderTest, options: DrillOptions, observer: DrillObserver
 ) -> DrillResult:
-    """Run a drill once; raises HoldfastError if it could not be tried, NotInjected if its fault was not there."""
+    """Run a drill once. Raises `HoldfastError` if it cannot start, or `FaultInjectionError` if the fault fails."""
     return await DrillRunner(drill, cluster, options, observer).run()
 
 
 class DrillRunner:
-    """One run, from a whole cluster to the verdict."""
+    """State of one run."""
 
     def __init__(self, drill: Drill, cluster: ClusterUnderTest, options: DrillOptions, observer: DrillObserver) -> None:
         self._drill = drill
@@ -108,7 +76,7 @@ class DrillRunner:
         )
 
     async def run(self) -> DrillResult:
-        """All steps in order; every session that was opened is closed, also when it is interrupted."""
+        """Run all stages. All sessions are closed afterwards, even on cancellation."""
         context: DrillContext | None = None
         try:
             cluster_state = await self._wait_until_healthy()
@@ -121,7 +89,7 @@ class DrillRunner:
             await asyncio.sleep(self._timeouts.event_flush_wait_ms / 1000)
             await self._read_event_log()
             if self._options.checkpoint and not await self._stressor.was_checkpoint_interrupted():
-                self._evaluator.record_problem("the CHECKPOINT was done before the kill: this variant was not tried")
+                self._evaluator.record_problem("the CHECKPOINT ended before the fault, so it had no effect")
             result = await self._evaluator.evaluate(self._events)
             await self._clean_up(result)
             self._observer.on_end(result)
@@ -133,18 +101,16 @@ class DrillRunner:
             await self._stressor.close()
             await self._workload.close()
 
-    # -- before ---------------------------------------------------------------------------------------------------
-
     async def _wait_until_healthy(self) -> ClusterState:
         self._observer.on_stage(DrillStage.WAITING)
         if not await self._cluster.wait_until_healthy(self._timeouts.healthy_timeout_s):
             raise HoldfastError(
-                f"the cluster was not whole within {self._timeouts.healthy_timeout_s:g} s, so nothing was killed: "
-                "a drill needs a serving primary and every standby streaming (holdfast status shows what is missing)"
+                f"the cluster was not healthy within {self._timeouts.healthy_timeout_s:g} s; no fault was injected. "
+                "A drill requires a writable primary with all standbys streaming; see holdfast status"
             )
         cluster_state = await self._cluster.read_cluster_state()
         if cluster_state is None or cluster_state.phase is not EpochPhase.SERVING:
-            raise HoldfastError("no primary serves, so nothing was killed: see holdfast status")
+            raise HoldfastError("no primary is writable; no fault was injected. See holdfast status")
         return cluster_state
 
     async def _prepare(self, cluster_state: ClusterState) -> DrillContext:
@@ -209,7 +175,7 @@ class DrillRunner:
                 direct = await self._cluster.direct_dsn(context.primary)
                 await self._stressor.start_checkpoint(direct, self._cluster.write_dsn)
         except psycopg.Error as error:
-            raise HoldfastError(f"the hard variant could not be set up: {str(error).strip()}") from error
+            raise HoldfastError(f"could not set up the stress conditions: {str(error).strip()}") from error
 
     async def _check_preconditions(self, context: DrillContext) -> None:
         cluster_state = await self._cluster.read_cluster_state()
@@ -220,15 +186,11 @@ class DrillRunner:
         ):
             later = [e for e in await self._cluster.events() if e.epoch > context.epoch_before]
             reason = next((f" ({e.detail.get('reason')})" for e in later if e.kind == "epoch.opened"), "")
-            raise FaultInjectionError(
-                f"the cluster changed its leader during the warm-up{reason}, so nothing was killed"
-            )
+            raise FaultInjectionError(f"the primary changed during the warm-up{reason}; no fault was injected")
         if self._workload.history.acknowledged == 0:
             raise FaultInjectionError(
-                "no write was acknowledged during the warm-up, so nothing was killed: check the proxy's writable port"
+                "no write was acknowledged during the warm-up; no fault was injected. Check the proxy's read-write port"
             )
-
-    # -- the fault ------------------------------------------------------------------------------------------------
 
     async def _inject_fault(self, context: DrillContext) -> None:
         description = self._drill.describe_fault(context.primary)
@@ -248,11 +210,9 @@ class DrillRunner:
     async def _perform(self, context: DrillContext, step: DrillStep) -> None:
         await asyncio.sleep(step.delay_s)
         self._observer.on_stage(DrillStage.FAULT, step.action.description)
-        self._evaluator.record_evidence(f"did: {step.action.description}")
+        self._evaluator.record_evidence(f"step: {step.action.description}")
         await step.action.perform(context)
         self._evaluator.record_evidence(await step.action.verify(context))
-
-    # -- afterwards -----------------------------------------------------------------------------------------------
 
     async def _run_until_recovered(self, context: DrillContext) -> None:
         expected = self._drill.expect.failover
@@ -260,7 +220,9 @@ class DrillRunner:
             self._observer.on_stage(DrillStage.FAILING_OVER)
             cluster_state = await self._wait_until_serving(context.epoch_before)
             if cluster_state is None:
-                self._evaluator.record_problem(f"no new primary served within {self._timeouts.failover_timeout_s:g} s")
+                self._evaluator.record_problem(
+                    f"no new primary became writable within {self._timeouts.failover_timeout_s:g} s"
+                )
                 await self._workload.stop()
                 return
             self._observer.on_stage(DrillStage.SETTLING, f"{cluster_state.committed.leader.node} is the primary now")
@@ -293,17 +255,17 @@ class DrillRunner:
             self._evaluator.record_healthy(self._now_ms())
         elif self._drill.expect.require_healthy:
             self._evaluator.record_problem(
-                f"the cluster was not whole again within {self._timeouts.rejoin_timeout_s:g} s"
+                f"the cluster did not become healthy again within {self._timeouts.rejoin_timeout_s:g} s"
             )
 
     async def _wait_until_serving(self, epoch_before: int) -> ClusterState | None:
-        """The register once a later epoch serves; None if that does not happen in time."""
+        """Return the cluster state once a later epoch is serving, or None on timeout."""
         deadline_ms = self._now_ms() + self._timeouts.failover_timeout_s * 1000
         while self._now_ms() < deadline_ms:
             try:
                 cluster_state = await self._cluster.read_cluster_state()
             except DcsUnavailableError as error:
-                log.warning("the store did not answer", error=str(error))
+                log.warning("could not reach the DCS", error=str(error))
                 cluster_state = None
             if (
                 cluster_state is not None
@@ -315,20 +277,18 @@ class DrillRunner:
         return None
 
     async def _clean_up(self, result: DrillResult) -> None:
-        """Leave nothing behind, unless the rows are evidence of something wrong."""
+        """Drop the drill's schema, unless the run failed and the rows are needed for diagnosis."""
         if self._options.keep_rows or not result.passed:
             return
         await self._stressor.close()
         try:
             await self._workload.drop()
         except psycopg.Error as error:
-            log.warning("the drill's table stays", schema=self._workload.schema, error=str(error).strip())
-
-    # -- watching -------------------------------------------------------------------------------------------------
+            log.warning("could not drop the drill's schema", schema=self._workload.schema, error=str(error).strip())
 
     @asynccontextmanager
     async def _sampling(self) -> AsyncIterator[None]:
-        """Tell the observer how the workload and the journal stand, until the block ends."""
+        """Report workload counters and new events to the observer for the duration of the block."""
         task = asyncio.create_task(self._sample())
         try:
             yield
@@ -359,7 +319,7 @@ class DrillRunner:
         try:
             self._events = await self._cluster.events()
         except (DcsUnavailableError, StoredStateError) as error:
-            log.warning("the journal could not be read", error=str(error))
+            log.warning("could not read the event log", error=str(error))
             return
         for event in self._events:
             key = (event.at_ms, event.source, event.kind)
@@ -370,16 +330,13 @@ class DrillRunner:
 
 
 async def _run_cleanups(context: DrillContext) -> None:
-    """Put back what the steps changed, the last one first; what cannot be put back is said, and the rest still is."""
+    """Run the cleanups in reverse order, logging failures and continuing."""
     while context.cleanups:
         try:
             await context.cleanups.pop()()
         except (HoldfastError, OSError, psycopg.Error) as error:
-            log.warning("something that a drill changed could not be put back", error=str(error))
+            log.warning("could not undo a drill step", error=str(error))
 
 
 def _as_number(value: object, default: float) -> float:
     return float(value) if isinstance(value, int | float) else default
-
-
-__all__ = ["DrillOptions", "DrillRunner", "FaultInjectionError", "run_drill"]

@@ -1,4 +1,4 @@
-"""What makes a primary-crash harder than the plain one: much data, readers in the way, a checkpoint under way."""
+"""Optional stress conditions for a drill: a large data set, conflicting standby queries, a running checkpoint."""
 
 from __future__ import annotations
 
@@ -13,20 +13,20 @@ from holdfast.drill.load.client import Connection, connect
 from holdfast.model.errors import HoldfastError
 
 BALLAST_CHUNK_ROWS = 20_000
-"""Rows in one transaction of ballast, about 20 MB: standbys keep up, and nothing waits for long."""
+"""Rows per transaction, about 20 MB: small enough for the standbys to keep up."""
 
 BALLAST_FACTOR = 1.5
-"""How much larger than shared_buffers the data becomes, so that it cannot all be in memory."""
+"""Size of the large data set as a multiple of shared_buffers."""
 
 BALLAST_ROWS_SMALL = 2_000
-"""Ballast of a run without large data: something to make the readers conflict with, or the checkpoint write."""
+"""Size of the small data set: enough to cause a recovery conflict or give a checkpoint work."""
 
 CHECKPOINT_HEAD_START_S = 0.02
-"""From the start of CHECKPOINT to the kill: it is writing by then."""
+"""Time for CHECKPOINT to start writing before the fault."""
 
 
 class Stressor:
-    """The table of ballast and the sessions that go past the proxy. Use ``close`` in any case."""
+    """Owner of the ballast table and of the sessions that cause the stress conditions. Always call `close`."""
 
     def __init__(self, schema: str, timeouts: DrillTimeouts) -> None:
         self._table = sql.Identifier(schema, "ballast")
@@ -35,10 +35,10 @@ class Stressor:
         self._checkpoint: asyncio.Task[bool] | None = None
 
     async def load_ballast(self, write_dsn: str, *, large: bool, progress: Callable[[str], None]) -> None:
-        """Fill the ballast; with ``large``, beyond the server's shared_buffers. Raises HoldfastError."""
+        """Fill the ballast table; with `large`, beyond shared_buffers. Raises `HoldfastError`."""
         try:
             async with await connect(write_dsn, "holdfast_drill_ballast", self._timeouts) as connection:
-                # A soak runs the same drill again beside the same load.
+                # A soak test repeats drills in the same schema.
                 await connection.execute(sql.SQL("DROP TABLE IF EXISTS {}").format(self._table))
                 await connection.execute(
                     sql.SQL("CREATE TABLE {} (id bigint GENERATED ALWAYS AS IDENTITY, n int, filling text)").format(
@@ -63,7 +63,7 @@ class Stressor:
             ) from error
 
     async def _insert_rows(self, connection: Connection, rows: int) -> None:
-        # Incompressible, below the size at which a value is moved out of its table.
+        # Incompressible values below the TOAST threshold.
         await connection.execute(
             sql.SQL(
                 "INSERT INTO {} (n, filling) SELECT i, (SELECT string_agg(md5(random()::text || i || j), '') "
@@ -76,11 +76,11 @@ class Stressor:
     async def _query_int(connection: Connection, query: sql.SQL | sql.Composed) -> int:
         row = await (await connection.execute(query)).fetchone()
         if row is None or not isinstance(row[0], int):
-            raise HoldfastError(f"the server answered {row!r} where a number of bytes was expected")
+            raise HoldfastError(f"the server returned {row!r} where a number of bytes was expected")
         return row[0]
 
     async def start_long_readers(self, standby_dsns: dict[str, str]) -> None:
-        """On each standby, a transaction that keeps its snapshot and goes on reading. Raises HoldfastError."""
+        """Start a transaction on each standby that holds its snapshot and keeps reading. Raises `HoldfastError`."""
         for node, dsn in standby_dsns.items():
             try:
                 connection = await connect(dsn, "holdfast_drill_long_reader", self._timeouts)
@@ -96,23 +96,23 @@ class Stressor:
             while True:
                 await connection.execute(query)
         except psycopg.Error:
-            return  # cancelled by a conflict or by the promotion: its part is done
+            return  # canceled by a recovery conflict or by promotion
 
     async def cause_recovery_conflict(self, write_dsn: str) -> None:
-        """Remove row versions that the long readers still see, so that replay has to wait for them."""
+        """Remove row versions that the long readers can still see, so that replay must wait for them."""
         async with await connect(write_dsn, "holdfast_drill_ballast", self._timeouts) as connection:
             await connection.execute(sql.SQL("UPDATE {} SET n = n + 1 WHERE id % 7 = 0").format(self._table))
             await connection.execute(sql.SQL("VACUUM {}").format(self._table))
 
     async def start_checkpoint(self, primary_dsn: str, write_dsn: str) -> None:
-        """Make many pages dirty and start a CHECKPOINT; returns while it is under way. Raises HoldfastError."""
+        """Dirty many pages and start a CHECKPOINT, returning while it runs."""
         async with await connect(write_dsn, "holdfast_drill_ballast", self._timeouts) as connection:
             await connection.execute(sql.SQL("UPDATE {} SET n = n + 1").format(self._table))
         connection = await connect(primary_dsn, "holdfast_drill_checkpoint", self._timeouts)
 
         async def checkpoint() -> bool:
             try:
-                while True:  # writers go on, so that there is always something to write
+                while True:  # the writers keep dirtying pages
                     await connection.execute("CHECKPOINT")
             except psycopg.OperationalError:
                 return True
@@ -122,19 +122,15 @@ class Stressor:
         self._checkpoint = asyncio.create_task(checkpoint())
         await asyncio.wait([self._checkpoint], timeout=CHECKPOINT_HEAD_START_S)
         if self._checkpoint.done():
-            self._checkpoint.result()  # an error (no right to CHECKPOINT) is said here
+            self._checkpoint.result()  # raises, for example, a permission error
 
     async def was_checkpoint_interrupted(self) -> bool:
-        """Whether the fault came before the CHECKPOINT was done; else it did not make the run harder."""
         return self._checkpoint is not None and await self._checkpoint
 
     async def close(self) -> None:
-        """End the readers and the checkpoint's session."""
-        tasks = [task for _, task in self._readers]
+        pending: list[asyncio.Task[object]] = [task for _, task in self._readers]
         if self._checkpoint is not None:
-            pending: list[asyncio.Task[None] | asyncio.Task[bool]] = [*tasks, self._checkpoint]
-        else:
-            pending = [*tasks]
+            pending.append(self._checkpoint)
         for task in pending:
             task.cancel()
         if pending:

@@ -9,8 +9,8 @@ import pytest
 
 from holdfast.config.timeouts import DrillTimeouts
 from holdfast.drill.observer import DrillStage, NullObserver
+from holdfast.drill.options import DrillOptions
 from holdfast.drill.primary_crash import run_primary_crash
-from holdfast.drill.runner import DrillOptions
 from holdfast.drill.scenario import WorkloadSpec
 from holdfast.model.errors import HoldfastError
 from tests.support.drill.servers import HandMadeCluster, Server

@@ -26,13 +26,13 @@ def test_hosts_and_cables() -> None:
     found = json.loads(done.stdout)
     assert found["met"] == {
         "whole": "connected",
-        "cut": "silence",
+        "cut": "timeout",
         "mended": "connected",
-        "deaf in": "silence",
-        "deaf out": "silence",
+        "deaf in": "timeout",
+        "deaf out": "timeout",
         "mended again": "connected",
         "killed": "refused",
-        "off": "silence",
+        "off": "timeout",
         "on": "refused",
         "booted": "connected",
     }

@@ -30,9 +30,9 @@ async def no_longer_silent(host: NamespaceHost) -> str:
     """What a host meets new connections with once its neighbours have found it again."""
     for _ in range(10):
         found = await probe_connection(host.address, PORT)
-        if found != "silence":
+        if found != "timeout":
             return found
-    return "silence"
+    return "timeout"
 
 
 async def round_trip_ms(address: str) -> float:

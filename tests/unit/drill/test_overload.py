@@ -80,14 +80,14 @@ def test_a_comparison_is_judged_by_both_halves() -> None:
     good = half(answers(60))
     assert comparison(good).find_problems() == []
     (slow,) = comparison(half(answers(100))).find_problems()
-    assert "waited 3.3 times as long" in slow
+    assert "was 3.3 times normal" in slow
     assert "kept 75%" in comparison(half(answers(60, per_s=30))).find_problems()[0]
     refused = [*answers(60), StatementResult(BEGAN_MS + 1, 1, "53400")]
     assert comparison(half(refused)).find_problems() == [
-        "with protection on, 1 statements of critical clients were refused"
+        "with protection on, 1 statements of critical clients were rejected"
     ]
     assert "failed over 1 times" in comparison(replace(good, failovers=1)).find_problems()[0]
-    assert "proves nothing" in comparison(good, unprotected=good).find_problems()[0]
+    assert "inconclusive" in comparison(good, unprotected=good).find_problems()[0]
 
 
 def test_reads_that_show_less_than_was_written_are_no_answers() -> None:
@@ -95,7 +95,7 @@ def test_reads_that_show_less_than_was_written_are_no_answers() -> None:
     assert (stale.steady_stats.tps, stale.overall_stats.stale, stale.overall_stats.failed) == (20, 360, 0)
     right = half(answers(20))
     assert comparison(right, unprotected=stale).find_problems() == []
-    assert "360 reads showed less" in comparison(stale).find_problems()[1]
+    assert "360 reads were stale" in comparison(stale).find_problems()[1]
     result = DrillResult.model_validate(
         {**a_result().model_dump(), **to_result_fields(comparison(right, unprotected=stale))}
     )
@@ -113,11 +113,11 @@ def looks(left_s: float, back_s: float, left: int = 1) -> ReadRoutingHistory:
 
 def test_a_standby_leaves_by_its_bound_and_comes_back_when_it_has_kept_up() -> None:
     assert looks(3, 23).find_problems() == []
-    assert "read from all the time" in looks(99, 99).find_problems()[0]
-    assert "left 9000 ms after" in looks(10, 23).find_problems()[0]
-    assert "before it had kept up" in looks(3, 21).find_problems()[0]
-    assert "not read from within" in looks(3, 99).find_problems()[0]
-    assert "left 4 times" in looks(3, 23, left=4).find_problems()[0]
+    assert "never excluded" in looks(99, 99).find_problems()[0]
+    assert "excluded 9000 ms after" in looks(10, 23).find_problems()[0]
+    assert "before the delay" in looks(3, 21).find_problems()[0]
+    assert "not readmitted within" in looks(3, 99).find_problems()[0]
+    assert "excluded 4 times" in looks(3, 23, left=4).find_problems()[0]
 
 
 def test_the_result_and_its_page_show_both_halves() -> None:
@@ -144,7 +144,7 @@ def test_the_result_and_its_page_show_both_halves() -> None:
 
 
 def test_a_protection_is_taken_back_whole() -> None:
-    policy = {"max_concurrent_statements": 4, "classes": {"critical": {"share": 100}, "normal": {"share": 5}}}
+    policy = {"max_concurrent_statements": 4, "classes": {"critical": {"weight": 100}, "normal": {"weight": 5}}}
     assert build_policy_reset(policy) == {
         "max_concurrent_statements": None,
         "classes": {"critical": None, "normal": None},

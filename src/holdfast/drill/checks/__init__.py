@@ -1,1 +1,1 @@
-"""Package holdfast.drill.checks."""
+"""Checks that compare what the clients observed with the final contents of the database."""

@@ -1,4 +1,4 @@
-"""Whether clients are told the truth about their commits: what each was told of a row, against the final data."""
+"""Check that the commit outcome reported to each client matches the final table contents."""
 
 from __future__ import annotations
 
@@ -16,35 +16,35 @@ from holdfast.config.timeouts import DrillTimeouts
 from holdfast.drill.load.client import Connection, connect
 
 COMMITTED_NO_RESULT_SQLSTATE = "VC001"
-TABLE = "holdfast_truths"
+TABLE = "holdfast_commit_check"
 
 
 class WriteMode(StrEnum):
-    """How a client writes a row."""
+    """Protocol and transaction style with which a client writes."""
 
     SIMPLE_BLOCK = "simple_block"
-    """BEGIN, INSERT, COMMIT by the simple protocol."""
+    """BEGIN, INSERT and COMMIT in the simple query protocol."""
     EXTENDED_BLOCK = "extended_block"
-    """The same by the extended one."""
+    """BEGIN, INSERT and COMMIT in the extended query protocol."""
     AUTOCOMMIT_RETURNING = "autocommit_returning"
-    """An INSERT with parameters that returns a row, outside of a block."""
+    """Parameterized INSERT ... RETURNING outside a transaction block."""
     AUTOCOMMIT = "autocommit"
-    """An INSERT without parameters, outside of a block."""
+    """INSERT without parameters outside a transaction block."""
 
 
 class ReportedOutcome(StrEnum):
-    """What a client was told of its row."""
+    """Outcome of a write as reported to the client."""
 
     COMMITTED = "committed"
-    COMMITTED_NO_RESULT = "committed, without the answer"
+    COMMITTED_NO_RESULT = "committed, result lost"
     ROLLED_BACK = "rolled back, safe to retry"
-    NOT_EXECUTED = "not executed, or undone before it was to be committed"
+    NOT_EXECUTED = "not executed, or aborted before commit"
     UNKNOWN = "unknown"
-    CONNECTION_LOST = "nothing: the connection broke"
+    CONNECTION_LOST = "connection lost"
 
     @property
     def row_expected(self) -> bool | None:
-        """Whether the row has to be there; None: nobody said."""
+        """True if the row must exist, False if it must not, None if the outcome is unknown."""
         if self in (ReportedOutcome.UNKNOWN, ReportedOutcome.CONNECTION_LOST):
             return None
         return self in (ReportedOutcome.COMMITTED, ReportedOutcome.COMMITTED_NO_RESULT)
@@ -52,7 +52,7 @@ class ReportedOutcome(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class CommitCheckResult:
-    """``lies``: rows of which the opposite was told; ``told`` counts all."""
+    """Counts of reported outcomes, and the rows whose existence contradicts them."""
 
     mismatches: tuple[str, ...]
     outcomes: Counter[ReportedOutcome]
@@ -60,13 +60,12 @@ class CommitCheckResult:
 
     @property
     def unknown(self) -> int:
-        """Clients that nobody could tell."""
         return self.outcomes[ReportedOutcome.UNKNOWN] + self.outcomes[ReportedOutcome.CONNECTION_LOST]
 
 
 @dataclass(slots=True)
 class CommitOutcomeChecker:
-    """Writers through the proxy, each with one connection, as fast as they are answered."""
+    """Writers that insert rows through the proxy without pause, one connection each."""
 
     dsn: str
     writers: int
@@ -76,29 +75,28 @@ class CommitOutcomeChecker:
     _stopping: asyncio.Event = field(default_factory=asyncio.Event)
 
     async def start(self) -> None:
-        """Make the table, and let them write. Raises psycopg.Error."""
-        async with await connect(self.dsn, "holdfast_truths", DrillTimeouts()) as connection:
+        """Create the table and start the writers. Raises `psycopg.Error`."""
+        async with await connect(self.dsn, TABLE, DrillTimeouts()) as connection:
             await connection.execute(f"DROP TABLE IF EXISTS {TABLE}".encode())
             await connection.execute(f"CREATE TABLE {TABLE} (id bigint PRIMARY KEY)".encode())
         modes = itertools.cycle(WriteMode)
         self._tasks = [asyncio.create_task(self._write(next(modes), n)) for n in range(self.writers)]
 
     async def stop(self) -> None:
-        """Wait for what is under way."""
+        """Stop the writers after their current statement."""
         self._stopping.set()
         await asyncio.gather(*self._tasks)
 
     async def check(self) -> CommitCheckResult:
-        """Compare what was told with what is there. Raises psycopg.Error."""
-        async with await connect(self.dsn, "holdfast_truths", DrillTimeouts()) as connection:
+        async with await connect(self.dsn, TABLE, DrillTimeouts()) as connection:
             cursor = await connection.execute(f"SELECT id FROM {TABLE}".encode())
             stored_ids = {int(str(row[0])) for row in await cursor.fetchall()}
         mismatches = [
-            f"row {number} ({mode}): told {outcome.value!r}, and it is {'' if number in stored_ids else 'not '}there"
+            f"row {number} ({mode}): reported {outcome.value!r}, but {'present' if number in stored_ids else 'absent'}"
             for number, (mode, outcome) in self.outcomes.items()
             if outcome.row_expected not in (None, number in stored_ids)
         ]
-        mismatches += [f"row {number} is there, and nobody wrote it" for number in stored_ids - self.outcomes.keys()]
+        mismatches += [f"row {number} exists, but no client wrote it" for number in stored_ids - self.outcomes.keys()]
         by_mode: dict[WriteMode, Counter[ReportedOutcome]] = {mode: Counter() for mode in WriteMode}
         for mode, outcome in self.outcomes.values():
             by_mode[mode][outcome] += 1
@@ -109,7 +107,7 @@ class CommitOutcomeChecker:
         while not self._stopping.is_set():
             if connection is None or connection.closed:
                 try:
-                    connection = await connect(self.dsn, f"holdfast_truths_{mode}{number}", DrillTimeouts())
+                    connection = await connect(self.dsn, f"{TABLE}_{mode}{number}", DrillTimeouts())
                 except psycopg.Error:
                     await asyncio.sleep(0.1)
                     continue

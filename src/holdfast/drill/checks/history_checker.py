@@ -1,6 +1,6 @@
-"""The checker: believes nobody, and knows only what clients saw and the rows found at the end.
+"""History checker, which relies only on the clients' observations and the final table contents.
 
-Pure, so that it can be tested with forged histories. Times are Unix milliseconds.
+It performs no I/O, so it can be tested with synthetic histories. Times are Unix milliseconds.
 """
 
 from __future__ import annotations
@@ -21,54 +21,50 @@ from holdfast.drill.load.history import (
 )
 
 WriteId = tuple[int, int]
-"""Writer and sequence."""
+"""Writer number and sequence number."""
 
 STALL_MS = 100.0
-"""A shorter interval without an acknowledgement is not downtime: a slow fsync makes as long a one."""
+"""Shortest gap between acknowledgments that counts as downtime. A slow fsync can cause shorter ones."""
 
 IN_FLIGHT_GRACE_MS = 50.0
-"""A statement sent this soon after the injection counts as in flight on the dead server: it takes time to be seen."""
+"""Time after the injection during which a new statement still counts as in flight on the failed server."""
 
 
 @dataclass(frozen=True, slots=True)
 class HistoryCheckResult:
-    """What became of every write. Each tuple lists ids in order; empty is good for all but the two ``unknown_``."""
+    """Classification of all writes. The tuples of write IDs are sorted."""
 
     acknowledged: int
     errors: int
     unknown: int
     lost: tuple[WriteId, ...]
-    """Acknowledged, and not there."""
+    """Acknowledged but missing."""
     duplicated: tuple[WriteId, ...]
-    """There more than once."""
     altered: tuple[WriteId, ...]
-    """There with another content than was written."""
+    """Present with a different payload."""
     false_errors: tuple[WriteId, ...]
-    """There, although the client was told that it failed."""
+    """Present although the client received a definite error."""
     unexpected_rows: tuple[WriteId, ...]
-    """There, although no client wrote it."""
+    """Present although no client wrote them."""
     read_then_lost: tuple[WriteId, ...]
-    """Seen by a reader, and not there at the end."""
+    """Seen by a reader but missing at the end."""
     unknown_committed: tuple[WriteId, ...]
     unknown_absent: tuple[WriteId, ...]
     failed_in_flight: int
-    """Errors and unknown outcomes of statements sent before the injection was over, or IN_FLIGHT_GRACE_MS later."""
+    """Errors and unknown outcomes of statements sent up to `IN_FLIGHT_GRACE_MS` after the injection."""
     failed_later: int
-    """Errors and unknown outcomes of statements sent later: a client that should have been held was not."""
+    """Errors and unknown outcomes of later statements, which the proxy should have held."""
     rto_ms: float
     availability: float
     recovered: bool
-    """Whether any write was acknowledged after the longest interval."""
+    """True if a write was acknowledged after the longest stall."""
     stale_reads: tuple[PrimaryRead, ...] = ()
-    """Answers of the writable port that are older than what somebody knew before the question was asked."""
     lost_async: tuple[WriteId, ...] = ()
-    """Missing, of writers that had asked not to wait for standbys."""
+    """Missing writes of sessions with a lowered synchronous_commit."""
     split_brain_writes: tuple[WriteAttempt, ...] = ()
-    """Acknowledged by a server after another had begun to acknowledge in a later epoch, or in the same."""
 
     @property
     def is_clean(self) -> bool:
-        """Nothing that was promised is broken."""
         violations = self.lost or self.duplicated or self.altered or self.false_errors or self.unexpected_rows
         return not (violations or self.stale_reads or self.split_brain_writes)
 
@@ -84,11 +80,11 @@ def check_history(
     first_async_writer: int | None = None,
     may_lose: bool = False,
 ) -> HistoryCheckResult:
-    """Judge a run; raises ValueError if the history itself is no evidence (an id tried twice, time running back).
+    """Check a run. Raises `ValueError` if the history is invalid: a repeated write ID or a negative duration.
 
-    ``fault_at_ms`` is when the injection began, ``injection_ms`` how long it took. Writers from ``lowered_from`` on
-    asked for less than the cluster's durability: what they lose is counted apart. With ``may_lose`` a read need not
-    show what is lost.
+    `fault_at_ms` is the start of the injection and `injection_ms` its duration. Losses of writers numbered
+    `first_async_writer` or higher are counted separately. With `may_lose`, a read that misses a lost write is not
+    stale.
     """
     attempts = _index_attempts(history)
     copies: Counter[WriteId] = Counter()
@@ -134,10 +130,9 @@ def check_history(
 
 
 def find_stale_reads(history: ClientHistory, lost_ids: frozenset[WriteId] = frozenset()) -> tuple[PrimaryRead, ...]:
-    """Reads on the writable port that went back in time.
+    """Return the reads on the read-write port that missed a write acknowledged or read before they started.
 
-    Each must show at least what was acknowledged, and what another such read was answered, before it was asked; but
-    for what an asynchronous cluster has ``forgotten``.
+    Writes in `lost_ids` are ignored.
     """
     known: defaultdict[int, list[tuple[float, int]]] = defaultdict(list)
     for attempt in history:
@@ -161,10 +156,10 @@ def find_stale_reads(history: ClientHistory, lost_ids: frozenset[WriteId] = froz
 
 
 def find_split_brain_writes(attempts: Iterable[WriteAttempt]) -> tuple[WriteAttempt, ...]:
-    """Acknowledgements that prove that two servers led at once.
+    """Return the acknowledged writes that prove that two primaries were active at once.
 
-    A server's epoch is its timeline. One timeline belongs to one server; and a write that was sent after a later
-    timeline had acknowledged one may not be acknowledged on an earlier.
+    A timeline identifies an epoch and must belong to one server. A write sent after a later timeline acknowledged a
+    write must not be acknowledged on an earlier timeline.
     """
     acknowledged = [a for a in attempts if a.outcome is WriteOutcome.ACKNOWLEDGED and a.server is not None]
     timeline_servers: dict[int, ServerIdentity] = {}
@@ -184,12 +179,10 @@ def find_split_brain_writes(attempts: Iterable[WriteAttempt]) -> tuple[WriteAtte
 
 
 def longest_gap_ms(acknowledged_at_ms: Sequence[float], fault_at_ms: float, stopped_at_ms: float) -> tuple[float, bool]:
-    """The longest interval, over all clients together, without an acknowledged write after the fault.
+    """Return the longest interval after the fault without an acknowledged write, and whether a write ended it.
 
-    Intervals lie between consecutive acknowledgements. The first one begins at the fault itself, not at the last
-    acknowledgement before it; the last one ends when the load was stopped. The flag says whether an acknowledgement
-    ended the longest one: if not, writing had not resumed and the true figure is greater. ``acknowledged_at_ms`` is
-    in order.
+    `acknowledged_at_ms` must be sorted. The first interval starts at the fault, and the last ends when the load was
+    stopped. If the flag is False, writes had not resumed and the duration is a lower bound.
     """
     longest_ms, recovered, begin_ms = 0.0, True, fault_at_ms
     for at_ms in acknowledged_at_ms:
@@ -204,7 +197,7 @@ def longest_gap_ms(acknowledged_at_ms: Sequence[float], fault_at_ms: float, stop
 
 
 def compute_availability(acknowledged_at_ms: Sequence[float], stopped_at_ms: float) -> float:
-    """The share of the time from the first acknowledgement to the stop that lies in no stall (above STALL_MS)."""
+    """Return the fraction of time from the first acknowledgment to the stop that is outside gaps above `STALL_MS`."""
     if not acknowledged_at_ms or stopped_at_ms <= acknowledged_at_ms[0]:
         return 0.0
     ends_ms = [*acknowledged_at_ms[1:], max(stopped_at_ms, acknowledged_at_ms[-1])]
@@ -218,7 +211,7 @@ def _index_attempts(history: ClientHistory) -> dict[WriteId, WriteAttempt]:
     for attempt in history:
         key = (attempt.writer, attempt.sequence)
         if key in attempts:
-            raise ValueError(f"writer {key[0]} tried sequence {key[1]} twice: this history proves nothing")
+            raise ValueError(f"writer {key[0]} used sequence {key[1]} twice")
         if attempt.end_ms < attempt.start_ms:
             raise ValueError(f"writer {key[0]}, sequence {key[1]} ended before it started")
         attempts[key] = attempt

@@ -1,4 +1,4 @@
-"""Holds the list of lost transactions, and their rows, against what the clients know; then brings them back."""
+"""Verification of the lost transaction report and the salvage script against the clients' records."""
 
 from __future__ import annotations
 
@@ -31,15 +31,15 @@ WRITES_TABLE = "writes"
 _UNDECIDED = f"ROLLBACK; {IN_DOUBT_COMMENT}"
 _PRIMARY_KEYS = {PROGRESS_TABLE: ("client",), ENTRIES_TABLE: ("id",), MOVES_TABLE: ("client", "id")}
 _MAX_DIFFERENCES = 20
-"""Differences that are told one by one."""
+"""Maximum number of differences to describe individually."""
 Connection = psycopg.AsyncConnection[tuple[Any, ...]]
 TransactionKey = tuple[int, int]
-"""Of a transaction: timeline and transaction id."""
+"""Timeline and transaction ID."""
 
 
 @dataclass(slots=True)
 class LossComparison:
-    """What the lists say and what the clients say. ``differences`` tells of wrong rows, in words."""
+    """Counts from comparing the reports with the clients' records. `differences` describes wrong rows."""
 
     listed: int = 0
     matched: int = 0
@@ -50,7 +50,6 @@ class LossComparison:
     differences: list[str] = field(default_factory=list)
 
     def add_difference(self, message: str, count: int = 1) -> None:
-        """Note wrong rows."""
         self.wrong_rows += count
         if len(self.differences) < _MAX_DIFFERENCES:
             self.differences.append(message)
@@ -65,11 +64,10 @@ def compare(
     ledger_transactions: Mapping[TransactionKey, LedgerTransaction],
     lost_ledger_keys: Iterable[TransactionKey],
 ) -> LossComparison:
-    """Compare by timeline and transaction id. Pure.
+    """Match reported transactions with the clients' records by timeline and transaction ID.
 
-    ``rows`` and ``listed`` are what was salvaged and listed. ``attempts`` has the payload of every plain write,
-    ``known`` those that are lost; ``booked`` has the transactions of the clients that keep books, ``known_booked``
-    the lost ones.
+    `listed` and `rows` are the reported transactions and their salvaged rows. `attempts` has the payload of every
+    single-row write, and `known` the IDs of those that are lost.
     """
     comparison = LossComparison()
     seen: set[WriteId] = set()
@@ -85,7 +83,7 @@ def compare(
         if write_id is None or write_id not in attempts:
             comparison.unexpected += 1
             comparison.add_difference(
-                f"transaction {key} is nobody's: {[(r.table, r.change) for r in transaction_rows]}",
+                f"transaction {key} was issued by no client: {[(r.table, r.change) for r in transaction_rows]}",
                 max(1, len(transaction_rows)),
             )
             continue
@@ -93,7 +91,7 @@ def compare(
         after = transaction_rows[0].after or {}
         if len(transaction_rows) != 1 or after.get("payload") != attempts[write_id]:
             comparison.add_difference(
-                f"transaction {key}: the write {write_id} has {len(transaction_rows)} rows, payload {after.get('payload')}"
+                f"transaction {key}: write {write_id} has {len(transaction_rows)} rows, payload {after.get('payload')}"
             )
     expected_ids, expected_keys = set(known), set(lost_ledger_keys)
     comparison.matched = len(expected_ids & seen) + len(expected_keys & transactions)
@@ -120,7 +118,9 @@ def _compare_ledger_transaction(
     actual = Counter(frozen(row.table.split(".", 2)[2], row.before, row.after) for row in rows)
     if expected != actual:
         missing, extra = expected - actual, actual - expected
-        message = f"transaction {transaction.key}: not there {_format_truncated(missing)}, there instead {_format_truncated(extra)}"
+        message = (
+            f"transaction {transaction.key}: missing {_format_truncated(missing)}, extra {_format_truncated(extra)}"
+        )
         comparison.add_difference(message, max(missing.total(), extra.total()))
 
 
@@ -129,7 +129,7 @@ def _format_truncated(rows: Counter[tuple[object, ...]]) -> str:
 
 
 def net_changes(changes: Iterable[ExpectedChange]) -> list[ExpectedChange]:
-    """What is left of a transaction's changes when it ends, row by row."""
+    """Reduce a transaction's changes to their net effect on each row."""
     last: dict[tuple[object, ...], ExpectedChange] = {}
     for change in changes:
         row = change.after or change.before or {}
@@ -142,7 +142,7 @@ def net_changes(changes: Iterable[ExpectedChange]) -> list[ExpectedChange]:
 def compute_expected_tables(
     transactions: Iterable[LedgerTransaction],
 ) -> dict[str, dict[tuple[str | None, ...], RowValues]]:
-    """What the tables hold after these transactions, in the order of each client: by table and key."""
+    """Return the rows by table and primary key after applying the transactions, given in each client's order."""
     content: dict[str, dict[tuple[str | None, ...], RowValues]] = {table: {} for table in _PRIMARY_KEYS}
     for transaction in transactions:
         for change in transaction.changes:
@@ -155,7 +155,7 @@ def compute_expected_tables(
 
 
 class LossVerifier:
-    """Examines one run on the cluster that it was run on; may write to it."""
+    """Verifier for one run. It writes to the cluster when it runs the salvage script."""
 
     def __init__(self, cluster: LocalCluster, workload: Workload, primary: str) -> None:
         self._cluster = cluster
@@ -165,15 +165,15 @@ class LossVerifier:
         self.evidence: list[str] = []
 
     async def verify(self, lost: Sequence[WriteId]) -> LostTransactionStats:
-        """Compare, then bring everything back and look again; raises psycopg.Error, HoldfastError."""
+        """Compare the reports, run their scripts and check the rows. Raises `psycopg.Error` or `HoldfastError`."""
         reports, unresponsive = await read_lost_reports(self._cluster)
         if unresponsive:
-            self.problems.append(f"no answer from {', '.join(unresponsive)} to the question what was lost")
+            self.problems.append(f"could not get lost transaction reports from {', '.join(unresponsive)}")
         for report in reports:
-            self.evidence.append(f"{report.member.node} lists {len(report.client_transactions)} lost transactions")
+            self.evidence.append(f"{report.member.node} reports {len(report.client_transactions)} lost transactions")
             if report.client_transactions and (report.salvage is None or not report.salvage.is_complete):
-                notes = "it was not tried" if report.salvage is None else "; ".join(report.salvage.notes)
-                self.problems.append(f"not every lost row of {report.member.node} was read: {notes}")
+                notes = "salvage was not attempted" if report.salvage is None else "; ".join(report.salvage.notes)
+                self.problems.append(f"salvage on {report.member.node} is incomplete: {notes}")
         rows: dict[TransactionKey, list[SalvagedRow]] = defaultdict(list)
         for report in drop_duplicate_reports(reports):
             for row in read_salvaged_rows(report):
@@ -204,7 +204,8 @@ class LossVerifier:
     def _add_problems(self, comparison: LossComparison, known: int) -> None:
         if comparison.matched != known:
             self.problems.append(
-                f"{known - comparison.matched} lost transactions are not listed: {comparison.unlisted[:_MAX_DIFFERENCES]}"
+                f"{known - comparison.matched} lost transactions are not reported: "
+                f"{comparison.unlisted[:_MAX_DIFFERENCES]}"
             )
         if comparison.wrong_rows:
             self.problems.append(
@@ -219,13 +220,13 @@ class LossVerifier:
         return {key: self._workload.expected_payload(*key) for key in ids}
 
     async def _commit_prepared(self, connection: Connection) -> None:
-        """Commit what was prepared and has survived so."""
+        """Commit the prepared transactions that survived the failover."""
         query = "SELECT gid FROM pg_prepared_xacts WHERE starts_with(gid, %s)"
         for (gid,) in await (await connection.execute(query, (self._workload.schema,))).fetchall():
             await connection.execute(sql.SQL("COMMIT PREPARED {}").format(sql.Literal(gid)))
 
     async def _find_missing_transactions(self, connection: Connection) -> list[LedgerTransaction]:
-        """The transactions of bookkeepers that were sent and are not there: all after the last one that is."""
+        """Return each ledger client's transactions after the last one that exists on the primary."""
         table = sql.Identifier(self._workload.schema, PROGRESS_TABLE)
         if not self._workload.ledger_clients:
             return []
@@ -246,7 +247,7 @@ class LossVerifier:
         missing: Sequence[LedgerTransaction],
         lost: Sequence[WriteId],
     ) -> int:
-        """Run the scripts, as the person who has read them; returns how many rows are still missing or different."""
+        """Run the salvage scripts and return the number of rows that are still missing or different."""
         for report in drop_duplicate_reports(list(reports)):
             if report.salvage is not None:
                 await self._run_script(read_script(report))
@@ -266,7 +267,7 @@ class LossVerifier:
             if wrong:
                 self.problems.append(f"{len(wrong)} rows of {table} differ after the script: {sorted(wrong)[:5]}")
         if unrestored:
-            self.problems.append(f"{unrestored} rows were not brought back by the script")
+            self.problems.append(f"{unrestored} rows were not restored by the salvage script")
         return unrestored
 
     async def _run_script(self, text: str) -> None:

@@ -1,1 +1,1 @@
-"""What a drill can do to a cluster, each with its proof from outside."""
+"""Actions that inject and repair faults. Each fault is verified from outside the cluster."""

@@ -1,22 +1,20 @@
-"""A store that is away, loses its leader, or comes back from a backup."""
+"""DCS faults: outage, loss of the etcd leader, and restore from a backup."""
 
 from __future__ import annotations
 
 import asyncio
 import shutil
 import signal
+import subprocess
 from dataclasses import dataclass
 
+from holdfast.drill.errors import FaultInjectionError
 from holdfast.drill.hosts.probes import expect_connection_result
-from holdfast.drill.scenario import DrillAction, DrillContext, FaultInjectionError, FaultTarget
-
-
-def _select_members(context: DrillContext, *, leader: str | None) -> list[str]:
-    return [leader] if leader is not None else list(context.namespace_cluster.nodes)
+from holdfast.drill.scenario import DrillAction, DrillContext, FaultTarget
 
 
 async def _stop_members(context: DrillContext, names: list[str]) -> None:
-    """Kill members of the store, and keep their supervisors from starting them again."""
+    """Kill etcd members, and suspend their supervisors so that they are not restarted."""
     cluster = context.namespace_cluster
 
     async def start() -> None:
@@ -28,7 +26,7 @@ async def _stop_members(context: DrillContext, names: list[str]) -> None:
     for name in names:
         supervisor, member = cluster.supervisor(name), cluster.dcs_member(name)
         if supervisor is None or member is None:
-            raise FaultInjectionError(f"no member of the store runs on {name}")
+            raise FaultInjectionError(f"no etcd member is running on {name}")
         supervisor.send_signal(signal.SIGSTOP)
         member.send_signal(signal.SIGKILL)
     context.save("stopped members", names)
@@ -36,22 +34,19 @@ async def _stop_members(context: DrillContext, names: list[str]) -> None:
 
 @dataclass(frozen=True, slots=True)
 class StopDcs(DrillAction):
-    """Every member of the store is killed, or its leader alone, and stays away."""
+    """Outage of all etcd members, or of the leader only, until `StartDcs`."""
 
     leader_only: bool = False
 
     @property
     def description(self) -> str:
-        """See `DrillAction`."""
-        return f"SIGKILL of {'the leader' if self.leader_only else 'every member'} of the store, which stays away"
+        return f"SIGKILL of {'the etcd leader' if self.leader_only else 'every etcd member'}, without restart"
 
     async def perform(self, context: DrillContext) -> None:
-        """See `DrillAction`."""
         leader = await context.resolve_node(FaultTarget.DCS_LEADER) if self.leader_only else None
-        await _stop_members(context, _select_members(context, leader=leader))
+        await _stop_members(context, list(context.namespace_cluster.nodes) if leader is None else [leader])
 
     async def verify(self, context: DrillContext) -> str:
-        """See `DrillAction`."""
         file, names = context.namespace_cluster.file, _get_stopped_members(context)
         return "; ".join(
             [await expect_connection_result("refused", file.address(name), file.ports.etcd_client) for name in names]
@@ -65,15 +60,11 @@ def _get_stopped_members(context: DrillContext) -> list[str]:
 
 @dataclass(frozen=True, slots=True)
 class StartDcs(DrillAction):
-    """Its members come back."""
+    """End of the outage that `StopDcs` began."""
 
-    @property
-    def description(self) -> str:
-        """See `DrillAction`."""
-        return "the store comes back"
+    description = "restart of the stopped etcd members"
 
     async def perform(self, context: DrillContext) -> None:
-        """See `DrillAction`."""
         for name in _get_stopped_members(context):
             if (supervisor := context.namespace_cluster.supervisor(name)) is not None:
                 supervisor.send_signal(signal.SIGCONT)
@@ -81,15 +72,11 @@ class StartDcs(DrillAction):
 
 @dataclass(frozen=True, slots=True)
 class BackUpDcs(DrillAction):
-    """A copy of the store's data, taken while it is stopped for a moment."""
+    """Copy of etcd's data directories, taken while all members are briefly stopped."""
 
-    @property
-    def description(self) -> str:
-        """See `DrillAction`."""
-        return "a backup of the store is taken"
+    description = "backup of the DCS"
 
     async def perform(self, context: DrillContext) -> None:
-        """See `DrillAction`."""
         await _stop_members(context, list(context.namespace_cluster.nodes))
         await asyncio.sleep(0.2)
         for name in context.namespace_cluster.nodes:
@@ -100,15 +87,11 @@ class BackUpDcs(DrillAction):
 
 @dataclass(frozen=True, slots=True)
 class RestoreDcs(DrillAction):
-    """The store is put back to the backup: all that was written since is forgotten."""
+    """Replacement of etcd's data with the copy from `BackUpDcs`."""
 
-    @property
-    def description(self) -> str:
-        """See `DrillAction`."""
-        return "the store is restored from the backup"
+    description = "restore of the DCS from the backup"
 
     async def perform(self, context: DrillContext) -> None:
-        """See `DrillAction`."""
         context.save("epoch before the restore", (await context.read_cluster_state()).epoch)
         await _stop_members(context, list(context.namespace_cluster.nodes))
         await asyncio.sleep(0.2)
@@ -119,16 +102,13 @@ class RestoreDcs(DrillAction):
         await StartDcs().perform(context)
 
     async def verify(self, context: DrillContext) -> str:
-        """See `DrillAction`."""
         await asyncio.sleep(3.0)
         epoch, now = context.saved["epoch before the restore"], (await context.read_cluster_state()).epoch
         if now == epoch:
-            raise FaultInjectionError(f"the register still says epoch {now}: nothing was forgotten")
-        return f"the register says epoch {now}; it was {epoch}"
+            raise FaultInjectionError(f"the restore had no effect: the cluster state is still at epoch {now}")
+        return f"the cluster state went back from epoch {epoch} to {now}"
 
 
 def _copy(source: object, target: object) -> None:
-    # A real copy that keeps owners, which shutil does not.
-    import subprocess
-
+    # Unlike shutil, cp -a preserves ownership.
     subprocess.run(["cp", "-a", str(source), str(target)], check=True)

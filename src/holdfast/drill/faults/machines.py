@@ -1,4 +1,4 @@
-"""Hosts that die, lose their power or freeze, and processes on them that do."""
+"""Host and process faults: kill, power loss and freeze."""
 
 from __future__ import annotations
 
@@ -9,132 +9,118 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 from enum import StrEnum
 
+from holdfast.drill.errors import FaultInjectionError
 from holdfast.drill.hosts.namespaces import FrozenProcesses
 from holdfast.drill.hosts.probes import expect_connection_result, expect_stopped, wait_until
-from holdfast.drill.scenario import DrillAction, DrillContext, FaultInjectionError, FaultTarget
+from holdfast.drill.scenario import DrillAction, DrillContext, FaultTarget
 from holdfast.model.cluster_state import EpochPhase
 from holdfast.model.errors import DcsUnavailableError
 from holdfast.postgres.process import read_child_titles
 from holdfast.sandbox.processes import ProcessHandle, find_descendants
 
 
-def _postgres_address(context: DrillContext, node: str) -> tuple[str, int]:
+def postgres_address(context: DrillContext, node: str) -> tuple[str, int]:
     file = context.namespace_cluster.file
     return file.address(node), file.ports.nodes[node].postgres
 
 
 @dataclass(frozen=True, slots=True)
 class KillHost(DrillAction):
-    """SIGKILL of every process of a host: its kernel lives, and resets connections."""
+    """SIGKILL of every process on a host. The kernel keeps running and resets connections."""
 
     role: FaultTarget
 
     @property
     def description(self) -> str:
-        """See `DrillAction`."""
         return f"SIGKILL of every process on the host of {self.role}"
 
     async def perform(self, context: DrillContext) -> None:
-        """See `DrillAction`."""
         node = await context.resolve_node(self.role)
         context.save("host", node)
         if not await asyncio.to_thread(context.namespace_cluster.kill_host, node):
-            raise FaultInjectionError(f"no process ran on {node}")
+            raise FaultInjectionError(f"no process was running on {node}")
 
     async def verify(self, context: DrillContext) -> str:
-        """See `DrillAction`."""
         node = str(context.saved["host"])
         remaining = len(context.namespace_cluster.hosts[node].list_processes())
         if remaining:
             raise FaultInjectionError(f"{remaining} processes still run on {node}")
-        return f"{node}: no process; " + await expect_connection_result("refused", *_postgres_address(context, node))
+        return f"{node}: no process; " + await expect_connection_result("refused", *postgres_address(context, node))
 
 
 @dataclass(frozen=True, slots=True)
 class PowerOff(DrillAction):
-    """The host is gone from one packet to the next: no reset, no farewell."""
+    """Power loss: the host stops sending packets, and no connection is reset."""
 
     role: FaultTarget
 
     @property
     def description(self) -> str:
-        """See `DrillAction`."""
         return f"power loss of the host of {self.role}"
 
     async def perform(self, context: DrillContext) -> None:
-        """See `DrillAction`."""
         node = await context.resolve_node(self.role)
         context.save("host", node)
         if not await asyncio.to_thread(context.namespace_cluster.power_off, node):
-            raise FaultInjectionError(f"no process ran on {node}")
+            raise FaultInjectionError(f"no process was running on {node}")
         context.save("powered_off_at_ms", context.now_ms())
 
     async def verify(self, context: DrillContext) -> str:
-        """See `DrillAction`."""
-        return await expect_connection_result("silence", *_postgres_address(context, str(context.saved["host"])))
+        return await expect_connection_result("timeout", *postgres_address(context, str(context.saved["host"])))
 
 
 @dataclass(frozen=True, slots=True)
 class PowerOn(DrillAction):
-    """Power for the host that was lost last; it boots as it is set up to."""
+    """Boot of the host that failed most recently."""
 
-    @property
-    def description(self) -> str:
-        """See `DrillAction`."""
-        return "the lost host boots again"
+    description = "boot of the failed host"
 
     async def perform(self, context: DrillContext) -> None:
-        """See `DrillAction`."""
         await asyncio.to_thread(context.namespace_cluster.power_on, str(context.saved["host"]))
 
 
 @dataclass(frozen=True, slots=True)
 class FreezeHost(DrillAction):
-    """SIGSTOP of every process: the kernel goes on acknowledging packets, nobody answers."""
+    """SIGSTOP of every process on a host. The kernel still acknowledges packets."""
 
     role: FaultTarget
 
     @property
     def description(self) -> str:
-        """See `DrillAction`."""
         return f"SIGSTOP of every process on the host of {self.role}"
 
     async def perform(self, context: DrillContext) -> None:
-        """See `DrillAction`."""
         await _freeze(
             context, await asyncio.to_thread(context.namespace_cluster.freeze, await context.resolve_node(self.role))
         )
 
     async def verify(self, context: DrillContext) -> str:
-        """See `DrillAction`."""
         return await expect_stopped(_get_frozen(context))
 
 
 class FreezeScope(StrEnum):
-    """What of a PostgreSQL is frozen."""
+    """PostgreSQL processes to freeze."""
 
-    ALL = "the whole PostgreSQL"
-    POSTMASTER = "the postmaster alone"
-    WALSENDERS = "the walsenders alone"
+    ALL = "all PostgreSQL processes"
+    POSTMASTER = "the postmaster"
+    WALSENDERS = "the walsenders"
 
 
 @dataclass(frozen=True, slots=True)
 class FreezeDatabase(DrillAction):
-    """SIGSTOP of a node's PostgreSQL, or of a part of it; its agent lives."""
+    """SIGSTOP of some or all PostgreSQL processes of a node. The agent keeps running."""
 
     role: FaultTarget
     scope: FreezeScope
 
     @property
     def description(self) -> str:
-        """See `DrillAction`."""
         return f"SIGSTOP of {self.scope} of {self.role}"
 
     async def perform(self, context: DrillContext) -> None:
-        """See `DrillAction`."""
         postmaster = context.namespace_cluster.postmaster(await context.resolve_node(self.role))
         if postmaster is None:
-            raise FaultInjectionError("no postmaster runs there")
+            raise FaultInjectionError("the postmaster is not running")
         if self.scope is FreezeScope.WALSENDERS:
             titles = await asyncio.to_thread(read_child_titles, postmaster.pid)
             stopped = _stop_processes(pid for pid, title in titles.items() if "walsender" in title)
@@ -145,7 +131,6 @@ class FreezeDatabase(DrillAction):
         await _freeze(context, FrozenProcesses(tuple(stopped)))
 
     async def verify(self, context: DrillContext) -> str:
-        """See `DrillAction`."""
         return await expect_stopped(_get_frozen(context))
 
 
@@ -169,84 +154,73 @@ def _get_frozen(context: DrillContext) -> tuple[ProcessHandle, ...]:
 
 @dataclass(frozen=True, slots=True)
 class ResumeProcesses(DrillAction):
-    """SIGCONT of everything that was frozen."""
+    """Repair of all earlier freeze actions."""
 
-    @property
-    def description(self) -> str:
-        """See `DrillAction`."""
-        return "SIGCONT of all that was frozen"
+    description = "SIGCONT of all frozen processes"
 
     async def perform(self, context: DrillContext) -> None:
-        """See `DrillAction`."""
         for process in _get_frozen(context):
             process.send_signal(signal.SIGCONT)
 
     async def verify(self, context: DrillContext) -> str:
-        """See `DrillAction`."""
         frozen = _get_frozen(context)
-        return f"{sum(process.is_alive() for process in frozen)} of {len(frozen)} frozen processes were still there"
+        return f"{sum(process.is_alive() for process in frozen)} of {len(frozen)} frozen processes were still alive"
 
 
 class ProcessKind(StrEnum):
-    """A supervised process."""
+    """Kind of supervised process."""
 
     AGENT = "the agent"
-    DCS = "the store member"
+    DCS = "the etcd member"
     PROXY = "the proxy"
 
 
 @dataclass(frozen=True, slots=True)
 class KillProcess(DrillAction):
-    """SIGKILL of one supervised process, which its supervisor starts again."""
+    """SIGKILL of a supervised process, which its supervisor then restarts."""
 
     kind: ProcessKind
     role: FaultTarget = FaultTarget.PRIMARY
 
     @property
     def description(self) -> str:
-        """See `DrillAction`."""
         if self.kind is ProcessKind.PROXY:
             return "SIGKILL of one of two proxies"
         return f"SIGKILL of {self.kind} of {self.role}"
 
     async def perform(self, context: DrillContext) -> None:
-        """See `DrillAction`."""
         process = await _find_supervised_process(context, self.kind, self.role)
         if not process.send_signal(signal.SIGKILL):
-            raise FaultInjectionError(f"{self.kind} did not run")
+            raise FaultInjectionError(f"{self.kind} was not running")
         context.save("killed", process)
 
     async def verify(self, context: DrillContext) -> str:
-        """See `DrillAction`."""
         killed = context.saved["killed"]
         if not isinstance(killed, ProcessHandle) or not await asyncio.to_thread(killed.wait, 2.0):
-            raise FaultInjectionError("the process lives")
-        return f"process {killed.pid} is gone"
+            raise FaultInjectionError("the process did not exit")
+        return f"process {killed.pid} has exited"
 
 
 @dataclass(frozen=True, slots=True)
 class FreezeProcess(DrillAction):
-    """SIGSTOP of one supervised process: it is there, takes connections, and answers nothing."""
+    """SIGSTOP of a supervised process. Its port still accepts connections."""
 
     kind: ProcessKind
     role: FaultTarget = FaultTarget.PRIMARY
 
     @property
     def description(self) -> str:
-        """See `DrillAction`."""
         if self.kind is ProcessKind.PROXY:
             return "SIGSTOP of one of two proxies"
         return f"SIGSTOP of {self.kind} of {self.role}"
 
     async def perform(self, context: DrillContext) -> None:
-        """See `DrillAction`."""
         process = await _find_supervised_process(context, self.kind, self.role)
         if not process.send_signal(signal.SIGSTOP):
-            raise FaultInjectionError(f"{self.kind} did not run")
+            raise FaultInjectionError(f"{self.kind} was not running")
         await _freeze(context, FrozenProcesses((process,)))
 
     async def verify(self, context: DrillContext) -> str:
-        """See `DrillAction`."""
         return await expect_stopped(_get_frozen(context))
 
 
@@ -258,23 +232,19 @@ async def _find_supervised_process(context: DrillContext, kind: ProcessKind, rol
         node = await context.resolve_node(role)
         process = cluster.agent(node) if kind is ProcessKind.AGENT else cluster.dcs_member(node)
     if process is None:
-        raise FaultInjectionError(f"{kind} did not run")
+        raise FaultInjectionError(f"{kind} was not running")
     return process
 
 
 @dataclass(frozen=True, slots=True)
 class KillCandidate(DrillAction):
-    """Waits until a candidate promotes, and takes the power of its host in that moment."""
+    """Second failure, timed to hit the candidate while it is being promoted."""
 
     timeout_s: float = 20.0
 
-    @property
-    def description(self) -> str:
-        """See `DrillAction`."""
-        return "power loss of the candidate's host while it promotes"
+    description = "power loss of the candidate's host during promotion"
 
     async def perform(self, context: DrillContext) -> None:
-        """See `DrillAction`."""
         deadline = time.monotonic() + self.timeout_s
         while time.monotonic() < deadline:
             try:
@@ -290,40 +260,33 @@ class KillCandidate(DrillAction):
             if cluster_state.epoch > context.epoch_before and cluster_state.phase is EpochPhase.SERVING:
                 break
             await asyncio.sleep(0)
-        raise FaultInjectionError("the candidate had promoted before it could be killed")
+        raise FaultInjectionError("the candidate was promoted before it could be killed")
 
     async def verify(self, context: DrillContext) -> str:
-        """See `DrillAction`."""
-        return await expect_connection_result("silence", *_postgres_address(context, str(context.saved["second host"])))
+        return await expect_connection_result("timeout", *postgres_address(context, str(context.saved["second host"])))
 
 
 @dataclass(frozen=True, slots=True)
 class BootHost(DrillAction):
-    """Power for the host of a role."""
+    """Boot of a host selected by role."""
 
     role: FaultTarget
 
     @property
     def description(self) -> str:
-        """See `DrillAction`."""
-        return f"the host of {self.role} boots again"
+        return f"boot of the host of {self.role}"
 
     async def perform(self, context: DrillContext) -> None:
-        """See `DrillAction`."""
         await asyncio.to_thread(context.namespace_cluster.power_on, await context.resolve_node(self.role))
 
 
 @dataclass(frozen=True, slots=True)
 class BootAllHosts(DrillAction):
-    """Every host that is down boots."""
+    """Boot of every host on which no process runs."""
 
-    @property
-    def description(self) -> str:
-        """See `DrillAction`."""
-        return "every lost host boots again"
+    description = "boot of all failed hosts"
 
     async def perform(self, context: DrillContext) -> None:
-        """See `DrillAction`."""
         for node, host in context.namespace_cluster.hosts.items():
             if not host.list_processes():
                 await asyncio.to_thread(host.restore_network)
@@ -332,37 +295,31 @@ class BootAllHosts(DrillAction):
 
 @dataclass(frozen=True, slots=True)
 class WaitUntilHealthy(DrillAction):
-    """Waits until the cluster is whole, for drills of several parts."""
+    """Wait between two parts of a drill."""
 
     timeout_s: float = 60.0
 
-    @property
-    def description(self) -> str:
-        """See `DrillAction`."""
-        return "wait until the cluster is whole"
+    description = "wait until the cluster is healthy"
 
     async def perform(self, context: DrillContext) -> None:
-        """See `DrillAction`."""
         if not await context.cluster.wait_until_healthy(self.timeout_s):
             raise FaultInjectionError(
-                f"the cluster was not whole within {self.timeout_s:g} s between two parts of the drill"
+                f"the cluster did not become healthy within {self.timeout_s:g} s between two steps"
             )
 
 
 @dataclass(frozen=True, slots=True)
 class WaitForQuorumSize(DrillAction):
-    """Waits until the committed quorum has so many members."""
+    """Wait until the committed quorum has `count` members."""
 
     count: int
     timeout_s: float = 30.0
 
     @property
     def description(self) -> str:
-        """See `DrillAction`."""
-        return f"wait until the quorum is down to {self.count}"
+        return f"wait until the quorum size is {self.count}"
 
     async def perform(self, context: DrillContext) -> None:
-        """See `DrillAction`."""
 
         async def reached() -> bool:
             try:
@@ -371,4 +328,4 @@ class WaitForQuorumSize(DrillAction):
                 return False
 
         if not await wait_until(reached, self.timeout_s, interval_s=0.1):
-            raise FaultInjectionError(f"the quorum did not come to {self.count} members within {self.timeout_s:g} s")
+            raise FaultInjectionError(f"the quorum did not reach {self.count} members within {self.timeout_s:g} s")

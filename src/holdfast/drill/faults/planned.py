@@ -1,4 +1,4 @@
-"""What people do on purpose: switchovers, restarts, requests that must be refused."""
+"""Operator actions: switchover, host shutdown and policy changes."""
 
 from __future__ import annotations
 
@@ -10,71 +10,60 @@ import psycopg
 
 from holdfast.api.requests import send_request
 from holdfast.config.policy import Durability
+from holdfast.drill.errors import FaultInjectionError
 from holdfast.drill.hosts.probes import wait_until
-from holdfast.drill.scenario import DrillAction, DrillContext, FaultInjectionError, FaultTarget
+from holdfast.drill.scenario import DrillAction, DrillContext, FaultTarget
 from holdfast.model.errors import DcsUnavailableError, HoldfastError
 from holdfast.ops.switchover import switch_over
 
 
 @dataclass(frozen=True, slots=True)
 class RunSwitchover(DrillAction):
-    """`holdfast switchover`."""
+    """Equivalent of `holdfast switchover`."""
 
-    @property
-    def description(self) -> str:
-        """See `DrillAction`."""
-        return "a switchover to the most suitable standby"
+    description = "a switchover to the most suitable standby"
 
     async def perform(self, context: DrillContext) -> None:
-        """See `DrillAction`."""
         context.save("answer", await switch_over(context.namespace_cluster, None))
 
     async def verify(self, context: DrillContext) -> str:
-        """See `DrillAction`."""
         leader = (await context.read_cluster_state()).committed.leader.node
         if leader == context.primary:
-            raise FaultInjectionError(f"{leader} still leads")
-        return f"the answer: {context.saved['answer']}"
+            raise FaultInjectionError(f"{leader} is still the primary")
+        return f"response: {context.saved['answer']}"
 
 
 @dataclass(frozen=True, slots=True)
 class RequestInvalidSwitchover(DrillAction):
-    """A switchover to a node that cannot take over now."""
+    """Request for a switchover to a node that is down. The cluster must reject it."""
 
     role: FaultTarget
 
     @property
     def description(self) -> str:
-        """See `DrillAction`."""
-        return f"a switchover to {self.role}, which is lost"
+        return f"a switchover to {self.role}, which is down"
 
     async def perform(self, context: DrillContext) -> None:
-        """See `DrillAction`."""
         target = await context.resolve_node(self.role)
         try:
             response = await switch_over(context.namespace_cluster, target)
         except HoldfastError as error:
             context.save("refusal", str(error))
             return
-        context.record_problem(f"a switchover to the lost {target} was not refused: {response}")
+        context.record_problem(f"a switchover to {target}, which is down, was not rejected: {response}")
         context.save("refusal", "")
 
     async def verify(self, context: DrillContext) -> str:
-        """See `DrillAction`."""
-        return f"refused with: {context.saved['refusal']}"
+        return f"rejected with: {context.saved['refusal']}"
 
 
 @dataclass(frozen=True, slots=True)
 class LeaveTransactionOpen(DrillAction):
-    """A client begins a transaction and goes for a coffee."""
+    """Session that stays idle in a transaction."""
 
-    @property
-    def description(self) -> str:
-        """See `DrillAction`."""
-        return "a client leaves a transaction open"
+    description = "a client leaves a transaction open"
 
     async def perform(self, context: DrillContext) -> None:
-        """See `DrillAction`."""
         connection = await psycopg.AsyncConnection.connect(context.cluster.write_dsn)
         await connection.execute("SELECT pg_current_xact_id()")
         context.save("open transaction", connection)
@@ -85,21 +74,16 @@ class LeaveTransactionOpen(DrillAction):
         context.cleanups.append(close)
 
     async def verify(self, context: DrillContext) -> str:
-        """See `DrillAction`."""
-        return "it has a transaction id"
+        return "the transaction has an XID"
 
 
 @dataclass(frozen=True, slots=True)
 class CheckTransactionTerminated(DrillAction):
-    """The client comes back to its transaction, and is told that it is over."""
+    """Check that the client of the open transaction receives an error when it continues."""
 
-    @property
-    def description(self) -> str:
-        """See `DrillAction`."""
-        return "the client comes back to its transaction"
+    description = "the client continues its transaction"
 
     async def perform(self, context: DrillContext) -> None:
-        """See `DrillAction`."""
         connection = context.saved["open transaction"]
         assert isinstance(connection, psycopg.AsyncConnection)
         try:
@@ -108,33 +92,31 @@ class CheckTransactionTerminated(DrillAction):
                 await connection.commit()
         except psycopg.Error as error:
             context.record_evidence(
-                f"its client was told: {str(error).strip().splitlines()[0]} (SQLSTATE {error.sqlstate})"
+                f"the client received: {str(error).strip().splitlines()[0]} (SQLSTATE {error.sqlstate})"
             )
             return
         except TimeoutError:
-            context.record_problem("the client of the open transaction was told nothing for 10 s")
+            context.record_problem("the client of the open transaction received no response within 10 s")
             return
         context.record_problem("a transaction that was open on the old primary could be committed after the switchover")
 
 
 @dataclass(frozen=True, slots=True)
 class ShutDownHost(DrillAction):
-    """A host is shut down as an operating system does it: everything is asked to stop, and is waited for."""
+    """Orderly shutdown of a host: SIGTERM to its supervisor, then a wait for all processes to exit."""
 
     role: FaultTarget
 
     @property
     def description(self) -> str:
-        """See `DrillAction`."""
-        return f"the host of {self.role} is shut down"
+        return f"shutdown of the host of {self.role}"
 
     async def perform(self, context: DrillContext) -> None:
-        """See `DrillAction`."""
         node = await context.resolve_node(self.role)
         context.save("host", node)
         supervisor = context.namespace_cluster.supervisor(node)
         if supervisor is None or not supervisor.send_signal(signal.SIGTERM):
-            raise FaultInjectionError(f"the supervisor of {node} did not run")
+            raise FaultInjectionError(f"the supervisor of {node} was not running")
         host = context.namespace_cluster.hosts[node]
 
         async def empty() -> bool:
@@ -146,23 +128,18 @@ class ShutDownHost(DrillAction):
         await asyncio.to_thread(context.namespace_cluster.power_off, node)
 
     async def verify(self, context: DrillContext) -> str:
-        """See `DrillAction`."""
-        return f"{context.saved['host']} runs no process"
+        return f"no process is running on {context.saved['host']}"
 
 
 @dataclass(frozen=True, slots=True)
 class WaitUntilServing(DrillAction):
-    """Waits until somebody serves in a later epoch than that of the beginning."""
+    """Wait until a later epoch has a leader."""
 
     timeout_s: float = 60.0
 
-    @property
-    def description(self) -> str:
-        """See `DrillAction`."""
-        return "wait until another primary serves"
+    description = "wait until another primary is writable"
 
     async def perform(self, context: DrillContext) -> None:
-        """See `DrillAction`."""
 
         async def serves() -> bool:
             try:
@@ -172,23 +149,21 @@ class WaitUntilServing(DrillAction):
             return cluster_state.epoch > context.epoch_before and cluster_state.leader is not None
 
         if not await wait_until(serves, self.timeout_s, interval_s=0.05):
-            context.record_problem(f"no other primary served within {self.timeout_s:g} s")
+            context.record_problem(f"no other primary became writable within {self.timeout_s:g} s")
 
 
 @dataclass(frozen=True, slots=True)
 class SetDurability(DrillAction):
-    """`holdfast policy set durability=…`, and the wait until the register has it."""
+    """Policy change that waits until the cluster state reflects the new durability."""
 
     durability: Durability
     timeout_s: float = 20.0
 
     @property
     def description(self) -> str:
-        """See `DrillAction`."""
-        return f"the policy becomes durability={self.durability}"
+        return f"policy change to durability={self.durability}"
 
     async def perform(self, context: DrillContext) -> None:
-        """See `DrillAction`."""
         await send_request(context.namespace_cluster, "/policy", {"durability": self.durability.value})
         is_async = self.durability is Durability.ASYNCHRONOUS
 
@@ -199,8 +174,7 @@ class SetDurability(DrillAction):
                 return False
 
         if not await wait_until(in_force, self.timeout_s, interval_s=0.1):
-            raise FaultInjectionError(f"the register did not follow the policy within {self.timeout_s:g} s")
+            raise FaultInjectionError(f"the cluster state did not reflect the policy within {self.timeout_s:g} s")
 
     async def verify(self, context: DrillContext) -> str:
-        """See `DrillAction`."""
-        return f"the register says k = {(await context.read_cluster_state()).committed.quorum.num_sync}"
+        return f"the cluster state has num_sync = {(await context.read_cluster_state()).committed.quorum.num_sync}"

@@ -1,4 +1,4 @@
-"""A standby that falls behind, and one that catches up."""
+"""Replication lag: pausing and resuming WAL replay on one standby."""
 
 from __future__ import annotations
 
@@ -8,55 +8,50 @@ from dataclasses import dataclass
 
 import psycopg
 
-from holdfast.drill.scenario import DrillAction, DrillContext, FaultInjectionError, FaultTarget
+from holdfast.drill.errors import FaultInjectionError
+from holdfast.drill.scenario import DrillAction, DrillContext, FaultTarget
 
 
 @dataclass(frozen=True, slots=True)
 class PauseStandbyReplay(DrillAction):
-    """``pg_wal_replay_pause()`` on one standby, which goes on receiving."""
+    """``pg_wal_replay_pause()`` on one standby, which keeps receiving WAL."""
 
     role: FaultTarget
 
     @property
     def description(self) -> str:
-        """See `DrillAction`."""
-        return f"{self.role} replays nothing any more"
+        return f"pause of WAL replay on {self.role}"
 
     async def perform(self, context: DrillContext) -> None:
-        """See `DrillAction`."""
         await _query_text(context, await context.resolve_node(self.role), "SELECT pg_wal_replay_pause()")
 
     async def verify(self, context: DrillContext) -> str:
-        """Its position stands still although the primary's does not."""
         node = await context.resolve_node(self.role)
         state = await _query_text(context, node, "SELECT pg_get_wal_replay_pause_state()")
         before = await _query_text(context, node, "SELECT pg_last_wal_replay_lsn()::text")
         await asyncio.sleep(1.0)
         after = await _query_text(context, node, "SELECT pg_last_wal_replay_lsn()::text")
         if state == "not paused" or before != after:
-            raise FaultInjectionError(f"{node} replays on: it was at {before}, then at {after}, and says {state}")
-        return f"{node} stays at {after} while it receives more"
+            raise FaultInjectionError(f"{node} is still replaying: LSN {before}, then {after}; pause state: {state}")
+        return f"the replay LSN of {node} stays at {after}"
 
 
 @dataclass(frozen=True, slots=True)
 class ResumeStandbyReplay(DrillAction):
-    """``pg_wal_replay_resume()``."""
+    """Repair of `PauseStandbyReplay`."""
 
     role: FaultTarget
 
     @property
     def description(self) -> str:
-        """See `DrillAction`."""
-        return f"{self.role} replays again"
+        return f"resumption of WAL replay on {self.role}"
 
     async def perform(self, context: DrillContext) -> None:
-        """See `DrillAction`."""
-        with contextlib.suppress(psycopg.errors.SerializationFailure):  # what is replayed at once ends the question
+        with contextlib.suppress(psycopg.errors.SerializationFailure):  # replay may cancel this very query
             await _query_text(context, await context.resolve_node(self.role), "SELECT pg_wal_replay_resume()")
 
 
 async def _query_text(context: DrillContext, node: str, statement: str) -> str:
-    """The first column of the first row, as text."""
     dsn = await context.cluster.direct_dsn(node)
     async with await psycopg.AsyncConnection.connect(dsn, autocommit=True) as connection:
         row = await (await connection.execute(statement.encode())).fetchone()

@@ -1,4 +1,4 @@
-"""What sessions do to a cluster: readers in the way, paused replay, cancels, writers past the proxy."""
+"""Faults caused by sessions: paused replay, recovery conflicts, cancel requests and writes that bypass the proxy."""
 
 from __future__ import annotations
 
@@ -9,15 +9,9 @@ from dataclasses import dataclass
 import psycopg
 
 from holdfast.config.timeouts import DrillTimeouts
+from holdfast.drill.errors import FaultInjectionError
 from holdfast.drill.hosts.probes import query_value
-from holdfast.drill.scenario import (
-    FIRST_ASYNC_WRITER,
-    FIRST_DIRECT_WRITER,
-    DrillAction,
-    DrillContext,
-    FaultInjectionError,
-    FaultTarget,
-)
+from holdfast.drill.scenario import FIRST_ASYNC_WRITER, FIRST_DIRECT_WRITER, DrillAction, DrillContext, FaultTarget
 from holdfast.drill.stress_conditions import Stressor
 from holdfast.sandbox.layout import APP_DATABASE, APP_USER
 from holdfast.sandbox.processes import ProcessHandle, find_descendants
@@ -25,99 +19,82 @@ from holdfast.sandbox.processes import ProcessHandle, find_descendants
 
 @dataclass(frozen=True, slots=True)
 class PauseReplay(DrillAction):
-    """``pg_wal_replay_pause()`` on every standby."""
+    """``pg_wal_replay_pause()`` on all standbys."""
 
-    @property
-    def description(self) -> str:
-        """See `DrillAction`."""
-        return "replay is paused on every standby"
+    description = "pause of WAL replay on every standby"
 
     async def perform(self, context: DrillContext) -> None:
-        """See `DrillAction`."""
         for node in context.standbys:
             await query_value(await context.cluster.direct_dsn(node), "SELECT pg_wal_replay_pause()")
 
     async def verify(self, context: DrillContext) -> str:
-        """See `DrillAction`."""
         await asyncio.sleep(0.5)
         for node in context.standbys:
             state = await query_value(await context.cluster.direct_dsn(node), "SELECT pg_get_wal_replay_pause_state()")
             if state != "paused":
                 raise FaultInjectionError(f"replay on {node} is {state}")
-        return f"pg_get_wal_replay_pause_state() says paused on {', '.join(context.standbys)}"
+        return f"pg_get_wal_replay_pause_state() returns paused on {', '.join(context.standbys)}"
 
 
 @dataclass(frozen=True, slots=True)
 class StartLongReaders(DrillAction):
-    """A reader on each standby whose snapshot replay conflicts with, and the conflict itself."""
+    """Recovery conflict with a long query on each standby."""
 
-    @property
-    def description(self) -> str:
-        """See `DrillAction`."""
-        return "a long reader on each standby is in the way of replay"
+    description = "a long reader on each standby blocks replay"
 
     async def perform(self, context: DrillContext) -> None:
-        """See `DrillAction`."""
         stressor = Stressor(context.workload.schema, DrillTimeouts())
         context.cleanups.append(stressor.close)
         await stressor.load_ballast(context.cluster.write_dsn, large=False, progress=lambda text: None)
         await asyncio.sleep(0.5)
         await stressor.start_long_readers({node: await context.cluster.reader_dsn(node) for node in context.standbys})
-        # Versions that the load's own long transactions may still see are not removed the first time.
+        # The first VACUUM skips row versions that the workload's long transactions can still see.
         await stressor.cause_recovery_conflict(context.cluster.write_dsn)
         await asyncio.sleep(2.0)
         await stressor.cause_recovery_conflict(context.cluster.write_dsn)
 
     async def verify(self, context: DrillContext) -> str:
-        """See `DrillAction`."""
         await asyncio.sleep(1.0)
         query = "SELECT pg_wal_lsn_diff(pg_last_wal_receive_lsn(), pg_last_wal_replay_lsn())::bigint"
         lag_bytes = {
             node: await query_value(await context.cluster.direct_dsn(node), query) for node in context.standbys
         }
         if not any(isinstance(lag, int) and lag > 0 for lag in lag_bytes.values()):
-            raise FaultInjectionError("replay is not held up by the readers")
+            raise FaultInjectionError("replay is not blocked by the readers")
         return "bytes received and not replayed: " + ", ".join(f"{node} {lag}" for node, lag in lag_bytes.items())
 
 
 @dataclass(frozen=True, slots=True)
 class StartDirectWriters(DrillAction):
-    """Sessions of the application on each standby, past the proxy, that try to write all the time."""
+    """Writers that bypass the proxy and connect to the standbys."""
 
-    @property
-    def description(self) -> str:
-        """See `DrillAction`."""
-        return "sessions past the proxy try to write on each standby"
+    description = "direct sessions try to write on each standby"
 
     async def perform(self, context: DrillContext) -> None:
-        """See `DrillAction`."""
         cluster = context.namespace_cluster
         for node in context.standbys:
             port, address = cluster.file.ports.nodes[node].postgres, cluster.file.address(node)
             context.workload.add_writer(cluster.dsn(port, APP_USER, "app", APP_DATABASE, address), FIRST_DIRECT_WRITER)
 
     async def verify(self, context: DrillContext) -> str:
-        """See `DrillAction`."""
         await asyncio.sleep(1.0)
         refused = context.workload.history.count_sqlstates().get("25006", 0)
         if not refused:
-            raise FaultInjectionError("no session met a read-only standby")
-        return f"{refused} writes met a read-only standby (SQLSTATE 25006)"
+            raise FaultInjectionError("no write was rejected by a standby")
+        return f"{refused} writes were rejected by a standby (SQLSTATE 25006)"
 
 
 @dataclass(frozen=True, slots=True)
 class StartAsyncWriters(DrillAction):
-    """Sessions that set ``synchronous_commit = local`` for themselves."""
+    """Writers that do not wait for synchronous replication."""
 
     count: int = 2
 
     @property
     def description(self) -> str:
-        """See `DrillAction`."""
         return f"{self.count} sessions set synchronous_commit = local"
 
     async def perform(self, context: DrillContext) -> None:
-        """See `DrillAction`."""
         dsn = context.cluster.write_dsn + "?options=-csynchronous_commit%3Dlocal"
         for _ in range(self.count):
             context.workload.add_writer(dsn, FIRST_ASYNC_WRITER, interval_ms=5.0)
@@ -125,69 +102,56 @@ class StartAsyncWriters(DrillAction):
 
 @dataclass(frozen=True, slots=True)
 class SuspendWalReceivers(DrillAction):
-    """SIGSTOP of the walreceivers of all standbys: every commit waits for its quorum from now on."""
+    """SIGSTOP of all walreceivers, so that every synchronous commit blocks."""
 
-    @property
-    def description(self) -> str:
-        """See `DrillAction`."""
-        return "no standby confirms anything (SIGSTOP of their walreceivers)"
+    description = "SIGSTOP of every walreceiver"
 
     async def perform(self, context: DrillContext) -> None:
-        """See `DrillAction`."""
         stopped: list[ProcessHandle] = []
         for node in context.standbys:
             pid = await query_value(await context.cluster.direct_dsn(node), "SELECT pid FROM pg_stat_wal_receiver")
             process = ProcessHandle.from_pid(pid) if isinstance(pid, int) else None
             if process is None or not process.send_signal(signal.SIGSTOP):
-                raise FaultInjectionError(f"no walreceiver runs on {node}")
+                raise FaultInjectionError(f"no walreceiver is running on {node}")
             stopped.append(process)
         context.save("walreceivers", stopped)
 
-        async def go_on() -> None:
+        async def resume() -> None:
             for process in stopped:
                 process.send_signal(signal.SIGCONT)
 
-        context.cleanups.append(go_on)
+        context.cleanups.append(resume)
 
     async def verify(self, context: DrillContext) -> str:
-        """See `DrillAction`."""
         await asyncio.sleep(0.1)
         before = context.workload.history.acknowledged_at_ms(before_writer=FIRST_ASYNC_WRITER)
         await asyncio.sleep(0.3)
         after = context.workload.history.acknowledged_at_ms(before_writer=FIRST_ASYNC_WRITER)
         if len(after) - len(before) > 2:
-            raise FaultInjectionError("writes go on being acknowledged")
-        return "no write is acknowledged any more"
+            raise FaultInjectionError("writes are still being acknowledged")
+        return "writes are no longer acknowledged"
 
 
 @dataclass(frozen=True, slots=True)
 class ResumeWalReceivers(DrillAction):
-    """SIGCONT of the walreceivers."""
+    """Repair of `SuspendWalReceivers`."""
 
-    @property
-    def description(self) -> str:
-        """See `DrillAction`."""
-        return "the standbys confirm again"
+    description = "SIGCONT of every walreceiver"
 
     async def perform(self, context: DrillContext) -> None:
-        """See `DrillAction`."""
-        stopped = context.saved["walreceiver_pids"]
+        stopped = context.saved["walreceivers"]
         assert isinstance(stopped, list)
         for process in stopped:
-            process.send(signal.SIGCONT)
+            process.send_signal(signal.SIGCONT)
 
 
 @dataclass(frozen=True, slots=True)
 class ChangePasswords(DrillAction):
-    """Somebody gives Holdfast's own roles another password, as one does when an auditor asks for it."""
+    """ALTER ROLE on the superuser and the replication role."""
 
-    @property
-    def description(self) -> str:
-        """See `DrillAction`."""
-        return "somebody changes the passwords of Holdfast's own roles"
+    description = "change of the passwords of Holdfast's roles"
 
     async def perform(self, context: DrillContext) -> None:
-        """See `DrillAction`."""
         async with await psycopg.AsyncConnection.connect(
             await context.cluster.direct_dsn(context.primary), autocommit=True
         ) as connection:
@@ -197,17 +161,15 @@ class ChangePasswords(DrillAction):
 
 @dataclass(frozen=True, slots=True)
 class CancelStorm(DrillAction):
-    """Every writer's statement is cancelled, over and over, while its commit waits."""
+    """Cancel requests for commits that are waiting for a standby."""
 
     duration_s: float = 1.0
 
     @property
     def description(self) -> str:
-        """See `DrillAction`."""
-        return f"every writer is cancelled again and again for {self.duration_s:g} s"
+        return f"repeated cancel requests for every writer for {self.duration_s:g} s"
 
     async def perform(self, context: DrillContext) -> None:
-        """See `DrillAction`."""
         loop = asyncio.get_running_loop()
         deadline_s, sent = loop.time() + self.duration_s, 0
         while loop.time() < deadline_s:
@@ -219,7 +181,6 @@ class CancelStorm(DrillAction):
         context.save("cancels", sent)
 
     async def verify(self, context: DrillContext) -> str:
-        """See `DrillAction`."""
         if not context.saved["cancels"]:
             raise FaultInjectionError("no cancel request was sent")
         return f"{context.saved['cancels']} cancel requests were sent through the proxies"
@@ -227,23 +188,21 @@ class CancelStorm(DrillAction):
 
 @dataclass(frozen=True, slots=True)
 class CrashBackend(DrillAction):
-    """SIGKILL of one backend of a node: PostgreSQL throws all others out and ends."""
+    """SIGKILL of one backend, which makes the postmaster terminate all other sessions and exit."""
 
     role: FaultTarget
 
     @property
     def description(self) -> str:
-        """See `DrillAction`."""
         return f"SIGKILL of one backend of {self.role}"
 
     async def perform(self, context: DrillContext) -> None:
-        """See `DrillAction`."""
         node = await context.resolve_node(self.role)
         query = "SELECT pid FROM pg_stat_activity WHERE backend_type = 'client backend' AND usename = 'app' LIMIT 1"
         pid = await query_value(await context.cluster.direct_dsn(node), query)
         postmaster = context.namespace_cluster.postmaster(node)
         if not isinstance(pid, int) or postmaster is None or pid not in find_descendants(postmaster.pid):
-            raise FaultInjectionError("the application has no session there")
+            raise FaultInjectionError("the application has no session on that node")
         backend = ProcessHandle.from_pid(pid)
         context.save("fault_at_ms", context.now_ms())
         if backend is None or not backend.send_signal(signal.SIGKILL):
@@ -251,8 +210,7 @@ class CrashBackend(DrillAction):
         context.save("backend", backend)
 
     async def verify(self, context: DrillContext) -> str:
-        """See `DrillAction`."""
         backend = context.saved["backend"]
         if not isinstance(backend, ProcessHandle) or not await asyncio.to_thread(backend.wait, 2.0):
-            raise FaultInjectionError("the backend lives")
-        return f"backend {backend.pid} is gone"
+            raise FaultInjectionError("the backend did not exit")
+        return f"backend {backend.pid} has exited"

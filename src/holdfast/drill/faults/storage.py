@@ -1,4 +1,4 @@
-"""Disks that stall, fill up or come back empty."""
+"""Storage faults: a frozen file system, a full disk and an empty replacement disk."""
 
 from __future__ import annotations
 
@@ -7,29 +7,28 @@ import shutil
 from dataclasses import dataclass
 from pathlib import Path
 
+from holdfast.drill.errors import FaultInjectionError
 from holdfast.drill.hosts.volumes import FrozenVolume, fill_volume, is_full, remove_ballast
-from holdfast.drill.scenario import DrillAction, DrillContext, FaultInjectionError, FaultTarget
-from holdfast.sandbox import layout as rooms
+from holdfast.drill.scenario import DrillAction, DrillContext, FaultTarget
+from holdfast.sandbox import layout as sandbox_layout
 from holdfast.sandbox import prerequisites
 
 
 @dataclass(frozen=True, slots=True)
 class StallStorage(DrillAction):
-    """The file system of a node takes no write; whoever tries hangs in the kernel."""
+    """Freeze of a node's file system, so that every write blocks in the kernel."""
 
     role: FaultTarget
 
     @property
     def description(self) -> str:
-        """See `DrillAction`."""
-        return f"the file system of {self.role} takes no write any more"
+        return f"freeze of the file system of {self.role}"
 
     async def perform(self, context: DrillContext) -> None:
-        """See `DrillAction`."""
         mount_point = context.namespace_cluster.layout.node(await context.resolve_node(self.role))
         frozen = await asyncio.to_thread(FrozenVolume, mount_point)
         context.save("volume", frozen)
-        context.save("place", mount_point)
+        context.save("mount point", mount_point)
 
         async def thaw() -> None:
             await asyncio.to_thread(frozen.thaw)
@@ -37,27 +36,22 @@ class StallStorage(DrillAction):
         context.cleanups.append(thaw)
 
     async def verify(self, context: DrillContext) -> str:
-        """See `DrillAction`."""
-        writer = await asyncio.create_subprocess_exec("touch", str(Path(str(context.saved["place"])) / "probe"))
+        writer = await asyncio.create_subprocess_exec("touch", str(Path(str(context.saved["mount point"])) / "probe"))
         try:
             async with asyncio.timeout(0.5):
                 await writer.wait()
         except TimeoutError:
-            return "a process that touches a file there does not come back"
-        raise FaultInjectionError("a write on the frozen file system came back")
+            return "a write to the file system blocks"
+        raise FaultInjectionError("a write on the frozen file system completed")
 
 
 @dataclass(frozen=True, slots=True)
 class ThawStorage(DrillAction):
-    """It takes writes again."""
+    """Repair of `StallStorage`."""
 
-    @property
-    def description(self) -> str:
-        """See `DrillAction`."""
-        return "the file system takes writes again"
+    description = "thaw of the file system"
 
     async def perform(self, context: DrillContext) -> None:
-        """See `DrillAction`."""
         volume = context.saved["volume"]
         assert isinstance(volume, FrozenVolume)
         await asyncio.to_thread(volume.thaw)
@@ -65,49 +59,44 @@ class ThawStorage(DrillAction):
 
 @dataclass(frozen=True, slots=True)
 class FillDisk(DrillAction):
-    """Not a byte is free any more on the file systems of these nodes."""
+    """Exhaustion of the free space on some nodes."""
 
     roles: tuple[FaultTarget, ...]
 
     @property
     def description(self) -> str:
-        """See `DrillAction`."""
         return f"the disk of {' and of '.join(self.roles)} is full"
 
     async def perform(self, context: DrillContext) -> None:
-        """See `DrillAction`."""
         mount_points = [context.namespace_cluster.layout.node(await context.resolve_node(role)) for role in self.roles]
-        context.save("places", mount_points)
+        context.save("mount points", mount_points)
         for mount_point in mount_points:
             await asyncio.to_thread(fill_volume, mount_point)
 
     async def verify(self, context: DrillContext) -> str:
-        """See `DrillAction`."""
         mount_points = _get_mount_points(context)
-        # What PostgreSQL frees is taken by it again: one page is all that is asked for.
+        # PostgreSQL may free and reuse space, so test whether one page fits.
         full = [mount_point.name for mount_point in mount_points if await asyncio.to_thread(is_full, mount_point)]
         if not full:
-            raise FaultInjectionError(f"there is room on {', '.join(mount_point.name for mount_point in mount_points)}")
-        return f"a page more does not fit on {', '.join(full)}"
+            raise FaultInjectionError(
+                f"there is free space on {', '.join(mount_point.name for mount_point in mount_points)}"
+            )
+        return f"one more page does not fit on {', '.join(full)}"
 
 
 @dataclass(frozen=True, slots=True)
 class FreeDisk(DrillAction):
-    """Somebody makes room."""
+    """Repair of `FillDisk`."""
 
-    @property
-    def description(self) -> str:
-        """See `DrillAction`."""
-        return "somebody makes room"
+    description = "release of the disk space"
 
     async def perform(self, context: DrillContext) -> None:
-        """See `DrillAction`."""
         for mount_point in _get_mount_points(context):
             await asyncio.to_thread(remove_ballast, mount_point)
 
 
 def _get_mount_points(context: DrillContext) -> list[Path]:
-    mount_points = context.saved.get("places")
+    mount_points = context.saved.get("mount points")
     return (
         [mount_point for mount_point in mount_points if isinstance(mount_point, Path)]
         if isinstance(mount_points, list)
@@ -117,23 +106,18 @@ def _get_mount_points(context: DrillContext) -> list[Path]:
 
 @dataclass(frozen=True, slots=True)
 class WipeDisk(DrillAction):
-    """The lost host gets a new, empty disk: data directory and promise are gone."""
+    """Replacement of the failed host's disk, which removes the data directory and the agent's persistent state."""
 
-    @property
-    def description(self) -> str:
-        """See `DrillAction`."""
-        return "the lost host gets an empty disk"
+    description = "the failed host gets an empty disk"
 
     async def perform(self, context: DrillContext) -> None:
-        """See `DrillAction`."""
         cluster, node = context.namespace_cluster, str(context.saved["host"])
         mount_point = cluster.layout.node(node)
         await asyncio.to_thread(shutil.rmtree, mount_point)
         owner = prerequisites.get_owner_ids(cluster.file.os_user)
-        rooms.make_node_directories(cluster.layout, cluster.file, node, owner)
+        sandbox_layout.make_node_directories(cluster.layout, cluster.file, node, owner)
 
     async def verify(self, context: DrillContext) -> str:
-        """See `DrillAction`."""
         if context.namespace_cluster.layout.data_dir(str(context.saved["host"])).exists():
-            raise FaultInjectionError("the data directory is still there")
-        return "no data directory is there"
+            raise FaultInjectionError("the data directory still exists")
+        return "the data directory is gone"

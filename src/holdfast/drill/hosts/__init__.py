@@ -1,1 +1,1 @@
-"""Package holdfast.drill.hosts."""
+"""Simulated hosts for drills, built from Linux network namespaces and private mounts."""

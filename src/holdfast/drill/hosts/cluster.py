@@ -1,6 +1,6 @@
-"""A cluster whose nodes and proxies each have a host of their own; the store has a member beside every node.
+"""Cluster in which each node and proxy runs in its own network namespace, with an etcd member on every node.
 
-Each host has its own supervisor, as a machine has its own init: it dies, freezes and comes back with its host.
+Each host has its own supervisor, which acts as its init process and fails together with the host.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ from holdfast.drill.hosts.namespaces import (
 )
 from holdfast.drill.hosts.volumes import Volume, mount, unmount
 from holdfast.model.errors import HostEnvironmentError
-from holdfast.sandbox import layout as rooms
+from holdfast.sandbox import layout as sandbox_layout
 from holdfast.sandbox import prerequisites
 from holdfast.sandbox.cluster import LocalCluster, StartupProgressCallback
 from holdfast.sandbox.configs import write_configs
@@ -50,16 +50,16 @@ LOCK_FILE = "drill.lock"
 PROXIES = ("p1", "p2")
 POSTGRES_PORT, API_PORT = 5432, 8008
 ETCD_DEFAULTS = ("--heartbeat-interval=100", "--election-timeout=1000")
-"""etcd's own: what a store of three machines has unless somebody tuned it."""
+"""etcd's default timeouts, as on an untuned production cluster."""
 
 
 def host_dir(layout: ClusterLayout, name: str) -> Path:
-    """What a host has beside the directory of its node: its supervisor's files, its member of the store."""
+    """Return the directory for a host's supervisor files and etcd data."""
     return layout.root / f"host-{name}"
 
 
 class NamespaceCluster(LocalCluster):
-    """A cluster spread over hosts. Make it with `namespace_cluster`."""
+    """Cluster spread over namespace hosts. Create it with `namespace_cluster`."""
 
     def __init__(self, layout: ClusterLayout, file: ClusterFile, jitter_ms: float = 0.0) -> None:
         super().__init__(layout, file)
@@ -72,7 +72,7 @@ class NamespaceCluster(LocalCluster):
         self._delay_process = LinkDelayProcess(links, 0.0, seed=1) if links else None
         self._supervisors: dict[str, subprocess.Popen[bytes]] = {}
         self.volumes: tuple[str, ...] = ()
-        """Nodes whose directory is a file system of its own."""
+        """Nodes whose directory is a separate file system."""
 
     @classmethod
     def make(
@@ -85,9 +85,12 @@ class NamespaceCluster(LocalCluster):
         jitter_ms: float,
         pooling: PoolMode,
     ) -> NamespaceCluster:
-        """Make directory, volumes, network and hosts; nothing runs yet. Raises EnvironmentFault, NotInjected."""
+        """Create the directories, volumes, network and hosts without starting any process.
+
+        Raises `HostEnvironmentError` or `FaultInjectionError`.
+        """
         layout = ClusterLayout.from_directory(root)
-        names = rooms.make_node_names(nodes)
+        names = sandbox_layout.make_node_names(nodes)
         prerequisites.check_system()
         os_user = prerequisites.find_server_user()
         postgresql, etcd = find_servers(prerequisites.get_private_copy_dir(layout), os_user)
@@ -117,7 +120,7 @@ class NamespaceCluster(LocalCluster):
             for subdirectory in () if volume.with_agent else ("state", "log", "socket"):
                 (host_dir(layout, name) / subdirectory).mkdir()
                 (layout.node(name) / subdirectory).symlink_to(host_dir(layout, name) / subdirectory)
-        file = rooms.make_directories(layout, file, owner)
+        file = sandbox_layout.make_directories(layout, file, owner)
         for name in PROXIES:
             layout.node(name).mkdir(mode=0o700)
         for name in names:
@@ -131,8 +134,6 @@ class NamespaceCluster(LocalCluster):
         cluster.volumes = tuple(volumes)
         return cluster
 
-    # -- how clients reach it -------------------------------------------------------------------------------------
-
     def _build_proxy_dsn(self, port: int, first: int) -> str:
         order = self.file.proxies[first:] + self.file.proxies[:first]
         hosts = ",".join(f"{self.file.address(name)}:{port}" for name in order)
@@ -141,20 +142,17 @@ class NamespaceCluster(LocalCluster):
 
     @property
     def write_dsn(self) -> str:
-        """Through the first proxy, or the second if that does not answer."""
+        """Connection string that tries the first proxy, then the second."""
         return self._build_proxy_dsn(self.file.ports.write, 0)
 
     @property
     def read_dsn(self) -> str:
-        """The same to a standby."""
         return self._build_proxy_dsn(self.file.ports.read, 0)
 
     @property
     def alternate_write_dsn(self) -> str:
-        """Through the second proxy first: half of the clients use it."""
+        """Connection string that tries the second proxy first. Half of the clients use it."""
         return self._build_proxy_dsn(self.file.ports.write, 1)
-
-    # -- its processes --------------------------------------------------------------------------------------------
 
     def _build_specs(self, name: str) -> tuple[ProcessSpec, ...]:
         if name in self.file.proxies:
@@ -179,11 +177,10 @@ class NamespaceCluster(LocalCluster):
         return build_etcd_spec(self.file, directory / "data", directory / "etcd.log", f"etcd-{name}", arguments)
 
     def dcs_dir(self, name: str) -> Path:
-        """Where a node's member of the store has its ``data``: never on the volume of PostgreSQL."""
+        """Return the directory of a node's etcd member, which is never on the PostgreSQL volume."""
         return host_dir(self.layout, name) / "etcd"
 
     def run_files(self, name: str) -> RunFiles:
-        """The supervisor's files of a host."""
         return RunFiles(host_dir(self.layout, name) / "run")
 
     def _write_plan(self) -> None:
@@ -192,7 +189,6 @@ class NamespaceCluster(LocalCluster):
             write_atomically(self.run_files(name).plan, plan.to_json(), None, synced=True)
 
     def start(self, *, remove_unless_detached: bool = False) -> None:
-        """Start every host."""
         write_configs(self.layout, self.file)
         self.layout.save(self.file)
         self._write_plan()
@@ -200,7 +196,7 @@ class NamespaceCluster(LocalCluster):
             self.start_host(name)
 
     def start_host(self, name: str) -> None:
-        """Start what a host runs, as its boot does; its power must be on."""
+        """Start the supervisor of a host that is powered on."""
         self.run_files(name).state.unlink(missing_ok=True)
         command = [sys.executable, "-m", "holdfast.cli", "supervise", str(host_dir(self.layout, name)), "--tied"]
         with self.run_files(name).log.open("ab") as output:
@@ -214,29 +210,27 @@ class NamespaceCluster(LocalCluster):
             )
 
     def kill_host(self, name: str) -> int:
-        """SIGKILL everything on a host; the host itself stays, and refuses connections. Returns how many."""
+        """Kill all processes of a host and return their number. The host then refuses connections."""
         killed = self.hosts[name].kill()
         self._reap(name)
         return killed
 
     def power_off(self, name: str) -> int:
-        """Take a host's power away; returns how many processes that ended."""
+        """Power off a host and return the number of processes killed."""
         killed = self.hosts[name].power_off()
         self._reap(name)
         return killed
 
     def power_on(self, name: str) -> None:
-        """Give a host its power back, and boot it."""
         self.hosts[name].power_on()
         self.start_host(name)
 
     def enable_jitter(self) -> None:
-        """From now on every cable delays frames by up to ``jitter_ms``."""
+        """Start delaying frames on every link by up to `jitter_ms`."""
         if self._delay_process is not None:
             self._delay_process.set_jitter(self._jitter_ms)
 
     def freeze(self, name: str) -> FrozenProcesses:
-        """Stop every process of a host where it is."""
         return self.hosts[name].freeze()
 
     def _reap(self, name: str) -> None:
@@ -248,45 +242,40 @@ class NamespaceCluster(LocalCluster):
                     supervisor.stdin.close()
 
     def supervisor(self, name: str) -> ProcessHandle | None:
-        """A host's supervisor; while it is stopped, nothing that dies is started again."""
+        """Return a host's supervisor if it is alive. While it is suspended, no process is restarted."""
         state = self.host_state(name)
         return state.supervisor if state.is_alive else None
 
     def host_state(self, name: str) -> SupervisorState:
-        """What a host's supervisor says."""
         return SupervisorState.load(self.run_files(name).state)
 
     def process(self, host: str, name: str) -> ProcessHandle | None:
-        """A supervised process of a host that runs now."""
+        """Return a supervised process if it is alive."""
         state = self.host_state(host).processes.get(name)
         return state.process if state is not None and state.is_alive else None
 
     def agent(self, node: str) -> ProcessHandle | None:
-        """A node's agent."""
         return self.process(node, node)
 
     def dcs_member(self, node: str) -> ProcessHandle | None:
-        """The member of the store beside a node."""
         return self.process(node, f"etcd-{node}")
 
     def proxy(self, name: str) -> ProcessHandle | None:
-        """A proxy."""
         return self.process(name, name)
 
     def postmaster(self, node: str) -> ProcessHandle | None:
-        """A node's postmaster."""
         return find_postmaster(self.layout.data_dir(node))
 
     def _check_processes(self) -> None:
         for name, supervisor in self._supervisors.items():
             if supervisor.poll() is not None:
-                raise HostEnvironmentError(f"the supervisor of {name} ended: see {self.run_files(name).log}")
+                raise HostEnvironmentError(f"the supervisor of {name} exited: see {self.run_files(name).log}")
 
     def _leftovers(self) -> bool:
         return any(host.list_processes() for host in self.hosts.values())
 
     async def find_dcs_leader(self) -> str | None:
-        """The node beside whose store member the store's leader is (etcd's ``/v3/maintenance/status``)."""
+        """Return the node whose etcd member is the leader, or None."""
         for name in self.nodes:
             url = f"http://{self.file.address(name)}:{self.file.ports.etcd_client}/v3/maintenance/status"
             try:
@@ -300,7 +289,7 @@ class NamespaceCluster(LocalCluster):
         return None
 
     async def stop(self) -> bool:
-        """End everything at once: its directory is about to go."""
+        """Kill all processes without a clean shutdown, since the directory is about to be removed."""
         was_running = self._leftovers()
         if self._delay_process is not None:
             self._delay_process.close()
@@ -322,10 +311,10 @@ async def namespace_cluster(
     jitter_ms: float = 0.0,
     pooling: PoolMode = "session",
 ) -> AsyncIterator[NamespaceCluster]:
-    """A cluster on hosts of its own that serves; afterwards processes, hosts and files are gone.
+    """Provide a running cluster, and remove its processes, hosts and files afterwards.
 
-    ``jitter_ms``: what every cable delays frames by, now more, now less, after `NamespaceCluster.enable_jitter`.
-    We must be inside (`hosts.enter`). If we are killed, what is left goes with the next one (`remove_leftovers`).
+    The caller must have called `enter_namespace`. `jitter_ms` is the maximum link delay after
+    `NamespaceCluster.enable_jitter`. If the process is killed, the next run removes what it left behind.
     """
     remove_leftovers(progress)
     root, lock = _claim_directory(nodes)
@@ -339,7 +328,7 @@ async def namespace_cluster(
             jitter_ms=jitter_ms,
             pooling=pooling,
         )
-        progress(f"{nodes} nodes, {len(PROXIES)} proxies and the clients, each on a host of its own, in {root}")
+        progress(f"{nodes} nodes, {len(PROXIES)} proxies and the clients, each in its own network namespace, in {root}")
         cluster.start()
         await cluster.wait_until_serving(progress)
         await cluster.wait_until_proxy_ready()
@@ -351,13 +340,13 @@ async def namespace_cluster(
         remove_network()
         for name in volumes or {}:
             unmount(ClusterLayout.from_directory(root).node(name))
-        rooms.remove_cluster(ClusterLayout.from_directory(root))
+        sandbox_layout.remove_cluster(ClusterLayout.from_directory(root))
         shutil.rmtree(root, ignore_errors=True)
         lock.close()
 
 
 def _claim_directory(nodes: int) -> tuple[Path, IO[str]]:
-    """A fresh directory that is ours for as long as the lock is open."""
+    """Create a directory and return it with the lock file that marks it as in use."""
     os_user = prerequisites.find_server_user()
     base = Path(tempfile.gettempdir())
     prerequisites.check_directory(base, nodes, os_user)
@@ -369,7 +358,7 @@ def _claim_directory(nodes: int) -> tuple[Path, IO[str]]:
 
 
 def remove_leftovers(progress: StartupProgressCallback) -> None:
-    """Remove what drills left that were killed: directories of ours whose lock nobody holds, and their processes."""
+    """Remove the directories and processes of killed drills, which are recognized by an unlocked lock file."""
     for root in sorted(Path(tempfile.gettempdir()).glob(f"{DIRECTORY_PREFIX}*")):
         try:
             if root.lstat().st_uid != os.geteuid():
@@ -387,6 +376,6 @@ def remove_leftovers(progress: StartupProgressCallback) -> None:
                 process.send_signal(signal.SIGKILL)
             for process in leftovers:
                 process.wait(5.0)
-            rooms.remove_cluster(ClusterLayout.from_directory(root))
+            sandbox_layout.remove_cluster(ClusterLayout.from_directory(root))
             shutil.rmtree(root, ignore_errors=True)
             progress(f"removed {root} and {len(leftovers)} processes of a drill that was killed")

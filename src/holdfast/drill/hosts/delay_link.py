@@ -1,7 +1,7 @@
-"""Cables whose delay wanders, for kernels without ``netem``: a process that passes frames on a little later.
+"""Network links with variable delay for kernels without ``netem``, implemented by a forwarding process.
 
-Each cable is a pair of TAP devices, one on the host and one at the switch. In each direction the delay follows a target
-that is drawn anew every now and then; frames keep their order, as on a path with a queue.
+A link is a pair of TAP devices, one on the host and one on the bridge. In each direction, the delay approaches a random
+target that changes periodically. Frames are never reordered.
 """
 
 from __future__ import annotations
@@ -22,17 +22,16 @@ _TUNSETIFF = 0x400454CA
 _IFF_TAP, _IFF_NO_PI = 0x0002, 0x1000
 _MAX_FRAME_BYTES = 65_600
 _TARGET_DURATION_S = (0.05, 0.8)
-"""How long a target delay lasts, at least and at most."""
+"""Range of the time for which a target delay applies."""
 _SLEW = 0.5
-"""How much of the way to its target a delay goes with each frame, at most."""
+"""Fraction of the distance to the target delay that each frame covers."""
 _MAX_QUEUED_FRAMES = 20_000
 
 
 def open_tap(name: str) -> int:
-    """A TAP device in the current network namespace; its frames are read from and written to the descriptor.
+    """Create a TAP device in the current network namespace and return its descriptor. Raises `OSError`.
 
-    It has no offloads: the kernel hands over whole frames with their checksums (tun/tap, kernel documentation).
-    Raises OSError.
+    The device has no offloads, so the kernel passes complete frames with checksums.
     """
     descriptor = os.open("/dev/net/tun", os.O_RDWR | os.O_NONBLOCK | os.O_CLOEXEC)
     try:
@@ -45,14 +44,14 @@ def open_tap(name: str) -> int:
 
 @dataclass(frozen=True, slots=True)
 class TapLink:
-    """The descriptors of its two ends."""
+    """File descriptors of the two ends of a link."""
 
     host: int
     switch: int
 
 
 class DelayQueue:
-    """Frames that go one way, up to ``jitter_s`` late."""
+    """Delay queue for one direction of a link."""
 
     def __init__(self, source: int, target: int, jitter_ms: float, rng: random.Random) -> None:
         self._source = source
@@ -69,7 +68,6 @@ class DelayQueue:
         self._loop.add_reader(source, self._read)
 
     def set_jitter(self, jitter_ms: float) -> None:
-        """Delay frames by up to so much, at once."""
         self._jitter_s, self._target_until = jitter_ms / 1000, 0.0
 
     def _read(self) -> None:
@@ -82,7 +80,7 @@ class DelayQueue:
                 frame = os.read(self._source, _MAX_FRAME_BYTES)
             except BlockingIOError:
                 break
-            except OSError:  # the device went down or away
+            except OSError:  # the device is down or was removed
                 break
             self._delay_s += (self._target_delay_s - self._delay_s) * _SLEW
             self._last_due = max(self._last_due, now + self._delay_s)
@@ -101,13 +99,13 @@ class DelayQueue:
             _, frame = self._queue.popleft()
             try:
                 os.write(self._target, frame)
-            except OSError:  # its queue is full, or the device is down: a frame is lost, as frames are
+            except OSError:  # queue full or device down: drop the frame
                 continue
         self._schedule_write()
 
 
 class LinkDelayProcess:
-    """The process that carries the frames of these cables; it ends with us."""
+    """Child process that forwards the frames of the links. It exits with its parent."""
 
     def __init__(self, links: Sequence[TapLink], jitter_ms: float, seed: int) -> None:
         descriptors = [end for link in links for end in (link.host, link.switch)]
@@ -119,13 +117,11 @@ class LinkDelayProcess:
         )
 
     def set_jitter(self, jitter_ms: float) -> None:
-        """Delay frames by up to so much from now on."""
         assert self._process.stdin is not None
         self._process.stdin.write(f"{jitter_ms}\n".encode())
         self._process.stdin.flush()
 
     def close(self) -> None:
-        """Cut all of them."""
         self._process.send_signal(signal.SIGTERM)
         self._process.wait()
         if self._process.stdin is not None:
@@ -133,14 +129,14 @@ class LinkDelayProcess:
 
 
 async def forward_frames(links: Sequence[TapLink], jitter_ms: float, seed: int) -> None:
-    """Pass frames on until standard input ends; a line there is another jitter."""
+    """Forward frames until standard input is closed. Each input line sets a new jitter in milliseconds."""
     loop = asyncio.get_running_loop()
     ended = asyncio.Event()
     rng = random.Random(seed)
     queues = [DelayQueue(c.host, c.switch, jitter_ms, rng) for c in links]
     queues += [DelayQueue(c.switch, c.host, jitter_ms, rng) for c in links]
 
-    def told() -> None:
+    def on_input() -> None:
         line = os.read(sys.stdin.fileno(), 4096)
         if not line:
             loop.remove_reader(sys.stdin.fileno())
@@ -149,12 +145,12 @@ async def forward_frames(links: Sequence[TapLink], jitter_ms: float, seed: int) 
         for queue in queues:
             queue.set_jitter(float(line.split()[-1]))
 
-    loop.add_reader(sys.stdin.fileno(), told)
+    loop.add_reader(sys.stdin.fileno(), on_input)
     await ended.wait()
 
 
 def main(arguments: Sequence[str]) -> None:
-    """``jitter_ms seed host switch host switch…``: the ends are inherited descriptors."""
+    """Run with the arguments ``jitter_ms seed host switch [host switch ...]``; link ends are inherited descriptors."""
     jitter_ms, seed, *ends = arguments
     numbers = [int(end) for end in ends]
     links = [TapLink(*pair) for pair in zip(numbers[::2], numbers[1::2], strict=True)]

@@ -1,8 +1,8 @@
-"""Hosts of a drill's own: one network namespace each, joined by a bridge, all inside a namespace that nobody else sees.
+"""Hosts as network namespaces, joined by a bridge inside a private outer namespace.
 
-The drill's process lives in that outer namespace, is the clients' host, and holds the only reference to the others:
-when it and the processes on its hosts are gone, the kernel removes network, addresses and links. Nothing has a name
-outside, so that any number of drills can run at once. A host's cables are cut without a reset, as a dead switch does.
+The drill process runs in the outer namespace, which is the clients' host, and holds the only references to the others.
+The kernel therefore removes the network when all processes exit. No name is visible outside, so drills can run
+concurrently.
 """
 
 from __future__ import annotations
@@ -27,9 +27,9 @@ BRIDGE = "holdfast0"
 CLIENTS_ADDRESS = "10.77.0.1"
 PREFIX_BITS = 16
 _CLONE_NEWNET = 0x40000000
-"""setns(2), unshare(2)."""
-_NAMESPACE_ENV_VAR = "HOLDFAST_DRILL_WORLD"
-"""Holds our process number once we are in the outer namespace: exec keeps it, a child's is another."""
+"""Flag of unshare(2)."""
+_NAMESPACE_ENV_VAR = "HOLDFAST_DRILL_NAMESPACE"
+"""Set to the PID of the process that entered the outer namespace, so that it matches after exec but not in a child."""
 _MAC_PREFIX = "02:48:46:00"
 
 REQUIRED_PROGRAMS = ("unshare", "nsenter", "ip", "bridge", "tc")
@@ -37,34 +37,33 @@ LOOPBACK_HINT = "primary-crash runs without them: holdfast drill run primary-cra
 
 
 class TrafficDirection(StrEnum):
-    """Of frames, as the host sees it."""
+    """Direction of frames from the host's point of view."""
 
     IN = "in"
     OUT = "out"
 
 
 def is_in_namespace() -> bool:
-    """Whether this process is in the outer namespace."""
     return os.environ.get(_NAMESPACE_ENV_VAR) == str(os.getpid())
 
 
 def enter_namespace(command: Sequence[str]) -> None:
-    """Execute ``command``, which is our own, in a network and a mount namespace of our own; returns if we are there.
+    """Re-execute this process as `command` in new network and mount namespaces. Return if it is already in them.
 
-    The process stays the same. Without root a user namespace comes first (user_namespaces(7)). Raises EnvironmentFault
-    if neither is possible.
+    Without root privileges, a user namespace is created as well. Raises `HostEnvironmentError` if the system does not
+    allow this.
     """
     if is_in_namespace():
         return
     missing = [program for program in REQUIRED_PROGRAMS if shutil.which(program, path=_search_path()) is None]
     if missing:
         raise HostEnvironmentError(
-            f"hosts of their own need {', '.join(missing)} (packages iproute2 and util-linux). {LOOPBACK_HINT}"
+            f"network namespaces require {', '.join(missing)} (packages iproute2 and util-linux). {LOOPBACK_HINT}"
         )
     unshare = [_find_program("unshare"), "--net", "--mount"]
     if os.geteuid() != 0:
         unshare += ["--user", "--map-current-user", "--keep-caps"]
-    # What a drill does there is tried: whether a kernel allows it cannot be told from its settings.
+    # Kernel settings do not show reliably what is permitted, so try the operations.
     probe_script = (
         f"ip link add {BRIDGE} type bridge && ip link add port0 type veth peer name port1 && tc qdisc >/dev/null"
     )
@@ -73,7 +72,7 @@ def enter_namespace(command: Sequence[str]) -> None:
     )
     if result.returncode != 0:
         raise HostEnvironmentError(
-            f"hosts of their own are not possible here ({result.stderr.strip() or 'unshare failed'}): run as root, or "
+            f"could not create network namespaces ({result.stderr.strip() or 'unshare failed'}): run as root, or "
             f"allow user namespaces (sysctl kernel.unprivileged_userns_clone=1, user.max_user_namespaces). "
             f"{LOOPBACK_HINT}"
         )
@@ -96,21 +95,20 @@ def _environment() -> dict[str, str]:
 
 @dataclass(frozen=True, slots=True)
 class FrozenProcesses:
-    """Processes that were stopped, to be let go again."""
+    """Processes that received SIGSTOP."""
 
     processes: tuple[ProcessHandle, ...]
 
     def thaw(self) -> None:
-        """Let them go on."""
         for process in self.processes:
             process.send_signal(signal.SIGCONT)
 
 
 class NamespaceHost:
-    """One machine of the drill: an address, a cable to the switch, and whatever processes are in its namespace."""
+    """One host: a network namespace with an address, a link to the bridge, and the processes inside it."""
 
     def __init__(self, name: str, number: int, address: str, *, uses_tap: bool = False) -> None:
-        """``wired``: with a `TapLink` that somebody must carry (`holdfast.drill.hosts.delay_link`), not one of the kernel's."""
+        """Create the host. With `uses_tap`, a `LinkDelayProcess` must forward the frames of `tap_link`."""
         self.name = name
         self.address = address
         self.tap_link: TapLink | None = None
@@ -118,8 +116,6 @@ class NamespaceHost:
         self._number = number
         self._namespace: int | None = None
         self._attach_network()
-
-    # -- power ----------------------------------------------------------------------------------------------------
 
     def _attach_network(self) -> None:
         self._namespace = _new_network_namespace()
@@ -132,17 +128,16 @@ class NamespaceHost:
             _run("ip", "link", "add", self._port, "type", "veth", "peer", "name", "eth0", "netns", self._netns)
         _run("ip", "link", "set", self._port, "master", BRIDGE, "up")
         self.run("ip", "link", "set", "lo", "up")
-        # The same hardware address after a new start, so that neighbours need not ask again.
+        # Keep the MAC address across reboots, so that ARP caches stay valid.
         self.run("ip", "link", "set", "eth0", "address", mac, "up")
         self.run("ip", "address", "add", f"{self.address}/{PREFIX_BITS}", "dev", "eth0")
 
     @property
     def is_on(self) -> bool:
-        """Whether it has power."""
         return self._namespace is not None
 
     def power_off(self) -> int:
-        """Take the power away: not a packet leaves it any more; returns how many processes that ended."""
+        """Remove the link, then kill all processes and return their number."""
         _run("ip", "link", "del", self._port)
         killed = self.kill()
         if self._namespace is not None:
@@ -151,12 +146,12 @@ class NamespaceHost:
         return killed
 
     def power_on(self) -> None:
-        """Give it power again: a fresh network stack that knows of no connection."""
+        """Create a new network stack, with no state from earlier connections."""
         if not self.is_on:
             self._attach_network()
 
     def close(self) -> None:
-        """End everything on it. Its port is gone at once: the kernel removes it some time after the last process."""
+        """Kill all processes and delete the bridge port, which the kernel would remove only after a delay."""
         if self._namespace is not None:
             self.kill()
             if not self._uses_tap:
@@ -168,22 +163,19 @@ class NamespaceHost:
             os.close(self.tap_link.switch)
             self.tap_link = None
 
-    # -- processes ------------------------------------------------------------------------------------------------
-
     @property
     def _netns(self) -> str:
         return f"/proc/{os.getpid()}/fd/{self._namespace}"
 
     def wrap_command(self, *command: str) -> list[str]:
-        """The command line that executes ``command`` on this host."""
+        """Return the command line that runs `command` on this host."""
         return [_find_program("nsenter"), f"--net={self._netns}", *command]
 
     def run(self, *command: str) -> None:
-        """Execute a command on this host and wait for it; raises EnvironmentFault."""
+        """Run a command on this host and wait for it. Raises `HostEnvironmentError`."""
         _run(*self.wrap_command(*command))
 
     def list_processes(self) -> tuple[ProcessHandle, ...]:
-        """Every process on this host, told by its network namespace."""
         if self._namespace is None:
             return ()
         namespace_stat = os.fstat(self._namespace)
@@ -202,10 +194,10 @@ class NamespaceHost:
         return tuple(processes)
 
     def kill(self) -> int:
-        """SIGKILL every process at once; returns how many there were."""
+        """Kill all processes and return their number."""
         killed = 0
         while alive := self.list_processes():
-            # Stopped first, so that none of them sees another die and acts on it.
+            # Stop all of them first, so that none can react to the death of another.
             _send_signal(alive, signal.SIGSTOP)
             _send_signal(alive, signal.SIGKILL)
             killed += len(alive)
@@ -214,25 +206,22 @@ class NamespaceHost:
         return killed
 
     def freeze(self) -> FrozenProcesses:
-        """SIGSTOP every process; whoever is forked meanwhile is stopped in the next round."""
+        """Send SIGSTOP to all processes, repeating until no new child appears."""
         frozen: dict[int, ProcessHandle] = {}
         while new := [p for p in self.list_processes() if p.pid not in frozen]:
             _send_signal(new, signal.SIGSTOP)
             frozen |= {process.pid: process for process in new}
         return FrozenProcesses(tuple(frozen.values()))
 
-    # -- cables ---------------------------------------------------------------------------------------------------
-
     @property
     def _port(self) -> str:
         return f"port-{self.name}"
 
     def disconnect(self) -> None:
-        """Let the switch drop every frame from and to this host; nobody is told."""
+        """Make the bridge drop all frames to and from this host."""
         _run("bridge", "link", "set", "dev", self._port, "state", "0")
 
     def drop_traffic(self, direction: TrafficDirection) -> None:
-        """Drop every frame of one direction only."""
         shaper = ("root", "tbf", "rate", "100bit", "burst", "20b", "limit", "20b")  # smaller than any frame
         if direction is TrafficDirection.IN:
             _run("tc", "qdisc", "replace", "dev", self._port, *shaper)
@@ -240,26 +229,27 @@ class NamespaceHost:
             self.run("tc", "qdisc", "replace", "dev", "eth0", *shaper)
 
     def throttle(self, kbit_per_s: int, queue_ms: int) -> None:
-        """Let so much through in each direction, queueing up to so long before frames are dropped (tc-tbf(8))."""
+        """Limit the rate in both directions, dropping frames that would queue longer than `queue_ms` (tc-tbf(8))."""
         shaper = ("root", "tbf", "rate", f"{kbit_per_s}kbit", "burst", "4kb", "latency", f"{queue_ms}ms")
         _run("tc", "qdisc", "replace", "dev", self._port, *shaper)
         self.run("tc", "qdisc", "replace", "dev", "eth0", *shaper)
 
     def restore_network(self) -> None:
-        """Undo every cut, deafness and throttle."""
+        """Undo `disconnect`, `drop_traffic` and `throttle`."""
         if not self.is_on:
             return
         _run("bridge", "link", "set", "dev", self._port, "state", "3")
-        for command in (("tc", "qdisc", "del", "dev", self._port, "root"),):
+        for command in (
+            ["tc", "qdisc", "del", "dev", self._port, "root"],
+            self.wrap_command("tc", "qdisc", "del", "dev", "eth0", "root"),
+        ):
             subprocess.run(command, env=_environment(), capture_output=True, check=False)
-        inside = self.wrap_command("tc", "qdisc", "del", "dev", "eth0", "root")
-        subprocess.run(inside, env=_environment(), capture_output=True, check=False)
 
 
 def create_network() -> None:
-    """Lay the switch that joins the hosts, and give the clients' host (us) its address."""
+    """Create the bridge and assign it the clients' address."""
     if not is_in_namespace():
-        raise HostEnvironmentError("a drill's network can only be laid in a namespace of its own (holdfast drill run)")
+        raise HostEnvironmentError("the drill network requires a private network namespace: use holdfast drill run")
     _run("ip", "link", "set", "lo", "up")
     _run("ip", "link", "add", BRIDGE, "type", "bridge")
     _run("ip", "link", "set", BRIDGE, "up")
@@ -267,18 +257,17 @@ def create_network() -> None:
 
 
 def remove_network() -> None:
-    """Take the switch away, if it is there, so that another network can be laid."""
     subprocess.run(["ip", "link", "del", BRIDGE], env=_environment(), capture_output=True, check=False)
 
 
 def _new_network_namespace() -> int:
-    """A descriptor of a fresh namespace; unshare(2) moves only the thread that calls it, which then ends."""
+    """Return a descriptor of a new namespace. A temporary thread creates it, because unshare(2) moves its caller."""
     libc = ctypes.CDLL(None, use_errno=True)
 
     def make() -> int:
         if libc.unshare(_CLONE_NEWNET) != 0:
             number = ctypes.get_errno()
-            raise HostEnvironmentError(f"a network namespace cannot be made: {os.strerror(number)}")
+            raise HostEnvironmentError(f"could not create a network namespace: {os.strerror(number)}")
         return os.open("/proc/thread-self/ns/net", os.O_RDONLY)
 
     with ThreadPoolExecutor(1) as thread:
@@ -297,7 +286,7 @@ def _run(*command: str) -> None:
 
 
 def find_processes_under(root: Path) -> tuple[ProcessHandle, ...]:
-    """Processes of a drill that is gone: those whose command line or working directory is in its directory."""
+    """Return the processes whose command line or working directory refers to a path under `root`."""
     processes = []
     prefix = str(root) + "/"
     for entry in os.listdir("/proc"):

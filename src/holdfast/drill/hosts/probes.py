@@ -1,4 +1,4 @@
-"""Looks from the clients' host at a machine that should be gone, cut off, frozen or there."""
+"""Probes that confirm a fault from the clients' host."""
 
 from __future__ import annotations
 
@@ -10,41 +10,44 @@ from pathlib import Path
 import aiohttp
 import psycopg
 
-from holdfast.drill.scenario import FaultInjectionError
+from holdfast.drill.errors import FaultInjectionError
 from holdfast.sandbox.processes import ProcessHandle
 
 PROBE_TIMEOUT_S = 0.7
-"""A host on the same switch that has not answered by now does not answer."""
+"""Time after which a host on the drill's bridge counts as unreachable."""
 
 
 async def probe_connection(address: str, port: int) -> str:
-    """What a new TCP connection meets: ``connected``, ``refused``, or ``silence``."""
+    """Open a TCP connection and return ``connected``, ``refused`` or ``timeout``."""
     try:
         async with asyncio.timeout(PROBE_TIMEOUT_S):
             _, writer = await asyncio.open_connection(address, port)
     except ConnectionRefusedError:
         return "refused"
     except (TimeoutError, OSError):
-        return "silence"
+        return "timeout"
     writer.close()
     return "connected"
 
 
 async def expect_connection_result(expected: str, address: str, port: int) -> str:
-    """A proof that a new connection meets that, at once or in a moment; raises NotInjected otherwise."""
+    """Wait up to two seconds for `probe_connection` to return `expected`, and describe the observation.
 
-    async def met_it() -> bool:
+    Raises `FaultInjectionError` otherwise.
+    """
+
+    async def matches() -> bool:
         return await probe_connection(address, port) == expected
 
-    if not await wait_until(met_it, 2.0):
+    if not await wait_until(matches, 2.0):
         raise FaultInjectionError(
-            f"a new connection to {address}:{port} met {await probe_connection(address, port)}, not {expected}"
+            f"connection attempt to {address}:{port}: {await probe_connection(address, port)}, expected {expected}"
         )
-    return f"a new connection to {address}:{port} meets {expected}"
+    return f"connection attempt to {address}:{port}: {expected}"
 
 
 def read_process_state(process: ProcessHandle) -> str:
-    """The letter of proc(5), "stat": R, S, D, T…; empty if it is gone."""
+    """Return the state letter from /proc/PID/stat, or an empty string if the process has exited."""
     try:
         stat = Path(f"/proc/{process.pid}/stat").read_text()
     except OSError:
@@ -53,12 +56,12 @@ def read_process_state(process: ProcessHandle) -> str:
 
 
 async def expect_stopped(processes: tuple[ProcessHandle, ...]) -> str:
-    """A proof that all of them stand still; raises NotInjected otherwise."""
+    """Confirm that all processes are stopped and describe the observation. Raises `FaultInjectionError` otherwise."""
     if not processes:
         raise FaultInjectionError("there was no process to stop")
     if not await wait_until(lambda: _value(all(read_process_state(p) in "TtDZ" for p in processes)), 2.0):
         running = [p.pid for p in processes if read_process_state(p) not in "TtDZ"]
-        raise FaultInjectionError(f"processes {running} were to stand still and run")
+        raise FaultInjectionError(f"processes {running} are still running after SIGSTOP")
     return f"{len(processes)} processes are in state T (stopped)"
 
 
@@ -67,7 +70,7 @@ async def _value(value: bool) -> bool:
 
 
 async def wait_until(condition: Callable[[], Awaitable[bool]], timeout_s: float, interval_s: float = 0.02) -> bool:
-    """Whether the condition came true in time."""
+    """Poll `condition` until it is true. Return False on timeout."""
     deadline = time.monotonic() + timeout_s
     while True:
         if await condition():
@@ -78,7 +81,6 @@ async def wait_until(condition: Callable[[], Awaitable[bool]], timeout_s: float,
 
 
 async def is_agent_responding(session: aiohttp.ClientSession, url: str) -> bool:
-    """Whether an agent tells how its node does within SILENCE_S."""
     try:
         async with session.get(f"{url}/node", timeout=aiohttp.ClientTimeout(total=PROBE_TIMEOUT_S)) as response:
             return response.status == 200
@@ -87,7 +89,7 @@ async def is_agent_responding(session: aiohttp.ClientSession, url: str) -> bool:
 
 
 async def query_value(dsn: str, query: str, timeout_s: float = 5.0) -> object:
-    """The first value that a server answers; raises psycopg.Error, TimeoutError."""
+    """Return the first value of a query's result, or None. Raises `psycopg.Error` or `TimeoutError`."""
     async with asyncio.timeout(timeout_s):
         async with await psycopg.AsyncConnection.connect(dsn, autocommit=True, connect_timeout=5) as connection:
             cursor = await connection.execute(query.encode())

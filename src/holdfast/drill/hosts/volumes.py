@@ -1,4 +1,4 @@
-"""File systems of a drill's own: one that can be frozen, one that can be filled. In the drill's own mount namespace."""
+"""File systems that can be frozen or filled, mounted in the drill's private mount namespace."""
 
 from __future__ import annotations
 
@@ -9,11 +9,11 @@ from dataclasses import dataclass
 from enum import StrEnum
 from pathlib import Path
 
-from holdfast.drill.scenario import FaultInjectionError
+from holdfast.drill.errors import FaultInjectionError
 
 
 class VolumeKind(StrEnum):
-    """What a volume is made of."""
+    """Backing of a volume."""
 
     FREEZABLE = "ext4 on a loop device"
     SMALL = "a sized tmpfs"
@@ -21,7 +21,7 @@ class VolumeKind(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class Volume:
-    """The place of one node's data; with ``with_agent`` also of its agent's promise and log."""
+    """File system for a node's data directory. With `with_agent`, it also holds the agent's state and log."""
 
     kind: VolumeKind
     size_mb: int
@@ -29,7 +29,7 @@ class Volume:
 
 
 def mount(volume: Volume, mount_point: Path) -> None:
-    """Mount it on a directory that is made; raises NotInjected where that is not possible."""
+    """Create the mount point and mount the volume. Raises `FaultInjectionError`."""
     mount_point.mkdir(mode=0o711)
     if volume.kind is VolumeKind.SMALL:
         _run("mount", "-t", "tmpfs", "-o", f"size={volume.size_mb}m,mode=0711", "tmpfs", str(mount_point))
@@ -43,15 +43,13 @@ def mount(volume: Volume, mount_point: Path) -> None:
 
 
 def unmount(mount_point: Path) -> None:
-    """Take it away, also when something of it is still in use."""
     subprocess.run(["umount", "--lazy", str(mount_point)], capture_output=True, check=False)
 
 
 class FrozenVolume:
-    """A file system that takes no write. A process of its own thaws it, also when we are killed."""
+    """A frozen file system. A child process thaws it, even if the drill is killed."""
 
     def __init__(self, mount_point: Path) -> None:
-        """Freeze it; raises NotInjected."""
         script = 'fsfreeze -f "$1" && echo frozen && { read -r line; fsfreeze -u "$1"; }'
         self._freeze_process = subprocess.Popen(
             ["sh", "-c", script, "sh", str(mount_point)],
@@ -65,10 +63,10 @@ class FrozenVolume:
             assert self._freeze_process.stderr is not None
             stderr = self._freeze_process.stderr.read().decode().strip()
             self.thaw()
-            raise FaultInjectionError(f"the file system cannot be frozen: {stderr}")
+            raise FaultInjectionError(f"could not freeze the file system: {stderr}")
 
     def thaw(self) -> None:
-        """Let it go on. Idempotent."""
+        """Thaw the file system. Idempotent."""
         for stream in (self._freeze_process.stdin, self._freeze_process.stdout, self._freeze_process.stderr):
             if stream is not None and not stream.closed:
                 stream.close()
@@ -76,7 +74,7 @@ class FrozenVolume:
 
 
 def fill_volume(mount_point: Path) -> int:
-    """Leave not one byte free; returns how many were taken."""
+    """Use all free space for a ballast file and return the number of bytes written."""
     written = 0
     descriptor = os.open(mount_point / "ballast", os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o600)
     try:
@@ -92,7 +90,6 @@ def fill_volume(mount_point: Path) -> int:
 
 
 def is_full(mount_point: Path) -> bool:
-    """Whether a page more does not fit."""
     probe = mount_point / "probe"
     try:
         probe.write_bytes(bytes(8192))
@@ -104,7 +101,6 @@ def is_full(mount_point: Path) -> bool:
 
 
 def remove_ballast(mount_point: Path) -> None:
-    """Take the ballast away."""
     (mount_point / "ballast").unlink(missing_ok=True)
 
 
@@ -113,6 +109,6 @@ def _run(*command: str) -> None:
     try:
         result = subprocess.run(command, env=environment, capture_output=True, text=True, check=False)
     except OSError as error:
-        raise FaultInjectionError(f"`{command[0]}` cannot be run: {error.strerror}") from error
+        raise FaultInjectionError(f"could not run `{command[0]}`: {error.strerror}") from error
     if result.returncode != 0:
         raise FaultInjectionError(f"`{' '.join(command)}` failed: {result.stderr.strip() or result.returncode}")

@@ -1,1 +1,1 @@
-"""Package holdfast.drill.load."""
+"""Client workloads for drills, and the history of what each client observed."""

@@ -1,7 +1,6 @@
-"""The clients of a drill: writers, readers and idle sessions, each one connection through the proxy.
+"""Drill clients: writers, readers and idle sessions, each with one connection through the proxy.
 
-They behave as a plain application does: one connection each, autocommit, reconnect with a short back-off, and never
-the same row twice. Whoever starts a client must stop it: ``Workload`` does both.
+Like an ordinary application, they use autocommit and reconnect with a short backoff. They never retry a write.
 """
 
 from __future__ import annotations
@@ -23,21 +22,21 @@ from holdfast.drill.load.history import ClientHistory, PrimaryRead, ServerIdenti
 Connection = AsyncConnection[tuple[object, ...]]
 
 ABORTED_SQLSTATE_CLASSES = frozenset({"0A", "21", "22", "23", "25", "26", "34", "40", "42", "53", "54", "55", "P0"})
-"""Classes of SQLSTATE (PostgreSQL manual, appendix A) that an ERROR carries only before its transaction commits."""
+"""SQLSTATE classes (PostgreSQL manual, appendix A) for which an ERROR proves that the transaction did not commit."""
 
 ABORTED_SQLSTATES = frozenset({"57014", "57P03"})
-"""Cancelled before the commit (a cancelled wait for standbys is no ERROR), or refused while no primary serves."""
+"""Canceled before commit (canceling the wait for standbys is not an ERROR), or rejected for lack of a primary."""
 
 IN_DOUBT_SQLSTATES = frozenset({"40002", "40003"})
-"""``statement_completion_unknown`` says so itself; a deferred constraint at commit is rare enough to be careful."""
+"""Exceptions within class 40: statement_completion_unknown and, conservatively, deferred constraint violations."""
 
 REJECTED_FATAL_SQLSTATES = frozenset({"53300", "57P03"})
-"""FATAL, but said before the statement was given to a server."""
+"""FATAL errors that are raised before the statement reaches a server."""
 
 
 @dataclass(slots=True)
 class ConnectionCounters:
-    """What happened to the connections of all clients."""
+    """Connection failures of all clients."""
 
     dropped_writers: int = 0
     dropped_readers: int = 0
@@ -47,13 +46,12 @@ class ConnectionCounters:
 
     @property
     def dropped(self) -> int:
-        """Connections that were closed on their client, whoever the client was."""
         return self.dropped_writers + self.dropped_readers + self.dropped_idle
 
 
 @dataclass(frozen=True, slots=True)
 class WorkloadContext:
-    """What the clients of one workload share. ``now_ms`` is a steady clock in Unix milliseconds."""
+    """State shared by the clients of a workload. `now_ms` is a monotonic clock in Unix milliseconds."""
 
     schema: str
     seed: int
@@ -64,17 +62,16 @@ class WorkloadContext:
     stopping: asyncio.Event
 
     def table(self, name: str) -> sql.Composable:
-        """A table of this run, quoted."""
         return sql.Identifier(self.schema, name)
 
 
 def make_payload(seed: int, writer: int, sequence: int) -> str:
-    """The content of a row: follows from its id, so that the checker sees an altered one."""
+    """Derive a row's payload from its ID, so that the checker can detect altered rows."""
     return hashlib.blake2b(f"{seed}/{writer}/{sequence}".encode(), digest_size=24).hexdigest()
 
 
 def classify_error(error: psycopg.Error) -> WriteOutcome:
-    """What an error, met after an autocommit statement was sent, says about the statement."""
+    """Return the outcome that an error implies for the autocommit statement that caused it."""
     sqlstate = error.sqlstate
     if sqlstate is None or sqlstate in IN_DOUBT_SQLSTATES:
         return WriteOutcome.UNKNOWN
@@ -89,9 +86,9 @@ def classify_error(error: psycopg.Error) -> WriteOutcome:
 
 
 async def connect(dsn: str, application_name: str, timeouts: DrillTimeouts) -> Connection:
-    """Open an autocommit session; raises psycopg.Error.
+    """Open an autocommit session. Raises `psycopg.Error`.
 
-    No named prepared statements: a client that lives through a failover gets another server behind it.
+    Named prepared statements are disabled, because the server behind the connection changes in a failover.
     """
     return await AsyncConnection.connect(
         dsn,
@@ -104,7 +101,7 @@ async def connect(dsn: str, application_name: str, timeouts: DrillTimeouts) -> C
 
 
 class WorkloadClient(ABC):
-    """One connection that is opened again, with back-off, when it is lost."""
+    """Client with one connection, which it reopens with backoff."""
 
     def __init__(self, dsn: str, name: str, context: WorkloadContext) -> None:
         self._dsn = dsn
@@ -114,10 +111,10 @@ class WorkloadClient(ABC):
 
     @abstractmethod
     async def run(self) -> None:
-        """Do its work until the workload stops."""
+        """Run until the workload stops."""
 
     async def _ensure_connected(self) -> Connection | None:
-        """The live connection, or None if the workload stops first."""
+        """Return an open connection, or None if the workload stops first."""
         context = self._context
         pause_ms = context.timeouts.min_reconnect_delay_ms
         while not context.stopping.is_set():
@@ -132,7 +129,7 @@ class WorkloadClient(ABC):
         return None
 
     async def cancel(self) -> bool:
-        """Ask the server, by the way that the connection goes, to cancel what it does; False if nothing is open."""
+        """Send a cancel request through the proxy. Return False if there is no connection."""
         connection = self._connection
         if connection is None or connection.closed:
             return False
@@ -140,7 +137,7 @@ class WorkloadClient(ABC):
         return True
 
     async def _pause(self, pause_ms: float) -> None:
-        """Sleep, but no longer than the workload runs."""
+        """Sleep, returning early if the workload stops."""
         if pause_ms <= 0:
             await asyncio.sleep(0)
             return
@@ -151,21 +148,20 @@ class WorkloadClient(ABC):
             return
 
     async def _discard_if_lost(self) -> bool:
-        """Forget a connection that was closed on us; whether it was."""
+        """Discard the connection if it was lost, and return True in that case."""
         if self._connection is None or not self._connection.closed:
             return False
         await self.close()
         return True
 
     async def close(self) -> None:
-        """Close the connection, if any."""
         connection, self._connection = self._connection, None
         if connection is not None:
             await connection.close()
 
 
 class Pacer:
-    """Evenly spaced turns with some jitter; a turn that was missed is not made up for (no burst after a stall)."""
+    """Schedule of evenly spaced requests with jitter. Missed requests are skipped to avoid a burst after a stall."""
 
     def __init__(self, interval_ms: float, rng: random.Random) -> None:
         self._interval_ms = interval_ms
@@ -173,7 +169,6 @@ class Pacer:
         self._next_ms = 0.0
 
     def next_delay_ms(self, now_ms: float) -> float:
-        """How long to wait before the next turn."""
         if self._next_ms == 0.0:
             self._next_ms = now_ms + self._rng.uniform(0, self._interval_ms)
         due_ms = self._next_ms
@@ -182,7 +177,7 @@ class Pacer:
 
 
 def build_insert(context: WorkloadContext) -> sql.Composed:
-    """The statement of every writer; the server says who it is, and on which timeline it writes."""
+    """Build the writers' INSERT, which returns the server's address and timeline."""
     return sql.SQL(
         "INSERT INTO {} (writer, sequence, sent_at, payload) VALUES (%s, %s, to_timestamp(%s), %s) "
         "RETURNING coalesce(host(inet_server_addr()), '') || ':' || coalesce(inet_server_port(), 0), "
@@ -195,7 +190,7 @@ def _parse_server(row: tuple[object, ...] | None) -> ServerIdentity | None:
 
 
 class Writer(WorkloadClient):
-    """Inserts one row after the other and records the outcome of each."""
+    """Client that inserts one row at a time and records each outcome."""
 
     def __init__(self, dsn: str, number: int, interval_ms: float, context: WorkloadContext) -> None:
         super().__init__(dsn, f"writer{number}", context)
@@ -204,7 +199,6 @@ class Writer(WorkloadClient):
         self._insert = build_insert(context)
 
     async def run(self) -> None:
-        """Write until the workload stops."""
         sequence = 0
         while (connection := await self._ensure_connected()) is not None:
             sequence += 1
@@ -225,7 +219,7 @@ class Writer(WorkloadClient):
         except TimeoutError:
             await self.close()
         finally:
-            # Also when cancelled: a statement that was sent is never left out of the evidence.
+            # Record the attempt even on cancellation, since the statement may have been sent.
             server = server if outcome is WriteOutcome.ACKNOWLEDGED else None
             end_ms = context.now_ms()
             context.history.record(WriteAttempt(self._number, sequence, outcome, start_ms, end_ms, sqlstate, server))
@@ -234,7 +228,7 @@ class Writer(WorkloadClient):
 
 
 class LongTransactionWriter(WorkloadClient):
-    """Writes a row, goes on thinking in the open transaction, and commits; each transaction is one attempt."""
+    """Client that inserts a row and keeps the transaction open for a while before it commits."""
 
     def __init__(self, dsn: str, number: int, duration_ms: float, context: WorkloadContext) -> None:
         super().__init__(dsn, f"long{number}", context)
@@ -243,7 +237,6 @@ class LongTransactionWriter(WorkloadClient):
         self._insert = build_insert(context)
 
     async def run(self) -> None:
-        """Write until the workload stops."""
         sequence = 0
         while (connection := await self._ensure_connected()) is not None:
             sequence += 1
@@ -253,7 +246,7 @@ class LongTransactionWriter(WorkloadClient):
     async def _run_transaction(self, connection: Connection, sequence: int) -> None:
         context = self._context
         payload = make_payload(context.seed, self._number, sequence)
-        # Until COMMIT is sent, whatever happens, nothing is committed.
+        # Any failure before COMMIT is sent is a definite error.
         outcome, sqlstate, server, start_ms = WriteOutcome.ERROR, None, None, context.now_ms()
         try:
             async with asyncio.timeout(context.timeouts.statement_timeout_s):
@@ -281,17 +274,16 @@ class LongTransactionWriter(WorkloadClient):
 
 
 class PrimaryReader(WorkloadClient):
-    """Asks the writable port for the newest row of one writer after the other; its answers may never be old."""
+    """Client that reads a random writer's latest row on the read-write port, where results must never be stale."""
 
     def __init__(self, dsn: str, number: int, writers: int, interval_ms: float, context: WorkloadContext) -> None:
-        super().__init__(dsn, f"fresh{number}", context)
+        super().__init__(dsn, f"primary_reader{number}", context)
         self._rng = random.Random(f"{context.seed}/fresh/{number}")
         self._writers = writers
         self._pacer = Pacer(interval_ms, self._rng)
         self._select = sql.SQL("SELECT max(sequence) FROM {} WHERE writer = %s").format(context.table("writes"))
 
     async def run(self) -> None:
-        """Read until the workload stops."""
         context = self._context
         while (connection := await self._ensure_connected()) is not None:
             writer, start_ms = self._rng.randrange(self._writers), context.now_ms()
@@ -312,7 +304,7 @@ class PrimaryReader(WorkloadClient):
 
 
 class StandbyReader(WorkloadClient):
-    """Asks the read-only port for the newest row of one writer after the other."""
+    """Client that reads a random writer's latest row on the read-only port."""
 
     def __init__(self, dsn: str, number: int, writers: int, interval_ms: float, context: WorkloadContext) -> None:
         super().__init__(dsn, f"reader{number}", context)
@@ -322,7 +314,6 @@ class StandbyReader(WorkloadClient):
         self._select = sql.SQL("SELECT max(sequence) FROM {} WHERE writer = %s").format(context.table("writes"))
 
     async def run(self) -> None:
-        """Read until the workload stops."""
         while (connection := await self._ensure_connected()) is not None:
             await self._read(connection, self._rng.randrange(self._writers))
             await self._pause(self._pacer.next_delay_ms(self._context.now_ms()))
@@ -347,7 +338,7 @@ class StandbyReader(WorkloadClient):
 
 
 class IdleSession:
-    """A session that says one thing, is silent through the failover, and must still be there afterwards."""
+    """Session that stays idle during the drill and must still be usable afterwards."""
 
     def __init__(self, dsn: str, number: int, context: WorkloadContext) -> None:
         self._dsn = dsn
@@ -356,12 +347,11 @@ class IdleSession:
         self._connection: Connection | None = None
 
     async def open(self) -> None:
-        """Connect and say ``SELECT 1``; raises psycopg.Error."""
         self._connection = await connect(self._dsn, self._name, self._context.timeouts)
         await self._connection.execute("SELECT 1")
 
     async def check(self) -> None:
-        """Say it again on the same connection; no answer counts as dropped."""
+        """Run a query on the original connection, and count the session as dropped if it fails."""
         if self._connection is None:
             return
         try:
@@ -371,7 +361,6 @@ class IdleSession:
             self._context.connection_counters.dropped_idle += 1
 
     async def close(self) -> None:
-        """Close the connection, if any."""
         connection, self._connection = self._connection, None
         if connection is not None:
             await connection.close()

@@ -1,4 +1,4 @@
-"""What the clients of a drill saw, and nothing else: the checker's only evidence besides the rows found at the end."""
+"""Record of everything that the clients of a drill observed. It is the history checker's input."""
 
 from __future__ import annotations
 
@@ -11,21 +11,20 @@ from enum import IntEnum
 
 
 class WriteOutcome(IntEnum):
-    """What a client knows about one write."""
+    """Outcome of a write as known to the client."""
 
     ACKNOWLEDGED = 0
-    """The server said that it is committed."""
 
     ERROR = 1
-    """It surely did not commit: an ERROR whose SQLSTATE proves it, or it was never sent."""
+    """Definitely not committed: the SQLSTATE proves it, or the write was never sent."""
 
     UNKNOWN = 2
-    """It was sent, and no answer says what became of it. Normal in a failover; never guessed."""
+    """Sent, but without a response that determines the outcome. This is normal during a failover."""
 
 
 @dataclass(frozen=True, slots=True)
 class ServerIdentity:
-    """Who acknowledged a write, by its own word: where it listens, and the timeline that it wrote on."""
+    """Address and timeline that a server reported when it acknowledged a write."""
 
     address: str
     timeline: int
@@ -33,7 +32,7 @@ class ServerIdentity:
 
 @dataclass(frozen=True, slots=True)
 class PrimaryRead:
-    """One answered read of a writer's newest sequence (0: no row) on the writable port."""
+    """Read of a writer's latest sequence number (0 if none) on the read-write port."""
 
     start_ms: float
     end_ms: float
@@ -43,7 +42,7 @@ class PrimaryRead:
 
 @dataclass(frozen=True, slots=True)
 class WriteAttempt:
-    """One write, tried once under its own id; times are Unix milliseconds on one steady clock."""
+    """One write, which is never retried. Times are Unix milliseconds from a monotonic clock."""
 
     writer: int
     sequence: int
@@ -56,7 +55,7 @@ class WriteAttempt:
 
 @dataclass(frozen=True, slots=True)
 class WrittenRow:
-    """One row found in the table at the end."""
+    """Row found in the table at the end of a run."""
 
     writer: int
     sequence: int
@@ -64,11 +63,9 @@ class WrittenRow:
 
 
 class ClientHistory:
-    """Every attempt of every client, kept in columns (about 30 bytes a write).
+    """All write attempts and reads, stored in columns (about 30 bytes per write).
 
-    ``observed`` holds the ids of rows that readers saw, ``primary_reads`` the answers of the writable port,
-    ``read_end_ms`` and ``read_latency_ms`` the reads on the read-only port that were answered, ``read_error_ms`` those
-    that were not.
+    `observed` holds the IDs of rows that readers saw. The ``read_*`` arrays describe reads on the read-only port.
     """
 
     def __init__(self, attempts: Iterable[WriteAttempt] = ()) -> None:
@@ -90,7 +87,6 @@ class ClientHistory:
             self.record(attempt)
 
     def record(self, attempt: WriteAttempt) -> None:
-        """Keep one attempt."""
         if attempt.sqlstate is not None:
             self._sqlstate[len(self._writer)] = attempt.sqlstate
         self._writer.append(attempt.writer)
@@ -109,14 +105,13 @@ class ClientHistory:
         return self._servers.index(server)
 
     def record_read(self, start_ms: float, end_ms: float, row_id: tuple[int, int] | None) -> None:
-        """Keep one answered read; ``seen`` is the id of the row that it returned, if it returned one."""
+        """Record a successful read. `row_id` identifies the row that it returned, if any."""
         self.read_end_ms.append(end_ms)
         self.read_latency_ms.append(end_ms - start_ms)
         if row_id is not None:
             self.observed.add(row_id)
 
     def record_read_error(self, end_ms: float) -> None:
-        """Keep one read that was not answered."""
         self.read_error_ms.append(end_ms)
 
     def __len__(self) -> int:
@@ -136,27 +131,24 @@ class ClientHistory:
 
     @property
     def acknowledged(self) -> int:
-        """How many writes were acknowledged so far."""
         return self.counts[WriteOutcome.ACKNOWLEDGED]
 
     @property
     def errors(self) -> int:
-        """How many writes surely failed so far."""
         return self.counts[WriteOutcome.ERROR]
 
     @property
     def unknown(self) -> int:
-        """How many writes have an unknown outcome so far."""
         return self.counts[WriteOutcome.UNKNOWN]
 
     def acknowledged_at_ms(self, before_writer: int | None = None) -> array[float]:
-        """When each acknowledgement arrived, in order of time; with ``before_writer`` of lower writers only."""
+        """Return the sorted acknowledgment times, optionally only of writers numbered below `before_writer`."""
         limit = 1 << 16 if before_writer is None else before_writer
         columns = zip(self._end_ms, self._outcome, self._writer, strict=True)
         return array("d", sorted(e for e, o, w in columns if o == WriteOutcome.ACKNOWLEDGED and w < limit))
 
     def first_acknowledged_from(self, at_ms: float) -> float | None:
-        """When the first acknowledgement at or after ``at_ms`` arrived; of a history that was recorded in order."""
+        """Return the first acknowledgment time at or after `at_ms`. Attempts must have been recorded in time order."""
         first = bisect.bisect_left(self._end_ms, at_ms)
         return next(
             (self._end_ms[i] for i in range(first, len(self._end_ms)) if self._outcome[i] == WriteOutcome.ACKNOWLEDGED),
@@ -164,7 +156,7 @@ class ClientHistory:
         )
 
     def count_sqlstates(self) -> dict[str, int]:
-        """How often each SQLSTATE ended a write; a lost connection has none and counts as ``connection lost``."""
+        """Count failed writes by SQLSTATE. Those without one are counted as ``connection lost``."""
         counts = Counter(self._sqlstate.values())
         without_sqlstate = len(self) - self.acknowledged - counts.total()
         if without_sqlstate:

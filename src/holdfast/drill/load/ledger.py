@@ -1,7 +1,7 @@
-"""Clients that keep books: transactions of every kind, and what each of them must have left behind, value by value.
+"""Ledger clients, which run varied transactions and record every row change so that salvage can be verified.
 
-A client works on rows of its own, one transaction after the other. Each first moves the client's row in ``progress``
-on, so that a client notices when an earlier transaction of its own is gone, and stops: its books are evidence then.
+Each client works sequentially on its own rows. Every transaction first advances the client's row in ``progress``. If
+that shows that an earlier transaction was lost, the client stops, leaving its records intact for the check.
 """
 
 from __future__ import annotations
@@ -21,12 +21,11 @@ from holdfast.forensics.lost.types import RowValues
 
 PROGRESS_TABLE, ENTRIES_TABLE, MOVES_TABLE = "progress", "ledger entries", "moves"
 INTERVAL_MS = 50.0
-"""Between two transactions of one client."""
 MAX_PREPARED_MS = 250.0
-"""How long a prepared transaction waits for its decision at most."""
-TRANSACTION_KINDS = ("insert", "update", "delete", "parts", "large", "tables", "two phases")
+"""Maximum delay between PREPARE TRANSACTION and COMMIT PREPARED."""
+TRANSACTION_KINDS = ("insert", "update", "delete", "subtransactions", "large", "tables", "two-phase")
 _LARGE_CHARACTERS = 9000
-"""Of digits that do not compress: they go to a TOAST table."""
+"""Length of an incompressible value that is stored in the TOAST table."""
 _TABLES = (
     "CREATE TABLE {progress} (client int PRIMARY KEY, sequence bigint NOT NULL)",
     "CREATE TABLE {entries} (id bigint PRIMARY KEY, client int NOT NULL, amount numeric(12,2) NOT NULL, note text, "
@@ -38,7 +37,6 @@ _TABLES = (
 
 
 def build_schema_statements(context: WorkloadContext, clients: int) -> list[sql.Composable]:
-    """What makes the tables, for as many clients."""
     names = {
         "progress": PROGRESS_TABLE,
         "entries": ENTRIES_TABLE,
@@ -56,7 +54,7 @@ def build_schema_statements(context: WorkloadContext, clients: int) -> list[sql.
 
 @dataclass(frozen=True, slots=True)
 class ExpectedChange:
-    """One row that a transaction changed, as it was and as it became; every value as PostgreSQL prints it."""
+    """Row images before and after a change, with values in PostgreSQL's text format."""
 
     table: str
     before: RowValues | None
@@ -65,10 +63,10 @@ class ExpectedChange:
 
 @dataclass(slots=True)
 class LedgerTransaction:
-    """One transaction, as its client knows it; ``kind`` is one of KINDS.
+    """A transaction as its client recorded it. `kind` is one of `TRANSACTION_KINDS`.
 
-    ``xid`` alone is no name: after a failover the new primary uses those again that the old one had given away.
-    ``gid`` if it was prepared, and ``prepared`` if that was acknowledged.
+    `xid` is unique only within a timeline, because a new primary reuses the XIDs of lost transactions. `gid` is set for
+    two-phase transactions, and `prepared` once PREPARE TRANSACTION is acknowledged.
     """
 
     client: int
@@ -83,17 +81,15 @@ class LedgerTransaction:
 
     @property
     def key(self) -> tuple[int, int]:
-        """Timeline and transaction id."""
         return self.timeline, self.xid
 
     @property
     def is_acknowledged(self) -> bool:
-        """Whether its client was told that it is there, committed or prepared."""
         return self.outcome is WriteOutcome.ACKNOWLEDGED or self.prepared
 
 
 class LedgerClient(WorkloadClient):
-    """Keeps its books until the workload stops, or until something is missing or uncertain."""
+    """Client that runs until the workload stops, a transaction is found missing, or an outcome is unknown."""
 
     def __init__(self, dsn: str, number: int, context: WorkloadContext) -> None:
         super().__init__(dsn, f"ledger{number}", context)
@@ -105,11 +101,10 @@ class LedgerClient(WorkloadClient):
         self.transactions: list[LedgerTransaction] = []
 
     async def run(self) -> None:
-        """Work until the workload stops, or the client can no longer say what is there."""
         sequence = 0
         while (connection := await self._ensure_connected()) is not None:
             transaction = LedgerTransaction(self._number, sequence + 1)
-            self.transactions.append(transaction)  # before it begins: what was sent is never left out of the evidence
+            self.transactions.append(transaction)  # first, so that cancellation cannot omit it
             can_continue = await self._run_transaction(connection, transaction)
             if transaction.outcome is WriteOutcome.ACKNOWLEDGED:
                 sequence += 1
@@ -122,7 +117,7 @@ class LedgerClient(WorkloadClient):
             await self._pause(self._pacer.next_delay_ms(self._context.now_ms()))
 
     async def _run_transaction(self, connection: Connection, transaction: LedgerTransaction) -> bool:
-        """One transaction; whether there can be another one."""
+        """Run one transaction. Return True if the client can continue."""
         commit_sent = False
         try:
             async with asyncio.timeout(self._context.timeouts.statement_timeout_s):
@@ -154,7 +149,7 @@ class LedgerClient(WorkloadClient):
         await connection.execute(sql.SQL("COMMIT PREPARED {}").format(sql.Literal(transaction.gid)))
 
     async def _advance_progress(self, connection: Connection, transaction: LedgerTransaction) -> bool:
-        """Whether the transaction before is still there."""
+        """Advance the client's sequence number. Return False if its previous transaction is missing."""
         query = sql.SQL(
             "UPDATE {} SET sequence = %s WHERE client = %s AND sequence = %s "
             "RETURNING pg_current_xact_id()::text, left(pg_walfile_name(pg_current_wal_insert_lsn()), 8)"
@@ -168,32 +163,30 @@ class LedgerClient(WorkloadClient):
         transaction.changes.append(ExpectedChange(PROGRESS_TABLE, before, after))
         return True
 
-    # -- kinds of work -----------------------------------------------------------------------------------------------
-
     async def _make_changes(self, connection: Connection, transaction: LedgerTransaction) -> None:
         rng, transaction.gid = self._rng, None
         kind = transaction.kind = rng.choice(TRANSACTION_KINDS)
         keys = [key for key in self._entries if rng.random() < 0.5][:2]
-        if kind in ("update", "two phases", "tables") and keys:
+        if kind in ("update", "two-phase", "tables") and keys:
             await self._update(connection, transaction, keys[0])
         if kind == "delete":
             for key in keys:
                 await self._delete(connection, transaction, key)
-        if kind in ("insert", "two phases", "tables") or not keys:
+        if kind in ("insert", "two-phase", "tables") or not keys:
             await self._insert(connection, transaction, self._make_entry(large=False))
         if kind == "large":
             await self._insert(connection, transaction, self._make_entry(large=True))
         if kind == "tables":
             await self._insert_move(connection, transaction)
-        if kind == "parts":
+        if kind == "subtransactions":
             await self._run_subtransactions(connection, transaction, keys)
-        if kind == "two phases":
+        if kind == "two-phase":
             transaction.gid = f"{self._context.schema}/{self._number}/{transaction.sequence}"
 
     async def _run_subtransactions(
         self, connection: Connection, transaction: LedgerTransaction, keys: list[int]
     ) -> None:
-        """Subtransactions: one that is kept, one in it that is kept, and one that is taken back."""
+        """Run two nested subtransactions that commit and one that is rolled back."""
         await connection.execute("SAVEPOINT kept")
         await self._insert(connection, transaction, self._make_entry(large=False))
         await connection.execute("SAVEPOINT inner_one")
@@ -275,7 +268,7 @@ def _column_list(row: RowValues) -> sql.Composable:
 
 
 def _value_list(row: RowValues) -> sql.Composable:
-    """As strings, whatever their types: the server reads them."""
+    """Return untyped string literals, which the server casts to the column types."""
     return sql.SQL(", ").join(sql.Literal(value) for value in row.values())
 
 
@@ -284,6 +277,5 @@ def _format_cents(cents: int) -> str:
 
 
 def _make_hex_text(text: str) -> str:
-    """So many hexadecimal digits that follow from a text."""
     blocks = (hashlib.blake2b(f"{text}/{i}".encode()).hexdigest() for i in range(_LARGE_CHARACTERS // 128 + 1))
     return "".join(blocks)[:_LARGE_CHARACTERS]

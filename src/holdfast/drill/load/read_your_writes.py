@@ -1,7 +1,7 @@
-"""Write-then-read pairs: whether anybody is shown less than what he has written, and who answered.
+"""Read-your-writes check using pairs of a write and a read.
 
-Each client has a row of its own, writes the next number into it and reads it: in the same session, or in another one
-that says which position it has to see. Who answered is taken from the standbys' own statistics, not from the proxy.
+Each client increments its own row and reads it back, either in the same session or in another one that waits for the
+write's LSN. Reads served by standbys are counted from the standbys' statistics, not the proxy's.
 """
 
 from __future__ import annotations
@@ -23,14 +23,14 @@ Connection = psycopg.AsyncConnection[tuple[Any, ...]]
 
 AUTO_ROUTE_OPTIONS: Final = "-c holdfast.route=auto"
 STATISTICS_TIMEOUT_S: Final = 15.0
-"""For servers to have put the last reads of sessions that have ended into their statistics."""
+"""Time for servers to publish the statistics of sessions that have ended."""
 STATEMENT_TIMEOUT_S: Final = 45.0
-"""For one statement: longer than a proxy holds it."""
+"""Statement timeout, longer than the proxy's hold timeout."""
 
 
 @dataclass(slots=True)
 class PairCounters:
-    """Of pairs of one kind."""
+    """Results of one kind of write-read pair."""
 
     pairs: int = 0
     stale: int = 0
@@ -39,9 +39,9 @@ class PairCounters:
 
 
 class ReadYourWritesChecker:
-    """So many clients; each makes pairs until `stop`, or until ``limit`` of them are made together.
+    """Clients that run write-read pairs until `stop` is called or `limit` pairs are complete.
 
-    ``read_dsn``, if given, is where the reads of ``session`` go, in place of the session that wrote: for comparison.
+    If `read_dsn` is given, all reads go there instead, which provides an unprotected baseline.
     """
 
     def __init__(
@@ -58,7 +58,7 @@ class ReadYourWritesChecker:
         self.session = PairCounters()
         self.token = PairCounters()
         self.results: list[StatementResult] = []
-        """What became of each pair; its time is without what the client thought between the two."""
+        """Result of each pair. Durations exclude the think time between write and read."""
         self._dsns = write_dsns
         self._read_dsn = read_dsn
         self._clients = clients
@@ -72,11 +72,9 @@ class ReadYourWritesChecker:
 
     @property
     def completed(self) -> int:
-        """Pairs so far, of both kinds."""
         return self.session.pairs + self.token.pairs
 
     async def setup(self) -> None:
-        """Make the table; the schema may be there."""
         async with await _connect(self._dsns[0]) as connection:
             await connection.execute(sql.SQL("CREATE SCHEMA IF NOT EXISTS {}").format(sql.Identifier(self._schema)))
             await connection.execute(sql.SQL("DROP TABLE IF EXISTS {}").format(self._table))
@@ -85,20 +83,19 @@ class ReadYourWritesChecker:
             await connection.execute(sql.SQL("ALTER TABLE {} ADD PRIMARY KEY (id)").format(self._table))
 
     def start(self) -> None:
-        """Begin."""
         self._tasks = [asyncio.create_task(self._run_client(number)) for number in range(self._clients)]
 
     async def wait(self) -> None:
-        """Until the limit is reached."""
+        """Wait until `limit` pairs are complete."""
         await asyncio.gather(*self._tasks)
 
     async def stop(self) -> None:
-        """Let each finish its pair."""
+        """Stop each client after its current pair."""
         self._stopping.set()
         await self.wait()
 
     async def close(self) -> None:
-        """End at once."""
+        """Cancel all clients."""
         for task in self._tasks:
             task.cancel()
         await asyncio.gather(*self._tasks, return_exceptions=True)
@@ -112,7 +109,7 @@ class ReadYourWritesChecker:
         other_dsn = self._read_dsn or self._dsns[(number + 1) % len(self._dsns)]
         written = 0
         while not self._is_finished:
-            with suppress(psycopg.Error, TimeoutError):  # counted where it happened; the session is made anew
+            with suppress(psycopg.Error, TimeoutError):  # already counted; reconnect
                 async with await _connect(dsn) as writer, await _connect(other_dsn) as other:
                     while not self._is_finished:
                         by_token = self._read_dsn is None and self._rng.random() < 0.5
@@ -134,7 +131,7 @@ class ReadYourWritesChecker:
                         self._record(started_s, think_s, STALE if read_value < written else "")
                         if read_value < written:
                             count.stale += 1
-                            _add_example(count, f"client {number} wrote {written} and was shown {read_value}")
+                            _add_example(count, f"client {number} wrote {written} and read {read_value}")
             await asyncio.sleep(0.02)
 
     def _record(self, started_s: float, think_s: float, error: str) -> None:
@@ -161,7 +158,7 @@ class ReadYourWritesChecker:
         return int(row[0])
 
     async def count_reads_on(self, standby_dsns: Iterable[str]) -> int:
-        """How many of the reads these servers answered, by their own statistics, once sessions there have ended."""
+        """Return the number of reads that these servers report. Call it after the sessions have ended."""
         return sum(await asyncio.gather(*(self._count_scans(dsn) for dsn in standby_dsns)))
 
     async def _count_scans(self, dsn: str) -> int:
@@ -173,7 +170,7 @@ class ReadYourWritesChecker:
         with suppress(TimeoutError):
             async with asyncio.timeout(STATISTICS_TIMEOUT_S):
                 while stable_polls < 4:
-                    with suppress(psycopg.OperationalError):  # what is replayed may be in conflict with the question
+                    with suppress(psycopg.OperationalError):  # recovery conflict
                         now = await _query_int(dsn, query)
                         scans, stable_polls = now, stable_polls + 1 if now == scans else 0
                     await asyncio.sleep(0.5)

@@ -1,6 +1,6 @@
-"""The load of a drill: writers, readers and idle sessions through the proxy, and the table they work on.
+"""The workload of a drill: its clients and their tables.
 
-Use: ``await setup()``, ``await start()``, later ``await stop()``, and always ``await close()``.
+Call `setup`, `start` and `stop` in that order, and always call `close`.
 """
 
 from __future__ import annotations
@@ -34,25 +34,28 @@ from holdfast.drill.load.ledger import LedgerClient
 from holdfast.model.errors import HoldfastError
 
 RATE_PER_S = 400.0
-"""Writes a second of all writers together. Eight clients make about 15,000 on two cores against one server, which
-leaves no time for anything else; 400 show a gap to 2.5 ms and cost the clients 5 % of a core (measured)."""
+"""Total write rate.
+
+It resolves a stall to 2.5 ms and uses about 5 % of a CPU; unthrottled, eight writers saturate two CPUs at about 15,000
+writes per second.
+"""
 
 READS_PER_S = 25.0
-"""Reads a second of each reader."""
+"""Read rate of each reader."""
 
 MAX_CONCURRENT_IDLE_CONNECTS = 8
-"""Idle sessions that connect at the same time: each costs both sides a password derivation."""
+"""Limit on concurrent logins, each of which costs a SCRAM key derivation on both sides."""
 
 
 def make_monotonic_clock() -> Callable[[], float]:
-    """A clock in Unix milliseconds that never jumps: read once, then advanced by the monotonic clock."""
+    """Return a clock in Unix milliseconds that is unaffected by changes to the system time."""
     offset_s = time.time() - time.monotonic()
     return lambda: (time.monotonic() + offset_s) * 1000
 
 
 @dataclass(frozen=True, slots=True)
 class WorkloadCounters:
-    """Where the workload stands; for the display."""
+    """Snapshot of the workload's progress, for display."""
 
     at_ms: float
     acknowledged: int
@@ -64,11 +67,10 @@ class WorkloadCounters:
 
 
 class Workload:
-    """Clients on both ports of a cluster.
+    """Clients on the read-write and read-only ports of a cluster.
 
-    ``rate_per_s`` is the target of all writers together; 0 writes without a pause. ``run_id`` names the schema
-    ``drill_<run_id>`` and must be new in this database. ``fresh_readers`` read on the writable port; ``long_writers``
-    keep each transaction open for ``long_ms``. Of two ``write_dsn`` every other client uses the second.
+    `rate_per_s` is the total target rate of the writers; 0 means unthrottled. The schema ``drill_<run_id>`` must not
+    exist yet. If `write_dsn` is a tuple, clients are distributed over its elements.
     """
 
     def __init__(
@@ -123,9 +125,9 @@ class Workload:
         self._tasks: list[asyncio.Task[None]] = []
 
     async def setup(self) -> None:
-        """Make the schema and the table, and wait until the read-only port shows them.
+        """Create the tables and wait until they are visible on the read-only port. Raises `HoldfastError`.
 
-        No unique constraint: it would hide a duplicate. Raises HoldfastError.
+        The table has no unique constraint, which would hide duplicates.
         """
         statements = (
             sql.SQL("CREATE SCHEMA {}").format(sql.Identifier(self.schema)),
@@ -142,15 +144,15 @@ class Workload:
                     await connection.execute(statement)
         except psycopg.Error as error:
             raise HoldfastError(
-                f"the drill could not make its table {self.schema}.writes through the writable port: "
-                f"{str(error).strip()}. Check that the cluster serves (holdfast status) and the role may create schemas"
+                f"could not create table {self.schema}.writes through the read-write port: {str(error).strip()}. "
+                "Check that a primary is writable (holdfast status) and that the role may create schemas"
             ) from error
         await self._wait_until_readable()
 
     async def _wait_until_readable(self) -> None:
         if not self._readers:
             return
-        problem = "the table is not there"
+        problem = "the table does not exist"
         try:
             async with asyncio.timeout(self._timeouts.read_port_timeout_s):
                 while True:
@@ -162,8 +164,8 @@ class Workload:
                     await asyncio.sleep(self._timeouts.min_reconnect_delay_ms / 1000)
         except TimeoutError:
             raise HoldfastError(
-                f"the drill's table did not appear on the read-only port within {self._timeouts.read_port_timeout_s:g} s "
-                f"({problem}): check that a standby streams (holdfast status)"
+                "the drill's table did not appear on the read-only port within "
+                f"{self._timeouts.read_port_timeout_s:g} s ({problem}). See holdfast status"
             ) from None
 
     async def _is_readable(self) -> bool:
@@ -172,7 +174,7 @@ class Workload:
             return await cursor.fetchone() == (True,)
 
     async def start(self) -> None:
-        """Start writers and readers, then open the idle sessions; returns when all are there. Raises HoldfastError."""
+        """Start the clients and wait until all idle sessions are open. Raises `HoldfastError`."""
         self._tasks = [asyncio.create_task(writer.run()) for writer in self._writers]
         self._tasks += [
             asyncio.create_task(c.run()) for c in (*self._readers, *self._primary_readers, *self.ledger_clients)
@@ -192,7 +194,7 @@ class Workload:
             ) from error
 
     def add_writer(self, dsn: str, first: int, interval_ms: float = 50.0) -> None:
-        """One more writer, by a way of its own; it has the next number from ``first`` on that is free."""
+        """Start another writer, using the lowest free number from `first`."""
         number = next(number for number in count(first) if number not in self._added_writers)
         self._added_writers.add(number)
         writer = Writer(dsn, number, interval_ms, self._context)
@@ -200,11 +202,11 @@ class Workload:
         self._tasks.append(asyncio.create_task(writer.run()))
 
     async def cancel_writers(self) -> int:
-        """Send each writer's server a cancel request; returns how many were sent."""
+        """Send a cancel request for each writer and return the number sent."""
         return sum(await asyncio.gather(*(writer.cancel() for writer in self._writers)))
 
     async def stop(self) -> None:
-        """End the load: let statements in flight finish, then ask every idle session whether it is still there."""
+        """Let statements in flight finish, then check that the idle sessions are still connected."""
         self.stopped_at_ms = self.now_ms()
         self._stopping.set()
         await self._finish_tasks(self._timeouts.stop_timeout_s)
@@ -223,7 +225,6 @@ class Workload:
             task.result()
 
     async def close(self) -> None:
-        """Close every connection; also ends a load that was not stopped."""
         self._stopping.set()
         try:
             await self._finish_tasks(0.0)
@@ -233,7 +234,6 @@ class Workload:
             await asyncio.gather(*(client.close() for client in clients))
 
     def counters(self) -> WorkloadCounters:
-        """Where the workload stands now."""
         history = self.history
         return WorkloadCounters(
             at_ms=self.now_ms(),
@@ -246,22 +246,20 @@ class Workload:
         )
 
     def expected_payload(self, writer: int, sequence: int) -> str:
-        """What a row of this workload must contain."""
         return make_payload(self.seed, writer, sequence)
 
     async def fetch_rows(self, dsn: str) -> list[WrittenRow]:
-        """Every row there is on one server, read from the heap (an index could hide or invent one)."""
+        """Return all rows on one server."""
         async with await connect(dsn, "holdfast_drill_checker", self._timeouts) as connection:
             return await read_rows(connection, self.schema)
 
     async def drop(self) -> None:
-        """Remove what ``setup`` made; raises psycopg.Error."""
         async with await connect(self._write_dsn, "holdfast_drill_setup", self._timeouts) as connection:
             await connection.execute(sql.SQL("DROP SCHEMA {} CASCADE").format(sql.Identifier(self.schema)))
 
 
 async def read_rows(connection: Connection, schema: str) -> list[WrittenRow]:
-    """Every row of a workload's table; raises psycopg.Error."""
+    """Return all rows by sequential scan, since a corrupt index could hide or invent rows. Raises `psycopg.Error`."""
     for path in ("indexscan", "indexonlyscan", "bitmapscan"):
         await connection.execute(sql.SQL("SET {} = off").format(sql.Identifier(f"enable_{path}")))
     query = sql.SQL("SELECT writer, sequence, payload FROM {}").format(sql.Identifier(schema, "writes"))

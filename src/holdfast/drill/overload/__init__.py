@@ -1,1 +1,1 @@
-"""Drills of overload: the same load twice, with the protection off and on, and what the critical clients felt."""
+"""Overload drills, which run the same load with protection off and on and compare the effect on critical clients."""

@@ -1,4 +1,4 @@
-"""Clients that do one thing over and over, as a value, and what became of it. Both travel as JSON."""
+"""Client group definitions and their results, exchanged as JSON with the load generator process."""
 
 from __future__ import annotations
 
@@ -7,91 +7,83 @@ from collections.abc import Mapping, Sequence
 from dataclasses import asdict, dataclass
 from typing import Any, NamedTuple
 
-CLIENT_TIMEOUT = "gave up"
-"""In place of an SQLSTATE: the client had no answer within its patience."""
-CONNECTION_LOST = "cut off"
-"""In place of an SQLSTATE: the connection was lost, or could not be made."""
-REJECTION_CODES = frozenset({"53300", "53400", "57P03", CLIENT_TIMEOUT})
-"""Refused by who protects the server, or never served. Anything else is a connection that was lost, or an error."""
-UNFINISHED = "unfinished"
-"""In place of an SQLSTATE: the load ended first."""
+# Codes that take the place of an SQLSTATE in a result.
+CLIENT_TIMEOUT = "client timeout"
+CONNECTION_LOST = "connection lost"
+UNFINISHED = "unfinished"  # still running when the load ended
+STALE = "stale"  # a read missed the client's own write
 
-STALE = "stale"
-"""In place of an SQLSTATE: a read that showed less than its client had written."""
+REJECTION_CODES = frozenset({"53300", "53400", "57P03", CLIENT_TIMEOUT})
+"""Codes of statements that were rejected by overload protection or timed out."""
 
 
 @dataclass(frozen=True, slots=True)
 class ClientGroup:
-    """Clients with one ``application_name``, by which the policy knows their class."""
+    """Clients that repeat one statement. `name` is their application_name, which selects their traffic class."""
 
     name: str
     statement: str
-    """With ``%(account)s``, if it wants one, and ``{shop}`` in place of the schema."""
+    """SQL text. It may contain the parameter ``%(account)s`` and the schema placeholder ``{shop}``."""
     clients: int
-    """Connections, each with one statement at a time."""
     rate_per_s: float = 0.0
-    """Statements that become due in a second, whether or not earlier ones are answered; 0: as soon as one is."""
+    """Open-loop arrival rate; 0 sends each statement as soon as the previous one completes."""
     capacity_multiple: float = 0.0
-    """The same as a multiple of what the server was measured to do."""
+    """Additional arrival rate, as a multiple of the measured server capacity."""
     timeout_s: float = 30.0
-    """A client that has waited for so long gives up, and asks again at once."""
+    """Time after which a client abandons a statement and sends the next."""
     login_storm: bool = False
-    """Whether each one logs in when it is due, asks one thing, never gives up and stays; so many ``clients`` come."""
+    """If true, each arrival is a new client that logs in, runs one query without a timeout, and stays connected."""
 
     def to_dict(self) -> dict[str, Any]:
-        """A form for JSON."""
         return asdict(self)
 
 
 class StatementResult(NamedTuple):
-    """What became of one statement. Unix milliseconds; ``duration_ms`` counts from when it was due."""
+    """Result of one statement. `at_ms` is its end in Unix milliseconds; `duration_ms` counts from when it was due."""
 
     at_ms: float
     duration_ms: float
     error: str
-    """An SQLSTATE, or what stands in its place; empty if it was done."""
+    """SQLSTATE or substitute code; empty on success."""
 
 
 @dataclass(frozen=True, slots=True)
 class GeneratorReport:
-    """What a generator says at its end."""
+    """Final output of a load generator."""
 
     results: Mapping[str, Sequence[StatementResult]]
-    """By the name of the crowd."""
+    """Results by client group name."""
     loop_lag_ms: float
-    """By how much the generator's own clock was late, at the 99th percentile."""
+    """99th percentile of the generator's event loop lag."""
     cpu_fraction: float
-    """Of one core, what the generator used."""
+    """Fraction of one CPU that the generator used."""
 
     @classmethod
     def from_dict(cls, raw: Mapping[str, Any]) -> GeneratorReport:
-        """Read what the generator's process wrote."""
         results = {name: [StatementResult(*fields) for fields in entries] for name, entries in raw["results"].items()}
         return cls(results, raw["loop_lag_ms"], raw["cpu_fraction"])
 
     def to_dict(self) -> dict[str, Any]:
-        """A form for JSON."""
         return asdict(self)
 
 
 @dataclass(frozen=True, slots=True)
 class ClientStats:
-    """What one crowd met within a window of time."""
+    """Statistics of a client group over a time window."""
 
     tps: float
     p50_ms: float
     p99_ms: float
-    """Who was still waiting at the end counts with the time that he had waited for."""
+    """Unfinished statements count with the time that they had waited when the load ended."""
     refused: int
-    """Statements that were shed."""
+    """Statements that ended with one of `REJECTION_CODES`."""
     failed: int
-    """Statements that were not done for another reason."""
+    """Statements that failed for another reason."""
     stale: int = 0
-    """Reads that showed less than their client had written."""
 
     @classmethod
     def from_results(cls, results: Sequence[StatementResult], from_ms: float, to_ms: float) -> ClientStats:
-        """From what became of statements in that window; if nothing did, a wait as long as the window is assumed."""
+        """Compute statistics for a window. If no statement completed in it, the latency is the window's length."""
         in_window = [result for result in results if from_ms <= result.at_ms < to_ms]
         done = sum(not result.error for result in in_window)
         refused = sum(result.error in REJECTION_CODES for result in in_window)
@@ -104,5 +96,5 @@ class ClientStats:
 
 
 def percentile(ordered: Sequence[float], fraction: float) -> float:
-    """The value that a ``share`` of an ordered, non-empty sequence does not exceed."""
+    """Return the nearest-rank percentile of a sorted, non-empty sequence."""
     return ordered[max(0, math.ceil(fraction * len(ordered)) - 1)]

@@ -1,4 +1,4 @@
-"""Standbys whose caches have nothing of the shop: they have replayed all of it, and would begin warm."""
+"""Clearing of the standbys' caches, which WAL replay would otherwise have warmed."""
 
 from __future__ import annotations
 
@@ -9,7 +9,8 @@ from pathlib import Path
 
 import psycopg
 
-from holdfast.drill.scenario import DrillContext, FaultInjectionError
+from holdfast.drill.errors import FaultInjectionError
+from holdfast.drill.scenario import DrillContext
 from holdfast.model.errors import HoldfastError
 
 RESTART_TIMEOUT_S = 60.0
@@ -17,9 +18,9 @@ POLL_INTERVAL_S = 0.2
 
 
 async def clear_standby_caches(context: DrillContext) -> None:
-    """Have each started anew, after a restartpoint so that little is replayed again; raises NotInjected."""
+    """Restart each standby after a restartpoint, so that it replays little WAL. Raises `FaultInjectionError`."""
     cluster, leader = context.cluster, (await context.read_cluster_state()).committed.leader.node
-    context.report_progress("standbys are started anew, to have cold caches")
+    context.report_progress("restarting the standbys to clear their caches")
     try:
         async with asyncio.timeout(RESTART_TIMEOUT_S):
             await _poll_until_true(context, leader, "CHECKPOINT")
@@ -33,13 +34,13 @@ async def clear_standby_caches(context: DrillContext) -> None:
                 )
                 await asyncio.to_thread(_evict_page_cache, context.namespace_cluster.layout.data_dir(node) / "base")
                 await cluster.wait_until_healthy(RESTART_TIMEOUT_S)
-                context.record_evidence(f"{node} was started anew: its caches are cold")
+                context.record_evidence(f"{node} was restarted with cold caches")
     except TimeoutError:
-        raise FaultInjectionError(f"the standbys were not started anew within {RESTART_TIMEOUT_S:g} s") from None
+        raise FaultInjectionError(f"the standbys did not restart within {RESTART_TIMEOUT_S:g} s") from None
 
 
 async def _poll_until_true(context: DrillContext, node: str, statement: str, *values: object) -> object:
-    """Ask a server until it is done, with a value that is true if it has any."""
+    """Repeat a statement until it succeeds and returns either no result set or a true value."""
     while True:
         with suppress(psycopg.OperationalError, HoldfastError):
             dsn = await context.cluster.direct_dsn(node)
@@ -52,7 +53,7 @@ async def _poll_until_true(context: DrillContext, node: str, statement: str, *va
 
 
 def _evict_page_cache(directory: Path) -> None:
-    """Take files out of the kernel's cache, too (posix_fadvise(2)); a file system in memory keeps them."""
+    """Evict files from the kernel's page cache. This has no effect on tmpfs."""
     for path in directory.glob("*/*"):
         with suppress(OSError), path.open("rb") as file:
             os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)

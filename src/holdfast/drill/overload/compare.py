@@ -1,4 +1,4 @@
-"""The same trouble twice on one cluster: without what Holdfast does about it, and with it."""
+"""Comparison of an overload scenario with protection off and on, on the same cluster."""
 
 from __future__ import annotations
 
@@ -11,6 +11,7 @@ from itertools import chain
 from typing import Any, Final
 
 from holdfast.api.requests import send_request
+from holdfast.drill.errors import FaultInjectionError
 from holdfast.drill.overload.client_group import (
     REJECTION_CODES,
     ClientGroup,
@@ -32,33 +33,33 @@ from holdfast.drill.overload.ramp_check import (
 )
 from holdfast.drill.overload.server_count import compute_peak_load, sample_server_load
 from holdfast.drill.results.result import PeakServerLoad, RampResult
-from holdfast.drill.scenario import DrillAction, DrillContext, FaultInjectionError
+from holdfast.drill.scenario import DrillAction, DrillContext
 from holdfast.model.errors import DcsUnavailableError
 from holdfast.sandbox.layout import APP_DATABASE, APP_USER
 
 COMPARISON_KEY: Final = "comparison"
-"""Under this name the scene keeps what was found."""
+"""Key of the `OverloadComparison` in `DrillContext.saved`."""
 CRITICAL_APPLICATION: Final = "pay"
 """application_name of the critical clients."""
 CRITICAL_CLIENTS = 32
 BASELINE_LOAD_FRACTION = 0.3
-"""Of the capacity that was measured just before, what the critical clients ask for."""
+"""Load of the critical clients as a fraction of the measured capacity."""
 
 CAPACITY_S, BASELINE_S = 5.0, 10.0
-"""What is normal is measured before each half, and counts where it was calmer."""
+"""Durations of the capacity measurement, and of the baseline measurement before each trial."""
 LEAD_IN_S = 2.0
-"""Of the critical load alone, before the trouble begins."""
+"""Time between the baseline measurement and the start of the overload."""
 SETTLE_S, MEASURE_S = 10.0, 8.0
-"""So long after its beginning the trouble must be under control, and so long it is looked at then."""
+"""Time allowed for the protection to take effect, and the length of the measurement that follows."""
 WARM_UP_S = 0.5
-"""Left out of capacity and normal: caches and plans."""
+"""Time excluded from capacity and baseline measurements while caches fill."""
 
 MIN_TPS_RATIO, MAX_P99_RATIO = 0.9, 3.0
-"""What the critical clients must keep with protection on."""
+"""Pass criteria for the critical clients with protection on, relative to the baseline."""
 MAX_GENERATOR_CPU_FRACTION = 0.8
-"""A generator that used more of its core measured itself."""
+"""CPU usage above which the load generator, not the server, was the bottleneck."""
 MAX_IDLE_FRACTION = 0.25
-"""A server whose core had more time left at capacity was not what bounded it."""
+"""Idle time of the server's CPU above which the server was not the bottleneck of the capacity measurement."""
 
 UNPROTECTED_POLICY: Final[Mapping[str, object]] = {
     "admission": False,
@@ -69,87 +70,84 @@ UNPROTECTED_POLICY: Final[Mapping[str, object]] = {
 
 @dataclass(frozen=True, slots=True)
 class OverloadScenario:
-    """What comes on top of the critical load."""
+    """Load and faults that are added to the critical clients' load."""
 
     description: str
     client_groups: tuple[ClientGroup, ...]
-    """One of the name `CRITICAL_APPLICATION` is of critical clients that have to log in meanwhile."""
+    """A group named `CRITICAL_APPLICATION` consists of critical clients that log in during the overload."""
     protected_policy: Mapping[str, object]
-    """Changes of the policy, as `holdfast policy set` takes them."""
+    """Policy changes, in the format of `holdfast policy set`."""
     critical_statement: str = PAYMENT_SQL
-    """What the critical clients do."""
     faults: tuple[DrillAction, ...] = ()
-    """What happens when the crowds begin."""
+    """Faults injected at the start of the overload."""
     max_failovers: int = 0
-    """With protection on."""
+    """Failovers allowed with protection on."""
     bypass_proxy: bool = False
-    """Whether the crowds go straight to the primary while protection is off: as without a proxy."""
+    """If true, the client groups connect directly to the primary while protection is off."""
     unprotected_policy: Mapping[str, object] = field(default_factory=lambda: UNPROTECTED_POLICY)
-    """The policy of the other half."""
     unit: str = "payments"
-    """What the critical clients get."""
+    """Name of the critical clients' unit of work in reports."""
     duration_s: float = SETTLE_S + MEASURE_S
-    """All of it from `SETTLE_S` on is judged."""
+    """Duration of the overload. The first `SETTLE_S` are excluded from the steady-state statistics."""
     is_peak: bool = False
-    """Whether the crowds are there before the strikes, standbys are cold, and the ramp is tried by itself as well."""
+    """If true, the load starts before the faults, standby caches are cold, and a third trial tests the ramp alone."""
 
 
 @dataclass(frozen=True, slots=True)
 class OverloadTrial:
-    """One of the two ways. Times are Unix milliseconds."""
+    """Measurements of the critical clients in one trial. Times are Unix milliseconds."""
 
     steady_stats: ClientStats
-    """From `SETTLE_S` on."""
+    """Statistics from `SETTLE_S` after the start of the overload."""
     overall_stats: ClientStats
-    """Since the trouble began."""
+    """Statistics from the start of the overload."""
     failovers: int
     started_ms: float
     results: Sequence[StatementResult]
-    """Of the critical clients."""
     baseline: ClientStats
-    """Of the same clients alone, just before."""
+    """Statistics immediately before the overload."""
     servers: PeakServerLoad | None = None
     others_tps: float | None = None
-    """Of the crowds, since the trouble began."""
+    """Throughput of the other client groups during the overload."""
 
 
 @dataclass(frozen=True, slots=True)
 class OverloadComparison:
-    """What was found."""
+    """Trials of a scenario with protection off and on."""
 
     scenario: OverloadScenario
     capacity_tps: float | None
-    """None: the critical clients ask as fast as they are answered."""
+    """None if the critical clients run closed-loop."""
     unprotected: OverloadTrial
     protected: OverloadTrial
     ramp: RampResult | None = None
 
     @property
     def baseline(self) -> ClientStats:
-        """The calmer one of what was before either half: the second may still feel the first."""
+        """The baseline with the lower p99 latency, since the first trial may have affected the second."""
         return min(self.unprotected.baseline, self.protected.baseline, key=lambda stats: stats.p99_ms)
 
     def ratios(self, trial: OverloadTrial) -> tuple[float, float]:
-        """Throughput and 99th percentile of the critical clients, relative to normal."""
+        """Return the critical clients' throughput and p99 latency relative to the baseline."""
         return trial.steady_stats.tps / self.baseline.tps, trial.steady_stats.p99_ms / self.baseline.p99_ms
 
     def find_problems(self) -> list[str]:
-        """What the protection did not keep; and a trouble that was none."""
+        """Return the violated pass criteria. A scenario that does no harm without protection is also a failure."""
         tps_ratio, p99_ratio = self.ratios(self.protected)
         problems = []
         if tps_ratio < MIN_TPS_RATIO:
-            problems.append(f"with protection on, critical clients kept {tps_ratio:.0%} of their throughput, not 90 %")
-        if p99_ratio > MAX_P99_RATIO:
             problems.append(
-                f"with protection on, critical clients waited {p99_ratio:.1f} times as long as normal (p99)"
+                f"with protection on, critical clients kept {tps_ratio:.0%} of their throughput (minimum 90%)"
             )
+        if p99_ratio > MAX_P99_RATIO:
+            problems.append(f"with protection on, the p99 latency of critical clients was {p99_ratio:.1f} times normal")
         overall = self.protected.overall_stats
         if overall.refused:
-            problems.append(f"with protection on, {overall.refused} statements of critical clients were refused")
+            problems.append(f"with protection on, {overall.refused} statements of critical clients were rejected")
         if overall.failed and not self.scenario.max_failovers:
             problems.append(f"with protection on, {overall.failed} statements of critical clients failed")
         if overall.stale:
-            problems.append(f"with protection on, {overall.stale} reads showed less than their client had written")
+            problems.append(f"with protection on, {overall.stale} reads were stale")
         if self.protected.failovers > self.scenario.max_failovers:
             problems.append(f"with protection on, the cluster failed over {self.protected.failovers} times")
         if self.protected.servers is not None and self.protected.servers.is_full:
@@ -158,33 +156,31 @@ class OverloadComparison:
         tps_ratio, p99_ratio = self.ratios(self.unprotected)
         off = self.unprotected.overall_stats
         if tps_ratio >= MIN_TPS_RATIO and p99_ratio <= MAX_P99_RATIO and not off.refused and not off.stale:
-            problems.append("with protection off nothing became worse: this was no trouble, and proves nothing")
+            problems.append("the scenario caused no overload with protection off, so the run is inconclusive")
         return problems
 
 
 @dataclass(frozen=True, slots=True)
 class CompareProtection(DrillAction):
-    """Measure capacity and normal, then the trouble with protection off and on."""
+    """Action that measures capacity, then runs the scenario with protection off and on."""
 
     scenario: OverloadScenario
 
     @property
     def description(self) -> str:
-        """See `DrillAction`."""
         return self.scenario.description
 
     async def perform(self, context: DrillContext) -> None:
-        """See `DrillAction`."""
         comparison = await OverloadMeasurement(context, self.scenario).run()
         context.save(COMPARISON_KEY, comparison)
-        context.saved.pop("fault_at_ms", None)  # of a strike: what began first is the load
+        context.saved.pop("fault_at_ms", None)  # measure from the start of the load, not from a later fault
         for problem in comparison.find_problems():
             context.record_problem(problem)
 
 
 @dataclass(slots=True)
 class OverloadMeasurement:
-    """One run of `CompareProtection`."""
+    """State of one run of `CompareProtection`."""
 
     context: DrillContext
     scenario: OverloadScenario
@@ -192,22 +188,20 @@ class OverloadMeasurement:
     _capacity: float = 0.0
 
     async def run(self) -> OverloadComparison:
-        """All of it; raises NotInjected if it says nothing."""
+        """Run all trials. Raises `FaultInjectionError` if the measurement is invalid."""
         context = self.context
         await create_shop_tables(context.cluster.write_dsn, context.workload.schema)
         context.cleanups.append(self._reset_policy)
         async with self._keep_primary_pinned():
-            await self._reset_policy()  # proxies get to know what is usual
-            context.report_progress("nothing yet: how much can the server do?")
+            await self._reset_policy()  # lets the proxies learn the baseline concurrency
+            context.report_progress("measuring server capacity")
             self._capacity = await self._measure_capacity_tps()
-            context.record_evidence(f"capacity: {self._capacity:.0f} payments a second")
+            context.record_evidence(f"capacity: {self._capacity:.0f} payments per second")
             critical = self._resolve_group(replace(self._critical_group, capacity_multiple=BASELINE_LOAD_FRACTION))
             unprotected = await self._run_trial(critical, protected=False)
             protected = await self._run_trial(critical, protected=True)
             ramp = await self._measure_ramp(critical) if self.scenario.is_peak else None
         return OverloadComparison(self.scenario, self._capacity, unprotected, protected, ramp)
-
-    # -- parts ----------------------------------------------------------------------------------------------------
 
     @property
     def _critical_group(self) -> ClientGroup:
@@ -220,14 +214,14 @@ class OverloadMeasurement:
         )
 
     async def _measure_capacity_tps(self) -> float:
-        """What the server does when everybody asks again at once; raises NotInjected if it was not the server."""
+        """Measure closed-loop throughput. Raises `FaultInjectionError` if the server was not the bottleneck."""
         core = min(get_available_cpus())
         before_s, started_s = read_idle_time_s(core), time.monotonic()
         results = await self._run_group(self._resolve_group(self._critical_group), CAPACITY_S)
         idle_share = (read_idle_time_s(core) - before_s - (time.monotonic() - started_s - CAPACITY_S)) / CAPACITY_S
         if idle_share > MAX_IDLE_FRACTION:
             raise FaultInjectionError(
-                f"the server's core was idle for {idle_share:.0%} of the time: something else is too slow"
+                f"the server's CPU was idle {idle_share:.0%} of the time, so the server is not the bottleneck"
             )
         ends_ms = results[-1].at_ms
         return ClientStats.from_results(results, ends_ms - 1000 * (CAPACITY_S - WARM_UP_S), ends_ms).tps
@@ -239,10 +233,10 @@ class OverloadMeasurement:
         return _validate_report(report)[group.name]
 
     async def _prepare(self) -> int:
-        """A whole cluster with the default policy; returns its epoch. Raises NotInjected."""
+        """Reset the policy, wait until the cluster is healthy, and return its epoch."""
         await self._reset_policy()
         if not await self.context.cluster.wait_until_healthy(60.0):
-            raise FaultInjectionError("the cluster was not whole again within 60 s after the trouble")
+            raise FaultInjectionError("the cluster did not become healthy within 60 s after the overload")
         if self.scenario.is_peak:
             await clear_standby_caches(self.context)
         return (await self.context.read_cluster_state()).epoch
@@ -263,7 +257,7 @@ class OverloadMeasurement:
             samples = await stack.enter_async_context(
                 sample_server_load(context, [item.name for item in (critical, *groups)])
             )
-            context.report_progress("nothing but the critical clients: what is normal?")
+            context.report_progress("measuring the baseline of the critical clients")
             critical_generator.start(BASELINE_S + LEAD_IN_S + scenario.duration_s)
             baseline_ms = time.time() * 1000
             await asyncio.sleep(BASELINE_S)
@@ -280,7 +274,7 @@ class OverloadMeasurement:
         for group in groups:
             if group.login_storm and (connected := len(other[group.name])) < group.clients:
                 raise FaultInjectionError(
-                    f"the load generator had time for {connected} of {group.clients} connections only"
+                    f"the load generator opened only {connected} of {group.clients} connections in time"
                 )
         measure_from_ms, ends_ms = started_ms + 1000 * SETTLE_S, started_ms + 1000 * scenario.duration_s
         stats, overall = (
@@ -292,12 +286,12 @@ class OverloadMeasurement:
             overall = add_failed_logins(overall, logins)
             longest_ms = max(login.duration_ms for login in logins)
             context.record_evidence(
-                f"critical clients that log in: {_format_outcomes(logins)}, within {longest_ms / 1000:.1f} s"
+                f"logins of critical clients: {_format_outcomes(logins)}, within {longest_ms / 1000:.1f} s"
             )
         others_tps = round(ClientStats.from_results([*chain(*other.values())], started_ms, ends_ms).tps, 1)
-        context.record_evidence(f"normal: {_format_stats(baseline)}")
+        context.record_evidence(f"baseline: {_format_stats(baseline)}")
         context.record_evidence(
-            f"protection {'on' if protected else 'off'}: {_format_stats(stats)}, {overall.refused} refused, "
+            f"protection {'on' if protected else 'off'}: {_format_stats(stats)}, {overall.refused} rejected, "
             f"{overall.failed} failed"
         )
         context.record_evidence(
@@ -310,7 +304,7 @@ class OverloadMeasurement:
         )
 
     async def _measure_ramp(self, critical: ClientGroup) -> RampResult:
-        """Once more, with crowds that never pause, and no bound: below a narrow one there is nothing to climb."""
+        """Run a trial with closed-loop clients and no concurrency limit, since a low limit would hide the ramp."""
         context, epoch = self.context, await self._prepare()
         await send_request(
             context.namespace_cluster, "/policy", {"classes": {"critical": {"application_names": [critical.name]}}}
@@ -323,10 +317,10 @@ class OverloadMeasurement:
             spawn_generator(context.cluster.write_dsn, groups, seed=4) as clients,
             sample_server_load(context, [group.name for group in groups], FAST_POLL_INTERVAL_S) as samples,
         ):
-            context.report_progress("as much load as the server bears, and no bound but the ramp")
+            context.report_progress("running at full load with no concurrency limit except the ramp")
             clients.start(PEAK_S + RECOVERY_TIMEOUT_S)
             await asyncio.sleep(PEAK_S)
-            context.report_progress(f"{self.scenario.description}, and a minute to see the throughput come back")
+            context.report_progress(f"{self.scenario.description}, then waiting a minute for throughput to recover")
             failure_ms = time.time() * 1000
             await self._inject_faults()
             results = _validate_report(await clients.read_report())
@@ -346,7 +340,6 @@ class OverloadMeasurement:
         )
 
     async def _direct_primary_dsn(self) -> str:
-        """The application's way to the primary without a proxy."""
         cluster = self.context.namespace_cluster
         leader = (await self.context.read_cluster_state()).committed.leader.node
         port, address = cluster.file.ports.nodes[leader].postgres, cluster.file.address(leader)
@@ -355,8 +348,6 @@ class OverloadMeasurement:
     async def _count_failovers(self, epoch: int) -> int:
         events = await self.context.cluster.events()
         return len({event.epoch for event in events if event.kind == "epoch.serving" and event.epoch > epoch})
-
-    # -- policy ---------------------------------------------------------------------------------------------------
 
     async def _apply_policy(self, *, protected: bool) -> None:
         if protected:
@@ -372,15 +363,13 @@ class OverloadMeasurement:
             {**build_policy_reset(self.scenario.protected_policy), **dict.fromkeys(UNPROTECTED_POLICY)},
         )
 
-    # -- cores ----------------------------------------------------------------------------------------------------
-
     async def _pin_primary(self) -> int:
-        """The postmaster of whoever leads, on a core of its own; raises NotInjected."""
+        """Give the current primary's PostgreSQL a dedicated CPU and return its PID. Raises `FaultInjectionError`."""
         cluster = self.context.namespace_cluster
         leader = (await self.context.read_cluster_state()).committed.leader.node
         postmaster = cluster.postmaster(leader)
         if postmaster is None:
-            raise FaultInjectionError(f"{leader} leads and does not run")
+            raise FaultInjectionError(f"PostgreSQL is not running on the primary {leader}")
         if self._pinned != (leader, postmaster.pid):
             supervisors = [process.pid for name in cluster.hosts if (process := cluster.supervisor(name)) is not None]
             isolate_server_cpu(postmaster.pid, supervisors)
@@ -389,11 +378,11 @@ class OverloadMeasurement:
 
     @asynccontextmanager
     async def _keep_primary_pinned(self) -> AsyncIterator[None]:
-        """Whoever leads has a core of its own until the block ends."""
+        """Keep the current primary on a dedicated CPU across failovers."""
 
         async def keep() -> None:
             while True:
-                with suppress(FaultInjectionError, DcsUnavailableError):  # in the middle of a failover
+                with suppress(FaultInjectionError, DcsUnavailableError):  # a failover is in progress
                     await self._pin_primary()
                 await asyncio.sleep(0.2)
 
@@ -407,21 +396,21 @@ class OverloadMeasurement:
 
 
 def add_failed_logins(stats: ClientStats, logins: Sequence[StatementResult]) -> ClientStats:
-    """A critical client that has not got in by the end is refused, whether or not he was told so."""
+    """Count critical clients whose login failed or did not finish as rejected."""
     return replace(stats, refused=stats.refused + sum(bool(login.error) for login in logins))
 
 
 def build_policy_reset(protection: Mapping[str, object]) -> dict[str, Any]:
-    """The changes of a policy that take others back."""
+    """Return the policy changes that undo `protection`."""
     classes = protection.get("classes")
     names = classes if isinstance(classes, Mapping) else {}
     return {**dict.fromkeys(protection), **({"classes": dict.fromkeys(names)} if names else {})}
 
 
 def _validate_report(report: GeneratorReport) -> Mapping[str, Sequence[StatementResult]]:
-    """The answers; raises NotInjected if their generator was what bounded them."""
+    """Return the results. Raises `FaultInjectionError` if the generator was the bottleneck."""
     if report.cpu_fraction > MAX_GENERATOR_CPU_FRACTION:
-        raise FaultInjectionError(f"the load generator used {report.cpu_fraction:.0%} of its core: it measured itself")
+        raise FaultInjectionError(f"the load generator used {report.cpu_fraction:.0%} of a CPU and was the bottleneck")
     return report.results
 
 

@@ -1,4 +1,4 @@
-"""The primary's PostgreSQL on a core of its own, so that an overload of it is not one of the clients or the proxy."""
+"""CPU pinning that keeps an overloaded primary from slowing the clients and the proxy."""
 
 from __future__ import annotations
 
@@ -7,19 +7,19 @@ from collections.abc import Iterable
 from contextlib import suppress
 from pathlib import Path
 
-from holdfast.drill.scenario import FaultInjectionError
+from holdfast.drill.errors import FaultInjectionError
 from holdfast.sandbox.processes import find_descendants
 
 
 def isolate_server_cpu(postmaster_pid: int, other_pids: Iterable[int]) -> None:
-    """Pin a postmaster and all below it to the first core, and other processes, with all below them, to the rest.
+    """Pin the postmaster's process tree to the first CPU, and the other process trees to the remaining CPUs.
 
-    What they start later stays with them. Raises NotInjected on a machine of one core.
+    Later children inherit the affinity. Raises `FaultInjectionError` if only one CPU is available.
     """
     first, *rest = sorted(get_available_cpus())
     if not rest:
-        raise FaultInjectionError("one core is not enough: the load must not take it from the server")
-    pin_process(postmaster_pid, [first])  # before its children are listed: a new primary forks all the time
+        raise FaultInjectionError("overload drills require at least two CPUs, one of them dedicated to the server")
+    pin_process(postmaster_pid, [first])  # before listing its children, because it keeps forking
     for pid in {os.getpid(), *find_descendants(*other_pids), *other_pids} - {postmaster_pid}:
         pin_process(pid, rest)
     for pid in find_descendants(postmaster_pid):
@@ -27,7 +27,7 @@ def isolate_server_cpu(postmaster_pid: int, other_pids: Iterable[int]) -> None:
 
 
 def get_available_cpus() -> set[int]:
-    """The cores that this machine lets us have, whatever we are pinned to (sched_setaffinity(2) leaves out others)."""
+    """Return the CPUs that this process is permitted to use, regardless of its current affinity."""
     affinity = os.sched_getaffinity(0)
     try:
         os.sched_setaffinity(0, range(os.cpu_count() or 1))
@@ -37,7 +37,7 @@ def get_available_cpus() -> set[int]:
 
 
 def pin_process(pid: int, cores: Iterable[int]) -> None:
-    """All threads of a process; nothing happens if it has ended."""
+    """Pin all threads of a process. Do nothing if it has exited."""
     with suppress(FileNotFoundError, ProcessLookupError):
         for thread in Path(f"/proc/{pid}/task").iterdir():
             with suppress(ProcessLookupError):
@@ -45,7 +45,7 @@ def pin_process(pid: int, cores: Iterable[int]) -> None:
 
 
 def read_idle_time_s(core: int) -> float:
-    """For how long a core had nothing to do since the machine started (proc(5), "stat")."""
+    """Return a CPU's idle time since boot."""
     for line in Path("/proc/stat").read_text().splitlines():
         name, *ticks = line.split()
         if name == f"cpu{core}":

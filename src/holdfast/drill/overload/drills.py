@@ -1,4 +1,4 @@
-"""The drills of overload, as values."""
+"""Definitions of the overload drills."""
 
 from __future__ import annotations
 
@@ -21,30 +21,31 @@ from holdfast.drill.primary_crash import KillPostgres
 from holdfast.drill.scenario import Drill, DrillStep, Expectation, FaultTarget, WorkloadSpec
 
 VERIFICATION_LOAD = WorkloadSpec(writers=2, readers=0, primary_readers=1, long_writers=0, idle=10, rate_per_s=10)
-"""Enough to see that nothing acknowledged is lost; the load is that of the crowds."""
+"""Light workload that only verifies that no acknowledged write is lost."""
 EXPECT_OVERLOAD = Expectation(failover=None, target_stall_ms=10_000, max_stall_ms=60_000)
 SINGLE_CORE_PARAMETERS = (("max_parallel_workers_per_gather", "0"),)
-"""What a server of one core is set to."""
 
 CRITICAL_CLASS: Final = {"application_names": ["pay"]}
 MAX_CONCURRENCY = 3
-"""Statements that one core bears without queueing for long."""
+"""Concurrent statements that one CPU handles without long queues."""
 MAX_YIELD_MS = 1000
-"""On one core whoever else is in the database makes a payment take twice as long."""
+"""Time for which other classes yield to critical clients.
+
+On one CPU, any other statement doubles a payment's latency.
+"""
 CRITICAL_FIRST_POLICY: Final = {
     "max_concurrent_statements": MAX_CONCURRENCY,
     "classes": {
-        "critical": {**CRITICAL_CLASS, "share": 100},
-        "normal": {"share": 5, "max_concurrency_percent": 30, "max_yield_ms": MAX_YIELD_MS},
+        "critical": {**CRITICAL_CLASS, "weight": 100},
+        "normal": {"weight": 5, "max_concurrency_percent": 30, "max_yield_ms": MAX_YIELD_MS},
     },
 }
-"""Critical clients go in before nearly everybody else, and find places that nobody else may have."""
+"""Policy that gives critical clients priority and reserves concurrency for them."""
 
 
 def make_overload_drill(
     name: str, title: str, proves: str, scenario_id: str, overload_scenario: OverloadScenario
 ) -> Drill:
-    """A drill that compares."""
     return Drill(
         name,
         title,
@@ -60,7 +61,7 @@ def make_overload_drill(
 
 
 def build_serial_policy(*names: str) -> dict[str, object]:
-    """What these clients ask for is background work, and done one statement at a time."""
+    """Return a policy that runs these applications in the background class, one statement at a time."""
     background = {"application_names": [*names], "max_concurrent_statements": 1, "max_yield_ms": MAX_YIELD_MS}
     return {"classes": {"critical": CRITICAL_CLASS, "background": background}}
 
@@ -68,33 +69,33 @@ def build_serial_policy(*names: str) -> dict[str, object]:
 OVERLOAD_DRILLS = (
     make_overload_drill(
         "slow-query",
-        "A query without an index comes a hundred times a second",
-        "reports that nobody bounded take what is left, and not what the business lives by",
+        "An unindexed query arrives 100 times per second",
+        "unbounded reporting queries use only the capacity that critical clients leave",
         "B2",
         OverloadScenario(
-            "a query without an index, 100 times a second",
+            "an unindexed query, 100 times per second",
             (ClientGroup("reports", SEQ_SCAN_SQL, clients=100, rate_per_s=100),),
             build_serial_policy("reports"),
         ),
     ),
     make_overload_drill(
         "noisy-neighbour",
-        "Analysts ask for everything, over and over, beside the transactions",
-        "who takes seconds waits for his like, and not everybody for him",
+        "Analytical queries run continuously alongside transactions",
+        "long queries queue behind each other instead of delaying all clients",
         "B7",
         OverloadScenario(
-            "analyses of seconds, from 12 clients without a pause",
+            "12 clients that continuously run queries of several seconds",
             (ClientGroup("analysts", ANALYTICS_SQL, clients=12),),
             build_serial_policy("analysts"),
         ),
     ),
     make_overload_drill(
         "traffic-spike",
-        "Ten times the usual traffic comes within a second",
-        "the crowd waits in front of the database, and critical clients go past it",
+        "Traffic increases tenfold within a second",
+        "excess traffic queues in the proxy, and critical clients bypass the queue",
         "B8",
         OverloadScenario(
-            "ten times the usual traffic, from one second to the next and for a minute",
+            "ten times the usual traffic for one minute",
             (ClientGroup("visitors", PAYMENT_SQL, clients=300, capacity_multiple=3.0, timeout_s=120.0),),
             CRITICAL_FIRST_POLICY,
             duration_s=60.0,
@@ -103,7 +104,7 @@ OVERLOAD_DRILLS = (
     make_overload_drill(
         "connection-storm",
         "Five thousand clients connect within five seconds",
-        "clients share few server connections, and who is there already does not notice who comes",
+        "clients share a few server connections, and new logins do not affect existing sessions",
         "B6",
         OverloadScenario(
             "5,000 new connections in 5 seconds",
@@ -117,22 +118,22 @@ OVERLOAD_DRILLS = (
     ),
     make_overload_drill(
         "retry-storm",
-        "Clients without patience ask again as soon as they have given up",
-        "who asks again and again stays in front of the database, and critical clients go past him",
+        "Clients with a short timeout retry immediately",
+        "retries queue in the proxy, and critical clients bypass the queue",
         "B9",
         OverloadScenario(
-            "60 clients that give up after 0.3 s and ask again at once",
+            "60 clients that time out after 0.3 s and retry immediately",
             (ClientGroup("visitors", BROWSE_SQL, clients=60, timeout_s=0.3),),
             build_serial_policy("visitors"),
         ),
     ),
     make_overload_drill(
         "deadlock",
-        "Two dozen clients lock the rows that everybody wants, in any order",
-        "who would lock each other out goes one after the other",
+        "24 clients lock contended rows in random order",
+        "statements that would deadlock run one at a time",
         "B3",
         OverloadScenario(
-            "24 clients that lock two of ten rows in any order",
+            "24 clients that lock two of ten rows in random order",
             (ClientGroup("stocktaking", DEADLOCK_SQL, clients=24),),
             build_serial_policy("stocktaking"),
             critical_statement=SALE_SQL,
@@ -140,11 +141,11 @@ OVERLOAD_DRILLS = (
     ),
     make_overload_drill(
         "slow-start",
-        "The primary is lost, and the new one is slow for its first seconds",
-        "a backlog is worked off in front of the database, the most important first",
+        "The primary fails, and the new primary is slow for its first seconds",
+        "the backlog queues in the proxy and is admitted in priority order",
         "B10",
         OverloadScenario(
-            "kill -9 of the primary's PostgreSQL, and a new one that is slow for 6 s",
+            "SIGKILL of the primary's PostgreSQL, with the new primary slowed for 6 s",
             (ClientGroup("visitors", PAYMENT_SQL, clients=300, capacity_multiple=0.65),),
             CRITICAL_FIRST_POLICY,
             faults=(ContendForCpu(6.0), KillPostgres(FaultTarget.LEADER)),
@@ -153,11 +154,11 @@ OVERLOAD_DRILLS = (
     ),
     make_overload_drill(
         "promotion-under-load",
-        "The primary is lost at the peak of its load",
-        "the new primary gets its load back in steps, and does not follow the old one",
+        "The primary fails at peak load",
+        "load on the new primary ramps up in steps, so that it does not fail as well",
         "A10",
         OverloadScenario(
-            "kill -9 of the primary's PostgreSQL at the peak of its load",
+            "SIGKILL of the primary's PostgreSQL at peak load",
             (ClientGroup("visitors", PAYMENT_SQL, clients=300, capacity_multiple=0.65),),
             CRITICAL_FIRST_POLICY,
             faults=(KillPostgres(FaultTarget.LEADER),),
@@ -167,11 +168,11 @@ OVERLOAD_DRILLS = (
     ),
     make_overload_drill(
         "statement-of-death",
-        "One statement takes all memory, and its client sends it again and again",
-        "what killed a primary does not get a second one",
+        "A client keeps retrying a statement that exhausts memory",
+        "a statement that crashed one primary is quarantined before it crashes the next",
         "A7",
         OverloadScenario(
-            "a statement that takes all memory, sent again as soon as it failed",
+            "a statement that exhausts memory and is retried immediately",
             (ClientGroup("batch", MEMORY_HOG_SQL, clients=1),),
             {"quarantine": "refused", "classes": {"critical": CRITICAL_CLASS}},
             faults=(LimitMemory(200),),

@@ -1,4 +1,4 @@
-"""What happens beside the load: memory that runs out, a server that is slow after its start."""
+"""Faults that accompany an overload: memory exhaustion and CPU contention."""
 
 from __future__ import annotations
 
@@ -8,30 +8,29 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
+from holdfast.drill.errors import FaultInjectionError
 from holdfast.drill.overload.cpu_affinity import get_available_cpus
-from holdfast.drill.scenario import DrillAction, DrillContext, FaultInjectionError
+from holdfast.drill.scenario import DrillAction, DrillContext
 from holdfast.model.errors import HoldfastError
 from holdfast.sandbox.processes import find_descendants
 
-OOM_KILLER_KEY: Final = "warden"
+OOM_KILLER_KEY: Final = "oom killer"
 POLL_INTERVAL_S = 0.05
 
 
 @dataclass(frozen=True, slots=True)
 class LimitMemory(DrillAction):
-    """A backend that takes more memory costs the whole PostgreSQL, as in a control group with ``memory.oom.group``."""
+    """Emulated cgroup with ``memory.oom.group``: PostgreSQL is killed entirely if one backend exceeds the limit."""
 
     max_mib: int
 
     @property
     def description(self) -> str:
-        """See `DrillAction`."""
-        return f"whoever takes more than {self.max_mib} MiB ends the whole server"
+        return f"SIGKILL of PostgreSQL when a backend uses more than {self.max_mib} MiB"
 
     async def perform(self, context: DrillContext) -> None:
-        """See `DrillAction`."""
         if OOM_KILLER_KEY in context.saved:
-            return  # since the first half
+            return  # started by the first trial
         killed: list[str] = []
         task = asyncio.create_task(self._watch(context, killed))
         context.save(OOM_KILLER_KEY, killed)
@@ -52,10 +51,10 @@ class LimitMemory(DrillAction):
                 if any(_read_anon_rss_mib(pid) > self.max_mib for pid in find_descendants(postmaster.pid)):
                     try:
                         await context.cluster.kill_postgres(node)
-                    except HoldfastError:  # it has ended meanwhile
+                    except HoldfastError:  # already exited
                         continue
                     killed.append(node)
-                    context.record_evidence(f"{node} ran out of memory: SIGKILL of its whole PostgreSQL")
+                    context.record_evidence(f"{node} ran out of memory: SIGKILL of all PostgreSQL processes")
 
 
 def _read_anon_rss_mib(pid: int) -> float:
@@ -69,18 +68,16 @@ def _read_anon_rss_mib(pid: int) -> float:
 
 @dataclass(frozen=True, slots=True)
 class ContendForCpu(DrillAction):
-    """Others take most of the server's core for a while, as cold caches and recovery do after a start."""
+    """Busy processes on the server's CPU, which emulate the slowness of cold caches after a promotion."""
 
     duration_s: float
     busy_processes: int = 4
 
     @property
     def description(self) -> str:
-        """See `DrillAction`."""
-        return f"the server has a part of its core only for {self.duration_s:g} s"
+        return f"contention for the server's CPU for {self.duration_s:g} s"
 
     async def perform(self, context: DrillContext) -> None:
-        """See `DrillAction`."""
         core = min(get_available_cpus())
         code = f"import os, time\nos.sched_setaffinity(0, [{core}])\nend = time.time() + {self.duration_s}\n"
         code += "while time.time() < end: pass\n"
@@ -96,9 +93,8 @@ class ContendForCpu(DrillAction):
         context.save("busy", busy)
 
     async def verify(self, context: DrillContext) -> str:
-        """See `DrillAction`."""
         busy = context.saved["busy"]
         assert isinstance(busy, list)
         if not busy or any(process.returncode is not None for process in busy):
-            raise FaultInjectionError("nothing takes the server's core")
-        return f"{len(busy)} processes take turns with it on core {min(get_available_cpus())}"
+            raise FaultInjectionError("the busy processes are not running")
+        return f"{len(busy)} processes compete with the server on CPU {min(get_available_cpus())}"

@@ -1,7 +1,7 @@
-"""The process that a load comes from, so that neither the drill nor another load is in the way of what is measured.
+"""Load generator, run as a separate process so that the drill and other loads do not distort its measurements.
 
-On standard input the crowds and a DSN, which has a password; on standard output a line once all are connected. The
-next line of the input says for how long; then comes the `GeneratorReport`.
+It reads the client groups and the DSN from standard input, which keeps the password off the command line, and prints
+`READY` once connected. It then reads a duration in seconds, runs the load, and prints a `GeneratorReport`.
 """
 
 from __future__ import annotations
@@ -34,9 +34,9 @@ from holdfast.drill.overload.logins import LoginStorm
 
 ACCOUNTS = 100
 TICK_S = 0.02
-"""Between two looks at whether this process is late itself."""
+"""Sampling interval of the event loop lag."""
 RECONNECT_S = 0.02
-"""After a connection that could not be made: clients without manners, and yet no endless loop."""
+"""Delay after a failed connection attempt: aggressive, but not a busy loop."""
 MAX_CONCURRENT_CONNECTS = 8
 READY = "ready"
 
@@ -44,7 +44,7 @@ Connection = psycopg.AsyncConnection[tuple[object, ...]]
 
 
 class ClientGroupRunner:
-    """One crowd at its work."""
+    """Connections and results of one client group."""
 
     def __init__(self, group: ClientGroup, dsn: str, seed: int) -> None:
         self.group = group
@@ -55,7 +55,6 @@ class ClientGroupRunner:
         self._connections: list[Connection] = []
 
     async def connect(self) -> None:
-        """Open everybody's connection; raises psycopg.Error."""
         if self.group.login_storm:
             return
         slots = asyncio.Semaphore(MAX_CONCURRENT_CONNECTS)
@@ -67,7 +66,7 @@ class ClientGroupRunner:
         self._connections = await asyncio.gather(*(one() for _ in range(self.group.clients)))
 
     async def run(self) -> None:
-        """Until cancelled."""
+        """Run the clients until canceled."""
         try:
             async with asyncio.TaskGroup() as tasks:
                 if self.group.login_storm:
@@ -81,18 +80,18 @@ class ClientGroupRunner:
                 self._record(self._due.get_nowait(), UNFINISHED)
 
     async def _schedule_arrivals(self, on_due: Callable[[float], None]) -> None:
-        """In each interval one statement becomes due, at a random moment: queues form, and every second has as many."""
+        """Schedule one arrival at a random time in each interval, which creates bursts at a constant average rate."""
         interval_s, started_s = 1 / self.group.rate_per_s, time.time()
         for number in range(self.group.clients) if self.group.login_storm else itertools.count():
             due_s = started_s + (number + self._rng.random()) * interval_s
-            if (early_s := due_s - time.time()) > 0:  # else a turn for each would let the answers slow the load down
+            if (early_s := due_s - time.time()) > 0:  # when late, do not yield: responses would throttle the arrivals
                 await asyncio.sleep(early_s)
             on_due(due_s)
 
     async def _run_login_storm(self) -> None:
         with contextlib.closing(LoginStorm(self._dsn, self.group.name, self._record)) as storm:
             await self._schedule_arrivals(storm.start_login)
-            await asyncio.Event().wait()  # they stay
+            await asyncio.Event().wait()  # keep the connections open
 
     async def _run_client(self, first: Connection) -> None:
         connection: Connection | None = first
@@ -125,10 +124,10 @@ class ClientGroupRunner:
         )
 
     async def _execute(self, connection: Connection, due_s: float) -> str:
-        """One statement; returns what went wrong."""
+        """Run one statement and return its error code, or an empty string on success."""
         try:
             async with asyncio.timeout(max(0.0, due_s + self.group.timeout_s - time.time())):
-                await connection.execute(self.group.statement.encode(), {"report": self._rng.randrange(ACCOUNTS)})
+                await connection.execute(self.group.statement.encode(), {"account": self._rng.randrange(ACCOUNTS)})
         except psycopg.Error as failure:
             return failure.sqlstate or CONNECTION_LOST
         except TimeoutError:
@@ -144,7 +143,6 @@ class ClientGroupRunner:
 
 
 async def _monitor_loop_lag(loop_lag_ms: list[float]) -> None:
-    """Note how late this process is itself, for ever."""
     while True:
         due_s = time.monotonic() + TICK_S
         await asyncio.sleep(TICK_S)
@@ -152,7 +150,6 @@ async def _monitor_loop_lag(loop_lag_ms: list[float]) -> None:
 
 
 async def run_load(runners: Sequence[ClientGroupRunner], duration_s: float) -> GeneratorReport:
-    """Let connected crowds work for so long."""
     loop_lag_ms = [0.0]
     cpu_s, started_s = time.process_time(), time.monotonic()
     tasks = [asyncio.create_task(runner.run()) for runner in runners]
@@ -172,22 +169,21 @@ async def run_load(runners: Sequence[ClientGroupRunner], duration_s: float) -> G
 
 
 async def serve() -> None:
-    """Read what is to be done, do it, say what came of it."""
     request = json.loads(sys.stdin.readline())
     runners = [
         ClientGroupRunner(ClientGroup(**fields), request["dsn"], request["seed"]) for fields in request["client_groups"]
     ]
     for runner in runners:
         await runner.connect()
-    gc.disable()  # its pauses would count as the server's, and this process lives for a minute
+    gc.disable()  # GC pauses would count as server latency, and this process is short-lived
     print(READY, flush=True)
     duration_s = await asyncio.to_thread(sys.stdin.readline)
-    if duration_s:  # else whoever started us is gone
+    if duration_s:  # empty if the parent has exited
         print(json.dumps((await run_load(runners, float(duration_s))).to_dict()), flush=True)
 
 
 if __name__ == "__main__":
     most = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
     resource.setrlimit(resource.RLIMIT_NOFILE, (most, most))
-    logging.getLogger("psycopg").setLevel(logging.CRITICAL)  # of clients that leave: that is what they are here for
+    logging.getLogger("psycopg").setLevel(logging.CRITICAL)  # abandoned connections are expected
     asyncio.run(serve())

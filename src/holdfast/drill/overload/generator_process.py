@@ -1,4 +1,4 @@
-"""The drill's side of a generator: start it, let it go, hear what came of it."""
+"""Control of a load generator process from the drill."""
 
 from __future__ import annotations
 
@@ -9,34 +9,33 @@ import sys
 from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager
 
+from holdfast.drill.errors import FaultInjectionError
 from holdfast.drill.overload.client_group import ClientGroup, GeneratorReport
 from holdfast.drill.overload.generator import READY
-from holdfast.drill.scenario import FaultInjectionError
 
 MAX_REPORT_BYTES = 1 << 28
 REPORT_TIMEOUT_S = 30.0
-"""A generator that says nothing for so long after its time is broken."""
+"""Time to wait for the report after the load should have ended."""
 
 
 class GeneratorProcess:
-    """A generator whose clients are connected."""
+    """Handle of a generator whose clients are connected."""
 
     def __init__(self, process: asyncio.subprocess.Process) -> None:
         self._process = process
         self._duration_s = 0.0
 
     def start(self, duration_s: float) -> None:
-        """Let the clients work for so long, from now on."""
         self._duration_s = duration_s
         self._write(f"{duration_s}\n".encode())
 
     async def read_report(self) -> GeneratorReport:
-        """What became of it, when it is over; raises NotInjected if the generator broke."""
+        """Wait for the load to end and return its report. Raises `FaultInjectionError` if the generator fails."""
         try:
             async with asyncio.timeout(self._duration_s + REPORT_TIMEOUT_S):
                 return GeneratorReport.from_dict(json.loads(await self._read()))
         except TimeoutError:
-            raise FaultInjectionError("the load generator did not end") from None
+            raise FaultInjectionError("the load generator did not finish") from None
 
     def _write(self, line: bytes) -> None:
         assert self._process.stdin is not None
@@ -46,7 +45,7 @@ class GeneratorProcess:
         assert self._process.stdout is not None
         line = await self._process.stdout.readline()
         if not line:
-            raise FaultInjectionError("the load generator failed: its message is above")
+            raise FaultInjectionError("the load generator failed: see its error message above")
         return line
 
 
@@ -54,10 +53,10 @@ class GeneratorProcess:
 async def spawn_generator(
     dsn: str, groups: Sequence[ClientGroup], seed: int, *, idle_priority: bool = False
 ) -> AsyncIterator[GeneratorProcess]:
-    """A generator with these crowds, connected and waiting; it is gone after the block. Raises NotInjected.
+    """Provide a generator whose clients are connected, and kill it afterwards. Raises `FaultInjectionError`.
 
-    One that ``gives_way`` runs only while nobody else wants the processor (sched(7), SCHED_IDLE), since its clients
-    would have machines of their own. To be nice is not enough: whoever wakes up would wait for the end of its slice.
+    With `idle_priority` it runs under SCHED_IDLE, as if its clients were on other machines. A nice value is not enough,
+    because a waking process would still wait for the end of the generator's time slice.
     """
     command = (sys.executable, "-m", "holdfast.drill.overload.generator")
     pipe = asyncio.subprocess.PIPE

@@ -1,7 +1,7 @@
-"""A standby that falls behind while clients read what they have just written, without protection and with it.
+"""The ``replica-lag`` drill: a standby lags while clients read their own writes.
 
-Without: the application reads on the read-only port, and no standby is too far behind to be read from. With: sessions
-have ``route=auto``, and a standby that is behind by more than the bound leaves until it has kept up for a while.
+Without protection, clients use the read-only port with no effective lag limit. With protection, sessions use
+``route=auto``, and a standby that exceeds the limit is excluded from reads until it has kept up for a while.
 """
 
 from __future__ import annotations
@@ -15,6 +15,7 @@ from typing import Final
 
 from holdfast.api.proxy_status import read_proxy_status
 from holdfast.api.requests import send_request
+from holdfast.drill.errors import FaultInjectionError
 from holdfast.drill.faults.reads import PauseStandbyReplay, ResumeStandbyReplay
 from holdfast.drill.load.read_your_writes import PairCounters, ReadYourWritesChecker
 from holdfast.drill.overload.client_group import ClientStats
@@ -30,50 +31,40 @@ from holdfast.drill.overload.compare import (
     OverloadTrial,
     build_policy_reset,
 )
-from holdfast.drill.scenario import (
-    Drill,
-    DrillAction,
-    DrillContext,
-    DrillStep,
-    Expectation,
-    FaultInjectionError,
-    FaultTarget,
-    WorkloadSpec,
-)
+from holdfast.drill.scenario import Drill, DrillAction, DrillContext, DrillStep, Expectation, FaultTarget, WorkloadSpec
 from holdfast.model.errors import HoldfastError
 
 MAX_LAG_MS, READMIT_DELAY_MS = 1000, 2000
 TOLERANCE_MS = 3000
-"""A proxy looks four times a second; on a busy machine it is later."""
+"""Allowed delay of the exclusion. The proxy polls four times per second, but less often on a busy machine."""
 MAX_BASELINE_P99_MS = 2000
 READMIT_TIMEOUT_S = 30.0
 POLL_INTERVAL_S = 0.1
 CLIENTS = 8
 THINK_MS = 100.0
-"""Up to so long passes between a write and its read."""
+"""Maximum time between a write and its read."""
 
 LAG_SCENARIO: Final = OverloadScenario(
-    "a standby replays nothing any more, while clients read what they have just written",
+    "WAL replay pauses on a standby while clients read their own writes",
     (),
     {"max_read_lag_ms": MAX_LAG_MS, "standby_readmit_delay_ms": READMIT_DELAY_MS},
     unprotected_policy={"max_read_lag_ms": 600_000},
-    unit="right answers",
+    unit="correct reads",
 )
 
 
 @dataclass(frozen=True, slots=True)
 class ReadRoutingSample:
-    """What a proxy said of one standby, and when (Unix milliseconds)."""
+    """State of a standby as reported by a proxy at `at_ms` (Unix milliseconds)."""
 
     at_ms: float
     serves_reads: bool
     exclusions: int
-    """How often it had left."""
 
 
 @dataclass(slots=True)
 class ReadRoutingHistory:
-    """Whether a standby left those that are read from when it fell behind, and when it came back."""
+    """Samples that show when a lagging standby was excluded from reads and readmitted."""
 
     samples: list[ReadRoutingSample] = field(default_factory=list)
     paused_ms: float = 0.0
@@ -81,50 +72,47 @@ class ReadRoutingHistory:
 
     @property
     def excluded_after_ms(self) -> float | None:
-        """Since it replayed nothing any more."""
+        """Time from the pause of replay to the exclusion."""
         return next(
             (k.at_ms - self.paused_ms for k in self.samples if not k.serves_reads and k.at_ms >= self.paused_ms), None
         )
 
     @property
     def readmitted_after_ms(self) -> float | None:
-        """Since it replayed again."""
+        """Time from the resumption of replay to the readmission."""
         return next(
             (k.at_ms - self.resumed_ms for k in self.samples if k.serves_reads and k.at_ms >= self.resumed_ms), None
         )
 
     def find_problems(self) -> list[str]:
-        """What is wrong with that."""
         excluded_ms, readmitted_ms = self.excluded_after_ms, self.readmitted_after_ms
         if excluded_ms is None:
-            return ["the standby that replayed nothing was read from all the time"]
+            return ["the paused standby was never excluded from reads"]
         problems = []
         if not MAX_LAG_MS <= excluded_ms <= MAX_LAG_MS + TOLERANCE_MS:
             problems.append(
-                f"the standby left {excluded_ms:.0f} ms after it had replayed last; the bound is {MAX_LAG_MS} ms"
+                f"the standby was excluded {excluded_ms:.0f} ms after replay paused; the lag limit is {MAX_LAG_MS} ms"
             )
         if readmitted_ms is None:
-            problems.append(f"the standby replayed again, and was not read from within {READMIT_TIMEOUT_S:g} s")
+            problems.append(f"the standby was not readmitted within {READMIT_TIMEOUT_S:g} s after replay resumed")
         elif readmitted_ms < READMIT_DELAY_MS:
             problems.append(
-                f"the standby was read from after {readmitted_ms:.0f} ms, before it had kept up for {READMIT_DELAY_MS} ms"
+                f"the standby was readmitted after {readmitted_ms:.0f} ms, before the delay of {READMIT_DELAY_MS} ms"
             )
         if (times := self.samples[-1].exclusions - self.samples[0].exclusions) > 1:
-            problems.append(f"the standby came and went: it left {times} times")
+            problems.append(f"the standby flapped: it was excluded {times} times")
         return problems
 
 
 @dataclass(frozen=True, slots=True)
 class CompareReads(DrillAction):
-    """Measure what is normal, then the same standby falls behind with protection off and on."""
+    """Action that measures a baseline, then makes a standby lag with protection off and on."""
 
     @property
     def description(self) -> str:
-        """See `DrillAction`."""
         return LAG_SCENARIO.description
 
     async def perform(self, context: DrillContext) -> None:
-        """See `DrillAction`."""
 
         async def reset() -> None:
             await send_request(
@@ -135,18 +123,17 @@ class CompareReads(DrillAction):
 
         context.cleanups.append(reset)
         context.cleanups.append(lambda: ResumeStandbyReplay(FaultTarget.STANDBY).perform(context))
-        context.report_progress("nothing yet: what is normal?")
+        context.report_progress("measuring the baseline")
         async with _run_read_checks(context, protected=True) as checker:
             await asyncio.sleep(BASELINE_S)
             now_ms = time.time() * 1000
             baseline = ClientStats.from_results(checker.results, now_ms - 1000 * (BASELINE_S - WARM_UP_S), now_ms)
         context.record_evidence(
-            f"normal: {baseline.tps:.0f} right answers a second, 99th percentile {baseline.p99_ms:.1f} ms"
+            f"baseline: {baseline.tps:.0f} correct reads per second, 99th percentile {baseline.p99_ms:.1f} ms"
         )
         if baseline.p99_ms > MAX_BASELINE_P99_MS:
             raise FaultInjectionError(
-                f"one client in a hundred waits for {baseline.p99_ms:.0f} ms before anything happens: this machine has "
-                "too much other work to compare anything"
+                f"the baseline p99 latency is {baseline.p99_ms:.0f} ms: this machine is too busy for a valid comparison"
             )
         unprotected = await self._run_trial(context, baseline, protected=False)
         protected = await self._run_trial(context, baseline, protected=True)
@@ -186,7 +173,7 @@ class CompareReads(DrillAction):
             ClientStats.from_results(checker.results, started_ms, ends_ms),
         )
         context.record_evidence(
-            f"protection {'on' if protected else 'off'}: {stats.tps:.0f} right answers a second, 99th percentile "
+            f"protection {'on' if protected else 'off'}: {stats.tps:.0f} correct reads per second, 99th percentile "
             f"{stats.p99_ms:.1f} ms, {overall.stale} stale, {overall.failed} failed"
         )
         return OverloadTrial(
@@ -196,7 +183,7 @@ class CompareReads(DrillAction):
 
 @asynccontextmanager
 async def _run_read_checks(context: DrillContext, *, protected: bool) -> AsyncIterator[ReadYourWritesChecker]:
-    """Clients that write and read, through both proxies: a token of one is read through the other."""
+    """Run read-your-writes clients that obtain an LSN token from one proxy and use it on the other."""
     cluster = context.namespace_cluster
     checker = ReadYourWritesChecker(
         (cluster.write_dsn, cluster.alternate_write_dsn),
@@ -214,7 +201,7 @@ async def _run_read_checks(context: DrillContext, *, protected: bool) -> AsyncIt
 
 
 async def _poll_standby(context: DrillContext, node: str) -> tuple[ReadRoutingSample, float | None] | None:
-    """What the first proxy says of a standby, and how far it is behind; None if it knows nothing of it."""
+    """Return a standby's state and lag in milliseconds from the first proxy, or None if it is not listed."""
     standbys = (await read_proxy_status(context.namespace_cluster))["reads"]["standbys"]
     for standby in standbys:
         if standby["node"] == node:
@@ -223,7 +210,7 @@ async def _poll_standby(context: DrillContext, node: str) -> tuple[ReadRoutingSa
 
 
 async def _wait_until_serving_reads(context: DrillContext, node: str) -> None:
-    """The standby has caught up and is read from; raises NotInjected."""
+    """Wait until the standby has caught up and serves reads. Raises `FaultInjectionError` on timeout."""
     with suppress(TimeoutError):
         async with asyncio.timeout(READMIT_TIMEOUT_S):
             while True:
@@ -236,16 +223,15 @@ async def _wait_until_serving_reads(context: DrillContext, node: str) -> None:
                 ):
                     return
                 await asyncio.sleep(POLL_INTERVAL_S)
-    raise FaultInjectionError(f"{node} is not read from before anything happens to it: it cannot be seen to leave")
+    raise FaultInjectionError(f"{node} does not serve reads before the fault, so its exclusion cannot be tested")
 
 
 @asynccontextmanager
 async def _monitor_standby(context: DrillContext, node: str, history: ReadRoutingHistory) -> AsyncIterator[None]:
-    """Note what the proxy says of the standby until the block ends."""
 
     async def watch() -> None:
         while True:
-            with suppress(HoldfastError):  # one answer that is late
+            with suppress(HoldfastError):  # skip a late response
                 if (sample := await _poll_standby(context, node)) is not None:
                     history.samples.append(sample[0])
             await asyncio.sleep(POLL_INTERVAL_S)
@@ -261,25 +247,25 @@ async def _monitor_standby(context: DrillContext, node: str, history: ReadRoutin
 async def _wait_until_readmitted(history: ReadRoutingHistory) -> None:
     with suppress(TimeoutError):
         async with asyncio.timeout(READMIT_TIMEOUT_S):
-            while history.readmitted_after_ms is None:  # noqa: ASYNC110 - the proxy is asked, not watched
+            while history.readmitted_after_ms is None:  # noqa: ASYNC110  # the proxy can only be polled
                 await asyncio.sleep(POLL_INTERVAL_S)
 
 
 async def _evaluate(context: DrillContext, checker: ReadYourWritesChecker, history: ReadRoutingHistory) -> None:
-    """With protection on: nobody was shown less than what he had written, and standbys answered."""
-    for name, count in (("in the session that wrote", checker.session), ("by token", checker.token)):
+    """Check that no read was stale and that standbys served reads with protection on."""
+    for name, count in (("same session", checker.session), ("by token", checker.token)):
         _evaluate_counters(context, name, count)
     on_standbys = await checker.count_reads_on([await context.cluster.direct_dsn(node) for node in context.standbys])
     share = 100 * on_standbys / checker.completed if checker.completed else 0.0
     context.record_evidence(
-        f"{checker.completed} pairs of a write and a read; standbys answered {on_standbys} reads ({share:.0f} %)"
+        f"{checker.completed} write-read pairs; standbys served {on_standbys} reads ({share:.0f} %)"
     )
     if not on_standbys:
-        context.record_problem("no standby answered a read, although one was up to date all the time")
+        context.record_problem("no standby served a read, although one was always up to date")
     if history.excluded_after_ms is not None and history.readmitted_after_ms is not None:
         context.record_evidence(
-            f"the standby was not read from any more {history.excluded_after_ms:.0f} ms after it had replayed last, and "
-            f"again {history.readmitted_after_ms:.0f} ms after it went on"
+            f"the standby was excluded {history.excluded_after_ms:.0f} ms after replay paused, and "
+            f"readmitted {history.readmitted_after_ms:.0f} ms after it resumed"
         )
     for problem in history.find_problems():
         context.record_problem(problem)
@@ -288,15 +274,15 @@ async def _evaluate(context: DrillContext, checker: ReadYourWritesChecker, histo
 def _evaluate_counters(context: DrillContext, name: str, count: PairCounters) -> None:
     context.record_evidence(f"{name}: {count.pairs} pairs, {count.stale} stale, {count.errors} errors")
     if not count.pairs:
-        context.record_problem(f"{name}: no pair was made")
+        context.record_problem(f"{name}: no write-read pair completed")
     if count.stale or count.errors:
         context.record_problem(f"{name}: {count.stale} stale reads, {count.errors} errors: {'; '.join(count.examples)}")
 
 
 REPLICA_LAG = Drill(
     "replica-lag",
-    "A standby falls behind while clients read what they have just written",
-    "nobody is shown less than what he has written; the standby is left out until it has kept up for a while",
+    "A standby lags while clients read their own writes",
+    "no client reads stale data, and the standby is excluded from reads until it has kept up for a while",
     steps=(DrillStep(CompareReads()),),
     expect=Expectation(failover=False, target_stall_ms=1000, max_stall_ms=1000),
     load=WorkloadSpec(writers=4, readers=2, primary_readers=1, long_writers=0, idle=10, rate_per_s=40),

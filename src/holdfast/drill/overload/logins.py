@@ -1,8 +1,7 @@
-"""Clients that come in numbers: each logs in, asks one thing and stays.
+"""Login storm: many clients that each log in, run one query and stay connected.
 
-The usual client library derives the keys of SCRAM for every login, a millisecond or two each, and a task with streams
-costs as much as the proxy spends on the login: thousands at once would measure that. These are bare sockets, and know
-their password's keys after the first one.
+These clients use raw sockets and cache their SCRAM keys. With libpq's key derivation on every login, or an asyncio task
+per client, the generator would be the bottleneck.
 """
 
 from __future__ import annotations
@@ -26,7 +25,7 @@ from holdfast.pgwire.scram import MECHANISM, ScramClient, derive_keys
 _READ_BYTES = 4096
 _QUERY = m.query("SELECT 1")
 _RESET_AT_CLOSE = struct.pack("ii", 1, 0)
-"""Else the kernel goes on knocking for those who never got in, all at once, while the next half is measured."""
+"""SO_LINGER value that stops the kernel from retrying closed connections during the next trial."""
 
 
 @dataclass(slots=True)
@@ -39,10 +38,10 @@ class _PendingLogin:
 
 
 class LoginStorm:
-    """Connections of one user, that stay open until `close`. Made and used in a running event loop."""
+    """Connections that stay open until `close`. Requires a running event loop."""
 
     def __init__(self, dsn: str, name: str, on_finished: Callable[[float, str], None]) -> None:
-        """``ended`` is told once of each: when he was due, and what went wrong, as in an `Answer`."""
+        """Prepare the storm. `on_finished` is called once per login with its due time and error code."""
         params = {key: str(value) for key, value in conninfo_to_dict(dsn).items()}
         self._address = params["host"].split(",")[0], int(params["port"].split(",")[0])
         self._startup_message = m.startup_message(
@@ -56,16 +55,15 @@ class LoginStorm:
         asyncio.get_running_loop().add_reader(self._epoll.fileno(), self._poll)
 
     def start_login(self, due_s: float) -> None:
-        """One more; raises OSError if this process may have no more sockets."""
+        """Start a login. Raises `OSError` if the file descriptor limit is reached."""
         sock = socket.socket(type=socket.SOCK_STREAM | socket.SOCK_NONBLOCK)
         self._sockets.append(sock)
         sock.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, _RESET_AT_CLOSE)
-        sock.connect_ex(self._address)  # a failure shows when he sends
+        sock.connect_ex(self._address)  # a failure is reported by the first send
         self._pending[sock.fileno()] = _PendingLogin(sock, due_s, ScramClient(secrets.token_hex(12)))
         self._epoll.register(sock, select.EPOLLOUT)
 
     def close(self) -> None:
-        """All of them go."""
         for login in list(self._pending.values()):
             self._finish(login, UNFINISHED)
         asyncio.get_running_loop().remove_reader(self._epoll.fileno())
@@ -86,7 +84,7 @@ class LoginStorm:
                 self._finish(login, CONNECTION_LOST)
 
     def _receive(self, login: _PendingLogin) -> str | None:
-        """Answer what came; returns what went wrong, or None while it goes on. Raises OSError."""
+        """Process input. Return None while in progress, else the error code (empty on success). Raises `OSError`."""
         data = login.sock.recv(_READ_BYTES)
         buffer, frames = login.decoder.feed(data)
         for kind, start, end in frames:

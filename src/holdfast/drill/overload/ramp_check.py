@@ -1,4 +1,4 @@
-"""A ramp as others see it: the limits that the proxy names, held against the count of the new primary itself."""
+"""Check of the ramp-up: the proxy's reported limits are compared with the concurrency seen on the new primary."""
 
 from __future__ import annotations
 
@@ -14,19 +14,19 @@ from holdfast.drill.results.result import RampResult, RampStepResult
 from holdfast.model.event import Event
 
 PEAK_S = 15.0
-"""Before the primary is lost: long enough to be what is usual for a proxy."""
+"""Time at peak load before the failure, long enough for the proxy to learn it as the baseline."""
 RECOVERY_TIMEOUT_S, RECOVERY_RATIO = 60.0, 0.9
-"""Within so long after that all clients together must have so much of the throughput of before,"""
+"""Time within which total throughput must return to this fraction of its earlier value."""
 STEADY_S = 5.0
-"""for so long."""
+"""Window over which the recovered throughput is measured."""
 FAST_POLL_INTERVAL_S = 0.05
-"""Between two counts: a step may last for a second only."""
+"""Sampling interval, chosen because a ramp step may last only one second."""
 
 
 def build_ramp_steps(
     events: Iterable[Event], samples: Sequence[ServerLoadSample], failure_ms: float
 ) -> tuple[RampStepResult, ...]:
-    """The steps of the first ramp after the loss of a primary; ``looks`` are those at the new one."""
+    """Return the steps of the first ramp after the failure. `samples` must be from the new primary."""
     ramp_events = sorted(
         (e for e in events if e.kind.startswith("ramp.") and e.at_ms > failure_ms), key=lambda e: e.at_ms
     )
@@ -36,9 +36,9 @@ def build_ramp_steps(
         if event.kind == "ramp.ended":
             break
         limit = cast(int, event.detail["limit"])
-        from_ms = event.at_ms if steps else failure_ms  # nothing may come in before the ramp has begun, either
+        from_ms = event.at_ms if steps else failure_ms  # the first limit also applies before the ramp starts
         if steps and limit < steps[-1].limit:
-            from_ms += LONG_RUNNING_MS  # a step back throws nobody out
+            from_ms += LONG_RUNNING_MS  # lowering the limit does not cancel running statements
         counts = [sample.active - sample.long_running for sample in samples if from_ms <= sample.at_ms < until_ms]
         steps.append(
             RampStepResult(after_ms=round(event.at_ms - failure_ms), limit=limit, peak_active=max(counts, default=None))
@@ -47,7 +47,7 @@ def build_ramp_steps(
 
 
 def measure_recovery(results: Iterable[StatementResult], failure_ms: float) -> tuple[float, float | None]:
-    """Statements a second before the loss; and how long after it the first `STEADY_S` ended that had enough again."""
+    """Return the throughput before the failure, and the time in milliseconds until it recovered (None if never)."""
     done_ms = sorted(result.at_ms for result in results if not result.error)
 
     def tps(until_ms: float, duration_s: float) -> float:
@@ -61,22 +61,21 @@ def measure_recovery(results: Iterable[StatementResult], failure_ms: float) -> t
 
 
 def check_ramp(ramp: RampResult) -> list[str]:
-    """What the ramp did not keep, or what was not seen of it."""
     problems = [
-        f"the new primary ran {step.peak_active} statements at once while the ramp let in {step.limit}"
+        f"the new primary ran {step.peak_active} statements concurrently while the ramp limit was {step.limit}"
         for step in ramp.steps
         if step.peak_active is not None and step.peak_active > step.limit
     ]
     if not ramp.steps:
-        problems.append("the new primary got its load without a ramp")
+        problems.append("the new primary received its load without a ramp")
     elif (ramp.steps[0].peak_active or 0) < ramp.steps[0].limit:
-        problems.append("the new primary was not seen at the limit of the ramp's first step: that proves nothing")
+        problems.append("the new primary never reached the ramp's first limit, so the run is inconclusive")
     if ramp.failovers != 1:
-        problems.append(f"at the peak the cluster failed over {ramp.failovers} times, not once")
+        problems.append(f"at peak load, the cluster failed over {ramp.failovers} times, not once")
     if ramp.servers.is_full:
-        problems.append(f"at the peak {ramp.servers}")
+        problems.append(f"in the ramp trial, {ramp.servers}")
     if ramp.recovery_ms is None:
-        problems.append(f"{RECOVERY_RATIO:.0%} of the throughput were not back within {RECOVERY_TIMEOUT_S:g} s")
+        problems.append(f"throughput did not recover to {RECOVERY_RATIO:.0%} within {RECOVERY_TIMEOUT_S:g} s")
     if ramp.critical_refused:
-        problems.append(f"at the peak {ramp.critical_refused} statements of critical clients were refused")
+        problems.append(f"at peak load, {ramp.critical_refused} statements of critical clients were rejected")
     return problems

@@ -1,4 +1,4 @@
-"""What the servers themselves say of how much was let in: no proxy counts here."""
+"""Sampling of server load from pg_stat_activity, independent of the proxy's counters."""
 
 from __future__ import annotations
 
@@ -19,7 +19,8 @@ from holdfast.proxy.pool.server_connection import ROLE_CHECK_SQL
 POLL_INTERVAL_S = 0.2
 CONNECT_TIMEOUT_S = 2
 _ACTIVITY_QUERY = f"""
-SELECT count(*) FILTER (WHERE runs), count(*) FILTER (WHERE runs AND query_start < now() - interval '{LONG_RUNNING_MS} ms'),
+SELECT count(*) FILTER (WHERE runs),
+       count(*) FILTER (WHERE runs AND query_start < now() - interval '{LONG_RUNNING_MS} ms'),
        count(*), current_setting('max_connections')::int - current_setting('superuser_reserved_connections')::int
   FROM pg_stat_activity, LATERAL (SELECT state = 'active' AND application_name = ANY(%s) AND query <> %s AS runs) AS r
  WHERE backend_type = 'client backend'
@@ -27,21 +28,20 @@ SELECT count(*) FILTER (WHERE runs), count(*) FILTER (WHERE runs AND query_start
 
 
 class ServerLoadSample(NamedTuple):
-    """What one server said at one moment (Unix milliseconds)."""
+    """Load of one server at `at_ms` (Unix milliseconds)."""
 
     at_ms: float
     node: str
     active: int
-    """Statements of the crowds that ran,"""
+    """Running statements of the drill's client groups."""
     long_running: int
-    """and those of them that a gate counts apart by now."""
+    """Running statements old enough that the concurrency limiter counts them separately."""
     connections: int
     max_connections: int
-    """So many there may be, but for superusers."""
+    """Connection limit for roles other than superusers."""
 
 
 def compute_peak_load(samples: Sequence[ServerLoadSample]) -> PeakServerLoad:
-    """The most that any server had at once."""
     return PeakServerLoad(
         active=max((sample.active for sample in samples), default=0),
         connections=max((sample.connections for sample in samples), default=0),
@@ -53,12 +53,12 @@ def compute_peak_load(samples: Sequence[ServerLoadSample]) -> PeakServerLoad:
 async def sample_server_load(
     context: DrillContext, application_names: Sequence[str], interval_s: float = POLL_INTERVAL_S
 ) -> AsyncIterator[list[ServerLoadSample]]:
-    """Ask every server until the block ends, standbys too: the first moment of a new primary is not missed."""
+    """Sample all servers during the block. Standbys are included to capture the first moments after a promotion."""
     samples: list[ServerLoadSample] = []
 
     async def ask(node: str) -> None:
         while True:
-            with suppress(psycopg.Error, HoldfastError):  # it is lost, or on its way back
+            with suppress(psycopg.Error, HoldfastError):  # the server is down or restarting
                 dsn = await context.cluster.direct_dsn(node)
                 connection = await psycopg.AsyncConnection.connect(
                     dsn, autocommit=True, connect_timeout=CONNECT_TIMEOUT_S

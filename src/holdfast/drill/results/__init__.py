@@ -1,1 +1,1 @@
-"""Package holdfast.drill.results."""
+"""Drill results: their data model, archive, terminal output and HTML report."""

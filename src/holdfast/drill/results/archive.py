@@ -48,6 +48,8 @@ class ArchiveEntry:
 
 
 class DrillArchive:
+    """Append-only file of `ArchiveEntry` lines."""
+
     def __init__(self, path: Path) -> None:
         self.path = path
 

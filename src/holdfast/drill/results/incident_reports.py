@@ -1,4 +1,4 @@
-"""The retrospective of each failover that a drill caused, beside the page of the drill: as after a real one."""
+"""Incident reports for the failovers that a drill caused."""
 
 from __future__ import annotations
 
@@ -18,10 +18,9 @@ log = structlog.get_logger(__name__)
 
 
 async def write_incident_reports(cluster: ClusterUnderTest, epoch_before: int, report_path: Path) -> tuple[str, ...]:
-    """Write what ``holdfast incident report`` would for everything that came after ``epoch_before``.
+    """Write an incident report for each failover after `epoch_before` and return the paths.
 
-    Returns the paths: ``PAGE-incident-NUMBER.html`` in the directory of ``page``. What cannot be read or written is
-    logged, and left out.
+    The files are named ``<report>-incident-<number>.html``, next to `report_path`. Errors are logged, not raised.
     """
     if not isinstance(cluster, LocalCluster):
         return ()
@@ -29,7 +28,7 @@ async def write_incident_reports(cluster: ClusterUnderTest, epoch_before: int, r
         record = await read_incident_log(cluster)
         return await asyncio.to_thread(_write, record, epoch_before, report_path)
     except (HoldfastError, HostEnvironmentError) as error:
-        log.warning("the run stands, but its failovers have no retrospective", error=str(error))
+        log.warning("could not write the incident reports", error=str(error))
         return ()
 
 

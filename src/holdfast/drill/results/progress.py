@@ -1,6 +1,6 @@
-"""A drill on the terminal: live with rich, or plain lines for files, pipes and ``--plain``.
+"""Terminal output of a drill: a live display, or plain lines for files, pipes and ``--plain``.
 
-Nothing is said by colour alone.
+No information is conveyed by color alone.
 """
 
 from __future__ import annotations
@@ -25,31 +25,29 @@ from holdfast.model.formatting import format_count, format_duration
 
 SPARKLINE_CHARS = "▁▂▃▄▅▆▇█"
 SPARKLINE_SAMPLES = 40
-"""Samples in the sparkline: four seconds at ten a second, and a line of 80 columns holds it."""
+"""Four seconds of samples, which fit on an 80-column line."""
 
 RATE_SAMPLES = 3
-"""The rate shown is over so many samples, so that it can be read and still falls at once."""
+"""Samples over which the displayed rate is averaged: enough to be readable, yet show a stall at once."""
 
 PLAIN_INTERVAL_MS = 1000.0
-"""Between two lines of counters in plain output."""
 
 PHASE_MESSAGES = {
-    "detect": "the loss is noticed, a new epoch is open",
-    "recruit": "enough standbys have stopped listening to the old primary",
-    "choose": "the one with the most log is chosen",
-    "promote": "it has left recovery",
-    "barrier": "its standbys hold the new epoch: it serves",
-    "reroute": "the first write is acknowledged",
+    "detect": "failure detected, election started",
+    "recruit": "enough standbys have stopped streaming from the old primary",
+    "choose": "standby with the most WAL selected",
+    "promote": "candidate promoted",
+    "barrier": "barrier replicated, new primary writable",
+    "reroute": "first write acknowledged",
 }
 
 
 def make_observer(*, plain: bool, err: bool = False) -> DrillObserver:
-    """The display for this process's standard output, or with ``err`` its standard error."""
+    """Create the display on standard output, or on standard error if `err` is set."""
     return make_console_observer(Console(stderr=err), plain=plain)
 
 
 def make_console_observer(console: Console, *, plain: bool) -> DrillObserver:
-    """The display that fits: live on a terminal, else lines."""
     if plain or not console.is_terminal or console.is_dumb_terminal:
         return PlainProgress(console.file)
     return LiveProgress(console)
@@ -57,8 +55,6 @@ def make_console_observer(console: Console, *, plain: bool) -> DrillObserver:
 
 @dataclass
 class _ProgressState:
-    """What both displays remember of the run."""
-
     plan: DrillPlan | None = None
     fault_at_ms: float | None = None
     marks: dict[str, float] = field(default_factory=dict)
@@ -67,7 +63,7 @@ class _ProgressState:
     fault: str = ""
 
     def record(self, event: Event) -> list[tuple[str, float]]:
-        """The moments that are new with this event: name and milliseconds after the fault."""
+        """Record an event and return the phases that it completes, with their end in milliseconds after the fault."""
         self.events.append(event)
         fault_at_ms = self.fault_at_ms
         if fault_at_ms is None:
@@ -80,17 +76,17 @@ class _ProgressState:
 
     @staticmethod
     def _is_final(name: str, marks: dict[str, float]) -> bool:
-        """Recruiting is over when one is chosen; until then every recruit moves its end."""
+        # Each new participant moves the end of the election phase until a candidate is chosen.
         return name != "recruit" or "choose" in marks
 
     def record_first_write(self, at_ms: float) -> float:
-        """Milliseconds from the fault to the first write under the new primary."""
+        """Record the first write on the new primary and return its time in milliseconds after the fault."""
         self.marks["reroute"] = max(0.0, at_ms - (self.fault_at_ms or at_ms))
         return self.marks["reroute"]
 
 
 class PlainProgress:
-    """One line for each thing that happens, and one a second for the counters."""
+    """Display that prints one line per stage or phase, and the counters once per second."""
 
     def __init__(self, stream: IO[str]) -> None:
         self._stream = stream
@@ -102,47 +98,40 @@ class PlainProgress:
         print(text, file=self._stream, flush=True)
 
     def on_start(self, plan: DrillPlan) -> None:
-        """Say what is about to happen."""
         self._state.plan = plan
         for line in _format_plan(plan):
             self._print(line)
 
     def on_stage(self, stage: DrillStage, detail: str = "") -> None:
-        """Say where the drill is."""
         self._print(f"{stage.value}{f': {detail}' if detail else ''}")
 
     def on_fault(self, at_ms: float, detail: str, epoch_before: int) -> None:
-        """Say what was broken."""
         self._state.fault_at_ms = at_ms
         self._state.epoch_before = epoch_before
         self._state.fault = detail
         self._print(f"   +0 ms  {detail}")
 
     def on_event(self, event: Event) -> None:
-        """Say which part of the failover is over."""
         for name, after_ms in self._state.record(event):
             self._print_phase(name, after_ms)
 
     def on_first_write(self, at_ms: float) -> None:
-        """Say that the failover is over for the clients."""
         self._print_phase("reroute", self._state.record_first_write(at_ms))
 
     def _print_phase(self, name: str, after_ms: float) -> None:
         self._print(f"{'+' + format_duration(after_ms):>8}  {name}: {PHASE_MESSAGES[name]}")
 
     def on_sample(self, counters: WorkloadCounters) -> None:
-        """Say once a second how many writes there are."""
         if counters.at_ms - self._printed_ms < PLAIN_INTERVAL_MS:
             return
         rate = _rate(self._previous, counters)
         self._printed_ms, self._previous = counters.at_ms, counters
         self._print(
-            f"          {format_count(counters.acknowledged)} writes acknowledged ({rate:.0f}/s), {counters.errors} errors, "
-            f"{counters.unknown} unknown, {counters.dropped} connections dropped"
+            f"          {format_count(counters.acknowledged)} writes acknowledged ({rate:.0f}/s), "
+            f"{counters.errors} errors, {counters.unknown} unknown, {counters.dropped} connections dropped"
         )
 
     def on_end(self, result: DrillResult) -> None:
-        """Say how it ended."""
         self._print("")
         self._print(f"{'PASSED' if result.passed else 'FAILED'}: {format_headline(result)}")
         for problem in result.problems:
@@ -152,12 +141,11 @@ class PlainProgress:
         for name, value in rows:
             self._print(f"  {name:<{width}}  {value}")
 
-    def close(self) -> None:
-        """Nothing to put back."""
+    def close(self) -> None: ...
 
 
 class LiveProgress:
-    """A display that stays in place: the steps, the failover's parts as they end, and the writes."""
+    """Display that updates the stage, the failover phases and the write rate in place."""
 
     def __init__(self, console: Console) -> None:
         self._console = console
@@ -168,25 +156,22 @@ class LiveProgress:
         self._live: Live | None = None
 
     def on_start(self, plan: DrillPlan) -> None:
-        """Show what is about to happen, and start the display."""
         self._state.plan = plan
         title, *rest = _format_plan(plan)
         self._console.print(Text(title, style="bold"))
         for line in rest:
             self._console.print(Text(line, style="dim"))
-        # Drawn from the drill's own event loop when something changed: no thread competes with the clients.
+        # A refresh thread would compete with the clients, so draw from the event loop.
         self._live = Live(self._render(), console=self._console, auto_refresh=False)
         self._live.start()
 
     def on_stage(self, stage: DrillStage, detail: str = "") -> None:
-        """Show where the drill is."""
         self._stage, self._detail = stage, detail
         if self._live is None:
             self._console.print(Text(f"{stage.value}…", style="dim"))
         self._draw()
 
     def on_fault(self, at_ms: float, detail: str, epoch_before: int) -> None:
-        """Show what was broken."""
         self._state.fault_at_ms = at_ms
         self._state.epoch_before = epoch_before
         self._state.fault = detail
@@ -194,28 +179,23 @@ class LiveProgress:
         self._draw()
 
     def on_event(self, event: Event) -> None:
-        """Show which part of the failover is over."""
         if self._state.record(event):
             self._draw()
 
     def on_sample(self, counters: WorkloadCounters) -> None:
-        """Show how the writes go."""
         self._samples.append(counters)
         self._draw()
 
     def on_first_write(self, at_ms: float) -> None:
-        """Show that the failover is over for the clients."""
         self._state.record_first_write(at_ms)
         self._draw()
 
     def on_end(self, result: DrillResult) -> None:
-        """Leave the display as it was last and print how it ended below it."""
         self.on_stage(DrillStage.DONE)
         self.close()
         self._console.print(_render_result(result))
 
     def close(self) -> None:
-        """Give the terminal back; also when the drill was interrupted."""
         live, self._live = self._live, None
         if live is not None:
             live.stop()
@@ -275,7 +255,7 @@ def _format_plan(plan: DrillPlan) -> list[str]:
         f"{plan.idle} idle sessions; seed {plan.seed}",
     ]
     if plan.variants:
-        lines.append(f"  harder by {', '.join(plan.variants)}")
+        lines.append(f"  stress conditions: {', '.join(plan.variants)}")
     return lines
 
 

@@ -16,6 +16,8 @@ class _ResultModel(BaseModel):
 
 
 class DrillClusterInfo(_ResultModel):
+    """Size and software versions of the cluster under test."""
+
     nodes: int
     durability: str
     postgresql: str

@@ -1,0 +1,3 @@
+from tests.support.drill.fixtures import bin_dir
+
+__all__ = ["bin_dir"]
