@@ -12,8 +12,7 @@ from holdfast.model.server_view import ServerStatus, Upstream
 from holdfast.sim import postgres as model
 from holdfast.sim import server as face
 from holdfast.sim.invariants import InvariantViolation
-from holdfast.sim.postgres import PendingCommit, SimulatedPostgres
-from holdfast.sim.replication import RETRY_MS, SimulatedWalReceiver, SimulatedWalSender
+from holdfast.sim.postgres import RETRY_MS, PendingCommit, SimulatedPostgres, SimulatedWalReceiver, SimulatedWalSender
 from holdfast.sim.server import SimulatedServer
 from holdfast.sim.standby_names import NO_SYNC_STANDBYS, quorum_to_names
 from tests.support.postgres import contracts, replay_contracts

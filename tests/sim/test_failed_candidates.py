@@ -22,7 +22,7 @@ def make_plan(seed: int) -> FaultPlan:
         faults.append(Fault(2500, "kill-postgres", (f"n{nodes}",)))
     for number in range(2, nodes):
         if rng.random() < 0.6:
-            faults.append(Fault(rng.randrange(1500, 2400), "part", ("n1", f"n{number}"), 1200))
+            faults.append(Fault(rng.randrange(1500, 2400), "partition", ("n1", f"n{number}"), 1200))
     for number in rng.sample(range(1, nodes + 1), rng.randrange(3)):
         faults.append(Fault(rng.randrange(3000, 8000), "kill-agent", (f"n{number}",), 200))
     return FaultPlan(seed, nodes, tuple(sorted(faults, key=lambda fault: fault.at_ms)))
@@ -39,9 +39,9 @@ def test_another_node_serves_without_loss_while_the_candidate_keeps_failing(seed
 
 MOST_WAL_CANNOT_START = """
 at 1400 fail-at n5 start for 14000
-at 2000 part n1 n2 for 600
-at 2000 part n1 n3 for 600
-at 2000 part n1 n4 for 600
+at 2000 partition n1 n2 for 600
+at 2000 partition n1 n3 for 600
+at 2000 partition n1 n4 for 600
 at 2500 destroy-host n1
 at 2500 kill-postgres n5
 """

@@ -1,1 +1,4 @@
-"""The simulator: the real agents in a simulated world that does its worst (docs/simulator.md)."""
+"""Deterministic simulator that runs the real agents against simulated PostgreSQL, DCS and network.
+
+See docs/internals/simulator.md.
+"""

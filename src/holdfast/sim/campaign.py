@@ -1,4 +1,4 @@
-"""Many seeds over several processes: counted as they come in, the same whatever the number of processes."""
+"""Parallel execution of many seeds. The results do not depend on the number of processes."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ _SEEDS_PER_CHUNK = 20
 
 @dataclass(frozen=True, slots=True)
 class SeedViolation:
-    """A violation: which seed, which property, in which words."""
+    """Invariant violation found by one seed."""
 
     seed: int
     kind: str
@@ -31,7 +31,7 @@ class SeedViolation:
 
 @dataclass(slots=True)
 class CampaignStats:
-    """What many runs came to."""
+    """Totals over many runs."""
 
     seeds: int = 0
     steps: int = 0
@@ -45,11 +45,9 @@ class CampaignStats:
 
     @property
     def seeds_per_s(self) -> float:
-        """How many runs in a second of real time."""
         return self.seeds / self.elapsed_s if self.elapsed_s else 0.0
 
     def merge(self, other: CampaignStats) -> None:
-        """Count the runs of another."""
         self.seeds += other.seeds
         self.steps += other.steps
         self.failovers += other.failovers
@@ -60,7 +58,6 @@ class CampaignStats:
         self.violations.extend(other.violations)
 
     def add_result(self, result: SimulationResult) -> None:
-        """Count one run."""
         self.seeds += 1
         self.steps += result.steps
         self.failovers += result.failovers
@@ -73,17 +70,16 @@ class CampaignStats:
 
 
 def create_factory(mutant: str | None) -> ComponentFactory:
-    """The product as it is, or without one rule; raises KeyError for a rule that is not known."""
+    """Return the factory for a mutant, or for the unmodified agent if None. Raises `KeyError` for an unknown name."""
     return ComponentFactory() if mutant is None else MUTANTS[mutant]()
 
 
 def silence_logs() -> None:
-    """Nobody reads the logs of simulated agents; the timeline says it better."""
+    """Suppress the agents' log output; the trace has the same information."""
     structlog.configure(wrapper_class=structlog.make_filtering_bound_logger("critical"), cache_logger_on_first_use=True)
 
 
 def run_seeds(first: int, count: int, mutant: str | None = None) -> CampaignStats:
-    """Run some seeds in this process."""
     stats = CampaignStats()
     for seed in range(first, first + count):
         stats.add_result(run_simulation(generate_plan(seed), create_factory(mutant)))
@@ -93,10 +89,7 @@ def run_seeds(first: int, count: int, mutant: str | None = None) -> CampaignStat
 def run_campaign(
     first: int, count: int, *, mutant: str | None = None, jobs: int | None = None
 ) -> Iterator[CampaignStats]:
-    """Run many seeds; yields the tally so far, again and again, and at last the whole.
-
-    ``jobs`` defaults to the number of processors that this process may use.
-    """
+    """Run `count` seeds and yield the running totals. `jobs` defaults to the number of available CPUs."""
     started_s = time.monotonic()
     total = CampaignStats()
     jobs = jobs if jobs is not None else len(os.sched_getaffinity(0))
@@ -104,7 +97,7 @@ def run_campaign(
         (start, min(_SEEDS_PER_CHUNK, first + count - start)) for start in range(first, first + count, _SEEDS_PER_CHUNK)
     ]
     work = partial(_run_chunk, mutant=mutant)
-    # Forked, so that nothing is imported twice; nothing here has threads.
+    # Fork to avoid repeating imports. This is safe because there are no threads.
     with multiprocessing.get_context("fork").Pool(min(jobs, len(chunks)), _init_worker) as pool:
         for chunk_stats in pool.imap_unordered(work, chunks):
             total.merge(chunk_stats)
@@ -120,7 +113,7 @@ def _init_worker() -> None:
 
 
 def _run_chunk(chunk: tuple[int, int], mutant: str | None) -> CampaignStats:
-    gc.disable()  # runs leave cycles behind; one collection for several of them is enough
+    gc.disable()  # runs create reference cycles; collect them once per chunk
     try:
         return run_seeds(*chunk, mutant=mutant)
     finally:

@@ -1,23 +1,21 @@
-"""Clients: writers and readers through a proxy that follows the register, and sessions that come past it."""
+"""Simulated clients: a writer and a reader behind a proxy, and sessions that bypass it."""
 
 from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
-from typing import TYPE_CHECKING
 
 from holdfast.dcs.interface import KeyPut
 from holdfast.model.server_view import ServerStatus
 from holdfast.proxy.routing.read_lease import CLOCK_DRIFT_FACTOR, ReadLease
 from holdfast.proxy.routing.router import Routing, ServerTarget
 from holdfast.sim.dcs import SimulatedDcsClient
-from holdfast.sim.host import CLUSTER, SimulatedHost
+from holdfast.sim.environment import CLUSTER
+from holdfast.sim.host import SimulatedHost
 from holdfast.sim.invariants import STALE_READ, InvariantViolation
 from holdfast.sim.loop import SimulatedProcess, wait_with_timeout
 from holdfast.sim.postgres import PendingCommit, SimulatedCommitResult, SimulatedPostgres
-
-if TYPE_CHECKING:
-    from holdfast.sim.world import World
+from holdfast.sim.world import World
 
 CLIENT_TIMEOUT_S = 2.0
 _WRITE_INTERVAL_MS = (120.0, 320.0)
@@ -28,7 +26,7 @@ _CANCEL_AFTER_MS = (20.0, 600.0)
 
 
 class SimulatedProxy:
-    """The proxy's real routing, and a model of its data path: it forwards nothing of an epoch that is over."""
+    """Proxy with the real routing logic and a model of the data path, which drops results from a superseded epoch."""
 
     def __init__(self, name: str, world: World) -> None:
         self.name = name
@@ -41,7 +39,7 @@ class SimulatedProxy:
             CLUSTER,
             self._dcs,
             self.routing,
-            world.timeouts,
+            world.env.timeouts,
             self._apply_change,
             self.routing.notify_changed,
             world.loop.time,
@@ -52,7 +50,6 @@ class SimulatedProxy:
         self.routing.apply(change)
 
     def start(self) -> None:
-        """Follow the store; let its clients come."""
         loop = self.world.loop
         loop.spawn(self.process, self._watch_dcs())
         loop.spawn(self.process, self._read_lease.run())
@@ -62,8 +59,6 @@ class SimulatedProxy:
     async def _watch_dcs(self) -> None:
         async for change in self._dcs.watch(self.world.dcs.keys.prefix):
             self.routing.apply(change)
-
-    # ---- clients of the writable port -------------------------------------------------------------------------
 
     async def _write_loop(self) -> None:
         world = self.world
@@ -87,7 +82,7 @@ class SimulatedProxy:
         server.insert(write_id, synchronous=True, on_done=done)
 
     async def _read_loop(self) -> None:
-        """Read what was written last, and hold the answer against what had been acknowledged before."""
+        """Check repeatedly that a read sees the latest write that was acknowledged before it began."""
         world = self.world
         while True:
             await asyncio.sleep(world.random.uniform(*_READ_INTERVAL_MS) / 1000)
@@ -105,7 +100,7 @@ class SimulatedProxy:
                 raise InvariantViolation(
                     STALE_READ,
                     f"a read through {self.name}, of epoch {target.epoch} on {target.node}, misses write {newest}, "
-                    "which had been acknowledged before it began",
+                    "which was acknowledged before the read began",
                 )
 
     def _serve_read(self, server: SimulatedPostgres, newest: int, future: asyncio.Future[bool]) -> None:
@@ -114,7 +109,6 @@ class SimulatedProxy:
         self.world.network.send(server.host, self.name, _resolve, future, visible)
 
     async def _wait_for_primary(self) -> ServerTarget:
-        """The primary; held while there is none."""
         while True:
             target = self.routing.get_primary()
             if target is not None and not self.routing.is_switchover_pending() and self._read_lease.deadline.is_valid():
@@ -152,7 +146,7 @@ class SimulatedProxy:
     ) -> None:
         directory = server.directory
         is_primary = server.status is ServerStatus.PRIMARY and not server.stopping
-        # A connection is used after one question that proves that its timeline is the register's epoch.
+        # The real proxy verifies that a connection's timeline equals the epoch before using it.
         if is_primary and directory is not None and directory.timeline == epoch:
             serve(server, write_id, future)
         else:
@@ -160,7 +154,7 @@ class SimulatedProxy:
 
 
 class SimulatedReadLease(ReadLease):
-    """The proxy's real obedience; only the way to the primary's agent is simulated."""
+    """The real read lease, with the request to the primary's agent sent over the simulated network."""
 
     world: World
 
@@ -184,21 +178,20 @@ class SimulatedReadLease(ReadLease):
         if process is None or agent is None:
             return
         if process.frozen:
-            world.call_when_thawed(process, self._on_request, host, future)
+            world.env.call_when_thawed(process, self._on_request, host, future)
         else:
             response = (agent.build_report().cluster_epoch, agent.fresh_for_ms())
             world.network.send(host.name, "p1", _resolve, future, response)
 
 
 class DirectClient:
-    """Sessions that came past every proxy: they write wherever a server lets them, and sometimes cancel."""
+    """Sessions that bypass the proxy, write to any server that is a primary, and sometimes cancel their commit."""
 
     def __init__(self, world: World) -> None:
         self.world = world
         self.process = SimulatedProcess("direct")
 
     def start(self) -> None:
-        """Begin to write."""
         self.world.loop.spawn(self.process, self._write_loop())
 
     async def _write_loop(self) -> None:

@@ -1,4 +1,4 @@
-"""A simulated data directory: its log as records, what of it is on the disk, and where timelines branch off."""
+"""Simulated data directory: WAL records, flush position and timeline history."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from holdfast.model.lsn import Lsn, TimelineHistory, TimelineSwitch, WalPosition
 
 
 class SimulatedWalRecord:
-    """One record of the log; the same object wherever the log was copied to, so that logs can be compared."""
+    """A WAL record. Copies of the WAL share record objects, so they can be compared by identity."""
 
     __slots__ = ("end", "start", "started_s", "timeline", "write_id")
 
@@ -15,7 +15,7 @@ class SimulatedWalRecord:
         self.end = end
         self.timeline = timeline
         self.write_id = write_id
-        """The number of a client's write that this commits; 0 for anything else."""
+        """ID of the client write that this record commits, or 0."""
         self.started_s = started_s
 
     def __str__(self) -> str:
@@ -23,7 +23,7 @@ class SimulatedWalRecord:
 
 
 class SimulatedDataDirectory:
-    """What a disk holds of one PostgreSQL. A directory made anew is another object."""
+    """On-disk state of one server. Reinitializing a node creates a new object."""
 
     __slots__ = (
         "complete",
@@ -41,22 +41,21 @@ class SimulatedDataDirectory:
         self.system_identifier = system_identifier
         self.incarnation = incarnation
         self.complete = True
-        """False while a rewind has it half done."""
+        """False during a rewind."""
         self.wal: list[SimulatedWalRecord] = []
         self.flushed_count = 0
-        """How many records survive a loss of power."""
+        """Number of records that survive a power loss."""
         self.slots: set[str] = set()
-        """The nodes that have a slot here; a copy has none, nor has what was rewound."""
+        """Nodes that have a replication slot here. Cloning and rewinding leave none."""
         self.timeline = wal[0].timeline
         self.history: TimelineHistory = ()
         self.writes: dict[int, int] = {}
-        """Which clients' writes the log holds, and how long it is up to each."""
+        """For each client write, the number of WAL records up to and including it."""
         for record in wal:
             self.append(record)
         self.flushed_count = len(wal)
 
     def append(self, record: SimulatedWalRecord) -> None:
-        """Add a record at the end."""
         if record.timeline != self.timeline:
             self.history = (*self.history, TimelineSwitch(self.timeline, record.start))
             self.timeline = record.timeline
@@ -65,7 +64,6 @@ class SimulatedDataDirectory:
             self.writes[record.write_id] = len(self.wal)
 
     def truncate(self, count: int) -> None:
-        """Keep the first ``count`` records."""
         if count == len(self.wal):
             return
         kept = self.wal[:count]
@@ -75,24 +73,20 @@ class SimulatedDataDirectory:
         self.flushed_count = min(self.flushed_count, count)
 
     def durable_writes(self) -> set[int]:
-        """The clients' writes that survive a loss of power."""
         return {write_id for write_id, count in self.writes.items() if count <= self.flushed_count}
 
     def end_lsn(self) -> Lsn:
-        """Where the written log ends."""
         return self.wal[-1].end
 
     def flushed_position(self) -> WalPosition:
-        """Where the flushed log ends."""
         last = self.wal[self.flushed_count - 1]
         return WalPosition(last.timeline, last.end)
 
     def history_before(self, timeline: int) -> TimelineHistory:
-        """The timelines before one that this log has come through."""
+        """Return the timeline switches that precede `timeline`."""
         return self.history if timeline == self.timeline else tuple(s for s in self.history if s.timeline < timeline)
 
     def common_prefix_length(self, other: SimulatedDataDirectory) -> int:
-        """How many records both logs begin with."""
         count = min(len(self.wal), len(other.wal))
         while count and self.wal[count - 1] is not other.wal[count - 1]:
             count -= 1

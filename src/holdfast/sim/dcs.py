@@ -1,4 +1,4 @@
-"""The store at a distance: the in-memory store behind a network that is slow, cut, or loses answers."""
+"""Simulated DCS: the in-memory DCS behind a network that can delay, partition and lose responses."""
 
 from __future__ import annotations
 
@@ -25,13 +25,13 @@ from holdfast.sim.network import OrderedChannel, SimulatedNetwork
 
 T = TypeVar("T")
 
-HOST = "store"
+DCS_HOST = "dcs"
 _LEASE_CHECK_MS = 1000.0
 _LATE_WRITE_DELAY_MS = (200.0, 4000.0)
 
 
 def run_sync(coroutine: Coroutine[Any, Any, T]) -> T:
-    """The result of a call to the in-memory store, which waits for nothing while it has no fault."""
+    """Run a coroutine of the in-memory DCS, which never blocks unless a fault is injected into it."""
     while True:
         try:
             coroutine.send(None)
@@ -41,7 +41,7 @@ def run_sync(coroutine: Coroutine[Any, Any, T]) -> T:
 
 
 class SimulatedDcsServer:
-    """The store's side: one in-memory store, who watches it, and what is wrong with it."""
+    """Server side of the DCS: its data, watches and active faults."""
 
     def __init__(
         self,
@@ -61,13 +61,12 @@ class SimulatedDcsServer:
         self.backend = MemoryBackend(clock=loop.time)
         self.inner = MemoryDcs(cluster, self.backend, timeouts)
         self.refuses_connections = False
-        """Nobody listens: it restarts."""
         self.is_unresponsive = False
-        """It has lost its quorum: requests wait, and a few take effect when it is back."""
+        """True during loss of quorum: requests time out, and some writes take effect afterwards."""
         self.response_loss_rate = 0.0
-        """Share of answers that never arrive although the request took effect."""
+        """Fraction of responses that are lost after the request took effect."""
         self.late_write_rate = 0.0
-        """Share of writes that take effect only after their sender has given up."""
+        """Fraction of writes that take effect after a delay, possibly after the client has timed out."""
         self.on_cluster_state_change: list[Callable[[ClusterState], None]] = []
         self._watches: list[SimulatedWatch] = []
         self._backups: list[tuple[float, DcsBackup]] = []
@@ -78,11 +77,9 @@ class SimulatedDcsServer:
 
     @property
     def available(self) -> bool:
-        """Whether it answers whoever reaches it."""
         return not self.refuses_connections and not self.is_unresponsive
 
     def set_available(self, *, refuses: bool = False, unresponsive: bool = False) -> None:
-        """Break or mend it for everybody."""
         self.refuses_connections, self.is_unresponsive = refuses, unresponsive
         if self.available:
             deferred, self._deferred_writes = self._deferred_writes, []
@@ -93,11 +90,10 @@ class SimulatedDcsServer:
             self._update_watch_link(watch)
 
     def back_up(self) -> None:
-        """Keep a copy, as an operator's job does now and then."""
         self._backups.append((self.loop.time(), self.backend.backup()))
 
     def restore(self) -> None:
-        """Put the newest copy in place."""
+        """Restore the latest backup, if any."""
         if self._backups:
             self.backend.restore(self._backups[-1][1])
             self.checks.on_dcs_restored(self.read_cluster_state())
@@ -106,34 +102,31 @@ class SimulatedDcsServer:
             self._publish()
 
     def read_cluster_state(self) -> ClusterState | None:
-        """The register as it is."""
         entry = run_sync(self.inner.get(self.keys.cluster_state))
         return None if entry is None else ClusterState.from_json(entry.value)
 
     def read_policy(self) -> Policy:
-        """The policy as it is."""
         entry = run_sync(self.inner.get(self.keys.policy))
         return DEFAULT_POLICY if entry is None else Policy.from_json(entry.value)
 
     def read_lease(self) -> LeaseRecord | None:
-        """The lease as it is."""
         entry = run_sync(self.inner.get(self.keys.lease))
         return None if entry is None else LeaseRecord.from_json(entry.value)
 
     def apply(self, operation: Callable[[], T]) -> T:
-        """Let a request take effect, and tell who watches."""
+        """Apply an operation and notify the watches."""
         result = operation()
         if self.backend.revision != self._published_revision:
             self._publish()
         return result
 
     def apply_late(self, operation: Callable[[], object]) -> None:
-        """The same when its sender has given up; it comes to nothing if the lease it names has ended meanwhile."""
+        """Apply a delayed operation, ignoring it if its lease has expired."""
         with contextlib.suppress(DcsUnavailableError):
             self.apply(operation)
 
     def on_key_written(self, key: str, value: bytes, sent_s: float) -> None:
-        """A key was written, as was asked for at ``sent_s``: let the checks see what matters to them."""
+        """Notify the invariant checker of a write that was sent at `sent_s`."""
         if key == self.keys.cluster_state:
             cluster_state = ClusterState.from_json(value)
             self.checks.on_cluster_state_changed(cluster_state, sent_s)
@@ -144,7 +137,6 @@ class SimulatedDcsServer:
             self.checks.on_election_joined(node, int(epoch))
 
     def defer_write(self, operation: Callable[[], object]) -> None:
-        """A write arrived that cannot be decided now."""
         self._deferred_writes.append(operation)
 
     def _expire_leases(self) -> None:
@@ -161,37 +153,33 @@ class SimulatedDcsServer:
                 for change in watch.poll_changes():
                     watch.channel.send(watch.deliver, change)
 
-    # ---- watches ----------------------------------------------------------------------------------------------
-
     def add_watch(self, watch: SimulatedWatch) -> None:
-        """A client wants to watch."""
         self._watches.append(watch)
         self._update_watch_link(watch)
 
     def remove_watch(self, watch: SimulatedWatch) -> None:
-        """A client is gone."""
         if watch in self._watches:
             self._watches.remove(watch)
 
     def _on_network_change(self, source: str, target: str) -> None:
-        if HOST in (source, target):
+        if DCS_HOST in (source, target):
             for watch in list(self._watches):
                 if watch.host in (source, target):
                     self._update_watch_link(watch)
 
     def _update_watch_link(self, watch: SimulatedWatch) -> None:
-        reachable = self.available and not self.network.is_partitioned(watch.host, HOST)
+        reachable = self.available and not self.network.is_partitioned(watch.host, DCS_HOST)
         if not reachable and watch.is_unreachable:
-            return  # for one more reason now; it has been silent all the while
+            return  # keep the timeout that is already running
         watch.is_unreachable = not reachable
         watch.link_generation += 1
         if reachable:
-            self.network.send(watch.host, HOST, self._on_watch_connected, watch)
+            self.network.send(watch.host, DCS_HOST, self._on_watch_connected, watch)
         else:
             self.loop.schedule(self.timeouts.dcs_watch_timeout_ms, self._on_watch_timeout, watch, watch.link_generation)
 
     def _on_watch_connected(self, watch: SimulatedWatch) -> None:
-        if not self.available or self.network.is_partitioned(watch.host, HOST) or watch not in self._watches:
+        if not self.available or self.network.is_partitioned(watch.host, DCS_HOST) or watch not in self._watches:
             return
         if not watch.is_open:
             watch.is_open = True
@@ -204,15 +192,15 @@ class SimulatedDcsServer:
     def _on_watch_timeout(self, watch: SimulatedWatch, link_generation: int) -> None:
         if watch.link_generation == link_generation and not watch.is_stale:
             watch.is_stale = True
-            watch.deliver(WatchDisconnected("the store does not answer"))
+            watch.deliver(WatchDisconnected("the DCS is not responding"))
 
 
 class SimulatedWatch:
-    """One watch of one client."""
+    """A client's watch on a key prefix."""
 
     def __init__(self, host: str, service: SimulatedDcsServer, prefix: str) -> None:
         self.host = host
-        self.channel = OrderedChannel(service.network, service.loop, HOST, host)
+        self.channel = OrderedChannel(service.network, service.loop, DCS_HOST, host)
         self.is_open = False
         self.is_stale = False
         self.is_unreachable = False
@@ -225,9 +213,9 @@ class SimulatedWatch:
         self._seen_revision = -1
 
     def poll_changes(self) -> Iterator[WatchEvent]:
-        """What the in-memory store has to say by now: its generator is driven by hand until it waits."""
+        """Yield pending changes by driving the in-memory watch generator until it blocks."""
         if self._step is not None and self._seen_revision == self._service.backend.revision:
-            return  # nothing has happened that its generator could have been woken by
+            return  # no change since the generator blocked
         while True:
             step: Any = self._step if self._step is not None else self._generator.__anext__()
             self._step = None
@@ -240,18 +228,17 @@ class SimulatedWatch:
             return
 
     def on_restored(self) -> None:
-        """The store was put back, maybe to the very revision that was seen last."""
+        """Force the next poll, since a restore may return to the revision that was last seen."""
         self._seen_revision = -1
 
     def deliver(self, change: WatchEvent) -> None:
-        """At the client."""
         self.received.append(change)
         if self.waiter is not None and not self.waiter.done():
             self.waiter.set_result(None)
 
 
 class SimulatedDcsClient:
-    """`Store` as one process on one host has it."""
+    """`Dcs` implementation for one simulated process."""
 
     def __init__(self, host: str, service: SimulatedDcsServer) -> None:
         self._host = host
@@ -264,16 +251,16 @@ class SimulatedDcsClient:
     async def _call(self, operation: Callable[[], T], *, is_write: bool = False) -> T:
         service = self._service
         future: asyncio.Future[T] = service.loop.create_future()
-        service.network.request(self._host, HOST, self._on_request, operation, future, is_write)
+        service.network.request(self._host, DCS_HOST, self._on_request, operation, future, is_write)
         try:
             return await wait_with_timeout(future, self._timeout_s)
         except TimeoutError:
-            raise DcsUnavailableError("the store does not answer") from None
+            raise DcsUnavailableError("the DCS is not responding") from None
 
     def _on_request(self, operation: Callable[[], T], future: asyncio.Future[T], is_write: bool) -> None:
         service = self._service
         if service.refuses_connections:
-            service.network.send(HOST, self._host, _reject, future)
+            service.network.send(DCS_HOST, self._host, _reject, future)
             return
         if service.is_unresponsive:
             if is_write:
@@ -285,23 +272,18 @@ class SimulatedDcsClient:
         try:
             result = service.apply(operation)
         except DcsUnavailableError as error:
-            service.network.send(HOST, self._host, _reject, future, str(error))
+            service.network.send(DCS_HOST, self._host, _reject, future, str(error))
             return
         if not (service.response_loss_rate and service.random.random() < service.response_loss_rate):
-            service.network.send(HOST, self._host, _resolve, future, result)
-
-    # ---- the contract -----------------------------------------------------------------------------------------
+            service.network.send(DCS_HOST, self._host, _resolve, future, result)
 
     async def get(self, key: str) -> DcsEntry | None:
-        """See `Store.get`."""
         return await self._call(lambda: run_sync(self._inner.get(key)))
 
     async def list(self, prefix: str) -> DcsSnapshot:
-        """See `Store.list`."""
         return await self._call(lambda: run_sync(self._inner.list(prefix)))
 
     async def put(self, key: str, value: bytes, lease: DcsLease | None = None) -> int:
-        """See `Store.put`."""
         sent_s = self._service.loop.time()
 
         def operation() -> int:
@@ -312,7 +294,6 @@ class SimulatedDcsClient:
         return await self._call(operation, is_write=True)
 
     async def compare_and_swap(self, key: str, value: bytes, expected_revision: int) -> int | None:
-        """See `Store.compare_and_swap`."""
         sent_s = self._service.loop.time()
 
         def operation() -> int | None:
@@ -324,27 +305,21 @@ class SimulatedDcsClient:
         return await self._call(operation, is_write=True)
 
     async def delete(self, key: str) -> None:
-        """See `Store.delete`."""
         await self._call(lambda: run_sync(self._inner.delete(key)), is_write=True)
 
     async def delete_prefix(self, prefix: str) -> None:
-        """See `Store.delete_prefix`."""
         await self._call(lambda: run_sync(self._inner.delete_prefix(prefix)), is_write=True)
 
     async def grant_lease(self, ttl_s: int) -> DcsLease:
-        """See `Store.grant_lease`."""
         return await self._call(lambda: run_sync(self._inner.grant_lease(ttl_s)))
 
     async def keep_alive(self, lease: DcsLease) -> bool:
-        """See `Store.keep_alive`."""
         return await self._call(lambda: run_sync(self._inner.keep_alive(lease)))
 
     async def revoke_lease(self, lease: DcsLease) -> None:
-        """See `Store.revoke_lease`."""
         await self._call(lambda: run_sync(self._inner.revoke_lease(lease)))
 
     async def watch(self, prefix: str) -> AsyncIterator[WatchEvent]:
-        """See `Store.watch`."""
         watch = SimulatedWatch(self._host, self._service, prefix)
         self._watches.append(watch)
         self._service.add_watch(watch)
@@ -355,19 +330,15 @@ class SimulatedDcsClient:
             await watch.waiter
 
     async def append_event(self, event: Event) -> Event:
-        """See `Store.append_event`."""
         return await self._call(lambda: run_sync(self._inner.append_event(event)), is_write=True)
 
     async def read_events(self, limit: int = 1000) -> tuple[Event, ...]:
-        """See `Store.read_events`."""
         return await self._call(lambda: run_sync(self._inner.read_events(limit)))
 
     async def close(self) -> None:
-        """See `Store.close`."""
         self.disconnect()
 
     def disconnect(self) -> None:
-        """The process is gone."""
         for watch in self._watches:
             self._service.remove_watch(watch)
 
@@ -377,6 +348,6 @@ def _resolve(future: asyncio.Future[T], result: T) -> None:
         future.set_result(result)
 
 
-def _reject(future: asyncio.Future[Any], message: str = "the store refuses connections") -> None:
+def _reject(future: asyncio.Future[Any], message: str = "the DCS refuses connections") -> None:
     if not future.done():
         future.set_exception(DcsUnavailableError(message))

@@ -1,22 +1,20 @@
-"""Faults: what can be done to a simulated world, how long it lasts, and how it is written down."""
+"""Faults that can be injected into a simulation, and their text format."""
 
 from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from holdfast.config.timeouts import Timeouts
-from holdfast.sim.dcs import HOST as STORE
+from holdfast.sim.dcs import DCS_HOST
 from holdfast.sim.loop import SimulatedProcess
-
-if TYPE_CHECKING:
-    from holdfast.sim.world import World
+from holdfast.sim.world import World
 
 
 @dataclass(frozen=True, slots=True)
 class Fault:
-    """Something that goes wrong at a time; ``for_ms`` is how long it lasts (None: for good, or over at once)."""
+    """A fault at a simulated time. `duration_ms` is None if it is instantaneous or permanent."""
 
     at_ms: int
     kind: str
@@ -29,19 +27,19 @@ class Fault:
 
     @classmethod
     def parse(cls, line: str) -> Fault:
-        """Read ``at 1200 kill-postgres n1 for 500``; raises ValueError for anything else."""
+        """Parse a line such as ``at 1200 kill-postgres n1 for 500``. Raises `ValueError`."""
         tokens = line.split()
         duration_ms = None
         if len(tokens) > 4 and tokens[-2] == "for":
             duration_ms = int(tokens[-1])
             tokens = tokens[:-2]
         if len(tokens) < 3 or tokens[0] != "at" or tokens[2] not in FAULT_KINDS:
-            raise ValueError(f"not a fault: {line!r} (at MS KIND ARGUMENTS [for MS]; kinds: {', '.join(FAULT_KINDS)})")
+            raise ValueError(f"invalid fault {line!r} (at MS KIND ARGUMENTS [for MS]; kinds: {', '.join(FAULT_KINDS)})")
         return cls(int(tokens[1]), tokens[2], tuple(tokens[3:]), duration_ms)
 
 
 Undo = Callable[[], None]
-FaultInjector = Callable[["World", tuple[str, ...]], Undo | None]
+FaultInjector = Callable[[World, tuple[str, ...]], Undo | None]
 
 
 def _kill_postgres(world: World, args: tuple[str, ...]) -> None:
@@ -121,14 +119,14 @@ def _partition(world: World, args: tuple[str, ...]) -> Undo:
 
 def _isolate(world: World, args: tuple[str, ...]) -> Undo:
     name = args[0]
-    others = [other for other in (*world.machines, STORE, *world.proxies) if other != name]
+    others = [other for other in (*world.machines, DCS_HOST, *world.proxy_names) if other != name]
     return _cut_links(world, [pair for other in others for pair in ((name, other), (other, name))])
 
 
 def _isolate_with_proxy(world: World, args: tuple[str, ...]) -> Undo:
-    """The host and a proxy see each other and nobody else."""
+    """Isolate the named hosts from all others, but not from each other."""
     side = args
-    others = [other for other in (*world.machines, STORE, *world.proxies) if other not in side]
+    others = [other for other in (*world.machines, DCS_HOST, *world.proxy_names) if other not in side]
     return _cut_links(world, [pair for name in side for other in others for pair in ((name, other), (other, name))])
 
 
@@ -243,7 +241,7 @@ def _switchover(world: World, args: tuple[str, ...]) -> None:
 
 
 def _set_policy(world: World, args: tuple[str, ...]) -> None:
-    """``policy durability=asynchronous``: asked of whichever agent runs first."""
+    """Change the policy through the first running agent: ``policy durability=asynchronous``."""
     changes: dict[str, Any] = dict(arg.split("=", 1) for arg in args)
     for host in world.hosts.values():
         if host.agent is not None and host.process is not None:
@@ -252,7 +250,7 @@ def _set_policy(world: World, args: tuple[str, ...]) -> None:
 
 
 def _set_timeouts(world: World, args: tuple[str, ...]) -> None:
-    """``timeouts n1 leader_lease_ms=9000``: in that node's file, so for its next agent."""
+    """Change a node's timeouts, effective when its agent restarts: ``timeouts n1 leader_lease_ms=9000``."""
     host, changes = world.hosts[args[0]], dict(arg.split("=", 1) for arg in args[1:])
     timeouts = Timeouts.model_validate({**host.settings.timeouts.model_dump(), **changes})
     host.settings = host.settings.model_copy(update={"timeouts": timeouts})
@@ -269,7 +267,7 @@ FAULT_KINDS: dict[str, FaultInjector] = {
     "lose-disk": _lose_disk,
     "lose-data": _lose_data,
     "cut": _cut,
-    "part": _partition,
+    "partition": _partition,
     "isolate": _isolate,
     "isolate-together": _isolate_with_proxy,
     "dcs-unresponsive": _dcs_unresponsive,
@@ -290,4 +288,4 @@ FAULT_KINDS: dict[str, FaultInjector] = {
     "policy": _set_policy,
     "timeouts": _set_timeouts,
 }
-"""Every kind of fault, by the name under which it is written down."""
+"""Injectors by the name used in scenario files."""

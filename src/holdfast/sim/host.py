@@ -1,4 +1,4 @@
-"""What runs on simulated machines: the real agent beside a PostgreSQL, or the real witness."""
+"""Simulated hosts that run the real agent or the real witness."""
 
 from __future__ import annotations
 
@@ -6,13 +6,13 @@ import asyncio
 from collections.abc import Coroutine, Mapping
 from functools import cache
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from pydantic import JsonValue
 
 from holdfast.agent.dependencies import AgentDependencies
 from holdfast.agent.ha_loop import Agent
-from holdfast.agent.persistent_state import IdGenerator, PersistentState, PersistentStateStore
+from holdfast.agent.persistent_state import PersistentState, PersistentStateStore
 from holdfast.agent.witness import Witness
 from holdfast.config.settings import (
     ApiSettings,
@@ -32,21 +32,18 @@ from holdfast.model.event import HlcTimestamp
 from holdfast.model.node_report import NodeReport
 from holdfast.model.server_view import ServerStatus
 from holdfast.sim.dcs import SimulatedDcsClient
+from holdfast.sim.environment import CLUSTER, Environment
 from holdfast.sim.loop import wait_with_timeout
 from holdfast.sim.machine import SimulatedMachine, VoterProcess
 from holdfast.sim.postgres import SimulatedPostgres
 from holdfast.sim.server import SimulatedCollector
+from holdfast.sim.wiring import ComponentFactory
 
-if TYPE_CHECKING:
-    from holdfast.sim.world import World
-
-CLUSTER = "main"
 _UNUSED_PATH = Path("/nonexistent")
 
 
 @cache
 def build_node_settings(node: str, nodes: tuple[str, ...], timeouts: Timeouts) -> NodeSettings:
-    """The configuration of a node; nothing of it is ever read from a disk."""
     return NodeSettings(
         cluster=ClusterSettings(name=CLUSTER, nodes=nodes),
         node=NodeIdentity(name=node, state_dir=_UNUSED_PATH),
@@ -59,48 +56,54 @@ def build_node_settings(node: str, nodes: tuple[str, ...], timeouts: Timeouts) -
             replication_password_file=_UNUSED_PATH,
         ),
         api=ApiSettings(host=node, port=8008, token_file=_UNUSED_PATH),
-        dcs=DcsSettings(endpoints=("http://store:2379",)),
+        dcs=DcsSettings(endpoints=("http://dcs:2379",)),
         timeouts=timeouts,
     )
 
 
 @cache
 def build_witness_settings(name: str, timeouts: Timeouts) -> WitnessSettings:
-    """The configuration of a witness."""
     return WitnessSettings(
         cluster=ClusterSettings(name=CLUSTER),
         witness=WitnessIdentity(name=name, replication_password_file=_UNUSED_PATH),
         api=ApiSettings(host=name, port=8008, token_file=_UNUSED_PATH),
-        dcs=DcsSettings(endpoints=("http://store:2379",)),
+        dcs=DcsSettings(endpoints=("http://dcs:2379",)),
         timeouts=timeouts,
     )
 
 
 class SimulatedHost(SimulatedMachine):
-    """The machine of one node, with a PostgreSQL. What it promised is on its disk."""
+    """Host of a node: an agent, a PostgreSQL server and the agent's persistent state."""
 
-    def __init__(self, name: str, nodes: tuple[str, ...], world: World, timeouts: Timeouts) -> None:
-        super().__init__(name, world)
-        self.settings = build_node_settings(name, nodes, timeouts)
-        self.postgres = SimulatedPostgres(name, world.loop, world.network, world.random, world.checks)
+    def __init__(
+        self,
+        name: str,
+        nodes: tuple[str, ...],
+        env: Environment,
+        peers: Mapping[str, SimulatedMachine],
+        factory: ComponentFactory,
+    ) -> None:
+        super().__init__(name, env, peers)
+        self.settings = build_node_settings(name, nodes, env.timeouts)
+        self._factory = factory
+        self.postgres = SimulatedPostgres(name, env.loop, env.network, env.random, env.checks)
         self.persistent_state: PersistentState | None = None
         self.agent: Agent | None = None
 
     @property
     def voter(self) -> VoterProcess | None:
-        """See `SimulatedMachine.voter`."""
         return self.agent
 
     def _create_voter(self, dcs: SimulatedDcsClient, *, bootstrap: bool) -> Coroutine[Any, Any, None]:
-        world, timeouts = self.world, self.settings.timeouts
+        env, timeouts = self.env, self.settings.timeouts
         dependencies = AgentDependencies(
-            server=world.factory.create_server(self.postgres, timeouts),
+            server=self._factory.create_server(self.postgres, timeouts),
             dcs=dcs,
             peer_client=SimulatedPeerClient(self, timeouts),
             sql_probe=SimulatedSqlProbe(self),
-            state_store=world.factory.create_state_store(self),
+            state_store=SimulatedStateStore(self),
             event_log=TraceEventLog(self, dcs, timeouts),
-            id_generator=world.factory.create_id_generator(world, self.name),
+            id_generator=self._factory.create_id_generator(env, self.name),
             create_capture_hooks=lambda agent: CaptureManager(agent, SimulatedCollector()),
         )
         self.agent = agent = Agent(self.settings, dependencies, bootstrap=bootstrap)
@@ -115,44 +118,42 @@ class SimulatedHost(SimulatedMachine):
         self.agent = None
 
     def member(self) -> Member | None:
-        """The complete directory that is there."""
+        """Return the member identity of the data directory, or None if there is no complete one."""
         directory = self.postgres.directory
         if directory is None or not directory.complete or directory.incarnation is None:
             return None
         return Member(self.name, directory.incarnation)
 
     def power_off(self) -> None:
-        """Everything stops; what was not flushed is gone."""
         self.kill_agent()
         self.postgres.terminate(power_loss=True)
         self.up = False
 
     def lose_disk(self) -> None:
-        """An empty disk takes the place of the former one."""
+        """Power off the host and replace its disk with an empty one."""
         self.power_off()
         self.persistent_state = None
-        self.world.checks.on_directory_lost(self.name, self.postgres.directory)
+        self.env.checks.on_directory_lost(self.name, self.postgres.directory)
         self.postgres.directory = None
-        self.world.checks.on_disk_lost(self.name)
+        self.env.checks.on_disk_lost(self.name)
 
     def lose_data(self) -> None:
-        """The data directory is removed; the promise is elsewhere."""
+        """Remove the data directory but keep the agent's persistent state."""
         self.postgres.terminate()
-        self.world.checks.on_directory_lost(self.name, self.postgres.directory)
+        self.env.checks.on_directory_lost(self.name, self.postgres.directory)
         self.postgres.directory = None
 
 
 class SimulatedWitnessHost(SimulatedMachine):
-    """The machine of a witness: a voter with nothing on its disk."""
+    """Host of a witness, which has no persistent state."""
 
-    def __init__(self, name: str, world: World, timeouts: Timeouts) -> None:
-        super().__init__(name, world)
-        self.settings = build_witness_settings(name, timeouts)
+    def __init__(self, name: str, env: Environment, peers: Mapping[str, SimulatedMachine]) -> None:
+        super().__init__(name, env, peers)
+        self.settings = build_witness_settings(name, env.timeouts)
         self.witness: Witness | None = None
 
     @property
     def voter(self) -> VoterProcess | None:
-        """See `SimulatedMachine.voter`."""
         return self.witness
 
     def _create_voter(self, dcs: SimulatedDcsClient, *, bootstrap: bool) -> Coroutine[Any, Any, None]:
@@ -166,39 +167,21 @@ class SimulatedWitnessHost(SimulatedMachine):
 
 
 class SimulatedStateStore(PersistentStateStore):
-    """The promise on a simulated disk: durable at once."""
+    """Persistent state on a simulated disk. Writes are durable immediately."""
 
     def __init__(self, host: SimulatedHost) -> None:
         self._host = host
 
     def load(self, cluster: str) -> None:
-        """See `PersistentStateStore.load`."""
         self.current = self._host.persistent_state
 
     async def save(self, state: PersistentState) -> None:
-        """See `PersistentStateStore.save`."""
-        self._host.world.checks.on_epoch_promised(self._host.name, state.epoch)
+        self._host.env.checks.on_epoch_promised(self._host.name, state.epoch)
         self._host.persistent_state = self.current = state
 
 
-class SequentialIdGenerator(IdGenerator):
-    """Names that a seed reproduces."""
-
-    def __init__(self, world: World) -> None:
-        self._world = world
-
-    def new_incarnation(self) -> str:
-        """See `IdGenerator.new_incarnation`."""
-        self._world.incarnation_count += 1
-        return f"{self._world.incarnation_count:08x}"
-
-    def new_cluster_id(self) -> str:
-        """See `IdGenerator.new_cluster_id`."""
-        return "the-cluster"
-
-
 class TraceEventLog(EventLog):
-    """A journal that goes to the timeline of the run."""
+    """Event log that writes to the simulation trace."""
 
     def __init__(self, host: SimulatedMachine, dcs: SimulatedDcsClient, timeouts: Timeouts) -> None:
         super().__init__(dcs, host.name, timeouts)
@@ -213,19 +196,16 @@ class TraceEventLog(EventLog):
         timestamp: HlcTimestamp | None = None,
         **detail: JsonValue,
     ) -> None:
-        """See `EventLog.record`."""
-        self._host.world.on_event(self._host.name, kind, epoch, rule, detail)
+        self._host.env.on_event(self._host.name, kind, epoch, rule, detail)
 
     async def run(self) -> None:
-        """There is nothing to write."""
         await asyncio.get_running_loop().create_future()
 
-    async def flush(self) -> None:
-        """There is nothing to write."""
+    async def flush(self) -> None: ...
 
 
 class SimulatedPeerClient:
-    """`PeerReach` over the simulated network."""
+    """`PeerClient` over the simulated network."""
 
     def __init__(self, host: SimulatedMachine, timeouts: Timeouts) -> None:
         self._host = host
@@ -233,11 +213,10 @@ class SimulatedPeerClient:
         self._lease_ms = timeouts.leader_lease_ms
 
     async def fetch_report(self, api_url: str) -> NodeReport:
-        """See `PeerReach.ask`."""
-        world = self._host.world
-        target = world.machines[api_url.removeprefix("http://").partition(":")[0]]
-        future: asyncio.Future[NodeReport] = world.loop.create_future()
-        world.network.request(self._host.name, target.name, self._on_request, target, future)
+        env = self._host.env
+        target = self._host.peers[api_url.removeprefix("http://").partition(":")[0]]
+        future: asyncio.Future[NodeReport] = env.loop.create_future()
+        env.network.request(self._host.name, target.name, self._on_request, target, future)
         return await wait_with_timeout(future, self._timeout_s)
 
     def _on_request(self, target: SimulatedMachine, future: asyncio.Future[NodeReport]) -> None:
@@ -245,22 +224,21 @@ class SimulatedPeerClient:
             return
         process, voter = target.process, target.voter
         if process is None or voter is None:
-            refusal = ConnectionRefusedError("nobody listens")
-            self._host.world.network.send(target.name, self._host.name, _reject, future, refusal)
+            refusal = ConnectionRefusedError("connection refused")
+            self._host.env.network.send(target.name, self._host.name, _reject, future, refusal)
         elif process.frozen:
-            self._host.world.call_when_thawed(process, self._on_request, target, future)
+            self._host.env.call_when_thawed(process, self._on_request, target, future)
         elif voter.has_polled():
-            self._host.world.network.send(target.name, self._host.name, _resolve, future, voter.build_report())
+            self._host.env.network.send(target.name, self._host.name, _resolve, future, voter.build_report())
         else:
-            not_ready = OSError("the agent has not looked at its server yet")
-            self._host.world.network.send(target.name, self._host.name, _reject, future, not_ready)
+            not_ready = OSError("the agent has not polled its server yet")
+            self._host.env.network.send(target.name, self._host.name, _reject, future, not_ready)
 
     async def request_lease_grant(self, api_url: str, leader: Member, epoch: int) -> bool:
-        """See `PeerReach.pledge`."""
-        world = self._host.world
-        target = world.machines[api_url.removeprefix("http://").partition(":")[0]]
-        future: asyncio.Future[bool] = world.loop.create_future()
-        world.network.request(self._host.name, target.name, self._on_lease_grant_request, target, leader, epoch, future)
+        env = self._host.env
+        target = self._host.peers[api_url.removeprefix("http://").partition(":")[0]]
+        future: asyncio.Future[bool] = env.loop.create_future()
+        env.network.request(self._host.name, target.name, self._on_lease_grant_request, target, leader, epoch, future)
         try:
             return await wait_with_timeout(future, self._timeout_s)
         except TimeoutError:
@@ -273,62 +251,59 @@ class SimulatedPeerClient:
         if not target.up or process is None or voter is None:
             return
         if process.frozen:
-            self._host.world.call_when_thawed(process, self._on_lease_grant_request, target, leader, epoch, future)
+            self._host.env.call_when_thawed(process, self._on_lease_grant_request, target, leader, epoch, future)
         else:
-            # The agent reads its clock as it answers: in its own time.
-            self._host.world.loop.call_soon(self._grant_lease, target, voter, leader, epoch, future)
+            # Grant in a separate step, so that the voter reads its clock when it responds.
+            self._host.env.loop.call_soon(self._grant_lease, target, voter, leader, epoch, future)
 
     def _grant_lease(
         self, target: SimulatedMachine, voter: VoterProcess, leader: Member, epoch: int, future: asyncio.Future[bool]
     ) -> None:
         granted = voter.grant_lease(leader, epoch, self._lease_ms)
-        self._host.world.network.send(target.name, self._host.name, _resolve, future, granted)
+        self._host.env.network.send(target.name, self._host.name, _resolve, future, granted)
 
-    async def close(self) -> None:
-        """See `PeerReach.close`."""
+    async def close(self) -> None: ...
 
 
 class SimulatedSqlProbe:
-    """`SessionReach` over the simulated network."""
+    """SQL health check over the simulated network."""
 
     def __init__(self, host: SimulatedMachine) -> None:
         self._host = host
         self._kept_connection: tuple[str, int] | None = None
-        """Where an earlier session was opened, and in which life of the server there."""
+        """Node and process generation to which the existing connection was opened."""
 
     async def check_new_connection(self, record: NodeRecord) -> bool:
-        """See `SessionReach.answers`."""
-        world = self._host.world
-        target = world.hosts[record.postgres_host]
-        future: asyncio.Future[bool] = world.loop.create_future()
-        world.network.send(self._host.name, target.name, self._on_request, target, future)
+        env = self._host.env
+        target = self._host.peers[record.postgres_host]
+        future: asyncio.Future[bool] = env.loop.create_future()
+        env.network.send(self._host.name, target.name, self._on_request, target, future)
         return await future
 
     async def check_existing_connection(self, record: NodeRecord) -> bool:
-        """See `SessionReach.still_answers`."""
         previous, self._kept_connection = (
             self._kept_connection,
-            (record.member.node, self._host.world.servers[record.postgres_host].process_generation),
+            (record.member.node, self._host.env.servers[record.postgres_host].process_generation),
         )
         return previous == self._kept_connection and await self.check_new_connection(record)
 
     async def close(self) -> None:
-        """See `SessionReach.close`."""
         self._kept_connection = None
 
-    def _on_request(self, target: SimulatedHost, future: asyncio.Future[bool]) -> None:
-        postgres, network = target.postgres, self._host.world.network
+    def _on_request(self, target: SimulatedMachine, future: asyncio.Future[bool]) -> None:
+        postgres, network = self._host.env.servers[target.name], self._host.env.network
         if not target.up:
             return
         if not postgres.running:
-            refusal = ConnectionRefusedError("nobody listens")
+            refusal = ConnectionRefusedError("connection refused")
             network.send(target.name, self._host.name, _reject, future, refusal)
         else:
             postgres.schedule(0, self._respond, target, future)
 
-    def _respond(self, target: SimulatedHost, future: asyncio.Future[bool]) -> None:
-        ready = target.postgres.status in (ServerStatus.PRIMARY, ServerStatus.STANDBY)
-        self._host.world.network.send(target.name, self._host.name, _resolve, future, ready)
+    def _respond(self, target: SimulatedMachine, future: asyncio.Future[bool]) -> None:
+        status = self._host.env.servers[target.name].status
+        ready = status in (ServerStatus.PRIMARY, ServerStatus.STANDBY)
+        self._host.env.network.send(target.name, self._host.name, _resolve, future, ready)
 
 
 def _resolve(future: asyncio.Future[object], result: object) -> None:
@@ -339,6 +314,3 @@ def _resolve(future: asyncio.Future[object], result: object) -> None:
 def _reject(future: asyncio.Future[object], error: Exception) -> None:
     if not future.done():
         future.set_exception(error)
-
-
-Hosts = Mapping[str, SimulatedHost]

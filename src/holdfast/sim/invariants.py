@@ -1,18 +1,15 @@
-"""What must hold at every step, whatever fails; the first breach ends a run."""
+"""Invariants that are checked at every step of a simulation. The first violation ends the run."""
 
 from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable, Iterable, Mapping
-from typing import TYPE_CHECKING
+from typing import Protocol
 
 from holdfast.ha.quorum import has_enough_participants
 from holdfast.model.cluster_state import ClusterState, EpochPhase, Member
 from holdfast.sim.data_directory import SimulatedDataDirectory, SimulatedWalRecord
-
-if TYPE_CHECKING:
-    from holdfast.sim.loop import SimulatedLoop
-    from holdfast.sim.postgres import SimulatedPostgres
+from holdfast.sim.loop import SimulatedLoop
 
 WRITE_LOST = "acknowledged-write-lost"
 WRITE_NOT_ON_QUORUM = "acknowledged-write-not-on-quorum"
@@ -30,32 +27,40 @@ LIVELOCK = "simulation-livelock"
 AGENT_CRASHED = "agent-crashed"
 
 PROPERTIES = {
-    WRITE_LOST: "whoever is chosen, and whoever serves, has every acknowledged write",
-    WRITE_NOT_ON_QUORUM: "every acknowledged write is on k of the members that the register names",
-    SPLIT_BRAIN: "no configuration acknowledges a write that was begun after a later one serves",
-    PREMATURE_ACK: "nothing is acknowledged in an epoch that has not been committed",
-    PROMISED_EPOCH_VIOLATED: "a node that joined an epoch never streams from the leader of a lower one",
-    REQUIRED_WAL_DISCARDED: "no node gives up a log without which nobody could be recruited",
-    NOT_MONOTONIC: "epochs, timelines, promises and the register only move forward",
-    WAL_DIVERGED: "a standby's log is a prefix of the log that it streams",
-    STALE_READ: "a read through a proxy sees what was acknowledged before it began",
-    FUTILE_ELECTION: "an epoch is opened only if it could have been recruited a moment ago",
-    LIVENESS: "once faults end, the cluster serves and everybody is back within a bound, if what is left suffices",
-    BLOCKER_NOT_REPORTED: "a cluster that cannot go on says why: who is missing for it, no more and no less, and what to do",
-    LIVELOCK: "time passes",
-    AGENT_CRASHED: "no agent ends of a bug",
+    WRITE_LOST: "the candidate and the primary have every acknowledged write",
+    WRITE_NOT_ON_QUORUM: "every acknowledged write is on num_sync of the standbys named in the cluster state",
+    SPLIT_BRAIN: "no primary acknowledges a write that began after a later epoch started serving",
+    PREMATURE_ACK: "no write is acknowledged in an epoch that has not been committed",
+    PROMISED_EPOCH_VIOLATED: "a node that joined an epoch never streams from the leader of an earlier one",
+    REQUIRED_WAL_DISCARDED: "no node discards WAL that an election would require",
+    NOT_MONOTONIC: "epochs, timelines, promised epochs and the cluster state only move forward",
+    WAL_DIVERGED: "a standby's WAL is a prefix of its upstream's WAL",
+    STALE_READ: "a read through a proxy sees every write that was acknowledged before it began",
+    FUTILE_ELECTION: "an election starts only if enough participants were recently available",
+    LIVENESS: "after the last fault, the cluster becomes healthy within a time limit if enough nodes remain",
+    BLOCKER_NOT_REPORTED: "a cluster that cannot recover reports exactly which nodes are missing and what to do",
+    LIVELOCK: "simulated time advances",
+    AGENT_CRASHED: "no agent exits with an unexpected exception",
 }
-"""Every property that is checked, by the name that a violation has."""
+"""Description of each invariant, by violation kind."""
 
 _MAX_REPORT_AGE_S = 4.0
-"""How old the answers may be that an epoch is opened upon."""
+"""Maximum age of the peer reports on which an agent may start an election."""
 
 _MAX_REQUEST_DELAY_S = 8.0
-"""How long what opens an epoch may be on its way to the store: longer than a cut keeps it back."""
+"""Maximum delay of the DCS request that starts an election. It exceeds the duration of any partition."""
+
+
+class ObservedServer(Protocol):
+    """The state of a simulated server that the checker reads."""
+
+    host: str
+    directory: SimulatedDataDirectory | None
+    sync_standbys_defined: bool
 
 
 class InvariantViolation(Exception):
-    """A property does not hold; the first word names it."""
+    """Violation of an invariant. `kind` is a key of `PROPERTIES`."""
 
     def __init__(self, kind: str, message: str) -> None:
         super().__init__(f"{kind}: {message}")
@@ -64,19 +69,18 @@ class InvariantViolation(Exception):
 
 
 class InvariantChecker:
-    """Sees every acknowledgement, every register, every promise and every record that is streamed."""
+    """Observer of all acknowledgments, cluster state changes, promised epochs and streamed WAL records."""
 
     def __init__(self, loop: SimulatedLoop) -> None:
         self._loop = loop
-        self.servers: Mapping[str, SimulatedPostgres] = {}
+        self.servers: Mapping[str, ObservedServer] = {}
         self.acknowledged_writes: list[SimulatedWalRecord] = []
         self.last_acknowledged_start_s = -1.0
-        """When the write that was acknowledged last was begun."""
         self.async_acknowledged_count = 0
-        """Writes acknowledged while policy let commits be local: a failover may lose the last of them."""
+        """Writes acknowledged under asynchronous replication, which a failover may lose."""
         self.cluster_state: ClusterState | None = None
         self.is_state_stale = False
-        """Whether the store was put back, and nobody has swapped the register since."""
+        """True from a DCS restore until the cluster state is next updated."""
         self._restored_at_s = -1.0
         self.restored = False
         self.serving_since_s: dict[int, float] = {}
@@ -87,23 +91,19 @@ class InvariantChecker:
         self._writes_of_lost_members: dict[Member, set[int]] = {}
         self._eligible_history: deque[tuple[float, frozenset[Member]]] = deque()
         self.eligible_members: Callable[[], frozenset[Member]] = frozenset
-        """Who could join an epoch now, in truth: what a pre-vote tries to find out."""
+        """Members that could really join an election now, which a pre-vote tries to estimate."""
         self.existing_members: Callable[[], frozenset[Member]] = frozenset
-        """The directories that there are, also where nothing runs now."""
+        """Members whose data directory exists, even if the host is down."""
         self.async_allowed: Callable[[], bool] = lambda: False
-        """Whether policy lets a primary acknowledge alone."""
 
-    # ---- servers ----------------------------------------------------------------------------------------------
-
-    def on_acknowledged(self, server: SimulatedPostgres, record: SimulatedWalRecord) -> None:
-        """A server tells a client that its write is safe."""
+    def on_acknowledged(self, server: ObservedServer, record: SimulatedWalRecord) -> None:
         self.last_acknowledged_start_s = record.started_s
         newest = max(self.serving_since_s, default=0)
         if newest > record.timeline and record.started_s > self.serving_since_s[newest]:
             raise InvariantViolation(
                 SPLIT_BRAIN,
                 f"{server.host} acknowledges write {record.write_id}, begun in epoch {record.timeline}, while epoch "
-                f"{newest} serves",
+                f"{newest} is serving",
             )
         if (
             not server.sync_standbys_defined
@@ -111,7 +111,7 @@ class InvariantChecker:
             and self.cluster_state.committed.quorum.num_sync == 0
         ):
             self.async_acknowledged_count += 1
-            return  # by policy it may be on this server only
+            return  # the policy allows this write to be lost
         self.acknowledged_writes.append(record)
         if record.timeline not in self.serving_since_s:
             raise InvariantViolation(
@@ -123,7 +123,7 @@ class InvariantChecker:
         )
 
     def _check_durability(self, records: Iterable[SimulatedWalRecord], context: str) -> None:
-        """Acknowledged writes are where they must be, by the register as it is now."""
+        """Check that acknowledged writes are on the leader and the quorum named in the current cluster state."""
         cluster_state = self.cluster_state
         if cluster_state is None or self.is_state_stale:
             return
@@ -135,32 +135,32 @@ class InvariantChecker:
                 leader = cluster_state.candidate or cluster_state.committed.leader
                 raise InvariantViolation(
                     WRITE_LOST,
-                    f"{context}, and {leader.node}, {cluster_state.phase.value} in epoch {cluster_state.epoch}, lacks {record}",
+                    f"{context}, but {leader.node} ({cluster_state.phase.value} in epoch {cluster_state.epoch}) "
+                    f"lacks {record}",
                 )
             missing_count = sum(record.write_id not in writes for writes in members)
             if missing_count > len(quorum.members) - quorum.num_sync:
                 raise InvariantViolation(
-                    WRITE_NOT_ON_QUORUM, f"{context}, and {missing_count} members of {quorum} lack {record}"
+                    WRITE_NOT_ON_QUORUM, f"{context}, but {missing_count} members of {quorum} lack {record}"
                 )
 
-    def on_promoted(self, server: SimulatedPostgres, timeline: int, first: SimulatedWalRecord) -> None:
-        """A server begins a timeline with this record."""
+    def on_promoted(self, server: ObservedServer, timeline: int, first: SimulatedWalRecord) -> None:
         previous = self._timelines.get(timeline)
         if previous is not None:
             raise InvariantViolation(
-                NOT_MONOTONIC, f"{server.host} begins timeline {timeline}, which {previous[0]} has begun before"
+                NOT_MONOTONIC, f"{server.host} begins timeline {timeline}, which {previous[0]} already began"
             )
         self._timelines[timeline] = server.host, first
 
     def on_unflushed_records_lost(self, records: Iterable[SimulatedWalRecord]) -> None:
-        """A server's end took these before they reached a disk: nobody was sent them, and nobody ever will be."""
+        """Forget timelines whose first record was lost in a crash before it was flushed or sent."""
         for record in records:
             first_record = self._timelines.get(record.timeline)
             if first_record is not None and first_record[1] is record:
                 del self._timelines[record.timeline]
 
-    def on_connected(self, upstream: SimulatedPostgres, standby: SimulatedPostgres, count: int) -> None:
-        """A standby, with ``count`` records, begins to stream."""
+    def on_connected(self, upstream: ObservedServer, standby: ObservedServer, count: int) -> None:
+        """Check a standby that starts streaming with `count` records."""
         upstream_directory, standby_directory = upstream.directory, standby.directory
         if upstream_directory is None or standby_directory is None:
             return
@@ -169,13 +169,12 @@ class InvariantChecker:
             and upstream_directory.wal[count - 1] is not standby_directory.wal[count - 1]
         ):
             raise InvariantViolation(
-                WAL_DIVERGED, f"{standby.host} streams from {upstream.host} with a log that is not a prefix"
+                WAL_DIVERGED, f"{standby.host} streams from {upstream.host} although its WAL has diverged"
             )
 
     def on_wal_received(
-        self, standby: SimulatedPostgres, upstream: SimulatedPostgres, records: list[SimulatedWalRecord]
+        self, standby: ObservedServer, upstream: ObservedServer, records: list[SimulatedWalRecord]
     ) -> None:
-        """A standby writes what it was sent."""
         directory = standby.directory
         if directory is not None and records[0].start != directory.end_lsn():
             raise InvariantViolation(
@@ -185,7 +184,7 @@ class InvariantChecker:
         upstream_timeline = upstream.directory.timeline if upstream.directory is not None else 0
         candidate = self.cluster_state.candidate if self.cluster_state is not None else None
         if candidate is not None and candidate.node == upstream.host:
-            return  # its log is the one to follow, whatever it has to do before it leads
+            return  # standbys may follow the candidate before its promotion
         if (
             upstream_timeline < promised
             and records[-1].timeline == upstream_timeline
@@ -193,11 +192,11 @@ class InvariantChecker:
         ):
             raise InvariantViolation(
                 PROMISED_EPOCH_VIOLATED,
-                f"{standby.host} joined epoch {promised}, and streams from {upstream.host}, which leads {upstream_timeline}",
+                f"{standby.host} joined epoch {promised}, but streams from {upstream.host}, "
+                f"the leader of epoch {upstream_timeline}",
             )
 
     def find_directory(self, member: Member) -> SimulatedDataDirectory | None:
-        """A member's directory; None if it is gone."""
         server = self.servers.get(member.node)
         directory = server.directory if server is not None else None
         if directory is None or not directory.complete or directory.incarnation != member.incarnation:
@@ -205,17 +204,17 @@ class InvariantChecker:
         return directory
 
     def _get_durable_writes(self, member: Member) -> set[int]:
-        """What a member's directory holds, or held when it was lost."""
+        """Return the writes that a member has flushed, or had flushed when its directory was lost."""
         directory = self.find_directory(member)
         return directory.durable_writes() if directory is not None else self._writes_of_lost_members.get(member, set())
 
     def on_directory_lost(self, host: str, directory: SimulatedDataDirectory | None) -> None:
-        """A directory goes, or is about to be made over: what it held, others may have been told."""
+        """Remember a directory's writes before it is removed, since they may have counted toward a quorum."""
         if directory is not None and directory.incarnation is not None:
             self._writes_of_lost_members[Member(host, directory.incarnation)] = directory.durable_writes()
 
     def on_wal_discarded(self, host: str, directory: SimulatedDataDirectory | None) -> None:
-        """A node is about to make its directory over, of its own will."""
+        """Check that a node may rewind or reinitialize its directory."""
         cluster_state = self.cluster_state
         if (
             cluster_state is not None
@@ -228,61 +227,57 @@ class InvariantChecker:
                 cluster_state.committed, existing - {member}
             ):
                 raise InvariantViolation(
-                    REQUIRED_WAL_DISCARDED, f"{host} gives up {member}, and nobody can be recruited without it"
+                    REQUIRED_WAL_DISCARDED, f"{host} discards the WAL of {member}, which any election would require"
                 )
         self.on_directory_lost(host, directory)
 
     def find_leader_directory(self) -> SimulatedDataDirectory | None:
-        """The directory of the leader or the candidate; None while nobody is, or it is gone."""
+        """Return the directory of the leader or candidate, or None if there is none or it was lost."""
         cluster_state = self.cluster_state
         if cluster_state is None:
             return None
         leader = cluster_state.candidate if cluster_state.phase is EpochPhase.PROMOTING else cluster_state.leader
         return None if leader is None else self.find_directory(leader)
 
-    # ---- agents and store -------------------------------------------------------------------------------------
-
     def on_epoch_promised(self, host: str, epoch: int) -> None:
-        """An agent makes its promise durable."""
         if epoch < self._promised_epochs.get(host, 0):
             raise InvariantViolation(
-                NOT_MONOTONIC, f"{host} lowers its promise from {self._promised_epochs[host]} to {epoch}"
+                NOT_MONOTONIC, f"{host} lowers its promised epoch from {self._promised_epochs[host]} to {epoch}"
             )
         self._promised_epochs[host] = epoch
 
     def on_election_joined(self, host: str, epoch: int) -> None:
-        """A node has joined an epoch, so that others count on it."""
         self._joined_epochs[host] = max(epoch, self._joined_epochs.get(host, 0))
 
     def on_disk_lost(self, host: str) -> None:
-        """Nothing is left of what a host promised."""
         self._promised_epochs.pop(host, None)
         self._joined_epochs.pop(host, None)
 
     def sample(self) -> None:
-        """Remember who could join an epoch now."""
+        """Record which members could join an election now."""
         now_s = self._loop.time()
         self._eligible_history.append((now_s, self.eligible_members()))
         while self._eligible_history[0][0] < now_s - _MAX_REPORT_AGE_S - _MAX_REQUEST_DELAY_S:
             self._eligible_history.popleft()
 
     def on_dcs_restored(self, cluster_state: ClusterState | None) -> None:
-        """The store was restored from a backup."""
         self.restored = True
         self._restored_at_s = self._loop.time()
         self.is_state_stale = self.is_state_stale or cluster_state != self.cluster_state
 
     def on_cluster_state_changed(self, new: ClusterState, sent_s: float) -> None:
-        """The register is swapped, as somebody has asked for at ``sent_s``."""
+        """Check an update of the cluster state that was sent at `sent_s`."""
         old, phases = self.cluster_state, (EpochPhase.ELECTING, EpochPhase.PROMOTING, EpochPhase.SERVING)
         is_behind = new.epoch < self._newest_epoch or max(self.serving_since_s, default=0) > new.committed.epoch
         regressed = old is not None and new.epoch == old.epoch and phases.index(new.phase) < phases.index(old.phase)
         if sent_s < self._restored_at_s and self.is_state_stale and (is_behind or regressed):
-            return  # asked for before the store was put back to where it fits again, and late: it stays older
+            return  # a delayed request from before the restore matched the old revision; the state stays stale
         self.cluster_state = new
         self.is_state_stale = False
         if is_behind:
-            raise InvariantViolation(NOT_MONOTONIC, f"the register says epoch {new.epoch} after {self._newest_epoch}")
+            raise InvariantViolation(
+                NOT_MONOTONIC, f"the cluster state has epoch {new.epoch} after {self._newest_epoch}"
+            )
         if old is not None and regressed:
             raise InvariantViolation(
                 NOT_MONOTONIC, f"epoch {new.epoch} goes from {old.phase.value} back to {new.phase.value}"
@@ -299,18 +294,15 @@ class InvariantChecker:
         self.sample()
         sampled = self._loop.time() >= _MAX_REPORT_AGE_S / 2
         async_allowed = self.async_allowed()
-        any_member_suffices, min_members = (
-            async_allowed and committed.quorum.num_sync == 0,
-            1 if async_allowed else 2,
-        )  # anybody: who is near enough
+        any_member_suffices = async_allowed and committed.quorum.num_sync == 0
+        min_members = 1 if async_allowed else 2
 
         def could(eligible: frozenset[Member]) -> bool:
-            return (any_member_suffices or has_enough_participants(committed, eligible)) and len(
-                eligible
-            ) >= min_members
+            sufficient = any_member_suffices or has_enough_participants(committed, eligible)
+            return sufficient and len(eligible) >= min_members
 
         known = [eligible for seen_s, eligible in self._eligible_history if seen_s >= sent_s - _MAX_REPORT_AGE_S]
         if sampled and not any(could(eligible) for eligible in known):
             raise InvariantViolation(
-                FUTILE_ELECTION, f"epoch {new.epoch} is opened, and nobody could have recruited it"
+                FUTILE_ELECTION, f"epoch {new.epoch} was opened without enough available participants"
             )

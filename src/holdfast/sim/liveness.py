@@ -1,4 +1,4 @@
-"""How a run ends: whether the cluster serves again, whether it could, and if not, whether it says why."""
+"""Liveness checks: the cluster must recover if it can, and otherwise report why it cannot."""
 
 from __future__ import annotations
 
@@ -14,40 +14,41 @@ from holdfast.sim.world import World
 
 
 class RecoveryChecker:
-    """What the world itself knows, to be held against what the cluster does and says."""
+    """Comparison of the cluster's behavior and status with the true state of the simulation."""
 
     def __init__(self, world: World, *, bootstrap: bool) -> None:
         self._world = world
         self._bootstrap = bootstrap
 
     def find_unmet_condition(self) -> str | None:
-        """What is missing until everything is as it should be; None if nothing is."""
+        """Return the reason why the cluster is not healthy, or None if it is."""
         world = self._world
         cluster_state = world.dcs.read_cluster_state()
         if cluster_state is None or cluster_state.leader is None:
-            return "no primary serves"
+            return "no primary is serving"
         if world.checks.last_acknowledged_start_s < (world.quiet_since_s or 0.0):
             return "no write was acknowledged"
         leader = world.servers[cluster_state.leader.node]
-        members = {m.node: m for m in sorted(cluster_state.committed.quorum.members)}  # the newest directory of each
+        # keeps each node's newest incarnation
+        members = {m.node: m for m in sorted(cluster_state.committed.quorum.members)}
         streaming = {s.name for s in leader.walsenders if s.caught_up}
         for name, host in world.hosts.items():
             if host.destroyed or name == cluster_state.leader.node:
                 continue
             member = members.get(name)
             if member is None:
-                return f"{name} is no member"
+                return f"{name} is not a synchronous standby"
             if member.application_name not in streaming:
-                return f"{name} does not stream"
+                return f"{name} is not streaming"
         if leader.status is not ServerStatus.PRIMARY:
-            return "the leader is no primary"
+            return "the leader is not running as a primary"
         return None
 
     def is_recoverable(self, returning: Collection[str] = ()) -> bool:
-        """Whether what is left suffices: enough of those who may hold acknowledged writes, and two nodes at all; one,
-        if policy lets it acknowledge alone.
+        """Return True if the remaining nodes suffice to recover, counting those in `returning` as intact.
 
-        ``back``: the nodes that are supposed to be back with what they had.
+        Recovery needs enough of the members that may hold acknowledged writes, and two nodes in total, or one if the
+        policy allows asynchronous commits.
         """
         world = self._world
         cluster_state: ClusterState | None = world.checks.cluster_state
@@ -68,34 +69,34 @@ class RecoveryChecker:
         eligible = present & required
         reelected = cluster_state.candidate if cluster_state.candidate == cluster_state.committed.leader else None
         if cluster_state.leader in eligible or reelected in eligible:
-            return len(alive) >= min_nodes  # it has everything, and whoever is left can be made over to follow it
+            return len(alive) >= min_nodes  # the leader has all writes, and other nodes can be cloned from it
         if len(voters) <= len(cluster_state.voters) // 2:
-            return False  # no majority can find that the leader is lost
+            return False  # no majority can declare the leader failed
         return has_enough_participants(cluster_state.committed, eligible) and len(eligible) >= min_nodes
 
     def check_status_report(self) -> str | None:
-        """What is wrong with what people are told of a cluster that cannot go on; None if it is the truth.
+        """Return what is wrong with the status of an unrecoverable cluster, or None if it is accurate.
 
-        It is what ``holdfast status`` prints: an alarm, or why writes wait, which nodes are missing for that, and what
-        to do. If those nodes came back, the cluster would go on; and they are missing indeed.
+        The status must show an alarm or a blocker. The nodes that a blocker names must be unavailable, and their return
+        must suffice for recovery.
         """
         world = self._world
         if all(report is None for report in world.collect_reports().values()):
-            return None  # nobody is left who could say anything
+            return None  # no agent is left to report
         blocker = self._find_blocker()
         if world.checks.restored:
-            return None if self.format_status() else "the store was restored, and nobody raises an alarm"
+            return None if self.format_status() else "no alarm was raised after the DCS was restored"
         if blocker is None:
-            return "nobody says why"
+            return "the status reports no blocker"
         available = [name for name in blocker.missing_nodes if not self._is_unavailable(name)]
         if available:
-            return f"{' and '.join(available)} said to be missing, and not so: {blocker}"
+            return f"{' and '.join(available)} reported as missing but available: {blocker}"
         if not self.is_recoverable(blocker.missing_nodes):
-            return f"more is missing than is said: {blocker}"
+            return f"the blocker omits missing nodes: {blocker}"
         return None
 
     def format_status(self) -> str:
-        """What people are told: as ``holdfast status`` does."""
+        """Return the alarms and the blocker that ``holdfast status`` would show."""
         alarms: dict[str, list[str]] = {}
         for report in self._world.collect_reports().values():
             if report is not None and report.alarm is not None:

@@ -32,13 +32,11 @@ from holdfast.model.node_report import NodeReport
 from holdfast.model.server_view import ServerView, Upstream
 from holdfast.sim import liveness
 from holdfast.sim.data_directory import SimulatedDataDirectory, SimulatedWalRecord
-from holdfast.sim.host import SequentialIdGenerator
-from holdfast.sim.postgres import SimulatedPostgres
-from holdfast.sim.replication import SimulatedWalReceiver, SimulatedWalSender
+from holdfast.sim.environment import Environment
+from holdfast.sim.postgres import SimulatedPostgres, SimulatedWalReceiver, SimulatedWalSender
 from holdfast.sim.server import SimulatedServer
 from holdfast.sim.standby_names import NO_SYNC_STANDBYS
-from holdfast.sim.wiring import ComponentFactory
-from holdfast.sim.world import World
+from holdfast.sim.wiring import ComponentFactory, SequentialIdGenerator
 
 
 class Mutant(ComponentFactory):
@@ -49,7 +47,7 @@ class Mutant(ComponentFactory):
     @contextmanager
     def apply_patches(self) -> Iterator[None]:
         originals = [(target, name, vars(target).get(name)) for target, name, _ in self.patches]
-        for target, name, replacement in self.patches:
+        for target, name, _ in self.patches:
             if not hasattr(target, name) and not hasattr(builtins, name):
                 raise AttributeError(f"{type(self).__name__} patches {name}, which {target.__name__} does not define")
         for target, name, replacement in self.patches:
@@ -187,16 +185,16 @@ class _InstantReloadServer(SimulatedServer):
 class NoIncarnations(Mutant):
     """Let a reinitialized data directory stream under the former member's name, even during the base backup."""
 
-    def create_id_generator(self, world: World, node: str) -> IdGenerator:
-        return _ConstantIdGenerator(world, node)
+    def create_id_generator(self, env: Environment, node: str) -> IdGenerator:
+        return _ConstantIdGenerator(env, node)
 
     def create_server(self, postgres: SimulatedPostgres, timeouts: Timeouts) -> SimulatedServer:
         return _SameNameServer(postgres, timeouts)
 
 
 class _ConstantIdGenerator(SequentialIdGenerator):
-    def __init__(self, world: World, node: str) -> None:
-        super().__init__(world)
+    def __init__(self, env: Environment, node: str) -> None:
+        super().__init__(env)
         self._node = node
 
     def new_incarnation(self) -> str:

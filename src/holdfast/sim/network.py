@@ -1,4 +1,4 @@
-"""The network between simulated hosts: delay, loss, cuts in one direction, connections that outlive a short cut."""
+"""Simulated network with latency, packet loss, duplication and one-way partitions."""
 
 from __future__ import annotations
 
@@ -9,13 +9,13 @@ from typing import Any
 from holdfast.sim.loop import SimulatedLoop
 
 RETRANSMISSION_MS = 200.0
-"""What a lost packet costs on a connection (TCP's smallest retransmission time-out)."""
+"""Delay caused by a lost packet: TCP's minimum retransmission timeout."""
 
 _MAX_DUPLICATE_DELAY_MS = 2000.0
 
 
 class SimulatedNetwork:
-    """Carries messages as TCP does: late, never lost while the connection lives, held back by a cut until it heals."""
+    """Network with TCP semantics: messages are delayed but not lost, and a partition queues them until it heals."""
 
     def __init__(self, loop: SimulatedLoop, rng: random.Random) -> None:
         self._loop = loop
@@ -26,31 +26,29 @@ class SimulatedNetwork:
         self._cut_count = 0
         self._cut_ids: dict[tuple[str, str], int] = {}
         self.delay_ms = 0.4
-        """Typical delay of a message, one way."""
+        """Mean one-way latency."""
         self.loss_rate = 0.0
-        """Share of messages that must be sent again."""
+        """Fraction of messages that need a retransmission."""
         self.duplication_rate = 0.0
-        """Share of requests that arrive twice: what is on the way, or a client's library, has sent them again."""
+        """Fraction of requests that are delivered twice, as after a retry by a client library."""
         self.on_change: list[Callable[[str, str], None]] = []
-        """Called when a direction is cut or heals."""
+        """Listeners called when a direction is cut or healed."""
 
     def is_cut(self, source: str, target: str) -> bool:
-        """Whether nothing arrives in this direction."""
         return (source, target) in self._cut_links
 
     def is_partitioned(self, a: str, b: str) -> bool:
-        """Whether a conversation between the two is impossible."""
+        """Return True if either direction is cut."""
         return (a, b) in self._cut_links or (b, a) in self._cut_links
 
     def sample_latency_ms(self) -> float:
-        """How long the next message takes."""
         latency = self.delay_ms * (0.5 + self._random())
         if self.loss_rate and self._random() < self.loss_rate:
             latency += RETRANSMISSION_MS * (1 + self._random())
         return latency
 
     def send(self, source: str, target: str, callback: Callable[..., object], *args: object) -> None:
-        """Call back at the target when the message arrives."""
+        """Run `callback` when the message arrives."""
         queued = self._cut_links.get((source, target))
         if queued is not None:
             queued.append((None, callback, args))
@@ -58,13 +56,12 @@ class SimulatedNetwork:
             self._loop.schedule(self.sample_latency_ms(), callback, *args)
 
     def request(self, source: str, target: str, callback: Callable[..., object], *args: object) -> None:
-        """The same for what may be asked twice: the second time long after its sender has gone on, maybe."""
+        """Send a message that may be delivered a second time, much later."""
         self.send(source, target, callback, *args)
         if self.duplication_rate and self._random() < self.duplication_rate:
             self._loop.schedule(_MAX_DUPLICATE_DELAY_MS * self._random(), self.send, source, target, callback, *args)
 
     def queue_if_cut(self, channel: OrderedChannel, callback: Callable[..., object], args: tuple[Any, ...]) -> bool:
-        """Keep a message of a connection back if its direction is cut."""
         queued = self._cut_links.get((channel.source, channel.target))
         if queued is None:
             return False
@@ -72,7 +69,6 @@ class SimulatedNetwork:
         return True
 
     def cut(self, source: str, target: str) -> None:
-        """Nothing arrives in this direction from now on."""
         if (source, target) not in self._cut_links:
             self._cut_links[source, target] = []
             self._cut_count += 1
@@ -80,11 +76,11 @@ class SimulatedNetwork:
             self._notify_listeners(source, target)
 
     def get_cut_id(self, source: str, target: str) -> int | None:
-        """Which cut it is, to tell later whether it is still the same; None if there is none."""
+        """Return a number that identifies the current cut of this direction, or None."""
         return self._cut_ids.get((source, target))
 
     def heal(self, source: str, target: str) -> None:
-        """What was held back arrives now, late."""
+        """End a cut and deliver the queued messages."""
         queued = self._cut_links.pop((source, target), None)
         if queued is None:
             return
@@ -97,7 +93,6 @@ class SimulatedNetwork:
         self._notify_listeners(source, target)
 
     def heal_all(self) -> None:
-        """Mend every cut."""
         for source, target in list(self._cut_links):
             self.heal(source, target)
 
@@ -107,7 +102,7 @@ class SimulatedNetwork:
 
 
 class OrderedChannel:
-    """One direction of one connection: what is sent arrives in order."""
+    """One direction of a connection, which delivers messages in order."""
 
     __slots__ = ("_last_arrival_s", "_loop", "_network", "source", "target")
 
@@ -119,7 +114,6 @@ class OrderedChannel:
         self._last_arrival_s = 0.0
 
     def send(self, callback: Callable[..., object], *args: object) -> None:
-        """Call back at the target when the message arrives, after all that was sent before."""
         if self._network.queue_if_cut(self, callback, args):
             return
         now_s = self._loop.time()

@@ -1,10 +1,6 @@
-"""What a seed stands for: how many nodes there are, and which faults hit them when.
+"""Generation of a fault plan from a seed.
 
-Many seeds draw single faults at random. The others follow the shapes that have broken clusters: standbys behind when
-the leader is lost, losses in the middle of a failover, members that come and go, switchovers that meet faults, a leader
-that wakes up, connections that linger, losses one after the other, machines that are slow for long, two nodes with a
-witness, replay that is behind, requests that arrive twice, commits that are local by policy, and a store that is put
-back within one epoch.
+Many seeds choose independent random faults. The others follow patterns that are known to break HA systems.
 """
 
 from __future__ import annotations
@@ -20,26 +16,24 @@ FIRST_FAULT_MS = 1300
 
 @dataclass(frozen=True, slots=True)
 class FaultPlan:
-    """One run, before it is run."""
+    """Cluster size and faults of one run."""
 
     seed: int
     nodes: int
     faults: tuple[Fault, ...]
     bootstrap: bool = False
-    """Whether it begins with empty disks and an empty store."""
-    pattern: str = "written"
+    """If true, the run starts with empty disks and an empty DCS."""
+    pattern: str = "scripted"
     witnesses: int = 0
 
     def without_fault(self, index: int) -> FaultPlan:
-        """The same with one fault less."""
         return replace(self, faults=self.faults[:index] + self.faults[index + 1 :])
 
 
 def generate_plan(seed: int) -> FaultPlan:
-    """The plan of a seed; it depends on nothing else."""
-    extra_rng = random.Random(
-        f"plan apart {seed}"
-    )  # so that what is added here leaves the other seeds' plans as they were
+    """Return the plan for a seed. It depends on nothing else."""
+    # A separate generator, so that adding extra patterns does not change the plans of other seeds.
+    extra_rng = random.Random(f"plan apart {seed}")
     if extra_rng.random() < _EXTRA_PATTERN_PROBABILITY:
         return _generate_extra_plan(seed, extra_rng)
     rng = random.Random(f"plan {seed}")
@@ -67,11 +61,8 @@ def _random_duration_ms(rng: random.Random) -> int:
 
 
 def _random_gap_ms(rng: random.Random) -> int:
-    """Faults that come close upon each other hit what is on its way because of the first."""
+    """Return a gap between faults, often short enough to hit the recovery from the previous one."""
     return int(rng.choice((0, 20, 100, 300, 800, 2000)) + rng.randrange(1, 400))
-
-
-# ---- single faults --------------------------------------------------------------------------------------------
 
 
 def _make_faults(rng: random.Random, kind: str, node: str, names: list[str], at_ms: int) -> list[Fault]:
@@ -79,8 +70,8 @@ def _make_faults(rng: random.Random, kind: str, node: str, names: list[str], at_
     match kind:
         case "kill-postgres" | "lose-data" | "destroy-host":
             return [Fault(at_ms, kind, (node,))]
-        case "cut" | "part":
-            return [Fault(at_ms, kind, (node, rng.choice((other, "store"))), _random_duration_ms(rng))]
+        case "cut" | "partition":
+            return [Fault(at_ms, kind, (node, rng.choice((other, "dcs"))), _random_duration_ms(rng))]
         case "isolate-together":
             return [Fault(at_ms, kind, (node, "p1"), _random_duration_ms(rng))]
         case "dcs-unresponsive" | "dcs-down":
@@ -112,7 +103,7 @@ _FAULT_WEIGHTS = {
     "lose-disk": 4,
     "lose-data": 2,
     "cut": 6,
-    "part": 5,
+    "partition": 5,
     "isolate": 8,
     "isolate-together": 2,
     "dcs-unresponsive": 3,
@@ -126,7 +117,6 @@ _FAULT_WEIGHTS = {
     "switchover": 5,
     "restore-dcs": 1,
 }
-"""How often each kind of fault is chosen."""
 
 _NODE_LOSS_WEIGHTS = {
     "kill-postgres": 6,
@@ -137,14 +127,10 @@ _NODE_LOSS_WEIGHTS = {
     "lose-disk": 2,
     "destroy-host": 2,
 }
-"""How a node is lost, for a while or for good."""
 
 
 def _weighted_choice(rng: random.Random, weights: dict[str, int]) -> str:
     return rng.choices(list(weights), list(weights.values()))[0]
-
-
-# ---- shapes ---------------------------------------------------------------------------------------------------
 
 
 def _random_faults(rng: random.Random, names: list[str], at_ms: int) -> list[Fault]:
@@ -157,11 +143,11 @@ def _random_faults(rng: random.Random, names: list[str], at_ms: int) -> list[Fau
 
 
 def _lagging_standbys(rng: random.Random, names: list[str], at_ms: int) -> list[Fault]:
-    """Some standbys do not get the log for a while; then the leader is lost, then one that had it all."""
+    """Make some standbys lag, then fail the leader and up-to-date standbys."""
     standbys = names[1:]
     lagging = rng.sample(standbys, rng.randint(1, max(1, len(standbys) - 1)))
     duration_ms = rng.choice((800, 2000, 4500)) + rng.randrange(800)
-    faults = [Fault(at_ms, "part", ("n1", name), duration_ms + rng.randrange(300)) for name in lagging]
+    faults = [Fault(at_ms, "partition", ("n1", name), duration_ms + rng.randrange(300)) for name in lagging]
     at_ms += rng.randrange(200, 1500)
     faults.extend(_make_faults(rng, _weighted_choice(rng, _NODE_LOSS_WEIGHTS), "n1", names, at_ms))
     ahead = [name for name in standbys if name not in lagging] or standbys
@@ -172,7 +158,7 @@ def _lagging_standbys(rng: random.Random, names: list[str], at_ms: int) -> list[
 
 
 def _cascading_failures(rng: random.Random, names: list[str], at_ms: int) -> list[Fault]:
-    """Losses in the middle of what the loss before has set going."""
+    """Fail more nodes during the failover that the first failure caused."""
     faults = _make_faults(rng, _weighted_choice(rng, _NODE_LOSS_WEIGHTS), "n1", names, at_ms)
     for _ in range(rng.randint(1, 4)):
         at_ms += rng.choice((5, 30, 120, 500, 1900)) + rng.randrange(150)
@@ -181,13 +167,13 @@ def _cascading_failures(rng: random.Random, names: list[str], at_ms: int) -> lis
 
 
 def _membership_churn(rng: random.Random, names: list[str], at_ms: int) -> list[Fault]:
-    """Standbys leave and come back, so that S and k change; the leader is lost about then."""
+    """Make standbys leave and return so that the quorum changes, and fail a node at about the same time."""
     faults: list[Fault] = []
     standbys = names[1:]
     for _ in range(rng.randint(1, 3)):
         node, downtime_ms = rng.choice(standbys), rng.choice((1500, 3300, 4500)) + rng.randrange(900)
-        kind = rng.choice(("crash-host", "isolate", "freeze-postgres", "part", "lose-disk"))
-        args = ("n1", node) if kind == "part" else (node,)
+        kind = rng.choice(("crash-host", "isolate", "freeze-postgres", "partition", "lose-disk"))
+        args = ("n1", node) if kind == "partition" else (node,)
         faults.append(Fault(at_ms, kind, args, downtime_ms))
         if rng.random() < 0.4:
             dcs_fault = rng.choice(("drop-responses", "late-writes"))
@@ -199,7 +185,6 @@ def _membership_churn(rng: random.Random, names: list[str], at_ms: int) -> list[
 
 
 def _faulty_switchover(rng: random.Random, names: list[str], at_ms: int) -> list[Fault]:
-    """A switchover, and something that comes in its way."""
     target = rng.choice(names[1:])
     faults = [Fault(at_ms, "switchover", (target,))]
     for _ in range(rng.randint(1, 2)):
@@ -211,7 +196,7 @@ def _faulty_switchover(rng: random.Random, names: list[str], at_ms: int) -> list
 
 
 def _sequential_losses(rng: random.Random, names: list[str], at_ms: int) -> list[Fault]:
-    """Losses for good, each after the cluster had time to get over the one before."""
+    """Destroy hosts one by one, usually with time to recover in between."""
     faults: list[Fault] = []
     for name in rng.sample(names, rng.randint(1, max(1, len(names) - 2))):
         faults.append(Fault(at_ms, "destroy-host", (name,)))
@@ -220,7 +205,7 @@ def _sequential_losses(rng: random.Random, names: list[str], at_ms: int) -> list
 
 
 def _prolonged_slowness(rng: random.Random, names: list[str], at_ms: int) -> list[Fault]:
-    """Every machine is slow, longer than the phases of an epoch last at first; then the leader is lost."""
+    """Slow all standbys so that an election exceeds its initial timeouts, then destroy the leader."""
     factor = rng.choice(("20", "40", "70"))
     faults = [Fault(at_ms, "slow", (name, factor)) for name in names[1:]]
     at_ms += rng.randrange(100, 800)
@@ -229,9 +214,9 @@ def _prolonged_slowness(rng: random.Random, names: list[str], at_ms: int) -> lis
 
 
 def _only_current_standby_lost(rng: random.Random, names: list[str], at_ms: int) -> list[Fault]:
-    """The one standby that has everything goes away, while the others are behind but do not look it."""
+    """Fail the only up-to-date standby before the lag of the others is detected."""
     ahead, *lagging = rng.sample(names[1:], len(names) - 1)
-    faults = [Fault(at_ms, "part", ("n1", name), 4200 + rng.randrange(700)) for name in lagging]
+    faults = [Fault(at_ms, "partition", ("n1", name), 4200 + rng.randrange(700)) for name in lagging]
     at_ms += rng.randrange(100, 700)
     kind = rng.choice(("kill-agent", "kill-agent", "isolate", "lose-disk", "lose-data"))
     faults.append(Fault(at_ms, kind, (ahead,), None if kind == "lose-data" else rng.choice((200, 5000))))
@@ -247,13 +232,13 @@ def _only_current_standby_lost(rng: random.Random, names: list[str], at_ms: int)
 
 
 def _rejoin_during_dcs_outage(rng: random.Random, names: list[str], at_ms: int) -> list[Fault]:
-    """A standby that was dropped comes back while the leader hears nothing, or only half, from the store."""
+    """Bring back a removed standby while the leader's access to the DCS is impaired."""
     downtime_ms = 3300 + rng.randrange(900)
     returning = rng.choice(names[1:])
     faults = [Fault(at_ms, rng.choice(("crash-host", "isolate")), (returning,), downtime_ms)]
     at_ms += downtime_ms + rng.randrange(50, 700)
-    dcs_fault = rng.choice(("part", "drop-responses", "late-writes"))
-    faults.append(Fault(at_ms, dcs_fault, ("n1", "store") if dcs_fault == "part" else ("0.7",), 2500))
+    dcs_fault = rng.choice(("partition", "drop-responses", "late-writes"))
+    faults.append(Fault(at_ms, dcs_fault, ("n1", "dcs") if dcs_fault == "partition" else ("0.7",), 2500))
     if rng.random() < 0.6:
         faults.extend(
             _make_faults(
@@ -268,14 +253,14 @@ def _rejoin_during_dcs_outage(rng: random.Random, names: list[str], at_ms: int) 
 
 
 def _all_standbys_lost(rng: random.Random, names: list[str], at_ms: int) -> list[Fault]:
-    """Everybody but the leader is away, and then its server dies."""
+    """Fail all standbys, then the leader's PostgreSQL."""
     downtime_ms = 6000 + rng.randrange(2000)
     faults = [Fault(at_ms, rng.choice(("crash-host", "isolate")), (name,), downtime_ms) for name in names[1:]]
     return [*faults, Fault(at_ms + rng.randrange(4300, 5800), "kill-postgres", ("n1",))]
 
 
 def _leader_resumes(rng: random.Random, names: list[str], at_ms: int) -> list[Fault]:
-    """A frozen leader goes on just as it is being replaced."""
+    """Resume a frozen or isolated leader while it is being replaced."""
     faults = [Fault(at_ms, rng.choice(("freeze-host", "isolate")), ("n1",), rng.randrange(1700, 3200))]
     if rng.random() < 0.5:
         faults.extend(
@@ -291,9 +276,9 @@ def _leader_resumes(rng: random.Random, names: list[str], at_ms: int) -> list[Fa
 
 
 def _standby_reconnects(rng: random.Random, names: list[str], at_ms: int) -> list[Fault]:
-    """A standby loses its connection and makes another while its walsender lingers, and the others are behind."""
+    """Reconnect a standby while its old walsender still exists and the other standbys lag."""
     reconnecting, *lagging = rng.sample(names[1:], len(names) - 1)
-    faults = [Fault(at_ms, "part", ("n1", name), rng.randrange(1500, 4500)) for name in lagging]
+    faults = [Fault(at_ms, "partition", ("n1", name), rng.randrange(1500, 4500)) for name in lagging]
     for _ in range(rng.randint(1, 3)):
         at_ms += rng.randrange(50, 900)
         faults.append(Fault(at_ms, "break-stream", (reconnecting,)))
@@ -311,12 +296,14 @@ def _standby_reconnects(rng: random.Random, names: list[str], at_ms: int) -> lis
 
 
 def _two_nodes_with_witness(rng: random.Random, names: list[str], at_ms: int) -> list[Fault]:
-    """Two nodes and a witness; mostly they may go on alone, and the witness is hit as well."""
+    """Inject faults into two nodes and their witness, usually with ``durability=degrading``."""
     faults = [Fault(700, "policy", ("durability=degrading",))] if rng.random() < 0.8 else []
     for _ in range(rng.choice((1, 2, 2, 3, 4))):
         if rng.random() < 0.3:
-            kind = rng.choice(("kill-agent", "freeze-agent", "crash-host", "isolate", "part", "cut", "destroy-host"))
-            args = ("w1", rng.choice((*names, "store"))) if kind in ("part", "cut") else ("w1",)
+            kind = rng.choice(
+                ("kill-agent", "freeze-agent", "crash-host", "isolate", "partition", "cut", "destroy-host")
+            )
+            args = ("w1", rng.choice((*names, "dcs"))) if kind in ("partition", "cut") else ("w1",)
             faults.append(Fault(at_ms, kind, args, None if kind == "destroy-host" else _random_duration_ms(rng)))
         else:
             kind = _weighted_choice(rng, rng.choice((_FAULT_WEIGHTS, _NODE_LOSS_WEIGHTS)))
@@ -326,7 +313,7 @@ def _two_nodes_with_witness(rng: random.Random, names: list[str], at_ms: int) ->
 
 
 def _replay_lag(rng: random.Random, names: list[str], at_ms: int) -> list[Fault]:
-    """Standbys replay slowly what they have; they, or the leader, are lost, and come back with a log to replay."""
+    """Slow down replay on standbys, then fail nodes so that they restart with WAL to replay."""
     faults: list[Fault] = []
     for name in rng.sample(names[1:], rng.randint(1, len(names) - 1)):
         duration_ms = rng.choice((2000, 6000, 15_000)) + rng.randrange(1000)
@@ -341,7 +328,7 @@ def _replay_lag(rng: random.Random, names: list[str], at_ms: int) -> list[Fault]
 
 
 def _duplicate_requests(rng: random.Random, names: list[str], at_ms: int) -> list[Fault]:
-    """Requests arrive a second time, up to two seconds later, while other things fail."""
+    """Duplicate requests with a delay of up to two seconds during other faults."""
     duplication = Fault(at_ms - rng.randrange(500), "duplicate", (rng.choice(("0.1", "0.5", "1.0")),), 6000)
     return [
         duplication,
@@ -350,7 +337,7 @@ def _duplicate_requests(rng: random.Random, names: list[str], at_ms: int) -> lis
 
 
 def _asynchronous_policy(rng: random.Random, names: list[str], at_ms: int) -> list[Fault]:
-    """Commits are local by policy, or cease to be and become so again; the leader is cut off or lost about then."""
+    """Switch between asynchronous and synchronous policies, and fail the leader at about the same time."""
     faults = [Fault(700, "policy", ("durability=asynchronous",))]
     for _ in range(rng.choice((0, 1, 1, 2))):
         at_ms += rng.choice((300, 1500, 4000)) + rng.randrange(500)
@@ -373,16 +360,16 @@ def _asynchronous_policy(rng: random.Random, names: list[str], at_ms: int) -> li
 
 
 def _dcs_restored_within_epoch(rng: random.Random, names: list[str], at_ms: int) -> list[Fault]:
-    """The store is put back to when fewer were members, in the same epoch, just as only a newer member has all."""
+    """Restore the DCS to a smaller quorum of the same epoch while only a newer member has all writes."""
     absent, *others = rng.sample(names[1:], len(names) - 1)
     downtime_ms = 8000 + rng.randrange(3000)
     faults = [Fault(at_ms, rng.choice(("isolate", "crash-host")), (absent,), downtime_ms)]
     faults.append(Fault(at_ms + downtime_ms - rng.randrange(200, 3000), "back-up-dcs"))
     at_ms += downtime_ms + rng.randrange(2000, 6000)
-    faults.extend(Fault(at_ms, "part", ("n1", name), 3000) for name in others)
+    faults.extend(Fault(at_ms, "partition", ("n1", name), 3000) for name in others)
     at_ms += rng.randrange(300, 1500)
     if rng.random() < 0.7:
-        faults.append(Fault(at_ms, "cut", (absent, "store"), 3000))
+        faults.append(Fault(at_ms, "cut", (absent, "dcs"), 3000))
     lost_ms = at_ms + rng.choice((0, 50, 100, 800))
     faults.extend(
         (Fault(lost_ms, "restore-dcs"), Fault(lost_ms, rng.choice(("kill-postgres", "destroy-host")), ("n1",)))
@@ -404,10 +391,10 @@ _PATTERNS: dict[Callable[[random.Random, list[str], int], list[Fault]], int] = {
     _leader_resumes: 2,
     _standby_reconnects: 2,
 }
-"""How often each shape is chosen."""
+"""Relative frequency of each pattern."""
 
 _EXTRA_PATTERN_PROBABILITY = 0.15
-"""The share of the seeds that have one of these shapes."""
+"""Fraction of seeds that use one of `_EXTRA_PATTERNS`."""
 
 _EXTRA_PATTERNS: dict[Callable[[random.Random, list[str], int], list[Fault]], int] = {
     _two_nodes_with_witness: 40,
@@ -416,4 +403,3 @@ _EXTRA_PATTERNS: dict[Callable[[random.Random, list[str], int], list[Fault]], in
     _duplicate_requests: 20,
     _dcs_restored_within_epoch: 10,
 }
-"""The same for the shapes that came later."""

@@ -1,9 +1,9 @@
-"""A model of one PostgreSQL server: what of it the protocol rests on, and the ways in which it surprises.
+"""Model of the PostgreSQL behavior on which the failover protocol depends, including streaming replication.
 
-The log is a list of records that are flushed a moment after they are written. Commits wait for standbys as the manual
-says ("Synchronous Replication"), with what `syncrep.c` adds: each walsender judges by the names that it has read
-itself, a report releases waiters also when its sender follows somebody else by now, and emptying the names releases
-everybody. A crash loses what was not flushed in part or in whole; a freeze delays everything and loses nothing.
+The WAL is a list of records, each flushed shortly after it is written. Commits wait for standbys as described in the
+manual ("Synchronous Replication"), with these details from syncrep.c: each walsender uses the synchronous_standby_names
+that it last read; feedback releases waiters even if the standby has since changed its upstream; and clearing the
+setting releases all waiters. A crash loses some or all unflushed WAL. A freeze only delays.
 """
 
 from __future__ import annotations
@@ -11,38 +11,40 @@ from __future__ import annotations
 import random
 from collections.abc import Callable
 from enum import Enum, auto
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from holdfast.model.cluster_state import Member
 from holdfast.model.lsn import Lsn, WalPosition, is_on_history
 from holdfast.model.server_view import ABSENT_SERVER, Replica, ServerStatus, ServerView, Upstream
 from holdfast.sim.data_directory import SimulatedDataDirectory, SimulatedWalRecord
-from holdfast.sim.replication import SimulatedWalReceiver, SimulatedWalSender
+from holdfast.sim.invariants import InvariantChecker
+from holdfast.sim.loop import SimulatedLoop
+from holdfast.sim.network import OrderedChannel, SimulatedNetwork
 from holdfast.sim.standby_names import BARRIER, SyncStandbyNames, format_names
-
-if TYPE_CHECKING:
-    from holdfast.sim.invariants import InvariantChecker
-    from holdfast.sim.loop import SimulatedLoop
-    from holdfast.sim.network import SimulatedNetwork
 
 RELOAD_MS = 8.0
 CHECKPOINTER_BUSY_PROBABILITY = 0.1
-"""How often it waits for the disk, up to ``CHECKPOINTER_MS``, when it should read its settings again."""
+"""Probability that a reload finds the checkpointer blocked on I/O, for up to `CHECKPOINTER_MS`."""
 CHECKPOINTER_MS = 3000.0
 _ADDRESS_PORT = 5432
 _REPLAY_POLL_MS = 5.0
+RETRY_MS = 300.0
+"""Delay between a standby's connection attempts. Production uses 100 ms; no invariant depends on it."""
+
+REPLICATION_TIMEOUT_MS = 5000.0
+"""``wal_receiver_timeout`` and ``wal_sender_timeout``: a longer partition closes the connection at both ends."""
 
 
 class SimulatedCommitResult(Enum):
-    """What a client learns of its commit."""
+    """Outcome of a commit as seen by the client."""
 
     ACKNOWLEDGED = auto()
     UNKNOWN = auto()
-    """The connection was lost, or the wait was cancelled (success with a warning)."""
+    """The connection was lost, or the wait was canceled (success with a warning)."""
 
 
 class PendingCommit:
-    """A commit under way."""
+    """A commit that is waiting for the WAL flush or for standbys."""
 
     __slots__ = ("index", "on_done", "record", "synchronous")
 
@@ -56,12 +58,12 @@ class PendingCommit:
         self.record = record
         self.index = index
         self.synchronous = synchronous
-        """Whether it waits for standbys (``synchronous_commit = on``)."""
+        """True for ``synchronous_commit = on``."""
         self.on_done = on_done
 
 
 class SimulatedPostgres:
-    """The server of one host: a directory, and a process that comes and goes."""
+    """PostgreSQL on one host: a data directory and a postmaster that can be started and stopped."""
 
     def __init__(
         self, host: str, loop: SimulatedLoop, network: SimulatedNetwork, rng: random.Random, checks: InvariantChecker
@@ -74,57 +76,52 @@ class SimulatedPostgres:
         self.checks = checks
         self.directory: SimulatedDataDirectory | None = None
         self.status = ServerStatus.STOPPED
-        """STOPPED, STARTING, STANDBY or PRIMARY; what a freeze or a missing directory makes of it, `view` says."""
+        """STOPPED, STARTING, STANDBY or PRIMARY. `view` derives what the agent observes."""
         self.stopping = False
         self.frozen = False
         self.process_generation = 0
         self.slowdown_factor = 1.0
         self.fails_at: str | None = None
         """The step at which the postmaster exits every time: ``start`` or ``promotion``."""
-        """How many times slower than usual its disk and its replay are."""
         self.sync_names = BARRIER
         self.effective_sync_names: SyncStandbyNames | None = None
-        """For variants that break a rule: what is in force while `names` is what is shown."""
+        """For mutants: the setting that is enforced while `sync_names` is reported."""
         self.sync_standbys_defined = True
-        """What the checkpointer has told backends: whether there are any names to wait for."""
+        """The checkpointer's shared flag that tells backends to wait for standbys."""
         self.walsenders: list[SimulatedWalSender] = []
         self.unflushed_commits: list[PendingCommit] = []
         self.waiting_commits: list[PendingCommit] = []
         self.released_lsn = Lsn(0)
         self.walsender_count = 0
-        """How many walsenders there have been; the number stands for a process id."""
+        """Number of walsenders started so far, used as a PID."""
         self.upstream: Upstream | None = None
         self.application_name = ""
         self.walreceiver: SimulatedWalReceiver | None = None
         self.replay_paused = False
         self.replay_ms = 0.0
-        """How long one record takes to be replayed; 0: no time at all."""
+        """Time to replay one record; 0 means instantly."""
         self.promoting = False
         self.last_receive_s = 0.0
-        """When the walreceiver's last message came, or this life began."""
+        """Time of the walreceiver's last message, or of server start."""
         self.lease_deadline: tuple[int, str] | None = None
-        """Until when the guard lets the process live (ms), and whose lease that is."""
+        """Time in milliseconds at which the lease watchdog kills the server, and the lease ID."""
         self.exit_listeners: list[Callable[[], None]] = []
-        """Called when the process ends."""
         self.servers: dict[str, SimulatedPostgres] = {}
-        """All servers by host; the same mapping for everybody."""
+        """All servers by host, shared between them."""
         self._backlog: list[tuple[Callable[..., object], tuple[Any, ...]]] = []
         self._flush_scheduled = False
         self._replayed: int | None = None
-        """How many records have been replayed; None: all that have been flushed."""
+        """Number of replayed records; None if all flushed records are replayed."""
         self._replay_scheduled = False
         self._local_wal_count = 0
-        """How many records a standby has to replay before it asks for more."""
-
-    # ---- the process ------------------------------------------------------------------------------------------
+        """Number of local records that a standby must replay before it starts streaming."""
 
     @property
     def running(self) -> bool:
-        """Whether there is a postmaster."""
         return self.status is not ServerStatus.STOPPED
 
     def schedule(self, delay_ms: float, callback: Callable[..., object], *args: object) -> None:
-        """Do something in this life of the process; a freeze delays it, the end of the process prevents it."""
+        """Schedule a callback in the current postmaster. A freeze delays it, and an exit cancels it."""
         self.loop.schedule(delay_ms, self._run, self.process_generation, callback, args)
 
     def _run(self, process_generation: int, callback: Callable[..., object], args: tuple[Any, ...]) -> None:
@@ -136,7 +133,7 @@ class SimulatedPostgres:
             callback(*args)
 
     def start(self, *, standby: bool) -> None:
-        """The postmaster starts: closed by the barrier, following nobody."""
+        """Start the postmaster with the barrier set and no upstream."""
         directory = self.directory
         assert directory is not None
         self.process_generation += 1
@@ -160,7 +157,7 @@ class SimulatedPostgres:
         directory.flushed_count = self._local_wal_count = len(directory.wal)
         if standby:
             self.status = ServerStatus.STANDBY
-            # What it had replayed is on its pages, and a part of that it may have to do again.
+            # Recovery restarts from a point slightly before the last replayed record.
             done = min(
                 directory.flushed_count, self._replayed if self._replayed is not None else directory.flushed_count
             )
@@ -173,7 +170,7 @@ class SimulatedPostgres:
             self.insert(0)  # the end-of-recovery checkpoint
 
     def terminate(self, *, power_loss: bool = False, clean: bool = False) -> None:
-        """The process ends; without ``clean`` as by SIGKILL, with ``power`` the whole machine goes down."""
+        """End all processes, as by SIGKILL unless `clean`. With `power_loss`, all unflushed WAL is lost."""
         if not self.running:
             return
         directory = self.directory
@@ -202,11 +199,10 @@ class SimulatedPostgres:
             listener()
 
     def freeze(self) -> None:
-        """Stop every process of the server (SIGSTOP)."""
         self.frozen = self.running
 
     def thaw(self) -> None:
-        """Let them go on: everything that came in meanwhile is handled now."""
+        """Resume the server and handle everything that arrived while it was frozen."""
         if self.frozen:
             self.frozen = False
             backlog, self._backlog = self._backlog, []
@@ -214,7 +210,7 @@ class SimulatedPostgres:
                 self.schedule(0, callback, *args)
 
     def arm_lease_watchdog(self, deadline_ms: int, holder: str) -> None:
-        """A guard of its own kills this process at that time, unless it is told of a later one."""
+        """Kill the current postmaster at `deadline_ms` unless the deadline is extended."""
         self.lease_deadline = deadline_ms, holder
         self.loop.schedule(deadline_ms - self.loop.time() * 1000, self._check_lease_deadline, self.process_generation)
 
@@ -226,8 +222,6 @@ class SimulatedPostgres:
         ):
             self.terminate()
 
-    # ---- commits ----------------------------------------------------------------------------------------------
-
     def insert(
         self,
         write_id: int,
@@ -235,7 +229,7 @@ class SimulatedPostgres:
         synchronous: bool = False,
         on_done: Callable[[SimulatedCommitResult], None] | None = None,
     ) -> PendingCommit:
-        """Write a commit record of a primary; ``done`` is called when the client would be answered."""
+        """Write a commit record on a primary. `on_done` is called when the client would receive the response."""
         directory = self.directory
         assert directory is not None
         start = directory.end_lsn()
@@ -248,7 +242,6 @@ class SimulatedPostgres:
         return commit
 
     def schedule_flush(self) -> None:
-        """What is written by then reaches the disk."""
         if not self._flush_scheduled:
             self._flush_scheduled = True
             self.schedule(self.random.uniform(0.5, 2.0) * self.slowdown_factor, self._flush)
@@ -280,7 +273,7 @@ class SimulatedPostgres:
             commit.on_done(SimulatedCommitResult.ACKNOWLEDGED)
 
     def is_visible(self, write_id: int) -> bool:
-        """Whether a session here sees a write: its commit has ended, waiting included, and it has been replayed."""
+        """Return True if a write is visible to sessions: replayed, and no longer waiting for flush or standbys."""
         directory = self.directory
         count = directory.writes.get(write_id) if directory is not None else None
         if directory is None or count is None or count > self.replayed_count:
@@ -290,14 +283,14 @@ class SimulatedPostgres:
         )
 
     def cancel(self, commit: PendingCommit) -> None:
-        """The client cancels: success with a warning, the row visible and nowhere else."""
+        """Cancel the wait for standbys. The client gets a warning, and the row is visible but may not be replicated."""
         if commit in self.waiting_commits and not self.frozen:
             self.waiting_commits.remove(commit)
             if commit.on_done is not None:
                 commit.on_done(SimulatedCommitResult.UNKNOWN)
 
     def terminate_sessions(self) -> None:
-        """As a fast shutdown does: waits are given up, and their clients do not learn what happened."""
+        """Terminate waiting sessions as a fast shutdown does, leaving their outcome unknown."""
         self.stopping = True
         commits, self.waiting_commits = self.waiting_commits, []
         for commit in commits:
@@ -305,9 +298,9 @@ class SimulatedPostgres:
                 commit.on_done(SimulatedCommitResult.UNKNOWN)
 
     def release_waiters(self, sender: SimulatedWalSender) -> None:
-        """A report came in: release whom the quorum has confirmed, by the names that this walsender knows.
+        """Release the commits that the quorum has confirmed, according to this walsender's copy of the setting.
 
-        PostgreSQL counts connections, also two of the same name.
+        PostgreSQL counts connections, even two with the same name.
         """
         k, names = sender.sync_names
         if not self.waiting_commits or k == 0 or sender.name not in names:
@@ -324,7 +317,7 @@ class SimulatedPostgres:
                 self.waiting_commits.append(commit)
 
     def reload(self, names: SyncStandbyNames) -> None:
-        """New names: the checkpointer and every walsender take them when they get round to it."""
+        """Change synchronous_standby_names. The checkpointer and each walsender apply it after separate delays."""
         self.sync_names = names
         if self.effective_sync_names is not None and names == BARRIER:
             return
@@ -337,17 +330,15 @@ class SimulatedPostgres:
 
     def _on_checkpointer_reload(self, names: SyncStandbyNames) -> None:
         if names != self.sync_names:
-            return  # the checkpointer reads what is there when it comes to it
+            return  # superseded by a later reload
         self.sync_standbys_defined = names[0] > 0
         if not self.sync_standbys_defined:
             waiting, self.waiting_commits = self.waiting_commits, []
             for commit in waiting:
                 self._acknowledge(commit)
 
-    # ---- following and leading --------------------------------------------------------------------------------
-
     def follow(self, upstream: Upstream | None, name: str) -> None:
-        """New ``primary_conninfo``; the startup process sees to the walreceiver once it has replayed what there is."""
+        """Change primary_conninfo. The walreceiver is restarted only after all available WAL is replayed."""
         self.upstream, self.application_name = upstream, name
         self.schedule(self.random.uniform(1, 6), self._reconcile_walreceiver)
 
@@ -363,16 +354,13 @@ class SimulatedPostgres:
             self.walreceiver.connect()
 
     def stop_walreceiver(self) -> None:
-        """The walreceiver gets SIGTERM."""
         if self.walreceiver is not None:
             self.walreceiver.close()
             self.walreceiver = None
 
-    # ---- replay -----------------------------------------------------------------------------------------------
-
     @property
     def replayed_count(self) -> int:
-        """How many records of the log sessions see: on a standby, those that are replayed."""
+        """Number of WAL records visible to sessions."""
         directory = self.directory
         assert directory is not None
         if self._replayed is not None:
@@ -381,21 +369,21 @@ class SimulatedPostgres:
 
     @property
     def has_replayed_local_wal(self) -> bool:
-        """Whether the startup process has come to the end of what was there when it began: only then it asks for more.
+        """True once the WAL that existed at startup is replayed.
 
-        Before that, nobody can ask a running server where its log ends.
+        Until then, a running server's end of WAL is unknown.
         """
         return self._replayed is None or self._replayed >= self._local_wal_count
 
     @property
     def is_replaying(self) -> bool:
-        """Whether the startup process has log left to replay: before that, it starts and ends no walreceiver."""
+        """True while the startup process has WAL to replay, during which it starts and stops no walreceiver."""
         if self._replayed is None:
             return False
         return self.replay_paused or (self.directory is not None and self._replayed < self.directory.flushed_count)
 
     def slow_replay(self, replay_ms: float) -> None:
-        """Each record takes so long to be replayed from now on; 0: what is left is replayed at once."""
+        """Set the replay time per record. With 0, the remaining WAL is replayed at once."""
         self.replay_ms = replay_ms
         if self.status is ServerStatus.STANDBY and self.directory is not None:
             self._replayed = self.replayed_count
@@ -403,20 +391,17 @@ class SimulatedPostgres:
             self.schedule_replay()
 
     def pause_replay(self) -> None:
-        """Somebody pauses replay on a standby."""
         if self.status is ServerStatus.STANDBY and self.directory is not None and not self.replay_paused:
             self.replay_paused = True
             self._replayed = self.replayed_count
 
     def resume_replay(self) -> None:
-        """Replay goes on, and with it what waited for the startup process."""
         if self.replay_paused:
             self.replay_paused = False
             self.schedule_replay()
             self.schedule(0, self._reconcile_walreceiver)
 
     def schedule_replay(self) -> None:
-        """The next record is replayed when its time has come, unless replay is paused."""
         behind = self._replayed is not None and not self.replay_paused
         if behind and not self._replay_scheduled:
             self._replay_scheduled = True
@@ -435,10 +420,7 @@ class SimulatedPostgres:
             self._replayed = None
         self._reconcile_walreceiver()
 
-    # ---- promotion --------------------------------------------------------------------------------------------
-
     def promote(self, timeline: int) -> None:
-        """Leave recovery on a new timeline."""
         if not self.promoting:
             self.promoting = True
             self.replay_paused = False
@@ -460,18 +442,14 @@ class SimulatedPostgres:
         first = SimulatedWalRecord(start, Lsn(start + 48), timeline, 0, self.loop.time())
         self.checks.on_promoted(self, timeline, first)
         directory.append(first)
-        directory.flushed_count = len(
-            directory.wal
-        )  # the record of the new timeline is on the disk before recovery ends
+        directory.flushed_count = len(directory.wal)  # the new timeline is flushed before recovery ends
         self.status = ServerStatus.PRIMARY
         if self.effective_sync_names is not None:
             self.sync_standbys_defined = self.effective_sync_names[0] > 0
         self.schedule_flush()
 
-    # ---- looking ----------------------------------------------------------------------------------------------
-
     def view(self) -> ServerView:
-        """What the agent's look says."""
+        """Return the state that the agent's poll observes."""
         directory = self.directory
         if directory is None or not directory.complete:
             return ABSENT_SERVER
@@ -484,7 +462,7 @@ class SimulatedPostgres:
         if not self.has_replayed_local_wal:
             return ServerView(ServerStatus.STARTING, replay_lsn=replayed)
         if not standby:
-            position = WalPosition(directory.timeline, position.lsn)  # a primary's timeline is new before its log is
+            position = WalPosition(directory.timeline, position.lsn)  # the timeline changes before its WAL is flushed
         receiver = self.walreceiver
         return ServerView(
             status=status,
@@ -511,12 +489,12 @@ class SimulatedPostgres:
         return tuple(replicas)
 
     def is_slot_available(self, host: str) -> bool:
-        """Whether a host's slot is there, and no connection holds it."""
+        """Return True if the host's replication slot exists and is not in use."""
         has_slot = self.directory is not None and host in self.directory.slots
         return has_slot and all(sender.receiver.server.host != host for sender in self.walsenders)
 
     def can_stream_from(self, position: WalPosition) -> bool:
-        """Whether a standby whose log ends there can stream from here."""
+        """Return True if a standby whose WAL ends at `position` has not diverged from this server."""
         directory = self.directory
         if directory is None:
             return False
@@ -524,3 +502,193 @@ class SimulatedPostgres:
         if position.timeline == local_position.timeline:
             return position.lsn <= local_position.lsn
         return is_on_history(position, local_position.timeline, directory.history_before(local_position.timeline))
+
+
+class SimulatedWalSender:
+    """Upstream end of a replication connection."""
+
+    def __init__(self, server: SimulatedPostgres, receiver: SimulatedWalReceiver, name: str, sent: int) -> None:
+        self.server = server
+        self.receiver = receiver
+        self.name = name
+        self.sent_count = sent
+        self.sync_names: SyncStandbyNames = (
+            server.effective_sync_names if server.effective_sync_names is not None else server.sync_names
+        )
+        self.flushed_lsn = Lsn(0)
+        self.caught_up = False
+        self.reply_count = 0
+        self.is_open = True
+        server.walsender_count += 1
+        self.pid = server.walsender_count
+        loop, network, standby_host = server.loop, server.network, receiver.server.host
+        self.to_standby = OrderedChannel(network, loop, server.host, standby_host)
+        self.to_upstream = OrderedChannel(network, loop, standby_host, server.host)
+
+    def send_pending(self) -> None:
+        directory = self.server.directory
+        if directory is None or self.sent_count >= directory.flushed_count:
+            return
+        records = directory.wal[self.sent_count : directory.flushed_count]
+        self.sent_count = directory.flushed_count
+        self.to_standby.send(self.receiver.on_wal_received, self, records)
+
+    def on_feedback(self, flushed: Lsn) -> None:
+        """Handle a flush report, which may arrive long after the standby changed its upstream."""
+        if not self.is_open:
+            return
+        self.reply_count += 1
+        self.flushed_lsn = max(self.flushed_lsn, flushed)
+        directory = self.server.directory
+        self.caught_up = self.caught_up or (directory is not None and self.sent_count >= directory.flushed_count)
+        self.server.release_waiters(self)
+
+    def on_disconnect(self) -> None:
+        """Close the connection after all earlier feedback has been processed."""
+        self.server.schedule(0, self.close)
+
+    def reload_sync_names(self, names: SyncStandbyNames) -> None:
+        self.sync_names = names
+
+    def close(self, *, silently: bool = False) -> None:
+        """Close the upstream end. With `silently`, the standby notices only after the replication timeout."""
+        if self.is_open:
+            self.is_open = False
+            self.server.walsenders.remove(self)
+            self.server.loop.schedule(
+                REPLICATION_TIMEOUT_MS if silently else 0.0, self.to_standby.send, self.receiver.on_disconnect, self
+            )
+
+
+class SimulatedWalReceiver:
+    """Standby end of a replication connection, including reconnection."""
+
+    def __init__(self, server: SimulatedPostgres, upstream: SimulatedPostgres, name: str) -> None:
+        self.server = server
+        self.upstream = upstream
+        self.name = name
+        self.sender: SimulatedWalSender | None = None
+        self.streaming = False
+        self.is_open = True
+
+    def connect(self) -> None:
+        """Request streaming from the local end of WAL, retrying indefinitely.
+
+        While replay is behind, the walreceiver exits instead; the startup process restarts it when it has caught up.
+        """
+        server = self.server
+        if self.is_open and self.sender is None and server.is_replaying:
+            server.stop_walreceiver()
+        elif self.is_open and not self.streaming:
+            server.network.send(server.host, self.upstream.host, self._on_connect_request)
+            server.schedule(4 * RETRY_MS, self._on_connect_timeout)
+
+    def _on_connect_timeout(self) -> None:
+        if self.is_open and self.sender is None:
+            self.connect()
+
+    def _on_connect_request(self) -> None:
+        upstream = self.upstream
+        if not upstream.running:
+            return  # refused; the connect timeout retries
+        upstream.schedule(0, self._accept_connection)
+
+    def _accept_connection(self) -> None:
+        upstream, directory = self.upstream, self.server.directory
+        if not self.is_open or self.sender is not None or directory is None or upstream.directory is None:
+            return
+        if upstream.status not in (ServerStatus.PRIMARY, ServerStatus.STANDBY) or upstream.stopping:
+            return
+        if not upstream.is_slot_available(self.server.host):
+            return
+        if not upstream.can_stream_from(directory.flushed_position()):
+            self._accept_diverged_standby(upstream, directory)
+            return
+        count = len(directory.wal)
+        upstream.checks.on_connected(upstream, self.server, count)
+        self.sender = sender = SimulatedWalSender(upstream, self, self.name, min(count, len(upstream.directory.wal)))
+        upstream.walsenders.append(sender)
+        sender.to_standby.send(self._on_connected, sender)
+        sender.send_pending()
+
+    def _accept_diverged_standby(self, upstream: SimulatedPostgres, directory: SimulatedDataDirectory) -> None:
+        """Briefly accept a standby whose WAL is ahead, as PostgreSQL does because streaming starts at a segment
+        boundary.
+
+        The standby reports its position before it is disconnected, and the walsender counts that as a confirmation.
+        """
+        assert upstream.directory is not None
+        sender = SimulatedWalSender(upstream, self, self.name, len(upstream.directory.wal))
+        upstream.walsenders.append(sender)
+        sender.to_standby.send(self._on_rejected, sender, directory)
+
+    def _on_rejected(self, sender: SimulatedWalSender, directory: SimulatedDataDirectory) -> None:
+        if self.is_open:
+            sender.to_upstream.send(self._deliver_feedback, sender, directory.flushed_position().lsn)
+        sender.to_upstream.send(sender.on_disconnect)
+
+    def _on_connected(self, sender: SimulatedWalSender) -> None:
+        if self.is_open and self.sender is sender:
+            self.server.schedule(0, self._start_streaming, sender)
+
+    def _start_streaming(self, sender: SimulatedWalSender) -> None:
+        if self.is_open and self.sender is sender:
+            self.streaming = True
+            self.server.last_receive_s = self.server.loop.time()
+            self.send_feedback()
+
+    def on_wal_received(self, sender: SimulatedWalSender, records: list[SimulatedWalRecord]) -> None:
+        if self.is_open and self.sender is sender:
+            self.server.schedule(0, self._write, sender, records)
+
+    def _write(self, sender: SimulatedWalSender, records: list[SimulatedWalRecord]) -> None:
+        server, directory = self.server, self.server.directory
+        if not self.is_open or self.sender is not sender or directory is None:
+            return
+        server.last_receive_s = server.loop.time()
+        server.checks.on_wal_received(server, self.upstream, records)
+        for record in records:
+            directory.append(record)
+        server.schedule_flush()
+
+    def send_feedback(self) -> None:
+        sender, directory = self.sender, self.server.directory
+        if self.streaming and sender is not None and directory is not None:
+            sender.to_upstream.send(self._deliver_feedback, sender, directory.flushed_position().lsn)
+
+    def _deliver_feedback(self, sender: SimulatedWalSender, flushed: Lsn) -> None:
+        if sender.is_open:
+            sender.server.schedule(0, sender.on_feedback, flushed)
+
+    def on_disconnect(self, sender: SimulatedWalSender) -> None:
+        """Handle the disconnect after all WAL that was sent before it."""
+        self.server.schedule(0, self._handle_disconnect, sender)
+
+    def _handle_disconnect(self, sender: SimulatedWalSender) -> None:
+        if self.sender is sender and self.is_open:
+            self.sender, self.streaming = None, False
+            self.server.schedule(RETRY_MS, self.connect)
+
+    def close(self, *, silently: bool = False) -> None:
+        if not self.is_open:
+            return
+        self.is_open = self.streaming = False
+        if self.sender is not None:
+            sender = self.sender
+            self.server.loop.schedule(
+                REPLICATION_TIMEOUT_MS if silently else 0.0, sender.to_upstream.send, sender.on_disconnect
+            )
+
+    def break_connection(self) -> None:
+        """Break the connection so that only the standby notices. The walsender stays until its timeout."""
+        sender = self.sender
+        if sender is not None:
+            self.on_disconnect(sender)
+            self.server.loop.schedule(REPLICATION_TIMEOUT_MS, sender.close)
+
+    def time_out(self) -> None:
+        """Close both ends after the replication timeout."""
+        sender = self.sender
+        if sender is not None:
+            self.on_disconnect(sender)
+            sender.on_disconnect()

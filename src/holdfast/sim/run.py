@@ -1,4 +1,4 @@
-"""One run: a plan is carried out, everything is checked, and in the end the cluster must serve again."""
+"""Execution of one fault plan, with invariant checks throughout and a liveness check at the end."""
 
 from __future__ import annotations
 
@@ -7,6 +7,7 @@ from dataclasses import dataclass
 
 from holdfast.config.timeouts import Timeouts
 from holdfast.sim.clients import DirectClient, SimulatedProxy
+from holdfast.sim.environment import TraceEntry
 from holdfast.sim.faults import FAULT_KINDS, Fault, Undo
 from holdfast.sim.invariants import BLOCKER_NOT_REPORTED, LIVELOCK, LIVENESS, InvariantViolation
 from holdfast.sim.liveness import RecoveryChecker
@@ -14,16 +15,16 @@ from holdfast.sim.loop import LivelockError
 from holdfast.sim.plan import FaultPlan
 from holdfast.sim.timeouts import SIMULATED_TIMEOUTS
 from holdfast.sim.wiring import ComponentFactory
-from holdfast.sim.world import TraceEntry, World
+from holdfast.sim.world import World
 
 LIVENESS_BOUND_MS = 90_000
-"""How long after the last fault everybody must be back: several replaced epochs with doubled time-outs fit in it."""
+"""Time after the last fault by which the cluster must be healthy. It allows several elections with backoff."""
 
 BLOCKER_REPORT_BOUND_MS = 30_000
-"""How long after the last fault a cluster that cannot go on must say why: longer than any phase lasts."""
+"""Time after the last fault by which an unrecoverable cluster must report why. It exceeds every phase timeout."""
 
 _UNRECOVERABLE_WATCH_MS = 4000
-"""How long a cluster that has lost too much is watched: it must do no harm either."""
+"""Minimum time for which the invariants of an unrecoverable cluster are still checked."""
 
 _POLL_INTERVAL_MS = 250
 _SAMPLE_INTERVAL_MS = 200
@@ -31,7 +32,7 @@ _SAMPLE_INTERVAL_MS = 200
 
 @dataclass(frozen=True, slots=True)
 class SimulationResult:
-    """What came of a run."""
+    """Outcome and trace of one run."""
 
     plan: FaultPlan
     steps: int
@@ -40,20 +41,20 @@ class SimulationResult:
     writes: int
     acknowledged: int
     recovered: bool
-    """Whether it serves again; otherwise too much was lost, or a property was violated."""
+    """False if the cluster was unrecoverable or an invariant was violated."""
     violation: InvariantViolation | None
     trace: tuple[TraceEntry, ...]
 
     @property
     def digest(self) -> str:
-        """A hash of everything that happened."""
+        """Hash of the trace."""
         return hashlib.sha256("\n".join(map(str, self.trace)).encode()).hexdigest()[:16]
 
 
 def run_simulation(
     plan: FaultPlan, factory: ComponentFactory | None = None, timeouts: Timeouts = SIMULATED_TIMEOUTS
 ) -> SimulationResult:
-    """Carry a plan out; deterministic."""
+    """Run a plan. The result is deterministic."""
     factory = factory if factory is not None else ComponentFactory()
     with factory.apply_patches():
         return _Simulation(plan, factory, timeouts).execute()
@@ -66,7 +67,8 @@ class _Simulation:
         world.checks.eligible_members = world.eligible_members
         world.checks.existing_members = world.existing_members
         world.checks.async_allowed = lambda: world.dcs.read_policy().allows_async_commit
-        world.proxies["p1"] = SimulatedProxy("p1", world)
+        self._proxy = SimulatedProxy("p1", world)
+        world.proxy_names.append(self._proxy.name)
         self._recovery_checker = RecoveryChecker(world, bootstrap=plan.bootstrap)
         self._recovered = False
         self._violation: InvariantViolation | None = None
@@ -86,7 +88,7 @@ class _Simulation:
             self._violation = (
                 error if isinstance(error, InvariantViolation) else InvariantViolation(LIVELOCK, str(error))
             )
-            world.add_trace("checks", str(self._violation))
+            world.env.add_trace("checks", str(self._violation))
         finally:
             loop.shut_down()
         checks = world.checks
@@ -99,7 +101,7 @@ class _Simulation:
             acknowledged=len(checks.acknowledged_writes),
             recovered=self._recovered,
             violation=self._violation,
-            trace=tuple(world.trace),
+            trace=tuple(world.env.trace),
         )
 
     def _start(self) -> None:
@@ -108,8 +110,7 @@ class _Simulation:
             world.bootstrap()
         else:
             world.populate()
-        for proxy in world.proxies.values():
-            proxy.start()
+        self._proxy.start()
         DirectClient(world).start()
 
     def _sample(self) -> None:
@@ -118,20 +119,20 @@ class _Simulation:
 
     def _inject_fault(self, fault: Fault) -> None:
         world = self._world
-        world.add_trace("fault", " ".join((fault.kind, *fault.args)), {"duration_ms": fault.duration_ms})
+        world.env.add_trace("fault", " ".join((fault.kind, *fault.args)), {"duration_ms": fault.duration_ms})
         undo = FAULT_KINDS[fault.kind](world, fault.args)
         if undo is not None and fault.duration_ms is not None:
             world.loop.schedule(fault.duration_ms, self._undo_fault, fault, undo)
 
     def _undo_fault(self, fault: Fault, undo: Undo) -> None:
-        self._world.add_trace("fault", " ".join(("over:", fault.kind, *fault.args)))
+        self._world.env.add_trace("fault", " ".join(("ended:", fault.kind, *fault.args)))
         undo()
 
     def _on_faults_ended(self) -> None:
-        """No fault is in force from here on but those that are for good."""
+        """Start the liveness check. Only permanent faults remain."""
         world = self._world
         world.quiet_since_s = world.loop.time()
-        world.add_trace("fault", "no more")
+        world.env.add_trace("fault", "all faults ended")
         self._poll_recovery()
 
     def _poll_recovery(self) -> None:
@@ -141,17 +142,21 @@ class _Simulation:
         missing = self._recovery_checker.find_unmet_condition()
         if missing is None:
             self._recovered = True
-            world.add_trace("checks", "everybody is back")
+            world.env.add_trace("checks", "cluster is healthy")
             world.loop.stopping = True
         elif not self._recovery_checker.is_recoverable():
             report_problem = (
                 self._recovery_checker.check_status_report()
                 if quiet_ms >= _UNRECOVERABLE_WATCH_MS
-                else "it is too early to say"
+                else "still observing"
             )
             if report_problem is None:
-                world.add_trace("checks", "too much was lost to go on, and nothing was harmed", {"missing": missing})
-                world.add_trace("status", self._recovery_checker.format_status() or "nothing: nobody is left to ask")
+                world.env.add_trace(
+                    "checks", "cluster is unrecoverable; no invariant was violated", {"missing": missing}
+                )
+                world.env.add_trace(
+                    "status", self._recovery_checker.format_status() or "unavailable: no agent is running"
+                )
                 world.loop.stopping = True
             elif quiet_ms >= BLOCKER_REPORT_BOUND_MS:
                 raise InvariantViolation(

@@ -1,8 +1,7 @@
-"""Scenarios as text: what is done to a cluster, and what happens then.
+"""Scenario files: a fault script and the expected trace.
 
-A file holds a title (lines that begin with ``#``), the script (``nodes 3``, ``seed 1``, ``at 1500 kill-postgres n1 for
-500``), a line of dashes, and the expected events. Times and log positions are left out of what is expected, so that a
-scenario says what happens in which order and no more.
+A file has comment lines starting with ``#``, the script (``nodes 3``, ``seed 1``, ``at 1500 kill-postgres n1 for
+500``), a line of dashes, and the expected events. These omit times and LSNs, so a scenario fixes only their order.
 """
 
 from __future__ import annotations
@@ -16,13 +15,13 @@ from holdfast.sim.plan import FaultPlan
 from holdfast.sim.run import SimulationResult, run_simulation
 
 _SEPARATOR = "-" * 20
-_IGNORED_DETAIL_KEYS = frozenset({"position", "end", "evidence", "reason", "retry_in_ms", "error", "because"})
-_IGNORED_EVENT_KINDS = frozenset({"health_status.changed", "verdict", "action.failed"})
+_IGNORED_DETAIL_KEYS = frozenset({"position", "end", "evidence", "reason", "retry_in_ms", "error"})
+_IGNORED_EVENT_KINDS = frozenset({"health_status.changed", "action.failed"})
 
 
 @dataclass(frozen=True, slots=True)
 class SimulationScenario:
-    """One file."""
+    """Contents of a scenario file."""
 
     title: tuple[str, ...]
     plan: FaultPlan
@@ -30,7 +29,7 @@ class SimulationScenario:
 
     @classmethod
     def read(cls, path: Path) -> SimulationScenario:
-        """Read a file; raises ValueError for a line that means nothing."""
+        """Parse a scenario file. Raises `ValueError` for an invalid line."""
         text, _, expected = path.read_text().partition(_SEPARATOR + "\n")
         title: list[str] = []
         faults: list[Fault] = []
@@ -47,19 +46,19 @@ class SimulationScenario:
         return cls(tuple(title), plan, tuple(expected.splitlines()))
 
     def write(self, path: Path, actual: tuple[str, ...]) -> None:
-        """Write the file anew, with what happened as what is expected."""
+        """Rewrite the file with `actual` as the expected trace."""
         witnesses = [f"witnesses {self.plan.witnesses}"] if self.plan.witnesses else []
         script = [f"nodes {self.plan.nodes}", *witnesses, f"seed {self.plan.seed}", *map(str, self.plan.faults)]
         path.write_text("\n".join((*self.title, "", *script, _SEPARATOR, *actual)) + "\n")
 
     def run(self) -> tuple[SimulationResult, tuple[str, ...]]:
-        """Run it; the result, and what happened in words."""
+        """Run the scenario and return the result and its formatted trace."""
         result = run_simulation(self.plan)
         return result, tuple(format_trace(result))
 
 
 def format_trace(result: SimulationResult) -> list[str]:
-    """The timeline without times, positions and reasons; what is said twice in a row is said once."""
+    """Format the trace without times, LSNs and reasons, collapsing consecutive duplicates."""
     lines: list[str] = []
     for entry in result.trace:
         kind = entry.message.split(" ", 1)[0]

@@ -1,4 +1,4 @@
-"""A simulated PostgreSQL behind the face that agents use (`holdfast.postgres.server.Server`)."""
+"""Simulated implementation of the agent's interface to its local PostgreSQL server."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ _REWIND_MS = (80.0, 300.0)
 
 
 class SimulatedServer:
-    """What one agent holds of its server: the calls that take time, and the errors that they raise."""
+    """An agent's handle on a `SimulatedPostgres`, with the latency and errors of the real operations."""
 
     def __init__(self, postgres: SimulatedPostgres, timeouts: Timeouts) -> None:
         self.postgres = postgres
@@ -36,44 +36,34 @@ class SimulatedServer:
             self._exited.set()
         self._last_receive_ms: int | None = None
         self._promoting_generation: int | None = None
-        """In which life of the process this agent told it to promote."""
+        """Process generation in which this agent requested promotion."""
         postgres.exit_listeners[:] = [self._exited.set]
 
     @property
     def exited(self) -> asyncio.Event:
-        """See `Server.exited`."""
         return self._exited
 
-    # ---- the data directory -----------------------------------------------------------------------------------
-
     def read_incarnation(self) -> str | None:
-        """See `Server.incarnation`."""
         directory = self.postgres.directory
         return directory.incarnation if directory is not None else None
 
     async def set_incarnation(self, incarnation: str) -> None:
-        """See `Server.set_incarnation`."""
         if self.postgres.directory is not None:
             self.postgres.directory.incarnation = incarnation
 
     def get_system_identifier(self) -> str | None:
-        """See `Server.system_identifier`."""
         directory = self.postgres.directory
         return directory.system_identifier if directory is not None and directory.complete else None
 
     async def initialize(self) -> None:
-        """See `Server.initialize`."""
         await self._sleep(200, 400)
         self.postgres.directory = create_initial_directory(f"system-{self.postgres.host}")
 
-    # ---- the process ------------------------------------------------------------------------------------------
-
     async def start(self, *, standby: bool) -> None:
-        """See `Server.start`."""
         postgres = self.postgres
         await self._sleep(5, 30)
         if postgres.running:
-            raise PostgresError("the server runs already")
+            raise PostgresError("the server is already running")
         if postgres.directory is None or not postgres.directory.complete:
             raise PostgresError("there is no complete data directory")
         self._exited.clear()
@@ -81,17 +71,14 @@ class SimulatedServer:
         await self._sleep(1, 10)
 
     async def adopt(self) -> bool:
-        """See `Server.adopt`."""
         if self.postgres.running:
             self._exited.clear()
         return self.postgres.running
 
     async def find_server_error(self) -> str | None:
-        """See `Server.find_server_error`. A simulated server has no log."""
         return None
 
     async def stop(self, mode: Literal["fast", "immediate"], deadline_ms: int) -> None:
-        """See `Server.stop`."""
         postgres = self.postgres
         if mode == "fast" and postgres.running:
             deadline_s = postgres.loop.time() + deadline_ms / 1000
@@ -99,7 +86,7 @@ class SimulatedServer:
         await self.kill()
 
     async def _stop_fast(self, deadline_s: float) -> None:
-        """Sessions end, a last checkpoint is written, and every walsender gets its log across."""
+        """Simulate a fast shutdown: end sessions, write a checkpoint, and wait for the walsenders to send all WAL."""
         postgres, process_generation = self.postgres, self.postgres.process_generation
         postgres.terminate_sessions()
         if postgres.status is ServerStatus.PRIMARY and not postgres.frozen:
@@ -115,35 +102,25 @@ class SimulatedServer:
             await self._sleep(POLL_MS, POLL_MS)
 
     async def kill(self) -> None:
-        """See `Server.kill`."""
         if self.postgres.running:
             await self._sleep(1, 10)
             self.postgres.terminate()
 
-    async def close(self) -> None:
-        """See `Server.close`."""
-
-    # ---- the guard, a process of its own ----------------------------------------------------------------------
+    async def close(self) -> None: ...
 
     async def arm_watchdog(self, deadline_ms: int, lease_id: str) -> None:
-        """See `Server.hold_until`."""
         await self._sleep(0.5, 3)
         if not self.postgres.running:
-            raise PostgresError("there is no server to guard")
+            raise PostgresError("could not arm the lease watchdog: the server is not running")
         self.postgres.arm_lease_watchdog(deadline_ms, lease_id)
 
     async def read_watchdog_deadline(self) -> tuple[int, str] | None:
-        """See `Server.held_until`."""
         return self.postgres.lease_deadline if self.postgres.running else None
 
     async def disarm_watchdog(self) -> None:
-        """See `Server.release`."""
         self.postgres.lease_deadline = None
 
-    # ---- looking ----------------------------------------------------------------------------------------------
-
     async def poll(self) -> ServerView:
-        """See `Server.view`."""
         postgres = self.postgres
         if not postgres.frozen:
             if postgres.running and postgres.random.random() < 0.25:
@@ -161,42 +138,35 @@ class SimulatedServer:
         return ServerView(ServerStatus.STARTING if starting else ServerStatus.UNRESPONSIVE)
 
     async def find_end_of_wal(self) -> WalPosition:
-        """See `Server.end_of_log`."""
         await self._sleep(10, 60)
         postgres, directory = self.postgres, self.postgres.directory
         if postgres.running or directory is None or not directory.complete:
-            raise PostgresError("the end of the log cannot be told")
+            raise PostgresError("could not determine end of WAL")
         directory.flushed_count = len(directory.wal)
         return directory.flushed_position()
 
     async def read_flush_lsn(self) -> Lsn:
-        """See `Server.flushed_lsn`."""
         directory = await self._simulate_statement()
         self._require_status(ServerStatus.PRIMARY)
         return directory.flushed_position().lsn
 
     async def count_active_transactions(self) -> int:
-        """See `Server.active_transactions`."""
         await self._simulate_statement()
         return len(self.postgres.waiting_commits) + len(self.postgres.unflushed_commits)
 
     async def read_timeline_history(self, timeline: int) -> TimelineHistory:
-        """See `Server.history_of`."""
         directory = self.postgres.directory
         if directory is None:
             raise PostgresError("there is no data directory")
         return directory.history_before(timeline)
 
-    # ---- leading and following --------------------------------------------------------------------------------
-
     async def stop_streaming(self) -> WalPosition:
-        """See `Server.detach`."""
         postgres = self.postgres
         await self._simulate_statement()
         self._require_status(ServerStatus.STANDBY)
         if self._promoting_generation == postgres.process_generation:
             await self.kill()
-            raise PostgresError("a standby that was told to promote cannot be told otherwise: it was stopped")
+            raise PostgresError("promotion cannot be canceled, so the standby was stopped")
         postgres.follow(None, "")
         await self._simulate_statement()
         postgres.resume_replay()
@@ -204,20 +174,19 @@ class SimulatedServer:
         while postgres.walreceiver is not None:
             waited_ms = (postgres.loop.time() - started_s) * 1000
             if waited_ms > self._timeouts.walreceiver_exit_timeout_ms + self._timeouts.agent_statement_timeout_ms:
-                raise PostgresError("a walreceiver goes on after SIGTERM: not detached")
+                raise PostgresError("could not stop streaming: the walreceiver did not exit after SIGTERM")
             if waited_ms > self._timeouts.walreceiver_exit_timeout_ms and not postgres.frozen:
                 postgres.stop_walreceiver()
             await self._simulate_statement()
             self._require_status(ServerStatus.STANDBY)
         directory = await self._wait_for_local_replay(started_s)
         if postgres.walreceiver is not None:
-            raise PostgresError("a walreceiver came back while the standby was being detached")
+            raise PostgresError("could not stop streaming: the walreceiver restarted")
         directory.flushed_count = len(directory.wal)
         self._last_receive_ms = int(postgres.last_receive_s * 1000)
         return directory.flushed_position()
 
     async def _wait_for_local_replay(self, started_s: float) -> SimulatedDataDirectory:
-        """Until the startup process has come to the end of its own log."""
         postgres = self.postgres
         while True:
             directory = await self._simulate_statement()
@@ -225,22 +194,19 @@ class SimulatedServer:
             if postgres.has_replayed_local_wal:
                 return directory
             if (postgres.loop.time() - started_s) * 1000 > self._timeouts.election_timeout_ms:
-                raise PostgresError("the standby still replays its own log, so that its end is not known yet")
+                raise PostgresError("could not determine end of WAL: standby is still replaying local WAL")
 
     @property
     def last_receive_ms(self) -> int | None:
-        """See `Server.heard_ms`."""
         return self._last_receive_ms
 
     async def follow(self, upstream: Upstream, member: Member) -> None:
-        """See `Server.follow`."""
         await self._simulate_statement()
         self._require_status(ServerStatus.STANDBY)
         self.postgres.follow(upstream, member.application_name)
         await self._simulate_statement()
 
     async def promote(self, epoch: int) -> None:
-        """See `Server.promote`."""
         directory = await self._simulate_statement()
         postgres = self.postgres
         if postgres.status is ServerStatus.PRIMARY and directory.timeline == epoch:
@@ -254,22 +220,18 @@ class SimulatedServer:
         postgres.promote(epoch)
 
     async def set_quorum(self, quorum: Quorum | None) -> None:
-        """See `Server.set_quorum`."""
         await self._simulate_statement()
         self.postgres.reload(quorum_to_names(quorum))
         await self._sleep(2, 12)
         await self._simulate_statement()
 
     async def write_epoch_record(self, epoch: int) -> Lsn:
-        """See `Server.write_epoch_record`."""
         return await self._commit_locally()
 
     async def write_heartbeat(self, epoch: int, deadline_ms: int | None = None) -> None:
-        """See `Server.heartbeat`."""
         await self._commit_locally(no_timeout=deadline_ms is None)
 
     async def write_quorum_heartbeat(self, epoch: int) -> None:
-        """See `Server.confirm`."""
         await self._simulate_statement(no_timeout=True)
         self._require_status(ServerStatus.PRIMARY)
         future: asyncio.Future[SimulatedCommitResult] = self.postgres.loop.create_future()
@@ -283,7 +245,6 @@ class SimulatedServer:
             raise PostgresError("the connection was lost")
 
     async def sample_activity(self) -> ActivityStats:
-        """See `Server.survey`."""
         await self._simulate_statement()
         postgres = self.postgres
         standby = postgres.status is ServerStatus.STANDBY
@@ -294,25 +255,20 @@ class SimulatedServer:
         return ActivityStats(4, 1, 100, 0, last_receive_age_ms=age_ms, heartbeats=(row, row))
 
     def read_completed_writes(self) -> int | None:
-        """See `Server.disk_writes`: nothing is known of the device."""
         return None
 
     def read_timeslice_counts(self) -> dict[int, int] | None:
-        """See `Server.processor_turns`."""
         postgres = self.postgres
         if not postgres.running:
             return None
         return {1: 0 if postgres.frozen else int(postgres.loop.time() * 1000)}
 
-    async def probe_storage(self) -> None:
-        """See `Server.touch_storage`."""
+    async def probe_storage(self) -> None: ...
 
     def read_postmaster_runnable_ms(self) -> float | None:
-        """See `Server.postmaster_runnable_ms`: nobody knocks here in crowds."""
         return None
 
     async def sample_resources(self) -> HostResources:
-        """See `Server.room`."""
         return HostResources()
 
     async def _commit_locally(self, *, no_timeout: bool = False) -> Lsn:
@@ -325,52 +281,40 @@ class SimulatedServer:
         return directory.flushed_position().lsn
 
     async def checkpoint(self) -> None:
-        """See `Server.checkpoint`."""
         await self._simulate_statement()
         await self._sleep(20, 100)
 
     async def ensure_slots(self, nodes: Collection[str]) -> None:
-        """See `Server.ensure_slots`."""
         directory = await self._simulate_statement()
         directory.slots = {node for node in nodes if node != self.postgres.host}
 
-    async def advance_slots(self, flushed: Mapping[str, Lsn]) -> None:
-        """See `Server.advance_slots`."""
+    async def advance_slots(self, flushed: Mapping[str, Lsn]) -> None: ...
 
     async def list_walsenders(self) -> dict[str, WalSender]:
-        """See `Server.walsenders`."""
         await self._simulate_statement()
         return {s.receiver.server.host: WalSender(s.pid, str(s.reply_count)) for s in self.postgres.walsenders}
 
-    async def kill_walsender(self, sender: WalSender) -> None:
-        """See `Server.kill_walsender`: here each ends when it is told."""
+    async def kill_walsender(self, sender: WalSender) -> None: ...
 
     async def terminate_walsender(self, node: str, sender: WalSender) -> None:
-        """See `Server.end_walsender`."""
         await self._simulate_statement()
         for candidate in list(self.postgres.walsenders):
             if candidate.pid == sender.pid:
                 candidate.close()
 
-    # ---- evidence ---------------------------------------------------------------------------------------------
-
     async def is_crashed_primary(self) -> bool:
-        """See `Server.has_failed`: nothing is captured here before a start."""
         return False
-
-    # ---- rejoin -----------------------------------------------------------------------------------------------
 
     async def rewind(
         self, source: Upstream, local_end: WalPosition, progress: Callable[[str, float | None], None]
     ) -> None:
-        """See `Server.rewind`."""
         postgres, directory = self.postgres, self.postgres.directory
         if postgres.running or directory is None or not directory.complete:
             raise PostgresError("only a complete and stopped directory can be rewound")
         source_directory = await self._get_source_directory(source)
         source_position = source_directory.flushed_position()
         if local_end.timeline == source_position.timeline and local_end.lsn > source_position.lsn:
-            raise PostgresError("the log ends beyond the source's: a clone is needed")
+            raise PostgresError("could not rewind: local WAL is ahead of the source, so a clone is required")
         if is_on_history(
             local_end, source_position.timeline, source_directory.history_before(source_position.timeline)
         ):
@@ -388,9 +332,8 @@ class SimulatedServer:
         directory.complete = True
 
     async def clone(self, source: Upstream, member: Member, progress: Callable[[str, float | None], None]) -> None:
-        """See `Server.clone`."""
         if self.postgres.running:
-            raise PostgresError("the server runs: stop it before it is cloned")
+            raise PostgresError("could not clone: the server is running")
         source_directory = await self._get_source_directory(source)
         await self._copy(source_directory, source, member)
         source_directory = await self._get_source_directory(source, expected=source_directory)
@@ -402,32 +345,30 @@ class SimulatedServer:
         )
 
     async def _copy(self, source_directory: SimulatedDataDirectory, source: Upstream, member: Member) -> None:
-        """While the files travel, the log is streamed too, under a name that is nobody's."""
+        """Simulate the base backup, whose WAL stream does not use the member's name."""
         await self._sleep(*_COPY_MS)
 
     async def _get_source_directory(
         self, source: Upstream, expected: SimulatedDataDirectory | None = None
     ) -> SimulatedDataDirectory:
-        """The directory of the running primary to copy from; raises PostgresError if it cannot be reached."""
+        """Return the directory of the source primary. Raises `PostgresError` if it is unreachable or was replaced."""
         postgres = self.postgres
         upstream = postgres.servers[source.node]
         await self._sleep(1, 5)
         directory = upstream.directory
         reachable = not postgres.network.is_partitioned(postgres.host, upstream.host) and not upstream.frozen
         if directory is None or not reachable or upstream.status is not ServerStatus.PRIMARY:
-            raise PostgresError(f"{source.node} cannot be asked")
+            raise PostgresError(f"could not connect to {source.node}")
         if expected is not None and directory is not expected:
-            raise PostgresError(f"{source.node} is another directory now")
+            raise PostgresError(f"the data directory of {source.node} was replaced")
         return directory
-
-    # ---- statements -------------------------------------------------------------------------------------------
 
     async def _sleep(self, min_ms: float, max_ms: float) -> None:
         postgres = self.postgres
         await asyncio.sleep(postgres.random.uniform(min_ms, max_ms) * postgres.slowdown_factor / 1000)
 
     async def _wait_until_thawed(self, deadline_ms: float) -> bool:
-        """Wait for a frozen server to go on."""
+        """Wait for a frozen server to resume. Return False on timeout or if it exited."""
         postgres, process_generation = self.postgres, self.postgres.process_generation
         deadline_s = postgres.loop.time() + deadline_ms / 1000
         while postgres.frozen and postgres.process_generation == process_generation:
@@ -437,14 +378,14 @@ class SimulatedServer:
         return postgres.process_generation == process_generation
 
     async def _simulate_statement(self, *, no_timeout: bool = False) -> SimulatedDataDirectory:
-        """One statement on a held session: its time, and every way in which it fails; ``patient`` has no deadline."""
+        """Simulate the latency and failure modes of one statement on the agent's connection."""
         postgres, process_generation = self.postgres, self.postgres.process_generation
         if not postgres.running or postgres.status is ServerStatus.STARTING:
             raise PostgresError("the server does not accept sessions")
         await self._sleep(0.5, 3)
         deadline_ms = math.inf if no_timeout else self._timeouts.agent_statement_timeout_ms
         if postgres.frozen and not await self._wait_until_thawed(deadline_ms):
-            raise PostgresError("the server does not answer in time")
+            raise PostgresError("the statement timed out")
         if postgres.process_generation != process_generation or postgres.directory is None:
             raise PostgresError("the connection was lost")
         return postgres.directory
@@ -465,7 +406,7 @@ class SimulatedCollector:
 
 
 def create_initial_directory(system_identifier: str, incarnation: str | None = None) -> SimulatedDataDirectory:
-    """What initdb makes."""
+    """Return a directory as initdb creates it."""
     return SimulatedDataDirectory(
         system_identifier, [SimulatedWalRecord(Lsn(0), Lsn(0x1000000), 1, 0, 0.0)], incarnation
     )

@@ -1,4 +1,4 @@
-"""Makes a failing plan smaller: fewer faults, shorter ones, earlier ones, fewer nodes; it must still fail alike."""
+"""Minimization of a failing plan to fewer, shorter and earlier faults on fewer nodes."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ _MAX_RUNS = 400
 
 
 def shrink(result: SimulationResult, factory: ComponentFactory) -> SimulationResult:
-    """The smallest plan found that violates the same property; the given result if none is smaller."""
+    """Return the result of the smallest plan found that violates the same invariant."""
     if result.violation is None:
         return result
     kind, runs = result.violation.kind, 0

@@ -1,4 +1,4 @@
-"""``synchronous_standby_names`` as the simulated servers have it: how many of whom."""
+"""Simulated ``synchronous_standby_names``: a pair of num_sync and the standby names."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ NO_SYNC_STANDBYS: SyncStandbyNames = (0, frozenset())
 
 
 def quorum_to_names(quorum: Quorum | None) -> SyncStandbyNames:
-    """What ``synchronous_standby_names`` is set to for a quorum; None is the barrier."""
+    """Return the setting for a quorum, or the barrier for None."""
     if quorum is None:
         return BARRIER
     return (
@@ -21,5 +21,4 @@ def quorum_to_names(quorum: Quorum | None) -> SyncStandbyNames:
 
 
 def format_names(names: SyncStandbyNames) -> str:
-    """The setting as text."""
     return f"ANY {names[0]} ({', '.join(sorted(names[1]))})" if names[0] else ""

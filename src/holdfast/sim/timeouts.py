@@ -1,4 +1,4 @@
-"""The times that agents keep in a simulation: fewer and longer ticks than in production, in the same proportions."""
+"""Timeouts for simulated agents: coarser than in production, with the same proportions."""
 
 from __future__ import annotations
 

@@ -1,39 +1,39 @@
-"""How a simulated node is put together. A variant that leaves a rule out puts it together otherwise."""
+"""Factory of the components that a mutant can replace."""
 
 from __future__ import annotations
 
 from contextlib import AbstractContextManager, nullcontext
-from typing import TYPE_CHECKING
 
-from holdfast.agent.persistent_state import IdGenerator, PersistentStateStore
+from holdfast.agent.persistent_state import IdGenerator
 from holdfast.config.timeouts import Timeouts
+from holdfast.sim.environment import Environment
 from holdfast.sim.postgres import SimulatedPostgres
 from holdfast.sim.server import SimulatedServer
 
-if TYPE_CHECKING:
-    from holdfast.sim.host import SimulatedHost
-    from holdfast.sim.world import World
+
+class SequentialIdGenerator(IdGenerator):
+    """Generator of deterministic identifiers."""
+
+    def __init__(self, env: Environment) -> None:
+        self._env = env
+
+    def new_incarnation(self) -> str:
+        self._env.incarnation_count += 1
+        return f"{self._env.incarnation_count:08x}"
+
+    def new_cluster_id(self) -> str:
+        return "the-cluster"
 
 
 class ComponentFactory:
-    """The product as it is."""
+    """Factory of the unmodified components."""
 
     def create_server(self, postgres: SimulatedPostgres, timeouts: Timeouts) -> SimulatedServer:
-        """The face of a node's PostgreSQL."""
         return SimulatedServer(postgres, timeouts)
 
-    def create_state_store(self, host: SimulatedHost) -> PersistentStateStore:
-        """Where a node's promise is kept."""
-        from holdfast.sim.host import SimulatedStateStore
-
-        return SimulatedStateStore(host)
-
-    def create_id_generator(self, world: World, node: str) -> IdGenerator:
-        """How directories are named."""
-        from holdfast.sim.host import SequentialIdGenerator
-
-        return SequentialIdGenerator(world)
+    def create_id_generator(self, env: Environment, node: str) -> IdGenerator:
+        return SequentialIdGenerator(env)
 
     def apply_patches(self) -> AbstractContextManager[None]:
-        """What else must be different while a world runs."""
+        """Return a context manager that applies this variant's patches during a run."""
         return nullcontext()

@@ -1,11 +1,6 @@
-"""A simulated world: hosts, a network, a store, a proxy and its clients, all driven by one loop and one seed."""
+"""The simulated cluster: its hosts and their initial state."""
 
 from __future__ import annotations
-
-import random
-from collections.abc import Callable, Mapping
-from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any
 
 from pydantic import JsonValue
 
@@ -16,34 +11,13 @@ from holdfast.model.lsn import Lsn
 from holdfast.model.node_report import NodeReport
 from holdfast.model.server_view import ServerStatus, Upstream
 from holdfast.sim.data_directory import SimulatedDataDirectory, SimulatedWalRecord
-from holdfast.sim.dcs import HOST as STORE
-from holdfast.sim.dcs import SimulatedDcsServer, run_sync
-from holdfast.sim.host import CLUSTER, SimulatedHost, SimulatedWitnessHost
-from holdfast.sim.invariants import InvariantChecker
-from holdfast.sim.loop import ScheduledCall, SimulatedLoop, SimulatedProcess
+from holdfast.sim.dcs import DCS_HOST, run_sync
+from holdfast.sim.environment import CLUSTER, Environment
+from holdfast.sim.host import SimulatedHost, SimulatedWitnessHost
 from holdfast.sim.machine import SimulatedMachine
-from holdfast.sim.network import SimulatedNetwork
-from holdfast.sim.postgres import SimulatedPostgres
-from holdfast.sim.replication import REPLICATION_TIMEOUT_MS
+from holdfast.sim.postgres import REPLICATION_TIMEOUT_MS
 from holdfast.sim.standby_names import quorum_to_names
 from holdfast.sim.wiring import ComponentFactory
-
-if TYPE_CHECKING:
-    from holdfast.sim.clients import SimulatedProxy
-
-
-@dataclass(frozen=True, slots=True)
-class TraceEntry:
-    """One line of a run's timeline."""
-
-    at_ms: float
-    source: str
-    message: str
-    detail: Mapping[str, JsonValue]
-
-    def __str__(self) -> str:
-        detail = " ".join(f"{key}={value}" for key, value in self.detail.items() if value is not None)
-        return f"{self.at_ms / 1000:8.3f}  {self.source:6}  {self.message}{'  ' if detail else ''}{detail}"
 
 
 def _make_node_names(prefix: str, count: int) -> tuple[str, ...]:
@@ -51,48 +25,43 @@ def _make_node_names(prefix: str, count: int) -> tuple[str, ...]:
 
 
 class World:
-    """Everything there is in one run."""
+    """All hosts of one run and their shared `Environment`."""
 
     def __init__(
         self, seed: int, nodes: int, timeouts: Timeouts, factory: ComponentFactory, witnesses: int = 0
     ) -> None:
-        self.loop = SimulatedLoop()  # type: ignore[abstract]  # sockets, signals and processes are not simulated
-        self.random = random.Random(seed)
-        self.network = SimulatedNetwork(self.loop, self.random)
-        self.checks = InvariantChecker(self.loop)
-        self.timeouts = timeouts
+        self.env = env = Environment(seed, timeouts)
+        self.loop, self.random, self.network = env.loop, env.random, env.network
+        self.checks, self.dcs, self.servers = env.checks, env.dcs, env.servers
         self.factory = factory
-        self.trace: list[TraceEntry] = []
-        self.incarnation_count = 0
-        self.dcs = SimulatedDcsServer(CLUSTER, timeouts, self.loop, self.network, self.random, self.checks)
         self.dcs.on_cluster_state_change.append(self._on_cluster_state_changed)
         names = _make_node_names("n", nodes)
-        self.hosts: dict[str, SimulatedHost] = {name: SimulatedHost(name, names, self, timeouts) for name in names}
-        self.witnesses = {name: SimulatedWitnessHost(name, self, timeouts) for name in _make_node_names("w", witnesses)}
-        self.machines: Mapping[str, SimulatedMachine] = {**self.hosts, **self.witnesses}
-        servers = {name: host.postgres for name, host in self.hosts.items()}
-        self.servers: Mapping[str, SimulatedPostgres] = servers
-        self.checks.servers = servers
-        for server in servers.values():
-            server.servers = servers
-        self.proxies: dict[str, SimulatedProxy] = {}
+        self.machines: dict[str, SimulatedMachine] = {}
+        self.hosts = {name: SimulatedHost(name, names, env, self.machines, factory) for name in names}
+        self.witnesses = {
+            name: SimulatedWitnessHost(name, env, self.machines) for name in _make_node_names("w", witnesses)
+        }
+        self.machines |= {**self.hosts, **self.witnesses}
+        for name, host in self.hosts.items():
+            self.servers[name] = host.postgres
+            host.postgres.servers = self.servers
+        self.proxy_names: list[str] = []
         self.network.on_change.append(self._on_network_change)
         self.failovers = 0
         self.writes = 0
         self.quiet_since_s: float | None = None
-        """Since when no fault is in force any more."""
-
-    # ---- how it begins ----------------------------------------------------------------------------------------
+        """Time at which the last temporary fault ended."""
 
     def populate(self) -> None:
-        """A cluster that serves: n1 leads epoch 1, and everybody else streams from it."""
+        """Create a healthy cluster in which n1 leads epoch 1 and all other nodes stream from it."""
         wal = [
             SimulatedWalRecord(Lsn(0), Lsn(0x1000000), 1, 0, 0.0),
             SimulatedWalRecord(Lsn(0x1000000), Lsn(0x1000080), 1, 0, 0.0),
         ]
         self.checks.on_promoted(self.servers["n1"], 1, wal[0])
         members = {
-            name: Member(name, self.factory.create_id_generator(self, name).new_incarnation()) for name in self.hosts
+            name: Member(name, self.factory.create_id_generator(self.env, name).new_incarnation())
+            for name in self.hosts
         }
         leader, *standbys = members.values()
         quorum = Quorum(frozenset(standbys), (len(standbys) + 1) // 2)
@@ -119,23 +88,23 @@ class World:
             self.loop.schedule(self.random.uniform(0, 300), machine.start_agent)
 
     def bootstrap(self) -> None:
-        """Empty disks, an empty store, and one node that is asked to create the cluster."""
+        """Start with empty disks and an empty DCS, and let n1 create the cluster."""
         for name, host in self.hosts.items():
             host.start_agent(bootstrap=name == "n1")
 
     def eligible_members(self) -> frozenset[Member]:
-        """The directories whose agents run and reach the store: they could join an epoch."""
+        """Return the members that could join an election: their agent is running and can reach the DCS."""
         return frozenset(
             member
             for host in self.hosts.values()
             if host.process is not None
             and not host.process.frozen
-            and not self.network.is_partitioned(host.name, STORE)
+            and not self.network.is_partitioned(host.name, DCS_HOST)
             and (member := host.member()) is not None
         )
 
     def collect_reports(self) -> dict[str, NodeReport | None]:
-        """What ``holdfast status`` hears from the agents; None from those that do not answer."""
+        """Return each voter's report as ``holdfast status`` would receive it, or None if it does not respond."""
         return {
             name: machine.voter.build_report()
             if machine.voter is not None
@@ -147,20 +116,9 @@ class World:
         }
 
     def existing_members(self) -> frozenset[Member]:
-        """The complete directories of the hosts that are not lost for good."""
+        """Return the members with a complete data directory on a host that is not destroyed."""
         members = (host.member() for host in self.hosts.values() if not host.destroyed)
         return frozenset(member for member in members if member is not None)
-
-    # ---- what happens -----------------------------------------------------------------------------------------
-
-    def add_trace(self, source: str, message: str, detail: Mapping[str, JsonValue] | None = None) -> None:
-        """Add a line to the timeline."""
-        self.trace.append(TraceEntry(self.loop.time() * 1000, source, message, detail or {}))
-
-    def on_event(self, node: str, kind: str, epoch: int, rule: str | None, detail: dict[str, JsonValue]) -> None:
-        """An agent writes its journal."""
-        detail.pop("readings", None)  # a page each
-        self.add_trace(node, f"{kind} [{epoch}]" + (f" ({rule})" if rule else ""), detail)
 
     def _on_cluster_state_changed(self, cluster_state: ClusterState) -> None:
         phase, committed = cluster_state.phase, cluster_state.committed
@@ -174,11 +132,9 @@ class World:
         detail: dict[str, JsonValue] = {"quorum": str(committed.quorum)}
         if cluster_state.switchover_target is not None:
             detail["switchover_target"] = cluster_state.switchover_target
-        self.add_trace("store", f"register: epoch {cluster_state.epoch} {phase.value} {leader or ''}".rstrip(), detail)
-
-    def call_when_thawed(self, process: SimulatedProcess, callback: Callable[..., object], *args: Any) -> None:
-        """Call back once the process goes on; never, if it dies before."""
-        process.backlog.append(ScheduledCall(callback, args, None, self.loop.time()))
+        self.env.add_trace(
+            DCS_HOST, f"state: epoch {cluster_state.epoch} {phase.value} {leader or ''}".rstrip(), detail
+        )
 
     def _on_network_change(self, source: str, target: str) -> None:
         cut_id = self.network.get_cut_id(source, target)
