@@ -109,7 +109,7 @@ def connections_are_counted(patch: Patch) -> None:
 
 @breaks(contracts.a_detached_standby_confirms_nothing)
 def a_walreceiver_goes_on(patch: Patch) -> None:
-    patch.setattr(SimulatedPostgres, "stop_walreceiver", lambda self: setattr(self, "receiver", None))
+    patch.setattr(SimulatedPostgres, "stop_walreceiver", lambda self: setattr(self, "walreceiver", None))
 
 
 @breaks(replay_contracts.a_walreceiver_outlives_a_reload_while_replay_is_paused)
@@ -129,7 +129,7 @@ def a_walreceiver_starts_itself(patch: Patch) -> None:
 
 @breaks(replay_contracts.a_walreceiver_outlives_a_reload_while_replay_is_behind)
 def what_is_received_is_shown(patch: Patch) -> None:
-    patch.setattr(SimulatedPostgres, "replayed_count", property(lambda self: len(self.directory.log)))
+    patch.setattr(SimulatedPostgres, "replayed_count", property(lambda self: len(self.directory.wal)))
 
 
 @breaks(replay_contracts.a_lost_connection_stays_lost_while_replay_is_behind)

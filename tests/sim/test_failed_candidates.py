@@ -33,7 +33,7 @@ def test_another_node_serves_without_loss_while_the_candidate_keeps_failing(seed
     result = run_simulation(make_plan(seed))
     assert result.violation is None
     events = [note.message for note in result.trace]
-    repaired = next(index for index, event in enumerate(events) if event.startswith("over: fail-at"))
+    repaired = next(index for index, event in enumerate(events) if event.startswith("ended: fail-at"))
     assert any(event.startswith("epoch.serving") for event in events[:repaired])
 
 

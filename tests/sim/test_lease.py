@@ -14,14 +14,14 @@ from holdfast.sim.scenario import format_trace
 
 ONLY_THE_LEADER_KNOWS_A_NEWER_REGISTER = (
     "at 4000 back-up-dcs",
-    "at 4100 partition n2 store for 1500",
-    "at 4100 partition n3 store for 1500",
+    "at 4100 partition n2 dcs for 1500",
+    "at 4100 partition n3 dcs for 1500",
     "at 4200 policy durability=strict",
     "at 4700 policy durability=asynchronous",
     "at 5400 restore-dcs",
 )
 LONGER = ("at 2000 timeouts n1 leader_lease_ms=12000", "at 2100 kill-agent n1 for 100")
-PLEDGED = "at 3000 partition n1 store for 22000"
+PLEDGED = "at 3000 partition n1 dcs for 22000"
 CASES = {
     "the leader alone distrusts the register": ONLY_THE_LEADER_KNOWS_A_NEWER_REGISTER,
     "the leader has a longer lease than the others": LONGER,

@@ -53,10 +53,10 @@ def test_runs_do_not_influence_each_other() -> None:
 
 
 def test_a_fault_is_read_as_it_is_written() -> None:
-    for text in ("at 1500 kill-postgres n1", "at 20 partition n1 store for 300", "at 7 dcs-down for 5"):
+    for text in ("at 1500 kill-postgres n1", "at 20 partition n1 dcs for 300", "at 7 dcs-down for 5"):
         assert str(Fault.parse(text)) == text
     for text in ("at 1500", "1500 kill-postgres n1", "at 5 no-such-fault n1"):
-        with pytest.raises(ValueError, match="not a fault"):
+        with pytest.raises(ValueError, match="invalid fault"):
             Fault.parse(text)
 
 

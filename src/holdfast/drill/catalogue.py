@@ -122,7 +122,7 @@ HOST_DRILLS = (
     Drill(
         "agent-crash",
         "The primary's agent is killed",
-        "PostgreSQL keeps running without its agent, and the restarted agent adopts it",
+        "the server keeps running without its agent, and the restarted agent adopts it",
         steps=(DrillStep(KillProcess(ProcessKind.AGENT)),),
         expect=EXPECT_NO_FAILOVER,
         observe_s=6.0,

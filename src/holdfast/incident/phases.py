@@ -8,12 +8,12 @@ from holdfast.dcs.hlc import sort_causally
 from holdfast.ha.actions import WaitCondition
 from holdfast.model.event import Event
 
-PHASES = ("detect", "recruit", "choose", "promote", "barrier", "reroute")
+PHASES = ("detect", "elect", "choose", "promote", "barrier", "reroute")
 """The parts of a failover, in order; together they last from the fault to the first acknowledged write."""
 
 PHASE_END_EVENTS = {
     "detect": "epoch.opened",
-    "recruit": "election.joined",
+    "elect": "election.joined",
     "choose": "candidate.chosen",
     "promote": "primary.promoted",
     "barrier": "epoch.serving",
@@ -22,7 +22,7 @@ PHASE_END_EVENTS = {
 
 PHASE_DESCRIPTIONS = {
     "detect": "until somebody opened a new epoch",
-    "recruit": "until enough standbys had stopped listening to the old primary",
+    "elect": "until enough standbys had stopped listening to the old primary",
     "choose": "until the one with the most log was chosen",
     "promote": "until it had left recovery",
     "barrier": "until its standbys held the new epoch and the register said serving",
@@ -93,7 +93,7 @@ def _find_end_times_by_epoch(events: Sequence[Event], epoch_before: int) -> list
             by_kind = {n: [ms for ms in times_ms if ms <= by_kind["barrier"][0]] for n, times_ms in by_kind.items()}
         if by_kind["choose"]:
             # A node that joins after the choice (the old primary, say) did not hold it up.
-            by_kind["recruit"] = [ms for ms in by_kind["recruit"] if ms <= by_kind["choose"][-1]]
+            by_kind["elect"] = [ms for ms in by_kind["elect"] if ms <= by_kind["choose"][-1]]
         # The epoch was opened, and served, the first time that somebody said so; the rest lasted until the last time.
         end_times = {n: t[0] if n in ("detect", "barrier") else t[-1] for n, t in by_kind.items() if t}
         if end_times:

@@ -63,7 +63,7 @@ def test_a_host_is_lost(tmp_path: Path) -> None:
     assert (result["drill"], result["passed"], result["injected"]) == ("host-loss", True, True)
     assert (result["writes"]["lost"], result["writes"]["duplicated"], result["stale_reads"]) == (0, 0, 0)
     assert (result["split_brain_writes"], result["failovers"]) == (0, 1)
-    doubts = [words for words in result["evidence"] if "does not say that nothing is lost" in words]
+    doubts = [words for words in result["evidence"] if "cannot prove zero data loss" in words]
     assert (result["no_loss_proven"], result["lost_transactions"]) == (not doubts, None)
     assert all(IN_FLIGHT in doubt for doubt in doubts), doubts
     assert any("refused" in words for words in result["evidence"])
@@ -93,9 +93,9 @@ def test_what_an_asynchronous_cluster_loses_is_listed_and_comes_back(tmp_path: P
     assert lost["matched"] == lost["known"] >= result["writes"]["lost"] > 0
     assert lost["salvaged_rows"] >= lost["listed"] >= lost["known"]
     assert sum(lost["kinds"].values()) > 0
-    assert (lost["wrong_rows"], lost["strangers"], lost["unrestored_rows"]) == (0, 0, 0)
+    assert (lost["wrong_rows"], lost["unexpected"], lost["unrestored_rows"]) == (0, 0, 0)
     assert result["no_loss_proven"] is False
-    assert "each of them listed, and brought back by the script" in said
+    assert "all of them reported and restored by the salvage script" in said
 
 
 HOLDER = """

@@ -81,7 +81,7 @@ async def test_a_cluster_that_is_not_whole_is_left_alone(open_path: Path, bin_di
     try:
         await cluster.start()
         cluster.servers["n2"].kill()
-        with pytest.raises(HoldfastError, match="nothing was killed"):
+        with pytest.raises(HoldfastError, match="no fault was injected"):
             await run_primary_crash(cluster, options, NullObserver(), LOAD)
         assert await cluster.servers["n1"].sql("SELECT 1") == [(1,)]
     finally:

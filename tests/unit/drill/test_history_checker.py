@@ -74,7 +74,7 @@ def test_an_honest_run_is_clean() -> None:
         ([attempt(1)], [row(1), row(1)], "duplicated", ((0, 1),)),
         ([attempt(1, WriteOutcome.UNKNOWN)], [row(1), row(1)], "duplicated", ((0, 1),)),
         ([attempt(1, WriteOutcome.ERROR)], [row(1)], "false_errors", ((0, 1),)),
-        ([attempt(1)], [row(1), row(7)], "strangers", ((0, 7),)),
+        ([attempt(1)], [row(1), row(7)], "unexpected_rows", ((0, 7),)),
         ([attempt(1)], [row(1, "something else")], "altered", ((0, 1),)),
         ([attempt(1)], [], "lost", ((0, 1),)),
     ],
@@ -84,7 +84,7 @@ def test_each_lie_is_found(
 ) -> None:
     verdict = judge(attempts, rows)
     assert not verdict.is_clean
-    for name in ("lost", "duplicated", "false_errors", "strangers", "altered"):
+    for name in ("lost", "duplicated", "false_errors", "unexpected_rows", "altered"):
         assert getattr(verdict, name) == (ids if name == lie else ()), name
 
 
@@ -100,7 +100,7 @@ def test_the_same_id_of_two_writers_is_no_duplicate() -> None:
 
 
 def test_a_history_that_proves_nothing_is_refused() -> None:
-    with pytest.raises(ValueError, match="tried sequence 1 twice"):
+    with pytest.raises(ValueError, match="used sequence 1 twice"):
         judge([attempt(1), attempt(1)], [row(1)])
     with pytest.raises(ValueError, match="ended before it started"):
         judge([WriteAttempt(0, 1, WriteOutcome.ACKNOWLEDGED, 10, 9)], [row(1)])

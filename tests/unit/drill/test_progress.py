@@ -69,19 +69,19 @@ def test_plain_lines_tell_the_story_in_order() -> None:
     a_run(PlainProgress(stream))
     said = stream.getvalue()
     expected = [
-        "waiting until the cluster is whole",
+        "waiting until the cluster is healthy",
         "Drill primary-crash: the primary's PostgreSQL is killed under load",
-        "harder by a checkpoint under way",
+        "stress conditions: a checkpoint under way",
         "warming up under load",
         "   +0 ms  PostgreSQL of n1 killed",
         " +8.0 ms  detect",
-        "  +90 ms  recruit",
+        "  +90 ms  elect",
         "  +95 ms  choose",
         " +300 ms  promote",
         " +340 ms  barrier",
         " +351 ms  reroute",
         "3 unknown",
-        "PASSED: Writes stood still for 432 ms. Nothing acknowledged was lost.",
+        "PASSED: Writes stalled for 432 ms. No acknowledged writes were lost.",
         "12,345",
         "yes, after 3.21 s",
     ]
@@ -99,7 +99,7 @@ def test_the_live_display_says_the_same_without_colour(width: int) -> None:
     console = Console(file=stream, force_terminal=True, no_color=True, width=width, legacy_windows=False)
     a_run(LiveProgress(console))
     said = stream.getvalue()
-    for text in ("warming up under load", "█", "+90 ms", "✓", "recruit", "✓ Passed", "12,345"):
+    for text in ("warming up under load", "█", "+90 ms", "✓", "elect", "✓ Passed", "12,345"):
         assert text in said, text
     assert "\x1b[31m" not in said
     assert "\x1b[?25h" in said  # the cursor is given back

@@ -40,22 +40,22 @@ def test_a_ramp_that_is_kept_passes_and_is_shown() -> None:
     found = climbed()
     assert found.find_problems() == []
     result = DrillResult.model_validate({**a_result().model_dump(), **to_result_fields(found)})
-    assert dict(format_figures(result))["ramp: counted by the server"] == "8 of 8, 16 of 16, 7 of 8"
+    assert dict(format_figures(result))["ramp: peak concurrency of limit"] == "8 of 8, 16 of 16, 7 of 8"
     assert '<td class="n">8</td><td class="n">7</td>' in render_report(result, some_samples(), [], found)
 
 
 @pytest.mark.parametrize(
     ("changes", "words"),
     [
-        ({"steps": steps({600: 9})}, "ran 9 statements at once while the ramp let in 8"),
+        ({"steps": steps({600: 9})}, "ran 9 statements concurrently while the ramp limit was 8"),
         ({"steps": steps({400: 30})}, "ran 30 statements"),
         ({"steps": steps({600: 8, 3600: 15})}, "ran 15 statements"),
-        ({"steps": steps({600: 7, 1600: 5})}, "proves nothing"),
+        ({"steps": steps({600: 7, 1600: 5})}, "inconclusive"),
         ({"steps": build_ramp_steps([], [], 0)}, "without a ramp"),
         ({"failovers": 2}, "2 times"),
         ({"servers": PeakServerLoad(active=1, connections=97, max_connections=97)}, "97 of 97 connections"),
-        ({"back_ms": None}, "not back within 60 s"),
-        ({"critical_refused": 1}, "critical clients were refused"),
+        ({"recovery_ms": None}, "did not recover to 90% within 60 s"),
+        ({"critical_refused": 1}, "critical clients were rejected"),
     ],
 )
 def test_what_is_not_kept_fails_the_drill(changes: dict[str, object], words: str) -> None:

@@ -39,7 +39,7 @@ def a_result(**changes: object) -> DrillResult:
         settings="sha256:5e77135e",
         cluster=DrillClusterInfo(nodes=3, durability="ANY 1", postgresql="17.10", etcd="3.5.1"),
         rto_ms=431.5,
-        phases_ms=PhaseDurations(detect=12, recruit=120, choose=3, promote=210, barrier=60, reroute=26.5),
+        phases_ms=PhaseDurations(detect=12, elect=120, choose=3, promote=210, barrier=60, reroute=26.5),
         writes=WriteStats(acknowledged=12_345, lost=0, duplicated=0, unknown=5, errors=2, sqlstates={"08007": 7}),
         connections=DrillConnectionStats(clients=8, idle=100, dropped=0),
         old_primary="n1",
@@ -103,7 +103,7 @@ def test_the_page_says_what_happened() -> None:
     assert f"The primary n1 was killed at {AT:%H:%M:%S} UTC, while 8 clients were writing." in page
     for said in ("12,345", "3.21 s", "sha256:5e77135e", "17.10", "suspect.postmaster-died", "08007: 7", "All 100 idle"):
         assert said in page, said
-    for name in ("detect", "recruit", "choose", "promote", "barrier", "reroute"):
+    for name in ("detect", "elect", "choose", "promote", "barrier", "reroute"):
         assert f"<span>{name}</span>" in page
     assert "<script>alert" not in page
     found = re.search(r'<script type="application/json" id="data">(.*?)</script>', page, re.DOTALL)

@@ -43,7 +43,7 @@ FAILOVER = [
 
 def test_the_phases_follow_each_other_and_add_up() -> None:
     found = phases(FAILOVER, [-3, 1, 310, 320])
-    assert found == PhaseDurations(detect=5, recruit=85, choose=10, promote=150, barrier=50, reroute=10)
+    assert found == PhaseDurations(detect=5, elect=85, choose=10, promote=150, barrier=50, reroute=10)
     assert sum(ms for _, ms in found.in_order()) == 310
 
 
@@ -87,11 +87,11 @@ def test_the_time_of_an_epoch_that_was_given_up_goes_to_the_part_that_did_not_en
         event(9000, "epoch.opened", epoch=4),
     ]
     found = phases([*given_up, *later], [1155])
-    assert found == PhaseDurations(detect=5, recruit=15 + 50, choose=20, promote=970 + 40, barrier=50, reroute=5)
+    assert found == PhaseDurations(detect=5, elect=15 + 50, choose=20, promote=970 + 40, barrier=50, reroute=5)
 
 
 def test_nobody_served() -> None:
-    assert phases(FAILOVER[:4], [-3]) == PhaseDurations(detect=5, recruit=85, choose=10)
+    assert phases(FAILOVER[:4], [-3]) == PhaseDurations(detect=5, elect=85, choose=10)
 
 
 def test_rejoined_names_the_node() -> None:

@@ -51,7 +51,7 @@ def test_the_parts_add_up_to_the_time_until_an_epoch_served() -> None:
     incident = only(PLAIN)
     assert incident.number == 2
     assert [(p.name, p.ms) for p in incident.phases] == [
-        *(("detect", 50.0), ("recruit", 10.0), ("choose", 30.0), ("promote", 60.0), ("barrier", 40.0)),
+        *(("detect", 50.0), ("elect", 10.0), ("choose", 30.0), ("promote", 60.0), ("barrier", 40.0)),
     ]
     assert sum(p.ms for p in incident.phases) == incident.history.serving_ms == incident.stall_ms == 190
     assert {p.name for p in incident.phases} == set(PHASES) - {"reroute"}
@@ -65,7 +65,7 @@ def test_the_time_that_a_person_took_is_a_part_of_its_own() -> None:
     approved = event(60_000, "n3", "failover.approved", 1, None, author="alice as root on db1")
     later = [e for e in failover(60_000, "n1", "n2", 2) if e.kind != "health_status.changed"]
     incident = only([*BEFORE, first_sign, rest[0], *asks, approved, *later])
-    assert [(p.name, p.ms) for p in incident.phases][:3] == [("detect", 40.0), ("approve", 60_010.0), ("recruit", 10.0)]
+    assert [(p.name, p.ms) for p in incident.phases][:3] == [("detect", 40.0), ("approve", 60_010.0), ("elect", 10.0)]
     assert sum(p.ms for p in incident.phases) == incident.stall_ms == 60_190
     for_nodes = dataclasses.replace(asks[0], detail={"reason": "asks", "condition": "nodes"})
     assert "approve" not in {p.name for p in only([*BEFORE, first_sign, for_nodes, *rest]).phases}

@@ -129,7 +129,7 @@ OVERLOAD_DRILLS = (
     ),
     make_overload_drill(
         "deadlock",
-        "24 clients lock contended rows in random order",
+        "Many clients lock contended rows in random order",
         "statements that would deadlock run one at a time",
         "B3",
         OverloadScenario(

@@ -34,7 +34,7 @@ PLAIN_INTERVAL_MS = 1000.0
 
 PHASE_MESSAGES = {
     "detect": "failure detected, election started",
-    "recruit": "enough standbys have stopped streaming from the old primary",
+    "elect": "enough standbys have stopped streaming from the old primary",
     "choose": "standby with the most WAL selected",
     "promote": "candidate promoted",
     "barrier": "barrier replicated, new primary writable",
@@ -77,7 +77,7 @@ class _ProgressState:
     @staticmethod
     def _is_final(name: str, marks: dict[str, float]) -> bool:
         # Each new participant moves the end of the election phase until a candidate is chosen.
-        return name != "recruit" or "choose" in marks
+        return name != "elect" or "choose" in marks
 
     def record_first_write(self, at_ms: float) -> float:
         """Record the first write on the new primary and return its time in milliseconds after the fault."""

@@ -28,7 +28,7 @@ class PhaseDurations(_ResultModel):
     """Duration of each failover phase; 0 if no event marks the end of the phase."""
 
     detect: NonNegativeFloat = 0.0
-    recruit: NonNegativeFloat = 0.0
+    elect: NonNegativeFloat = 0.0
     choose: NonNegativeFloat = 0.0
     promote: NonNegativeFloat = 0.0
     barrier: NonNegativeFloat = 0.0
