@@ -473,4 +473,4 @@ async def test_who_names_a_class_that_is_none_is_warned(served: Cluster, lasting
     command = [f"{lasting.bin_dir}/psql", "-Xc", "select 1", served.dsn(options="-c holdfast.class=backgruond")]
     told = (await asyncio.to_thread(subprocess.run, command, capture_output=True, text=True, check=True)).stderr
     assert 'holdfast.class "backgruond" is ignored: using class normal' in told
-    assert "There are background, critical, normal." in told
+    assert "Available classes: background, critical, normal." in told

@@ -25,7 +25,7 @@ async def test_a_refusal_is_counted_beside_the_bound_that_caused_it(
     url = f"http://127.0.0.1:{unused_port}/metrics"
     await cluster.start(pool_mode="transaction", default_pool_size=3, api_port=unused_port)
     before = await scrape(url)
-    assert before["proxy_serving",] == before["proxy_statements_refused_total", "normal", "write"] == 0
+    assert before["proxy_serving",] == before["proxy_statements_rejected_total", "normal", "write"] == 0
     assert ("proxy_admission_limit", "write") not in before
     await cluster.serve(lasting, 1)
     await rule(cluster, max_concurrent_statements=1, classes={"normal": {"max_queue_length": 0}})
@@ -35,9 +35,9 @@ async def test_a_refusal_is_counted_beside_the_bound_that_caused_it(
         with pytest.raises(psycopg.errors.TooManyConnections):
             await second.execute("select 1")
         now = await scrape(url)
-    assert now["proxy_serving",] == now["proxy_statements_refused_total", "normal", "write"] == 1
+    assert now["proxy_serving",] == now["proxy_statements_rejected_total", "normal", "write"] == 1
     assert now["proxy_admission_limit", "write"] == now["policy_setting", "max_concurrent_statements"] == 1
-    assert now["proxy_statements_inside", "normal", "write"] == now["proxy_transactions_total", "app"] == 1
+    assert now["proxy_statements_in_flight", "normal", "write"] == now["proxy_transactions_total", "app"] == 1
     assert 0.05 <= now["proxy_transaction_seconds_total", "app"] < 50
     pool = "normal", "app", "write", "app"
     assert (now["proxy_pool_size", *pool], now["proxy_pool_in_use", *pool]) == (6, 1), "two pools that are named alike"

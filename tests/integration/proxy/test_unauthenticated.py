@@ -134,7 +134,7 @@ async def test_bogus_cancels_and_packets_leave_no_state_and_few_log_lines(cluste
 async def test_unknown_users_neither_delay_known_ones_nor_churn_backends(
     cluster: Cluster, lasting: Server, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("holdfast.proxy.endpoint.auth_query.ABANDONED_AUTH_QUERY_S", 300)
+    monkeypatch.setattr("holdfast.proxy.endpoint.auth_query.ABANDONED_AUTH_QUERY_TIMEOUT_S", 300)
     query = (
         "with delay as materialized (select case when $1::text <> 'other' then pg_advisory_xact_lock_shared(77) end) "
         "select rolname, rolpassword from delay left join pg_authid on rolname = $1"
@@ -235,4 +235,4 @@ async def test_failed_background_task_is_restarted_and_shown(cluster: Cluster, m
     monkeypatch.setattr(ImpactMonitor, "sample", look)
     proxy = await cluster.start()
     await asyncio.wait_for(restarted.wait(), 30)
-    assert 'background service "Impact" failed' in describe_restrictions(proxy.status())[0]
+    assert 'background service "ImpactMonitor" failed' in describe_restrictions(proxy.status())[0]

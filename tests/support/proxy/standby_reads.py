@@ -37,10 +37,8 @@ async def pair(cluster: Any, make_server: Any, request: pytest.FixtureRequest) -
     await asyncio.to_thread(n1.wait_for, "select exists (select from pg_stat_replication where state = 'streaming')")
     await cluster.serve(n1, 1)
     await cluster.record(n2, NodeState.STANDBY, 1)
-    pooling = (
-        request.node.callspec.params.get("pool_mode", "session") if hasattr(request.node, "callspec") else "session"
-    )
-    yield Pair(cluster, n1, n2, await cluster.start(pooling=pooling))
+    pooling = request.node.callspec.params.get("pooling", "session") if hasattr(request.node, "callspec") else "session"
+    yield Pair(cluster, n1, n2, await cluster.start(pool_mode=pooling))
     assert not faults
 
 

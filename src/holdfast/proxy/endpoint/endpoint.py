@@ -527,9 +527,7 @@ class Endpoint:
             log.debug("server.probe_failed", port=self.kind, node=target.node, reason=str(error))
 
     async def _replay_session_state(self, server: ServerConnection, requester: ServerRequester) -> None:
-        """Restore the session's state, or drop the connection and raise `ServerUnavailableError` or
-        `ServerRefusedError`.
-        """
+        """Run `ServerConnection.replay` with a timeout, and drop the connection if it fails."""
         try:
             async with asyncio.timeout(ProxyTimeouts().session_restore_timeout_ms / 1000):
                 requester.mark_stale(await server.replay(requester.get_replay_steps(server)))

@@ -35,13 +35,10 @@ class ImpactCounters:
     @classmethod
     def from_endpoints(cls, endpoints: Collection[Endpoint]) -> ImpactCounters:
         classes: dict[str, ImpactCounters] = {}
-        for name, class_counters in (
-            (name, c) for endpoint in endpoints for name, c in endpoint.counters.classes.items()
-        ):
-            increment = cls(
-                class_counters.held, class_counters.refused, class_counters.unknown, class_counters.rolled_back
-            )
-            classes[name] = classes.get(name, cls())._add_signed(increment, 1)
+        for endpoint in endpoints:
+            for name, counts in endpoint.counters.classes.items():
+                increment = cls(counts.held, counts.refused, counts.unknown, counts.rolled_back)
+                classes[name] = classes.get(name, cls())._add_signed(increment, 1)
         return replace(_sum_counters(classes.values()), classes=classes)
 
     def subtract(self, previous: ImpactCounters) -> ImpactCounters:
@@ -129,10 +126,9 @@ class ImpactMonitor:
             return
         counters, self._reported = self._latest.subtract(self._reported), self._latest
         max_wait_ms: dict[str, int] = {}
-        for name, waited_ms in (
-            (n, ms) for endpoint in self._endpoints for n, ms in endpoint.counters.pop_max_wait_ms().items()
-        ):
-            max_wait_ms[name] = max(waited_ms, max_wait_ms.get(name, 0))
+        for endpoint in self._endpoints:
+            for name, waited_ms in endpoint.counters.pop_max_wait_ms().items():
+                max_wait_ms[name] = max(waited_ms, max_wait_ms.get(name, 0))
         if counters.failed or max(max_wait_ms.values(), default=0) >= MIN_REPORTED_WAIT_MS:
             self._record_impact(counters, max_wait_ms, build_traffic_series(self._samples))
         # Keep the quiet samples as the lead-in of the next series.

@@ -6,7 +6,6 @@ import asyncio
 import selectors
 from collections.abc import Callable, Mapping
 from contextvars import Context
-from types import TracebackType
 from typing import Any, TypeVarTuple, Unpack
 
 from holdfast.proxy.net.reactor import IN, Reactor
@@ -51,8 +50,10 @@ class ReactorSelector(selectors.BaseSelector):
         if self._reactor is None:
             return self._selector.select(timeout)
         self._is_selector_ready = False
-        with _ExceptionReporter(self):
+        try:
             self._reactor.run_for(-1.0 if timeout is None else timeout)
+        except Exception as error:  # noqa: BLE001
+            self.report_exception(error)
         return self._selector.select(0) if self._is_selector_ready else []
 
     def register(self, fileobj: Any, events: int, data: Any = None) -> selectors.SelectorKey:
@@ -73,24 +74,6 @@ class ReactorSelector(selectors.BaseSelector):
 
 def _reraise(error: Exception) -> None:
     raise error
-
-
-class _ExceptionReporter:
-    """Context manager that passes a socket handler's exception to the event loop's exception handler."""
-
-    def __init__(self, selector: ReactorSelector) -> None:
-        self._selector = selector
-
-    def __enter__(self) -> None:
-        pass
-
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
-    ) -> bool:
-        if not isinstance(error, Exception):
-            return False
-        self._selector.report_exception(error)
-        return True
 
 
 class ProxyLoop(asyncio.SelectorEventLoop):

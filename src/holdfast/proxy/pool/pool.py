@@ -334,10 +334,9 @@ class Pool:
         self._wait_queue.remove(waiter)
 
     async def reserve(self, waiter: PoolWaiter | None = None) -> ServerConnection | None:
-        """Wait for a connection, or for a slot (None), which the caller must pass to `add_connection` or
-        `release_slot`.
+        """Wait for a connection, or for a slot (None). ``waiter`` is an entry that is already queued.
 
-        ``waiter`` is an entry that is already queued.
+        After receiving a slot, the caller must call `add_connection` or `release_slot`.
         """
         if waiter is not None:
             return await waiter.wait(self)

@@ -280,12 +280,10 @@ class ServerConnection(ServerConnectionBase, asyncio.Protocol):
                 return
             if kind == m.ERROR:
                 report = m.read_error_report(body)
+                if report.sqlstate == _TOO_MANY_CONNECTIONS:
+                    raise ServerFullError(report)
                 if report.sqlstate in TRANSIENT_SQLSTATES:
-                    raise (
-                        ServerFullError(report)
-                        if report.sqlstate == _TOO_MANY_CONNECTIONS
-                        else ServerNotReadyError(report.text)
-                    )
+                    raise ServerNotReadyError(report.text)
                 raise ServerRefusedError(report)
             if kind == m.BACKEND_KEY_DATA and len(body) >= 8:
                 self.process_id, self.cancel_key = int.from_bytes(body[:4], "big"), body[4:]

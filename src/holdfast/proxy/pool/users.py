@@ -123,9 +123,7 @@ class UserRegistry:
         return user.secret, True
 
     def seed_mock_auth(self, name: str) -> None:
-        """Derive the mock secrets from this user's secret, so that, like real ones, they agree across proxies and
-        restarts.
-        """
+        """Derive mock secrets from this user's secret, so that like real ones they match across proxy processes."""
         user = self._users.get(name)
         seed = user and (user.password or (user.secret and user.secret.to_stored()))
         if seed:

@@ -44,12 +44,8 @@ class EligibilityCache:
     def record_failure(self, sql: bytes, sqlstate: str) -> None:
         if sqlstate in _TRANSIENT_SQLSTATES:
             return
-        _put_bounded(
-            self._failed,
-            sql,
-            math.inf if sqlstate == _READ_ONLY_VIOLATION else time.monotonic() + _FAILURE_TTL_S,
-            _FAILED_MAX,
-        )
+        until_s = math.inf if sqlstate == _READ_ONLY_VIOLATION else time.monotonic() + _FAILURE_TTL_S
+        _put_bounded(self._failed, sql, until_s, _FAILED_MAX)
 
     def record_settings_failure(self, key: PoolKey, settings_digest: bytes, sqlstate: str) -> None:
         """Record that a standby rejected a session's settings."""

@@ -339,10 +339,8 @@ class ReadReplicaSet:
         for replica in self._members:
             if replica.sampler is not sampler:
                 continue
-            previous, replica.lag_state = (
-                replica.lag_state,
-                update_eligibility(replica.lag_state, lag_ms, self.bounds, _now_ms()),
-            )
+            previous = replica.lag_state
+            replica.lag_state = update_eligibility(previous, lag_ms, self.bounds, _now_ms())
             if previous.is_eligible != replica.lag_state.is_eligible and previous.was_evaluated:
                 transition = "readmitted" if replica.lag_state.is_eligible else "excluded"
                 log.info(

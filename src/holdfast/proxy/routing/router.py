@@ -178,14 +178,9 @@ class Routing(Versioned):
     def get_candidate(self) -> ServerTarget | None:
         """Return the standby that is being promoted to replace an earlier primary, if any."""
         cluster_state = self.cluster_state
-        is_replacing = (
-            cluster_state is not None
-            and cluster_state.phase is EpochPhase.PROMOTING
-            and cluster_state.committed.epoch > 0
-        )
-        return (
-            self._build_primary_target(cluster_state.candidate) if cluster_state is not None and is_replacing else None
-        )
+        if cluster_state is None or cluster_state.phase is not EpochPhase.PROMOTING:
+            return None
+        return self._build_primary_target(cluster_state.candidate) if cluster_state.committed.epoch > 0 else None
 
     def _build_primary_target(self, member: Member | None) -> ServerTarget | None:
         record = self._records.get(member.node) if member is not None else None

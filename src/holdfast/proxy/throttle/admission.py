@@ -91,13 +91,7 @@ class Admission(AdmissionBase):
         """Create a permit for ``requested_class`` if it exists, otherwise for the traffic class of the login."""
         name = requested_class if requested_class in self._classes else self._resolve_class(login)
         quota_scope = self._classes[name].quota_scope
-        tenant = (
-            login.user
-            if quota_scope is QuotaScope.USER
-            else login.database
-            if quota_scope is QuotaScope.DATABASE
-            else ""
-        )
+        tenant = {QuotaScope.USER: login.user, QuotaScope.DATABASE: login.database}.get(quota_scope, "")
         return Permit(name, tenant=tenant)
 
     def _resolve_class(self, login: StartupMessage) -> str:
@@ -343,11 +337,8 @@ class Admission(AdmissionBase):
         self._set_limit()
 
     def _set_limit(self) -> None:
-        values = [
-            limit
-            for limit in (self._base_limit, self.ramp.limit if self.ramp is not None else None)
-            if limit is not None
-        ]
+        ramp_limit = None if self.ramp is None else self.ramp.limit
+        values = [limit for limit in (self._base_limit, ramp_limit) if limit is not None]
         self.limiter.limit = min(values) if values and self._policy.admission else None
         self._admit_waiters()
 
@@ -393,12 +384,8 @@ class Admission(AdmissionBase):
 
 def build_rejection_error(refusal: AdmissionRejection) -> m.ErrorReport:
     """Build the error for a rejected statement. Its ``DETAIL`` field is machine-readable."""
-    name = refusal.traffic_class
-    reason = (
-        "the database is busy"
-        if refusal.exceeded_quota is None
-        else f"{refusal.exceeded_quota} (quota of class {name})"
-    )
+    name, quota = refusal.traffic_class, refusal.exceeded_quota
+    reason = "the database is busy" if quota is None else f"{quota} (quota of class {name})"
     if refusal.waited_ms is None:
         sqlstate = SQLSTATE_QUEUE_FULL
         scope_text = f"of class {name}" if refusal.exceeded_quota is None else "under this quota"

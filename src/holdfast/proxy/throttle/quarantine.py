@@ -341,11 +341,8 @@ class Quarantine(OptionalFeature):
                         self._record_query_event("quarantine.released", query, "quarantine.expired")
 
     def _keep_unless_expired(self, existing: QuarantinedQuery | None) -> QuarantinedQuery | None:
-        return (
-            None
-            if existing is None or is_expired(existing, _wall_ms(), 1000 * self._policy.quarantine_duration_s)
-            else existing
-        )
+        duration_ms = 1000 * self._policy.quarantine_duration_s
+        return None if existing is None or is_expired(existing, _wall_ms(), duration_ms) else existing
 
     def status(self) -> list[dict[str, Any]]:
         return [
