@@ -1,7 +1,6 @@
-"""An incident, for those who were asleep: what happened, what clients met, what was lost, why, and what to change.
+"""Incident analysis: the phases, client impact, data loss and possible causes of each failover.
 
-Everything here is read from the journal and from the lists of lost transactions, so that it can be told again at any
-time; what they do not say is said to be unknown. Nobody is blamed: a person's deed is a fact among others.
+Only the event log and the lost transaction reports are used, so the analysis can be repeated at any time.
 """
 
 from __future__ import annotations
@@ -41,8 +40,6 @@ _CAPTURE_EVENT_KINDS = ("capture.done", "capture.partial", "capture.failed", "sn
 
 @dataclass(frozen=True, slots=True)
 class FailoverPhase:
-    """One part of the way from the first sign to the first epoch that served."""
-
     name: str
     ms: float
     description: str
@@ -50,7 +47,7 @@ class FailoverPhase:
 
 @dataclass(frozen=True, slots=True)
 class ClientImpact:
-    """What clients met at the proxies, all of them together; ``longest_ms`` is the longest wait of one statement."""
+    """Client impact summed over all proxies. ``longest_ms`` is the longest wait of a single statement."""
 
     proxies: tuple[str, ...]
     held: int
@@ -59,39 +56,36 @@ class ClientImpact:
     unknown: int
     rolled_back: int
     classes: tuple[ClassImpact, ...] = ()
-    """By the class of the sessions; empty if the proxies did not tell."""
     traffic: TrafficSeries | None = None
-    """How it went, of all proxies that told."""
 
 
 @dataclass(frozen=True, slots=True)
 class Incident:
-    """One change of leadership; its number is the epoch that ended it, or that has not ended it yet."""
+    """One failover or switchover. ``number`` is the epoch that ended it, or the latest epoch while it is ongoing."""
 
     number: int
     history: FailoverHistory
     phases: tuple[FailoverPhase, ...]
     impact: ClientImpact | None
-    """None: no proxy has told."""
+    """None if no proxy has reported."""
     losses: DataLoss
     causes: tuple[PossibleCause, ...]
     recommendations: tuple[Recommendation, ...]
     attribution: Attribution = field(default_factory=Attribution)
-    """The clients of transactions that a lost server took with it."""
+    """Clients whose transactions were interrupted."""
     evidence: tuple[str, ...] = ()
-    """What was taken of the failed node before anything touched it, and where it is; what could not be."""
+    """One sentence for each capture or volume snapshot of the failed node, including failed attempts."""
     steps: tuple[StepStatus, ...] = ()
-    """How far each step of the playbook is."""
 
     @property
     def stall_ms(self) -> int | None:
-        """The stall: the longest wait of a client that is known, else from the first sign until writes were served."""
+        """Longest reported client wait or, if there is none, the time until a primary accepted writes."""
         waited_ms = self.impact.longest_ms if self.impact is not None else 0
         return waited_ms or self.history.serving_ms
 
     @property
     def summary(self) -> tuple[str, ...]:
-        """The five lines to read."""
+        """Five sentences: change of primary, duration, client impact, data loss and rejoin."""
         return (
             _summarize_change(self.history),
             _summarize_duration(self),
@@ -107,32 +101,23 @@ def build_incidents(
     unreachable: Sequence[str] = (),
     now_ms: float | None = None,
 ) -> tuple[Incident, ...]:
-    """Every change of leadership that the journal knows, oldest first; ``silent``: agents that gave no account.
+    """Return the incidents in the event log, oldest first.
 
-    ``now_ms`` is Unix time; None: the time of the last entry.
+    ``unreachable`` names the agents whose lost transaction reports could not be read. ``now_ms`` is Unix time and
+    defaults to the time of the last event.
     """
     failovers = split_by_failover(events)
     now_ms = max((e.time_ms for e in events), default=0.0) if now_ms is None else now_ms
     ends = [*(history.began_at_ms for history, _ in failovers[1:]), now_ms]
     result = []
     for n, ((history, incident_events), end_ms) in enumerate(zip(failovers, ends, strict=False)):
-        incident = _build_incident(
-            history,
-            incident_events,
-            events,
-            lost_reports,
-            unreachable,
-            _get_previous_epoch([s for s, _ in failovers[:n]]),
-        )
+        previous_epoch = failovers[n - 1][0].epoch if n else 1
+        incident = _build_incident(history, incident_events, events, lost_reports, unreachable, previous_epoch)
         context = PlaybookContext(
             history, incident_events, events, incident.losses.nothing_lost, incident.losses.transactions, end_ms
         )
         result.append(replace(incident, steps=evaluate_playbook(context)))
     return tuple(result)
-
-
-def _get_previous_epoch(earlier: Sequence[FailoverHistory]) -> int:
-    return earlier[-1].epoch if earlier else 1
 
 
 def _build_incident(
@@ -183,9 +168,8 @@ def _build_phases(
 
 
 def _sum_client_impact(incident_events: Sequence[Event], previous_epoch: int) -> ClientImpact | None:
-    held_events = [
-        e for e in incident_events if e.kind == "clients.held" and e.epoch >= previous_epoch
-    ]  # also who gave up before it was over
+    # Include the previous epoch: a proxy may stop holding statements before the failover ends.
+    held_events = [e for e in incident_events if e.kind == "clients.held" and e.epoch >= previous_epoch]
     if not held_events:
         return None
 
@@ -225,39 +209,36 @@ def _assess_data_loss(
     return DataLoss(assessment.nothing_lost, len(lost), assessment.doubts, loss_window_ms)
 
 
-# ---- the five lines -----------------------------------------------------------------------------------------------
-
-
 def _summarize_change(history: FailoverHistory) -> str:
     old = history.old_primary or "the primary"
     if history.switchover:
-        return f"Somebody asked {old} to hand over; {history.new_primary or 'nobody'} leads since."
+        return f"Switchover from {old} to {history.new_primary or 'a standby (not completed yet)'}."
     if history.new_primary is None:
-        return f"{old} was lost, and nobody has taken over yet."
+        return f"{old} failed, and no standby has been promoted yet."
     if history.new_primary == old:
-        return f"{old} was lost for a while, and leads again."
-    return f"{old} was lost, and {history.new_primary} took over."
+        return f"{old} was temporarily unavailable and is the primary again."
+    return f"{old} failed, and {history.new_primary} took over."
 
 
 def _summarize_duration(incident: Incident) -> str:
     history = incident.history
     if history.serving_ms is None:
-        return "It has not ended: no epoch has served since."
+        return "The incident is ongoing: no primary accepts writes yet."
     slowest = max(incident.phases, key=lambda phase: phase.ms)
-    served = f"From its first sign to an epoch that serves it took {format_duration(history.serving_ms)}"
-    return f"{served}; the longest part was {slowest.name}, {format_duration(slowest.ms)}."
+    resumed = f"Writes resumed {format_duration(history.serving_ms)} after the incident began"
+    return f"{resumed}; the longest phase was {slowest.name}, {format_duration(slowest.ms)}."
 
 
 def _summarize_clients(impact: ClientImpact | None) -> str:
     if impact is None:
-        return "What clients met is not known: no proxy has told of statements that had to wait."
+        return "Client impact is unknown: no proxy has reported held statements."
     text = f"{pluralize(impact.held, 'statement')} had to wait, the longest for {format_duration(impact.longest_ms)}"
     failed = [
         f"{format_count(count)} {label}"
         for count, label in (
             (impact.refused, "refused"),
             (impact.unknown, "with an unknown outcome"),
-            (impact.rolled_back, "in transactions that were undone"),
+            (impact.rolled_back, "in transactions that were rolled back"),
         )
         if count
     ]
@@ -266,24 +247,23 @@ def _summarize_clients(impact: ClientImpact | None) -> str:
 
 def _summarize_loss(losses: DataLoss) -> str:
     if losses.nothing_lost:
-        return "Nothing that was acknowledged is lost: proved from the WAL of the former primary."
+        return "No acknowledged commit was lost: proved from the WAL of the former primary."
     return f"It is unknown whether acknowledged commits were lost: {losses.doubts[0]}."
 
 
 def _summarize_rejoin(history: FailoverHistory) -> str:
     if history.old_primary is None or history.new_primary in (None, history.old_primary):
-        return "There is no other old primary to come back."
+        return "No former primary needs to rejoin."
     if history.rejoined_ms is None:
-        return f"{history.old_primary} is not back yet."
-    return f"{history.old_primary} was back as a standby after {format_duration(history.rejoined_ms)}."
+        return f"{history.old_primary} has not rejoined yet."
+    return f"{history.old_primary} rejoined as a standby after {format_duration(history.rejoined_ms)}."
 
 
 def describe_against_objectives(objectives: ServiceObjectives, incident: Incident) -> tuple[str, ...]:
-    """What stall and loss are worth, held against what was promised."""
+    """Return sentences that compare the incident's stall and data loss with the objectives."""
     return describe_slo_impact(objectives, compute_incident_slo_impact(objectives, incident))
 
 
 def compute_incident_slo_impact(objectives: ServiceObjectives, incident: Incident) -> SloImpact:
-    """What the incident took of what was promised."""
     classes = () if incident.impact is None else incident.impact.classes
     return compute_slo_impact(objectives, incident.stall_ms, incident.losses, classes)

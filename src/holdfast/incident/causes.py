@@ -1,7 +1,4 @@
-"""Why it may have happened, with the evidence for it, and what would make the next time better.
-
-Candidates, not verdicts: the evidence is what observers saw before the primary was lost, and it is shown beside each.
-"""
+"""Possible causes of a failover, each with the evidence observed before it, and recommendations."""
 
 from __future__ import annotations
 
@@ -19,16 +16,16 @@ from holdfast.model.formatting import format_duration
 from holdfast.model.node_report import HealthState
 
 RECENT_MS = 15 * 60 * 1000
-"""A change of settings counts as a candidate for this long."""
+"""Period before an incident in which symptoms and policy changes count as possible causes."""
 CPU_PRESSURE_PERCENT, IO_PRESSURE_PERCENT, MEMORY_PRESSURE_PERCENT = 60.0, 50.0, 10.0
-"""Of ten seconds, in which something waited (/proc/pressure, "some"): from here on it is worth a look."""
+"""Thresholds for the 10-second "some" averages in /proc/pressure."""
 SESSIONS_PERCENT = 90.0
 _MAX_EVIDENCE = 6
 
 
 @dataclass(frozen=True, slots=True)
 class PossibleCause:
-    """One thing that may have caused it. ``evidence`` says who saw what; ``look_at`` is where to find out more."""
+    """Possible cause of an incident. ``hint`` tells the operator what to check."""
 
     description: str
     evidence: tuple[str, ...]
@@ -37,7 +34,7 @@ class PossibleCause:
 
 @dataclass(frozen=True, slots=True)
 class Recommendation:
-    """Something to change or to prove; ``command`` can be typed as it stands, if there is one."""
+    """Recommended action, with a ready-to-run command if there is one."""
 
     description: str
     command: str = ""
@@ -51,52 +48,52 @@ class _CauseTemplate(NamedTuple):
 
 _CAUSES_BY_RULE = {
     "health.process-gone": _CauseTemplate(
-        "its PostgreSQL ended: a crash, the kernel's out-of-memory killer, or a person",
-        "the end of PostgreSQL's log on {old}, and `journalctl -k` there for killed processes",
+        "PostgreSQL exited: it crashed, or was stopped by the OOM killer or an operator",
+        "the end of the server log on {old}, and `journalctl -k` for killed processes",
         "primary-crash",
     ),
     "health.refused": _CauseTemplate(
-        "its PostgreSQL and its agent were gone while the host was there: a reboot, or processes that were ended",
+        "PostgreSQL and the agent were down while the host responded: a reboot, or killed processes",
         "`last -x` and `journalctl -b -1` on {old}",
         "host-loss",
     ),
     "health.other-directory": _CauseTemplate(
-        "its data directory was replaced by another one", "who changed disks or directories on {old}", "lost-disk"
+        "the data directory was replaced", "recent changes to disks or directories on {old}", "lost-disk"
     ),
     "health.unreachable": _CauseTemplate(
-        "its host, its network or its power failed: nothing was heard of it on any path",
+        "host, network or power failure: the node was unreachable on every path",
         "the console of {old}, its switch ports, and `journalctl -k -b -1` there",
         "power-loss",
     ),
     "health.disk-full": _CauseTemplate(
-        "there was no room left on its disk",
-        "what grew there: log kept for a standby or an archive that is stuck, temporary files, data",
+        "the disk was full",
+        "WAL retained for a standby or a stuck archiver, temporary files, and data growth",
         "disk-full",
     ),
     "health.storage-stall": _CauseTemplate(
-        "its disk took no more writes",
-        "`journalctl -k` on {old} for its device, and the storage below it (limits of a volume, a path that failed)",
+        "disk writes stalled",
+        "`journalctl -k` on {old}, and the underlying storage (volume limits, failed paths)",
         "storage-stall",
     ),
     "health.no-commit": _CauseTemplate(
-        "its PostgreSQL committed nothing, and its disk was not seen to be why",
-        "what PostgreSQL's processes on {old} waited for, in its log",
+        "PostgreSQL completed no commits, with no sign of a storage problem",
+        "the server log on {old}, for wait events",
         "database-freeze",
     ),
     "health.no-connection": _CauseTemplate(
-        "its PostgreSQL let nobody in any more, though its host answered",
-        "PostgreSQL's log on {old}; a stopped or starved postmaster",
+        "PostgreSQL accepted no connections although the host responded",
+        "the server log on {old}, and whether the postmaster was stopped or starved",
         "postmaster-freeze",
     ),
 }
 _DEGRADED_STATUSES = {HealthState.OVERLOADED.value, HealthState.REPLICATION_STALLED.value, HealthState.DISK_FULL.value}
-"""Verdicts that open no epoch, or need not, and may tell why a later one did."""
+"""Health states that need not trigger a failover but may explain a later one."""
 
 
 def find_causes(
     history: FailoverHistory, incident_events: Sequence[Event], earlier_events: Sequence[Event]
 ) -> tuple[PossibleCause, ...]:
-    """Candidates, the likeliest first; ``own`` is the incident's part of the journal, ``before`` what precedes it."""
+    """Return the possible causes, most likely first."""
     opened = [e for e in incident_events if e.kind == "epoch.opened"]
     health_events = [e for e in incident_events if e.kind == "health_status.changed" and e.time_ms <= opened[0].time_ms]
     return (
@@ -112,9 +109,8 @@ def find_causes(
 def _find_switchover_cause(history: FailoverHistory, incident_events: Sequence[Event]) -> Iterator[PossibleCause]:
     if history.switchover:
         begun = next(e for e in incident_events if e.kind == "switchover.started")
-        yield PossibleCause(
-            "it was asked for", (f"{begun.source} was told to hand over to {begun.detail.get('target')}",)
-        )
+        evidence = f"{begun.source} was asked to switch over to {begun.detail.get('target')}"
+        yield PossibleCause("a switchover was requested", (evidence,))
 
 
 def _find_health_causes(history: FailoverHistory, health_events: Sequence[Event]) -> Iterator[PossibleCause]:
@@ -130,37 +126,39 @@ def _find_health_causes(history: FailoverHistory, health_events: Sequence[Event]
 
 _CAUSES_BY_SYMPTOM: dict[str, tuple[str, str]] = {
     SymptomKind.LOCKS.value: (
-        "sessions waited for each other's locks",
-        "what that session does between its statements; idle_in_transaction_session_timeout and lock_timeout",
+        "sessions were blocked by locks",
+        "the blocking session's transaction, idle_in_transaction_session_timeout and lock_timeout",
     ),
-    SymptomKind.LONG_QUERY.value: ("statements ran for long", "`EXPLAIN` of them on {new}, and pg_stat_statements"),
+    SymptomKind.LONG_QUERY.value: (
+        "long-running statements",
+        "their `EXPLAIN` output on {new}, and pg_stat_statements",
+    ),
     SymptomKind.IDENTICAL_QUERIES.value: (
-        "most of what was under way was one statement",
-        "`EXPLAIN` of it on {new}; who sends it, and whether all of them at once",
+        "most active sessions ran the same statement",
+        "its `EXPLAIN` output on {new}, and which clients send it concurrently",
     ),
     SymptomKind.FULL_SCAN.value: (
-        "a large table was read from end to end: an index may be missing",
-        "`EXPLAIN` on {new} of the statements that name it",
+        "a large table was scanned sequentially: an index may be missing",
+        "`EXPLAIN` output on {new} for the statements that use the table",
     ),
     SymptomKind.CHECKPOINT.value: (
         "a checkpoint kept the disk busy",
-        "the lines of log_checkpoints in its log; max_wal_size and checkpoint_completion_target",
+        "log_checkpoints output, max_wal_size and checkpoint_completion_target",
     ),
-    SymptomKind.MEMORY.value: ("memory ran out", "`free`, work_mem times sessions, swap, the limit of its cgroup"),
+    SymptomKind.MEMORY.value: ("memory ran out", "`free`, work_mem times sessions, swap, the limit of the cgroup"),
     SymptomKind.PENDING_RESTART.value: (
-        "settings wait for a restart: they are in force since, if it came back",
-        "pg_settings where pending_restart, and who changed them",
+        "changed settings were pending a restart, and take effect when the node restarts",
+        "pending_restart in pg_settings, and the origin of the change",
     ),
 }
-"""What a sign of `core.symptoms` may mean, and where to look."""
+"""Description and hint for each kind of symptom."""
 
 
 _SYMPTOM_DELAY_MS = 5000
-"""What a server in trouble shows takes seconds to ask for, and another one may serve before it is in the journal."""
+"""Grace period: a diagnostic snapshot can take seconds and may be recorded after the failover has ended."""
 
 
 def _find_symptom_causes(history: FailoverHistory, events: Sequence[Event]) -> Iterator[PossibleCause]:
-    """What the old primary noted of itself when its trouble began."""
     evidence: dict[str, dict[str, None]] = {}
     for symptom_kind, text in _collect_symptoms(history, events):
         evidence.setdefault(symptom_kind, {})[text] = None
@@ -174,7 +172,7 @@ def _find_symptom_causes(history: FailoverHistory, events: Sequence[Event]) -> I
 
 
 def _collect_symptoms(history: FailoverHistory, events: Sequence[Event]) -> Iterator[tuple[str, str]]:
-    """Signs with who saw what and when, of the old primary, until another one served."""
+    """Yield the kind and text of each symptom that the old primary recorded until the failover ended."""
     since_ms = history.began_at_ms - RECENT_MS
     until_ms = history.began_at_ms + (history.serving_ms or RECENT_MS) + _SYMPTOM_DELAY_MS
     for event in events:
@@ -189,14 +187,14 @@ def _collect_symptoms(history: FailoverHistory, events: Sequence[Event]) -> Iter
 
 
 def _format_offset(ms: float) -> str:
-    return f"{format_duration(ms)} before" if ms > 0 else f"{format_duration(-ms)} after the first sign"
+    return f"{format_duration(ms)} before" if ms > 0 else f"{format_duration(-ms)} after the incident began"
 
 
 _PRESSURES = (
-    ("cpu_waits_percent", CPU_PRESSURE_PERCENT, "the processor was short", "what ran there: `ps`, pg_stat_statements"),
-    ("io_waits_percent", IO_PRESSURE_PERCENT, "the disk was busy", "`iostat -x`, checkpoints and vacuum in the log"),
-    ("memory_waits_percent", MEMORY_PRESSURE_PERCENT, "memory was short", "`free`, work_mem times sessions, swap"),
-    ("overload_sessions_percent", SESSIONS_PERCENT, "nearly all sessions were taken", "pools of the applications"),
+    ("cpu_waits_percent", CPU_PRESSURE_PERCENT, "CPU pressure was high", "`ps` and pg_stat_statements"),
+    ("io_waits_percent", IO_PRESSURE_PERCENT, "I/O pressure was high", "`iostat -x`, checkpoints and vacuum"),
+    ("memory_waits_percent", MEMORY_PRESSURE_PERCENT, "memory pressure was high", "`free`, work_mem and swap"),
+    ("overload_sessions_percent", SESSIONS_PERCENT, "nearly all connections were in use", "application pool sizes"),
 )
 
 
@@ -231,7 +229,7 @@ def _find_prior_degradation(
             f"{e.source}, {format_duration(max(0.0, history.began_at_ms - e.time_ms))} before: {e.detail.get('evidence')}"
             for e in matching[-3:]
         )
-        yield PossibleCause("it was not well before it was lost", evidence, "what began at that time")
+        yield PossibleCause("the primary was degraded before it failed", evidence, "what changed at that time")
 
 
 def _find_policy_changes(history: FailoverHistory, earlier_events: Sequence[Event]) -> Iterator[PossibleCause]:
@@ -260,9 +258,6 @@ def _get_metric(reading: Mapping[str, JsonValue], name: str) -> float:
     return float(value) if isinstance(value, int | float) else 0.0
 
 
-# ---- what to change -----------------------------------------------------------------------------------------------
-
-
 def build_recommendations(
     history: FailoverHistory,
     incident_events: Sequence[Event],
@@ -271,10 +266,7 @@ def build_recommendations(
     refused: int,
     unknown: int = 0,
 ) -> tuple[Recommendation, ...]:
-    """What would make the next time better.
-
-    ``refused`` statements waited in vain, of ``unknown`` ones their clients do not know what became.
-    """
+    """Return recommendations. ``refused`` and ``unknown`` count refused statements and in-doubt commits."""
     return (
         *_recommend_for_durability(incident_events),
         *_recommend_for_clients(refused, unknown),
@@ -288,7 +280,7 @@ def _recommend_for_durability(incident_events: Sequence[Event]) -> Iterator[Reco
     opened = [Quorum.parse(str(e.detail.get("quorum", ""))) for e in incident_events if e.kind == "epoch.opened"]
     if any(quorum is not None and quorum.num_sync == 0 for quorum in opened):
         yield Recommendation(
-            "Commits were local, so that what was acknowledged last could be lost: let a standby confirm them",
+            "Replication was asynchronous, so acknowledged commits could be lost: require a synchronous standby",
             "holdfast policy set durability=strict",
         )
 
@@ -296,11 +288,11 @@ def _recommend_for_durability(incident_events: Sequence[Event]) -> Iterator[Reco
 def _recommend_for_clients(refused: int, unknown: int) -> Iterator[Recommendation]:
     if refused:
         yield Recommendation(
-            "Statements were refused that could have waited: raise `timeouts.hold_timeout_ms` of the proxies"
+            "Statements were refused during the failover: raise `timeouts.hold_timeout_ms` on the proxies"
         )
     if unknown:
         yield Recommendation(
-            "Clients were not told what became of their commits: let the proxies find out for them, if they do not yet",
+            "Some commits had an unknown outcome: enable commit tracking so that the proxies can resolve them",
             "holdfast policy set commit_tracking=true",
         )
 
@@ -313,12 +305,12 @@ def _recommend_for_load(history: FailoverHistory, events: Sequence[Event]) -> It
     statuses = {e.detail.get("state") for e in events if _is_recent_health_event(history, e)}
     if symptom_kinds & _OVERLOAD_SYMPTOMS or HealthState.OVERLOADED.value in statuses:
         yield Recommendation(
-            "More came at once than the server bears: let the proxies find how much that is, if they do not yet",
+            "The primary was overloaded: enable adaptive concurrency so that the proxies limit the load",
             "holdfast policy set adaptive_concurrency=true",
         )
     if SymptomKind.LOCKS.value in symptom_kinds:
         yield Recommendation(
-            "A session kept locks that others waited for: set `idle_in_transaction_session_timeout` and `lock_timeout` "
+            "A session held locks that blocked others: set `idle_in_transaction_session_timeout` and `lock_timeout` "
             "for its role (ALTER ROLE … SET)"
         )
 
@@ -332,7 +324,7 @@ def _recommend_for_standbys(history: FailoverHistory, incident_events: Sequence[
     kinds = {e.kind for e in incident_events}
     if "rewind.failed" in kinds:
         yield Recommendation(
-            "The old primary could not be rewound and was copied anew: keep more log (`wal_keep_size` in "
+            "The old primary could not be rewound and was cloned: retain more WAL (`wal_keep_size` in "
             "`postgres.parameters`)"
         )
     if (
@@ -341,7 +333,7 @@ def _recommend_for_standbys(history: FailoverHistory, incident_events: Sequence[
         and history.rejoined_ms is None
     ):
         yield Recommendation(
-            f"{history.old_primary} is not back: until it is, there is one standby less", "holdfast status"
+            f"{history.old_primary} has not rejoined, so the cluster has one standby fewer", "holdfast status"
         )
     served = [Quorum.parse(str(e.detail.get("quorum", ""))) for e in incident_events if e.kind == "epoch.serving"]
     if (
@@ -350,7 +342,7 @@ def _recommend_for_standbys(history: FailoverHistory, incident_events: Sequence[
         and 0 < len(served[-1].members) == served[-1].num_sync
         and not history.rejoined_ms
     ):
-        yield Recommendation("No standby could be spared afterwards: have one more of them", "holdfast check failover")
+        yield Recommendation("Commits need every remaining standby: add another standby", "holdfast check failover")
 
 
 def _recommend_drill(history: FailoverHistory, incident_events: Sequence[Event]) -> Iterator[Recommendation]:
@@ -358,6 +350,4 @@ def _recommend_drill(history: FailoverHistory, incident_events: Sequence[Event])
         return
     rules = [e.rule for e in incident_events if e.kind == "health_status.changed" and e.rule in _CAUSES_BY_RULE]
     drill = _CAUSES_BY_RULE[rules[0]].drill if rules and rules[0] is not None else "primary-crash"
-    yield Recommendation(
-        "Prove that it goes as well the next time, on a cluster of its own", f"holdfast drill run {drill}"
-    )
+    yield Recommendation("Rehearse this failure on a separate test cluster", f"holdfast drill run {drill}")

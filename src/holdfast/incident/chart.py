@@ -1,4 +1,4 @@
-"""The course of an incident as a picture: panels of steps below each other, with the same time from left to right."""
+"""Traffic chart of an incident: stacked step charts that share a time axis."""
 
 from __future__ import annotations
 
@@ -9,30 +9,27 @@ from holdfast.model.formatting import format_count, format_duration, pluralize
 from holdfast.model.traffic_series import TrafficSeries
 
 WIDTH, HEIGHT = 720, 72
-"""Of one panel, in its own units: the page stretches it."""
+"""Size of one panel in SVG user units."""
 
 
 class ChartPanel(NamedTuple):
-    """One quantity. ``outline`` is the points of a polygon; ``says`` is for who cannot see it."""
+    """Chart of one quantity. ``points`` is the attribute of an SVG polygon."""
 
     name: str
     peak: str
     points: str
     alt_text: str
     css_class: str
-    """The class of its style."""
 
 
 class ChartMarker(NamedTuple):
-    """A moment: how far from the left, in units of the panels."""
+    """Vertical line at a milestone. ``x`` is in SVG user units."""
 
     name: str
     x: float
 
 
 class Chart(NamedTuple):
-    """Panels, moments, and what is at both ends of the time."""
-
     panels: tuple[ChartPanel, ...]
     markers: tuple[ChartMarker, ...]
     start_label: str
@@ -40,18 +37,18 @@ class Chart(NamedTuple):
 
 
 def build_chart(series: TrafficSeries | None, began_at_ms: float, milestones: Mapping[str, int | None]) -> Chart | None:
-    """``began_at_ms`` is when the time counts from (Unix time), ``moments`` are names with offsets from then."""
+    """Build the chart, or return None without data. ``milestones`` are offsets from ``began_at_ms`` (Unix time)."""
     if series is None or not series.done:
         return None
     per_s = [count * 1000 / series.step_ms for count in series.done]
     step = format_duration(series.step_ms)
     panels = [
-        _build_panel("done", "statements and transactions done", per_s, "a second"),
-        _build_panel("held", "statements that waited", series.held, "at once"),
+        _build_panel("done", "completed statements and transactions", per_s, "per second"),
+        _build_panel("held", "held statements", series.held, "at once"),
     ]
     if any(series.failed):
-        unit = f"in {step}; {pluralize(sum(series.failed), 'statement')} in all"
-        panels.append(_build_panel("failed", "statements refused, cut off or undone", series.failed, unit))
+        unit = f"in {step}; {pluralize(sum(series.failed), 'statement')} in total"
+        panels.append(_build_panel("failed", "failed statements", series.failed, unit))
     total_ms = series.step_ms * len(series.done)
     start_offset_ms = series.since_ms - began_at_ms
     markers = [
@@ -78,5 +75,5 @@ def _build_panel(css_class: str, name: str, values: Sequence[float], unit: str) 
     corners.append((float(WIDTH), float(HEIGHT)))
     peak = f"at most {format_count(round(highest))} {unit}"
     zero_count = sum(value == 0 for value in values)
-    alt_text = f"{name}: {peak}; none in {zero_count} of {len(values)} steps"
+    alt_text = f"{name}: {peak}; zero in {zero_count} of {len(values)} intervals"
     return ChartPanel(name, peak, " ".join(f"{x:.1f},{y:.1f}" for x, y in corners), alt_text, css_class)

@@ -1,4 +1,4 @@
-"""The journal of a local cluster as evidence: its writers' chains, and its entries as they come."""
+"""Verification of the event log's hash chains, and streaming of new events."""
 
 from __future__ import annotations
 
@@ -23,20 +23,19 @@ from holdfast.model.event import ChainHead, Event
 
 @dataclass(frozen=True, slots=True)
 class EventLogVerification:
-    """Every writer's chain, and what could not be read at all (names of keys, or lines of a file)."""
+    """Verification result for each writer's chain. ``unreadable`` names the keys or lines that could not be parsed."""
 
     chains: tuple[ChainReport, ...]
     unreadable: tuple[str, ...] = ()
 
     @property
     def intact(self) -> bool:
-        """Whether nothing speaks against any of it."""
         return not self.unreadable and all(chain.is_intact for chain in self.chains)
 
 
 async def verify_cluster(cluster: ClusterClient) -> EventLogVerification:
-    """Check what the store has, against its own ends and what the agents remember; raises StoreUnavailable."""
-    agent_events = await read_agent_events(cluster)  # first: what they remember must be in the store then
+    """Verify the event log in the DCS against its chain heads and the agents' copies. Raises `DcsUnavailableError`."""
+    agent_events = await read_agent_events(cluster)  # read first, so that the DCS listing is at least as new
     keys = DcsKeys(cluster.name)
     records = (await cluster.dcs().list(keys.event_log_prefix)).entries
     heads, bad_heads = _parse_heads(records, keys.event_heads)
@@ -48,27 +47,27 @@ async def verify_cluster(cluster: ClusterClient) -> EventLogVerification:
 
 
 def verify_file(path: Path) -> EventLogVerification:
-    """Check an exported file, lines of JSON or one list; raises ConfigurationError if it cannot be read."""
+    """Verify an export in JSON Lines or JSON array format. Raises `ConfigurationError` if it cannot be read."""
     try:
         text = path.read_text()
     except (OSError, UnicodeDecodeError) as error:
-        raise ConfigurationError(f"--file {path}: cannot be read ({error})") from error
+        raise ConfigurationError(f"--file {path}: could not read file: {error}") from error
     lines: Iterable[tuple[str, str]]
     if text.lstrip().startswith("["):
         try:
             lines = ((f"item {n}", json.dumps(item)) for n, item in enumerate(json.loads(text), 1))
         except ValueError as error:
-            raise ConfigurationError(f"--file {path}: begins like a JSON list, and is none ({error})") from error
+            raise ConfigurationError(f"--file {path}: invalid JSON array: {error}") from error
     else:
         lines = ((f"line {n}", line) for n, line in enumerate(text.splitlines(), 1) if line.strip())
     entries, unreadable = _parse_entries(lines)
     if not entries and not unreadable:
-        raise ConfigurationError(f"--file {path}: has no entries: `holdfast incident export` writes such files")
+        raise ConfigurationError(f"--file {path}: no events found. Use `holdfast incident export`")
     return EventLogVerification(verify_chains(entries), unreadable)
 
 
 async def follow_events(cluster: ClusterClient) -> AsyncIterator[list[Event]]:
-    """First all of the journal, then what is new, for ever; what nobody can read is passed over."""
+    """Yield the existing events, then each batch of new ones, indefinitely. Unparsable entries are skipped."""
     keys, seen = DcsKeys(cluster.name), set[str]()
     changes = cast("AsyncGenerator[WatchEvent, None]", cluster.dcs().watch(keys.events))
     async with contextlib.aclosing(changes):
@@ -86,7 +85,7 @@ async def follow_events(cluster: ClusterClient) -> AsyncIterator[list[Event]]:
 
 
 async def wait_for_events(cluster: ClusterClient, *, max_interval_s: float) -> AsyncIterator[None]:
-    """Once now, then whenever the journal has grown or so much time is over."""
+    """Yield immediately, then after each new event or after ``max_interval_s`` without one."""
     changed = asyncio.Event()
 
     async def watch() -> None:

@@ -1,4 +1,4 @@
-"""The journal as people ask for it: which entries, in which order, in which words."""
+"""Filtering of the event log."""
 
 from __future__ import annotations
 
@@ -12,10 +12,7 @@ from holdfast.model.event import Event
 
 @dataclass(frozen=True, slots=True)
 class EventFilter:
-    """What is asked for; times are Unix milliseconds, ``kinds`` and ``sources`` patterns such as ``epoch.*``.
-
-    ``by_people``: only what a person ordered or did.
-    """
+    """Selection criteria. Times are Unix milliseconds; ``kinds`` and ``sources`` are patterns such as ``epoch.*``."""
 
     since_ms: float | None = None
     until_ms: float | None = None
@@ -24,7 +21,6 @@ class EventFilter:
     operator_only: bool = False
 
     def matches(self, event: Event) -> bool:
-        """Whether this entry is asked for."""
         return (
             (self.since_ms is None or event.time_ms >= self.since_ms)
             and (self.until_ms is None or event.time_ms <= self.until_ms)
@@ -35,6 +31,6 @@ class EventFilter:
 
 
 def filter_events(events: Iterable[Event], event_filter: EventFilter, limit: int | None = None) -> list[Event]:
-    """The entries that are asked for, causes before what they led to; of them the ``newest`` so many."""
+    """Return the matching events in causal order, keeping only the newest ``limit``."""
     matching = sort_causally(event for event in events if event_filter.matches(event))
     return matching if limit is None else matching[max(0, len(matching) - limit) :]

@@ -1,4 +1,4 @@
-"""The incidents of a local cluster: its journal, and what its agents have of lost transactions."""
+"""Loading of incidents from the event log and the agents' lost transaction reports."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from holdfast.model.lost_transactions import LostTransactionReport
 
 @dataclass(frozen=True, slots=True)
 class IncidentLog:
-    """Everything that is known of what happened; ``from_store``: else the agents that answer remember it."""
+    """Incidents of a cluster with their sources. If ``from_dcs`` is false, the events came from the agents."""
 
     cluster: str
     incidents: tuple[Incident, ...]
@@ -29,27 +29,26 @@ class IncidentLog:
     lost_reports: tuple[LostTransactionReport, ...]
     from_dcs: bool
     objectives: ServiceObjectives = field(default_factory=ServiceObjectives)
-    """By the policy; nothing while the store does not answer."""
+    """Objectives from the policy; empty if the DCS is unavailable."""
 
     def get_incident(self, number: int | None) -> Incident:
-        """An incident by its number, or the last one; raises ConfigurationError with what there is."""
+        """Return the given incident, or the latest if ``number`` is None. Raises `ConfigurationError` if not found."""
         if not self.incidents:
-            raise ConfigurationError("nobody has taken over from anybody yet: there is no incident to tell of")
+            raise ConfigurationError("no incidents: the event log contains no failover or switchover")
         if number is None:
             return self.incidents[-1]
         for incident in self.incidents:
             if incident.number == number:
                 return incident
         known = ", ".join(str(i.number) for i in self.incidents)
-        raise ConfigurationError(f"there is no incident {number}; there are {known} (`holdfast incident list`)")
+        raise ConfigurationError(f"incident {number} not found; known incidents: {known} (`holdfast incident list`)")
 
     def get_lost_reports(self, incident: Incident) -> list[LostTransactionReport]:
-        """The lists of what an incident left behind."""
         opened = {e.epoch for e in self.get_events(incident) if e.kind == "epoch.opened"}
         return [a for a in self.lost_reports if not opened.isdisjoint(a.superseding_epochs)]
 
     def get_events(self, incident: Incident) -> Sequence[Event]:
-        """Its part of the journal, everything that was noted in that time."""
+        """Return all events from the start of the incident until the start of the next one."""
         return next(
             incident_events
             for history, incident_events in split_by_failover(self.events)
@@ -57,12 +56,12 @@ class IncidentLog:
         )
 
     def get_contiguous_events(self, incident: Incident) -> Sequence[Event]:
-        """The same without gaps in any writer's chain, so that it can be checked by itself."""
+        """Return the incident's events with hash chain gaps filled, so that an export can be verified on its own."""
         return fill_gaps(self.get_events(incident), self.events)
 
 
 async def read_incident_log(cluster: ClusterClient) -> IncidentLog:
-    """Ask the store and every agent; raises StoreUnavailable if neither tells anything."""
+    """Query the DCS and all agents. Raises `DcsUnavailableError` if none of them responds."""
     events, from_dcs = await read_events(cluster)
     try:
         lost_reports, unreachable = await read_lost_reports(cluster)
@@ -74,5 +73,4 @@ async def read_incident_log(cluster: ClusterClient) -> IncidentLog:
 
 
 def get_objectives(policy: Policy) -> ServiceObjectives:
-    """What the policy promises."""
     return ServiceObjectives(policy.objective_rto_ms, policy.objective_availability_percent, policy.objective_rpo_ms)

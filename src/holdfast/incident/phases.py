@@ -1,4 +1,4 @@
-"""The parts of a failover, timed from the journal: which step took how long, and when each ended."""
+"""Duration of the phases of a failover, computed from the event log."""
 
 from __future__ import annotations
 
@@ -8,8 +8,8 @@ from holdfast.dcs.hlc import sort_causally
 from holdfast.ha.actions import WaitCondition
 from holdfast.model.event import Event
 
-PHASES = ("detect", "elect", "choose", "promote", "barrier", "reroute")
-"""The parts of a failover, in order; together they last from the fault to the first acknowledged write."""
+PHASES = ("detect", "recruit", "choose", "promote", "barrier", "reroute")
+"""Phases in order. Together they span the time from the fault to the first acknowledged write."""
 
 PHASE_END_EVENTS = {
     "detect": "epoch.opened",
@@ -18,28 +18,26 @@ PHASE_END_EVENTS = {
     "promote": "primary.promoted",
     "barrier": "epoch.serving",
 }
-"""The kind of journal entry that ends each part; the last one ends with a client's write."""
+"""Event kind that ends each phase. "reroute" has none: it ends with a client's write."""
 
 PHASE_DESCRIPTIONS = {
-    "detect": "until somebody opened a new epoch",
-    "elect": "until enough standbys had stopped listening to the old primary",
-    "choose": "until the one with the most log was chosen",
-    "promote": "until it had left recovery",
-    "barrier": "until its standbys held the new epoch and the register said serving",
-    "reroute": "until a client had its first write acknowledged",
+    "detect": "until a new epoch was opened",
+    "recruit": "until enough standbys had stopped streaming from the old primary",
+    "choose": "until the standby with the most WAL was chosen",
+    "promote": "until that standby had left recovery",
+    "barrier": "until the barrier was replicated and the primary accepted writes",
+    "reroute": "until the first client write was acknowledged",
 }
 
 
 def compute_phase_durations(
     events: Sequence[Event], *, began_at_ms: float, epoch_before: int, acknowledged_at_ms: Sequence[float] = ()
 ) -> dict[str, float]:
-    """Split the failover by what the journal says of the epochs after ``epoch_before``; milliseconds, as in PHASES.
+    """Return the milliseconds spent in each phase by the epochs after ``epoch_before``.
 
-    Each part ends at its event and begins where the one before it ended, so they add up to the time from the beginning
-    to the first acknowledged write under the new primary. An event that is missing, or older than the one that should
-    precede it (clocks of two hosts), gives its part no time, never a negative one. If an epoch was given up, the time
-    until the next one was opened belongs to the part that did not end, and the parts of all epochs are added.
-    ``acknowledged_at_ms`` is in order; empty if nobody knows.
+    Phases are contiguous. A phase whose event is missing or out of order (clock skew) gets zero. If an epoch is
+    abandoned, the time until the next one counts toward the unfinished phase, and all epochs are summed.
+    ``acknowledged_at_ms`` holds the sorted times of acknowledged writes, if known.
     """
     durations = dict.fromkeys(PHASES, 0.0)
     pending, reached_ms, is_serving = "detect", began_at_ms, False
@@ -56,12 +54,12 @@ def compute_phase_durations(
     return {name: round(ms, 3) for name, ms in durations.items()}
 
 
-APPROVAL_DESCRIPTION = "until a person approved the failover, as the policy asks"
-"""Of a part that only failovers have which waited for it; `compute_phase_durations` counts it to detection."""
+APPROVAL_DESCRIPTION = "until an operator approved the failover, as the policy requires"
+"""Description of the approval wait, which `compute_phase_durations` includes in "detect"."""
 
 
 def compute_approval_wait_ms(events: Sequence[Event], *, epoch_before: int) -> float:
-    """For how long the end of the epoch waited for a person, from the first voter that asked; 0 if nobody was asked."""
+    """Return the time from the first request for approval until the election, or 0 if none was requested."""
     ended = [e.time_ms for e in events if e.kind == PHASE_END_EVENTS["detect"] and e.epoch > epoch_before]
     requested_at_ms = [
         e.time_ms for e in events if e.kind == "waiting" and e.detail.get("condition") == WaitCondition.APPROVAL
@@ -73,9 +71,9 @@ def compute_approval_wait_ms(events: Sequence[Event], *, epoch_before: int) -> f
 
 
 def find_phase_end_times(events: Sequence[Event], *, epoch_before: int) -> dict[str, float]:
-    """When each part (but the last) ended, as far as the journal says, in Unix milliseconds.
+    """Return the Unix time in milliseconds at which each recorded phase ended.
 
-    Of several epochs detection is that of the first and all else that of the last.
+    If there were several epochs, "detect" comes from the first and the other phases from the last.
     """
     by_epoch = _find_end_times_by_epoch(events, epoch_before)
     if not by_epoch:
@@ -84,7 +82,7 @@ def find_phase_end_times(events: Sequence[Event], *, epoch_before: int) -> dict[
 
 
 def _find_end_times_by_epoch(events: Sequence[Event], epoch_before: int) -> list[dict[str, float]]:
-    """For each epoch up to the first that served: when its parts ended, in the order of PHASES."""
+    """Return the end times of the phases for each epoch, up to the first that accepted writes."""
     result: list[dict[str, float]] = []
     for epoch in sorted({e.epoch for e in events if e.epoch > epoch_before}):
         epoch_events = sort_causally(e for e in events if e.epoch == epoch)
@@ -92,9 +90,9 @@ def _find_end_times_by_epoch(events: Sequence[Event], epoch_before: int) -> list
         if by_kind["barrier"]:
             by_kind = {n: [ms for ms in times_ms if ms <= by_kind["barrier"][0]] for n, times_ms in by_kind.items()}
         if by_kind["choose"]:
-            # A node that joins after the choice (the old primary, say) did not hold it up.
-            by_kind["elect"] = [ms for ms in by_kind["elect"] if ms <= by_kind["choose"][-1]]
-        # The epoch was opened, and served, the first time that somebody said so; the rest lasted until the last time.
+            # A node that joins after the choice, such as the old primary, did not delay it.
+            by_kind["recruit"] = [ms for ms in by_kind["recruit"] if ms <= by_kind["choose"][-1]]
+        # "detect" and "barrier" end at their first event, the other phases at their last.
         end_times = {n: t[0] if n in ("detect", "barrier") else t[-1] for n, t in by_kind.items() if t}
         if end_times:
             result.append(end_times)

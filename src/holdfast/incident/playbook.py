@@ -1,7 +1,6 @@
-"""The steps of an incident as one table, and how far each of them is, by what the journal says.
+"""Incident response playbook, and the status of each step according to the event log.
 
-F fails over, A has the pools let go, I isolates, L sheds load, O takes an offline snapshot, V verifies parity, E eases
-traffic back, R looks back. Each leaves evidence, or the reason why it was not done.
+The letters of the steps spell FAILOVER. Each step ends with evidence or with the reason why it was not done.
 """
 
 from __future__ import annotations
@@ -17,12 +16,12 @@ from holdfast.model.event import Event
 from holdfast.model.formatting import format_count, format_duration, pluralize
 
 PROXY_REPORT_TIMEOUT_MS = 60_000
-"""So long after writes are served a proxy that has noted nothing has nothing to note."""
+"""Time after writes resume beyond which no further proxy report is expected."""
 
 
 @dataclass(frozen=True, slots=True)
 class PlaybookStep:
-    """One step. It begins when the steps of ``needs`` are over, done or not; ``proves`` is what its evidence says."""
+    """Step that starts when those in ``depends_on`` have finished. ``proves`` states what its evidence shows."""
 
     letter: str
     name: str
@@ -32,48 +31,33 @@ class PlaybookStep:
 
 
 STEPS = (
-    PlaybookStep(
-        "F", "failover", "an epoch is opened, a standby promoted", (), "one node serves writes, and no other can"
-    ),
-    PlaybookStep(
-        "A", "pools shed", "proxies let go of the lost primary, and keep their clients", (), "what clients met"
-    ),
-    PlaybookStep(
-        "I", "isolate", "the lost primary is cut off from standbys and clients", (), "it acknowledges nothing more"
-    ),
-    PlaybookStep(
-        "L", "load shed", "a part of the usual load is let in at first", ("F",), "the new primary is not overrun"
-    ),
-    PlaybookStep(
-        "O", "offline snapshot", "the lost primary is captured as it was left", ("I",), "what it was, untouched"
-    ),
-    PlaybookStep("V", "verify parity", "what did not make it is listed, nodes compared", ("F", "O"), "what is lost"),
-    PlaybookStep("E", "ease traffic back", "more and more is let in", ("L",), "the new primary bears all of it"),
-    PlaybookStep(
-        "R", "retrospective", "it is written down for those who were asleep", ("F", "A", "V", "E"), "what to change"
-    ),
+    PlaybookStep("F", "failover", "open an epoch and promote a standby", (), "exactly one node accepts writes"),
+    PlaybookStep("A", "pools shed", "close connections to the old primary, hold clients", (), "client impact"),
+    PlaybookStep("I", "isolate", "cut the old primary off from standbys and clients", (), "it acknowledges no commits"),
+    PlaybookStep("L", "load shed", "admit only part of the normal load", ("F",), "the new primary is not overloaded"),
+    PlaybookStep("O", "offline snapshot", "capture the old primary before changing it", ("I",), "its state at failure"),
+    PlaybookStep("V", "verify parity", "list lost transactions and compare nodes", ("F", "O"), "extent of data loss"),
+    PlaybookStep("E", "ease traffic back", "raise the limit gradually", ("L",), "the new primary carries the load"),
+    PlaybookStep("R", "retrospective", "write the incident report", ("F", "A", "V", "E"), "recommended changes"),
 )
-"""In the order in which they are told."""
 
 _BY_LETTER = {step.letter: step for step in STEPS}
 
 
 def find_prerequisites(letter: str) -> frozenset[str]:
-    """Every step that must be over before this one begins."""
+    """Return the letters of all direct and indirect prerequisites of a step."""
     direct = _BY_LETTER[letter].depends_on
     return frozenset(direct).union(*(find_prerequisites(other) for other in direct))
 
 
 def find_concurrent_steps(letter: str) -> tuple[str, ...]:
-    """The steps that may run at the same time as this one."""
+    """Return the letters of the steps that may run concurrently with a step."""
     before = find_prerequisites(letter)
     others = (s.letter for s in STEPS if s.letter != letter)
     return tuple(other for other in others if other not in before and letter not in find_prerequisites(other))
 
 
 class StepState(StrEnum):
-    """How far a step is."""
-
     WAITING = "waiting"
     RUNNING = "running"
     DONE = "done"
@@ -81,40 +65,30 @@ class StepState(StrEnum):
 
 
 class SkipReason(StrEnum):
-    """Why a step is not done, for good or so far."""
-
-    PLANNED = "the hand-over was planned: nothing had failed"
-    SAME_LEADER = "the same node leads again"
-    NO_PROXY_REPORT = "no proxy has told of clients that had to wait"
-    NO_RAMP = "no proxy held the load down"
-    REJOINED_WITHOUT_CAPTURE = (
-        "the node was brought back without it (capture_timeout_s is 0, or somebody waited for the node)"
-    )
-    FAILED = "it was tried, and failed"
-    NO_REPORT = "nobody has written it: `holdfast incident report`"
-
-
-# ---- evidence -----------------------------------------------------------------------------------------------------
+    PLANNED = "planned switchover: no node failed"
+    SAME_LEADER = "the same node is the primary again"
+    NO_PROXY_REPORT = "no proxy reported held statements"
+    NO_RAMP = "no proxy limited the load"
+    REJOINED_WITHOUT_CAPTURE = "the node rejoined without a capture (capture_timeout_s is 0, or it was needed urgently)"
+    FAILED = "the attempt failed"
+    NO_REPORT = "no report has been written: run `holdfast incident report`"
 
 
 @dataclass(frozen=True, slots=True)
 class FailoverEvidence:
-    """Of F."""
-
     leader: str
     epoch: int
     after_ms: int
 
     @property
     def message(self) -> str:
-        """In words."""
-        return f"{self.leader} leads in epoch {self.epoch}; it served after {format_duration(self.after_ms)}"
+        return (
+            f"{self.leader} is the primary in epoch {self.epoch}; writes resumed after {format_duration(self.after_ms)}"
+        )
 
 
 @dataclass(frozen=True, slots=True)
 class HoldEvidence:
-    """Of A: what all proxies told together."""
-
     proxies: tuple[str, ...]
     held: int
     failed: int
@@ -122,17 +96,17 @@ class HoldEvidence:
 
     @property
     def message(self) -> str:
-        """In words."""
         failed = f"{format_count(self.failed)} failed" if self.failed else "none failed"
         return f"{pluralize(self.held, 'statement')} waited, at most {format_duration(self.longest_ms)}; {failed}"
 
 
 @dataclass(frozen=True, slots=True)
 class IsolationEvidence:
-    """Of I: who no longer listens to the old primary, and what was done to it.
+    """Measures taken against the old primary.
 
-    ``kept_out``: whom it let in no more, and by what; ``command``: what became of the one that cuts it off from
-    outside; ``failed``: what was tried and could not be done; ``lifted``: why others are let in again.
+    ``detached`` names the standbys that stopped streaming from it, and ``blocked`` the peers that it rejects.
+    ``fenced`` and ``command`` are the results of the fencing and network isolation commands. ``lifted`` is the reason
+    why the isolation ended.
     """
 
     detached: tuple[str, ...]
@@ -146,36 +120,30 @@ class IsolationEvidence:
 
     @property
     def message(self) -> str:
-        """In words."""
-        parts = [f"{', '.join(self.detached)} listen to it no more"] if self.detached else []
+        parts = [f"{', '.join(self.detached)} stopped streaming from it"] if self.detached else []
         parts += ["it was stopped"] if self.stopped else []
         parts += ["its lease is revoked"] if self.lease_revoked else []
         parts += [f"fencing: {self.fenced}"] if self.fenced is not None else []
-        parts += [f"kept out: {self.blocked}"] if self.blocked is not None else []
-        parts += [f"cut off from outside: {self.command}"] if self.command is not None else []
+        parts += [f"blocked: {self.blocked}"] if self.blocked is not None else []
+        parts += [f"network isolation: {self.command}"] if self.command is not None else []
         parts += [f"failed: {what}" for what in self.failed]
         parts += [f"lifted: {self.lifted}"] if self.lifted is not None else []
-        return "; ".join(parts) or "the register has another leader"
+        return "; ".join(parts) or "the cluster state names another leader"
 
 
 @dataclass(frozen=True, slots=True)
 class LoadShedEvidence:
-    """Of L."""
-
     proxies: tuple[str, ...]
     limit: int
     percent: int
 
     @property
     def message(self) -> str:
-        """In words."""
-        return f"{pluralize(self.limit, 'statement')} at once at first, {self.percent} % of the usual"
+        return f"initial limit of {pluralize(self.limit, 'concurrent statement')}, {self.percent} % of the baseline"
 
 
 @dataclass(frozen=True, slots=True)
 class CaptureEvidence:
-    """Of O."""
-
     directory: str
     files: int
     size_bytes: int
@@ -183,8 +151,7 @@ class CaptureEvidence:
 
     @property
     def message(self) -> str:
-        """In words."""
-        missing_text = f"; missing is {self.missing}" if self.missing else ""
+        missing_text = f"; missing: {self.missing}" if self.missing else ""
         return (
             f"{pluralize(self.files, 'file')}, {format_count(self.size_bytes)} bytes, in {self.directory}{missing_text}"
         )
@@ -192,7 +159,7 @@ class CaptureEvidence:
 
 @dataclass(frozen=True, slots=True)
 class VerificationEvidence:
-    """Of V: ``compared`` says what comparisons of content found, if any were made."""
+    """Extent of the data loss. ``compared`` holds the results of any consistency checks."""
 
     nothing_lost: bool
     transactions: int
@@ -203,47 +170,38 @@ class VerificationEvidence:
 
     @property
     def message(self) -> str:
-        """In words."""
-        lost = "nothing acknowledged is lost: proved"
+        lost = "no acknowledged commit was lost (proved)"
         if not (self.nothing_lost or self.transactions):
-            lost = "unknown whether acknowledged commits were lost: `holdfast lost show` says why"
+            lost = "unknown whether acknowledged commits were lost: see `holdfast lost show`"
         elif not self.nothing_lost:
-            lost = (
-                f"{pluralize(self.transactions, 'transaction')} did not make it, {pluralize(self.rows, 'row')} salvaged"
-            )
+            lost = f"{pluralize(self.transactions, 'transaction')} lost, {pluralize(self.rows, 'row')} salvaged"
         wal_text = (
-            f"; {format_count(self.lost_bytes)} bytes of log beyond {self.divergence_lsn}"
+            f"; {format_count(self.lost_bytes)} bytes of WAL after {self.divergence_lsn}"
             if self.divergence_lsn is not None
             else ""
         )
         return "; ".join(
-            (lost + wal_text, *(self.compared or ("contents not compared: `holdfast check consistency`",)))
+            (lost + wal_text, *(self.compared or ("data not compared: run `holdfast check consistency`",)))
         )
 
 
 @dataclass(frozen=True, slots=True)
 class RampEvidence:
-    """Of E."""
-
     steps: int
     duration_ms: int
 
     @property
     def message(self) -> str:
-        """In words."""
-        return f"everybody was let in after {format_duration(self.duration_ms)}, in {pluralize(self.steps + 1, 'step')}"
+        return f"limit removed after {format_duration(self.duration_ms)}, in {pluralize(self.steps + 1, 'step')}"
 
 
 @dataclass(frozen=True, slots=True)
 class ReportEvidence:
-    """Of R."""
-
     author: str
     files: tuple[str, ...]
 
     @property
     def message(self) -> str:
-        """In words."""
         return f"written by {self.author}: {', '.join(self.files)}"
 
 
@@ -261,9 +219,9 @@ StepEvidence = (
 
 @dataclass(frozen=True, slots=True)
 class StepStatus:
-    """How far one step is. Times are milliseconds after the incident's first sign.
+    """Status of one step. Times are in milliseconds after the start of the incident.
 
-    ``waits_for`` are steps that must be over before; ``note`` says more than ``why``.
+    ``waits_for`` lists unfinished prerequisites. ``note`` adds detail to the state or ``skip_reason``.
     """
 
     step: PlaybookStep
@@ -277,12 +235,10 @@ class StepStatus:
 
     @property
     def is_finished(self) -> bool:
-        """Whether those that need it need not wait any longer."""
         return self.state in (StepState.DONE, StepState.NOT_DONE)
 
     @property
     def message(self) -> str:
-        """What there is to say, in words."""
         if self.evidence is not None:
             return self.evidence.message
         if self.waits_for:
@@ -292,12 +248,9 @@ class StepStatus:
         )
 
 
-# ---- the judgement ------------------------------------------------------------------------------------------------
-
-
 @dataclass(frozen=True, slots=True)
 class PlaybookContext:
-    """What is known: the incident's part of the journal in order, all of the journal, and the time (Unix, ms)."""
+    """Inputs for evaluating the steps. ``incident_events`` is in causal order; ``now_ms`` is Unix time."""
 
     history: FailoverHistory
     incident_events: Sequence[Event]
@@ -307,7 +260,7 @@ class PlaybookContext:
     now_ms: float
 
     def find_events(self, *kinds: str, source: str | None = None) -> list[Event]:
-        """The entries of these kinds after the first epoch was opened."""
+        """Return the incident's events of the given kinds since the election began."""
         opened_ms = self.history.began_at_ms + (self.history.opened_ms or 0)
         return [
             e
@@ -316,18 +269,17 @@ class PlaybookContext:
         ]
 
     def get_offset_ms(self, event: Event) -> int:
-        """When it happened, from the first sign."""
         return round(event.time_ms - self.history.began_at_ms)
 
     @property
     def is_settled(self) -> bool:
-        """Whether proxies have had time to tell what they met."""
+        """True once the proxies have had time to report."""
         served_ms = self.history.serving_ms
         return served_ms is not None and self.now_ms - self.history.began_at_ms - served_ms > PROXY_REPORT_TIMEOUT_MS
 
 
 def evaluate_playbook(context: PlaybookContext) -> tuple[StepStatus, ...]:
-    """Every step of an incident, in the order of `STEPS`."""
+    """Return the status of every step, in the order of `STEPS`."""
     statuses: dict[str, StepStatus] = {}
     for step in STEPS:
         waits_for = tuple(letter for letter in step.depends_on if not statuses[letter].is_finished)
@@ -392,7 +344,7 @@ def _evaluate_isolation(
 def _describe_isolation(
     context: PlaybookContext, old_primary: str | None
 ) -> tuple[str | None, str | None, tuple[str, ...], str | None]:
-    """Whom the lost node itself keeps out, what came of the command about it, what failed, and why it was lifted."""
+    """Return the ``blocked``, ``command``, ``failed`` and ``lifted`` fields of `IsolationEvidence`."""
     isolation_events = context.find_events("isolation.started", "isolation.lifted", source=old_primary)
     begun = [e for e in isolation_events if e.kind == "isolation.started"]
     measures = dict.fromkeys(m for e in begun for m in str(e.detail.get("measures")).split(", "))
@@ -407,7 +359,7 @@ def _describe_isolation(
         if isolation_events and isolation_events[-1].kind == "isolation.lifted"
         else []
     )
-    lifted += [f"from outside, {lift_outcomes[-1]}"] if lift_outcomes else []
+    lifted += [f"network isolation, {lift_outcomes[-1]}"] if lift_outcomes else []
     return blocked, begin_outcomes[-1] if begin_outcomes else None, tuple(failed), ", ".join(lifted) or None
 
 
@@ -464,7 +416,7 @@ def _evaluate_capture(
         if e.time_ms > context.history.began_at_ms
     ]
     if not agent_events:
-        return StepStatus(step, StepState.WAITING, note=f"{history.old_primary}'s agent has noted nothing since")
+        return StepStatus(step, StepState.WAITING, note=f"no events from {history.old_primary} since the failure")
     return StepStatus(step, StepState.RUNNING, context.get_offset_ms(agent_events[0]))
 
 
@@ -484,7 +436,7 @@ def _evaluate_verification(
         return StepStatus(step, StepState.WAITING, waits_for=waits_for)
     began_ms = max(statuses[letter].ended_ms or 0 for letter in step.depends_on)
     if history.rejoined_ms is None:
-        return StepStatus(step, StepState.RUNNING, began_ms, note=f"{history.old_primary} is not back yet")
+        return StepStatus(step, StepState.RUNNING, began_ms, note=f"{history.old_primary} has not rejoined yet")
     rows = context.find_events("rows.salvaged", "rows.partially_salvaged", source=history.old_primary)
     checks = context.find_events("parity.checked")
     ended_ms = max(history.rejoined_ms, *(context.get_offset_ms(e) for e in (*listed, *rows, *checks)), began_ms)
@@ -512,7 +464,7 @@ def _evaluate_ramp(
         evidence = RampEvidence(len(steps), max(_get_int_detail(e, "duration_ms") for e in ended))
         return StepStatus(step, StepState.DONE, began_ms, context.get_offset_ms(ended[-1]), evidence)
     percent = _get_int_detail((steps or begun)[-1], "percent")
-    return StepStatus(step, StepState.RUNNING, began_ms, note=f"{percent} % of the usual is let in")
+    return StepStatus(step, StepState.RUNNING, began_ms, note=f"limit is {percent} % of the baseline")
 
 
 def _evaluate_report(

@@ -1,4 +1,4 @@
-"""The retrospective of an incident, for those who were asleep: a page, and the same as Markdown."""
+"""Incident reports in HTML and Markdown."""
 
 from __future__ import annotations
 
@@ -18,15 +18,11 @@ from holdfast.model.lost_transactions import LostTransactionReport, TupleCounts
 from holdfast.report.page import compile_template, format_date, format_time, read_resource, read_stylesheet, to_datetime
 
 MAX_LISTED = 200
-"""Lost transactions that the page lists; `holdfast lost show` has all of them."""
+"""Maximum number of transactions per table. `holdfast lost show` lists all of them."""
 
 
-"""What the listed transactions are when nothing that was acknowledged is lost."""
-
-
-_REPORT_STEP_TEXT = "this is it"
-"""What the report says of the step that is the report."""
-_OUTCOME_LABELS = {InterruptedOutcome.UNKNOWN: "outcome unknown", InterruptedOutcome.ROLLED_BACK: "undone"}
+_REPORT_STEP_TEXT = "this report"
+_OUTCOME_LABELS = {InterruptedOutcome.UNKNOWN: "outcome unknown", InterruptedOutcome.ROLLED_BACK: "rolled back"}
 
 
 class _Tile(NamedTuple):
@@ -74,7 +70,7 @@ def render_incident_html(
     lost_reports: Sequence[LostTransactionReport] = (),
     objectives: ServiceObjectives | None = None,
 ) -> str:
-    """The page as text; ``accounts`` are the lists of lost transactions that belong to the incident."""
+    """Render a self-contained HTML page. ``lost_reports`` must belong to this incident."""
     phases = [_PhaseRow(i, p.name, p.ms, p.description) for i, p in enumerate(incident.phases, 1)]
     lost = _build_lost_rows(lost_reports)
     return compile_template(read_resource("holdfast.incident", "incident.html.j2")).render(
@@ -82,7 +78,7 @@ def render_incident_html(
         cluster=cluster,
         ended=incident.history.serving_ms is not None,
         began=to_datetime(incident.history.began_at_ms),
-        promised=describe_against_objectives(objectives or ServiceObjectives(), incident),
+        slo_lines=describe_against_objectives(objectives or ServiceObjectives(), incident),
         tiles=_build_tiles(incident),
         class_head=CLASS_TABLE_HEADER,
         classes=_build_class_rows(incident, objectives),
@@ -106,7 +102,7 @@ def render_incident_markdown(
     lost_reports: Sequence[LostTransactionReport] = (),
     objectives: ServiceObjectives | None = None,
 ) -> str:
-    """The same for a ticket or a wiki."""
+    """Render the same content as `render_incident_html` in Markdown."""
     began = to_datetime(incident.history.began_at_ms)
     slo_lines = describe_against_objectives(objectives or ServiceObjectives(), incident)
     lines = [
@@ -114,28 +110,29 @@ def render_incident_markdown(
         "",
         *(f"- {line}" for line in (*incident.summary, *slo_lines)),
         "",
-        "## How far it is",
+        "## Response steps",
         "",
         *_render_table(
-            ("step", "what it does", "state", "took", "evidence, or why not"),
+            ("step", "description", "state", "duration", "evidence or reason"),
             [
                 (f"{s.letter} {s.name}", s.description, s.state, s.elapsed, s.message)
                 for s in _build_step_rows(incident)
             ],
         ),
         "",
-        "## Where the time went",
+        "## Failover phases",
         "",
         *_render_table(
-            ("part", "took", "what it is"), [(p.name, format_duration(p.ms), p.description) for p in incident.phases]
+            ("phase", "duration", "description"),
+            [(p.name, format_duration(p.ms), p.description) for p in incident.phases],
         ),
         "",
         *_render_class_table(incident, objectives),
-        "## Why it may have happened",
+        "## Possible causes",
         "",
         *_render_causes(incident),
         "",
-        "## What was lost",
+        "## Data loss",
         "",
         incident.summary[3],
         *(f"- {doubt}" for doubt in incident.losses.doubts),
@@ -143,14 +140,14 @@ def render_incident_markdown(
         "",
         *_render_client_table(incident.attribution),
         *_render_evidence(incident),
-        "## What would make the next time better",
+        "## Recommendations",
         "",
         *(f"- {g.description}." + (f" `{g.command}`" if g.command else "") for g in incident.recommendations),
         "",
-        "## What happened",
+        "## Sequence of events",
         "",
         *_render_table(
-            ("after", "who", "what", "rule"),
+            ("time", "source", "event", "rule"),
             [
                 (f"+{format_duration(line.offset_ms)}", line.source, line.message, line.rule or "")
                 for line in incident.history.entries
@@ -161,7 +158,7 @@ def render_incident_markdown(
 
 
 def _build_step_rows(incident: Incident) -> list[_StepRow]:
-    """The bars are in percent of the time from the first sign to the end of the last step but the report."""
+    """Build the rows. Bars are in percent of the time until the last step ended, not counting the report step."""
     times_ms = [ms for s in incident.steps if s.step.letter != "R" for ms in (s.began_ms, s.ended_ms) if ms is not None]
     total_ms = max(times_ms, default=0) or 1
     rows = []
@@ -185,10 +182,10 @@ def _build_step_rows(incident: Incident) -> list[_StepRow]:
 def _build_chart(incident: Incident) -> Chart | None:
     history, series = incident.history, None if incident.impact is None else incident.impact.traffic
     milestones = {
-        "the first sign": 0,
-        "an epoch is opened": history.opened_ms,
-        "the new primary is promoted": history.promoted_ms,
-        "it serves": history.serving_ms,
+        "incident began": 0,
+        "epoch opened": history.opened_ms,
+        "standby promoted": history.promoted_ms,
+        "writes resumed": history.serving_ms,
     }
     return build_chart(series, history.began_at_ms, milestones)
 
@@ -200,13 +197,13 @@ def _build_class_rows(incident: Incident, objectives: ServiceObjectives | None) 
 
 def _render_class_table(incident: Incident, objectives: ServiceObjectives | None) -> list[str]:
     rows = _build_class_rows(incident, objectives)
-    return ["## What clients met, by class", "", *_render_table(CLASS_TABLE_HEADER, rows), ""] if rows else []
+    return ["## Client impact by traffic class", "", *_render_table(CLASS_TABLE_HEADER, rows), ""] if rows else []
 
 
 def _render_evidence(incident: Incident) -> list[str]:
     if not incident.evidence:
         return []
-    return ["## What was taken as evidence", "", *(f"- {text}" for text in incident.evidence), ""]
+    return ["## Captured evidence", "", *(f"- {text}" for text in incident.evidence), ""]
 
 
 def _build_client_rows(attribution: Attribution) -> list[_ClientRow]:
@@ -225,25 +222,25 @@ def _count_omitted_clients(attribution: Attribution) -> int:
 def _render_client_table(attribution: Attribution) -> list[str]:
     if not attribution.transactions:
         return []
-    header = ("at (UTC)", "told", "user", "database", "application", "address", "server")
+    header = ("time (UTC)", "outcome", "user", "database", "application", "address", "server")
     rows = [
         (c.at, c.outcome, c.client.user, c.client.database, c.client.application, c.client.address, c.server)
         for c in _build_client_rows(attribution)
     ]
     more = _count_omitted_clients(attribution)
-    left_out = ("", f"And {more} more.") if more else ()
-    return ["## Whose transactions were cut off", "", *_render_table(header, rows), *left_out, ""]
+    left_out = ("", f"{more} more are not shown.") if more else ()
+    return ["## Interrupted transactions", "", *_render_table(header, rows), *left_out, ""]
 
 
 def _build_tiles(incident: Incident) -> list[_Tile]:
     impact, stall_ms = incident.impact, incident.stall_ms
-    unknown_text = "not known"
+    unknown_text = "unknown"
     failed = None if impact is None else impact.refused + impact.unknown + impact.rolled_back
     return [
         _Tile(
             "Longest stall",
             unknown_text if stall_ms is None else format_duration(stall_ms),
-            "from the first sign until writes were served" if impact is None else "wait of one statement at a proxy",
+            "until writes resumed" if impact is None else "wait of one statement at a proxy",
         ),
         _Tile(
             "Acknowledged writes lost",
@@ -254,21 +251,17 @@ def _build_tiles(incident: Incident) -> list[_Tile]:
             else unknown_text,
             "proved" if incident.losses.nothing_lost else "transactions; see below",
         ),
-        _Tile(
-            "Statements held", unknown_text if impact is None else format_count(impact.held), "they waited and went on"
-        ),
-        _Tile(
-            "Statements failed", unknown_text if failed is None else format_count(failed), "refused, cut off or undone"
-        ),
+        _Tile("Statements held", unknown_text if impact is None else format_count(impact.held), "waited at a proxy"),
+        _Tile("Statements failed", unknown_text if failed is None else format_count(failed), "refused or interrupted"),
     ]
 
 
 def _render_causes(incident: Incident) -> list[str]:
     lines = []
     for cause in incident.causes:
-        lines.append(f"- **{cause.description}**" + (f" (look at {cause.hint})" if cause.hint else ""))
+        lines.append(f"- **{cause.description}**" + (f" (check {cause.hint})" if cause.hint else ""))
         lines += [f"  - {text}" for text in cause.evidence]
-    return lines or ["The journal tells of nothing that would explain it."]
+    return lines or ["The event log shows no possible cause."]
 
 
 def _build_lost_rows(lost_reports: Sequence[LostTransactionReport]) -> list[_LostRow]:
@@ -293,7 +286,7 @@ def _render_lost_table(lost_reports: Sequence[LostTransactionReport]) -> list[st
     if not lost:
         return []
     rows = [(row.node, str(row.xid), row.committed_at, row.changes) for row in lost[:MAX_LISTED]]
-    return ["", *_render_table(("node", "xid", "committed (UTC)", "what it wrote"), rows)]
+    return ["", *_render_table(("node", "xid", "committed (UTC)", "changes"), rows)]
 
 
 def _render_table(header: Sequence[str], rows: Sequence[Sequence[str]]) -> list[str]:

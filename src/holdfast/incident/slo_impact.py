@@ -1,4 +1,4 @@
-"""What an incident cost: its stall and its loss against what was promised, and for each class of sessions. Pure."""
+"""Impact of an incident on the service level objectives (RTO, RPO, availability), overall and per traffic class."""
 
 from __future__ import annotations
 
@@ -13,15 +13,15 @@ from pydantic import JsonValue
 from holdfast.model.formatting import format_count, format_duration
 
 MONTH_MS: Final = 30 * 24 * 3600 * 1000
-"""What an availability objective is counted over."""
-CLASS_TABLE_HEADER: Final = ("class", "held", "refused", "failed", "longest wait", "of the error budget")
+"""Period over which availability is measured."""
+CLASS_TABLE_HEADER: Final = ("class", "held", "refused", "failed", "longest wait", "error budget used")
 _COMMIT_TIMESTAMP: Final = re.compile(r"\A(\d+)-(\d\d)-(\d\d) (\d\d):(\d\d):(\d\d)(\.\d+)? UTC\Z")
 _COUNTER_NAMES: Final = frozenset(("held", "refused", "unknown", "rolled_back", "longest_ms"))
 
 
 @dataclass(frozen=True, slots=True)
 class ClassImpact:
-    """What the sessions of one class of traffic met at the proxies; ``longest_ms``: the longest wait of a statement."""
+    """Impact on one traffic class. ``longest_ms`` is the longest wait of a single statement."""
 
     name: str
     held: int = 0
@@ -32,16 +32,16 @@ class ClassImpact:
 
     @property
     def failed(self) -> int:
-        """Statements and transactions that were cut off."""
         return self.unknown + self.rolled_back
 
 
 @dataclass(frozen=True, slots=True)
 class DataLoss:
-    """``proved``: nothing that was acknowledged is lost; else ``doubts`` say why that is not proved.
+    """Data loss of an incident.
 
-    ``transactions``: how many the lists name, whose clients may have been told of them. ``reach_ms``: how long before
-    the first sign the oldest of them was committed; None if that is not known.
+    ``nothing_lost`` means it is proved that no acknowledged commit was lost; otherwise ``doubts`` gives the reasons.
+    ``transactions`` counts the lost client transactions, which may have been acknowledged. ``loss_window_ms`` is the
+    age of the oldest one at the start of the incident, or None if unknown.
     """
 
     nothing_lost: bool
@@ -52,10 +52,10 @@ class DataLoss:
 
 @dataclass(frozen=True, slots=True)
 class ServiceObjectives:
-    """What was promised; None: nothing.
+    """Objectives from the policy; None if not set.
 
-    ``rto_ms``: no stall is longer. ``rpo_ms``: what is lost reaches no further back. ``availability_percent``: the
-    share of each 30 days without a stall and without writes that are lost afterwards; what it leaves is the budget.
+    ``rto_ms`` limits the stall and ``rpo_ms`` the loss window. Both count against ``availability_percent``, whose
+    remainder over 30 days is the error budget.
     """
 
     rto_ms: int | None = None
@@ -65,7 +65,7 @@ class ServiceObjectives:
 
 @dataclass(frozen=True, slots=True)
 class ClassSloImpact:
-    """``budget_percent``: the part of the budget that the longest wait of the class took; None without a budget."""
+    """Result for one traffic class. ``budget_percent`` is its longest wait relative to the error budget."""
 
     name: str
     rto_met: bool | None
@@ -74,9 +74,10 @@ class ClassSloImpact:
 
 @dataclass(frozen=True, slots=True)
 class SloImpact:
-    """Kept or not is None where nothing was promised, or it is not known; percentages are parts of ``budget_ms``.
+    """Achieved RTO and RPO. A field is None if its objective is not set or its value is unknown.
 
-    The stall is counted once, and the time whose writes are lost on top: they were acknowledged, and are not there.
+    Percentages refer to ``budget_ms``. The loss window counts in addition to the stall, because the writes acknowledged
+    during it no longer exist.
     """
 
     stall_ms: int | None
@@ -90,7 +91,7 @@ class SloImpact:
 
 
 def sum_impact_by_class(reports: Iterable[JsonValue]) -> tuple[ClassImpact, ...]:
-    """The sum of what the proxies told of each class, by its name; what is no such account is passed over."""
+    """Sum the ``classes`` details of ``clients.held`` events by class, skipping malformed entries."""
     totals: dict[str, ClassImpact] = {}
     for classes in reports:
         for name, counters in classes.items() if isinstance(classes, dict) else ():
@@ -110,10 +111,10 @@ def sum_impact_by_class(reports: Iterable[JsonValue]) -> tuple[ClassImpact, ...]
 
 
 def compute_loss_window_ms(committed_at: Sequence[str], onset_ms: float) -> int | None:
-    """How long before the first sign the oldest of the lost commits was; None if there is none, or one cannot be read.
+    """Return the age of the oldest commit at ``onset_ms`` (Unix time), or None if it cannot be determined.
 
-    ``committed_at`` are times as PostgreSQL wrote them, ``first_sign_ms`` is Unix time. One that is later than the
-    first sign (clocks differ, and a cut-off primary goes on) reaches back by a millisecond: it is lost nevertheless.
+    ``committed_at`` holds timestamps in PostgreSQL's format. The result is at least 1 ms: a commit after the onset
+    (clock skew, or a partitioned primary) is still lost.
     """
     times_ms = [_parse_unix_ms(text) for text in committed_at]
     known = [ms for ms in times_ms if ms is not None]
@@ -130,7 +131,6 @@ def _parse_unix_ms(text: str) -> float | None:
 def compute_slo_impact(
     objectives: ServiceObjectives, stall_ms: int | None, losses: DataLoss, classes: Sequence[ClassImpact] = ()
 ) -> SloImpact:
-    """What an incident took of what was promised."""
     availability = objectives.availability_percent
     budget_ms = None if availability is None else MONTH_MS * (100 - availability) / 100
     return SloImpact(
@@ -159,40 +159,38 @@ def _compute_budget_percent(ms: int | None, budget_ms: float | None) -> float | 
 
 
 def describe_slo_impact(objectives: ServiceObjectives, impact: SloImpact) -> tuple[str, ...]:
-    """The same for people: a line for each objective that there is and that something is known of."""
+    """Return one sentence for each objective that is set and can be evaluated."""
     lines = []
     if impact.rto_met is not None and impact.stall_ms is not None and objectives.rto_ms is not None:
-        limit = format_duration(objectives.rto_ms)
-        lines.append(
-            f"A stall of {format_duration(impact.stall_ms)} against at most {limit}: {_format_met(impact.rto_met)}."
-        )
+        stall, limit = format_duration(impact.stall_ms), format_duration(objectives.rto_ms)
+        lines.append(f"RTO {_format_met(impact.rto_met)}: the stall was {stall}, the objective is {limit}.")
     if objectives.rpo_ms is not None and impact.stall_ms is not None:
         lines.append(_describe_loss(objectives.rpo_ms, impact))
     if objectives.availability_percent is not None and impact.budget_ms is not None and impact.stall_ms is not None:
-        usage = f"this took {impact.stall_percent:.1f} % of it"
+        usage = f"the stall used {impact.stall_percent:.1f} %"
         if impact.loss_window_ms:
-            usage += f", and the time whose writes are lost {impact.loss_percent:.1f} %"
+            usage += f", and the loss window {impact.loss_percent:.1f} %"
         budget = format_duration(impact.budget_ms)
-        lines.append(f"{objectives.availability_percent:g} % of 30 days leave {budget} a month; {usage}.")
+        lines.append(f"The 30-day error budget at {objectives.availability_percent:g} % is {budget}; {usage}.")
     return tuple(lines)
 
 
 def _describe_loss(max_ms: int, impact: SloImpact) -> str:
-    objective_text = f"at most {format_duration(max_ms)}" if max_ms else "nothing"
+    objective = f"the objective is {format_duration(max_ms) if max_ms else 'no loss'}"
     if impact.loss_window_ms is None:
-        return f"How far back what is lost reaches is not known; promised was {objective_text}."
+        return f"RPO unknown: the loss window could not be determined, {objective}."
     if impact.loss_window_ms == 0:
-        return f"Nothing that was acknowledged is lost, against {objective_text}: kept."
+        return f"RPO met: no acknowledged commit was lost, {objective}."
     window = format_duration(impact.loss_window_ms)
-    return f"What is lost reaches {window} back, against {objective_text}: {_format_met(bool(impact.rpo_met))}."
+    return f"RPO {_format_met(bool(impact.rpo_met))}: the loss window was {window}, {objective}."
 
 
 def _format_met(met: bool) -> str:
-    return "kept" if met else "missed"
+    return "met" if met else "missed"
 
 
 def build_class_rows(classes: Sequence[ClassImpact], impact: SloImpact) -> list[tuple[str, str, str, str, str, str]]:
-    """A table of what each class met, under CLASS_HEAD."""
+    """Return one table row per class, with the columns of `CLASS_TABLE_HEADER`."""
     costs = {item.name: item for item in impact.classes}
     return [
         (

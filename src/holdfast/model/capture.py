@@ -11,7 +11,7 @@ from pydantic import JsonValue, TypeAdapter, ValidationError
 from holdfast.model.json_record import JsonRecord, get_adapter
 from holdfast.model.lsn import Lsn, TimelineHistory, WalPosition
 
-CAPTURE_FORMAT = 1
+CAPTURE_FORMAT = 2
 
 
 class CaptureFileKind(StrEnum):

@@ -8,6 +8,7 @@ import pwd
 import shutil
 import socket
 import subprocess
+import sys
 from collections.abc import Iterator
 from dataclasses import replace
 from datetime import UTC, datetime
@@ -22,8 +23,8 @@ from holdfast.forensics.capture.upload import CaptureUploader, create_uploader
 from holdfast.model.capture import CapturedFile, CaptureFileKind, CaptureManifest, CaptureState, CaptureTrigger
 from holdfast.model.errors import ConfigurationError, HostEnvironmentError
 from holdfast.sandbox.prerequisites import find_server_user
-from holdfast.storage.s3 import S3Credentials, build_authorization_header
-from tests.support.agent.object_storage import KEY, FakeStorage, storage
+from holdfast.storage.s3 import PART_BYTES, S3Bucket, S3Credentials
+from tests.support.agent.object_storage import KEY, FakeStorage, build_authorization_header, storage
 from tests.support.ports import free_port
 
 CONTENTS = {
@@ -132,7 +133,7 @@ async def test_what_broke_off_goes_on_where_it_was(tmp_path: Path) -> None:
     capture = capture_in(tmp_path)
     async with storage() as place:
         place.refuses_after = 2
-        with pytest.raises(HostEnvironmentError, match="503 <Code>SlowDown"):
+        with pytest.raises(HostEnvironmentError, match="503 .*<Code>SlowDown"):
             await to_storage(place, tmp_path).upload(capture, nothing)
         assert len(place.objects) == 2
         assert read_capture(Path(capture.directory)).sent_to is None
@@ -156,13 +157,13 @@ async def test_a_file_that_was_changed_since_is_not_taken(tmp_path: Path) -> Non
     capture = capture_in(tmp_path)
     (Path(capture.directory) / FILES_DIR / "data/global/pg_control").write_bytes(b"forged!")
     async with storage() as place:
-        with pytest.raises(HostEnvironmentError, match="XAmzContentSHA256Mismatch"):
+        with pytest.raises(HostEnvironmentError, match="checksum does not match"):
             await to_storage(place, tmp_path).upload(capture, nothing)
 
 
 async def test_storage_that_is_not_there_is_named(tmp_path: Path) -> None:
     place = FakeStorage(f"http://127.0.0.1:{free_port()}")
-    with pytest.raises(HostEnvironmentError, match=r"127.0.0.1:\d+ cannot be reached"):
+    with pytest.raises(HostEnvironmentError, match=r"could not upload .* to http://127.0.0.1:\d+"):
         await to_storage(place, tmp_path).upload(capture_in(tmp_path), nothing)
 
 
@@ -260,7 +261,7 @@ async def test_what_broke_off_over_ssh_goes_on_where_it_was(ssh: CaptureSettings
         owner = (tmp_path / "target").stat()
         for path in (in_the_way, *in_the_way.parents[:4]):
             os.chown(path, owner.st_uid, owner.st_gid)
-    with pytest.raises(HostEnvironmentError, match="does not take the capture"):
+    with pytest.raises(HostEnvironmentError, match="could not upload capture"):
         await sender.upload(capture, nothing)
     assert read_capture(Path(capture.directory)).sent_to is None
     in_the_way.chmod(0o600)
@@ -275,3 +276,22 @@ async def test_a_host_that_is_not_there_is_named(ssh: CaptureSettings, tmp_path:
     assert sender is not None
     with pytest.raises(HostEnvironmentError, match=r"ssh://nobody@127.0.0.1.*Connection refused"):
         await sender.upload(capture_in(ssh.directory), nothing)
+
+
+async def test_large_file_is_uploaded_in_parts_only_if_its_checksum_matches(tmp_path: Path) -> None:
+    content, path = os.urandom(PART_BYTES + 1000), tmp_path / "large"
+    path.write_bytes(content)
+    async with storage() as server:
+        bucket = S3Bucket(server.endpoint, "bucket", "us-east-1", KEY, None)
+        with pytest.raises(HostEnvironmentError, match="checksum does not match"):
+            await bucket.put("large", path, "0" * 64)
+        assert server.objects == {}
+        await bucket.put("large", path, hashlib.sha256(content).hexdigest())
+    assert len(server.parts) == 2
+    assert server.objects == {"/bucket/large": content}
+
+
+def test_missing_obstore_error_names_the_extra(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setitem(sys.modules, "obstore.store", None)
+    with pytest.raises(ConfigurationError, match=r"pip install 'pg-holdfast\[s3\]'"):
+        S3Bucket("http://127.0.0.1:1", "bucket", "us-east-1", KEY, None)

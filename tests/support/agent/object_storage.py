@@ -3,18 +3,38 @@
 from __future__ import annotations
 
 import hashlib
+import hmac
 import re
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Mapping
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
 
 from aiohttp import web
 
-from holdfast.storage.s3 import S3Credentials, build_authorization_header
+from holdfast.storage.s3 import S3Credentials
 
 KEY = S3Credentials("AKIDEXAMPLE", "secret/of+it")
-_SIGNED = re.compile(r"SignedHeaders=([a-z0-9;-]+),Signature=([0-9a-f]{64})\Z")
+_SIGNED = re.compile(r"SignedHeaders=([a-z0-9;-]+), Signature=([0-9a-f]{64})\Z")
+
+
+def build_authorization_header(
+    credentials: S3Credentials, region: str, method: str, target: str, headers: Mapping[str, str], at: datetime
+) -> str:
+    """Compute an AWS Signature Version 4 header. ``target`` is the encoded path and query string."""
+    day, timestamp = f"{at:%Y%m%d}", f"{at:%Y%m%dT%H%M%SZ}"
+    names = sorted(headers)
+    lines = [f"{name}:{headers[name].strip()}\n" for name in names]
+    path, _, query = target.partition("?")
+    query = "&".join(sorted(p if "=" in p else f"{p}=" for p in query.split("&") if p))
+    canonical = "\n".join((method, path, query, "".join(lines), ";".join(names), headers["x-amz-content-sha256"]))
+    scope = f"{day}/{region}/s3/aws4_request"
+    digest = hashlib.sha256(canonical.encode()).hexdigest()
+    key = f"AWS4{credentials.secret}".encode()
+    for part in (day, region, "s3", "aws4_request", f"AWS4-HMAC-SHA256\n{timestamp}\n{scope}\n{digest}"):
+        key = hmac.digest(key, part.encode(), "sha256")
+    signed = ";".join(names)
+    return f"AWS4-HMAC-SHA256 Credential={credentials.access_key_id}/{scope}, SignedHeaders={signed}, Signature={key.hex()}"
 
 
 @dataclass
@@ -24,6 +44,7 @@ class FakeStorage:
     endpoint: str = ""
     objects: dict[str, bytes] = field(default_factory=dict)
     refuses_after: int | None = None
+    parts: dict[int, bytes] = field(default_factory=dict)
 
     async def put(self, request: web.Request) -> web.Response:
         """One object; 503 if it is to be refused, 403 for a wrong signature, 400 for another body than was signed."""
@@ -38,14 +59,23 @@ class FakeStorage:
         headers = {name: request.headers[name] for name in found[1].split(";")}
         at = datetime.strptime(request.headers["x-amz-date"], "%Y%m%dT%H%M%SZ").replace(tzinfo=UTC)
         if (
-            build_authorization_header(KEY, "us-east-1", "PUT", request.raw_path, headers, at)
+            build_authorization_header(KEY, "us-east-1", request.method, request.raw_path, headers, at)
             != request.headers["authorization"]
         ):
             return web.Response(status=403, text="<Code>SignatureDoesNotMatch</Code>")
         if hashlib.sha256(body).hexdigest() != request.headers["x-amz-content-sha256"]:
             return web.Response(status=400, text="<Code>XAmzContentSHA256Mismatch</Code>")
-        self.objects[request.path] = body
-        return web.Response()
+        if "uploads" in request.query:
+            self.parts.clear()
+            return web.Response(text="<Result><UploadId>1</UploadId></Result>")
+        if "partNumber" in request.query:
+            self.parts[int(request.query["partNumber"])] = body
+        elif request.method == "POST":
+            self.objects[request.path] = b"".join(part for _, part in sorted(self.parts.items()))
+            return web.Response(text="<Result><ETag>1</ETag></Result>")
+        elif request.method == "PUT":
+            self.objects[request.path] = body
+        return web.Response(headers={"ETag": "1"})
 
 
 @asynccontextmanager
@@ -53,7 +83,7 @@ async def storage() -> AsyncIterator[FakeStorage]:
     """It listens on a port of its own meanwhile."""
     found = FakeStorage()
     app = web.Application(client_max_size=1 << 30)
-    app.router.add_put("/{path:.*}", found.put)
+    app.router.add_route("*", "/{path:.*}", found.put)
     runner = web.AppRunner(app)
     await runner.setup()
     try:

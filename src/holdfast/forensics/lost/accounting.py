@@ -1,7 +1,4 @@
-"""What the log beyond the fork held, copied and listed before a rewind destroys it (protocol.md, "Forensics").
-
-In this order: copy, list, salvage; then the directory may be touched.
-"""
+"""Preservation and analysis of divergent WAL before pg_rewind destroys it (docs/internals/protocol.md)."""
 
 from __future__ import annotations
 
@@ -34,10 +31,10 @@ _log = structlog.get_logger(__name__)
 
 REPORT_FILE = "lost.json"
 MAX_COPY_BYTES = 1024**3
-"""More divergent log than this is listed, but not copied."""
+"""Divergent WAL larger than this is analyzed but not copied."""
 MAX_KEPT_REPORTS = 10
 LOOK_BACK_BYTES = 64 * 1024 * 1024
-"""How far before the fork is read for what a transaction wrote that was committed beyond it."""
+"""WAL read before the divergence point, to find earlier writes of transactions that committed after it."""
 _SERVER_LOG_BYTES = 1024 * 1024
 _RELATION_NAMES_QUERY = """
 SELECT t || '/' || d || '/' || f, current_database(), n.nspname, c.relname
@@ -56,16 +53,16 @@ async def build_lost_transaction_report(
     source_conninfo: str,
     progress: Callable[[str, float | None], None],
 ) -> LostTransactionReport:
-    """Copy and list the log beyond the fork of the stopped directory; raises PostgresError and OSError."""
+    """Copy and analyze the stopped node's divergent WAL and salvage its rows. Raises `PostgresError` or `OSError`."""
     wal_dir = instance.layout.wal_dir
     local_history = await asyncio.to_thread(read_history, wal_dir, local_end.timeline) or ()
     divergence = find_divergence_point(local_end, local_history, timeline, history)
     incarnation = instance.layout.read_incarnation() or "00000000"
     target = instance.state_dir / "evidence" / f"epoch-{timeline}-{incarnation}"
-    progress("copying the log beyond the fork", None)
+    progress("copying divergent WAL", None)
     control = await read_control(instance.installation, instance.layout.data_dir, instance.user)
     omitted = await asyncio.to_thread(_copy_evidence, instance, target, divergence, control.segment_bytes)
-    progress("listing the transactions beyond the fork", None)
+    progress("listing lost transactions", None)
     wal, read_error = await _scan_divergent_wal(instance, divergence, local_end.lsn, control.segment_bytes)
     transactions = await _resolve_relation_names(wal.list_transactions(), source_conninfo)
     report = LostTransactionReport(
@@ -89,7 +86,7 @@ async def build_lost_transaction_report(
 
 
 def read_lost_transaction_reports(state_dir: Path) -> list[LostTransactionReport]:
-    """What was accounted for on this node, oldest first; raises RegisterError for one that cannot be read."""
+    """Return this node's reports, oldest first. Raises `StoredStateError` if one is invalid."""
     paths = sorted((state_dir / "evidence").glob(f"*/{REPORT_FILE}"), key=lambda p: p.stat().st_mtime)
     return [LostTransactionReport.from_json(path.read_bytes()) for path in paths]
 
@@ -106,7 +103,7 @@ def _copy_evidence(instance: Instance, target: Path, divergence: DivergencePoint
     segments = _list_segments(instance, divergence.timeline, divergence.lsn, segment_bytes)
     needed_bytes = sum(p.stat().st_size for p in segments)
     if needed_bytes > MAX_COPY_BYTES or 2 * needed_bytes > get_free_bytes(target):
-        omitted.append(f"{needed_bytes:,} bytes of log: more than may be copied, or too little room for them")
+        omitted.append(f"{needed_bytes:,} bytes of WAL: over the size limit or not enough free space")
         segments = []
     (target / "pg_wal").mkdir(exist_ok=True)
     histories = layout.wal_dir.glob("*.history")
@@ -132,10 +129,10 @@ def _prune_reports(directory: Path) -> None:
 async def _scan_divergent_wal(
     instance: Instance, divergence: DivergencePoint, end: Lsn, segment_bytes: int
 ) -> tuple[DivergentWalParser, str]:
-    """What was read, and why not all of it was."""
+    """Return the parser with its results, and an error message if not all of the WAL could be read."""
     segments = _list_segments(instance, divergence.timeline, Lsn(0), segment_bytes)
     if not segments:
-        raise PostgresError(f"no log of timeline {divergence.timeline} is left to list")
+        raise PostgresError(f"no WAL segments of timeline {divergence.timeline} remain")
     name = segments[0].name
     oldest = Lsn(int(name[8:16], 16) * 2**32 + int(name[16:], 16) * segment_bytes)
     start = max(oldest, Lsn(max(0, divergence.lsn - LOOK_BACK_BYTES)))
@@ -143,16 +140,16 @@ async def _scan_divergent_wal(
     arguments = build_waldump_arguments(instance.layout.wal_dir, divergence.timeline, start, end, segment_bytes)
     status, stderr = await run_waldump(instance.installation, instance.user, arguments, wal.feed)
     if status != 0 and "invalid record length" not in stderr and "invalid magic number" not in stderr:
-        raise PostgresError(f"pg_waldump could not read the log beyond the fork: {stderr}")
+        raise PostgresError(f"pg_waldump could not read the divergent WAL: {stderr}")
     if oldest > divergence.lsn:
-        stderr = f"its log from {divergence.lsn} to {oldest} is gone. {stderr}".rstrip()
+        stderr = f"WAL from {divergence.lsn} to {oldest} is missing. {stderr}".rstrip()
     return wal, stderr if status != 0 or oldest > divergence.lsn else ""
 
 
 async def _resolve_relation_names(
     transactions: tuple[LostTransaction, ...], conninfo: str
 ) -> tuple[LostTransaction, ...]:
-    """With names for the relations of database ``postgres``, where Holdfast keeps its own; the others keep numbers."""
+    """Resolve relation names in database ``postgres``. Relations in other databases keep their numeric keys."""
     keys = sorted({key for t in transactions for key in t.relations})
     numbers: list[list[int]] = [[int(key.split("/")[i]) for key in keys] for i in range(3)]
     names: dict[str, str] = {}
@@ -161,7 +158,7 @@ async def _resolve_relation_names(
             cursor: psycopg.AsyncCursor[Any] = await connection.execute(_RELATION_NAMES_QUERY.encode(), numbers)
             names = {key: format_name(*parts) for key, *parts in await cursor.fetchall()}
     except psycopg.Error as error:
-        _log.warning("relations have no names", error=str(error))
+        _log.warning("lost.relation_lookup_failed", error=str(error))
     return tuple(
         replace(t, relations={names.get(key, key): tuples for key, tuples in t.relations.items()}) for t in transactions
     )

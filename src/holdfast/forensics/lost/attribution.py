@@ -1,4 +1,4 @@
-"""Whose the transactions were that a lost server took with it: read from the proxies' entries of the journal. Pure."""
+"""Clients whose transactions were interrupted by a server failure, according to the proxies' events."""
 
 from __future__ import annotations
 
@@ -11,15 +11,11 @@ from holdfast.model.client_identity import ClientIdentity, InterruptedOutcome
 from holdfast.model.event import Event
 
 EVENT_KIND = "outcomes.unknown"
-"""Of the entries."""
 
 
 @dataclass(frozen=True, slots=True)
 class InterruptedTransaction:
-    """One transaction without an answer: whose it was, on which primary it ran, and what its client was told.
-
-    ``at_ms`` is the proxy's wall clock (Unix time) when the server was lost.
-    """
+    """Interrupted transaction with the outcome reported to its client. ``at_ms`` is Unix time on the proxy."""
 
     client: ClientIdentity
     outcome: InterruptedOutcome
@@ -31,18 +27,17 @@ class InterruptedTransaction:
 
 @dataclass(frozen=True, slots=True)
 class Attribution:
-    """All of them, oldest first; ``unnamed`` is how many more there were than the proxies named."""
+    """Interrupted transactions, oldest first. ``omitted_count`` counts those that the proxies did not list."""
 
     transactions: tuple[InterruptedTransaction, ...] = ()
     omitted_count: int = 0
 
     def filter_by_epoch(self, epoch: int) -> tuple[InterruptedTransaction, ...]:
-        """Those that ran on the primary of one epoch."""
         return tuple(transaction for transaction in self.transactions if transaction.epoch == epoch)
 
 
 def attribute_transactions(events: Iterable[Event]) -> Attribution:
-    """What the entries tell; what cannot be read of them is left out."""
+    """Collect the interrupted transactions from the events, skipping malformed entries."""
     matching = [event for event in events if event.kind == EVENT_KIND]
     transactions = [transaction for event in matching for transaction in _parse_transactions(event)]
     unnamed = [event.detail.get("omitted_count") for event in matching]
@@ -71,5 +66,4 @@ def _parse_transaction(entry: JsonValue, source: str) -> InterruptedTransaction 
 
 
 def filter_in_doubt(transactions: Sequence[InterruptedTransaction]) -> tuple[InterruptedTransaction, ...]:
-    """Those that do not know whether their transaction was committed."""
     return tuple(transaction for transaction in transactions if transaction.outcome is InterruptedOutcome.UNKNOWN)

@@ -1,4 +1,4 @@
-"""Whether anything that was acknowledged is lost: said only where journal and lists prove it. Pure."""
+"""Proof, from the event log and the lost transaction reports, that no acknowledged commit was lost."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ NOT_CHECKED = (
     "changes that never reached the WAL (synchronous_commit = off unseen by the proxy, unlogged tables created in the "
     "last seconds), and sequence values used by transactions that did not commit"
 )
-"""The part that no accounting can cover."""
+"""Losses that WAL analysis cannot detect."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -37,10 +37,10 @@ class LossAssessment:
 
 
 def get_quorums_by_epoch(events: Sequence[Event]) -> dict[int, Quorum | None]:
-    """The committed quorum of the register when each epoch was opened; None where the journal does not tell it.
+    """Return the committed quorum at the time each epoch was opened, or None where the event log is ambiguous.
 
-    At that moment it is what every acknowledged commit has fulfilled: the register tightens only when the log so far
-    has it, and is loosened before PostgreSQL is (protocol.md, "Changing S and k").
+    Every acknowledged commit satisfied that quorum: the cluster state is tightened only after the existing WAL meets
+    the new quorum, and is relaxed before PostgreSQL's setting (docs/internals/protocol.md).
     """
     result: dict[int, list[Quorum | None]] = defaultdict(list)
     for event in events:
@@ -56,15 +56,15 @@ def was_synchronous(report: LostTransactionReport, quorums_by_epoch: Mapping[int
 
 
 def has_no_client_transactions(report: LostTransactionReport) -> bool:
-    """Whether it is proved that a divergent log holds no transaction of a client."""
+    """Return True if the divergent WAL was read completely and contains no client transaction."""
     return not report.client_transactions and not report.read_error
 
 
 def find_duplicate_reports(reports: Sequence[LostTransactionReport]) -> dict[int, LostTransactionReport]:
-    """Of which accounts (by position) another one has every transaction, with its rows: to bring back both is too much.
+    """Map the index of each redundant report to a report that contains all of its transactions and rows.
 
-    A standby that was not asked, or was not there when the new primary was chosen, may have had more of the old one's
-    log: it is taken back like the old primary, and both list the same transactions.
+    A standby that missed the election may have received some of the old primary's divergent WAL. Both nodes then report
+    the same transactions, which must be restored only once.
     """
     result: dict[int, LostTransactionReport] = {}
     for i, report in enumerate(reports):
@@ -85,13 +85,14 @@ def assess_losses(
     epoch: int | None,
     only_epochs: Collection[int] | None = None,
 ) -> LossAssessment:
-    """What journal and lists amount to; ``epoch`` is the register's, None if nobody knows it.
+    """Assess whether acknowledged commits were lost.
 
-    ``only``: the openings of these epochs are meant, not every one so far.
+    ``epoch`` is the current epoch, or None if unknown. ``only_epochs`` restricts the assessment to the failovers that
+    opened those epochs.
     """
     if epoch is None:
-        return LossAssessment(False, ("the store has no register, or does not answer: the journal is missing",))
-    doubts = [f"{node} does not answer: what it knows is missing" for node in unreachable]
+        return LossAssessment(False, ("the event log is unavailable: the DCS is unreachable or has no cluster state",))
+    doubts = [f"{node} is unreachable, so its reports are missing" for node in unreachable]
     quorums_by_epoch = get_quorums_by_epoch(events)
     epochs = range(2, epoch + 1) if only_epochs is None else only_epochs
     for report in (a for a in reports if only_epochs is None or not set(a.superseding_epochs).isdisjoint(only_epochs)):
@@ -117,7 +118,7 @@ def find_durability_exceptions(events: Sequence[Event], epochs: Collection[int])
 def find_unexamined_wal(
     events: Sequence[Event], reports: Sequence[LostTransactionReport], epochs: Collection[int]
 ) -> list[str]:
-    """Describe each accounting step that was skipped, has failed or is pending for the epochs ``meant``."""
+    """Describe each accounting step that was skipped, has failed or is pending for the epochs given."""
     quorums_by_epoch, examined = (
         get_quorums_by_epoch(events),
         _find_examined_epochs(events, reports) | _find_switchovers(events),
@@ -133,9 +134,9 @@ def find_unexamined_wal(
         former = leaders.get(max((served for served in leaders if served < number), default=0))
         quorum = quorums_by_epoch.get(number)
         if former is None or quorum is None:
-            result.append(f"the event log does not name the primary or does not tell its quorum before epoch {number}")
+            result.append(f"the event log does not name the primary or its quorum before epoch {number}")
         elif reason := _explain_unexamined(events, former, number):
-            mode = "required a quorum" if quorum.num_sync else "were local"
+            mode = "required a quorum" if quorum.num_sync else "were asynchronous"
             result.append(f"commits {mode} before epoch {number}, and the former primary {former} {reason}")
     return result
 
@@ -163,12 +164,12 @@ def _explain_unexamined(events: Sequence[Event], node: str, epoch: int) -> str |
 def find_salvage_gaps(
     events: Sequence[Event], reports: Sequence[LostTransactionReport], unreachable: Sequence[str], epoch: int
 ) -> list[str]:
-    """Why it is not certain that the lists, with their rows, have everything that was lost up to ``epoch``."""
-    result = [f"{node} does not answer: what it knows is missing" for node in unreachable]
+    """Return the reasons why the salvaged rows may not cover everything lost up to ``epoch``."""
+    result = [f"{node} is unreachable, so its reports are missing" for node in unreachable]
     for report in reports:
-        where = f"the log of {report.member.node} that epoch {report.epoch} replaced"
+        where = f"the WAL of {report.member.node} that epoch {report.epoch} replaced"
         if report.read_error:
-            result.append(f"{where} was not listed to its end: {report.read_error}")
+            result.append(f"{where} was not read to its end: {report.read_error}")
         if report.salvage is None and report.client_transactions:
             result.append(f"the rows of {where} were not read")
         elif report.salvage is not None:
@@ -177,7 +178,7 @@ def find_salvage_gaps(
 
 
 def _find_examined_epochs(events: Sequence[Event], reports: Sequence[LostTransactionReport]) -> set[int]:
-    """Epochs whose former primary left a log that was listed; a standby may leave one too, which says nothing of it."""
+    """Return the epochs for which the former primary has a report. A standby's report does not count."""
     leaders = {e.epoch: str(e.detail.get("leader")) for e in events if e.kind == "epoch.serving"}
     examined: set[int] = set()
     for report in reports:

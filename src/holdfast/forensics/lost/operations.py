@@ -1,4 +1,4 @@
-"""What a local cluster lost with divergent logs: asked of every agent, with names for the relations."""
+"""Retrieval of lost transaction reports from the agents, and of salvaged rows from local files."""
 
 from __future__ import annotations
 
@@ -34,7 +34,9 @@ SELECT k.key, current_database(), n.nspname, c.relname
 
 
 async def read_lost_reports(cluster: ClusterClient) -> tuple[list[LostTransactionReport], list[str]]:
-    """Every account, oldest epoch first, and the nodes whose agents do not answer."""
+    """Return all reports, oldest epoch first, and the names of the unreachable agents."""
+    from aiohttp import ClientError
+
     reports: list[LostTransactionReport] = []
     unreachable: list[str] = []
     for name in cluster.nodes:
@@ -46,7 +48,6 @@ async def read_lost_reports(cluster: ClusterClient) -> tuple[list[LostTransactio
 
 
 def drop_duplicate_reports(reports: list[LostTransactionReport]) -> list[LostTransactionReport]:
-    """The accounts that are needed to bring everything back once."""
     duplicates = find_duplicate_reports(reports)
     return [report for i, report in enumerate(reports) if i not in duplicates]
 
@@ -54,7 +55,7 @@ def drop_duplicate_reports(reports: list[LostTransactionReport]) -> list[LostTra
 async def read_loss_assessment(
     cluster: ClusterClient, reports: list[LostTransactionReport], unreachable: list[str]
 ) -> tuple[LossAssessment, list[LostTransactionReport]]:
-    """Return the result of the accounting, and the accounts whose commits required a quorum."""
+    """Return the loss assessment and the reports whose commits required a quorum."""
     try:
         cluster_state, events = await cluster.read_cluster_state(), await cluster.events()
     except DcsUnavailableError:
@@ -67,7 +68,7 @@ async def read_loss_assessment(
 
 
 async def read_attribution(cluster: ClusterClient) -> Attribution:
-    """The clients of transactions that lost servers took with them, as far as the journal reaches back."""
+    """Return the interrupted transactions in the event log, or none if the DCS is unavailable."""
     try:
         return attribute_transactions(await cluster.events())
     except DcsUnavailableError:
@@ -76,7 +77,7 @@ async def read_attribution(cluster: ClusterClient) -> Attribution:
 
 @dataclass(frozen=True, slots=True)
 class SalvagedRow:
-    """One row that a lost transaction changed; ``table`` is its full name. Values are as PostgreSQL prints them."""
+    """Row changed by a lost transaction. ``table`` is fully qualified; values are in PostgreSQL's text format."""
 
     table: str
     xid: int
@@ -89,13 +90,13 @@ class SalvagedRow:
 
 
 def read_salvaged_rows(report: LostTransactionReport, table: str | None = None) -> Iterator[SalvagedRow]:
-    """The rows of an account, table by table, each in the order of the commits, from its node's directory.
+    """Yield the salvaged rows by table, in commit order. Must run on the host of the report's node.
 
-    Raises EnvironmentFault where they cannot be read, ConfigurationError for a table that is not among them.
+    Raises `HostEnvironmentError` if a file is unreadable and `ConfigurationError` for an unknown table.
     """
     files = {} if report.salvage is None else report.salvage.files
     if table is not None and table not in files:
-        raise ConfigurationError(f"no row of {table} was read; there are {', '.join(files) or 'none at all'}")
+        raise ConfigurationError(f"no salvaged rows for table {table}; available: {', '.join(files) or 'none'}")
     for name, file in files.items():
         if table in (None, name):
             for line in _read_lines(report, file):
@@ -103,12 +104,12 @@ def read_salvaged_rows(report: LostTransactionReport, table: str | None = None) 
 
 
 def read_script(report: LostTransactionReport) -> str:
-    """The script that brings the rows of an account back; raises EnvironmentFault."""
+    """Return the recovery script of a report. Raises `HostEnvironmentError`."""
     return "".join(read_script_lines(report))
 
 
 def read_script_lines(report: LostTransactionReport) -> Iterator[str]:
-    """The same line by line, with their ends; raises EnvironmentFault."""
+    """Yield the lines of the recovery script, with line endings. Raises `HostEnvironmentError`."""
     return _read_lines(report, RECOVERY_SCRIPT)
 
 
@@ -120,8 +121,8 @@ def _read_lines(report: LostTransactionReport, file: str) -> Iterator[str]:
             yield from lines
     except OSError as error:
         raise HostEnvironmentError(
-            f"{path} cannot be read here ({error.strerror}): run the command on the host of {report.member.node}, as "
-            "the user of its agent"
+            f"could not read {path}: {error.strerror}. Run the command on the host of {report.member.node} as the "
+            "agent's user"
         ) from error
 
 
@@ -142,7 +143,7 @@ async def _resolve_relation_names(
 
 
 async def _query_relation_names(cluster: ClusterClient, keys: Iterable[str]) -> dict[str, str]:
-    """Of relations that the primary still has; without a primary they keep their numbers."""
+    """Look up relation names on the primary. Dropped relations are omitted, as are all if there is no primary."""
     import psycopg
 
     cluster_state = await cluster.read_cluster_state()

@@ -1,4 +1,4 @@
-"""Rows of lost transactions: a table, and what a transaction changed in it, each value as PostgreSQL prints it."""
+"""Table definitions and row changes of lost transactions."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ RowValues = Mapping[str, str | None]
 
 @dataclass(frozen=True, slots=True)
 class TableColumn:
-    """``is_generated``: computed by the server, never written. ``is_comparable``: its type has an equality operator."""
+    """Column of a table. ``is_comparable`` means that its type has an equality operator."""
 
     name: str
     type: str
@@ -24,7 +24,7 @@ class TableColumn:
 
 @dataclass(frozen=True, slots=True)
 class TableDefinition:
-    """A table. Of a partition it is the partitioned table that people know; ``partition`` names where the row lay.
+    """User table. For a partition, this is the partition root, and ``partition`` names the leaf.
 
     ``key`` holds the columns of the primary key or the replica identity, and is empty if there is neither.
     """
@@ -38,15 +38,14 @@ class TableDefinition:
 
     @property
     def full_name(self) -> str:
-        """Database, schema and table."""
         return format_name(self.database, self.schema, self.name)
 
 
 @dataclass(frozen=True, slots=True)
 class RowChange:
-    """One row that a transaction changed: inserted (no ``before``), deleted (no ``after``), or updated.
+    """Insert (no ``before``), delete (no ``after``) or update of a row.
 
-    ``missing`` names the image that should be there and could not be read: before or after.
+    ``missing_image`` is "before" or "after" if that image should exist but could not be read.
     """
 
     table: TableDefinition
@@ -56,7 +55,6 @@ class RowChange:
 
     @property
     def kind(self) -> str:
-        """What was done."""
         if self.before is None and self.missing_image != "before":
             return "insert"
         return "delete" if self.after is None and self.missing_image != "after" else "update"

@@ -1,4 +1,4 @@
-"""Copies a directory so that the copy can be given up at any time, and dies with us: no process of its own does it."""
+"""Cancellable directory copy. It runs in a thread, so that no child process can outlive the agent."""
 
 from __future__ import annotations
 
@@ -15,9 +15,9 @@ _CHUNK_BYTES = 8 * 1024 * 1024
 
 
 async def copy_tree(source: Path, target: Path, excluded: Iterable[str] = ()) -> None:
-    """Copy what is in ``source`` into ``target``, which is there; blocks are shared where the file system can.
+    """Copy ``source`` into the existing directory ``target``, using reflinks if possible. Raises `OSError`.
 
-    ``left_out`` names entries at the top. When it is cancelled nobody writes to ``target`` any more. Raises OSError.
+    ``excluded`` names top-level entries. Cancellation waits until the thread has stopped writing.
     """
     cancelled = threading.Event()
     task = asyncio.ensure_future(asyncio.to_thread(_copy_directory, source, target, frozenset(excluded), cancelled))

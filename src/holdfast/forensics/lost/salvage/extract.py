@@ -1,6 +1,6 @@
-"""Some transactions of a script of lost rows, exactly as they stand in it. Pure.
+"""Extraction of selected transactions from a recovery script.
 
-Names and values never span lines (`holdfast.model.quoting`), so they cannot imitate the head of a transaction.
+Quoted names and values never span lines (`holdfast.model.quoting`), so they cannot imitate a transaction header.
 """
 
 from __future__ import annotations
@@ -14,9 +14,9 @@ _TRANSACTION_HEADER = re.compile(r"-- transaction (?P<xid>[0-9]+),")
 
 
 def extract_transactions(lines: Iterable[str], selected: Mapping[int, Iterable[str]]) -> Iterator[str]:
-    """The lines of a script that belong to its ``chosen`` transactions, with the databases that they are for.
+    """Yield the lines of the selected transactions and of their databases' preambles, unchanged.
 
-    What is said of a transaction there goes in front of it, as comments. Lines keep their ends.
+    ``selected`` maps each transaction ID to notes, which are inserted as comments.
     """
     is_selected = in_preamble = False
     preamble: list[str] = []

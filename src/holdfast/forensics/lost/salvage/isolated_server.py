@@ -1,8 +1,7 @@
-"""The isolated copy: a standby of a stopped data directory that nobody else reaches, shown the log bit by bit.
+"""Temporary standby, started on a copy of a stopped data directory, that replays WAL up to a chosen LSN.
 
-It has no upstream, restores nothing, archives nothing, listens on no network, and its directory is thrown away: what it
-does to its own files matters to nobody. Its ``pg_wal`` holds the log up to the position that was asked for, and nothing
-behind it, so that replay waits there.
+It has no upstream, no archiving and no TCP listener. Replay is controlled by copying only the WAL up to the requested
+LSN into its ``pg_wal``.
 """
 
 from __future__ import annotations
@@ -31,13 +30,13 @@ from holdfast.system.files import make_directory, supports_reflink
 from holdfast.system.threads import run_in_thread
 
 RESERVED_SPACE_BYTES = 256 * 1024 * 1024
-"""What a copy must leave on its file system: the node wants to come back."""
+"""Free space that the copy must leave, so that the node can rejoin."""
 _EXCLUDED_ENTRIES = frozenset(
     {"pg_wal", "pg_replslot", "pg_stat_tmp", "postmaster.pid", "postmaster.opts", "standby.signal", "recovery.signal"}
 )
 _POLL_S = 0.005
 _SESSION_SETTINGS = {"lock_timeout": "100ms", "constraint_exclusion": "off"}
-"""Only replay locks, and it waits for us. Constraint exclusion would evaluate the functions in CHECK constraints."""
+"""Only replay holds locks, and it is paused. Constraint exclusion would run the functions in CHECK constraints."""
 
 _ISOLATION_SETTINGS = {
     "listen_addresses": "", "unix_socket_permissions": "0700", "ssl": "off", "cluster_name": "holdfast_salvage",
@@ -53,7 +52,7 @@ Connection = psycopg.AsyncConnection[tuple[Any, ...]]
 
 
 class IsolatedCopy:
-    """Use: `make`, `start`, then `show` again and again with `connect` in between; and always `close`."""
+    """Temporary standby. Call `create` and `start`, alternate `replay_to` and `connect`, and always call `close`."""
 
     def __init__(self, instance: Instance, timeline: int, segment_bytes: int) -> None:
         self._instance = instance
@@ -67,11 +66,14 @@ class IsolatedCopy:
         self._copied_lsn = Lsn(0)
 
     async def create(self, redo: Lsn, limit: Lsn) -> None:
-        """Copy the directory, and the log from ``redo`` up to ``limit``; raises EnvironmentFault, OSError."""
+        """Copy the data directory and the WAL from ``redo`` to ``limit``.
+
+        Raises `HostEnvironmentError` or `OSError`.
+        """
         socket = self._socket_dir / f".s.PGSQL.{self._instance.settings.port}"
         if len(str(socket).encode()) > MAX_SOCKET_PATH_BYTES:
             raise HostEnvironmentError(
-                f"the socket of the copy, {socket}, has too long a path: set postgres.socket_dir to a shorter one"
+                f"socket path of the salvage server is too long: {socket}. Set a shorter postgres.socket_dir"
             )
         await self.close()
         await run_in_thread(self._prepare)
@@ -88,7 +90,7 @@ class IsolatedCopy:
         await run_in_thread(self._copy_wal, limit)
 
     async def start(self) -> None:
-        """Start it, and wait until it has replayed what it was shown; raises PostgresError, EnvironmentFault."""
+        """Start the server and wait until it accepts connections. Raises `PostgresError` or `HostEnvironmentError`."""
         options = [part for name, value in self._build_settings().items() for part in ("-c", f"{name}={value}")]
         options += await build_recovery_options(self._instance.installation, self._data_dir, self._instance.user)
         self._postmaster = Postmaster.spawn(
@@ -107,7 +109,7 @@ class IsolatedCopy:
             await asyncio.sleep(_POLL_S)
 
     async def replay_to(self, limit: Lsn, past_lsn: Lsn) -> None:
-        """Let it replay up to ``limit``, and wait until it is ``beyond`` a position; raises PostgresError, OSError."""
+        """Provide WAL up to ``limit`` and wait until replay has passed ``past_lsn``."""
         await run_in_thread(self._copy_wal, limit)
         session = await self.connect("postgres")
         while True:
@@ -116,13 +118,13 @@ class IsolatedCopy:
                 row = await cursor.fetchone()
             except psycopg.OperationalError as error:
                 self._require_alive(error)
-                raise PostgresError(f"the copy for the salvage does not answer: {error}") from error
+                raise PostgresError(f"salvage server does not respond: {error}") from error
             if row is not None and row[0] is not None and Lsn.parse(row[0]) > past_lsn:
                 return
             await asyncio.sleep(_POLL_S)
 
     async def connect(self, database: str, user: str = "postgres") -> Connection:
-        """The session on a database, which prints values the way that a script can read them back."""
+        """Return a cached connection whose output settings match those of the recovery script."""
         session = self._sessions.get((database, user))
         if session is None or session.closed:
             session = self._sessions[database, user] = await connect(
@@ -133,14 +135,13 @@ class IsolatedCopy:
         return session
 
     async def promote(self) -> None:
-        """End its recovery; from now on it is a server like any other. Raises PostgresError."""
         session = await self.connect("postgres")
         row = await (await session.execute("SELECT pg_promote(true, 60)")).fetchone()
         if row != (True,):
-            raise PostgresError("the copy for the salvage could not be promoted")
+            raise PostgresError("could not promote the salvage server")
 
     async def close(self) -> None:
-        """End it and remove its directory."""
+        """Kill the server and remove its files."""
         for session in self._sessions.values():
             await session.close()
         self._sessions.clear()
@@ -154,8 +155,6 @@ class IsolatedCopy:
         remove_shared_memory(shared)
         for directory in (self._work_dir, self._socket_dir):
             await asyncio.to_thread(shutil.rmtree, directory, ignore_errors=True)
-
-    # -- inside ------------------------------------------------------------------------------------------------------
 
     def _prepare(self) -> None:
         user, wal_dir, source = self._instance.user, self._data_dir / "pg_wal", self._instance.layout.wal_dir
@@ -190,12 +189,12 @@ class IsolatedCopy:
         )
         if needed > free:
             raise HostEnvironmentError(
-                f"no room for a copy of the data directory at {self._work_dir}: {needed:,} bytes are needed, and {free:,} "
-                "are free; set postgres.salvage_dir to a file system with room"
+                f"not enough space to copy the data directory to {self._work_dir}: {needed:,} bytes needed, {free:,} "
+                "free. Set postgres.salvage_dir to a file system with more space"
             )
 
     def _copy_wal(self, limit: Lsn) -> None:
-        """Give the copy the bytes of the log from where it was shown up to ``limit``; zeros follow."""
+        """Extend the copy's WAL up to ``limit``. The rest of the segment stays zeroed."""
         source = self._instance.layout.wal_dir
         while self._copied_lsn < limit:
             timeline, name = self._find_segment(source, self._copied_lsn)
@@ -214,7 +213,7 @@ class IsolatedCopy:
             self._copied_lsn = Lsn(self._copied_lsn + size)
 
     def _make_segment(self, path: Path) -> None:
-        """Zeros, in their place only when they are the server's own: it looks there, and ends if it may not read."""
+        """Create a zeroed segment. Set its owner before the rename, because the server exits if it cannot read it."""
         temporary = self._work_dir / path.name
         with temporary.open("xb") as file:
             file.truncate(self._segment_bytes)
@@ -222,12 +221,12 @@ class IsolatedCopy:
         temporary.rename(path)
 
     def _find_segment(self, source: Path, lsn: Lsn) -> tuple[int, str]:
-        """The newest timeline, up to our own, that has the segment."""
+        """Return the newest timeline, up to the node's own, that has the segment, and the segment's name."""
         for timeline in range(self._timeline, 0, -1):
             name = format_segment_name(timeline, lsn, self._segment_bytes)
             if (source / name).exists():
                 return timeline, name
-        raise PostgresError(f"the log at {lsn} is missing in {source}")
+        raise PostgresError(f"WAL at {lsn} is missing from {source}")
 
     def _build_settings(self) -> dict[str, str]:
         settings = {
@@ -247,12 +246,12 @@ class IsolatedCopy:
         with contextlib.suppress(OSError):
             lines = (self._work_dir / "startup.log").read_text(errors="replace").strip().splitlines()
             if lines:
-                raise PostgresError(f"the copy for the salvage does not run: {lines[-1]}") from error
-        raise PostgresError("the copy for the salvage does not run, and does not say why") from error
+                raise PostgresError(f"salvage server exited: {lines[-1]}") from error
+        raise PostgresError("salvage server exited without a log message") from error
 
 
 def _measure_copy_size(directory: Path) -> int:
-    """What a copy takes: without the log, with tablespaces."""
+    """Return the disk usage in bytes, including tablespaces and excluding WAL."""
     total = 0
     pending = [directory]
     while pending:

@@ -1,4 +1,4 @@
-"""The part of a script of lost rows that connects to a database and makes statements run as each table's owner.
+"""Preamble of a recovery script, which connects to a database and runs each statement as the table's owner.
 
 Triggers, checks and index expressions are the owner's code, and the script is usually run by a superuser
 (docs/decisions/2026-12-25-user-code-runs-as-its-owner.md).
@@ -32,7 +32,7 @@ _SETTINGS: Final = "\n".join(
     if name in _SETTING_NAMES
 )
 
-# No line may begin like a transaction's head or a psql command: `extract` relies on that.
+# No line may begin like a transaction header or a psql command, because `extract` relies on those.
 _PROCEDURES: Final = f"""\
 -- These procedures run each statement with the privileges of its table's owner, never with yours if they are higher.
 CREATE PROCEDURE pg_temp.holdfast_verify(runner oid) LANGUAGE plpgsql SET search_path = pg_catalog, pg_temp AS $$

@@ -1,4 +1,4 @@
-"""Salvage from the beginning to the end: copy, start, read step by step, write rows and script, remove the copy."""
+"""Salvage job: replays the divergent WAL on a copy and writes the row files and the recovery script."""
 
 from __future__ import annotations
 
@@ -32,6 +32,7 @@ from holdfast.forensics.lost.salvage.steps import (
 from holdfast.forensics.lost.salvage.tables import TupleReader, VisibleTuple
 from holdfast.forensics.lost.types import RowChange, TableDefinition
 from holdfast.model.errors import HostEnvironmentError, PostgresError
+from holdfast.model.formatting import pluralize
 from holdfast.model.lost_transactions import RECOVERY_SCRIPT, LostTransaction, LostTransactionReport, SalvageResult
 from holdfast.model.lsn import Lsn
 from holdfast.model.quoting import quote_literal
@@ -46,7 +47,7 @@ _log = structlog.get_logger(__name__)
 _ROWS_DIR = "rows"
 _MAX_NAME_BYTES = 200
 MAX_ROWS_BYTES = 1024**3
-"""More rows than this are not written: on one disk with the node they would keep it from coming back."""
+"""Output limit, so that salvage cannot fill the disk and prevent the node from rejoining."""
 _STATISTICS_CATALOGS = ("pg_catalog.pg_statistic", "pg_catalog.pg_statistic_ext_data")
 ProgressCallback = Callable[[str, float | None], None]
 
@@ -58,9 +59,9 @@ async def salvage(
     control: ControlFile,
     progress: ProgressCallback,
 ) -> LostTransactionReport:
-    """Read the rows of the transactions of ``lost`` into its directory of evidence, within ``salvage_timeout_ms``.
+    """Write the rows of the lost transactions to the evidence directory within ``salvage_timeout_ms``.
 
-    Returns the account with names for relations and with what came of it; whatever goes wrong is told in it.
+    Returns the report with relation names and the salvage result. Failures are recorded in the result, not raised.
     """
     started_at, limit_ms = time.monotonic(), instance.timeouts.salvage_timeout_ms
     job = _SalvageJob(instance, report, wal, control, progress)
@@ -69,14 +70,14 @@ async def salvage(
         async with asyncio.timeout(limit_ms / 1000):
             await job.run()
     except TimeoutError:
-        failure = f"it took longer than timeouts.salvage_timeout_ms = {limit_ms}: the rest of the rows was not read"
+        failure = f"salvage exceeded timeouts.salvage_timeout_ms = {limit_ms}; the remaining rows were not read"
     except (PostgresError, HostEnvironmentError, OSError, psycopg.Error) as error:
         failure = str(error).strip()
     finally:
         await asyncio.shield(job.copy.close())
     if failure:
         _log.error("salvage.failed", node=instance.node, error=failure)
-        job.notes.append(f"{failure}. The log is kept in {report.evidence_dir}/pg_wal")
+        job.notes.append(f"{failure}. The WAL is kept in {report.evidence_dir}/pg_wal")
     duration_ms = round((time.monotonic() - started_at) * 1000)
     notes = tuple(job.collect_notes())
     summary = SalvageResult(not notes, job.rows, dict(sorted(job.files.items())), notes, duration_ms)
@@ -114,13 +115,12 @@ class _SalvageJob:
         self._directory = Path(self.report.evidence_dir)
 
     async def run(self) -> None:
-        """Raises TimeoutError from outside, PostgresError, EnvironmentFault, OSError and psycopg.Error."""
         if self.wal.overflowed:
-            raise PostgresError(f"more than {MAX_TRACKED_WRITES:,} tuples were written: too many to be read one by one")
+            raise PostgresError(f"too many tuples to salvage: more than {MAX_TRACKED_WRITES:,} were written")
         client_transactions = self.report.client_transactions
         partial_xids = [t.xid for t in client_transactions if t.is_partial]
         if partial_xids:
-            self.notes.append(f"transactions {partial_xids} may have written more, before what was read of the log")
+            self.notes.append(f"transactions {partial_xids} may have earlier writes before the WAL that was read")
         committed = [t for t in client_transactions if t.prepared_gid is None]
         prepared = [t for t in client_transactions if t.prepared_gid is not None]
         first = self._find_first_consistent_lsn(committed)
@@ -138,12 +138,12 @@ class _SalvageJob:
             await self._process_prepared(list(self._iter_changes(prepared)))
 
     def _iter_changes(self, transactions: Iterable[LostTransaction]) -> Iterator[TransactionChanges]:
-        """One by one: those of all of them need ten times the memory of what they are made from."""
+        """Yield changes lazily, because they take about ten times the memory of the parsed WAL."""
         for entry in transactions:
             yield compute_net_changes(entry, self.wal.get_writes(entry))
 
     def _find_first_consistent_lsn(self, committed: Sequence[LostTransaction]) -> Lsn:
-        """The earliest position at which the copy is consistent: the fork, unless a checkpoint came later."""
+        """Return the earliest LSN at which the copy is consistent: the divergence point, or after a later checkpoint."""
         needed = max(self.control.checkpoint, self.control.min_recovery_lsn)
         if self.report.divergence_lsn > needed:
             return self.report.divergence_lsn
@@ -162,11 +162,11 @@ class _SalvageJob:
     async def _retry_before_images(
         self, transactions: Sequence[TransactionChanges], before_images: dict[TupleLocation, VisibleTuple]
     ) -> None:
-        """Find what was not there, just before each transaction's end.
+        """Look for missing before images again, immediately before each transaction's commit.
 
-        Its page may have been written out later than the moment that is read, and cleaned of old versions before. The
-        log has a full image of it from the transaction itself, or from somebody earlier, and replay brings that back,
-        with what later transactions found on that page: in a step none finds what another one made (`plan_salvage_steps`).
+        The page on disk may be newer than the replay position and already pruned. Replaying a full-page image from this
+        or an earlier transaction restores the old versions, including those that later transactions of the step need:
+        no transaction in a step modifies a row created by another (`plan_salvage_steps`).
         """
         wanted = [[c.before for c in entry.changes if c.before is not None] for entry in transactions]
         for number, entry in enumerate(transactions):
@@ -182,7 +182,7 @@ class _SalvageJob:
                 before_images.update({tuple_.location: tuple_ for tuple_ in tuples})
 
     async def _process_prepared(self, prepared: Sequence[TransactionChanges]) -> None:
-        """They are still open: what they wrote can be seen once the copy, which nobody needs any more, commits them."""
+        """Read the rows of prepared transactions by promoting the copy and committing them there."""
         await self.copy.replay_to(self.report.end_lsn, Lsn(max(c.transaction.lsn for c in prepared)))
         before_images = await self._read_before_images(prepared)
         await self.copy.promote()
@@ -221,8 +221,6 @@ class _SalvageJob:
                 changes += [image for image in images if image is not None]
             await asyncio.to_thread(self._write_files, entry.transaction, changes, catalog - set(_STATISTICS_CATALOGS))
 
-    # -- files -------------------------------------------------------------------------------------------------------
-
     def _create_files(self) -> None:
         shutil.rmtree(self._directory / _ROWS_DIR, ignore_errors=True)
         (self._directory / _ROWS_DIR).mkdir(mode=0o700)
@@ -244,14 +242,14 @@ class _SalvageJob:
             if database != self._database:
                 self._database = database
                 self._remaining_bytes -= file.write(build_preamble(database))
-            notes = [f"it also changed {', '.join(sorted(catalog))}"] if catalog else []
+            notes = [f"this transaction also changed {', '.join(sorted(catalog))}"] if catalog else []
             for line in script.build_transaction(lost, changes, notes, has_ddl=bool(catalog)):
                 self._remaining_bytes -= file.write(f"{line}\n")
 
     def _write_row(self, file: TextIO, lost: LostTransaction, change: RowChange) -> None:
         table = change.table.full_name
         if change.missing_image is not None:
-            self.missing[f"{table}: the row {change.missing_image} {_describe_change_kind(change.kind)}"] += 1
+            self.missing[f"{table}: {change.missing_image} image of {change.kind}"] += 1
         self.rows += 1
         line = {
             "xid": lost.xid,
@@ -267,17 +265,20 @@ class _SalvageJob:
     def _require_free_space(self) -> None:
         if self._remaining_bytes <= 0:
             raise HostEnvironmentError(
-                f"there is room for no more of the rows in {self._directory}, of which they may take half, and "
-                f"{MAX_ROWS_BYTES:,} bytes at most: the rest was not written"
+                f"salvaged rows in {self._directory} reached the size limit (half of the free space, at most "
+                f"{MAX_ROWS_BYTES:,} bytes); the remaining rows were not written"
             )
 
     def collect_notes(self) -> list[str]:
-        """Everything that is missing, for people."""
+        """Return a description of everything that could not be salvaged."""
         return [
             *self.notes,
-            *(f"{description} is not known any more, {count} times" for description, count in self.missing.items()),
             *(
-                f"database {number} takes no sessions: its rows were not read"
+                f"{description} is unavailable for {pluralize(count, 'row')}"
+                for description, count in self.missing.items()
+            ),
+            *(
+                f"database {number} does not allow connections, so its rows were not read"
                 for number in self.reader.unreadable_databases
             ),
             *(f"rows of {name} were not read: {reason}" for name, reason in self.reader.skipped_tables.items()),
@@ -285,7 +286,7 @@ class _SalvageJob:
 
 
 class _StepTuples:
-    """The tuples of a step, before and after."""
+    """Before and after images read for one step."""
 
     def __init__(self, before_images: dict[TupleLocation, VisibleTuple], after_images: Sequence[VisibleTuple]) -> None:
         self._before_images = before_images
@@ -295,7 +296,7 @@ class _StepTuples:
             self._by_block[entry.location._replace(offset=UNKNOWN_OFFSET)].append(entry)
 
     def find_images(self, entry: TransactionChanges, change: TupleChange) -> list[_RowImages]:
-        """Of one change; several for inserts of which only the block is known."""
+        """Return the images of a change. An insert with an unknown offset may yield several."""
         before = self._before_images.get(change.before) if change.before is not None else None
         missing = "before" if change.before is not None and before is None and not change.is_ambiguous else None
         if change.after is None:
@@ -316,7 +317,7 @@ class _RowImages(NamedTuple):
     missing: str | None
 
     def to_row_change(self, table: TableDefinition | None) -> RowChange | None:
-        """As a change of a table; None for what lies in no table of the users."""
+        """Convert to a `RowChange`, or return None if the tuple is not in a user table."""
         known = self.before or self.after
         table = known.table if known is not None else table
         if table is None:
@@ -326,13 +327,8 @@ class _RowImages(NamedTuple):
 
 
 def _open_for_append(path: Path) -> TextIO:
-    """For its owner's eyes only, from the first byte on."""
     descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_APPEND | os.O_NOFOLLOW, 0o600)
     return os.fdopen(descriptor, "a", encoding="utf-8", errors="surrogateescape")
-
-
-def _describe_change_kind(kind: str) -> str:
-    return "of an insert" if kind == "insert" else f"of {'an' if kind == 'update' else 'a'} {kind}"
 
 
 def _build_file_name(table: TableDefinition) -> str:

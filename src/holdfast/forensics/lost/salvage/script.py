@@ -1,7 +1,6 @@
-"""The script that brings lost rows back: for a person to read, change and run. Nothing here runs it. Pure.
+"""Generation of the SQL script that restores lost rows. The operator reviews and runs it; Holdfast never does.
 
-Values are written as strings and read by the types' input functions, under the settings of `preamble`. Each
-statement is one line.
+Each statement is one line. Values are string literals, parsed under the settings in `preamble`.
 """
 
 from __future__ import annotations
@@ -16,33 +15,32 @@ from holdfast.model.quoting import format_comment, quote_identifier, quote_liter
 from holdfast.postgres.as_owner import build_text_expression
 
 MAX_INLINE_VALUE_LENGTH = 200
-"""Longer values are compared by their MD5: nobody reads them, and they stand in the statement once already."""
+"""Longer values are compared by their MD5 hash, to keep the script readable."""
 
 _HEADER = """\
--- What {node} had committed and nobody else had, when epoch {epoch} replaced it: {count} transactions beyond {fork}.
--- Holdfast runs none of this. Read it, take out what must not come back, and run it on the primary with psql.
--- A row that was inserted meanwhile under the same key stays as it is; one that was changed or removed meanwhile is
--- left alone. Each such statement prints a warning: look at those yourself.
--- Triggers fire and foreign keys are checked, with the privileges of the table's owner. Sequences are not moved.
+-- Lost transactions of {node}, replaced in epoch {epoch}: {count} after the divergence point {divergence_lsn}.
+-- Holdfast does not run this script. Review it, remove unwanted changes, and run it on the primary with psql.
+-- Inserts are skipped if the key now exists. Updates and deletes are skipped if the row has since been changed or
+-- deleted. Each skipped statement prints a warning: review those rows manually.
+-- Triggers fire and foreign keys are checked, with the privileges of the table's owner. Sequences are not advanced.
 -- Keep the calls of holdfast_apply and holdfast_finish: without them, the owner's code would run with your privileges.
--- To keep triggers from firing, a superuser may say after connecting: SET session_replication_role = replica;
+-- To disable triggers, a superuser can run this after connecting: SET session_replication_role = replica;
 """
 
 
 def build_header(lost: LostTransactionReport) -> str:
-    """The beginning of the script."""
     return _HEADER.format(
-        node=lost.member.node, epoch=lost.epoch, fork=lost.divergence_lsn, count=len(lost.client_transactions)
+        node=lost.member.node, epoch=lost.epoch, divergence_lsn=lost.divergence_lsn, count=len(lost.client_transactions)
     )
 
 
 def build_transaction(
     lost: LostTransaction, changes: Iterable[RowChange], notes: Iterable[str], *, has_ddl: bool = False
 ) -> Iterator[str]:
-    """The lines of one transaction.
+    """Yield the lines of one transaction.
 
-    It ends with ROLLBACK, for a person to change, if nobody had decided to commit it, if the new primary may still hold
-    it prepared, or if its DDL is not in it.
+    It ends with ROLLBACK, leaving the decision to the operator, if it was only prepared, may still be prepared on the
+    new primary, or included DDL, which the script cannot reproduce.
     """
     prepared = lost.prepared_gid
     state = "committed" if prepared is None else f"prepared as {quote_literal(prepared)}, not committed,"
@@ -55,11 +53,11 @@ def build_transaction(
     if prepared is not None:
         yield f"ROLLBACK; {IN_DOUBT_COMMENT}"
     elif lost.in_doubt_gid is not None:
-        yield "-- It was prepared before. If it still is (pg_prepared_xacts on the primary), run this instead:"
+        yield "-- Prepared before the divergence point. If pg_prepared_xacts on the primary lists it, run this instead:"
         yield f"-- COMMIT PREPARED {quote_literal(lost.in_doubt_gid)};"
-        yield "ROLLBACK; -- COMMIT if it is not there and was not committed"
+        yield "ROLLBACK; -- change to COMMIT if it is not listed and was not committed"
     else:
-        yield "ROLLBACK; -- COMMIT when you have done what it did to the catalog" if has_ddl else "COMMIT;"
+        yield "ROLLBACK; -- change to COMMIT after repeating its DDL manually" if has_ddl else "COMMIT;"
 
 
 def _build_statement(change: RowChange) -> Iterator[str]:
@@ -67,7 +65,7 @@ def _build_statement(change: RowChange) -> Iterator[str]:
     if table.partition is not None:
         yield format_comment(f"partition {table.partition}")
     if change.missing_image == "after" or (before is None and after is None):
-        yield f"-- {change.kind} in {table.full_name}: the row {change.missing_image} is not known any more"
+        yield f"-- {change.kind} in {table.full_name}: the {change.missing_image} image is unavailable"
     elif after is None and before is not None:
         yield build_call(
             table.schema, table.name, f"DELETE FROM {_format_target(table)} WHERE {_build_where(table, before)}"
@@ -77,7 +75,7 @@ def _build_statement(change: RowChange) -> Iterator[str]:
     elif after is not None and before is not None:
         changed = [c for c in _list_writable_columns(table) if c.name in after and before.get(c.name) != after[c.name]]
         if not changed:
-            yield f"-- a row of {table.full_name} was updated to what it was"
+            yield f"-- a row of {table.full_name} was updated without changing any value"
             return
         values = ", ".join(f"{quote_identifier(c.name)} = {quote_literal(after[c.name])}" for c in changed)
         yield build_call(
@@ -89,10 +87,10 @@ def _build_statement(change: RowChange) -> Iterator[str]:
 
 def _build_update_without_before(table: TableDefinition, after: RowValues) -> Iterator[str]:
     if not table.key:
-        yield "-- an updated row; which one it was is not known any more, for the table has no key. It became:"
+        yield "-- cannot identify an updated row: no before image, and the table has no key. Its new values were:"
         yield format_comment(build_call(table.schema, table.name, build_insert(table, after)))
         return
-    yield "-- what this row was before is not known any more: compare before you run it"
+    yield "-- the before image of this row is unavailable: check its current values before running this"
     values = ", ".join(
         f"{quote_identifier(c.name)} = {quote_literal(after[c.name])}" for c in _list_writable_columns(table)
     )
@@ -101,7 +99,6 @@ def _build_update_without_before(table: TableDefinition, after: RowValues) -> It
 
 
 def build_insert(table: TableDefinition, row: RowValues) -> str:
-    """One INSERT."""
     columns = _list_writable_columns(table)
     if not columns:
         return f"INSERT INTO {_format_qualified_name(table)} DEFAULT VALUES"
@@ -112,7 +109,7 @@ def build_insert(table: TableDefinition, row: RowValues) -> str:
 
 
 def _build_where(table: TableDefinition, row: RowValues) -> str:
-    """The whole row as it was; of a table without a key one such row, for there may be more of them."""
+    """Build a condition that matches the entire before image. Without a key, it selects only one of any duplicates."""
     columns = sorted((c for c in _list_writable_columns(table) if c.name in row), key=lambda c: c.name not in table.key)
     conditions = " AND ".join(_build_condition(c, row[c.name], c.name in table.key) for c in columns)
     if table.key or not conditions:

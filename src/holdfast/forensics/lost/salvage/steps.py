@@ -1,7 +1,7 @@
-"""What each lost transaction changed in the end, and between which positions of the log that can be read. Pure.
+"""Net row changes of lost transactions, and their grouping into replay steps.
 
-Before a step's transactions are replayed, the rows that they replaced or deleted are there; when they are replayed,
-what they wrote is. Transactions share a step unless a later one replaced what an earlier one wrote.
+Before images are read before a step is replayed, and after images afterwards. A transaction that modifies a row written
+earlier in the step therefore starts a new step.
 """
 
 from __future__ import annotations
@@ -15,14 +15,14 @@ from holdfast.model.lsn import Lsn
 from holdfast.postgres.wal.heap_records import UNKNOWN_OFFSET, RowWrite, TupleLocation
 
 MAX_STEP_CHANGES = 5000
-"""Rows that are held in memory at a time."""
+"""Number of rows held in memory at a time."""
 
 
 @dataclass(slots=True)
 class TupleChange:
-    """A row that a transaction changed: inserted (no ``before``), deleted (no ``after``), or updated.
+    """Insert (no ``before``), delete (no ``after``) or update of a row.
 
-    ``is_vague``: the log does not tell whether the transaction itself had inserted the row that it replaced.
+    ``is_ambiguous`` means that the WAL does not show whether the same transaction inserted the old version.
     """
 
     xid: int
@@ -33,34 +33,30 @@ class TupleChange:
 
 @dataclass(frozen=True, slots=True)
 class TransactionChanges:
-    """What one transaction changed, in order."""
-
     transaction: LostTransaction
     changes: tuple[TupleChange, ...]
 
     @property
     def writes_catalog(self) -> bool:
-        """Whether the meaning of tables may differ afterwards."""
         return any(p is not None and p.is_catalog for c in self.changes for p in (c.before, c.after))
 
 
 @dataclass(slots=True)
 class SalvageStep:
-    """Transactions that are read together; the log is shown up to ``limit``."""
+    """Transactions that are read together, by replaying up to ``limit``."""
 
     limit: Lsn
     transactions: list[TransactionChanges] = field(default_factory=list)
     has_before_images: bool = True
-    """Whether the copy can be stopped before them."""
+    """False if these transactions precede the first LSN at which the copy is consistent."""
 
     @property
     def last_commit(self) -> Lsn:
-        """The commit record of the last of them."""
         return self.transactions[-1].transaction.lsn
 
 
 def compute_net_changes(transaction: LostTransaction, writes: Iterable[RowWrite]) -> TransactionChanges:
-    """What is left of a transaction's writes: a row that it inserted and updated was inserted."""
+    """Collapse successive writes to the same row. For example, an insert followed by an update becomes an insert."""
     created: dict[TupleLocation, TupleChange] = {}
     unknown_offset_blocks: set[tuple[str, int]] = set()
     changes: list[TupleChange] = []
@@ -89,10 +85,10 @@ def plan_salvage_steps(
     end: Lsn,
     locks: Sequence[Lsn] = (),
 ) -> Iterator[SalvageStep]:
-    """Steps for committed transactions, given in the order of their commits; no more of them are taken than one needs.
+    """Group committed transactions, given in commit order, into steps. The input is consumed lazily.
 
-    The copy can be stopped at ``first`` at the earliest; the log ends at ``end``. What was written before one of the
-    ``locks`` is read before it: whoever took it may have kept it to the end.
+    ``first`` is the earliest consistent LSN and ``end`` the end of WAL. Each LSN in ``locks`` starts a new step,
+    because the lock may block reads until the end of WAL.
     """
     step: SalvageStep | None = None
     created: set[TupleLocation] = set()

@@ -1,4 +1,4 @@
-"""Reads tuples of the isolated copy by where the log says that they lie."""
+"""Reading of tuples from the salvage server by the locations recorded in the WAL."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from holdfast.postgres.session import format_error
 from holdfast.postgres.wal.heap_records import UNKNOWN_OFFSET, TupleLocation
 
 _BATCH_ROWS = 200
-"""Values may be large: so many rows are asked for at a time."""
+"""Rows per query, limited because values may be large."""
 _DATABASES_QUERY = "SELECT oid::text, datname FROM pg_catalog.pg_database WHERE datallowconn"
 _TABLE_QUERY = """
 SELECT c.oid::bigint, n.nspname, c.relname, coalesce(rn.nspname, n.nspname), coalesce(r.relname, c.relname),
@@ -81,8 +81,6 @@ SELECT r.rolname FROM pg_roles r, pg_class c
 
 
 class VisibleTuple(NamedTuple):
-    """A tuple that is visible now; ``xmin`` is who wrote it."""
-
     location: TupleLocation
     xmin: int
     table: TableDefinition
@@ -91,7 +89,7 @@ class VisibleTuple(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class _Relation:
-    """What a filenode is now: ``table`` is None for what has no rows of users (catalog, TOAST)."""
+    """Relation that a filenode currently belongs to. ``table`` is None for catalogs and TOAST tables."""
 
     name: str
     table: TableDefinition | None
@@ -99,26 +97,26 @@ class _Relation:
 
 @dataclass(slots=True)
 class TupleReader:
-    """Reads what is visible in the copy at the moment. ``names`` remembers what the relations were called."""
+    """Reader of the tuples visible at the current replay position. ``names`` collects the relation names seen."""
 
     copy: IsolatedCopy
     names: dict[str, str] = field(default_factory=dict)
     unreadable_databases: set[str] = field(default_factory=set)
-    """Databases that take no sessions."""
+    """OIDs of databases that do not allow connections."""
     skipped_tables: dict[str, str] = field(default_factory=dict)
     """Tables that could not be read without running their owner's code as the superuser, with the reason."""
     catalogs: dict[str, str] = field(default_factory=dict)
-    """Names of the system catalogs among the relations, without the database."""
+    """Schema-qualified names of the system catalogs seen."""
     _databases: dict[str, str] = field(default_factory=dict)
     _relations: dict[str, _Relation] = field(default_factory=dict)
 
     def clear_cache(self) -> None:
-        """The catalog has changed: what was learnt of tables may be wrong."""
+        """Forget table definitions after a catalog change."""
         self._databases.clear()
         self._relations.clear()
 
     async def read(self, locations: Iterable[TupleLocation]) -> list[VisibleTuple]:
-        """Every visible tuple at these places, except of tables that are locked; raises PostgresError."""
+        """Return the visible tuples at the given locations, skipping locked tables. Raises `PostgresError`."""
         by_relation: dict[str, list[TupleLocation]] = defaultdict(list)
         for location in dict.fromkeys(locations):
             by_relation[location.relation].append(location)
@@ -127,10 +125,10 @@ class TupleReader:
             for relation_locations in by_relation.values():
                 relation = await self._get_relation(relation_locations[0])
                 if relation is not None and relation.table is not None:
-                    with suppress(LockNotAvailable):  # by a transaction that ends only when more of the log is shown
+                    with suppress(LockNotAvailable):  # held by a transaction that ends later in the WAL
                         tuples += await self._read_table(relation.name, relation.table, relation_locations)
         except psycopg.Error as error:
-            raise PostgresError(f"the copy for the salvage cannot be read: {str(error).strip()}") from error
+            raise PostgresError(f"could not query the salvage server: {str(error).strip()}") from error
         return tuples
 
     async def _read_table(
@@ -161,11 +159,11 @@ class TupleReader:
             return []
 
     async def find_table(self, location: TupleLocation) -> TableDefinition | None:
-        """The table that a place lies in; None if it is none of the users', or not there now."""
+        """Return the user table that contains a location, or None if there is none at the current replay position."""
         try:
             relation = await self._get_relation(location)
         except psycopg.Error as error:
-            raise PostgresError(f"the copy for the salvage cannot be read: {str(error).strip()}") from error
+            raise PostgresError(f"could not query the salvage server: {str(error).strip()}") from error
         return None if relation is None else relation.table
 
     async def _get_relation(self, location: TupleLocation) -> _Relation | None:
@@ -223,7 +221,7 @@ async def _read_tuples(
 
 
 def _parse_tuples(cursor: psycopg.AsyncCursor[Any], relation: str, table: TableDefinition) -> Iterator[VisibleTuple]:
-    """The values as they came over the wire: what the types' output functions print."""
+    """Yield tuples with their raw text values, bypassing psycopg's type conversion."""
     result = cursor.pgresult
     assert result is not None
     for number in range(result.ntuples):
