@@ -1,1 +1,1 @@
-"""Package holdfast.forensics."""
+"""Investigation after a failover: captures, lost transactions, reconciliation and consistency checks."""

@@ -226,7 +226,7 @@ class _TemplateFields(dict[str, str]):
         self["started_as"] = "a standby" if event.detail.get("standby") else "a primary, not yet writable"
         origin = f", from {self['origin']}" if "origin" in self else ""
         self["requested_by"] = f" by {self['author']}{origin} ({self['address']})" if "author" in self else ""
-        blocked = f"; {self['waiting']} waited for its locks, the longest waiter being {self['longest_blocked']}"
+        blocked = f"; {self['waiting']} waited for its locks, longest: {self['longest_blocked']}"
         self["blocked_sessions"] = blocked if "longest_blocked" in self else ""
         changes = event.detail.get("changes")
         self["changed"] = format_policy_changes(changes) if isinstance(changes, dict) else "?"

@@ -1,1 +1,1 @@
-"""Pages for people: each one file that opens without a network, in the same dress."""
+"""Shared templates and style for self-contained HTML reports."""

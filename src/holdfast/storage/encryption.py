@@ -1,4 +1,4 @@
-"""Encryption of captures with age (https://age-encryption.org/v1): to public keys; the node itself can read nothing."""
+"""Public-key encryption of captures with age (https://age-encryption.org/v1). The node cannot decrypt them."""
 
 from __future__ import annotations
 
@@ -14,24 +14,19 @@ ENCRYPTED_SUFFIX = ".age"
 
 
 class Readable(Protocol):
-    """What is encrypted."""
-
     def read(self, size: int = -1, /) -> bytes: ...  # noqa: D102
 
 
 class Writable(Protocol):
-    """Where it goes."""
-
     def write(self, data: bytes, /) -> int: ...  # noqa: D102
 
     def flush(self) -> None: ...  # noqa: D102
 
 
 class Encryptor:
-    """Encrypts streams to the recipients of the configuration."""
+    """Stream encryption to a set of age recipients. An invalid public key raises `ConfigurationError`."""
 
     def __init__(self, recipients: Sequence[str]) -> None:
-        """Raises ConfigurationError for what is no public key."""
         self.recipients = tuple(recipients)
         self._age = pyrage = _import_pyrage("capture.recipients")
         self._keys = []
@@ -40,23 +35,22 @@ class Encryptor:
                 self._keys.append(pyrage.x25519.Recipient.from_str(key))
             except pyrage.RecipientError as error:
                 raise ConfigurationError(
-                    f"capture.recipients: {key!r} is no public key of age ({error}): see `age-keygen -y`"
+                    f"capture.recipients: {key!r} is not an age public key ({error}). See `age-keygen -y`"
                 ) from error
 
     def encrypt(self, reader: Readable, writer: Writable) -> None:
-        """Encrypt what ``reader`` has; raises what it or ``writer`` raised as EncryptError of the library."""
+        """Encrypt a stream. pyrage wraps errors of ``reader`` and ``writer`` in its own `EncryptError`."""
         self._age.encrypt_io(reader, writer, self._keys)
 
 
 class Decryptor:
-    """Decrypts with the private keys of a file, as ``age-keygen`` writes it."""
+    """Decryption with an ``age-keygen`` identity file. An invalid file raises `ConfigurationError`."""
 
     def __init__(self, identity_file: Path) -> None:
-        """Raises ConfigurationError if there is no key in it."""
         try:
             lines = identity_file.read_text().splitlines()
         except (OSError, UnicodeDecodeError) as error:
-            reason = error.strerror if isinstance(error, OSError) else "it is not text"
+            reason = error.strerror if isinstance(error, OSError) else "not a text file"
             raise ConfigurationError(f"--identity {identity_file}: {reason}") from error
         self._age = pyrage = _import_pyrage("--identity")
         self._keys = []
@@ -67,24 +61,23 @@ class Decryptor:
                 self._keys.append(pyrage.x25519.Identity.from_str(line))
             except pyrage.IdentityError as error:
                 raise ConfigurationError(
-                    f"--identity {identity_file}: line {number} is no private key of age: `age-keygen` makes one"
+                    f"--identity {identity_file}: line {number} is not an age private key. See `age-keygen`"
                 ) from error
         if not self._keys:
-            raise ConfigurationError(f"--identity {identity_file} has no private key: `age-keygen` makes one")
+            raise ConfigurationError(f"--identity {identity_file} contains no private key. See `age-keygen`")
 
     def decrypt(self, source: BinaryIO, target: BinaryIO, name: str) -> None:
-        """Decrypt; raises EnvironmentFault if no key fits, or if what is there was changed."""
+        """Decrypt a stream. Raises `HostEnvironmentError` if no key matches or the data was modified."""
         try:
             self._age.decrypt_io(source, target, self._keys)
         except self._age.DecryptError as error:
-            raise HostEnvironmentError(f"{name} cannot be decrypted: {error}; is it the right --identity?") from error
+            raise HostEnvironmentError(f"could not decrypt {name}: {error}. Check --identity") from error
 
 
 def _import_pyrage(required_by: str) -> ModuleType:
-    """Imported when it is needed: it is an extra."""
     try:
         return importlib.import_module("pyrage")
     except ImportError as error:
         raise ConfigurationError(
-            f"{required_by} needs the Python package pyrage, which is not there: pip install 'holdfast[encryption]'"
+            f"{required_by} requires pyrage, which is not installed. Run: pip install 'pg-holdfast[encryption]'"
         ) from error

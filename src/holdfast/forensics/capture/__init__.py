@@ -1,1 +1,1 @@
-"""Captures: what is taken of a failed node before anything touches it."""
+"""Captures: copies of a failed node's files and diagnostics, taken before the node is restarted, rewound or cloned."""

@@ -1,4 +1,7 @@
-"""Volatile evidence: what server, kernel and processes say at one moment. Whatever does not answer is named instead."""
+"""Diagnostic snapshot of PostgreSQL's statistics views, the kernel and the processes.
+
+A source that cannot be read is represented by its error.
+"""
 
 from __future__ import annotations
 
@@ -53,18 +56,18 @@ _TABLE_STATS_QUERY = (
     "last_autoanalyze FROM pg_stat_user_tables WHERE seq_tup_read > 0 ORDER BY seq_tup_read DESC LIMIT 50"
 )
 _LOGIN_TIME_FRACTION = 0.3
-"""Of the time; who is not let in until then is not waited for."""
+"""Fraction of the timeout allowed for opening a new connection."""
 _FALLBACK_SESSION = "slots"
-"""A session that every primary's agent uses again and again."""
+"""Agent session that is normally open on a primary."""
 _MAX_DATABASES = 3
-"""Those with the most statements under way are asked for their tables."""
+"""Number of databases, busiest first, whose table statistics are read."""
 _AS_JSON = "SELECT coalesce(json_agg(t), '[]')::text FROM (SELECT * FROM ({query}) v LIMIT {rows}) t"
 
 
 async def take_diagnostic_snapshot(
     instance: Instance, reason: str, *, kernel_log: bool, secrets: bool
 ) -> Mapping[str, JsonValue]:
-    """Note everything that changes from one moment to the next; takes up to ``diagnostics_timeout_ms``, never raises."""
+    """Take a snapshot within ``diagnostics_timeout_ms``. Never raises. ``secrets`` disables redaction."""
     started_s = time.monotonic()
     deadline_s = instance.timeouts.diagnostics_timeout_ms / 1000
     at_ms = round(time.time() * 1000)
@@ -73,22 +76,18 @@ async def take_diagnostic_snapshot(
     if instance.running:
         result["server"] = await _collect_server_state(instance, deadline_s, secrets=secrets)
     else:
-        result["server"] = {"not asked": "it does not run"}
+        result["server"] = {"skipped": "PostgreSQL is not running"}
     result |= await host_task
     result["duration_ms"] = round((time.monotonic() - started_s) * 1000)
     return result
 
 
 def serialize_snapshot(snapshot: Mapping[str, JsonValue]) -> bytes:
-    """As it is kept."""
     return json.dumps(snapshot, indent=1).encode()
 
 
 async def _collect_server_state(instance: Instance, deadline_s: float, *, secrets: bool) -> dict[str, JsonValue]:
-    """Each view in turn, in a session of its own, until the time is over.
-
-    A server that lets nobody in any more is asked in a session that the agent has had for some time.
-    """
+    """Query each view until the timeout, using an existing agent session if the server accepts no new connection."""
     result: dict[str, JsonValue] = {}
     expires_s = time.monotonic() + deadline_s
     session = instance.new_session()
@@ -100,7 +99,7 @@ async def _collect_server_state(instance: Instance, deadline_s: float, *, secret
         for name, query in _VIEW_QUERIES.items():
             remaining_ms = (expires_s - time.monotonic()) * 1000
             if remaining_ms <= 0:
-                result[name] = {"not asked": "no time was left"}
+                result[name] = {"skipped": "timeout"}
                 continue
             result[name] = await _query_view(session, query, remaining_ms, secrets=secrets)
     finally:
@@ -119,14 +118,13 @@ async def _is_responsive(session: SuperuserSession, deadline_ms: float) -> bool:
 
 
 async def _collect_table_stats(instance: Instance, activity: JsonValue, expires_s: float) -> dict[str, JsonValue]:
-    """How tables are read, in the databases where most is under way."""
     rows = [row for row in activity if isinstance(row, dict)] if isinstance(activity, list) else []
     busy = Counter(str(row["datname"]) for row in rows if row.get("state") == "active" and row.get("datname"))
     result: dict[str, JsonValue] = {}
     for database, _ in busy.most_common(_MAX_DATABASES):
         remaining_ms = (expires_s - time.monotonic()) * 1000
         if remaining_ms <= 0:
-            result[database] = {"not asked": "no time was left"}
+            result[database] = {"skipped": "timeout"}
             continue
         session = instance.new_session(database=database)
         try:
@@ -140,7 +138,7 @@ async def _query_view(session: SuperuserSession, query: str, deadline_ms: float,
     try:
         ((text,),) = await session.fetch(_AS_JSON.format(query=query, rows=_MAX_ROWS), deadline_ms=deadline_ms)
     except PostgresError as error:
-        return {"no answer": str(error)}
+        return {"error": str(error)}
     rows: JsonValue = json.loads(text)
     if not secrets and isinstance(rows, list):
         for row in rows:
@@ -152,7 +150,7 @@ async def _query_view(session: SuperuserSession, query: str, deadline_ms: float,
 
 
 async def _collect_host_state(instance: Instance, deadline_s: float, *, kernel_log: bool) -> dict[str, JsonValue]:
-    """Read on a thread: a file system that hangs hangs its files in /proc as well."""
+    """Read the host's state in a thread, because a hung file system also blocks reads in /proc."""
     pid = instance.postmaster_pid
     control = instance.layout.data_dir / "global" / "pg_control"
     readers: dict[str, Callable[[], JsonValue]] = {
@@ -165,9 +163,9 @@ async def _collect_host_state(instance: Instance, deadline_s: float, *, kernel_l
     result: dict[str, JsonValue] = {}
     for name, read in readers.items():
         try:
-            result[name] = await instance.disk.call(f"moment {name}", read, round(deadline_s * 1000))
+            result[name] = await instance.disk.call(f"snapshot {name}", read, round(deadline_s * 1000))
         except (PostgresError, OSError, psutil.Error) as error:
-            result[name] = {"not read": str(error)}
+            result[name] = {"error": str(error)}
     return result
 
 
@@ -187,7 +185,7 @@ def _read_kernel_state() -> JsonValue:
 
 
 def _read_cgroup() -> JsonValue:
-    """The limits and the pressure of the agent's own group, which is the server's unless somebody moved it."""
+    """Read the limits and pressure of the agent's cgroup, which PostgreSQL normally shares."""
     membership = _read_text(Path("/proc/self/cgroup"))
     line = next((line for line in (membership or "").splitlines() if line.startswith("0::")), None)
     if line is None:
@@ -208,7 +206,7 @@ def _read_text(path: Path) -> str | None:
 
 
 def _list_processes(postmaster_pid: int | None) -> JsonValue:
-    """All by name; of PostgreSQL's own with their titles. Command lines of others may hold secrets."""
+    """List all processes. Only PostgreSQL's command lines are included, because others may contain secrets."""
     result: list[JsonValue] = []
     attributes = ["pid", "ppid", "name", "status", "username", "num_threads", "cpu_times", "memory_info", "create_time"]
     for process in psutil.process_iter(attributes):
@@ -228,7 +226,7 @@ def _list_processes(postmaster_pid: int | None) -> JsonValue:
 
 
 def _read_kernel_log() -> JsonValue:
-    """The end of what `dmesg` prints (Documentation/ABI/testing/dev-kmsg); a record at each read."""
+    """Read the tail of the kernel log, one record per read (Documentation/ABI/testing/dev-kmsg)."""
     records: list[str] = []
     size_bytes = 0
     descriptor = os.open("/dev/kmsg", os.O_RDONLY | os.O_NONBLOCK | os.O_CLOEXEC)
@@ -239,7 +237,7 @@ def _read_kernel_log() -> JsonValue:
             except BlockingIOError:
                 break
             except BrokenPipeError:
-                continue  # it was overwritten while we read: the next one is there
+                continue  # the record was overwritten; the next read returns the following one
             records.append(raw.decode(errors="replace").rstrip())
             size_bytes += len(raw)
             while size_bytes > _MAX_KERNEL_LOG_BYTES and records:

@@ -1,4 +1,4 @@
-"""Takes one file: by sharing its blocks, else bit by bit, brought to the disk, behind everybody else's reads."""
+"""Durable copy of one file into a capture, by reflink if possible, at low I/O priority."""
 
 from __future__ import annotations
 
@@ -23,14 +23,14 @@ _FICLONE = 0x40049409
 """ioctl_ficlone(2)."""
 CHUNK_BYTES = 1024 * 1024
 _SYNC_BYTES = 8 * CHUNK_BYTES
-"""Written at most before it is brought to the disk: else one flush at the end would hold up everybody's."""
+"""Sync interval. A single large flush at the end would stall other writers."""
 _MAX_REDACTED_BYTES = 16 * CHUNK_BYTES
 LOWEST_IO_PRIORITY = 7
-"""Of the best-effort class (ioprio_set(2)): the idle class could wait for ever on a busy disk."""
+"""Lowest priority of the best-effort class (ioprio_set(2)). The idle class could starve on a busy disk."""
 
 
 class FileSkippedError(HoldfastError):
-    """A file that could not be taken, and why."""
+    """Failure to copy one file. The capture continues without it."""
 
     def __init__(self, reason: OmissionReason, detail: str = "") -> None:
         super().__init__(f"{reason}: {detail}")
@@ -39,11 +39,11 @@ class FileSkippedError(HoldfastError):
 
 
 class CaptureCancelledError(HoldfastError):
-    """Nobody wants it any more."""
+    """Cancellation of the capture."""
 
 
 class CaptureWriteError(HoldfastError):
-    """The directory of captures does not take what is written; ``cause`` says why."""
+    """Failure to write to the capture directory."""
 
     def __init__(self, cause: OSError) -> None:
         super().__init__(str(cause))
@@ -52,7 +52,7 @@ class CaptureWriteError(HoldfastError):
 
 @dataclass(frozen=True, slots=True)
 class CaptureTarget:
-    """Where files go. ``given_up`` is looked at between any two chunks."""
+    """Destination of copied files. ``cancelled`` is checked between chunks."""
 
     files_dir: Path
     encryptor: Encryptor | None
@@ -60,17 +60,16 @@ class CaptureTarget:
 
 
 def lower_io_priority() -> None:
-    """Let everybody else on the disk go first; of the calling thread alone.
+    """Lower the I/O priority of the calling thread.
 
-    Not on the processor: beside four busy processes a thread of nice 19 gets a fiftieth of its time, and the node's
-    return waits for it.
+    CPU priority is unchanged: at nice 19 on a busy host, the capture would delay the node's rejoin too much.
     """
     with contextlib.suppress(OSError, psutil.Error):
         psutil.Process(threading.get_native_id()).ionice(psutil.IOPRIO_CLASS_BE, LOWEST_IO_PRIORITY)
 
 
 def make_private_directory(directory: Path) -> None:
-    """Make a directory, and the missing ones above it, that only we can enter."""
+    """Create a directory and its missing parents with mode 0700."""
     if not directory.is_dir():
         make_private_directory(directory.parent)
         directory.mkdir(mode=0o700, exist_ok=True)
@@ -79,7 +78,10 @@ def make_private_directory(directory: Path) -> None:
 def capture_file(
     source: Path | bytes, item: CaptureItem, destination: CaptureTarget, *, redact: bool = False
 ) -> CapturedFile:
-    """Take a file, or what was made for it; durable when this returns. Raises NotTaken, TargetFailed, GivenUp."""
+    """Copy a file or generated content into the capture and sync it.
+
+    Raises `FileSkippedError`, `CaptureWriteError` or `CaptureCancelledError`.
+    """
     stored_path = item.path + (ENCRYPTED_SUFFIX if destination.encryptor is not None else "")
     target = destination.files_dir / stored_path
     try:
@@ -128,7 +130,7 @@ def _copy_file(
     with _HashingReader(source, item, destination.cancelled) as reader:
         if redact:
             if reader.initial_stat.st_size > _MAX_REDACTED_BYTES:
-                raise FileSkippedError(OmissionReason.SECRET, "too long to look for passwords in it")
+                raise FileSkippedError(OmissionReason.SECRET, "too large to redact")
             text = redact_configuration(reader.read_all().decode(errors="surrogateescape"))
             content = text.encode(errors="surrogateescape")
             captured = _write_content(content, item, stored_path, target, destination, "redacted")
@@ -164,15 +166,13 @@ def _copy_stream(reader: _HashingReader | _BytesReader, writer: _HashingWriter, 
     try:
         destination.encryptor.encrypt(reader, writer)
     except Exception:
-        # The library tells of ours in its own words.
+        # pyrage wraps stream errors; raise the original.
         if (error := reader.error or writer.error) is not None:
             raise error from None
         raise
 
 
 class _BytesReader:
-    """What was made by the agent, read like a file."""
-
     error: HoldfastError | None = None
 
     def __init__(self, content: bytes) -> None:
@@ -185,7 +185,7 @@ class _BytesReader:
 
 
 class _HashingReader:
-    """The part of a file that is taken, with its digest."""
+    """Reader of the planned byte range of a file, which computes its SHA-256."""
 
     def __init__(self, source: Path, item: CaptureItem, cancelled: threading.Event) -> None:
         self._source = source
@@ -205,7 +205,7 @@ class _HashingReader:
         self.initial_stat = os.fstat(self.descriptor)
         if not stat.S_ISREG(self.initial_stat.st_mode):
             os.close(self.descriptor)
-            raise FileSkippedError(OmissionReason.UNREADABLE, "it is no file")
+            raise FileSkippedError(OmissionReason.UNREADABLE, "not a regular file")
         return self
 
     def __exit__(self, *_: object) -> None:
@@ -213,7 +213,6 @@ class _HashingReader:
 
     @property
     def is_entire_file(self) -> bool:
-        """Whether all of the file is wanted."""
         return self._item.offset == 0 and self._item.size_bytes == self.initial_stat.st_size
 
     @property
@@ -228,7 +227,7 @@ class _HashingReader:
         size = remaining if size < 0 else min(size, remaining)
         try:
             if self._cancelled.is_set():
-                raise CaptureCancelledError("the capture was given up")
+                raise CaptureCancelledError("capture cancelled")
             chunk = os.pread(self.descriptor, size, self._item.offset + self.read_bytes) if size else b""
         except OSError as error:
             self.error = FileSkippedError(OmissionReason.UNREADABLE, error.strerror or str(error))
@@ -241,7 +240,7 @@ class _HashingReader:
         return chunk
 
     def require_unchanged(self, captured_bytes: int) -> None:
-        """Nobody runs in the directory; a server's log alone may have grown."""
+        """Raise `FileSkippedError` if the file changed during the copy. Only a server log may grow."""
         current_stat = os.fstat(self.descriptor)
         unchanged = (current_stat.st_size, current_stat.st_mtime_ns) == (
             self.initial_stat.st_size,
@@ -252,7 +251,7 @@ class _HashingReader:
 
 
 class _HashingWriter:
-    """A new file that only its owner can read, with the digest of what is in it."""
+    """Writer of a new file with mode 0600, which computes its SHA-256."""
 
     def __init__(self, target: Path, destination: CaptureTarget) -> None:
         self._target = target
@@ -282,7 +281,6 @@ class _HashingWriter:
         return self._hash.hexdigest()
 
     def try_reflink(self, original: int) -> bool:
-        """Whether the file system gave the new file the blocks of the original."""
         try:
             fcntl.ioctl(self._descriptor, _FICLONE, original)
         except OSError:
@@ -293,7 +291,7 @@ class _HashingWriter:
         try:
             while chunk := os.pread(self._descriptor, CHUNK_BYTES, self.size_bytes):
                 if self._cancelled.is_set():
-                    raise CaptureCancelledError("the capture was given up")
+                    raise CaptureCancelledError("capture cancelled")
                 self._hash.update(chunk)
                 self.size_bytes += len(chunk)
         except OSError as error:
@@ -315,7 +313,7 @@ class _HashingWriter:
         return len(data)
 
     def flush(self) -> None:
-        """Nothing is held back here; for the encryption, which asks."""
+        """Do nothing: writes are unbuffered, but pyrage calls this."""
 
     def _sync(self) -> None:
         try:
@@ -323,5 +321,5 @@ class _HashingWriter:
         except OSError as error:
             raise CaptureWriteError(error) from error
         self._unsynced_bytes = 0
-        with contextlib.suppress(OSError):  # nobody reads it soon: the page cache is the server's
+        with contextlib.suppress(OSError):  # leave the page cache to PostgreSQL
             os.posix_fadvise(self._descriptor, 0, 0, os.POSIX_FADV_DONTNEED)

@@ -1,4 +1,4 @@
-"""What there is to take of a stopped data directory, and what each file is worth."""
+"""Listing and ranking of the files of a stopped node that a capture may include."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ _KEY_SCAN_BYTES = 64 * 1024
 
 @dataclass(frozen=True, slots=True)
 class CaptureSource:
-    """A candidate, and where it is. ``redact``: passwords are taken out of it."""
+    """Candidate with its path or generated content. ``redact`` requests removal of passwords."""
 
     candidate: CaptureCandidate
     source: Path | bytes
@@ -40,7 +40,7 @@ class CaptureSource:
 
 @dataclass(frozen=True, slots=True)
 class CaptureWalRange:
-    """Which of the write-ahead log is divergent: from ``fork`` to ``end``; None: nothing, or nobody knows."""
+    """Extent of the local WAL. ``divergence_lsn`` is None if it has not diverged or the point is unknown."""
 
     timeline: int
     end: Lsn
@@ -51,7 +51,7 @@ class CaptureWalRange:
 def collect_sources(
     layout: InstanceLayout, settings: CaptureSettings, wal_range: CaptureWalRange | None
 ) -> Iterator[CaptureSource]:
-    """Everything of the node but the volatile; what cannot be looked at is named as well, and fails when taken."""
+    """Yield the node's candidate files. Unreadable files are included and fail when they are copied."""
     yield from _collect_named(layout.data_dir, _CONTROL_FILES, CaptureFileKind.CONTROL)
     yield from _collect_configuration(layout.data_dir, redact=not settings.include_secrets)
     yield from _collect_wal(layout.wal_dir, settings, wal_range)
@@ -73,7 +73,7 @@ def _collect_named(data_dir: Path, names: tuple[str, ...], kind: CaptureFileKind
 
 
 def _collect_configuration(data_dir: Path, *, redact: bool) -> Iterator[CaptureSource]:
-    """Files at the top: configuration is taken, a key never, whatever it is called."""
+    """Yield the top-level configuration files. Private keys are marked secret regardless of their name."""
     for path in sorted(_list_entries(data_dir)):
         size_bytes = _get_file_size(path)
         if size_bytes is None or path.name in _CONTROL_FILES:
@@ -118,7 +118,7 @@ def _collect_wal(
         if wal_range is None or wal_range.divergence_lsn is None
         else format_segment_name(wal_range.timeline, wal_range.divergence_lsn, wal_range.segment_bytes)
     )
-    # Segments beyond the end are made ahead, or are old ones with a new name: nothing is in them.
+    # Segments after the end of WAL are preallocated or recycled.
     written = [p for p in segments if last is None or p.name[:24] <= last]
     divergent = [] if first is None else [p for p in written if p.name >= first]
     for rank, path in enumerate(divergent):
@@ -149,7 +149,7 @@ def _collect_server_logs(layout: InstanceLayout) -> Iterator[CaptureSource]:
 
 
 def _collect_tree(root: Path, name: str, kind: CaptureFileKind) -> Iterator[CaptureSource]:
-    """All files below a directory; links are followed where PostgreSQL follows them, to tablespaces."""
+    """Yield all regular files below ``root``, following symbolic links only in pg_tblspc."""
     pending = [(root, name)]
     while pending:
         directory, capture_path = pending.pop()
@@ -173,7 +173,6 @@ def _list_entries(directory: Path) -> list[Path]:
 
 
 def _get_file_size(path: Path) -> int | None:
-    """The size of a file; None for what is none, or is not there."""
     try:
         file_stat = path.lstat()
     except OSError:

@@ -1,4 +1,4 @@
-"""Captures of one server: when the agent orders one, what it needs is found out, and a thread takes it."""
+"""Preparation of a capture of the local PostgreSQL instance, and supervision of the worker thread."""
 
 from __future__ import annotations
 
@@ -34,15 +34,14 @@ from holdfast.system.files import write_durably
 
 _log = structlog.get_logger(__name__)
 _GRACE_PERIOD_S = 5.0
-"""For a thread that is told to stop to come to the end of a chunk; a file system that hangs is waited for no longer."""
+"""Time allowed for the worker to finish its current chunk. It bounds the wait for a hung file system."""
 _DEFAULT_SEGMENT_BYTES = 16 * 1024 * 1024
 
 
 class CaptureCollector:
-    """What one server's agent may take of it. ``base`` is where captures go."""
+    """Source of captures and diagnostic snapshots of one instance. Invalid settings raise `ConfigurationError`."""
 
     def __init__(self, instance: Instance, settings: CaptureSettings) -> None:
-        """Raises ConfigurationError for keys and directories that cannot be."""
         self._instance = instance
         self._settings = settings
         self._encryptor = Encryptor(settings.recipients) if settings.recipients else None
@@ -50,27 +49,24 @@ class CaptureCollector:
         data_dir = instance.layout.data_dir
         if self.directory.resolve().is_relative_to(data_dir):
             raise ConfigurationError(
-                f"capture.directory = {str(self.directory)!r} is inside postgres.data_dir: name another directory"
+                f"capture.directory = {str(self.directory)!r} is inside postgres.data_dir. Choose another directory"
             )
 
     async def record_diagnostic_snapshot(self, reason: str) -> Mapping[str, JsonValue]:
-        """Write down what changes from one moment to the next, for the next capture; returns it.
-
-        Raises EnvironmentFault.
-        """
+        """Take a snapshot, save it for the next capture and return it. Raises `HostEnvironmentError`."""
         instance, snapshot = self._instance, await self._take_snapshot(reason)
         try:
             write = partial(self._write_snapshot, serialize_snapshot(snapshot))
-            await instance.disk.call("moment", write, instance.timeouts.agent_statement_timeout_ms)
+            await instance.disk.call("snapshot", write, instance.timeouts.agent_statement_timeout_ms)
         except (OSError, PostgresError) as error:
-            raise HostEnvironmentError(f"capture.directory {self.directory} takes nothing: {error}") from error
+            raise HostEnvironmentError(f"could not write to capture.directory {self.directory}: {error}") from error
         return snapshot
 
     async def take_capture(self, request: CaptureRequest, progress: ProgressCallback) -> CaptureManifest | None:
-        """Take the stopped directory; None if there is nothing to take. What is there already is returned as it is.
+        """Capture the stopped data directory, or return None if there is nothing to capture.
 
-        Returns a capture that may lack something, and says what. Raises EnvironmentFault if the directory of captures
-        does not take it, or nobody can say how far it came: the same order again resumes it.
+        A finished capture of the same directory state is returned as is. The result may be partial. Raises
+        `HostEnvironmentError` on a write error or a hang; repeating the request resumes the capture.
         """
         instance = self._instance
         layout = instance.layout
@@ -80,7 +76,7 @@ class CaptureCollector:
         if request.trigger is CaptureTrigger.START and not await is_crashed_primary(instance):
             return None
         incarnation = layout.read_incarnation() or "00000000"
-        reason = f"the node is captured before a {request.trigger}"
+        reason = f"capture before {request.trigger}"
         snapshot = b"" if request.essentials_only else serialize_snapshot(await self._take_snapshot(reason))
         job = CaptureJob(
             node=instance.node,
@@ -110,19 +106,18 @@ class CaptureCollector:
             if not future.done():
                 future.cancel()
                 raise HostEnvironmentError(
-                    f"the capture of {job.layout.data_dir} to {self.directory} did not end within "
-                    f"{job.request.timeout_s + 2 * _GRACE_PERIOD_S:.0f} s: one of their file systems does not answer, or the "
-                    "agent gets no time on the processor"
+                    f"capture of {job.layout.data_dir} to {self.directory} did not finish within "
+                    f"{job.request.timeout_s + 2 * _GRACE_PERIOD_S:.0f} s. Check for a hung file system or CPU starvation"
                 )
             return future.result()
         except (CaptureCancelledError, PostgresError) as error:
-            raise HostEnvironmentError(f"the capture was not ended: {error}") from error
+            raise HostEnvironmentError(f"capture did not finish: {error}") from error
         except CaptureWriteError as error:
             raise HostEnvironmentError(
-                f"capture.directory {self.directory} does not take the capture: {error.cause.strerror or error.cause}"
+                f"could not write to capture.directory {self.directory}: {error.cause.strerror or error.cause}"
             ) from error
         finally:
-            cancelled.set()  # cancelled, nobody waits for the thread: what it takes from now on does not count
+            cancelled.set()  # stop the thread if this task was cancelled
 
     async def _take_snapshot(self, reason: str) -> Mapping[str, JsonValue]:
         settings = self._settings
@@ -135,11 +130,11 @@ class CaptureCollector:
         try:
             return await read_control(instance.installation, instance.layout.data_dir, instance.user)
         except PostgresError as error:
-            _log.warning("the control file cannot be read", node=instance.node, error=str(error))
+            _log.warning("capture.control_file_unreadable", node=instance.node, error=str(error))
             return None
 
     async def _find_wal_range(self, request: CaptureRequest, control: ControlFile | None) -> CaptureWalRange | None:
-        """Where the divergent log begins, as far as known; without that, all is log before a fork."""
+        """Return the end of WAL and, if it can be determined, the divergence point."""
         if request.end_of_wal is None:
             return None
         divergence_lsn: Lsn | None = None

@@ -1,4 +1,4 @@
-"""What a local cluster has captured of failed nodes: asked of every agent, read where it is."""
+"""Listing of captures through the agents' API."""
 
 from __future__ import annotations
 
@@ -9,7 +9,9 @@ from holdfast.model.errors import ConfigurationError
 
 
 async def read_captures(cluster: ClusterClient) -> tuple[list[CaptureManifest], list[str]]:
-    """Every capture, oldest first, and the nodes whose agents do not answer."""
+    """Return all captures, oldest first, and the names of the unreachable agents."""
+    from aiohttp import ClientError
+
     captures: list[CaptureManifest] = []
     unreachable: list[str] = []
     for name in cluster.nodes:
@@ -23,10 +25,10 @@ async def read_captures(cluster: ClusterClient) -> tuple[list[CaptureManifest], 
 def select_capture(
     captures: list[CaptureManifest], unreachable: list[str], node: str | None, epoch: int | None
 ) -> CaptureManifest:
-    """The newest capture that is meant; raises ConfigurationError, with what there is, if there is none."""
+    """Return the newest matching capture. Raises `ConfigurationError` if there is none."""
     matching = [c for c in captures if node in (None, c.node) and epoch in (None, c.epoch)]
     if matching:
         return matching[-1]
-    choices = ", ".join(f"--node {c.node} --epoch {c.epoch}" for c in captures) or "none at all"
-    unknown = f" ({', '.join(unreachable)} did not answer)" if unreachable else ""
-    raise ConfigurationError(f"there is no such capture; there are {choices}{unknown}")
+    choices = ", ".join(f"--node {c.node} --epoch {c.epoch}" for c in captures) or "none"
+    unknown = f" ({', '.join(unreachable)} did not respond)" if unreachable else ""
+    raise ConfigurationError(f"no matching capture; available: {choices}{unknown}")

@@ -1,4 +1,4 @@
-"""Takes passwords out of what people will read: configuration files, statements, command lines."""
+"""Removal of passwords from configuration files, SQL statements and command lines."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ _NON_SECRET_SETTINGS = frozenset(
     {"password_encryption", "krb_server_keyfile", "scram_iterations", "md5_password_warnings"}
 )
 _OPTION = re.compile(r"\b(\w*(?:passwd|password|secrets?))=(\"[^\"]*\"|\S+)", re.IGNORECASE)
-"""In pg_hba.conf: ``ldapbindpasswd=…``, ``radiussecrets="…"``."""
+"""Options in pg_hba.conf, such as ``ldapbindpasswd=…`` and ``radiussecrets="…"``."""
 _USER_INFO = re.compile(r"(\w://[^:/@\s']*:)[^@\s']+@")
 _LITERAL = re.compile(
     r"\b(password|passwd|secret|token)(\s*=?\s*)('(?:[^']|'')*'|\$(\w*)\$.*?\$\4\$)", re.I | re.DOTALL
@@ -23,12 +23,14 @@ _ASSIGNMENT = re.compile(r"\b(\w*(?:password|passwd|secret|token|access_key)\w*\
 
 
 def redact_configuration(text: str) -> str:
-    """A configuration file without its passwords; every other line as it was."""
     return "".join(_redact_line(line) for line in text.splitlines(keepends=True))
 
 
 def redact_text(text: str) -> str:
-    """A statement or a command line without the passwords in it, as far as they are told by a word before them."""
+    """Redact passwords in URLs and values that follow a keyword such as ``password``.
+
+    Other secrets are not detected.
+    """
     text = _LITERAL.sub(lambda m: f"{m[1]}{m[2]}'{REDACTED}'", text)
     text = _USER_INFO.sub(rf"\1{REDACTED}@", text)
     return _ASSIGNMENT.sub(rf"\1{REDACTED}", text)
@@ -52,7 +54,7 @@ def _redact_line(line: str) -> str:
 
 
 def _redact_conninfo(value: str) -> str:
-    """What it says without its password; all of it goes where it cannot be read for certain."""
+    """Redact the password in a connection string, or the entire string if it cannot be parsed."""
     quoted = re.match(r"\A'((?:[^'\\]|'')*)'\s*(?:#.*)?\Z", value, re.DOTALL)
     if quoted is None:
         return REDACTED

@@ -1,4 +1,4 @@
-"""The directory of captures: reading, verifying, decrypting and removing what is there."""
+"""Captures on disk: reading, verification, decryption and retention."""
 
 from __future__ import annotations
 
@@ -23,32 +23,29 @@ from holdfast.system.files import make_directory, sync_directory, write_durably
 MANIFEST_FILE = "manifest.json"
 FILES_DIR = "files"
 PROGRESS_FILE = "files.jsonl"
-"""The list of what is taken so far; locked while somebody is at work, gone when the capture has ended."""
+"""List of the files copied so far. It is locked while a worker runs and removed when the capture finishes."""
 UPLOAD_LOG_FILE = "sent.jsonl"
-"""What has arrived where captures are sent: a line for each file, the manifest's last."""
-SNAPSHOTS_DIR = "moments"
+"""List of uploaded files, one per line."""
+SNAPSHOTS_DIR = "diagnostics"
 MAX_KEPT_SNAPSHOTS = 20
 
 
 def get_captures_dir(settings: CaptureSettings, state_dir: Path) -> Path:
-    """The directory of captures."""
     return settings.directory or state_dir / "captures"
 
 
 @dataclass(frozen=True, slots=True)
 class VerificationProblem:
-    """What `verify_capture` found wrong with one file."""
-
     path: str
     message: str
 
 
 def read_capture(directory: Path) -> CaptureManifest:
-    """The manifest of one capture, with what is taken so far; raises EnvironmentFault, RegisterError."""
+    """Read a capture's manifest and current progress. Raises `HostEnvironmentError` or `StoredStateError`."""
     try:
         capture = CaptureManifest.from_json((directory / MANIFEST_FILE).read_bytes())
     except OSError as error:
-        raise HostEnvironmentError(f"{directory / MANIFEST_FILE} cannot be read: {error.strerror}") from error
+        raise HostEnvironmentError(f"could not read {directory / MANIFEST_FILE}: {error.strerror}") from error
     if capture.is_finished:
         return replace(capture, directory=str(directory), sent_to=_find_upload_destination(directory))
     state = CaptureState.RUNNING if is_locked(directory) else CaptureState.INTERRUPTED
@@ -56,7 +53,10 @@ def read_capture(directory: Path) -> CaptureManifest:
 
 
 def read_captures(captures_dir: Path, node: str | None = None) -> list[CaptureManifest]:
-    """All captures below a directory, or those of one node, oldest first; what is none is passed over."""
+    """Return the captures in a directory, oldest first.
+
+    Captures with an unreadable manifest or another format version are skipped, so they are never resumed or pruned.
+    """
     captures = []
     for path in captures_dir.glob(f"epoch-*/{MANIFEST_FILE}"):
         with contextlib.suppress(HostEnvironmentError, StoredStateError):
@@ -67,7 +67,7 @@ def read_captures(captures_dir: Path, node: str | None = None) -> list[CaptureMa
 
 
 def read_captured_files(directory: Path) -> Iterator[CapturedFile]:
-    """What the list of an interrupted capture names and is there, with its size."""
+    """Yield the files in the progress list that exist with the recorded size."""
     try:
         lines = (directory / PROGRESS_FILE).read_bytes().splitlines()
     except OSError:
@@ -82,18 +82,16 @@ def read_captured_files(directory: Path) -> Iterator[CapturedFile]:
 
 
 def record_upload(directory: Path, destination: str, name: str) -> None:
-    """A file of a capture has arrived; raises OSError."""
     with (directory / UPLOAD_LOG_FILE).open("a") as file:
         file.write(json.dumps({"target": destination, "name": name}) + "\n")
 
 
 def list_uploaded_files(directory: Path, destination: str) -> set[str]:
-    """The files of a capture that have arrived at one place."""
     return {name for uploaded_to, name in _read_upload_log(directory) if uploaded_to == destination}
 
 
 def _find_upload_destination(directory: Path) -> str | None:
-    """Where the manifest arrived last: it is sent after everything else."""
+    """Return the last destination that received the manifest, which is uploaded after all other files."""
     return next(
         (destination for destination, name in reversed(_read_upload_log(directory)) if name == MANIFEST_FILE), None
     )
@@ -103,14 +101,13 @@ def _read_upload_log(directory: Path) -> list[tuple[str, str]]:
     entries: list[tuple[str, str]] = []
     with contextlib.suppress(OSError):
         for line in (directory / UPLOAD_LOG_FILE).read_text().splitlines():
-            with contextlib.suppress(ValueError, KeyError, TypeError):  # the last line may have been cut off
+            with contextlib.suppress(ValueError, KeyError, TypeError):  # the last line may be truncated
                 entry = json.loads(line)
                 entries.append((str(entry["target"]), str(entry["name"])))
     return entries
 
 
 def is_locked(directory: Path) -> bool:
-    """Whether somebody is at work on a capture."""
     try:
         with (directory / PROGRESS_FILE).open("rb") as file:
             fcntl.flock(file, fcntl.LOCK_SH | fcntl.LOCK_NB)
@@ -122,7 +119,7 @@ def is_locked(directory: Path) -> bool:
 
 
 def finalize_capture(directory: Path, capture: CaptureManifest) -> None:
-    """Write the manifest for good; raises OSError."""
+    """Sync the capture's directories and write the final manifest."""
     for path in sorted({(directory / FILES_DIR / file.stored_name).parent for file in capture.files}):
         sync_directory(path)
     write_durably(directory / MANIFEST_FILE, capture.to_json(), None)
@@ -131,7 +128,7 @@ def finalize_capture(directory: Path, capture: CaptureManifest) -> None:
 
 
 def prune_captures(captures_dir: Path, node: str, keep: int, retention_bytes: int) -> list[str]:
-    """Remove what is kept no longer; returns the names."""
+    """Remove the captures that exceed the retention limits and return their names."""
     captures = read_captures(captures_dir, node)
     kept = [(c.directory, c.size_bytes, c.is_finished) for c in captures if c.state is not CaptureState.RUNNING]
     expired = select_expired(kept, keep, retention_bytes)
@@ -141,12 +138,12 @@ def prune_captures(captures_dir: Path, node: str, keep: int, retention_bytes: in
 
 
 def list_pending_snapshots(captures_dir: Path, node: str) -> list[Path]:
-    """The volatile evidence that no capture has yet, oldest first."""
+    """Return the diagnostic snapshots that are not yet part of a capture, oldest first."""
     return sorted((captures_dir / SNAPSHOTS_DIR).glob(f"{node}-*.json*"))
 
 
 def prepare_snapshots_dir(captures_dir: Path, node: str) -> Path:
-    """Where volatile evidence waits for a capture; all but the newest is removed. Raises OSError."""
+    """Create the directory for pending diagnostic snapshots and remove the oldest ones to make space for one more."""
     make_directory(captures_dir, None)
     make_directory(captures_dir / SNAPSHOTS_DIR, None)
     for old in list_pending_snapshots(captures_dir, node)[: -MAX_KEPT_SNAPSHOTS + 1]:
@@ -155,7 +152,7 @@ def prepare_snapshots_dir(captures_dir: Path, node: str) -> Path:
 
 
 def verify_capture(directory: Path) -> tuple[CaptureManifest, list[VerificationProblem]]:
-    """Compare every file with the manifest; raises EnvironmentFault, RegisterError if that cannot be read."""
+    """Compare every file with the manifest. Raises the errors of `read_capture`."""
     capture = read_capture(directory)
     problems = []
     known = set()
@@ -167,7 +164,7 @@ def verify_capture(directory: Path) -> tuple[CaptureManifest, list[VerificationP
     for path in sorted((directory / FILES_DIR).rglob("*")):
         name = str(path.relative_to(directory / FILES_DIR))
         if path.is_file() and name not in known and capture.is_finished:
-            problems.append(VerificationProblem(name, "it is not in the manifest"))
+            problems.append(VerificationProblem(name, "not in the manifest"))
     return capture, problems
 
 
@@ -179,24 +176,24 @@ def _verify_file(path: Path, file: CapturedFile) -> str:
                 digest.update(chunk)
                 size_bytes += len(chunk)
     except FileNotFoundError:
-        return "it is missing"
+        return "file is missing"
     except OSError as error:
-        return f"it cannot be read: {error.strerror}"
+        return f"could not read file: {error.strerror}"
     if size_bytes != file.stored_bytes:
-        return f"it has {size_bytes:,} bytes instead of {file.stored_bytes:,}"
-    return "" if digest.hexdigest() == file.sha256 else "its checksum is another one"
+        return f"size is {size_bytes:,} bytes, expected {file.stored_bytes:,}"
+    return "" if digest.hexdigest() == file.sha256 else "checksum mismatch"
 
 
 def decrypt_capture(directory: Path, identity_file: Path, target: Path) -> list[Path]:
-    """Write every file of a capture, decrypted, below ``target``, which is made; returns what was written.
+    """Decrypt a capture into the new directory ``target`` and return the paths written.
 
-    Raises ConfigurationError for a wrong argument, EnvironmentFault where a key does not fit or there is no room.
+    Raises `ConfigurationError` for invalid arguments, and `HostEnvironmentError` for a wrong key or a write error.
     """
     decryptor, capture = Decryptor(identity_file), read_capture(directory)
     try:
         target.mkdir(mode=0o700, parents=True)
     except OSError as error:
-        raise ConfigurationError(f"--to {target} cannot be made ({error.strerror}): name a new directory") from error
+        raise ConfigurationError(f"could not create {target}: {error.strerror}. Specify a new directory") from error
     written = []
     for file in capture.files:
         stored, plain = (
@@ -204,7 +201,7 @@ def decrypt_capture(directory: Path, identity_file: Path, target: Path) -> list[
             target / file.stored_name.removesuffix(ENCRYPTED_SUFFIX),
         )
         if not plain.resolve().is_relative_to(target.resolve()):
-            raise HostEnvironmentError(f"the manifest names {file.stored_name!r}, which is outside of the capture")
+            raise HostEnvironmentError(f"manifest entry {file.stored_name!r} is outside the capture")
         try:
             make_private_directory(plain.parent)
             descriptor = os.open(plain, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_NOFOLLOW, 0o600)
@@ -214,6 +211,6 @@ def decrypt_capture(directory: Path, identity_file: Path, target: Path) -> list[
                 else:
                     shutil.copyfileobj(source, out, CHUNK_BYTES)
         except OSError as error:
-            raise HostEnvironmentError(f"{file.path} cannot be written below {target}: {error}") from error
+            raise HostEnvironmentError(f"could not write {file.path} to {target}: {error}") from error
         written.append(plain)
     return written

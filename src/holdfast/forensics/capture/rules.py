@@ -1,4 +1,4 @@
-"""What a capture takes, in which order, within which bounds; what it leaves out, and why. Values in, values out."""
+"""Capture planning, retention and triggers, as pure functions."""
 
 from __future__ import annotations
 
@@ -13,24 +13,23 @@ from holdfast.model.server_view import ServerStatus
 
 KIND_PRIORITY = tuple(CaptureFileKind)
 CONTIGUOUS_KINDS = frozenset({CaptureFileKind.DIVERGENT_WAL, CaptureFileKind.EARLIER_WAL})
-"""Of these what comes after a gap is worth little: they are taken up to the first that does not fit."""
+"""Kinds that are of little use after a gap. Planning stops at the first file that does not fit."""
 ESSENTIAL_KINDS = frozenset(
     {CaptureFileKind.DIAGNOSTICS, CaptureFileKind.CONTROL, CaptureFileKind.CONFIGURATION, CaptureFileKind.HISTORY}
 )
-"""Small, and first: enough to say afterwards what the node was."""
+"""Small files that are captured even when the cluster is waiting for the node."""
 TRUNCATABLE_KINDS = frozenset({CaptureFileKind.SERVER_LOG})
-"""Of these the end is taken if the whole does not fit."""
+"""Kinds of which only the tail is captured if the entire file does not fit."""
 MIN_TAIL_BYTES = 64 * 1024
-"""A shorter end of a server's log tells nothing."""
 
 
 MIN_THROUGHPUT_SAMPLE_BYTES = 16 * 1024 * 1024
-"""Before so much was read nobody can say how long a file takes."""
+"""Amount to read before the measured throughput is trusted."""
 
 
 @dataclass(frozen=True, slots=True)
 class CaptureCandidate:
-    """A file that could be taken; ``place`` counts within its kind, the most valuable has the lowest."""
+    """File that a capture may include. Within a kind, lower ``rank`` values are captured first."""
 
     path: str
     kind: CaptureFileKind
@@ -42,7 +41,7 @@ class CaptureCandidate:
 
 @dataclass(frozen=True, slots=True)
 class CaptureItem:
-    """A file to take: ``size_bytes`` of it from ``offset`` on."""
+    """Planned copy of ``size_bytes`` bytes of a file, starting at ``offset``."""
 
     path: str
     kind: CaptureFileKind
@@ -52,7 +51,7 @@ class CaptureItem:
 
 @dataclass(frozen=True, slots=True)
 class CaptureLimits:
-    """``room_bytes`` is what the target has to spare. ``shares_blocks``: what is copied takes no room there."""
+    """Size limits. ``free_bytes`` is ignored if ``shares_blocks`` is set, because reflinks use no space."""
 
     max_bytes: int
     free_bytes: int
@@ -62,21 +61,18 @@ class CaptureLimits:
 
 @dataclass(frozen=True, slots=True)
 class CapturePlan:
-    """The files in the order in which they are taken, and what is left out."""
-
     items: tuple[CaptureItem, ...]
     omitted: tuple[OmittedItem, ...]
 
     @property
     def size_bytes(self) -> int:
-        """How much will be read."""
         return sum(item.size_bytes for item in self.items)
 
 
 def plan_capture(
     candidates: Iterable[CaptureCandidate], limits: CaptureLimits, *, essentials_only: bool = False
 ) -> CapturePlan:
-    """The most valuable first, as much as fits. Every candidate is either an item or left out."""
+    """Select files by priority within the limits. Every candidate appears as an item or as an omission."""
     items: list[CaptureItem] = []
     omitted: list[OmittedItem] = []
     planned_bytes = server_log_bytes = 0
@@ -92,7 +88,7 @@ def plan_capture(
                 reason = None
             elif candidate.kind in TRUNCATABLE_KINDS and space >= MIN_TAIL_BYTES:
                 item = replace(item, offset=item.size_bytes - space, size_bytes=space)
-                omitted.append(_make_omission(candidate, reason, item.offset, "its beginning"))
+                omitted.append(_make_omission(candidate, reason, item.offset, "beginning of file"))
                 reason = None
         if reason is None:
             items.append(item)
@@ -114,7 +110,7 @@ def _find_exclusion_reason(candidate: CaptureCandidate, *, essentials_only: bool
 
 
 def _compute_remaining_space(limits: CaptureLimits, planned_bytes: int) -> tuple[int, OmissionReason]:
-    """How much may still be taken, and what to say of what does not fit."""
+    """Return the remaining bytes and the omission reason for a file that exceeds them."""
     by_bytes = limits.max_bytes - planned_bytes
     by_free_space = by_bytes if limits.shares_blocks else limits.free_bytes - planned_bytes
     return (
@@ -129,7 +125,7 @@ def _make_omission(
 
 
 def group_omissions(omitted: Sequence[OmittedItem], max_listed: int = 5) -> tuple[OmittedItem, ...]:
-    """The same with many of a kind, left out for one reason, told as one: a manifest is read by people."""
+    """Merge more than ``max_listed`` omissions of the same kind and reason into one, to keep the manifest readable."""
     groups: dict[tuple[CaptureFileKind, OmissionReason], list[OmittedItem]] = {}
     for omission in omitted:
         groups.setdefault((omission.kind, omission.reason), []).append(omission)
@@ -146,7 +142,7 @@ def group_omissions(omitted: Sequence[OmittedItem], max_listed: int = 5) -> tupl
 
 
 def fits_in_time(item: CaptureItem, elapsed_s: float, read_bytes: int, seconds: float) -> bool:
-    """Whether to begin with a file: it would be done in time at the speed so far, which small files do not show."""
+    """Return True if the file can be copied within a total of ``seconds`` at the throughput measured so far."""
     remaining_s = seconds - elapsed_s
     if remaining_s <= 0:
         return False
@@ -156,9 +152,9 @@ def fits_in_time(item: CaptureItem, elapsed_s: float, read_bytes: int, seconds: 
 
 
 def select_expired(captures: Sequence[tuple[str, int, bool]], keep: int, retention_bytes: int) -> tuple[str, ...]:
-    """Which captures go: ``kept`` has name, size and whether it is ended, oldest first. The newest always stays.
+    """Return the names of the captures to remove. ``captures`` holds (name, size, is finished), oldest first.
 
-    One that is not ended stays too, unless as many newer ones are there: it may be resumed.
+    The newest capture is always kept. An unfinished one may be resumed, so it is kept until ``keep`` newer ones exist.
     """
     expired: list[str] = []
     total_bytes = 0
@@ -171,19 +167,16 @@ def select_expired(captures: Sequence[tuple[str, int, bool]], keep: int, retenti
 
 
 def detect_primary_failure(o: Observation, previous: Observation | None) -> str | None:
-    """Why to note at once what changes from one moment to the next: a primary here is in trouble; None if it is not.
-
-    ``before`` is the former look: what was so already is not told again. A primary that hands over is in no trouble.
-    """
+    """Return the reason for a diagnostic snapshot if the local primary has failed since ``previous``, else None."""
     cluster_state = o.cluster_state
     if cluster_state is None or cluster_state.switchover_target is not None:
         return None
     was_primary = previous is not None and previous.server.status is ServerStatus.PRIMARY
     is_primary = o.server.status is ServerStatus.PRIMARY
     if was_primary and o.server.status is ServerStatus.STOPPED:
-        return "the primary has ended"
+        return "the primary exited"
     if was_primary and o.server.status is ServerStatus.UNRESPONSIVE:
-        return "the primary does not answer"
+        return "the primary is unresponsive"
     if not is_primary:
         return None
     failure = _get_local_failure(o)
@@ -192,14 +185,14 @@ def detect_primary_failure(o: Observation, previous: Observation | None) -> str 
         and failure is not None
         and (previous is None or _get_local_failure(previous) != failure)
     ):
-        return f"the primary is held for {failure.value}: {o.health_status.reason}"
+        return f"the primary is considered {failure.value}: {o.health_status.reason}"
     known = (
         previous is not None
         and previous.cluster_state is not None
         and previous.cluster_state.epoch == cluster_state.epoch
     )
     if cluster_state.phase is EpochPhase.ELECTING and cluster_state.committed.leader == o.member and not known:
-        return f"epoch {cluster_state.epoch} was opened against this primary"
+        return f"epoch {cluster_state.epoch} was opened to replace this primary"
     return None
 
 
@@ -209,7 +202,7 @@ def _get_local_failure(o: Observation) -> HealthState | None:
 
 
 def is_needed_by_cluster(o: Observation) -> bool:
-    """Whether clients wait for this node: a candidate may need it, or the leader has too few members that stream."""
+    """Return True if an election is in progress or the primary needs this node to reach its commit quorum."""
     cluster_state = o.cluster_state
     if cluster_state is None or cluster_state.phase is not EpochPhase.SERVING or cluster_state.leader is None:
         return True

@@ -1,4 +1,4 @@
-"""When a failed node is captured: before its directory is touched, never in the way of a promotion, within a bound."""
+"""Scheduling of captures: before the data directory is modified, within a timeout, without delaying a promotion."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ from holdfast.system.commands import run_command
 ProgressCallback = Callable[[str, float | None], None]
 log = structlog.get_logger(__name__)
 MIN_DIAGNOSTICS_INTERVAL_MS = 10_000
-"""Two moments of one trouble are at least this far apart."""
+"""Minimum interval between diagnostic snapshots for the same kind of failure."""
 
 
 class EvidenceCollector(Protocol):
@@ -36,7 +36,7 @@ class EvidenceCollector(Protocol):
 
 
 class CaptureManager:
-    """Knows whether the stopped directory was captured since somebody last touched it."""
+    """Agent service that takes diagnostic snapshots, captures the stopped node once, and uploads captures."""
 
     def __init__(self, agent: AgentContext, collector: EvidenceCollector) -> None:
         """Raise ConfigurationError if the upload destination is invalid."""
@@ -50,48 +50,47 @@ class CaptureManager:
         self._upload_task: asyncio.Task[bool] | None = None
         self._next_upload_ms = 0
         self._finished = False
-        """Captured, or given up: the directory may be touched."""
+        """True once the capture has succeeded or been abandoned, so that the data directory may be modified."""
         self._due_since_ms: int | None = None
         self._volume_snapshot: VolumeSnapshotResult | None = None
         self._previous_observation: Observation | None = None
         self._last_diagnostics_ms: dict[str, int] = {}
-        """Each kind of trouble → when it was last noted."""
         self._diagnostics_tasks: set[asyncio.Task[bool]] = set()
         self._diagnostics_lock = asyncio.Lock()
         self.in_progress = False
         self._essentials_only = False
 
     def reset(self) -> None:
-        """The directory is another one now, or runs: it can fail anew."""
+        """Allow a new capture, because the data directory was started or replaced."""
         self._finished = False
         self._due_since_ms = self._volume_snapshot = None
 
     def is_due(self, trigger: CaptureTrigger, o: Observation) -> bool:
-        """Whether the directory has to be captured before it is touched.
+        """Return True if a capture must precede the operation named by ``trigger``.
 
-        While clients wait for this node there is no capture but one of the small files, before log is destroyed.
+        While the cluster needs this node, only a rewind or clone is preceded by a capture, of the essential files.
         """
         if self._finished or o.cluster_state is None or o.policy.capture_timeout_s == 0 or o.needs_reinit:
             return False
         return trigger is not CaptureTrigger.START or not is_needed_by_cluster(o)
 
     def delays_clients(self, o: Observation) -> bool:
-        """Whether what is under way takes more than the small files, and somebody waits for this node now."""
+        """Return True if a full capture is running while the cluster needs this node."""
         return self.in_progress and not self._essentials_only and is_needed_by_cluster(o)
 
     async def capture(
         self, trigger: CaptureTrigger, o: Observation, rule: str, report_progress: ProgressCallback
     ) -> None:
-        """Capture, trying again until the time is over; afterwards it is not due any more. A failure is only told."""
+        """Take a capture, retrying until the timeout. A failure is recorded in the event log and not raised."""
         self.in_progress, self._essentials_only = True, is_needed_by_cluster(o)
         try:
-            if self._diagnostics_tasks and not self._essentials_only:  # what is being written down belongs to it
+            if self._diagnostics_tasks and not self._essentials_only:  # include snapshots in progress
                 await asyncio.wait(set(self._diagnostics_tasks), timeout=self._timeouts.diagnostics_timeout_ms / 1000)
             if not await self._services.run_once(
                 partial(self._capture_with_retries, trigger, o, rule, report_progress), "capture"
             ):
                 self._event_log.record(
-                    "capture.failed", o.promised_epoch, rule, reason="internal error; see the agent's log"
+                    "capture.failed", o.promised_epoch, rule, reason="internal error; see the agent log"
                 )
                 self._finished = True
         finally:
@@ -127,7 +126,7 @@ class CaptureManager:
                     self._event_log.record("capture.failed", epoch, rule, reason=str(error))
                     break
                 log.warning("capture.retrying", node=self._node, error=str(error))
-                report_progress("waiting for the directory of captures", None)
+                report_progress("waiting for the capture directory", None)
                 await asyncio.sleep(self._timeouts.capture_retry_interval_ms / 1000)
                 continue
             if captured is not None:
@@ -146,8 +145,6 @@ class CaptureManager:
             break
         self._finished = True
 
-    # ---- sending ----------------------------------------------------------------------------------------------
-
     async def _upload_before_deadline(
         self,
         uploader: CaptureUploader,
@@ -157,20 +154,20 @@ class CaptureManager:
         deadline_ms: float,
         report_progress: ProgressCallback,
     ) -> None:
-        """Before the node comes back, if the destination takes it until then; else later."""
+        """Upload before the node rejoins. After the deadline, leave the upload to the background task."""
         while True:
             try:
                 async with asyncio.timeout(max(0, deadline_ms - monotonic_ms()) / 1000):
                     await self._upload(uploader, captured, epoch, rule, report_progress)
                 return
             except (HostEnvironmentError, TimeoutError) as error:
-                reason = str(error) or "the time was over (policy capture_timeout_s)"
+                reason = str(error) or "timeout (policy capture_timeout_s)"
                 if monotonic_ms() + self._timeouts.capture_retry_interval_ms >= deadline_ms:
                     self._event_log.record("capture.upload_failed", epoch, rule, target=uploader.url, reason=reason)
                     self._next_upload_ms = monotonic_ms() + self._timeouts.capture_upload_interval_ms
                     return
-            log.warning("capture.upload_failed", node=self._node, to=uploader.url, error=reason)
-            report_progress("waiting for the place that captures are sent to", None)
+            log.warning("capture.upload_failed", node=self._node, target=uploader.url, error=reason)
+            report_progress("waiting for the upload destination", None)
             await asyncio.sleep(self._timeouts.capture_retry_interval_ms / 1000)
 
     async def _upload(
@@ -189,15 +186,14 @@ class CaptureManager:
             )
 
     async def _upload_pending(self, uploader: CaptureUploader) -> None:
-        """What did not arrive in time, or was taken while clients waited, or by an agent before this one."""
         try:
             for capture in await uploader.list_pending():
                 await self._upload(uploader, capture, capture.epoch, None, lambda step, fraction: None)
         except HostEnvironmentError as error:
-            log.warning("capture.upload_failed", node=self._node, to=uploader.url, error=str(error))
+            log.warning("capture.upload_failed", node=self._node, target=uploader.url, error=str(error))
 
     def _schedule_upload(self) -> None:
-        """Begin with what has not arrived, if its time has come and the node is not just captured."""
+        """Start uploading pending captures if the interval has elapsed and no capture or upload is running."""
         if (
             self._uploader is None
             or self.in_progress
@@ -210,10 +206,8 @@ class CaptureManager:
             upload = partial(self._upload_pending, self._uploader)
             self._upload_task = asyncio.create_task(self._services.run_once(upload, "capture upload"))
 
-    # ---- snapshots --------------------------------------------------------------------------------------------
-
     async def _take_volume_snapshot(self, epoch: int, rule: str, deadline_ms: int) -> None:
-        """Of the volume, by a command of the user's, once; its outcome is part of the capture, whatever it is."""
+        """Run ``capture.snapshot_command`` once and keep its result for the manifest."""
         settings = self._settings.capture
         if not settings.snapshot_command or self._volume_snapshot is not None:
             return
@@ -252,10 +246,8 @@ class CaptureManager:
             missing=missing,
         )
 
-    # ---- moments ----------------------------------------------------------------------------------------------
-
     def observe(self, o: Observation) -> None:
-        """Have the volatile evidence written down when a primary here gets into trouble; returns at once."""
+        """Start due uploads, and a diagnostic snapshot if the local primary has failed. Does not block."""
         self._schedule_upload()
         reason, self._previous_observation = detect_primary_failure(o, self._previous_observation), o
         if reason is None or o.policy.capture_timeout_s == 0:
@@ -276,7 +268,6 @@ class CaptureManager:
         task.add_done_callback(self._diagnostics_tasks.discard)
 
     async def close(self) -> None:
-        """End what is under way."""
         tasks = [*self._diagnostics_tasks, *([self._upload_task] if self._upload_task is not None else [])]
         for task in tasks:
             task.cancel()
@@ -289,7 +280,7 @@ class CaptureManager:
         except (HostEnvironmentError, PostgresError, OSError) as error:
             log.warning("diagnostics.failed", node=self._node, error=str(error))
             return
-        log.info("diagnostics.collected", node=self._node, why=reason, epoch=epoch)
+        log.info("diagnostics.collected", node=self._node, reason=reason, epoch=epoch)
         if symptoms := detect_symptoms(snapshot):
             details: list[JsonValue] = [symptom.to_detail() for symptom in symptoms]
             self._event_log.record("primary.symptoms_detected", epoch, None, reason=reason, symptoms=details)

@@ -1,7 +1,6 @@
-"""What a moment of a primary in trouble shows: locks, long statements, whole scans, a checkpoint, memory, restarts.
+"""Detection of symptoms, such as lock queues or low memory, in the diagnostic snapshot of a failing primary.
 
-A moment is what `postgres.capture.moment` noted. Statements are told by their fingerprints, without values: what is
-read from it goes into the journal, which more people may read than the moment itself.
+Statements are reported without their constants, because the event log has a wider audience than the snapshot.
 """
 
 from __future__ import annotations
@@ -21,29 +20,24 @@ from holdfast.sql.fingerprint import fingerprint
 from holdfast.sql.lexer import TokenKind, split_statements
 
 LONG_QUERY_S = 5.0
-"""A statement that runs for longer is named."""
 MIN_BLOCKED_SESSIONS = 2
-"""So many sessions behind one lock are a queue."""
 MIN_IDENTICAL_QUERIES, MIN_IDENTICAL_FRACTION = 8, 0.5
-"""So many statements with one fingerprint are a crowd, if they are this part of all under way."""
+"""Minimum number, and fraction of all active statements, that must share a fingerprint."""
 LARGE_TABLE_ROWS = 100_000
 FULL_SCAN_FRACTION = 0.5
-"""A scan that reads this part of a table is a whole one, on the average over all of them."""
+"""Minimum fraction of a table that its sequential scans must read on average."""
 MIN_IO_WAITERS = 3
-"""So many statements that wait for the disk, while a checkpoint writes."""
+"""Minimum number of statements waiting for I/O during a checkpoint."""
 MAX_PER_KIND = 3
-"""Of one kind no more are told."""
 
 JsonRow = Mapping[str, JsonValue]
 
 
 class SymptomKind(StrEnum):
-    """What kind of symptom it is."""
-
     LOCKS = "locks"
     LONG_QUERY = "long_query"
     IDENTICAL_QUERIES = "identical_queries"
-    FULL_SCAN = "full-scan"
+    FULL_SCAN = "full_scan"
     CHECKPOINT = "checkpoint"
     MEMORY = "memory"
     PENDING_RESTART = "pending_restart"
@@ -51,24 +45,20 @@ class SymptomKind(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class Symptom:
-    """One thing that was seen, and in words what."""
-
     kind: SymptomKind
     message: str
 
     def to_detail(self) -> dict[str, JsonValue]:
-        """For an entry of the journal."""
         return dict(asdict(self))
 
 
 def parse_symptoms(detail: JsonValue) -> list[tuple[str, str]]:
-    """What `Symptom.to_detail` gave, of several: sign and words."""
+    """Return (kind, message) pairs from a list of `Symptom.to_detail` values."""
     rows = [row for row in detail if isinstance(row, dict)] if isinstance(detail, list) else []
     return [(str(row.get("kind")), str(row.get("message"))) for row in rows]
 
 
 def detect_symptoms(snapshot: JsonRow) -> tuple[Symptom, ...]:
-    """What a moment shows; what it does not have, because nobody answered, shows nothing."""
     server = snapshot.get("server")
     views = server if isinstance(server, dict) else {}
     activity = _get_rows(views, "activity")
@@ -116,11 +106,8 @@ def _format_seconds(row: JsonRow, name: str) -> str:
     return format_duration(_get_number(row, name) * 1000)
 
 
-# ---- locks --------------------------------------------------------------------------------------------------------
-
-
 def _detect_lock_queues(activity: Sequence[JsonRow], locks: Sequence[JsonRow]) -> Detections:
-    """Who keeps others waiting and waits for nobody himself, with how many are behind him, one behind the other."""
+    """Report the sessions at the head of lock queues, with the number of sessions they block directly or indirectly."""
     waits_for: dict[int, list[int]] = {}
     for row in locks:
         blockers = row.get("blocked_by")
@@ -135,35 +122,30 @@ def _detect_lock_queues(activity: Sequence[JsonRow], locks: Sequence[JsonRow]) -
         if count >= MIN_BLOCKED_SESSIONS:
             yield (
                 SymptomKind.LOCKS,
-                f"{pluralize(count, 'session')} waited behind session {root}{_describe_blocker(sessions.get(root))}",
+                f"{pluralize(count, 'session')} blocked by session {root}{_describe_blocker(sessions.get(root))}",
             )
 
 
 def _describe_blocker(row: JsonRow | None) -> str:
     if row is None:
-        return ", of a prepared transaction or of a session that had ended"
+        return " (a prepared transaction, or a session that had ended)"
     if row.get("state") == "active":
         return (
             f" of {_format_client(row)}, which had run for {_format_seconds(row, 'query_s')}: {_normalize_query(row)}"
         )
     return (
-        f" of {_format_client(row)}, {row.get('state') or 'idle'}, in a transaction of {_format_seconds(row, 'xact_s')}; "
-        f"its last statement was: {_normalize_query(row)}"
+        f" of {_format_client(row)}, {row.get('state') or 'idle'}, in a transaction open for "
+        f"{_format_seconds(row, 'xact_s')}; last statement: {_normalize_query(row)}"
     )
-
-
-# ---- statements ---------------------------------------------------------------------------------------------------
 
 
 def _detect_long_queries(active: Sequence[JsonRow]) -> Detections:
     longest = sorted((row for row in active if not _waits_for_lock(row)), key=lambda row: -_get_number(row, "query_s"))
     for row in longest[:MAX_PER_KIND]:
         if _get_number(row, "query_s") >= LONG_QUERY_S:
-            waits = f", and waited for {row['wait_event']}" if row.get("wait_event") else ""
-            yield (
-                SymptomKind.LONG_QUERY,
-                f"a statement of {_format_client(row)} had run for {_format_seconds(row, 'query_s')}{waits}: {_normalize_query(row)}",
-            )
+            waits = f", waiting for {row['wait_event']}" if row.get("wait_event") else ""
+            text = f"a statement of {_format_client(row)} had run for {_format_seconds(row, 'query_s')}{waits}"
+            yield SymptomKind.LONG_QUERY, f"{text}: {_normalize_query(row)}"
 
 
 def _waits_for_lock(row: JsonRow) -> bool:
@@ -175,14 +157,11 @@ def _detect_identical_queries(active: Sequence[JsonRow]) -> Detections:
         return
     (statement, count), *_ = Counter(map(_normalize_query, active)).most_common(1)
     if count >= MIN_IDENTICAL_QUERIES and count >= MIN_IDENTICAL_FRACTION * len(active):
-        yield (
-            SymptomKind.IDENTICAL_QUERIES,
-            f"{count} of the {pluralize(len(active), 'statement')} under way were alike: {statement}",
-        )
+        yield SymptomKind.IDENTICAL_QUERIES, f"{count} of {len(active)} active statements were identical: {statement}"
 
 
 def _detect_full_scans(active: Sequence[JsonRow], tables: JsonValue) -> Detections:
-    """Large tables that are read from end to end, and that a statement under way names."""
+    """Report large tables that are scanned sequentially and named in an active statement."""
     by_database = tables if isinstance(tables, dict) else {}
     identifiers: dict[str, set[str]] = {}
     for row in active:
@@ -196,15 +175,10 @@ def _detect_full_scans(active: Sequence[JsonRow], tables: JsonValue) -> Detectio
     largest = sorted(scanned, key=lambda item: -_get_number(item[0], "seq_tup_read"))
     for table, database in islice(largest, MAX_PER_KIND):
         name = f"{database}.{table.get('schemaname')}.{table.get('relname')}"
-        rows, scans = (
-            format_count(round(_get_number(table, "n_live_tup"))),
-            format_count(round(_get_number(table, "seq_scan"))),
+        rows, scans, indexed = (
+            format_count(round(_get_number(table, column))) for column in ("n_live_tup", "seq_scan", "idx_scan")
         )
-        indexed = format_count(round(_get_number(table, "idx_scan")))
-        yield (
-            SymptomKind.FULL_SCAN,
-            f"{name} ({rows} rows) was read from end to end {scans} times, by index {indexed} times",
-        )
+        yield SymptomKind.FULL_SCAN, f"{name} ({rows} rows) had {scans} sequential scans and {indexed} index scans"
 
 
 def _extract_identifiers(query: JsonValue) -> set[str]:
@@ -223,20 +197,14 @@ def _is_fully_scanned(table: JsonRow) -> bool:
     )
 
 
-# ---- the server and its machine -----------------------------------------------------------------------------------
-
-
 def _detect_checkpoint_io(activity: Sequence[JsonRow], active: Sequence[JsonRow]) -> Detections:
     checkpointers = [
         r for r in activity if r.get("backend_type") == "checkpointer" and r.get("wait_event_type") == "IO"
     ]
     waiting = [row for row in active if row.get("wait_event_type") == "IO"]
     if checkpointers and len(waiting) >= MIN_IO_WAITERS:
-        text = f"a checkpoint waited for the disk ({checkpointers[0].get('wait_event')})"
-        yield (
-            SymptomKind.CHECKPOINT,
-            f"{text}, and {len(waiting)} of the {len(active)} statements under way did so, too",
-        )
+        text = f"the checkpointer was waiting for I/O ({checkpointers[0].get('wait_event')})"
+        yield SymptomKind.CHECKPOINT, f"{text}, as were {len(waiting)} of {len(active)} active statements"
 
 
 def _detect_low_memory(kernel: JsonValue) -> Detections:
@@ -244,18 +212,15 @@ def _detect_low_memory(kernel: JsonValue) -> Detections:
     counters = _parse_kernel_counters(kernel_info.get("meminfo"))
     total, available = counters.get("MemTotal:", 0), counters.get("MemAvailable:", 0)
     if total and available * 100 < LOW_MEMORY_PERCENT * total:
-        yield SymptomKind.MEMORY, f"{available // 1024} MiB of the {total // 1024} MiB of memory were left"
+        yield SymptomKind.MEMORY, f"{available // 1024} MiB of {total // 1024} MiB of memory were available"
     group = kernel_info.get("cgroup")
     killed = _parse_kernel_counters(group.get("memory.events")).get("oom_kill", 0) if isinstance(group, dict) else 0
     if killed:
-        yield (
-            SymptomKind.MEMORY,
-            f"for want of memory the kernel had ended {format_count(killed)} of the processes in its group",
-        )
+        yield SymptomKind.MEMORY, f"the OOM killer had killed {format_count(killed)} of the processes in the cgroup"
 
 
 def _parse_kernel_counters(text: JsonValue) -> dict[str, int]:
-    """Of a file of the kernel: names, each with its first number."""
+    """Parse lines of the form ``name number …``."""
     lines = [line.split() for line in text.splitlines()] if isinstance(text, str) else []
     return {fields[0]: int(fields[1]) for fields in lines if len(fields) > 1 and fields[1].isdigit()}
 
@@ -263,7 +228,4 @@ def _parse_kernel_counters(text: JsonValue) -> dict[str, int]:
 def _detect_pending_restart(settings: Sequence[JsonRow]) -> Detections:
     names = sorted(str(row.get("name")) for row in settings if row.get("pending_restart") is True)
     if names:
-        yield (
-            SymptomKind.PENDING_RESTART,
-            f"these settings had been changed, and wait for a restart: {', '.join(names)}",
-        )
+        yield SymptomKind.PENDING_RESTART, f"changed settings were pending a restart: {', '.join(names)}"

@@ -1,7 +1,7 @@
-"""Sends captures away from the node: over ssh, or to S3-compatible storage. The node's own disk may be the fault.
+"""Upload of captures over SFTP or to S3-compatible storage, in case the node's own disk is failing.
 
-The manifest goes last: where it is, the capture is whole. What has arrived is noted beside the capture, so that an
-attempt goes on where the one before it ended, also after a restart of the agent.
+The manifest is uploaded last and marks the copy as complete. Uploaded files are recorded locally, so an interrupted
+upload resumes even after an agent restart.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ from holdfast.forensics.capture.repository import (
 )
 from holdfast.model.capture import CaptureManifest
 from holdfast.model.errors import ConfigurationError, HostEnvironmentError
-from holdfast.storage.s3 import S3Bucket, S3Credentials, new_session
+from holdfast.storage.s3 import S3Bucket, S3Credentials
 
 _SSH_OPTIONS = ("BatchMode=yes", "ConnectTimeout=10", "ServerAliveInterval=10", "ServerAliveCountMax=3")
 _MAX_LINE_LENGTH = 4096
@@ -35,20 +35,15 @@ ProgressCallback = Callable[[str, float | None], None]
 
 
 class UploadDestination(Protocol):
-    """Where captures are sent. ``words`` names it, without secrets."""
+    """Upload target. ``url`` identifies it and contains no secrets."""
 
     url: str
 
     def upload(self, directory: Path, files: Sequence[tuple[str, str]]) -> AsyncGenerator[str]:
-        """Send files of a capture, given with their digests, in this order; yields each that has arrived.
-
-        Raises EnvironmentFault.
-        """
+        """Upload (name, SHA-256) pairs in order and yield each completed name. Raises `HostEnvironmentError`."""
 
 
 class CaptureUploader:
-    """Sends what was taken of one node."""
-
     def __init__(self, destination: UploadDestination, base: Path, node: str) -> None:
         self._destination = destination
         self._base_dir = base
@@ -56,7 +51,7 @@ class CaptureUploader:
         self.url = destination.url
 
     async def upload(self, capture: CaptureManifest, progress: ProgressCallback) -> int:
-        """Send what has not arrived yet; returns how many files that were. Raises EnvironmentFault."""
+        """Upload the remaining files and return their number. Raises `HostEnvironmentError`."""
         directory = Path(capture.directory)
         files = [(f"{FILES_DIR}/{file.stored_name}", file.sha256) for file in capture.files]
         try:
@@ -69,35 +64,30 @@ class CaptureUploader:
                 async for name in sent:
                     await asyncio.to_thread(record_upload, directory, self.url, name)
                     done += 1
-                    progress("sending the capture", done / len(missing))
+                    progress("uploading the capture", done / len(missing))
         except OSError as error:
-            raise HostEnvironmentError(f"{directory} cannot be read: {error.strerror or error}") from error
+            raise HostEnvironmentError(f"could not read {directory}: {error.strerror or error}") from error
         return len(missing)
 
     async def list_pending(self) -> list[CaptureManifest]:
-        """What was taken and has not arrived, oldest first."""
+        """Return the finished captures that have not been uploaded to this destination, oldest first."""
         captures = await asyncio.to_thread(read_captures, self._base_dir, self._node)
         return [c for c in captures if c.is_finished and c.sent_to != self.url]
 
 
 def create_uploader(settings: CaptureSettings, state_dir: Path, node: str) -> CaptureUploader | None:
-    """As the settings say; None: captures stay where they are. Raises ConfigurationError."""
+    """Return the configured uploader, or None without ``capture.upload_url``. Raises `ConfigurationError`."""
     if settings.upload_url is None:
         return None
     base, parts = get_captures_dir(settings, state_dir), urlsplit(settings.upload_url)
     if parts.scheme == "ssh":
         return CaptureUploader(SftpDestination(settings), base, node)
     if settings.s3_endpoint is None or settings.s3_key_file is None:
-        raise ConfigurationError(
-            "capture.upload_url names a bucket: capture.s3_endpoint and capture.s3_key_file must say where it is, and "
-            "who may write there"
-        )
+        raise ConfigurationError("an s3:// capture.upload_url requires capture.s3_endpoint and capture.s3_key_file")
     return CaptureUploader(S3Destination(settings, settings.s3_endpoint, settings.s3_key_file), base, node)
 
 
 class S3Destination:
-    """A bucket, and a prefix in it."""
-
     def __init__(self, settings: CaptureSettings, endpoint: str, key_file: Path) -> None:
         parts = urlsplit(str(settings.upload_url))
         self.url = str(settings.upload_url).rstrip("/")
@@ -107,16 +97,14 @@ class S3Destination:
         )
 
     async def upload(self, directory: Path, files: Sequence[tuple[str, str]]) -> AsyncGenerator[str]:
-        """See `UploadDestination.upload`."""
-        async with new_session() as session:
-            for name, sha256 in files:
-                key = "/".join(part for part in (self._prefix, directory.name, name) if part)
-                await self._bucket.put(session, key, directory / name, sha256)
-                yield name
+        for name, sha256 in files:
+            key = "/".join(part for part in (self._prefix, directory.name, name) if part)
+            await self._bucket.put(key, directory / name, sha256)
+            yield name
 
 
 class SftpDestination:
-    """A directory on another host, by the system's own `sftp`, its keys and its known hosts."""
+    """Directory on another host, written with the system's ``sftp`` client and SSH configuration."""
 
     def __init__(self, settings: CaptureSettings) -> None:
         parts = urlsplit(str(settings.upload_url))
@@ -125,7 +113,7 @@ class SftpDestination:
         self._command = ["sftp", "-b", "-"]
         if settings.ssh_key_file is not None:
             self._command += ["-i", str(settings.ssh_key_file)]
-        for option in (*settings.ssh_options, *_SSH_OPTIONS):  # the first that is given counts
+        for option in (*settings.ssh_options, *_SSH_OPTIONS):  # ssh uses the first value of each option
             self._command += ["-o", option]
         if parts.port is not None:
             self._command += ["-P", str(parts.port)]
@@ -133,7 +121,7 @@ class SftpDestination:
         self._command.append(f"{parts.username}@{host}" if parts.username else host)
 
     async def upload(self, directory: Path, files: Sequence[tuple[str, str]]) -> AsyncGenerator[str]:
-        """See `UploadDestination.upload`. `sftp` prints each command before it does it, and ends with the first that fails."""
+        """Run one batch. ``sftp`` echoes each command and stops on failure, so each echo confirms the previous file."""
         target = f"{self._directory.rstrip('/')}/{directory.name}"
         needed = _list_required_directories(target, [name for name, _ in files])
         lines = [f"-mkdir {_quote_path(path)}" for path in needed]
@@ -151,8 +139,8 @@ class SftpDestination:
                 elif not line.startswith("sftp> "):
                     output = [*output, line][-3:]
             if await process.wait() != 0:
-                message = "; ".join(output) or "sftp does not say why"
-                raise HostEnvironmentError(f"{self.url} does not take the capture: {message}")
+                message = "; ".join(output) or "sftp failed without a message"
+                raise HostEnvironmentError(f"could not upload capture to {self.url}: {message}")
         finally:
             writer_task.cancel()
             with contextlib.suppress(ProcessLookupError, PermissionError):
@@ -166,9 +154,7 @@ class SftpDestination:
                 stderr=asyncio.subprocess.STDOUT, start_new_session=True,
             )  # fmt: skip
         except OSError as error:
-            raise HostEnvironmentError(
-                f"sftp cannot be run ({error.strerror}): install the client of OpenSSH"
-            ) from error
+            raise HostEnvironmentError(f"could not run sftp: {error.strerror}. Install the OpenSSH client") from error
 
 
 async def _write_stdin(process: asyncio.subprocess.Process, text: str) -> None:
@@ -186,7 +172,7 @@ async def _read_lines(process: asyncio.subprocess.Process) -> AsyncIterator[str]
 
 
 def _list_required_directories(target: str, names: Sequence[str]) -> list[str]:
-    """Those that must be there, the outer ones first."""
+    """Return the remote directories to create, parents first."""
     directories = {str(parent): None for parent in reversed(PurePosixPath(target).parents) if str(parent) != "/"}
     directories[target] = None
     for name in names:
@@ -197,7 +183,7 @@ def _list_required_directories(target: str, names: Sequence[str]) -> list[str]:
 
 
 def _quote_path(path: str) -> str:
-    """As one word of a batch of `sftp`, which takes no pattern for one within quotes."""
+    """Quote a path for an ``sftp`` batch, which also disables globbing."""
     if any(c in path for c in "\n\r\\"):
-        raise HostEnvironmentError(f"{path!r} cannot be sent over ssh: its name has a line break or a backslash in it")
+        raise HostEnvironmentError(f"cannot upload {path!r} over SFTP: the name contains a newline or backslash")
     return '"' + path.replace('"', '\\"') + '"'

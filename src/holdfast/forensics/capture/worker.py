@@ -1,7 +1,7 @@
-"""One capture, on a thread: plan, take file after file, say at the end what is missing. It can be killed at any time.
+"""Execution of one capture in a thread.
 
-What is taken is listed at once, so that a capture that was killed half-way is resumed by the next one, as long as
-nobody has touched the directory meanwhile; the digest of the control file tells.
+Each copied file is recorded immediately, so an interrupted capture can be resumed as long as the digest of pg_control
+shows that the data directory is unchanged.
 """
 
 from __future__ import annotations
@@ -33,6 +33,7 @@ from holdfast.forensics.capture.repository import (
     FILES_DIR,
     MANIFEST_FILE,
     PROGRESS_FILE,
+    SNAPSHOTS_DIR,
     finalize_capture,
     list_pending_snapshots,
     prune_captures,
@@ -65,7 +66,7 @@ from holdfast.system.files import make_directory, supports_reflink, write_durabl
 
 _log = structlog.get_logger(__name__)
 RESERVED_SPACE_BYTES = 256 * 1024 * 1024
-"""What a capture leaves on its file system: the node wants to come back."""
+"""Free space that a capture must leave, so that the node can rejoin."""
 _DISK_FULL_ERRNOS = (errno.ENOSPC, errno.EDQUOT, errno.EFBIG)
 _SYNC_INTERVAL_S = 1.0
 _DIGEST_CHARACTERS = 16
@@ -75,8 +76,6 @@ ProgressCallback = Callable[[str, float | None], None]
 
 @dataclass(frozen=True, slots=True)
 class CaptureJob:
-    """Everything that one capture needs to know."""
-
     node: str
     incarnation: str
     identity: str
@@ -93,7 +92,7 @@ class CaptureJob:
 
 
 def compute_directory_identity(data_dir: Path, incarnation: str) -> str:
-    """What changes whenever somebody starts, rewinds or replaces a directory."""
+    """Return a digest that changes whenever the data directory is started, rewound or replaced."""
     try:
         raw = (data_dir / "global" / "pg_control").read_bytes()
     except OSError:
@@ -102,14 +101,12 @@ def compute_directory_identity(data_dir: Path, incarnation: str) -> str:
 
 
 def find_existing_capture(captures_dir: Path, node: str, identity: str) -> CaptureManifest | None:
-    """What was taken of the directory as it is now, or is half taken."""
+    """Return the latest capture, finished or not, of this state of the data directory."""
     matching = [c for c in read_captures(captures_dir, node) if c.control_file_digest == identity]
     return matching[-1] if matching else None
 
 
 class CaptureWorker:
-    """Takes one capture; `run` on a thread of its own."""
-
     def __init__(self, job: CaptureJob, cancelled: threading.Event, progress: ProgressCallback) -> None:
         self._job = job
         self._cancelled = cancelled
@@ -120,7 +117,10 @@ class CaptureWorker:
         self._read_bytes = 0
 
     def run(self) -> CaptureManifest:
-        """Returns the manifest, ended. Raises TargetFailed, GivenUp; PostgresError if somebody else is at work."""
+        """Take or resume the capture and return the final manifest.
+
+        Raises `CaptureWriteError`, `CaptureCancelledError`, or `PostgresError` if another worker holds the lock.
+        """
         lower_io_priority()
         job = self._job
         try:
@@ -144,7 +144,13 @@ class CaptureWorker:
 
     def _create_directory(self) -> Path:
         job = self._job
-        directory = job.captures_dir / f"epoch-{job.request.epoch}-{job.node}-{job.identity}"
+        name = f"epoch-{job.request.epoch}-{job.node}-{job.identity}"
+        directory, number = job.captures_dir / name, 1
+        # A manifest here is unreadable, or it would have been resumed. Do not overwrite that capture.
+        while (directory / MANIFEST_FILE).exists():
+            _log.warning("capture.unreadable_manifest_kept", node=job.node, directory=str(directory))
+            number += 1
+            directory = job.captures_dir / f"{name}-{number}"
         make_directory(directory, None)
         make_directory(directory / FILES_DIR, None)
         return directory
@@ -153,7 +159,7 @@ class CaptureWorker:
         try:
             fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except BlockingIOError as error:
-            raise PostgresError("a former attempt at this capture has not ended yet") from error
+            raise PostgresError("a previous attempt at this capture is still running") from error
 
     def _write_initial_manifest(self, directory: Path, existing: CaptureManifest | None) -> CaptureManifest:
         job, request = self._job, self._job.request
@@ -181,7 +187,7 @@ class CaptureWorker:
         return capture
 
     def _rewrite_progress_file(self, progress_file: int) -> None:
-        """Anew: its last line may have been cut off."""
+        """Rewrite the list, because its last line may be truncated."""
         os.ftruncate(progress_file, 0)
         for file in self._captured:
             os.write(progress_file, file_to_json(file) + b"\n")
@@ -219,7 +225,7 @@ class CaptureWorker:
             self._omit(item, OmissionReason.TIMEOUT)
             return False
         if item.kind is CaptureFileKind.DIAGNOSTICS and item.path.endswith(ENCRYPTED_SUFFIX):
-            destination = replace(destination, encryptor=None)  # it was encrypted when it was written
+            destination = replace(destination, encryptor=None)  # already encrypted
         try:
             file = capture_file(source.source, item, destination, redact=source.redact)
         except FileSkippedError as skipped:
@@ -231,7 +237,7 @@ class CaptureWorker:
             self._omit(item, OmissionReason.NO_SPACE, failure.cause.strerror or "")
             return False
         if self._cancelled.is_set():
-            raise CaptureCancelledError("the capture was given up")
+            raise CaptureCancelledError("capture cancelled")
         os.write(progress_file, file_to_json(file) + b"\n")
         self._captured.append(file)
         self._read_bytes += file.size_bytes
@@ -241,25 +247,21 @@ class CaptureWorker:
         self._omitted.append(OmittedItem(item.path, item.kind, reason, 1, item.size_bytes, detail))
 
     def _collect_snapshots(self) -> list[CaptureSource]:
-        """What was noted when the trouble began, and now."""
+        """Return the current diagnostic snapshot and those saved when the failure began."""
         job = self._job
         timestamp = time.strftime("%Y%m%dT%H%M%SZ", time.gmtime())
-        current = CaptureCandidate(
-            f"moments/{job.node}-{timestamp}-capture.json", CaptureFileKind.DIAGNOSTICS, len(job.diagnostics), rank=0
-        )
+        name = f"{SNAPSHOTS_DIR}/{job.node}-{timestamp}-capture.json"
+        current = CaptureCandidate(name, CaptureFileKind.DIAGNOSTICS, len(job.diagnostics), rank=0)
         sources = [CaptureSource(current, job.diagnostics)] if job.diagnostics else []
         for path in list_pending_snapshots(job.captures_dir, job.node):
             with contextlib.suppress(OSError):
-                size_bytes = path.stat().st_size
-                sources.append(
-                    CaptureSource(
-                        CaptureCandidate(f"moments/{path.name}", CaptureFileKind.DIAGNOSTICS, size_bytes, rank=1), path
-                    )
-                )
+                name, size_bytes = f"{SNAPSHOTS_DIR}/{path.name}", path.stat().st_size
+                candidate = CaptureCandidate(name, CaptureFileKind.DIAGNOSTICS, size_bytes, rank=1)
+                sources.append(CaptureSource(candidate, path))
         return sources
 
     def _compute_limits(self, directory: Path) -> CaptureLimits:
-        """What is left of them: some may be there already."""
+        """Return the limits minus the files that a previous attempt has copied."""
         job, settings = self._job, self._job.settings
         captured_bytes = sum(file.size_bytes for file in self._captured)
         captured_log_bytes = sum(file.size_bytes for file in self._captured if file.kind is CaptureFileKind.SERVER_LOG)
@@ -285,14 +287,14 @@ class CaptureWorker:
         )
 
     def _remove_unlisted_files(self, files_dir: Path) -> None:
-        """Take away what a former attempt had begun and this one did not end."""
+        """Remove incomplete files left by a previous attempt."""
         stored = {file.stored_name for file in self._captured}
         for path in files_dir.rglob("*"):
             if path.is_file() and str(path.relative_to(files_dir)) not in stored:
                 path.unlink(missing_ok=True)
 
     def _prune(self) -> None:
-        """The moments are in the capture now; old captures go."""
+        """Remove the pending snapshots that this capture now contains, and expired captures."""
         job = self._job
         kept = {Path(file.path).name for file in self._captured if file.kind is CaptureFileKind.DIAGNOSTICS}
         for path in list_pending_snapshots(job.captures_dir, job.node):
@@ -300,4 +302,4 @@ class CaptureWorker:
                 path.unlink(missing_ok=True)
         removed = prune_captures(job.captures_dir, job.node, job.settings.retention_count, job.settings.retention_bytes)
         if removed:
-            _log.info("old captures removed", node=job.node, captures=removed)
+            _log.info("capture.pruned", node=job.node, captures=removed)
