@@ -1,8 +1,7 @@
-"""What became of a transaction that an application has given a token of its own. Pure.
+"""Outcome of a transaction identified by an application token.
 
-The application writes the token into the log of the transaction (docs/outcomes.md), so that the log has it if and only
-if it can have the commit. Where the log or a list of lost transactions has it, so is the transaction's id, and
-`core.outcome` says the rest; where neither has it, what was read decides whether that tells anything.
+The application writes the token to the WAL inside the transaction, so any WAL that contains the commit also contains
+the token. A match yields an XID for `holdfast.outcome.rules`. Absence is conclusive only if all relevant WAL was read.
 """
 
 from __future__ import annotations
@@ -19,50 +18,46 @@ from holdfast.outcome.commit_token_rules import MAX_SCAN_BYTES, WalRange
 from holdfast.outcome.rules import OutcomeEvidence, prove_no_unlisted_commits
 
 SLACK_BYTES: Final = 64 * 1024
-"""A message ends where the server says that it is; how far it may begin before that, with all that lies between."""
+"""Margin scanned before a given LSN, which marks the end of the token's record rather than its start."""
 MAX_RESOLVED_TRANSACTIONS: Final = 5
-"""Transactions with one token of which is found out what became of them; the newest ones, if there are more."""
+"""Number of transactions resolved, newest first, if several have the same token."""
 
 APP_TOKEN_RULES: Final[Mapping[str, tuple[TransactionOutcome, str]]] = {
     "aborted.token-absent": (
         TransactionOutcome.ABORTED,
-        "no log that could have it has the token, and no old primary committed it beyond the fork for a client",
+        "the token is not in the WAL, and no former primary committed it for a client after the divergence point",
     ),
     "unknown.token-ambiguous": (
         TransactionOutcome.UNKNOWN,
-        "several transactions have the token, and did not end alike: say in which epoch (--epoch) the one meant was",
+        "several transactions with this token have different outcomes: specify the epoch (--epoch)",
     ),
     "unknown.token-nontransactional": (
         TransactionOutcome.UNKNOWN,
-        "the token was written outside of its transaction: pg_logical_emit_message has to be given true first",
+        "the token was written non-transactionally: pass true as the first argument of pg_logical_emit_message",
     ),
     "unknown.token-not-found": (
         TransactionOutcome.UNKNOWN,
-        "what was read of the log does not have the token: say in which epoch it was written (--epoch)",
+        "the token is not in the WAL that was read: specify the epoch in which it was written (--epoch)",
     ),
     "unknown.token-not-yet": (
         TransactionOutcome.UNKNOWN,
-        "the log of the present epoch does not have the token so far; who wrote it may still be at work",
+        "the token is not in the current epoch's WAL yet; its transaction may still be running",
     ),
     "unknown.token-wal-unavailable": (
         TransactionOutcome.UNKNOWN,
-        "the log of that epoch is not kept from its beginning, or is more than is read for an answer: say where the "
-        "token was written (--lsn)",
+        "that epoch's WAL is partly removed or exceeds the scan limit: specify the token's LSN (--lsn)",
     ),
     "unknown.token-may-be-lost": (
         TransactionOutcome.UNKNOWN,
-        "what is left of that epoch does not have the token; whether its primary had committed it beyond is not known",
+        "the token is not in that epoch's surviving WAL, but may have been committed after the divergence point",
     ),
 }
-"""Of answers that no transaction's id decides: what it is, and what the rule is for."""
+"""Outcome and description of each rule that applies when no single XID decides."""
 
 
 @dataclass(frozen=True, slots=True)
 class AppTokenScan:
-    """What a stretch of log, read from ``start`` on, has of a token: the xids (32 bits) of its transactions.
-
-    ``is_loose``: it has the token in a message that belongs to no transaction.
-    """
+    """Result of scanning WAL from ``start``: the 32-bit XIDs that wrote the token, and any non-transactional use."""
 
     start: Lsn
     xids: tuple[int, ...] = ()
@@ -71,7 +66,7 @@ class AppTokenScan:
 
 @dataclass(frozen=True, slots=True)
 class TokenMatch:
-    """A transaction that has a token: ``xid`` has 64 bits."""
+    """Transaction that wrote a token. ``xid`` has 64 bits."""
 
     epoch: int
     xid: int
@@ -80,13 +75,13 @@ class TokenMatch:
 def plan_app_token_scan(
     query: AppTokenQuery, current_epoch: int, history: TimelineHistory, end: Lsn, epoch_starts: Mapping[int, Lsn]
 ) -> tuple[WalRange, ...]:
-    """What has to be read for a token, the newest first. ``end`` is how far the log goes now.
+    """Return the WAL ranges to scan, newest first. ``end`` is the current end of WAL.
 
-    ``starts``: where each epoch begins, as far as that is known. Raises ConfigurationError for an epoch to come.
+    Raises `ConfigurationError` if the query names a future epoch.
     """
     if query.epoch is not None and query.epoch > current_epoch:
         raise ConfigurationError(
-            f"epoch {query.epoch} has not begun: the present one is {current_epoch} (`holdfast incident list` shows all)"
+            f"epoch {query.epoch} has not begun: the current epoch is {current_epoch}. See `holdfast incident list`"
         )
     ranges: list[WalRange] = []
     remaining_bytes, next_epoch = MAX_SCAN_BYTES, None
@@ -104,7 +99,7 @@ def plan_app_token_scan(
 def _iter_epoch_ranges(
     current_epoch: int, history: TimelineHistory, end: Lsn, epoch_starts: Mapping[int, Lsn]
 ) -> Iterable[tuple[int, Lsn, Lsn]]:
-    """The epochs whose log the present one has, the newest first: each with where it begins and where it was left."""
+    """Yield (epoch, start, end) for each epoch in the current timeline's history, newest first."""
     end_lsn = end
     switches = sorted((s for s in history if s.timeline < current_epoch), key=lambda s: s.timeline, reverse=True)
     for epoch, before in zip((current_epoch, *(s.timeline for s in switches)), (*switches, None), strict=True):
@@ -120,9 +115,9 @@ def find_token_matches(
     next_xids: Mapping[int, int],
     current_next_xid: int,
 ) -> tuple[TokenMatch, ...]:
-    """The transactions that have a token. ``next_xids``: which id (64 bits) each epoch began with, where known.
+    """Return the transactions that wrote the token, oldest first.
 
-    ``newest``: the next one of the present primary.
+    ``next_xids`` (the first XID of each epoch) and ``current_next_xid`` are used to widen XIDs to 64 bits.
     """
     matches = [(epoch, xid) for epoch, scan in scans.items() for xid in scan.xids]
     matches += [(a.timeline, t.xid) for a in lost_reports for t in a.transactions if query.token in t.tokens]
@@ -135,13 +130,13 @@ def find_token_matches(
 
 
 def decide_matched(token: str, matches: Sequence[TokenMatch], answers: Sequence[OutcomeResult]) -> OutcomeResult:
-    """The answer of a token that transactions have: ``answers`` say what became of them, the newest last."""
+    """Combine the outcomes of the transactions that wrote the token. ``answers`` are for the last ``matches``."""
     lines = tuple(
         f"transaction {s.xid} of epoch {s.epoch} has the token: {a.outcome.value}"
         for s, a in zip(matches[-len(answers) :], answers, strict=True)
     )
     if len(matches) > len(answers):
-        lines = (f"{len(matches)} transactions have the token; the newest of them:", *lines)
+        lines = (f"{len(matches)} transactions have the token; the newest are:", *lines)
     relevant = [a for a in answers if a.outcome is not TransactionOutcome.ABORTED] or [answers[-1]]
     if len({a.outcome for a in relevant}) > 1 or len(matches) > len(answers):
         outcome, reason = APP_TOKEN_RULES["unknown.token-ambiguous"]
@@ -152,11 +147,11 @@ def decide_matched(token: str, matches: Sequence[TokenMatch], answers: Sequence[
 def decide_absent(
     query: AppTokenQuery, scans: Mapping[int, AppTokenScan], evidence: OutcomeEvidence, end: Lsn
 ) -> OutcomeResult:
-    """The answer of a token that no transaction is known to have; of the evidence all counts but the status.
+    """Return the outcome of a token that was not found. ``evidence.status`` is ignored.
 
-    ``found`` is what was read, by epoch, and ``end`` how far the log went before.
+    ``scans`` is keyed by epoch, and ``end`` is the end of WAL before the scans.
     """
-    read = [f"the log of epoch {e} was read from {f.start} on, and does not have it" for e, f in sorted(scans.items())]
+    read = [f"the token is not in the WAL of epoch {e}, read from {scan.start}" for e, scan in sorted(scans.items())]
     epoch_starts = {start.epoch: start.divergence_lsn for start in evidence.epoch_starts}
     ranges = {
         e: (start_lsn, end_lsn)
@@ -182,7 +177,6 @@ def decide_absent(
 
 
 def _get_scan_start(query: AppTokenQuery) -> Lsn:
-    """From where on the log may have the token."""
     return Lsn(0) if query.lsn is None else Lsn(max(0, query.lsn - SLACK_BYTES))
 
 

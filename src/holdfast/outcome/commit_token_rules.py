@@ -1,7 +1,7 @@
-"""What became of a transaction that was to carry a token, by the log of the present primary. Pure.
+"""Outcome of a commit that the proxy tracked with a token, according to the current primary's WAL.
 
-The primary of a later epoch has the log of an earlier one up to where it left it: a commit that is not in that part is
-in no history that anybody will see. Within one epoch the answer is sure once the session that was to commit has ended.
+The primary has an earlier epoch's WAL up to the divergence point; a commit that is not in that part will never become
+visible. Within the current epoch, the result is final once the committing backend has exited.
 """
 
 from __future__ import annotations
@@ -15,36 +15,24 @@ from holdfast.model.lsn import Lsn, TimelineHistory
 from holdfast.model.outcome import TransactionOutcome
 
 MAX_SCAN_BYTES: Final = 256 * 1024 * 1024
-"""Of log that is read for one answer, up to where the epoch ended: about a second."""
+"""WAL scanned per lookup, counted back from the end of the epoch. This takes about a second."""
 
 TOKEN_RULES: Final[Mapping[str, tuple[TransactionOutcome, str]]] = {
-    "token.committed": (
-        TransactionOutcome.COMMITTED,
-        "the log of the present primary has its token and its commit, confirmed",
-    ),
-    "token.rolled-back": (
-        TransactionOutcome.ABORTED,
-        "the log of the present primary has its token, and no commit after it",
-    ),
-    "token.absent": (TransactionOutcome.ABORTED, "the log of the present primary does not have its token"),
-    "token.abandoned-timeline": (
-        TransactionOutcome.ABORTED,
-        "the present primary has nothing of the epoch in which it was sent",
-    ),
-    "token.running": (TransactionOutcome.IN_PROGRESS, "the session that was to commit it has not ended yet"),
-    "token.unconfirmed": (TransactionOutcome.IN_PROGRESS, "nobody has confirmed in time what the present primary has"),
-    "token.early": (TransactionOutcome.IN_PROGRESS, "the primary of the epoch in which it was sent does not serve yet"),
-    "token.wal-unavailable": (
-        TransactionOutcome.UNKNOWN,
-        "the log from when it was sent is not kept any more, or more than is read for an answer",
-    ),
+    "token.committed": (TransactionOutcome.COMMITTED, "the primary's WAL has its token and its confirmed commit"),
+    "token.rolled-back": (TransactionOutcome.ABORTED, "the primary's WAL has its token but no commit"),
+    "token.absent": (TransactionOutcome.ABORTED, "the primary's WAL does not have its token"),
+    "token.abandoned-timeline": (TransactionOutcome.ABORTED, "its epoch is not in the primary's timeline history"),
+    "token.running": (TransactionOutcome.IN_PROGRESS, "the committing backend is still running"),
+    "token.unconfirmed": (TransactionOutcome.IN_PROGRESS, "the standbys did not confirm the primary's WAL in time"),
+    "token.early": (TransactionOutcome.IN_PROGRESS, "the primary of its epoch does not accept writes yet"),
+    "token.wal-unavailable": (TransactionOutcome.UNKNOWN, "the required WAL was removed or exceeds the scan limit"),
 }
-"""Every answer has one of these: what it is, and what the rule is for."""
+"""Outcome and description of each rule."""
 
 
 @dataclass(frozen=True, slots=True)
 class WalRange:
-    """A part of the log that has to be read: of ``timeline``, which ``next_timeline`` (None: nobody) goes on from."""
+    """WAL range to scan on ``timeline``. ``next_timeline`` is its successor, or None if it is the current one."""
 
     timeline: int
     next_timeline: int | None
@@ -54,9 +42,9 @@ class WalRange:
 
 @dataclass(frozen=True, slots=True)
 class TokenScan:
-    """What a stretch holds: the xid of each token, and the xids (subtransactions too) that were committed.
+    """Result of a scan: the XID of each token, and those of them that committed, including subtransactions.
 
-    It was read from ``start`` on: what lies before is not kept.
+    WAL before ``start`` was not available.
     """
 
     start: Lsn
@@ -66,8 +54,9 @@ class TokenScan:
 
 @dataclass(frozen=True, slots=True)
 class TokenEvidence:
-    """``present`` is the epoch of the primary that was asked; ``running`` its server processes, as they were before
-    ``is_confirmed`` was found out, and before the log was read. ``found`` has what was read, by epoch.
+    """Evidence from the primary of ``current_epoch``. ``scans`` is keyed by epoch.
+
+    ``running_pids`` must be read before ``is_confirmed`` is determined and before the WAL is scanned.
     """
 
     current_epoch: int
@@ -84,10 +73,7 @@ def plan_token_scan(
     end: Lsn,
     epoch_starts: Mapping[int, Lsn],
 ) -> dict[int, WalRange]:
-    """What has to be read, by the epoch of the questions. ``end`` is how far the log goes now.
-
-    ``starts``: where each epoch begins, as far as that is known.
-    """
+    """Return the WAL range to scan for each queried epoch. ``end`` is the current end of WAL."""
     switches = {switch.timeline: switch.switch_lsn for switch in history}
     lineage = (*sorted(switches), current_epoch)
     first: dict[int, Lsn] = {}
@@ -105,7 +91,6 @@ def plan_token_scan(
 
 
 def decide_token(query: TokenQuery, evidence: TokenEvidence, epoch_starts: Mapping[int, Lsn]) -> TokenResult:
-    """The answer to one question."""
     if query.epoch > evidence.current_epoch:
         return _build_answer(query, "token.early")
     is_current_epoch = query.epoch == evidence.current_epoch

@@ -1,4 +1,4 @@
-"""What became of a transaction of a local cluster: the agent of its primary is asked."""
+"""Client for the outcome API of the primary's agent."""
 
 from __future__ import annotations
 
@@ -9,15 +9,12 @@ from holdfast.model.outcome import AppTokenQuery, OutcomeResult
 
 
 async def find_outcome(cluster: ClusterClient, xid: int, epoch: int | None) -> OutcomeResult:
-    """Ask the agent of the primary about a transaction, by its id.
-
-    Raises ConfigurationError for an epoch to come, StoreUnavailable, and HoldfastError where nobody can tell now.
-    """
+    """Look up a transaction by XID. Raises `ConfigurationError` for a future epoch, or another `HoldfastError`."""
     return await _query_primary(cluster, {"xid": str(xid), **({} if epoch is None else {"epoch": str(epoch)})})
 
 
 async def find_outcome_by_token(cluster: ClusterClient, token_query: AppTokenQuery) -> OutcomeResult:
-    """The same, by the token that its application has given it."""
+    """Look up a transaction by application token. Raises the same errors as `find_outcome`."""
     query = {"token": token_query.token}
     if token_query.epoch is not None:
         query["epoch"] = str(token_query.epoch)
@@ -29,11 +26,11 @@ async def find_outcome_by_token(cluster: ClusterClient, token_query: AppTokenQue
 async def _query_primary(cluster: ClusterClient, query: dict[str, str]) -> OutcomeResult:
     cluster_state = await cluster.read_cluster_state()
     if cluster_state is None or cluster_state.leader is None:
-        raise HoldfastError("no primary serves now: ask again when one does (`holdfast status`)")
+        raise HoldfastError("no primary is available. Check `holdfast status` and retry")
     leader = cluster_state.leader.node
     try:
         return await cluster.agent_client(leader).fetch_outcome(query, cluster.timeouts.local_outcome_timeout_ms)
     except AgentUnavailableError as error:
         raise HoldfastError(
-            f"the agent of {leader}, the primary, does not answer: see `holdfast status`, and ask again"
+            f"the agent of primary {leader} does not respond. Check `holdfast status` and retry"
         ) from error

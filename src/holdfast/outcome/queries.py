@@ -1,4 +1,4 @@
-"""What a server knows of a transaction, and of where each epoch began."""
+"""Queries for the status of a transaction and the next XID."""
 
 from __future__ import annotations
 
@@ -14,13 +14,13 @@ _log = structlog.get_logger(__name__)
 _STATUS_QUERY = "SELECT pg_xact_status(%s::text::xid8)"
 _NEXT_XID_QUERY = "SELECT pg_snapshot_xmax(pg_current_snapshot())::text"
 _INVALID_PARAMETER_VALUE = "22023"
-"""What ``pg_xact_status`` says of an id that is not given away yet."""
+"""SQLSTATE that ``pg_xact_status`` raises for an XID that has not been assigned yet."""
 _UNREADABLE_ERROR_CLASSES = ("58", "XX")
-"""System errors and internal ones (PostgreSQL manual, "PostgreSQL Error Codes"): its commit log is damaged, say."""
+"""System and internal errors, such as a damaged pg_xact (PostgreSQL manual, "PostgreSQL Error Codes")."""
 
 
 async def read_transaction_status(instance: Instance, xid: int) -> XactStatus:
-    """What the server says of a transaction id of 64 bits; raises PostgresError."""
+    """Return ``pg_xact_status`` of a 64-bit XID. Raises `PostgresError`."""
     try:
         ((status,),) = await instance.get_session("outcome").fetch(_STATUS_QUERY, (str(xid),))
     except PostgresError as error:
@@ -28,13 +28,13 @@ async def read_transaction_status(instance: Instance, xid: int) -> XactStatus:
         if code == _INVALID_PARAMETER_VALUE:
             return XactStatus.FUTURE
         if code.startswith(_UNREADABLE_ERROR_CLASSES):
-            _log.warning("the outcome of a transaction cannot be read", xid=xid, reason=str(error), node=instance.node)
+            _log.warning("outcome.status_unreadable", xid=xid, reason=str(error), node=instance.node)
             return XactStatus.UNREADABLE
         raise
     return XactStatus.TOO_OLD if status is None else XactStatus(status)
 
 
 async def read_next_xid(instance: Instance) -> int:
-    """The next transaction id of 64 bits that the server gives away, or a little less; raises PostgresError."""
+    """Return a close lower bound of the next 64-bit XID. Raises `PostgresError`."""
     ((xid,),) = await instance.get_session("outcome").fetch(_NEXT_XID_QUERY)
     return int(xid)

@@ -1,7 +1,7 @@
-"""What became of a transaction, by its id and the epoch in which a client wrote it. Pure.
+"""Outcome of a transaction identified by XID and epoch.
 
-After a failover the new primary gives the ids away again that the old one had used beyond the fork: what
-``pg_xact_status`` says there of such an id is about another transaction (docs/outcomes.md).
+After a failover, the new primary reuses the XIDs that the old one assigned after the divergence point. For those,
+``pg_xact_status`` describes a different transaction (docs/client/outcomes.md).
 """
 
 from __future__ import annotations
@@ -26,74 +26,60 @@ from holdfast.model.outcome import (
 )
 
 MAX_CLIENTS_NAMED: Final = 10
-"""Clients that an answer names."""
 
 RULES: Final[Mapping[str, tuple[TransactionOutcome, str]]] = {
-    "committed.confirmed": (
-        TransactionOutcome.COMMITTED,
-        "the present primary has it, and what it had then is confirmed like any commit",
-    ),
+    "committed.confirmed": (TransactionOutcome.COMMITTED, "committed on the current primary and confirmed as durable"),
     "committed.again": (
         TransactionOutcome.COMMITTED,
-        "it was prepared before the fork; that commit is lost, and it was committed again since",
+        "prepared before the divergence point; its first commit was lost, but it has been committed again",
     ),
-    "progress.current-epoch": (TransactionOutcome.IN_PROGRESS, "the present primary has not decided it"),
+    "progress.current-epoch": (TransactionOutcome.IN_PROGRESS, "still running on the current primary"),
     "progress.prepared": (
         TransactionOutcome.IN_PROGRESS,
-        "it was prepared before the fork and waits for somebody to decide it",
+        "prepared before the divergence point and not yet committed or rolled back",
     ),
-    "aborted.current-epoch": (
-        TransactionOutcome.ABORTED,
-        "it was given away in the present epoch, whose primary says so",
-    ),
+    "aborted.current-epoch": (TransactionOutcome.ABORTED, "started and aborted in the current epoch"),
     "aborted.before-divergence": (
         TransactionOutcome.ABORTED,
-        "the present primary says so, and no old one acknowledged it to a session that waited for its commit",
+        "aborted on the current primary, and no former primary acknowledged it to a session that waited for its commit",
     ),
     "aborted.not-listed": (
         TransactionOutcome.ABORTED,
-        "its id belongs to the old primary beyond the fork, whose log holds no commit of it up to its end",
+        "the XID was assigned after the divergence point, and the former primary's WAL has no commit for it",
     ),
-    "lost.listed": (
-        TransactionOutcome.LOST,
-        "the log of an old primary beyond the fork has it as committed or prepared",
-    ),
-    "unknown.unconfirmed": (
-        TransactionOutcome.UNKNOWN,
-        "committed on the primary, and not confirmed as commits have to be",
-    ),
+    "lost.listed": (TransactionOutcome.LOST, "committed or prepared in the divergent WAL of a former primary"),
+    "unknown.unconfirmed": (TransactionOutcome.UNKNOWN, "committed on the primary, but not confirmed as durable"),
     "unknown.may-be-lost": (
         TransactionOutcome.UNKNOWN,
-        "it is not there; whether the old primary had committed it beyond the fork is not known",
+        "aborted on the current primary, but a former primary may have committed it after the divergence point",
     ),
     "unknown.not-listed": (
         TransactionOutcome.UNKNOWN,
-        "its id belongs to the old primary beyond the fork, and there is no whole list of that log",
+        "the XID was assigned after the divergence point, and the former primary's WAL has not been fully analyzed",
     ),
     "unknown.abandoned-timeline": (
         TransactionOutcome.UNKNOWN,
-        "nothing of its epoch is in the present one, and no whole list tells of it",
+        "its epoch is not in the current timeline history, and no complete lost transaction report covers it",
     ),
-    "unknown.no-record": (TransactionOutcome.UNKNOWN, "which ids the next epoch began with is not known"),
-    "unknown.too-old": (TransactionOutcome.UNKNOWN, "it is so old that the server does not keep its outcome any more"),
-    "unknown.status-unreadable": (TransactionOutcome.UNKNOWN, "the server cannot read what became of it"),
-    "unknown.not-assigned": (TransactionOutcome.UNKNOWN, "no transaction is known to have been given this id"),
+    "unknown.no-record": (TransactionOutcome.UNKNOWN, "the first XID of the following epoch was not recorded"),
+    "unknown.too-old": (TransactionOutcome.UNKNOWN, "the server no longer keeps the status of this XID"),
+    "unknown.status-unreadable": (TransactionOutcome.UNKNOWN, "the server cannot read the status of this XID"),
+    "unknown.not-assigned": (TransactionOutcome.UNKNOWN, "this XID is not known to have been assigned"),
     "unknown.possibly-reused": (
         TransactionOutcome.UNKNOWN,
-        "an old primary whose log is not wholly known may have given the id away, too: say in which epoch",
+        "a former primary whose WAL has not been fully analyzed may also have assigned this XID: specify the epoch",
     ),
-    "unknown.reused": (TransactionOutcome.UNKNOWN, "the id was given away more than once: say in which epoch"),
+    "unknown.reused": (TransactionOutcome.UNKNOWN, "this XID was assigned in several epochs: specify the epoch"),
 }
-"""Every answer has one of these: what it is, and what the rule is for."""
+"""Outcome and description of each rule."""
 
 
 @dataclass(frozen=True, slots=True)
 class OutcomeEvidence:
-    """What is known. ``present`` is the epoch of the primary that was asked, and ``status`` what it said of the id.
+    """Evidence about one XID. ``status`` is the reply of the primary of ``current_epoch``.
 
-    ``is_confirmed``: after it had said so it still led, and what it had then is as safe as a commit has to be.
-    ``starts`` are the records that it has of epochs, ``history`` that of its timeline; ``accounts`` are the lists of
-    lost transactions, ``silent`` the nodes that gave none, ``events`` the journal.
+    ``is_confirmed`` means that after replying it was still the primary, and its WAL up to then met the commit quorum.
+    ``unreachable`` names the nodes whose lost transaction reports are missing.
     """
 
     current_epoch: int
@@ -107,10 +93,9 @@ class OutcomeEvidence:
 
 
 def decide_outcome(xid: int, epoch: int | None, evidence: OutcomeEvidence) -> OutcomeResult:
-    """What became of transaction ``xid`` (64 bits), which a client wrote in ``epoch``.
+    """Return the outcome of the 64-bit ``xid`` written in ``epoch``. Raises `ConfigurationError` for a future epoch.
 
-    Without an epoch it is the only one that can have given this id away, as far as the journal reaches back. Raises
-    ConfigurationError for an epoch to come.
+    Without ``epoch``, the outcome is unknown unless only one epoch in the event log can have assigned the XID.
     """
     resolver = _OutcomeResolver(xid, evidence)
     if epoch is None:
@@ -124,15 +109,15 @@ def decide_outcome(xid: int, epoch: int | None, evidence: OutcomeEvidence) -> Ou
         return resolver.build_answer(rule, None, epochs=epochs)
     if epoch > evidence.current_epoch:
         raise ConfigurationError(
-            f"epoch {epoch} has not begun: the present one is {evidence.current_epoch} (`holdfast incident list` shows all)"
+            f"epoch {epoch} has not begun: the current epoch is {evidence.current_epoch}. See `holdfast incident list`"
         )
     return resolver.resolve_in_epoch(epoch)
 
 
 def prove_no_unlisted_commits(epoch: int, evidence: OutcomeEvidence) -> tuple[str | None, tuple[str, ...]]:
-    """Why the primary of an earlier epoch committed nothing beyond the fork but what the lists have, for any client.
+    """Prove that all client commits of an earlier epoch after the divergence point are in the reports.
 
-    None where that is not known, and what is missing then.
+    Returns (proof, ()) or (None, descriptions of the missing evidence).
     """
     resolver = _OutcomeResolver(FIRST_NORMAL_XID, evidence)
     proof = resolver._prove_wal_examined(epoch) or (
@@ -146,20 +131,16 @@ def prove_no_unlisted_commits(epoch: int, evidence: OutcomeEvidence) -> tuple[st
 
 
 class _OutcomeResolver:
-    """One question, and what was collected for it."""
-
     def __init__(self, xid: int, evidence: OutcomeEvidence) -> None:
         self._xid = xid
         self._evidence = evidence
         self._epoch_starts = {start.epoch: start for start in evidence.epoch_starts}
         self._switch_lsns = {s.timeline: s.switch_lsn for s in evidence.history if s.timeline < evidence.current_epoch}
         self._lineage = (*sorted(self._switch_lsns), evidence.current_epoch)
-        """The epochs whose log is in the present one, up to where each was left."""
-
-    # -- which epoch is meant --------------------------------------------------------------------------------------
+        """Epochs in the current timeline history, oldest first."""
 
     def find_assigning_epochs(self) -> tuple[int, ...]:
-        """The epochs that are known to have given this id to a transaction of their own."""
+        """Return the epochs that are known to have assigned this XID."""
         epochs = (
             set()
             if self._evidence.status is XactStatus.FUTURE
@@ -167,7 +148,7 @@ class _OutcomeResolver:
         )
         for report in self._evidence.lost_reports:
             if self._is_before_divergence(report.timeline):
-                continue  # one transaction: the present line has it, too
+                continue  # the same transaction exists in the current history
             ids = [x for t in report.transactions for x in self._get_full_xids(report, t)]
             newest = max([*ids, *self._get_newest_xid(report)], default=-1)
             if self._xid in ids or (self._may_have_assigned(report.timeline) and self._xid <= newest):
@@ -175,7 +156,7 @@ class _OutcomeResolver:
         return tuple(sorted(epochs))
 
     def find_possible_epochs(self) -> tuple[int, ...]:
-        """The epochs whose primary, as far as the journal tells of it, may have given this id away beyond its fork."""
+        """Return the epochs whose primary may have assigned this XID in divergent WAL that was not analyzed."""
         served_epochs = {
             e.epoch
             for e in self._evidence.events
@@ -188,17 +169,17 @@ class _OutcomeResolver:
     def _may_have_assigned(self, epoch: int) -> bool:
         if epoch in self._lineage:
             return not self._is_before_divergence(epoch)
-        left = max((e for e in self._lineage if e < epoch), default=None)  # what came off the line came off there
+        left = max((e for e in self._lineage if e < epoch), default=None)  # the epoch it branched from
         return left not in self._epoch_starts or self._epoch_starts[left].next_xid <= self._xid
 
     def _find_origin_epoch(self, epoch: int) -> int:
-        """The epoch of the present line, up to ``epoch``, that gave this id away."""
+        """Return the epoch of the current history, up to ``epoch``, that assigned this XID."""
         lineage = [e for e in self._lineage if e <= epoch]
         began = [e for e in lineage if e in self._epoch_starts and self._epoch_starts[e].next_xid <= self._xid]
         return began[-1] if began else lineage[0]
 
     def _get_xid_boundary(self, epoch: int) -> int | None:
-        """The next xid where the present line left an epoch; of one that is not in it, where the next one began."""
+        """Return the next XID at the end of ``epoch`` in the current history, or else at the start of the next epoch."""
         if epoch in self._lineage:
             after = next((e for e in self._lineage if e > epoch), None)
             return self._epoch_starts[after].next_xid if after in self._epoch_starts else None
@@ -208,10 +189,7 @@ class _OutcomeResolver:
         boundary = self._get_xid_boundary(epoch)
         return epoch in self._lineage and boundary is not None and self._xid < boundary
 
-    # -- what became of it -----------------------------------------------------------------------------------------
-
     def resolve_in_epoch(self, epoch: int) -> OutcomeResult:
-        """The answer for one epoch."""
         if epoch in self._lineage[1:] and epoch not in self._epoch_starts:
             return self.build_answer("unknown.no-record", epoch)  # the ID may be this epoch's or an earlier one's
         if epoch in self._lineage:
@@ -254,9 +232,10 @@ class _OutcomeResolver:
                 return self.build_answer("unknown.not-assigned", epoch, self._describe_xact_status())
 
     def _resolve_before_divergence(self, epoch: int) -> OutcomeResult:
-        """The present primary has it, too; but one that ran at the fork may have been committed beyond it.
+        """Resolve an XID assigned before the divergence point.
 
-        One that was prepared then may have been committed beyond any later fork.
+        If it was still running there, the former primary may have committed it afterwards. If it was prepared, any
+        later primary may have.
         """
         status, divergence_text = self._evidence.status, self._describe_divergence(epoch)
         if status is XactStatus.COMMITTED:
@@ -278,16 +257,18 @@ class _OutcomeResolver:
 
     def _resolve_lost(self, epoch: int, report: LostTransactionReport, lost: LostTransaction) -> OutcomeResult:
         state = "committed" if lost.prepared_gid is None else f"prepared as {lost.prepared_gid!r}"
-        client_text = f", of {lost.client.description}" if lost.client is not None else ""
-        text = f"the log of {report.member.node} beyond {report.divergence_lsn} has it, {state} {lost.committed_at}{client_text}"
-        # Of one that is partly listed the PREPARE may lie before what was read of the log.
+        client_text = f", by {lost.client.description}" if lost.client is not None else ""
+        text = (
+            f"{state} {lost.committed_at} in the WAL of {report.member.node} after {report.divergence_lsn}{client_text}"
+        )
+        # For a partial transaction, the PREPARE may precede the WAL that was read.
         was_prepared = lost.in_doubt_gid is not None or lost.is_partial
         if was_prepared and self._is_before_divergence(report.timeline):
             match self._evidence.status:
                 case XactStatus.COMMITTED:
                     return self._resolve_committed("committed.again", epoch, text)
                 case XactStatus.IN_PROGRESS:
-                    undecided = "COMMIT PREPARED or ROLLBACK PREPARED decides it (pg_prepared_xacts has its name)"
+                    undecided = "find it in pg_prepared_xacts and run COMMIT PREPARED or ROLLBACK PREPARED"
                     return self.build_answer("progress.prepared", epoch, text, undecided)
                 case XactStatus.TOO_OLD | XactStatus.UNREADABLE:
                     return self._resolve_from_status(epoch)
@@ -296,13 +277,15 @@ class _OutcomeResolver:
     def _resolve_committed(self, rule: str, epoch: int, *evidence: str) -> OutcomeResult:
         if self._evidence.is_confirmed:
             return self.build_answer(
-                rule, epoch, *evidence, self._describe_xact_status(), "what it had then was confirmed afterwards"
+                rule, epoch, *evidence, self._describe_xact_status(), "the commit quorum then confirmed the WAL"
             )
         return self.build_answer(
-            "unknown.unconfirmed", epoch, *evidence, self._describe_xact_status(), "nobody has confirmed that in time"
+            "unknown.unconfirmed",
+            epoch,
+            *evidence,
+            self._describe_xact_status(),
+            "the commit quorum did not confirm in time",
         )
-
-    # -- the lists -------------------------------------------------------------------------------------------------
 
     def _get_full_xids(self, report: LostTransactionReport, lost: LostTransaction) -> list[int]:
         boundary = self._get_xid_boundary(report.timeline)
@@ -310,47 +293,48 @@ class _OutcomeResolver:
         return [widen_xid(x, near) for x in (lost.xid, *lost.subxids)]
 
     def _get_newest_xid(self, report: LostTransactionReport) -> list[int]:
-        """The newest id that the log names, whatever became of it."""
+        """Return the newest XID in the report's WAL as a one-element list, or an empty list if unknown."""
         if report.next_xid is None:
             return []
         boundary = self._get_xid_boundary(report.timeline)
         return [widen_xid(report.next_xid, boundary if boundary is not None else self._xid) - 1]
 
     def _find_lost_transaction(self, epoch: int) -> tuple[LostTransactionReport, LostTransaction] | None:
-        """The list that has it: of this epoch, or of a later one that had the same transaction, and committed it."""
+        """Find the XID in a report of this epoch, or of a later epoch that inherited and committed the transaction."""
         for report in sorted(self._evidence.lost_reports, key=lambda a: a.timeline != epoch):
             later = report.timeline > epoch and report.timeline in self._lineage
             if report.timeline == epoch or (later and self._is_before_divergence(epoch)):
-                switch_lsn = self._switch_lsns.get(report.timeline, Lsn(0))  # the present line may have gone on further
+                # may be later than the report's divergence point
+                switch_lsn = self._switch_lsns.get(report.timeline, Lsn(0))
                 for lost in report.transactions:
                     if lost.lsn >= switch_lsn and self._xid in self._get_full_xids(report, lost):
                         return report, lost
         return None
 
     def _prove_wal_examined(self, epoch: int) -> str | None:
-        """Why it is known of all that the primary of an epoch had beyond the fork; None if it is not."""
+        """Return the proof that all divergent WAL of the epoch's primary is accounted for, or None."""
         leader, switch = self._find_leader(epoch), self._switch_lsns.get(epoch)
         for report in self._evidence.lost_reports:
             is_from_leader = report.timeline == epoch and report.member.node == leader
             begins = report.epoch in self._lineage if switch is None else report.divergence_lsn <= switch
             if is_from_leader and begins and not report.read_error:
-                return f"the log of {leader} was listed from {report.divergence_lsn} to its end, and does not have it"
+                return f"not found in the WAL of {leader}, analyzed from {report.divergence_lsn} to its end"
         for event in self._evidence.events:
             end = _parse_end_of_wal(event, leader, epoch)
             if end is not None and switch is not None and end <= switch:
-                return f"the log of {leader} ended at {end}, and the present one has all of it"
+                return f"the WAL of {leader} ended at {end}, and the current primary has all of it"
         return None
 
     def _describe_missing_evidence(self, epoch: int) -> list[str]:
         leader = self._find_leader(epoch)
         if leader is None:
-            return [f"the journal does not tell who led epoch {epoch}"]
+            return [f"the event log does not name the primary of epoch {epoch}"]
         if leader in self._evidence.unreachable:
-            return [f"the agent of {leader}, which led epoch {epoch}, does not answer"]
+            return [f"the agent of {leader}, the primary of epoch {epoch}, is unreachable"]
         unread = [a.read_error for a in self._evidence.lost_reports if a.timeline == epoch and a.member.node == leader]
-        reason = f"is not whole: {unread[0]}" if unread and unread[0] else "is not there"
+        reason = f"is incomplete: {unread[0]}" if unread and unread[0] else "is missing"
         return [
-            f"the list of the log of {leader}, which led epoch {epoch}, {reason}",
+            f"the lost transaction report of {leader}, the primary of epoch {epoch}, {reason}",
             *find_durability_exceptions(self._evidence.events, {epoch}),
         ]
 
@@ -368,28 +352,26 @@ class _OutcomeResolver:
             self._evidence.events, {epoch}
         ):
             return (
-                f"commits needed a quorum, which confirmed nothing beyond the fork from epoch {epoch} to {after}; "
+                f"commits needed a quorum, which confirmed nothing after the divergence of epoch {after} from {epoch}; "
                 "not checked: whether the session waited for it"
             )
         return None
-
-    # -- words -----------------------------------------------------------------------------------------------------
 
     def _describe_xact_status(self) -> str:
         return f"pg_xact_status on the primary of epoch {self._evidence.current_epoch}: {self._evidence.status.value}"
 
     def _describe_in_doubt_clients(self, epoch: int) -> tuple[str, ...]:
-        """The clients to ask: the proxies do not know the ids of their transactions."""
+        """Describe the epoch's in-doubt clients. The proxies do not know their XIDs, so any of them may match."""
         clients = filter_in_doubt(attribute_transactions(self._evidence.events).filter_by_epoch(epoch))
-        named = [
-            f"a client of epoch {epoch} that has no answer: {c.client.description}" for c in clients[:MAX_CLIENTS_NAMED]
-        ]
+        named = [f"in-doubt client in epoch {epoch}: {c.client.description}" for c in clients[:MAX_CLIENTS_NAMED]]
         more = len(clients) - MAX_CLIENTS_NAMED
-        return (*named, f"and {more} more: `holdfast lost show` has them all") if more > 0 else tuple(named)
+        return (*named, f"and {more} more: see `holdfast lost show`") if more > 0 else tuple(named)
 
     def _describe_divergence(self, epoch: int) -> str:
         start = self._epoch_starts[next(e for e in self._lineage if e > epoch)]
-        return f"epoch {start.epoch} left epoch {epoch} at {self._switch_lsns[epoch]} with {start.next_xid} as its next xid"
+        return (
+            f"epoch {start.epoch} diverged from epoch {epoch} at {self._switch_lsns[epoch]}, next XID {start.next_xid}"
+        )
 
     def build_answer(
         self,
@@ -399,7 +381,6 @@ class _OutcomeResolver:
         epochs: Sequence[int] = (),
         is_present: bool | None = None,
     ) -> OutcomeResult:
-        """An answer by one of the rules."""
         outcome, reason = RULES[rule]
         if outcome is not TransactionOutcome.UNKNOWN:
             is_present = outcome is TransactionOutcome.COMMITTED
@@ -409,7 +390,7 @@ class _OutcomeResolver:
 
 
 def _parse_end_of_wal(event: Event, leader: str | None, epoch: int) -> Lsn | None:
-    """Where the log of the stopped primary of ``epoch`` ended, if an entry of the journal tells it."""
+    """Return the end of WAL that the primary of ``epoch`` reported in a later election, if ``event`` records it."""
     if event.kind != "election.joined" or event.source != leader or event.epoch <= epoch:
         return None
     if event.detail.get("timeline") != epoch:

@@ -1,4 +1,4 @@
-"""What became of a transaction: collects what the primary, the lists of all nodes and the journal know of it."""
+"""Agent service that collects the evidence for transaction outcome lookups."""
 
 from __future__ import annotations
 
@@ -50,7 +50,11 @@ from holdfast.postgres.replication import read_flush_lsn, read_timeline_history
 
 
 class OutcomeService:
-    """Answers one question at a time, on the node that leads."""
+    """Outcome lookups on the primary, processed one at a time.
+
+    Lookups raise `NotPrimaryError` on other nodes, `ConfigurationError` for a future epoch, and `HoldfastError` if
+    there is no primary or the DCS or PostgreSQL does not respond in time.
+    """
 
     def __init__(
         self,
@@ -71,27 +75,21 @@ class OutcomeService:
         self._confirm_task: asyncio.Task[None] | None = None
 
     async def resolve_xid(self, xid: int, epoch: int | None) -> OutcomeResult:
-        """What became of a transaction.
-
-        Raises NotPrimary on a node that does not lead, ConfigurationError for an epoch to come, and HoldfastError where
-        nobody leads, or the store or the server does not answer.
-        """
         async with self._lock:
             evidence = await self._collect_evidence(xid)
             result = decide_outcome(xid, epoch, evidence)
             if epoch is not None and result.outcome is not TransactionOutcome.UNKNOWN:
                 return result
-            # Only where it matters: the whole journal is much to read for an agent that has a server to look after.
+            # Reading the entire event log is expensive, so do it only when it can change the result.
             events = await self._dcs.read_events(MAX_EVENTS + APPENDS_PER_TRIM)
             return decide_outcome(xid, epoch, replace(evidence, events=events))
 
     async def resolve_application_token(self, lookup: AppTokenQuery) -> OutcomeResult:
-        """What became of the transaction that an application gave a token; raises as the others do."""
         try:
             async with asyncio.timeout(self._timeouts.commit_lookup_timeout_ms / 1000), self._lock:
                 return await self._resolve_application_token(lookup)
         except TimeoutError:
-            raise HoldfastError("the log could not be read in time: ask again") from None
+            raise HoldfastError("timed out reading WAL. Retry the lookup") from None
 
     async def _resolve_application_token(self, lookup: AppTokenQuery) -> OutcomeResult:
         current_epoch = await self._read_leader_epoch()
@@ -112,7 +110,7 @@ class OutcomeService:
             evidence = replace(await self._collect_evidence(occurrence.xid), events=events)
             results.append(decide_outcome(occurrence.xid, occurrence.epoch, evidence))
         if await self._read_leader_epoch() != current_epoch:
-            raise HoldfastError("the primary was replaced meanwhile: ask again")
+            raise HoldfastError("the primary changed during the lookup. Retry it")
         if results:
             return decide_matched(lookup.token, occurrences, results)
         base_evidence = OutcomeEvidence(
@@ -121,19 +119,14 @@ class OutcomeService:
         return decide_absent(lookup, matches, base_evidence, end_lsn)
 
     async def resolve_tokens(self, lookups: Sequence[TokenQuery]) -> tuple[TokenResult, ...]:
-        """What became of transactions with tokens.
-
-        Raises NotPrimary on a node that does not lead, and HoldfastError where nobody leads, or the store or the server
-        does not answer, or not in time.
-        """
         try:
             async with asyncio.timeout(self._timeouts.commit_lookup_timeout_ms / 1000), self._lock:
                 return await self._resolve_tokens(lookups)
         except TimeoutError:
-            raise HoldfastError("the log could not be read in time: ask again") from None
+            raise HoldfastError("timed out reading WAL. Retry the lookup") from None
 
     async def _resolve_tokens(self, lookups: Sequence[TokenQuery]) -> tuple[TokenResult, ...]:
-        """In this order: sessions that have ended by now have no commit that is not confirmed, and read, after that."""
+        """Check backends, then confirm, then scan, so that any commit of an exited backend is confirmed and seen."""
         current_epoch = await self._read_leader_epoch()
         pids = {lookup.pid for lookup in lookups if lookup.epoch == current_epoch}
         running = await find_running_sessions(self._instance, pids) if pids else frozenset()
@@ -146,12 +139,11 @@ class OutcomeService:
             tokens = [lookup.token for lookup in lookups if lookup.epoch == epoch]
             matches[epoch] = await find_tokens(self._instance, wal_range, tokens)
         if await self._read_leader_epoch() != current_epoch:
-            raise HoldfastError("the primary was replaced meanwhile: ask again")
+            raise HoldfastError("the primary changed during the lookup. Retry it")
         evidence = TokenEvidence(current_epoch, history, is_confirmed, running, matches)
         return tuple(decide_token(lookup, evidence, starts) for lookup in lookups)
 
     async def close(self) -> None:
-        """Wait for nothing any more."""
         if self._confirm_task is not None:
             self._confirm_task.cancel()
             await asyncio.wait({self._confirm_task})
@@ -165,23 +157,23 @@ class OutcomeService:
         )
         is_confirmed = status is XactStatus.COMMITTED and await self._is_confirmed(current_epoch)
         lost_reports, unreachable = await self._fetch_lost_reports()
-        if await self._read_leader_epoch() != current_epoch:  # read last: so it led while it was asked
-            raise HoldfastError("the primary was replaced meanwhile: ask again")
+        if await self._read_leader_epoch() != current_epoch:  # checked last, to cover all reads above
+            raise HoldfastError("the primary changed during the lookup. Retry it")
         return OutcomeEvidence(current_epoch, status, is_confirmed, starts, history, lost_reports, unreachable)
 
     async def _read_leader_epoch(self) -> int:
         entry = await self._dcs.get(self._keys.cluster_state)
         cluster_state = None if entry is None else ClusterState.from_json(entry.value)
         if cluster_state is None or cluster_state.leader is None:
-            raise HoldfastError("no primary serves now: ask again when one does (`holdfast status`)")
+            raise HoldfastError("no primary is available. Check `holdfast status` and retry")
         if cluster_state.leader.node != self._node:
-            raise NotPrimaryError(f"{self._node} does not lead: ask the agent of {cluster_state.leader.node}")
+            raise NotPrimaryError(f"{self._node} is not the primary. Query the agent of {cluster_state.leader.node}")
         return cluster_state.epoch
 
     async def _is_confirmed(self, epoch: int) -> bool:
-        """Whether what the server has is confirmed like a commit.
+        """Return True if the WAL written so far meets the commit quorum.
 
-        A session that waits for confirmations cannot be ended, so one that waits too long is waited for next time.
+        A backend waiting for synchronous replication cannot be cancelled safely, so the next call waits for it first.
         """
         deadline_s = self._timeouts.agent_statement_timeout_ms / 1000
         if self._confirm_task is not None:
@@ -196,7 +188,7 @@ class OutcomeService:
         return not done.cancelled() and done.exception() is None
 
     async def _fetch_lost_reports(self) -> tuple[tuple[LostTransactionReport, ...], tuple[str, ...]]:
-        """Every list that can be had, and the nodes that gave none."""
+        """Return the reports of all reachable nodes and the names of the unreachable ones."""
         lost_reports = list(await asyncio.to_thread(self._read_lost_reports))
         snapshot = await self._dcs.list(self._keys.addresses)
         others = [NodeRecord.from_json(entry.value) for entry in snapshot.entries]

@@ -1,4 +1,4 @@
-"""Tokens of guarded commits in the log of a running primary, and which of their transactions were committed."""
+"""Scanning of a running primary's WAL for commit tokens and application tokens, using pg_waldump."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ _RUNNING_BACKENDS_QUERY = "SELECT pid FROM pg_stat_activity WHERE pid = ANY(%s)"
 
 
 def parse_committed_xids(line: str) -> tuple[int, ...]:
-    """The xids that the COMMIT of a line is about, subtransactions too."""
+    """Return the XIDs, including subtransactions, of a COMMIT record in pg_waldump's output."""
     match = _COMMIT.match(line)
     if match is None:
         return ()
@@ -37,19 +37,19 @@ def parse_committed_xids(line: str) -> tuple[int, ...]:
 
 
 async def find_running_sessions(instance: Instance, pids: Collection[int]) -> frozenset[int]:
-    """Which of these server processes are there. Raises PostgresError."""
+    """Return those of ``pids`` that are in pg_stat_activity. Raises `PostgresError`."""
     rows = await instance.get_session("outcome").fetch(_RUNNING_BACKENDS_QUERY, (list(pids),))
     return frozenset(pid for (pid,) in rows)
 
 
 async def find_tokens(instance: Instance, wal_range: WalRange, wanted: Collection[str]) -> TokenScan:
-    """Read a stretch of the log for these tokens; raises PostgresError if it cannot be read."""
+    """Scan a WAL range for commit tokens and their commits. Raises `PostgresError`."""
     async with _open_wal_range(instance, wal_range) as (directory, start, segment_bytes):
         return await _scan_tokens(instance, directory, wal_range, start, segment_bytes, frozenset(wanted))
 
 
 async def find_application_token(instance: Instance, wal_range: WalRange, token: str) -> AppTokenScan:
-    """Read a stretch of the log for a token that an application gave; raises PostgresError if it cannot be read."""
+    """Scan a WAL range for an application token. Raises `PostgresError`."""
     xids: dict[int, None] = {}
     is_non_transactional = False
 
@@ -71,7 +71,7 @@ async def find_application_token(instance: Instance, wal_range: WalRange, token:
 
 @contextlib.asynccontextmanager
 async def _open_wal_range(instance: Instance, wal_range: WalRange) -> AsyncIterator[tuple[Path, Lsn, int]]:
-    """A directory with what is kept of a stretch, from where on that is, and the bytes of a segment."""
+    """Yield a directory of the range's available segments, the first readable LSN, and the segment size."""
     ((segment_bytes,),) = await instance.get_session("outcome").fetch(_SEGMENT_SIZE_QUERY)
     directory = await asyncio.to_thread(_link_segments, instance, wal_range, segment_bytes)
     try:
@@ -119,13 +119,13 @@ async def _dump_records(
     arguments = build_waldump_arguments(directory, wal_range.timeline, start, wal_range.end, segment_bytes)
     status, stderr = await run_waldump(instance.installation, instance.user, [f"--rmgr={rmgr}", *arguments], on_record)
     if status != 0:
-        raise PostgresError(f"pg_waldump could not read the log from {start} to {wal_range.end}: {stderr}")
+        raise PostgresError(f"pg_waldump could not read WAL from {start} to {wal_range.end}: {stderr}")
 
 
 def _link_segments(instance: Instance, wal_range: WalRange, segment_bytes: int) -> Path:
-    """A directory with the segments of the stretch, under the names of its timeline.
+    """Create a directory of links to the range's segments, named for its timeline.
 
-    The last one may be there only as the beginning of the next timeline's, or set aside for the archive.
+    The last segment may exist only as a ``.partial`` file or as the first segment of the next timeline.
     """
     layout = instance.layout
     directory = Path(tempfile.mkdtemp(prefix="tokens-", dir=layout.agent_dir))
@@ -147,7 +147,7 @@ def _link_segments(instance: Instance, wal_range: WalRange, segment_bytes: int) 
 
 
 def _find_contiguous_start(directory: Path, wal_range: WalRange, segment_bytes: int) -> Lsn:
-    """From where on the stretch is there without a gap."""
+    """Return the LSN from which the range is available without gaps."""
     start = wal_range.end
     position = Lsn(max(wal_range.end - 1, 0) // segment_bytes * segment_bytes)
     while position + segment_bytes > wal_range.start:

@@ -1,1 +1,1 @@
-"""Package holdfast.forensics.consistency."""
+"""Online comparison of the rows on standbys with those on the primary (docs/admin/consistency.md)."""

@@ -1,4 +1,4 @@
-"""Compares the rows of a cluster's standbys with the primary's, while everything goes on (docs/parity.md)."""
+"""Consistency check of a cluster's standbys, by chunk checksums and then row by row."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ from holdfast.model.errors import ConfigurationError, HoldfastError, PostgresErr
 from holdfast.model.quoting import format_name
 
 CHUNKS_PER_BATCH = 16
-"""So many chunks of the primary are summed up before the standby is waited for once."""
+"""Chunks read on the primary per wait for the standby's replay."""
 _MAX_RECHECKS = 4
 _RECHECK_INTERVAL_S = 0.3
 _MAX_KEYS_SHOWN = 5
@@ -37,19 +37,16 @@ _MAX_KEYS_SHOWN = 5
 
 @dataclass(frozen=True, slots=True)
 class DutyCycle:
-    """How much of a server's time may be taken: 0.25 means a pause of three seconds after one second of work."""
+    """Throttle. A ``fraction`` of 0.25 means a pause of three seconds after one second of work."""
 
     fraction: float
 
     async def pause(self, worked_s: float) -> None:
-        """Pause after work."""
         await asyncio.sleep(worked_s * (1 - self.fraction) / self.fraction)
 
 
 @dataclass(frozen=True, slots=True)
 class ComparisonProgress:
-    """How far the comparison of a node is, in blocks of the primary's tables."""
-
     node: str
     table: str
     done_blocks: int
@@ -65,19 +62,19 @@ async def compare_standbys(
     check_indexes: bool,
     progress: Callable[[ComparisonProgress], None],
 ) -> list[ConsistencyReport]:
-    """Compare some standbys, or all of them, one after the other.
+    """Compare the given standbys, or all if ``nodes`` is empty, one at a time.
 
-    ``tables`` (``database.schema.table``) limits what is compared. Raises ConfigurationError for a node or a table that
-    is not there, HoldfastError if no primary serves or a node cannot be compared.
+    ``tables`` (``database.schema.table``) restricts the check. Raises `ConfigurationError` for an unknown node or
+    table, and `HoldfastError` if there is no primary or a node cannot be compared.
     """
     cluster_state = await cluster.read_cluster_state()
     if cluster_state is None or cluster_state.leader is None:
-        raise HoldfastError("no primary serves, and there is nothing to compare with: `holdfast status` says why")
+        raise HoldfastError("cannot check consistency: no primary is available. See `holdfast status`")
     primary = cluster_state.leader.node
     standbys = [name for name in cluster.nodes if name != primary]
     for name in nodes:
         if name not in standbys:
-            role = "the primary" if name == primary else "no node of this cluster"
+            role = "the primary" if name == primary else "not a node of this cluster"
             raise ConfigurationError(f"{name} is {role}; the standbys are {', '.join(standbys)}")
     return [
         await _StandbyComparison(
@@ -88,7 +85,7 @@ async def compare_standbys(
 
 
 async def exclude_from_reads(cluster: ClusterClient, node: str) -> str:
-    """Let no client read from a node any more, until a person says otherwise; raises HoldfastError."""
+    """Set the node's ``readable`` policy to false, so that the proxies route no reads to it."""
     return await send_request(cluster, "/policy", {"nodes": {node: {"readable": False}}})
 
 
@@ -124,7 +121,7 @@ class _StandbyComparison:
                         await self._compare_table(primary, standby, table)
                         await primary.release_table()
         except PostgresError as error:
-            raise HoldfastError(f"{self.node} could not be compared with {self.primary_name}: {error}") from error
+            raise HoldfastError(f"could not compare {self.node} with {self.primary_name}: {error}") from error
         return ConsistencyReport(
             self.node, self.primary_name, self.timeline, primary_lsn, replayed_lsn, self._tables, self._rows,
             self._done_blocks * self._block_bytes, round(time.monotonic() - started_s, 3), tuple(self._mismatches),
@@ -156,8 +153,8 @@ class _StandbyComparison:
         missing = [name for name in table_names if name not in named]
         if missing:
             raise ConfigurationError(
-                f"--table {missing[0]}: there is no such table (it is named DATABASE.SCHEMA.TABLE; foreign, unlogged "
-                "and temporary tables have no rows to compare)"
+                f"--table {missing[0]}: no such table. Use DATABASE.SCHEMA.TABLE; foreign, unlogged and temporary "
+                "tables cannot be compared"
             )
         self._total_blocks = sum(max(t.blocks, 1) for tables in by_database.values() for t in tables)
         return {database: tables for database, tables in by_database.items() if tables}
@@ -187,8 +184,8 @@ class _StandbyComparison:
             if await self._is_table_unchanged(primary, standby, table):
                 self._skipped.append(f"{table}: {error}")
         if (difference or not completed) and not await self._is_table_unchanged(primary, standby, table):
-            self._skipped.append(f"{table}: was dropped, truncated or rewritten meanwhile")
-            return  # what lay where says nothing any more
+            self._skipped.append(f"{table}: dropped, truncated or rewritten during the check")
+            return  # row locations are no longer comparable
         self._tables += completed
         self._undecided += difference.undecided
         if difference:
@@ -197,7 +194,7 @@ class _StandbyComparison:
     async def _find_differing_chunks(
         self, primary: ConsistencyReader, standby: ConsistencyReader, table: ComparedTable, chunks: list[BlockRange]
     ) -> list[BlockRange]:
-        """The chunks whose sums differ from the primary's before and after."""
+        """Return the chunks whose checksum on the standby matches neither the primary's earlier nor its later one."""
         started_s = time.monotonic()
         before = [await primary.compute_checksum(table, chunk) for chunk in chunks]
         await standby.wait_for_replay(await primary.read_insert_lsn(), self._replay_timeout_s)
@@ -215,7 +212,7 @@ class _StandbyComparison:
     async def _compare_rows(
         self, primary: ConsistencyReader, standby: ConsistencyReader, table: ComparedTable, chunk: BlockRange
     ) -> RowDifference:
-        """Row by row, more than once: what differs stays so."""
+        """Compare a chunk row by row, repeatedly, because only a real difference persists."""
         rechecks = RecheckTracker(_MAX_RECHECKS)
         while True:
             before, oldest_running = await primary.read_row_versions(table, chunk)
@@ -237,7 +234,7 @@ class _StandbyComparison:
     async def _check_indexes(self, standby: ConsistencyReader, table: ComparedTable) -> None:
         checked = await standby.check_indexes(table)
         if checked is None:
-            text = f"{table.database}: indexes are not checked: run CREATE EXTENSION amcheck there"
+            text = f"{table.database}: indexes not checked. Run CREATE EXTENSION amcheck in this database"
             if text not in self._skipped:
                 self._skipped.append(text)
             return
@@ -247,7 +244,6 @@ class _StandbyComparison:
     async def _is_table_unchanged(
         self, primary: ConsistencyReader, standby: ConsistencyReader, table: ComparedTable
     ) -> bool:
-        """Whether the places of its rows can be compared."""
         return await primary.has_same_filenode(table) and await standby.has_same_filenode(table)
 
     @property

@@ -1,4 +1,4 @@
-"""Looks at tables of a primary and of a standby, chunk by chunk, for `holdfast.forensics.consistency.rules` to compare."""
+"""Queries that read checksums and row versions of table chunks on a primary or standby."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from holdfast.postgres.session import connect, format_error
 T = TypeVar("T")
 
 CHUNK_BLOCKS = 512
-"""4 MB: a standby that holds a chunk's rows up is in nobody's way for long."""
+"""4 MB, small enough that a query on a standby delays replay only briefly."""
 _MAX_CONFLICT_ATTEMPTS = 20
 _CONFLICT_PAUSE_S = 0.25
 _REPLAY_POLL_S = 0.01
@@ -67,7 +67,7 @@ SELECT i.indexrelid::bigint, n.nspname, c.relname,
 
 @dataclass(frozen=True, slots=True)
 class ComparedTable:
-    """A table as the primary had it when the comparison came to it."""
+    """Table as listed on the primary at the start of the check."""
 
     oid: int
     database: str
@@ -81,7 +81,7 @@ class ComparedTable:
         return format_name(self.database, self.schema, self.name)
 
     def split_into_chunks(self) -> list[BlockRange]:
-        """The table in parts; the last one has no end, for what comes in meanwhile."""
+        """Return the block ranges. The last one is open-ended, to cover blocks added during the check."""
         starts = range(0, max(self.blocks, 1), CHUNK_BLOCKS)
         return [
             BlockRange(first, first + CHUNK_BLOCKS if first + CHUNK_BLOCKS < self.blocks else None) for first in starts
@@ -90,7 +90,7 @@ class ComparedTable:
 
 @dataclass(frozen=True, slots=True)
 class BlockRange:
-    """Blocks of a table: from ``first`` up to ``end``, which is not among them (None: all from there on)."""
+    """Blocks from ``first`` up to but excluding ``end``. None means the end of the table."""
 
     first: int
     end: int | None
@@ -98,18 +98,16 @@ class BlockRange:
 
 @dataclass(frozen=True, slots=True)
 class ChunkChecksum:
-    """What equal chunks have in common."""
-
     rows: int
     digest: int
 
 
 class ComparisonAbortedError(PostgresError):
-    """The session with a server is gone, or its replay does not go on: no table can be compared."""
+    """Lost connection or stalled replay, which ends the entire comparison."""
 
 
 class DataCorruptedError(PostgresError):
-    """A server cannot read what it has. ``node``: which one."""
+    """Data or index corruption reported by the server on ``node``."""
 
     def __init__(self, node: str, message: str) -> None:
         super().__init__(message)
@@ -117,7 +115,7 @@ class DataCorruptedError(PostgresError):
 
 
 class ConsistencyReader:
-    """One server, in one database."""
+    """Connection to one database on one server."""
 
     def __init__(
         self, node: str, connection: psycopg.AsyncConnection[tuple[Any, ...]], primary: ConsistencyReader | None
@@ -131,10 +129,10 @@ class ConsistencyReader:
     async def open(
         cls, node: str, dsn: str, primary: ConsistencyReader | None = None
     ) -> AsyncIterator[ConsistencyReader]:
-        """Open a session for comparing; raises PostgresError.
+        """Connect to the server. Raises `PostgresError`.
 
-        A standby reads through functions of its ``primary``: it can read a chunk after the primary has read it and
-        `replayed` has returned.
+        A standby uses functions that ``primary`` creates, so it can read a chunk only after the primary has read it and
+        `wait_for_replay` has returned.
         """
         try:
             connection = await connect(dsn, _SETTINGS, connect_timeout=10, prepare_threshold=None)
@@ -144,27 +142,25 @@ class ConsistencyReader:
             yield cls(node, connection, primary)
 
     async def list_databases(self) -> list[str]:
-        """The databases that take sessions."""
         return [name for (name,) in await self._fetch(_DATABASES_QUERY)]
 
     async def list_tables(self, database: str) -> list[ComparedTable]:
-        """The tables of this database whose rows a standby has as well, small ones first."""
+        """Return the permanent user tables and materialized views, smallest first."""
         return [
             ComparedTable(oid, database, schema, name, filenode, blocks, tuple(key))
             for oid, schema, name, filenode, blocks, key in await self._fetch(_TABLES_QUERY)
         ]
 
     async def has_same_filenode(self, table: ComparedTable) -> bool:
-        """Whether the table is still in the file that it was in: neither dropped nor rewritten."""
+        """Return True if the table has been neither dropped nor rewritten."""
         return await self._fetch(_FILENODE_QUERY, (table.oid,)) == [(table.filenode,)]
 
     async def compute_checksum(self, table: ComparedTable, chunk: BlockRange) -> ChunkChecksum:
-        """A digest of what is visible in a chunk."""
         ((rows, digest),) = await self._read(_CHECKSUM_COLUMNS, table, chunk)
         return ChunkChecksum(int(rows), int(digest))
 
     async def read_row_versions(self, table: ComparedTable, chunk: BlockRange) -> tuple[list[RowVersion], int]:
-        """What is visible in a chunk, and the oldest transaction that was still running before that look."""
+        """Return the visible row versions of a chunk and the oldest XID that was running before the read."""
         ((oldest,),) = await self._fetch(_OLDEST_XID_QUERY)
         columns = ", ".join(f"t.{quote_identifier(name)}" for name in table.key)
         key_text = build_text_expression(f"ROW({columns})") if table.key else "''"
@@ -179,22 +175,19 @@ class ConsistencyReader:
         await self._retry(self._reader.drop_views)
 
     async def read_insert_lsn(self) -> Lsn:
-        """Of a primary: beyond everything that could be seen until now."""
         ((text,),) = await self._fetch("SELECT pg_current_wal_insert_lsn()::text")
         return Lsn.parse(text)
 
     async def read_replay_lsn(self) -> Lsn:
-        """Of a standby: how far it has replayed."""
         ((text,),) = await self._fetch("SELECT coalesce(pg_last_wal_replay_lsn(), '0/0')::text")
         return Lsn.parse(text)
 
     async def read_block_size(self) -> int:
-        """The size of a block."""
         ((size,),) = await self._fetch("SELECT current_setting('block_size')::int")
         return int(size)
 
     async def wait_for_replay(self, lsn: Lsn, deadline_s: float) -> None:
-        """Of a standby: wait until it has replayed that far; raises CannotCompare if it does not in time."""
+        """Wait until the standby has replayed up to ``lsn``. Raises `ComparisonAbortedError` on timeout."""
         expires_s = asyncio.get_running_loop().time() + deadline_s
         while True:
             ((is_reached, replay_lsn),) = await self._fetch(
@@ -204,13 +197,11 @@ class ConsistencyReader:
             if is_reached:
                 return
             if asyncio.get_running_loop().time() > expires_s:
-                raise ComparisonAbortedError(
-                    f"the standby has replayed up to {replay_lsn}, and does not come to {lsn}: replay stands still"
-                )
+                raise ComparisonAbortedError(f"standby replay stalled at {replay_lsn} and did not reach {lsn}")
             await asyncio.sleep(_REPLAY_POLL_S)
 
     async def check_indexes(self, table: ComparedTable) -> tuple[int, list[str]] | None:
-        """Let amcheck go through the B-trees: how many, and its words against some; None where it is not installed."""
+        """Check the table's B-tree indexes. Return their number and the errors, or None if amcheck is not installed."""
         errors: list[str] = []
         indexes = await self._fetch(_INDEXES_QUERY, (table.oid,))
         for oid, *name, schema in indexes:
@@ -243,7 +234,7 @@ class ConsistencyReader:
         return await self._retry(fetch)
 
     async def _retry(self, operation: Callable[[], Awaitable[T]]) -> T:
-        """Raises PostgresError, Damaged, CannotCompare; what a recovery conflict ended is asked again."""
+        """Run an operation, retrying after recovery conflicts, and convert errors to `PostgresError` or a subclass."""
         for attempt in range(_MAX_CONFLICT_ATTEMPTS):
             try:
                 return await operation()

@@ -1,9 +1,9 @@
-"""Whether a standby has its primary's rows, judged while both go on (docs/parity.md).
+"""Lock-free comparison of a standby's row versions with the primary's (docs/admin/consistency.md).
 
-A physical standby has the primary's row versions at the same places (ctid) under the same xmin. So three looks at a
-chunk of a table tell the truth without a lock: the primary's (*before*), the standby's once it has replayed what the
-first could see, and the primary's again (*after*). What the primary shows both times must be on the standby. What the
-standby shows and is older than the first look must have been in it. Everything else changed meanwhile.
+A physical standby has the same row versions, with the same ctid and xmin. Each chunk is read three times: on the
+primary (*before*), on the standby after it has replayed that far, and on the primary again (*after*). A version in both
+primary reads must be on the standby. A version on the standby that is older than *before* must be in *before*. Any
+other difference is a concurrent change.
 """
 
 from __future__ import annotations
@@ -13,17 +13,14 @@ from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass, field
 
 _NUMBERS = re.compile(r"((?<![\w.\-])-?[0-9]{1,40}(?![\w.\-]))")
-"""Whole numbers that stand alone; what is in a UUID or a date is text."""
+"""Standalone integers, as opposed to parts of a UUID or date."""
 _FIRST_NORMAL_XID = 3
 _XID_HALF_RANGE = 1 << 31
 
 
 @dataclass(frozen=True, slots=True)
 class RowVersion:
-    """One version of a row: where it lies, who wrote it, and a digest of its values.
-
-    ``xmax`` is who deletes or locks it, 0 for nobody. ``key`` is its primary key as text, empty without one.
-    """
+    """Row version. ``xmax`` is 0 unless it is deleted or locked; ``key`` is the primary key as text, if any."""
 
     block: int
     offset: int
@@ -34,7 +31,6 @@ class RowVersion:
 
     @property
     def identity(self) -> tuple[int, int, int]:
-        """What tells it from every other version that has ever been in the table."""
         return self.block, self.offset, self.xmin
 
     def __str__(self) -> str:
@@ -42,16 +38,15 @@ class RowVersion:
 
 
 RowSnapshot = Mapping[tuple[int, int, int], RowVersion]
-"""The versions that one node shows, by identity."""
+"""Row versions visible on one node, by `RowVersion.identity`."""
 
 
 def build_row_snapshot(versions: Collection[RowVersion]) -> RowSnapshot:
-    """What one node shows."""
     return {version.identity: version for version in versions}
 
 
 def xid_precedes(xid: int, other: int) -> bool:
-    """Whether a transaction id is older; ids wrap around (PostgreSQL manual, section 25.1.5)."""
+    """Compare transaction IDs with wraparound (PostgreSQL manual, section 25.1.5)."""
     if xid < _FIRST_NORMAL_XID or other < _FIRST_NORMAL_XID:
         return xid < other
     return (xid - other) & 0xFFFFFFFF >= _XID_HALF_RANGE
@@ -59,7 +54,7 @@ def xid_precedes(xid: int, other: int) -> bool:
 
 @dataclass(slots=True)
 class RowDifference:
-    """The versions of a chunk in which the standby differs, and those of which that cannot be said."""
+    """Row versions in which the standby differs. ``undecided`` counts those with a concurrent change."""
 
     missing: dict[tuple[int, int, int], RowVersion] = field(default_factory=dict)
     extra: dict[tuple[int, int, int], RowVersion] = field(default_factory=dict)
@@ -70,7 +65,6 @@ class RowDifference:
         return bool(self.missing or self.extra or self.different)
 
     def intersect(self, other: RowDifference) -> RowDifference:
-        """What was found by both of two comparisons."""
         return RowDifference(
             {k: v for k, v in self.missing.items() if k in other.missing},
             {k: v for k, v in self.extra.items() if k in other.extra},
@@ -78,40 +72,37 @@ class RowDifference:
         )
 
     def merge(self, other: RowDifference) -> None:
-        """Count what was found elsewhere in the same table."""
         self.missing.update(other.missing)
         self.extra.update(other.extra)
         self.different.update(other.different)
         self.undecided += other.undecided
 
     def list_versions(self) -> list[RowVersion]:
-        """Every version that differs, in the order of their places."""
+        """Return all differing versions in ctid order."""
         versions = {**self.missing, **self.extra, **self.different}
         return [versions[identity] for identity in sorted(versions)]
 
 
 def find_key_range(keys: Iterable[str]) -> tuple[str, str]:
-    """The first and the last of some primary keys, numbers in them by value; empty if any row has none."""
+    """Return the lowest and highest key in natural order, or empty strings if any key is empty."""
     ordered = sorted(keys, key=_make_sort_key)
     return (ordered[0], ordered[-1]) if ordered and all(ordered) else ("", "")
 
 
 def _make_sort_key(key: str) -> list[tuple[int, int, str]]:
-    """Numbers come before texts, as they do in no key that has both in one place."""
     parts = ((part, part.strip()) for part in _NUMBERS.split(key) if part)
     return [(0, int(plain), "") if _NUMBERS.fullmatch(plain) else (1, 0, part) for part, plain in parts]
 
 
 @dataclass(slots=True)
 class RecheckTracker:
-    """Comparisons of one chunk, one after the other: what differs must do so twice in a row."""
+    """Tracker of repeated comparisons of a chunk. A difference counts only if two consecutive ones find it."""
 
     remaining: int
-    """How many more there may be."""
     _last: RowDifference | None = None
 
     def evaluate(self, current: RowDifference) -> RowDifference | None:
-        """What has been found by now; None: look again."""
+        """Return the final result, or None if the chunk must be compared again."""
         self.remaining -= 1
         if not current and not current.undecided:
             return current
@@ -123,10 +114,10 @@ class RecheckTracker:
 
 
 def compare_snapshots(before: RowSnapshot, before_xmin: int, standby: RowSnapshot, after: RowSnapshot) -> RowDifference:
-    """Judge one chunk. ``before_xmin`` is the oldest transaction that was still running at the first look.
+    """Compare the three reads of a chunk. ``before_xmin`` is the oldest XID running at the first read.
 
-    A row that is being deleted while its deleter waits for the standby's word is gone there and still shown here, so
-    what has an ``xmax`` that may still run is left undecided.
+    While a delete waits for synchronous replication, the row is gone on the standby but visible on the primary. A
+    missing row whose ``xmax`` may still be running is therefore undecided.
     """
     difference = RowDifference()
     for identity, version in before.items():

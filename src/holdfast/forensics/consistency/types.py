@@ -1,4 +1,4 @@
-"""What a comparison of a standby's rows with its primary's has found."""
+"""Results of a consistency check."""
 
 from __future__ import annotations
 
@@ -7,12 +7,11 @@ from dataclasses import dataclass
 
 @dataclass(frozen=True, slots=True)
 class TableMismatch:
-    """Rows of one table that a standby does not have as its primary has them.
+    """Differences in one table, named ``database.schema.table``.
 
-    ``table`` is ``database.schema.table``. ``missing``: the standby does not show them; ``extra``: only the standby
-    shows them; ``different``: the same row version with other values. ``keys`` are some of them: the primary key as
-    text, or where the row lies if the table has none. All of them lie in ``first_block`` to ``last_block``, and from
-    ``first_key`` to ``last_key`` in the order of their numbers and texts (empty without a primary key).
+    ``missing`` rows exist only on the primary and ``extra`` rows only on the standby. ``different`` rows are the same
+    version with other values. ``keys`` is a sample of primary keys, or of ctids if there is no primary key. The block
+    and key ranges enclose all differing rows; the key range is empty without a primary key.
     """
 
     table: str
@@ -28,7 +27,7 @@ class TableMismatch:
 
 @dataclass(frozen=True, slots=True)
 class Corruption:
-    """What PostgreSQL itself says against a table or an index of one node: an invalid page, say."""
+    """Corruption of a table or index that PostgreSQL reported, such as an invalid page."""
 
     node: str
     message: str
@@ -36,11 +35,10 @@ class Corruption:
 
 @dataclass(frozen=True, slots=True)
 class ConsistencyReport:
-    """The comparison of one standby.
+    """Result for one standby.
 
-    The positions are those at the beginning. ``undecided``: rows that were being changed whenever they were looked at.
-    ``skipped`` says what was not compared, and why; ``indexes`` counts those that amcheck has gone through on the
-    standby.
+    The LSNs are from the start of the check. ``inconclusive_rows`` were being modified at every read. ``skipped`` lists
+    what was not compared, with reasons. ``indexes`` counts those that amcheck verified on the standby.
     """
 
     node: str
@@ -60,10 +58,9 @@ class ConsistencyReport:
 
     @property
     def is_consistent(self) -> bool:
-        """Whether nothing was found that differs, and nothing that cannot be read."""
         return not self.mismatches and not self.corruptions
 
     @property
     def is_standby_intact(self) -> bool:
-        """Whether nothing speaks against reading from the standby; a damaged primary does not."""
+        """True if the standby is safe to read from. Corruption on the primary does not count."""
         return not self.mismatches and all(corruption.node != self.node for corruption in self.corruptions)

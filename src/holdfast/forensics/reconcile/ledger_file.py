@@ -1,4 +1,4 @@
-"""A ledger in a file: CSV with a line of names, or a JSON object on each line. Read bit by bit, however large it is."""
+"""Streaming reader of a ledger file: CSV with a header line, or JSON Lines."""
 
 from __future__ import annotations
 
@@ -16,14 +16,14 @@ from holdfast.model.errors import ConfigurationError
 FORMATS = ("csv", "jsonl")
 _SUFFIXES = {".csv": "csv", ".tsv": "csv", ".jsonl": "jsonl", ".ndjson": "jsonl", ".json": "jsonl"}
 MAX_FIELD_BYTES = 64 * 1024 * 1024
-"""A longer field, or a longer line of JSON, is taken for a quote that was not closed, or a file of another kind."""
+"""Limit for a CSV field or an input line. Anything longer indicates an unclosed quote or the wrong format."""
 
 ReadProgressCallback = Callable[[float | None], None]
-"""Told which share of the ledger was read; None if nobody knows how long it is."""
+"""Callback with the fraction of the ledger read so far, or None if its size is unknown."""
 
 
 class FileLedger:
-    """A ledger in ``path``; ``-`` is standard input. ``null``: the text that stands for NULL in CSV."""
+    """Ledger file, or standard input if ``path`` is ``-``. ``null`` is the text that represents NULL in CSV."""
 
     def __init__(self, path: str, file_format: str | None, delimiter: str | None, null: str) -> None:
         self.name = "standard input" if path == "-" else path
@@ -32,14 +32,14 @@ class FileLedger:
         self._delimiter = delimiter or ("\t" if path.lower().endswith(".tsv") else ",")
         self._null = null
         if len(self._delimiter) != 1 or self._delimiter in '"\r\n':
-            raise ConfigurationError(f"--delimiter {delimiter!r}: it must be one character, and none of quote and line")
+            raise ConfigurationError(f"--delimiter {delimiter!r}: must be one character other than a quote or newline")
 
     def read_entries(
         self, columns: Sequence[str], optional: Sequence[str], progress: ReadProgressCallback
     ) -> Iterator[LedgerEntry]:
-        """Every entry with its values in these columns; raises ConfigurationError that names the line and the fix.
+        """Yield the entries with the given columns. Raises `ConfigurationError` with the line number.
 
-        An ``optional`` column that a JSON object does not have is NULL; CSV must have all of them.
+        An ``optional`` column missing from a JSON object is NULL. A CSV file must have all columns.
         """
         with self._open() as (file, size_bytes):
             lines = self._read_lines(file, size_bytes, progress)
@@ -50,7 +50,7 @@ class FileLedger:
 
     def _raise_unknown_format(self) -> str:
         raise ConfigurationError(
-            f"--ledger {self.name}: its name does not say what it holds; add --format {' or --format '.join(FORMATS)}"
+            f"--ledger {self.name}: unknown file format. Add --format {' or --format '.join(FORMATS)}"
         )
 
     @contextmanager
@@ -62,7 +62,7 @@ class FileLedger:
             file = Path(self._path).open("rb")  # noqa: SIM115 - closed below
             size_bytes = Path(self._path).stat().st_size if Path(self._path).is_file() else None
         except OSError as error:
-            raise ConfigurationError(f"--ledger {self._path}: it cannot be read: {error.strerror}") from error
+            raise ConfigurationError(f"--ledger {self._path}: could not read file: {error.strerror}") from error
         with file:
             yield file, size_bytes
 
@@ -73,28 +73,26 @@ class FileLedger:
                 line_number += 1
                 done_bytes += len(raw)
                 if len(raw) > MAX_FIELD_BYTES:
-                    raise self._make_error(
-                        line_number, f"it is longer than {MAX_FIELD_BYTES:,} bytes: this is no such file"
-                    )
+                    raise self._make_error(line_number, f"line is longer than {MAX_FIELD_BYTES:,} bytes")
                 yield self._decode(raw.removeprefix(b"\xef\xbb\xbf") if line_number == 1 else raw, line_number)
                 progress(done_bytes / size_bytes if size_bytes else None)
         except OSError as error:
-            raise self._make_error(line_number + 1, f"it cannot be read: {error.strerror}") from error
+            raise self._make_error(line_number + 1, f"could not read file: {error.strerror}") from error
 
     def _decode(self, raw: bytes, line_number: int) -> str:
         try:
             return raw.decode("utf-8")
         except UnicodeDecodeError as error:
             if line_number == 1 and raw.startswith((b"\xff\xfe", b"\xfe\xff")):
-                problem = "it is UTF-16"
+                problem = "file is UTF-16"
             else:
-                problem = f"byte {error.start + 1} of it is 0x{raw[error.start]:02x}, which is no UTF-8"
-            raise self._make_error(line_number, f"{problem}; write the file as UTF-8 (iconv -f … -t UTF-8)") from error
+                problem = f"invalid UTF-8 byte 0x{raw[error.start]:02x} at position {error.start + 1}"
+            raise self._make_error(
+                line_number, f"{problem}. Convert the file to UTF-8 (iconv -f … -t UTF-8)"
+            ) from error
 
     def _make_error(self, line_number: int, problem: str) -> ConfigurationError:
         return ConfigurationError(f"--ledger {self.name}, line {line_number}: {problem}")
-
-    # -- CSV ---------------------------------------------------------------------------------------------------------
 
     def _read_csv(self, lines: Iterator[str], columns: Sequence[str]) -> Iterator[LedgerEntry]:
         csv.field_size_limit(MAX_FIELD_BYTES)
@@ -107,34 +105,30 @@ class FileLedger:
             except StopIteration:
                 break
             except csv.Error as error:
-                last = "" if reader.line_num <= first_line else f" (it goes on up to line {reader.line_num})"
-                raise self._make_error(first_line, f"this is no CSV: {error}{last}") from error
+                last = "" if reader.line_num <= first_line else f" (the record continues to line {reader.line_num})"
+                raise self._make_error(first_line, f"invalid CSV: {error}{last}") from error
             if not fields:
-                continue  # an empty line
+                continue
             if not names:
                 names = fields
                 indexes = self._find_column_indexes(names, columns, first_line)
                 continue
             if len(fields) != len(names):
-                raise self._make_error(
-                    first_line, f"it has {len(fields)} fields, and the first line names {len(names)}"
-                )
+                raise self._make_error(first_line, f"found {len(fields)} fields, but the header has {len(names)}")
             values = {
                 column: None if fields[index] == self._null else fields[index] for column, index in indexes.items()
             }
             yield LedgerEntry(f"line {first_line}", values)
         if not names:
-            raise self._make_error(1, "it is empty: the first line must name the columns")
+            raise self._make_error(1, "file is empty. The first line must name the columns")
 
     def _find_column_indexes(self, names: Sequence[str], columns: Sequence[str], line_number: int) -> dict[str, int]:
         for column in columns:
             if names.count(column) != 1:
-                problem = "more than one column is named" if column in names else "there is no column"
-                hint = f" (is the delimiter {self._delimiter!r} right?)" if len(names) == 1 else ""
-                raise self._make_error(line_number, f"{problem} {column!r}; there are {_format_names(names)}{hint}")
+                problem = "duplicate column" if column in names else "missing column"
+                hint = f" (check the delimiter, currently {self._delimiter!r})" if len(names) == 1 else ""
+                raise self._make_error(line_number, f"{problem} {column!r}; available: {_format_names(names)}{hint}")
         return {column: names.index(column) for column in columns}
-
-    # -- JSON lines --------------------------------------------------------------------------------------------------
 
     def _read_json_lines(
         self, lines: Iterator[str], columns: Sequence[str], optional: Sequence[str]
@@ -145,21 +139,21 @@ class FileLedger:
             try:
                 record = json.loads(line, parse_int=str, parse_float=str, parse_constant=str)
             except (ValueError, RecursionError) as error:
-                problem = "is the file one JSON text, not a line for each entry? " if line_number == 1 else ""
-                raise self._make_error(line_number, f"this is no JSON: {problem}{error}") from error
+                hint = ". Each line must be a complete JSON object" if line_number == 1 else ""
+                raise self._make_error(line_number, f"invalid JSON: {error}{hint}") from error
             if not isinstance(record, dict):
-                raise self._make_error(line_number, "this is no JSON object")
+                raise self._make_error(line_number, "not a JSON object")
             missing = [column for column in columns if column not in record]
             if missing:
                 raise self._make_error(
-                    line_number, f"there is no {missing[0]!r}; there are {_format_names(list(record))}"
+                    line_number, f"missing column {missing[0]!r}; available: {_format_names(list(record))}"
                 )
             values = {column: _to_text(record.get(column)) for column in (*columns, *optional)}
             yield LedgerEntry(f"line {line_number}", values)
 
 
 def _to_text(value: object) -> str | None:
-    """As people would write it; numbers stand as they stood."""
+    """Convert a JSON value to text. Numbers were parsed as strings, so they keep their exact digits."""
     if value is None or isinstance(value, str):
         return value
     if isinstance(value, bool):

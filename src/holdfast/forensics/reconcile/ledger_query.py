@@ -1,4 +1,4 @@
-"""A ledger that is a query: asked of any PostgreSQL, read only, row by row through a cursor."""
+"""Ledger read from a PostgreSQL query, through a cursor in a read-only transaction."""
 
 from __future__ import annotations
 
@@ -19,18 +19,17 @@ _SESSION_SETUP_SQL = (
     "SET bytea_output = 'hex'; SET client_encoding = 'UTF8'"
 )
 _DEFAULTS = {"application_name": "holdfast_reconcile", "connect_timeout": "10"}
-_PASSWORD_HINT = "give it in PGPASSFILE (or ~/.pgpass), PGPASSWORD, or a service file, never in --ledger"
+_PASSWORD_HINT = "Use PGPASSFILE (or ~/.pgpass), PGPASSWORD or a service file for the password"
 
 
 def is_dsn(ledger: str) -> bool:
-    """Whether it names a database rather than a file."""
     if ledger.startswith(("postgresql://", "postgres://")):
         return True
     return "=" in ledger and not Path(ledger).exists()
 
 
 class QueryLedger:
-    """The rows of a query. Nothing of the connection string is printed but host, port and database."""
+    """Ledger defined by a query. Messages reveal only the host, port and database of the connection string."""
 
     name = "--query"
 
@@ -40,22 +39,24 @@ class QueryLedger:
             settings = conninfo_to_dict(dsn)
         except psycopg.ProgrammingError as error:
             raise ConfigurationError(
-                "--ledger: this is neither a file that is there nor a connection string of PostgreSQL "
+                "--ledger: not an existing file or a PostgreSQL connection string "
                 "(postgresql://user@host/database, or service=NAME)"
             ) from error
         if settings.get("password"):
-            raise ConfigurationError(f"--ledger: a password on the command line is seen by everybody: {_PASSWORD_HINT}")
+            raise ConfigurationError(
+                f"--ledger: a password on the command line is visible to other users. {_PASSWORD_HINT}"
+            )
         self._conninfo = make_conninfo(dsn, **{k: v for k, v in _DEFAULTS.items() if k not in settings})
 
     def read_entries(
         self, columns: Sequence[str], optional: Sequence[str], progress: ReadProgressCallback
     ) -> Iterator[LedgerEntry]:
-        """Every row with its values in these columns; raises ConfigurationError."""
+        """Yield the rows with the given columns. Raises `ConfigurationError`."""
         try:
             connection = psycopg.connect(self._conninfo, autocommit=True)
         except psycopg.Error as error:
-            hint = f" If it is the password: {_PASSWORD_HINT}." if "password" in str(error) else ""
-            raise ConfigurationError(f"--ledger: no connection: {str(error).strip()}.{hint}") from error
+            hint = f" {_PASSWORD_HINT}." if "password" in str(error) else ""
+            raise ConfigurationError(f"--ledger: could not connect: {str(error).strip()}.{hint}") from error
         with connection:
             try:
                 connection.execute(_SESSION_SETUP_SQL)
@@ -82,9 +83,7 @@ class QueryLedger:
                 try:
                     values = {c: _decode(result.get_value(row, index)) for c, index in indexes.items()}
                 except UnicodeDecodeError as error:
-                    raise ConfigurationError(
-                        f"--query, row {row_count}: its text is no UTF-8: {error.reason}"
-                    ) from error
+                    raise ConfigurationError(f"--query, row {row_count}: invalid UTF-8: {error.reason}") from error
                 yield LedgerEntry(f"row {row_count}", values)
             progress(None)
             if result.ntuples < FETCH_SIZE:
@@ -94,8 +93,8 @@ class QueryLedger:
         names = [(result.fname(index) or b"").decode("utf-8", "replace") for index in range(result.nfields)]
         for column in columns:
             if names.count(column) != 1:
-                problem = "more than one column is named" if column in names else "it has no column"
-                raise ConfigurationError(f"--query: {problem} {column!r}; there are {', '.join(map(repr, names))}")
+                problem = "duplicate column" if column in names else "missing column"
+                raise ConfigurationError(f"--query: {problem} {column!r}; available: {', '.join(map(repr, names))}")
         return {column: names.index(column) for column in columns}
 
 

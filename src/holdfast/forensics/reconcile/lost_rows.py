@@ -1,4 +1,4 @@
-"""The lost rows of one table, out of every list that there is, made ready to be matched."""
+"""Loading of salvaged rows from all lost transaction reports, in the form needed for reconciliation."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from holdfast.model.lost_transactions import LostTransaction, LostTransactionRep
 
 @dataclass(frozen=True, slots=True)
 class LostTransactionRef:
-    """A lost transaction and the list that has it."""
+    """Lost transaction with the report that contains it."""
 
     report: LostTransactionReport
     transaction: LostTransaction
@@ -24,7 +24,7 @@ class LostTransactionRef:
 
 @dataclass(slots=True)
 class LostRowSource:
-    """Every lost transaction once, in the order of epochs and commits, though two lists may have it."""
+    """Salvaged transactions of all reports, deduplicated and ordered by timeline and commit LSN."""
 
     reports: Sequence[LostTransactionReport]
     transactions: list[LostTransactionRef] = field(init=False)
@@ -42,11 +42,10 @@ class LostRowSource:
 
     @property
     def tables(self) -> list[str]:
-        """The tables of which rows were lost."""
         return sorted({table for a in self.reports if a.salvage is not None for table in a.salvage.files})
 
     def iter_rows(self, table: str | None = None) -> Iterator[tuple[int, SalvagedRow]]:
-        """Rows with the numbers of their transactions, table by table, in the order of the commits of each list."""
+        """Yield each row with its index in `transactions`, by report, then table, then commit order."""
         for report in self.reports:
             if report.salvage is None or (table is not None and table not in report.salvage.files):
                 continue
@@ -56,7 +55,7 @@ class LostRowSource:
                     yield index, row
 
     def find_common_columns(self, table: str, current_columns: Sequence[str]) -> tuple[str, ...]:
-        """Those that the table has now, and every lost row has, too."""
+        """Return the current columns that also occur in every lost row."""
         common = dict.fromkeys(current_columns)
         for _, row in self.iter_rows(table):
             for image in (row.before, row.after):
@@ -65,7 +64,7 @@ class LostRowSource:
         return tuple(common)
 
     def load_table(self, table: str, spec: ReconcileSpec, columns: Sequence[str]) -> tuple[list[LostRow], list[str]]:
-        """The rows of a table, and what was done to each."""
+        """Return the lost rows of a table and, in parallel, the kind of each change."""
         lost_rows: list[LostRow] = []
         kinds: list[str] = []
         for index, row in self.iter_rows(table):
@@ -77,20 +76,18 @@ class LostRowSource:
 def _make_lost_row(index: int, row: SalvagedRow, spec: ReconcileSpec, columns: Sequence[str]) -> LostRow:
     before, after = (None if i is None else make_row_image(i, spec, columns) for i in (row.before, row.after))
     if row.after is None and row.change != "delete":
-        return LostRow(LostChange(index, before, None), "review.unknown-key")  # what it became is not known
+        return LostRow(LostChange(index, before, None), "review.unknown-key")  # no after image
     image = row.after if row.after is not None else row.before
     if image is None:
         return LostRow(LostChange(index, None, None), "review.unknown-key")
     if row.change == "update" and before is None and after is not None:
-        before = RowImage(b"", after.values)  # it was something, and nobody knows what
+        before = RowImage(b"", after.values)  # the empty digest matches no current row
     return LostRow(LostChange(index, before, after), spec.get_row_key(image))
 
 
 def make_row_image(row: RowValues, spec: ReconcileSpec, columns: Sequence[str]) -> RowImage:
-    """A row, as far as two of them are compared."""
     return RowImage(compute_digest("", [row[name] for name in columns]), spec.get_row_values(row))
 
 
 def compute_digest(table: str, values: Sequence[str | None]) -> bytes:
-    """Equal for equal rows of a table."""
     return blake2b(json.dumps([table, *values]).encode(), digest_size=16).digest()

@@ -1,4 +1,7 @@
-"""Goes through a ledger, entry by entry, and keeps no more of it than what belongs to lost rows. Pure."""
+"""Streaming match of ledger entries with lost rows.
+
+Only entries that share a key with a lost row are kept in memory.
+"""
 
 from __future__ import annotations
 
@@ -22,7 +25,7 @@ from holdfast.forensics.reconcile.values import canonicalize
 
 
 class ColumnPair(NamedTuple):
-    """A column of the table, and that of the ledger which it is held against."""
+    """Table column and the corresponding ledger column."""
 
     column: str
     ledger_column: str
@@ -30,28 +33,28 @@ class ColumnPair(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class ReconcileSpec:
-    """What is held against what. ``types`` are those of the table's columns."""
+    """Key columns, compared columns, and the types of the table's columns."""
 
     keys: tuple[ColumnPair, ...]
     compared: tuple[ColumnPair, ...]
     types: Mapping[str, str]
 
     def get_entry_key(self, entry: RowValues) -> RowKey | str:
-        """The key of a ledger entry, or the rule that says why it has none."""
+        """Return the entry's key, or the name of the rule that explains why it has none."""
         return self._build_key({pair.column: entry[pair.ledger_column] for pair in self.keys})
 
     def get_row_key(self, row: RowValues) -> RowKey | str:
-        """The key of a row of the table, or the rule that says why it has none."""
+        """Return the row's key, or the name of the rule that explains why it has none."""
         if any(pair.column not in row for pair in self.keys):
             return "review.unknown-key"
         return self._build_key(row)
 
     def get_entry_values(self, entry: RowValues) -> ComparedValues:
-        """What is compared; a value that cannot be read stands for itself."""
+        """Return the canonical compared values. An invalid value is kept as it is."""
         return tuple(self._normalize_value(pair.column, entry[pair.ledger_column]) for pair in self.compared)
 
     def get_row_values(self, row: RowValues) -> ComparedValues:
-        """What is compared; a column that the row does not have is NULL."""
+        """Return the canonical compared values. A missing column is NULL."""
         return tuple(self._normalize_value(pair.column, row.get(pair.column)) for pair in self.compared)
 
     def _normalize_value(self, column: str, value: str | None) -> str | None:
@@ -69,14 +72,14 @@ class ReconcileSpec:
 
 
 class LedgerEntry(NamedTuple):
-    """One entry of the ledger; ``position`` says where it stands, for people (``line 7``)."""
+    """Ledger entry. ``position`` is shown to the user, for example ``line 7``."""
 
     position: str
     values: RowValues
 
 
 class PendingLookup(NamedTuple):
-    """An entry whose key nobody has lost: the database decides."""
+    """Entry that matches no lost row and must be looked up in the database."""
 
     entry: LedgerEntry
     key: RowKey
@@ -85,14 +88,14 @@ class PendingLookup(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class LostRow:
-    """A row of the table that was lost. ``key``: or the rule that says why it cannot be matched."""
+    """Lost row. If it cannot be matched, ``key`` is the name of the rule that explains why."""
 
     change: LostChange
     key: RowKey | str
 
 
 class Classification(NamedTuple):
-    """What became of one entry, or of one lost row (by its place in what was given)."""
+    """Rule that applies to a ledger entry, or to the lost row at ``lost_index``."""
 
     rule: str
     key: RowKey | None
@@ -102,14 +105,12 @@ class Classification(NamedTuple):
 
 @dataclass(slots=True)
 class _KeyGroup:
-    """What is known of the key of a lost row."""
-
     lost_indexes: list[int] = field(default_factory=list)
     entries: list[tuple[LedgerEntry, ComparedValues]] = field(default_factory=list)
 
 
 class Reconciler:
-    """Use: `take` every entry; those that it returns go through `decide` with what the database has; then `finish`."""
+    """Matcher. Call `add_entry` for every entry and `resolve_lookup` for each `PendingLookup`, then `finish`."""
 
     def __init__(self, spec: ReconcileSpec, lost: Sequence[LostRow], *, is_unique: bool, is_complete: bool) -> None:
         self._spec = spec
@@ -126,12 +127,12 @@ class Reconciler:
 
     @property
     def lost_keys(self) -> tuple[RowKey, ...]:
-        """The keys that `finish` must be given the rows of."""
+        """Keys whose current rows must be passed to `finish`."""
         return tuple(self._keys)
 
     @property
     def duplicate_lost_keys(self) -> tuple[RowKey, ...]:
-        """Keys under which more than one lost row was inserted, and not the same one again after it was deleted."""
+        """Keys that lost transactions inserted more than once without deleting them in between."""
         return tuple(
             key
             for key, group in self._keys.items()
@@ -139,7 +140,7 @@ class Reconciler:
         )
 
     def add_entry(self, entry: LedgerEntry, key: RowKey | str) -> PendingLookup | Classification | None:
-        """Look at an entry with its key: the database must be asked, or it is judged, or it waits for `finish`."""
+        """Return the entry's classification, a lookup to perform, or None if it is deferred until `finish`."""
         if isinstance(key, str):
             return Classification(key, None, entry, None)
         values = self._spec.get_entry_values(entry.values)
@@ -149,11 +150,10 @@ class Reconciler:
         return None
 
     def resolve_lookup(self, lookup: PendingLookup, current_rows: Sequence[RowImage]) -> Classification:
-        """Judge an entry whose key nobody has lost."""
         return Classification(self._classify(lookup.values, (), current_rows), lookup.key, lookup.entry, None)
 
     def finish(self, current_rows: Mapping[RowKey, Sequence[RowImage]]) -> Iterator[Classification]:
-        """Judge what is lost, and the entries of it; ``there`` is what the database has under their keys."""
+        """Classify the lost rows and their entries, given the database's current rows for `lost_keys`."""
         yield from self._unmatched
         for key, group in self._keys.items():
             lost, key_rows = [self._lost[n].change for n in group.lost_indexes], current_rows.get(key, ())
@@ -174,7 +174,7 @@ class Reconciler:
 
 
 def count_by_action(rules: Mapping[str, int]) -> dict[ReconcileAction, int]:
-    """How many fall under each verdict, given how many fall under each rule."""
+    """Sum counts per rule into counts per action."""
     counts: Counter[ReconcileAction] = Counter()
     for rule, count in rules.items():
         counts[get_action(rule)] += count

@@ -1,4 +1,4 @@
-"""The whole of it: read what was lost, go through the ledger, ask the primary, and say what is to be done."""
+"""Reconciliation run: combines the lost rows, the ledger and the primary's current rows."""
 
 from __future__ import annotations
 
@@ -32,26 +32,26 @@ from holdfast.model.quoting import format_name
 
 LOOKUP_BATCH_SIZE = 1000
 MAX_LISTED = 1000
-"""So many of each rule are kept to be shown; `FindingCallback` hears of all of them."""
+"""Findings kept per rule for display. `FindingCallback` receives all of them."""
 _MAX_COLUMNS_SHOWN = 40
 
 
 class ExternalLedger(Protocol):
-    """Where the entries come from."""
+    """Source of ledger entries."""
 
     @property
     def name(self) -> str:
-        """For people."""
+        """Name for messages."""
 
     def read_entries(
         self, columns: Sequence[str], optional: Sequence[str], progress: ReadProgressCallback
     ) -> Iterator[LedgerEntry]:
-        """All of them, with these columns; raises ConfigurationError."""
+        """Yield all entries with the given columns. Raises `ConfigurationError`."""
 
 
 @dataclass(frozen=True, slots=True)
 class ReconcileRequest:
-    """What to match. ``table`` None: the only one of which rows were lost."""
+    """Reconciliation parameters. ``table`` may be None if only one table lost rows."""
 
     ledger: ExternalLedger
     table: str | None
@@ -61,7 +61,7 @@ class ReconcileRequest:
 
 @dataclass(frozen=True, slots=True)
 class ReconcileFinding:
-    """One entry, or one lost row, and what became of it. ``change`` is what was done to the row."""
+    """Classified ledger entry or lost row. ``change`` is insert, update or delete."""
 
     rule: str
     key: RowKey | None
@@ -72,12 +72,12 @@ class ReconcileFinding:
 
 FindingCallback = Callable[[ReconcileFinding], None]
 ReconcileProgressCallback = Callable[[int, float | None], None]
-"""Told how many entries were read, and which share of the ledger."""
+"""Callback with the number of entries and the fraction of the ledger read so far."""
 
 
 @dataclass(slots=True)
 class ReconcileResult:
-    """The result. ``twice_*`` name keys (up to `MAX_LISTED`), and ``transactions`` those that `ReconcileFinding` counts."""
+    """Result of a reconciliation. `ReconcileFinding.transaction` is an index into ``transactions``."""
 
     table: str
     is_unique: bool
@@ -94,7 +94,7 @@ class ReconcileResult:
 
     @property
     def unresolved_count(self) -> int:
-        """How many entries and rows somebody must do something about."""
+        """Number of entries and rows that require action."""
         counts = self.entry_counts + self.row_counts
         return sum(n for rule, n in counts.items() if get_action(rule) in ACTION_REQUIRED)
 
@@ -105,10 +105,10 @@ async def reconcile(
     on_finding: FindingCallback,
     on_progress: ReconcileProgressCallback,
 ) -> ReconcileResult:
-    """Raises ConfigurationError for what cannot be matched, HoldfastError if no primary serves, EnvironmentFault."""
+    """Reconcile one table. Raises `ConfigurationError` for an invalid request, or another `HoldfastError`."""
     cluster_state = await cluster.read_cluster_state()
     if cluster_state is None or cluster_state.leader is None:
-        raise HoldfastError("no primary serves, and what the database has is not known: `holdfast status` says why")
+        raise HoldfastError("cannot reconcile: no primary is available. See `holdfast status`")
     reports, unreachable = await read_lost_reports(cluster)
     missing = find_salvage_gaps(await cluster.events(), reports, unreachable, cluster_state.epoch)
     lost = LostRowSource(drop_duplicate_reports(reports))
@@ -120,7 +120,7 @@ async def reconcile(
     )
     if database is None:
         raise ConfigurationError(
-            f"--table {table}: it is named DATABASE.SCHEMA.TABLE; databases are {', '.join(database_names)}"
+            f"--table {table}: expected DATABASE.SCHEMA.TABLE; available databases: {', '.join(database_names)}"
         )
     name = table.removeprefix(f"{format_name(database)}.")
     async with KeyedTable.open(cluster.superuser_dsn(node, database), name) as keyed_table:
@@ -139,7 +139,7 @@ def _get_only_table(tables: Sequence[str]) -> str:
     if len(tables) == 1:
         return tables[0]
     problem = f"rows of several tables were lost ({', '.join(tables)})" if tables else "no rows were lost"
-    raise ConfigurationError(f"--table: say which one the ledger is of, as DATABASE.SCHEMA.TABLE; {problem}")
+    raise ConfigurationError(f"--table DATABASE.SCHEMA.TABLE is required: {problem}")
 
 
 def _build_spec(request: ReconcileRequest, table: str, keyed_table: KeyedTable) -> ReconcileSpec:
@@ -147,7 +147,7 @@ def _build_spec(request: ReconcileRequest, table: str, keyed_table: KeyedTable) 
         for pair in pairs:
             if pair.column not in keyed_table.types:
                 shown = ", ".join(list(keyed_table.types)[:_MAX_COLUMNS_SHOWN])
-                raise ConfigurationError(f"{option} {pair.column}: {table} has no such column; it has {shown}")
+                raise ConfigurationError(f"{option} {pair.column}: {table} has no such column; available: {shown}")
     return ReconcileSpec(request.keys, request.compared, keyed_table.types)
 
 
@@ -249,11 +249,10 @@ class _ReconcileRun:
         return ((row.change.transaction, rule) for row, rule in zip(self.lost, self.rules, strict=True))
 
     def build_selection(self) -> ReapplySelection:
-        """What is to be brought back."""
         return select_transactions(self._iter_transaction_rules())
 
     def find_restored(self) -> frozenset[int]:
-        """Transactions of which the table has everything again."""
+        """Return the transactions whose rows in this table are all present again."""
         rules_by_transaction: Mapping[int, set[str]] = defaultdict(set)
         for transaction, rule in self._iter_transaction_rules():
             rules_by_transaction[transaction].add(rule)

@@ -1,4 +1,4 @@
-"""One table of a server, asked for the rows of some keys, whose values come as those of a salvage do."""
+"""Lookup of a table's current rows by key, in the same text format as salvaged rows."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ SELECT EXISTS (
 
 @dataclass(slots=True)
 class KeyedTable:
-    """A table and the session that reads it. ``types`` holds its columns with their types, of domains the base type."""
+    """Table with an open connection. ``types`` maps columns to type names, using the base type of a domain."""
 
     schema: str
     name: str
@@ -54,35 +54,35 @@ class KeyedTable:
     @classmethod
     @asynccontextmanager
     async def open(cls, dsn: str, name: str) -> AsyncIterator[KeyedTable]:
-        """``name`` is schema and table. Raises ConfigurationError if it is not there, PostgresError."""
+        """Open the table ``schema.table``. Raises `ConfigurationError` if it does not exist, or `PostgresError`."""
         try:
             session = await connect(dsn, _SETTINGS, prepare_threshold=None)
         except psycopg.Error as error:
-            raise PostgresError(f"the primary does not take a session: {str(error).strip()}") from error
+            raise PostgresError(f"could not connect to the primary: {str(error).strip()}") from error
         try:
             tables = await (await session.execute(_TABLES_QUERY)).fetchall()
             row = next((row for row in tables if format_name(*row[1:]) == name), None)
             if row is None:
-                raise ConfigurationError(f"--table: the primary has no table {name} in {session.info.dbname} now")
+                raise ConfigurationError(f"--table: table {name} does not exist in {session.info.dbname}")
             oid, schema, table = row
             types: dict[str, str] = dict(await (await session.execute(_COLUMNS_QUERY, (oid,))).fetchall())
             yield cls(schema, table, types, oid, session, OwnerReader(session))
         except psycopg.Error as error:
-            raise PostgresError(f"{name} cannot be read on the primary: {str(error).strip()}") from error
+            raise PostgresError(f"could not read {name} on the primary: {str(error).strip()}") from error
         finally:
             await session.close()
 
     async def is_unique(self, columns: Sequence[str]) -> bool:
-        """Whether an index sees to it that two rows differ in these columns."""
+        """Return True if a unique index covers these columns or a subset of them."""
         row = await (await self._session.execute(_UNIQUE_INDEX_QUERY, (self._oid, list(columns)))).fetchone()
         return row is not None and bool(row[0])
 
     async def fetch_rows(
         self, columns: Sequence[str], keys: Sequence[tuple[str, ...]], is_known_type: Callable[[str], bool]
     ) -> list[RowValues]:
-        """The rows whose key columns have one of these values.
+        """Return the rows with the given keys.
 
-        Types that are not ``is_known`` are compared as text, so that a value that is none of theirs is no error.
+        Unsupported types are compared as text, so no key value causes an error.
         """
         column_expressions, key_expressions, arrays = [], [], []
         for number, column in enumerate(columns):
@@ -103,9 +103,8 @@ class KeyedTable:
 
 
 async def list_databases(dsn: str) -> list[str]:
-    """Of a server; raises PostgresError."""
     try:
         async with await connect(dsn) as session:
             return [str(name) for (name,) in await (await session.execute(DATABASES_QUERY)).fetchall()]
     except psycopg.Error as error:
-        raise PostgresError(f"the primary does not take a session: {str(error).strip()}") from error
+        raise PostgresError(f"could not connect to the primary: {str(error).strip()}") from error

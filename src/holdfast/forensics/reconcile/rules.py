@@ -1,4 +1,4 @@
-"""What to do about one key: it is in the ledger or not, lost or not, and in the database or not. Pure."""
+"""Classification of a key by whether it occurs in the ledger, in the lost rows and in the database."""
 
 from __future__ import annotations
 
@@ -8,14 +8,12 @@ from enum import StrEnum
 from typing import Final, NamedTuple
 
 RowKey = tuple[str, ...]
-"""The values of the key's columns, each as the one text that stands for it."""
+"""Canonical text of each key column."""
 ComparedValues = tuple[str | None, ...]
-"""The values of the compared columns, likewise; None is NULL."""
+"""Canonical text of each compared column; None is NULL."""
 
 
 class ReconcileAction(StrEnum):
-    """What to do."""
-
     REAPPLY = "re-apply"
     REFUND = "refund"
     DIFFERS = "differs"
@@ -27,55 +25,39 @@ class ReconcileAction(StrEnum):
 ACTION_REQUIRED: Final = frozenset(
     (ReconcileAction.REAPPLY, ReconcileAction.REFUND, ReconcileAction.DIFFERS, ReconcileAction.REVIEW)
 )
-"""What somebody must do something about."""
 
 RULES: Final[Mapping[str, tuple[ReconcileAction, str]]] = {
-    "reapply.in-ledger": (
-        ReconcileAction.REAPPLY,
-        "in the ledger and lost: the world outside has seen it, and the database must have it again",
-    ),
+    "reapply.in-ledger": (ReconcileAction.REAPPLY, "in the ledger and lost: the row must be restored"),
     "reapply.change": (
         ReconcileAction.REAPPLY,
-        "in the ledger and in the database, but a change of it is lost, and the ledger does not speak against it",
+        "in the ledger and in the database, but a change that agrees with the ledger was lost",
     ),
     "refund.not-found": (
         ReconcileAction.REFUND,
-        "in the ledger, and neither lost nor in the database: never written, or elsewhere; refund it, or look there",
+        "in the ledger, but neither lost nor in the database: refund it, or check whether it was written elsewhere",
     ),
-    "differs.lost": (ReconcileAction.DIFFERS, "in the ledger and lost, with other values in the compared columns"),
-    "differs.in-database": (
-        ReconcileAction.DIFFERS,
-        "in the ledger and in the database, with other values in the compared columns",
-    ),
+    "differs.lost": (ReconcileAction.DIFFERS, "in the ledger and lost, but the compared columns differ"),
+    "differs.in-database": (ReconcileAction.DIFFERS, "in the ledger and the database, but the compared columns differ"),
     "review.key-conflict": (
         ReconcileAction.REVIEW,
-        "in the ledger and lost, and the database has another row under its key: changed since, or of somebody else",
+        "in the ledger and lost, but the row with this key has since been changed or replaced",
     ),
-    "review.deleted": (
-        ReconcileAction.REVIEW,
-        "in the ledger, but a lost transaction had deleted it: which of the two is right?",
-    ),
+    "review.deleted": (ReconcileAction.REVIEW, "in the ledger, but deleted by a lost transaction"),
     "review.not-found": (
         ReconcileAction.REVIEW,
-        "in the ledger and not in the database; it may be lost, for not everything that was lost is known",
+        "in the ledger but not in the database; it may be lost, because the list of lost rows is incomplete",
     ),
-    "review.null-key": (ReconcileAction.REVIEW, "a column of its key is NULL: it cannot be matched with anything"),
-    "review.invalid-key": (
-        ReconcileAction.REVIEW,
-        "its key is no value of the column's type: it cannot be matched with anything",
-    ),
-    "review.unknown-key": (
-        ReconcileAction.REVIEW,
-        "a lost row whose key is not known any more: it cannot be matched with anything",
-    ),
+    "review.null-key": (ReconcileAction.REVIEW, "cannot be matched: a key column is NULL"),
+    "review.invalid-key": (ReconcileAction.REVIEW, "cannot be matched: the key is not valid for the column's type"),
+    "review.unknown-key": (ReconcileAction.REVIEW, "cannot be matched: the key of the lost row is unavailable"),
     "ignore.not-in-ledger": (
         ReconcileAction.IGNORE,
-        "lost, and the ledger knows nothing of it: nobody outside has seen it; ignore it, or ask its client to repeat",
+        "lost and not in the ledger: ignore it, or ask the client to repeat the transaction",
     ),
     "nothing.in-database": (ReconcileAction.NOTHING, "in the ledger and in the database"),
-    "nothing.restored": (ReconcileAction.NOTHING, "lost, and in the database again as it was lost"),
+    "nothing.restored": (ReconcileAction.NOTHING, "lost, but already restored in the database"),
 }
-"""Each ledger entry and each lost row falls under exactly one."""
+"""Action and description of each rule. Exactly one rule applies to each ledger entry and each lost row."""
 
 _LOST_ROW_RULE_PRIORITY = (
     "reapply.in-ledger",
@@ -84,16 +66,15 @@ _LOST_ROW_RULE_PRIORITY = (
     "review.deleted",
     "differs.lost",
 )
-"""What a lost row takes over from the entries of its key, the first that there is."""
+"""Rules that a lost row inherits from the ledger entries with its key, in order of precedence."""
 
 
 def get_action(rule: str) -> ReconcileAction:
-    """What a rule says to do."""
     return RULES[rule][0]
 
 
 class RowImage(NamedTuple):
-    """A row: a digest of all of it, and its values in the compared columns."""
+    """Digest of an entire row, with the values of the compared columns."""
 
     digest: bytes
     values: ComparedValues
@@ -101,7 +82,7 @@ class RowImage(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class LostChange:
-    """What a lost transaction did to one row; ``transaction`` counts them in the order of their commits."""
+    """Lost change to one row. ``transaction`` is an index in commit order."""
 
     transaction: int
     before: RowImage | None
@@ -109,12 +90,12 @@ class LostChange:
 
     @property
     def sort_key(self) -> tuple[int, bool]:
-        """Within a transaction a row goes before another one takes its key."""
+        """Order in which, within a transaction, a delete precedes an insert of the same key."""
         return self.transaction, self.after is not None
 
 
 class _RowState(StrEnum):
-    """The database against what was lost of a key."""
+    """State of the database compared with a lost change."""
 
     SAME = "same"
     MISSING = "missing"
@@ -129,11 +110,11 @@ def classify_entry(
     is_unique: bool,
     is_complete: bool,
 ) -> str:
-    """The rule for one ledger entry, given all that was lost of its key and all that the database has of it now.
+    """Return the rule for a ledger entry, given the lost changes and current rows with its key.
 
-    ``is_unique``: the database has at most one row for a key. ``is_whole``: all that was lost is known.
+    ``is_unique`` means that a key identifies at most one row; ``is_complete`` that all lost rows are known.
     """
-    matches = any(values_match(values, image.values) for image in current_rows)
+    matches = any(values == image.values for image in current_rows)
     if not lost:
         if not current_rows:
             return "refund.not-found" if is_complete else "review.not-found"
@@ -148,7 +129,7 @@ def classify_entry(
         return "nothing.restored" if matches else "differs.in-database"
     last = missing[-1]
     candidates = [image for c in ([last] if is_unique else missing) if (image := c.after or c.before) is not None]
-    if not any(values_match(values, image.values) for image in candidates):
+    if not any(values == image.values for image in candidates):
         return "nothing.in-database" if matches else "differs.lost"
     if last.after is None:
         return "review.deleted"
@@ -163,7 +144,7 @@ def classify_lost_changes(
     *,
     is_unique: bool,
 ) -> list[str]:
-    """The rule for each lost change of a key, in the order in which they were given."""
+    """Return the rule for each lost change of a key, in input order."""
     if not is_unique and len(lost) > 1:
         return [classify_lost_changes(entries, [change], current_rows, is_unique=False)[0] for change in lost]
     entry_rules = {classify_entry(e, lost, current_rows, is_unique=is_unique, is_complete=True) for e in entries}
@@ -175,7 +156,7 @@ def classify_lost_changes(
 def compare_with_current(
     lost: Sequence[LostChange], current_rows: Sequence[RowImage], *, is_unique: bool
 ) -> list[_RowState]:
-    """Of each change, in order. Of a key that names one row only its last state counts: the others led to it."""
+    """Return the state of each change in commit order. For a unique key, only the final row version counts."""
     ordered, current_digests = _sort_changes(lost), {image.digest for image in current_rows}
     if not is_unique:
         return [_compare_change(change, current_digests) for change in ordered]
@@ -199,8 +180,3 @@ def _compare_change(change: LostChange, current_digests: set[bytes]) -> _RowStat
 
 def _sort_changes(lost: Sequence[LostChange]) -> list[LostChange]:
     return sorted(lost, key=lambda change: change.sort_key)
-
-
-def values_match(entry: ComparedValues, image: ComparedValues) -> bool:
-    """Whether an entry and a row have the same values in the compared columns."""
-    return entry == image

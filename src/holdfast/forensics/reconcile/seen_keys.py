@@ -1,4 +1,4 @@
-"""Which keys of a ledger were seen before: kept on disk, for it may have more entries than fit into memory."""
+"""Detection of duplicate ledger keys. The set is kept on disk because a ledger may not fit in memory."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ _CACHE_SIZE_KIB = 32 * 1024
 
 
 class SeenKeys:
-    """Digests of keys, in a file that nobody else can open and that is gone when this is closed."""
+    """Set of key digests in a private temporary SQLite database."""
 
     def __init__(self) -> None:
         self._db = sqlite3.connect("", isolation_level=None)
@@ -28,6 +28,6 @@ class SeenKeys:
         self._db.close()
 
     def check_and_add(self, key: RowKey) -> bool:
-        """Whether it was here before; it is noted."""
+        """Add the key and return True if it was already present."""
         digest = blake2b("\x00".join(key).encode(), digest_size=16).digest()
         return self._db.execute("INSERT OR IGNORE INTO seen VALUES (?)", (digest,)).rowcount == 0

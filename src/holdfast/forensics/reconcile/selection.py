@@ -1,4 +1,4 @@
-"""Which lost transactions are to be brought back, and what each of them builds upon that is not. Pure."""
+"""Selection of the lost transactions to re-apply, and detection of their dependencies."""
 
 from __future__ import annotations
 
@@ -11,10 +11,10 @@ from holdfast.forensics.reconcile.rules import ReconcileAction, get_action
 
 @dataclass(frozen=True, slots=True)
 class ReapplySelection:
-    """The transactions to bring back, by their number. A transaction comes back whole, or not at all.
+    """Indexes of the transactions to re-apply, each in its entirety.
 
-    ``mixed``: what else they hold of the table, by verdict. ``needs``: lost transactions that are not to be brought
-    back, and whose rows one of these changed further: its statements will not find them.
+    ``other_actions`` counts their other rows in the table by action. ``dependencies`` lists the unselected lost
+    transactions whose rows they modify; those statements will match no row.
     """
 
     transactions: frozenset[int]
@@ -23,7 +23,7 @@ class ReapplySelection:
 
 
 def select_transactions(rules: Iterable[tuple[int, str]]) -> ReapplySelection:
-    """Every transaction of which a row is to be re-applied; ``rules`` has the transaction and the rule of each row."""
+    """Select every transaction with a row to re-apply. ``rules`` holds (transaction, rule) for each lost row."""
     action_counts: dict[int, Counter[ReconcileAction]] = defaultdict(Counter)
     for transaction, rule in rules:
         action_counts[transaction][get_action(rule)] += 1
@@ -38,14 +38,14 @@ def select_transactions(rules: Iterable[tuple[int, str]]) -> ReapplySelection:
 
 @dataclass(slots=True)
 class DependencyTracker:
-    """Finds who changed further what somebody else had lost. Show it the rows in the order of their commits."""
+    """Tracker of transactions that modify rows written by other lost transactions. Add changes in commit order."""
 
     selected: frozenset[int]
     _last_writer: dict[bytes, int] = field(default_factory=dict)
     _direct: dict[int, set[int]] = field(default_factory=lambda: defaultdict(set))
 
     def add_change(self, transaction: int, before: bytes | None, after: bytes | None) -> None:
-        """One changed row of any table: digests of table and row as it was and as it became."""
+        """Record a change. ``before`` and ``after`` are digests of the table name and row."""
         writer = None if before is None else self._last_writer.pop(before, None)
         if writer is not None and writer != transaction:
             self._direct[transaction].add(writer)
@@ -54,7 +54,7 @@ class DependencyTracker:
 
     @property
     def dependencies(self) -> dict[int, tuple[int, ...]]:
-        """What each selected transaction needs that is not selected, directly or by way of others."""
+        """Direct and indirect dependencies of each selected transaction on unselected ones."""
         return {t: needed for t in sorted(self.selected) if (needed := self._find_unselected(t))}
 
     def _find_unselected(self, transaction: int) -> tuple[int, ...]:

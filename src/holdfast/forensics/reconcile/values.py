@@ -1,7 +1,4 @@
-"""Values, compared by what they mean: 1.0 is 1.00, one instant is the same in every zone, a UUID has no case. Pure.
-
-A value is turned into the one text that stands for it and that PostgreSQL reads as it, too.
-"""
+"""Canonical text forms of values, valid as PostgreSQL input, so that for example 1.0 and 1.00 compare equal."""
 
 from __future__ import annotations
 
@@ -11,16 +8,16 @@ from decimal import Decimal
 from typing import Final
 
 _WHITESPACE = " \t\n\r\v\f"
-"""What PostgreSQL passes over around a value; Python's own idea of white space is wider."""
+"""White space that PostgreSQL ignores around a value. Python's default set is larger."""
 _SURROGATE = re.compile("[\ud800-\udfff]")
 _DAY_US = 86_400_000_000
 _MAX_DIGITS, _MAX_SCALE = 131_072, 16_383
-"""What numeric has before and after its point."""
+"""Limits of type numeric before and after the decimal point."""
 _YEARS = range(-4711, 294_001)
-"""What timestamps have, a little less."""
+"""Slightly less than the range of PostgreSQL's timestamps."""
 _NUMBER = re.compile(r"[+-]?(?:[0-9]+\.?[0-9]*|\.[0-9]+)(?:[eE][+-]?[0-9]{1,9})?\Z")
 _CANONICAL_NUMBER = re.compile(r"(?:0|-?[1-9][0-9]{0,30}(?:\.[0-9]{0,30}[1-9])?)\Z")
-"""Written already as it is to be; most numbers are."""
+"""Fast path for numbers that are already canonical."""
 _SPECIAL_NUMBERS = {
     "infinity": "Infinity",
     "inf": "Infinity",
@@ -38,27 +35,23 @@ _INTEGER_BITS = {"smallint": 16, "integer": 32, "bigint": 64}
 
 
 def canonicalize(text: str, type_name: str) -> str | None:
-    """The text that stands for this value of a type (as ``format_type`` calls it); None if it is no such value.
+    """Return the canonical text of a value, or None if it is invalid. ``type_name`` is as from ``format_type``.
 
-    Values of types that are not known here stand for themselves. A timestamp with time zone that names none is in UTC;
-    one without time zone must name none.
+    Values of unsupported types are returned unchanged. A timestamptz without a zone is taken as UTC; a timestamp must
+    not have one.
     """
     if "\x00" in text or (not text.isascii() and _SURROGATE.search(text) is not None):
-        return None  # nothing that PostgreSQL could hold
+        return None  # PostgreSQL cannot store such text
     normalize = _NORMALIZERS.get(type_name.rpartition(".")[2])
     return text if normalize is None else normalize(text, type_name)
 
 
 def is_supported_type(type_name: str) -> bool:
-    """Whether values of the type are compared by what they mean."""
     return type_name.rpartition(".")[2] in _NORMALIZERS
 
 
-# -- numbers ----------------------------------------------------------------------------------------------------------
-
-
 def _normalize_number(text: str) -> str | None:
-    """Without an exponent, without zeros that say nothing."""
+    """Return the number without an exponent or redundant zeros."""
     trimmed = text.strip(_WHITESPACE)
     if _CANONICAL_NUMBER.match(trimmed) is not None:
         return trimmed
@@ -99,11 +92,8 @@ def _normalize_float(text: str, _: str) -> str | None:
         return infinite
     if _NUMBER.match(text.strip(_WHITESPACE)) is None:
         return None
-    value = float(text.strip(_WHITESPACE)) + 0.0  # there is no negative zero
+    value = float(text.strip(_WHITESPACE)) + 0.0  # turns -0.0 into 0.0
     return None if value in (float("inf"), float("-inf")) else repr(value)
-
-
-# -- what has few spellings -------------------------------------------------------------------------------------------
 
 
 def _normalize_boolean(text: str, _: str) -> str | None:
@@ -129,9 +119,6 @@ def _normalize_bpchar(text: str, _: str) -> str:
 
 def _normalize_citext(text: str, _: str) -> str:
     return text.lower()
-
-
-# -- time -------------------------------------------------------------------------------------------------------------
 
 
 def _normalize_date(text: str, _: str) -> str | None:
@@ -193,7 +180,7 @@ def _parse_offset_us(match: re.Match[str]) -> int | None:
 
 
 def _parse_days(match: re.Match[str]) -> int | None:
-    """Days since 1970-01-01 in the Gregorian calendar; None if there is no such day."""
+    """Return the days since 1970-01-01 in the proleptic Gregorian calendar, or None for an invalid date."""
     year, month, day = int(match["year"]), int(match["month"]), int(match["day"])
     if (match["era"] or "").strip(_WHITESPACE).upper() == "BC":
         year = 1 - year
@@ -206,7 +193,7 @@ def _parse_days(match: re.Match[str]) -> int | None:
 
 
 def _days_from_civil(year: int, month: int, day: int) -> int:
-    """Years begin in March here, so that the day that comes and goes is the last one."""
+    """Count days with years that start in March, so that the leap day is the last day of the year."""
     year -= month <= 2
     era, day_of_era = divmod(year, 400)
     day_of_year = (153 * ((month + 9) % 12) + 2) // 5 + day - 1
@@ -228,8 +215,10 @@ def _format_date(number: int) -> str:
 
 
 _NORMALIZERS: Final[Mapping[str, Callable[[str, str], str | None]]] = {
-    "smallint": _normalize_integer, "integer": _normalize_integer, "bigint": _normalize_integer, "numeric": _normalize_numeric, "real": _normalize_float,
-    "double precision": _normalize_float, "boolean": _normalize_boolean, "uuid": _normalize_uuid, "bpchar": _normalize_bpchar, "citext": _normalize_citext,
-    "date": _normalize_date, "timestamp with time zone": _normalize_timestamptz, "timestamp without time zone": _normalize_timestamp,
+    "smallint": _normalize_integer, "integer": _normalize_integer, "bigint": _normalize_integer,
+    "numeric": _normalize_numeric, "real": _normalize_float, "double precision": _normalize_float,
+    "boolean": _normalize_boolean, "uuid": _normalize_uuid, "bpchar": _normalize_bpchar, "citext": _normalize_citext,
+    "date": _normalize_date, "timestamp with time zone": _normalize_timestamptz,
+    "timestamp without time zone": _normalize_timestamp,
     "text": lambda text, _: text, "character varying": lambda text, _: text, "name": lambda text, _: text,
-}  # fmt: skip
+    }  # fmt: skip
