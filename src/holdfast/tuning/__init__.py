@@ -1,1 +1,1 @@
-"""Package holdfast.tuning."""
+"""Optional performance services of the agent: workload limits, cache prewarming and the index advisor."""

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from holdfast.tuning.prewarm.rules import compute_throttle_delay_ms
+from holdfast.tuning.prewarm.service import compute_throttle_delay_ms
 
 MIB = 1024 * 1024
 

@@ -15,7 +15,7 @@ from pathlib import Path
 from holdfast.config.settings import CaptureSettings
 from holdfast.forensics.capture.file_copy import CHUNK_BYTES, make_private_directory
 from holdfast.forensics.capture.rules import select_expired
-from holdfast.model.capture import CapturedFile, CaptureManifest, CaptureState, file_from_json
+from holdfast.model.capture import CAPTURE_FORMAT, CapturedFile, CaptureManifest, CaptureState, file_from_json
 from holdfast.model.errors import ConfigurationError, HostEnvironmentError, StoredStateError
 from holdfast.storage.encryption import ENCRYPTED_SUFFIX, Decryptor
 from holdfast.system.files import make_directory, sync_directory, write_durably
@@ -43,13 +43,24 @@ class VerificationProblem:
 def read_capture(directory: Path) -> CaptureManifest:
     """Read a capture's manifest and current progress. Raises `HostEnvironmentError` or `StoredStateError`."""
     try:
-        capture = CaptureManifest.from_json((directory / MANIFEST_FILE).read_bytes())
+        raw = (directory / MANIFEST_FILE).read_bytes()
     except OSError as error:
         raise HostEnvironmentError(f"could not read {directory / MANIFEST_FILE}: {error.strerror}") from error
+    _require_current_format(directory, raw)
+    capture = CaptureManifest.from_json(raw)
     if capture.is_finished:
         return replace(capture, directory=str(directory), sent_to=_find_upload_destination(directory))
     state = CaptureState.RUNNING if is_locked(directory) else CaptureState.INTERRUPTED
     return replace(capture, state=state, directory=str(directory), files=tuple(read_captured_files(directory)))
+
+
+def _require_current_format(directory: Path, raw: bytes) -> None:
+    with contextlib.suppress(ValueError, KeyError, TypeError):  # `from_json` reports a malformed manifest
+        if (version := json.loads(raw)["format"]) != CAPTURE_FORMAT:
+            raise StoredStateError(
+                f"capture {directory} has format {version}, but this version of Holdfast reads format "
+                f"{CAPTURE_FORMAT}. Use the version that took the capture, or read its files directly"
+            )
 
 
 def read_captures(captures_dir: Path, node: str | None = None) -> list[CaptureManifest]:

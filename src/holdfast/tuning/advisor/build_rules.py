@@ -1,4 +1,4 @@
-"""How an index is called, whether there is room for it, and when its build gives way."""
+"""Rules for index builds: naming, free space, and when to abort."""
 
 from __future__ import annotations
 
@@ -13,11 +13,11 @@ from holdfast.model.node_report import NodeReport
 from holdfast.tuning.advisor.types import IndexProposal
 
 INDEX_NAME_PREFIX: Final = "holdfast_"
-"""Of the names of all indexes that Holdfast builds: what is left of a build that failed is known by it."""
+"""Prefix of all indexes that Holdfast builds. It identifies the invalid indexes left by failed builds."""
 NAME_BYTES_MAX: Final = 63
 """PostgreSQL manual, "Identifiers and Key Words"."""
 BLOCKING_MAX_MS: Final = 1000
-"""Who wants the table for himself, and has everybody queue behind him, waits for a build no longer than that."""
+"""Maximum time for which a build may block a lock request that writers would queue behind."""
 
 _DIGEST_DIGITS = 8
 _MEGABYTE = 1024 * 1024
@@ -25,18 +25,17 @@ _MEGABYTE = 1024 * 1024
 
 @dataclass(frozen=True, slots=True)
 class IndexBuildProgress:
-    """How far a build is. ``done`` and ``total`` count blocks, rows or transactions, whatever the phase has."""
+    """Progress of a build. ``done`` and ``total`` count blocks, rows or transactions, depending on the phase."""
 
     phase: str = "waiting to begin"
     done: int = 0
     total: int = 0
     blocking_ms: int = 0
-    """For how long somebody has waited for a lock that keeps writers out, which he does not get because of the
-    build."""
+    """Time for which the build has blocked a request for a lock that conflicts with writes."""
 
 
 def build_index_name(proposal: IndexProposal) -> str:
-    """What the index is to be called; the same each time."""
+    """Return a deterministic name, shortened with a hash if it exceeds the identifier limit."""
     name = "_".join((INDEX_NAME_PREFIX.rstrip("_"), proposal.table, *proposal.columns))
     if len(name.encode()) <= NAME_BYTES_MAX:
         return name
@@ -45,16 +44,15 @@ def build_index_name(proposal: IndexProposal) -> str:
 
 
 def should_abort_build(progress: IndexBuildProgress) -> bool:
-    """Whether the build is to be given up, because writers queue behind somebody who waits for it."""
     return progress.blocking_ms > BLOCKING_MAX_MS
 
 
 def check_free_space(
     size_bytes: int, reports: Mapping[str, NodeReport | None], primary: str, thresholds: Thresholds
 ) -> str | None:
-    """Whose disk would be low after the build; None if nobody's, as far as the nodes say what they have.
+    """Return a message if the build would leave a node low on disk space, else None. Unreported nodes are ignored.
 
-    Every node gets the index and the log of it; the primary sorts it in temporary files, too.
+    Every node stores the index and its WAL. The primary also needs temporary files for sorting.
     """
     needed: Counter[str] = Counter()
     free: dict[str, tuple[int, str]] = {}
@@ -69,7 +67,7 @@ def check_free_space(
     for file_system, (free_bytes, node) in free.items():
         if free_bytes - needed[file_system] < thresholds.disk_low_bytes:
             return (
-                f"{node} has {free_bytes // _MEGABYTE:,} MB free, and the build takes up to "
+                f"{node} has {free_bytes // _MEGABYTE:,} MB free, and the build needs up to "
                 f"{needed[file_system] // _MEGABYTE:,} MB there, which would leave less than "
                 f"{thresholds.disk_low_bytes // _MEGABYTE:,} MB"
             )

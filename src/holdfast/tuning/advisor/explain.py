@@ -1,9 +1,8 @@
-"""The plan of a statement that a client sent, made without running it, and with no more rights than the client had.
+"""EXPLAIN of a client's statement, with no more privileges than the client has.
 
-To plan a statement may call functions that its sender has written. So nothing of its text is looked at by the superuser
-as who the agent comes: all of that happens inside of a function that belongs to the sender and runs with his rights
-(SECURITY DEFINER), in which the role cannot be changed back (PostgreSQL manual, "SET ROLE"). The transaction reads
-only, has little time, and is rolled back with the function.
+Planning may call functions written by the client, so the agent's superuser never parses the statement. It is planned
+inside a SECURITY DEFINER function owned by the client's role, where the role cannot be reset (PostgreSQL manual, "SET
+ROLE"). The transaction is read-only, has short timeouts, and is rolled back.
 """
 
 from __future__ import annotations
@@ -28,7 +27,7 @@ NO_LOGGING_SETTINGS: Final[Mapping[str, str]] = {
     "pg_stat_statements.track": "none",
     "pgaudit.log": "none",
 }
-"""The values in a statement are in no log because of us."""
+"""Settings that keep the statement's constants out of the server log and statistics."""
 
 _LIMITS: Final[Mapping[str, str]] = {
     "statement_timeout": "1s",
@@ -41,7 +40,6 @@ _LIMITS: Final[Mapping[str, str]] = {
     "client_encoding": "UTF8",
 }
 PLANNING_SETTINGS: Final = {**NO_LOGGING_SETTINGS, **_LIMITS}
-"""The settings of a session for `make_plan`."""
 
 _PLAN_FUNCTION_SQL = """
 CREATE FUNCTION pg_temp.holdfast_plan(statement text, path text) RETURNS json
@@ -80,13 +78,13 @@ _WRITE_KEYWORDS: Final = frozenset(("insert", "update", "delete"))
 
 
 class PlanUnavailableError(PostgresError):
-    """The statement cannot be planned. The reason names nothing that is in it."""
+    """Failure to plan a statement. The message never quotes the statement."""
 
 
 def build_prepare_statement(text: str) -> str:
-    """The order that prepares a statement; raises NoPlan for several, or one that has no plan.
+    """Wrap a single plannable statement in PREPARE. Raises `PlanUnavailableError` for any other input.
 
-    In parentheses a semicolon is an error: whatever is in the text, no second statement is run with it.
+    The parentheses make a semicolon a syntax error, so the text cannot inject a second statement.
     """
     statements = split_statements(text.encode(errors="replace"))
     keyword = statements[0].word(0) if len(statements) == 1 else None
@@ -95,41 +93,41 @@ def build_prepare_statement(text: str) -> str:
         return f"PREPARE holdfast_planned AS (\n{body}\n)"
     if keyword in _WRITE_KEYWORDS:
         return f"PREPARE holdfast_planned AS WITH holdfast_planned AS (\n{body}\n) SELECT 1"
-    raise PlanUnavailableError("it is not one statement that reads or writes rows")
+    raise PlanUnavailableError("not a single SELECT, INSERT, UPDATE or DELETE statement")
 
 
 async def make_plan(session: SuperuserSession, user: str, text: str, index: str | None = None) -> Mapping[str, Any]:
-    """The plan (``Plan`` of EXPLAIN) of what ``user`` sent, for any values of its parameters.
+    """Return the generic plan (``Plan`` in EXPLAIN's JSON) of a statement as ``user``. Raises `PlanUnavailableError`.
 
-    ``session`` is a fresh one with the settings `PLANNING_SETTINGS`, and of no use to anybody afterwards. ``index``: a CREATE
-    INDEX that the planner is to take for done (extension hypopg). Raises NoPlan.
+    ``session`` must be new and use `PLANNING_SETTINGS`; it is closed afterwards. ``index`` is a CREATE INDEX statement
+    to simulate with hypopg.
     """
     prepare_sql, size_bytes = build_prepare_statement(text), len(text.encode(errors="replace"))
     try:
         await session.fetch("BEGIN READ WRITE")
         ((is_complete, search_path),) = await session.fetch(_CLIENT_CONTEXT_QUERY, (size_bytes, user))
         if not is_complete:
-            raise PlanUnavailableError("it is longer than the server remembers: raise track_activity_query_size")
+            raise PlanUnavailableError("statement text is truncated. Raise track_activity_query_size")
         if index is not None:
             await _create_hypothetical_index(session, index)
         await session.fetch(_PLAN_FUNCTION_SQL)
         ((alter_owner_sql,),) = await session.fetch(_ALTER_OWNER_QUERY, (user,))
         await session.fetch(alter_owner_sql)
         await session.fetch("SET TRANSACTION READ ONLY")
-        # From here on the session may be as the sender wants it: it is used for nothing more.
+        # The client's code may now change the session, so it must not be reused.
         ((explained,),) = await session.fetch(
             "SELECT pg_temp.holdfast_plan(%s::text, %s::text)", (prepare_sql, search_path)
         )
     except PlanUnavailableError:
         raise
     except PostgresError as error:
-        # What the server says may quote the statement.
+        # The server's message may quote the statement.
         code = getattr(error.__cause__, "sqlstate", None)
-        raise PlanUnavailableError(f"PostgreSQL does not plan it (SQLSTATE {code})") from None
+        raise PlanUnavailableError(f"could not plan the statement (SQLSTATE {code})") from None
     finally:
         await session.close()
     if explained is None:
-        raise PlanUnavailableError("its plan is too long")
+        raise PlanUnavailableError("plan is too large")
     plan: Mapping[str, Any] = explained[0]["Plan"]
     return plan
 
@@ -140,5 +138,5 @@ async def _create_hypothetical_index(session: SuperuserSession, index: str) -> N
         "WHERE e.extname = 'hypopg'"
     )
     if not schemas:
-        raise PlanUnavailableError("the extension hypopg is not there")
+        raise PlanUnavailableError("extension hypopg is not installed")
     await session.fetch(f"SELECT {schemas[0][0]}.hypopg_create_index(%s::text)", (index,))

@@ -1,8 +1,7 @@
-"""Builds an index beside everybody's work, and removes what is left of a build that did not end.
+"""Execution of CREATE INDEX CONCURRENTLY, with cleanup after a failed build.
 
-CREATE INDEX CONCURRENTLY lets everybody read and write. But who wants the table for himself meanwhile (ALTER TABLE,
-LOCK TABLE) waits for it, and all who come after him wait behind him: then the build gives way. It waits for old
-transactions itself, so that a `lock_timeout` would only end it when it is nearly done.
+The build blocks ALTER TABLE and LOCK TABLE, and other sessions queue behind those, so it is aborted in that case.
+``lock_timeout`` is not used, because the build itself waits for old transactions and would fail when nearly done.
 """
 
 from __future__ import annotations
@@ -26,8 +25,8 @@ from holdfast.tuning.advisor.types import IndexProposal, TableStats
 
 _POLL_S: Final = 0.25
 _CLEANUP_TIMEOUT_S: Final = 20.0
-"""What is left of a build is removed at once, unless old transactions hold that up for longer."""
-# The agent's name: the limits of time for clients do not count. A server whose client is gone stops building.
+"""Timeout for dropping an invalid index, which old transactions can delay."""
+# Stop the build if this process disconnects. The agent's application_name exempts it from traffic class limits.
 _SETTINGS = {"client_connection_check_interval": "2s"}
 _PROGRESS_QUERY = """
 SELECT p.phase, coalesce(nullif(p.lockers_total, 0), nullif(p.blocks_total, 0), p.tuples_total),
@@ -55,12 +54,12 @@ BuildProgressCallback = Callable[[IndexBuildProgress], None]
 
 
 class BuildYieldedError(PostgresError):
-    """The build was given up for somebody who wanted the table for himself."""
+    """Abort of a build that was blocking another session's table lock."""
 
 
 @dataclass(frozen=True, slots=True)
 class InvalidIndex:
-    """An index of a build that did not end: no query uses it, and every write keeps it up to date."""
+    """Index left by a failed build. Queries cannot use it, but writes still maintain it."""
 
     schema: str
     name: str
@@ -71,36 +70,34 @@ class InvalidIndex:
 
 
 class IndexBuilder:
-    """One database of the primary. Every call raises PostgresError."""
+    """Connection to one database on the primary. All methods can raise `PostgresError`."""
 
     def __init__(self, conninfo: str, connection: psycopg.AsyncConnection[tuple[Any, ...]]) -> None:
         self._conninfo = conninfo
         self._connection = connection
         self._index_oid: int | None = None
-        """Of what this session builds, once it was seen at it."""
+        """OID of the index being built, once the progress view has shown it."""
 
     @classmethod
     @asynccontextmanager
     async def open(cls, dsn: str, database: str) -> AsyncIterator[IndexBuilder]:
-        """``dsn`` is a superuser's, to any database of the server."""
+        """Connect to ``database``. ``dsn`` must name a superuser; its database is ignored."""
         conninfo = make_conninfo(dsn, dbname=database)
         async with await _connect(conninfo) as connection:
             yield cls(conninfo, connection)
 
     async def list_databases(self) -> list[str]:
-        """The databases that take sessions."""
         return [name for (name,) in await self._fetch("SELECT datname FROM pg_database WHERE datallowconn ORDER BY 1")]
 
     async def describe_table(self, schema: str, name: str) -> TableStats | None:
-        """See `read_table`."""
         return await read_table(self._fetch, schema, name)
 
     async def list_invalid_indexes(self) -> list[InvalidIndex]:
-        """What is left of builds that did not end, and on which nobody works."""
+        """Return Holdfast's invalid indexes, except those still being built."""
         return [InvalidIndex(*row) for row in await self._fetch(_INVALID_INDEXES_QUERY, (INDEX_NAME_PREFIX,))]
 
     async def build(self, proposal: IndexProposal, name: str, on_progress: BuildProgressCallback) -> None:
-        """Build the index; ended before its time, by whatever, it leaves none. Raises GaveWay."""
+        """Build the index, and try to drop it after any failure or cancellation. Raises `BuildYieldedError`."""
         is_built, self._index_oid = False, None
         try:
             await self._execute_monitored(build_create_index(proposal, name), on_progress)
@@ -110,14 +107,14 @@ class IndexBuilder:
                 await self._clean_up(InvalidIndex(proposal.schema, name, proposal.table))
 
     async def drop(self, index: InvalidIndex) -> None:
-        """Remove what is left of a build, and keep nobody out meanwhile. Raises GaveWay."""
+        """Drop an index concurrently. Raises `BuildYieldedError`."""
         name = sql.Identifier(index.schema, index.name)
         await self._execute_monitored(
             sql.SQL("DROP INDEX CONCURRENTLY IF EXISTS {}").format(name), lambda progress: None
         )
 
     async def _clean_up(self, index: InvalidIndex) -> None:
-        """Remove what is left of the build, all of it if it was done before its end came; its session may be gone."""
+        """Drop the index over a new connection, even if the build finished just before it was cancelled."""
         try:
             async with asyncio.timeout(_CLEANUP_TIMEOUT_S), await _connect(self._conninfo) as connection:
                 builder = IndexBuilder(self._conninfo, connection)
@@ -125,10 +122,10 @@ class IndexBuilder:
                 if index_exists or index in await builder.list_invalid_indexes():
                     await builder.drop(index)
         except (PostgresError, TimeoutError):
-            return  # `leftovers` tells of it
+            return  # `holdfast index list` reports the invalid index
 
     async def _execute_monitored(self, statement: sql.Composed, on_progress: BuildProgressCallback) -> None:
-        """Run an order in this session, and look at it from another one."""
+        """Execute a statement while polling its progress over a second connection."""
         async with await _connect(self._conninfo) as monitor:
             task = asyncio.create_task(self._connection.execute(statement))
             try:
@@ -136,14 +133,12 @@ class IndexBuilder:
                     progress = await self._poll_progress(monitor)
                     on_progress(progress)
                     if should_abort_build(progress):
-                        raise BuildYieldedError(
-                            "somebody wants the table for himself, and writers would have queued behind him"
-                        )
+                        raise BuildYieldedError("aborted because it blocked a table lock that writers queue behind")
                 await task
             except psycopg.Error as error:
                 raise PostgresError(format_error(error)) from error
             finally:
-                task.cancel()  # psycopg tells the server
+                task.cancel()  # psycopg sends a cancel request
                 await asyncio.gather(task, return_exceptions=True)
 
     async def _poll_progress(self, monitor: psycopg.AsyncConnection[tuple[Any, ...]]) -> IndexBuildProgress:

@@ -1,4 +1,4 @@
-"""The indexes that a local cluster's agents miss: which there are, and how one of them is built."""
+"""Listing and building of the indexes that the agents have suggested."""
 
 from __future__ import annotations
 
@@ -21,23 +21,20 @@ from holdfast.tuning.advisor.types import IndexProposal
 
 
 class SuggestionStatus(StrEnum):
-    """What has become of a proposal."""
-
     MISSING = "missing"
     EXISTS = "exists"
-    """An index that begins with these columns is there."""
+    """An index with these leading columns exists."""
     TABLE_DROPPED = "table_dropped"
-    """The table is."""
     UNKNOWN = "unknown"
-    """Nobody can be asked now."""
+    """The primary could not be queried."""
 
 
 @dataclass(frozen=True, slots=True)
 class IndexSuggestion:
-    """An index that an agent misses, for a statement that was stopped again and again."""
+    """Index suggested for a statement that was stopped repeatedly."""
 
     id: str
-    """The statement's fingerprint."""
+    """Fingerprint of the statement."""
     statement: str
     user: str
     cancel_count: int
@@ -48,14 +45,14 @@ class IndexSuggestion:
 
 @dataclass(frozen=True, slots=True)
 class IndexReport:
-    """All suggestions, the newest first, and by database what is left of builds that did not end."""
+    """Suggestions, newest first, and the invalid indexes left by failed builds, by database."""
 
     suggestions: tuple[IndexSuggestion, ...]
     invalid_indexes: Mapping[str, tuple[InvalidIndex, ...]] = field(default_factory=dict)
 
 
 async def read_indexes(cluster: ClusterClient) -> IndexReport:
-    """What the journal has, and what the primary says of it now; raises StoreUnavailable without a journal."""
+    """Return the suggestions in the event log with their current status. Raises `DcsUnavailableError`."""
     events, _ = await read_events(cluster)
     newest = {suggestion.id: suggestion for suggestion in map(_parse_suggestion, events) if suggestion is not None}
     suggestions = sorted(newest.values(), key=lambda suggestion: -suggestion.at_ms)
@@ -74,14 +71,14 @@ async def read_indexes(cluster: ClusterClient) -> IndexReport:
 async def build_index(
     cluster: ClusterClient, key: str, on_progress: Callable[[IndexBuildProgress], None]
 ) -> tuple[str, int]:
-    """Build the index that was suggested for a statement; returns its name, and how long it took (milliseconds).
+    """Build the index suggested for the statement fingerprint ``key``. Return its name and the duration in ms.
 
-    Raises ConfigurationError for a statement that misses none, HoldfastError if it cannot be built now.
+    Raises `ConfigurationError` if there is no suggestion and `HoldfastError` if the build fails.
     """
     events, _ = await read_events(cluster)
     suggestion = next((s for s in map(_parse_suggestion, reversed(events)) if s is not None and s.id == key), None)
     if suggestion is None:
-        raise ConfigurationError(f"no index is suggested for a statement {key}: see `holdfast index list`")
+        raise ConfigurationError(f"no index is suggested for statement {key}. See `holdfast index list`")
     proposal, name, primary = suggestion.index, build_index_name(suggestion.index), await _find_primary(cluster)
     started_s = time.monotonic()
     try:
@@ -91,7 +88,8 @@ async def build_index(
     except PostgresError as error:
         await record_audit_event(cluster, "index.failed", index=proposal.display_name, reason=str(error))
         raise HoldfastError(
-            f"the index on {proposal.display_name} was not built: {error}. {_format_cleanup_hint()}"
+            f"could not build the index on {proposal.display_name}: {error}. "
+            "Check `holdfast index list` for an invalid index"
         ) from error
     duration_ms = round(1000 * (time.monotonic() - started_s))
     await record_audit_event(
@@ -106,7 +104,7 @@ async def build_index(
 
 
 async def drop_invalid_indexes(cluster: ClusterClient) -> list[str]:
-    """Remove what is left of builds that did not end; returns the names. Raises HoldfastError."""
+    """Drop the invalid indexes left by failed builds and return their names. Raises `HoldfastError`."""
     primary, dropped = await _find_primary(cluster), []
     try:
         for database, invalid_indexes in (await _find_invalid_indexes(cluster, primary)).items():
@@ -115,7 +113,7 @@ async def drop_invalid_indexes(cluster: ClusterClient) -> list[str]:
                     await builder.drop(invalid_index)
                     dropped.append(f"{database}.{invalid_index}")
     except PostgresError as error:
-        raise HoldfastError(f"not everything could be removed: {error}. Try again later") from error
+        raise HoldfastError(f"could not drop all invalid indexes: {error}. Try again later") from error
     return dropped
 
 
@@ -136,15 +134,15 @@ def _parse_suggestion(event: Event) -> IndexSuggestion | None:
 
 
 async def _prepare_build(cluster: ClusterClient, primary: str, builder: IndexBuilder, proposal: IndexProposal) -> None:
-    """See that it can be built, and is not there; what is left of an earlier build of it goes."""
+    """Check the build's preconditions and drop any invalid index left by an earlier attempt."""
     table = await builder.describe_table(proposal.schema, proposal.table)
     if table is None:
-        raise HoldfastError(f"there is no table {proposal.schema}.{proposal.table} in {proposal.database} any more")
+        raise HoldfastError(f"table {proposal.schema}.{proposal.table} no longer exists in {proposal.database}")
     if is_covered(table, proposal.columns):
-        raise HoldfastError(f"an index that begins with {', '.join(proposal.columns)} is there already")
+        raise HoldfastError(f"an index that begins with {', '.join(proposal.columns)} already exists")
     shortfall = check_free_space(proposal.size_bytes, await cluster.fetch_reports(), primary, Thresholds())
     if shortfall is not None:
-        raise HoldfastError(f"there is too little room for the index: {shortfall}. Free some, and try again")
+        raise HoldfastError(f"not enough disk space for the index: {shortfall}. Free some space and retry")
     for invalid_index in await builder.list_invalid_indexes():
         if (invalid_index.schema, invalid_index.name) == (proposal.schema, build_index_name(proposal)):
             await builder.drop(invalid_index)
@@ -174,13 +172,9 @@ async def _find_invalid_indexes(cluster: ClusterClient, primary: str) -> dict[st
 async def _find_primary(cluster: ClusterClient) -> str:
     cluster_state = await cluster.read_cluster_state()
     if cluster_state is None or cluster_state.leader is None:
-        raise HoldfastError("no primary serves now, and an index is built there: `holdfast status` says why")
+        raise HoldfastError("no primary is available. See `holdfast status`")
     return cluster_state.leader.node
 
 
 def _open_builder(cluster: ClusterClient, primary: str, database: str) -> AbstractAsyncContextManager[IndexBuilder]:
     return IndexBuilder.open(cluster.superuser_dsn(primary, "postgres"), database)
-
-
-def _format_cleanup_hint() -> str:
-    return "`holdfast index list` shows if anything is left of it"

@@ -1,7 +1,7 @@
-"""What the filter of a scan asks of single columns, read from its text in a plan (``EXPLAIN (VERBOSE)``).
+"""Parser for the Filter of a scan in ``EXPLAIN (VERBOSE)`` output.
 
-The server writes every column with its table's alias and every term in parentheses. A term that is not understood
-counts as one that no index serves.
+PostgreSQL qualifies every column with its table alias and parenthesizes every term. A term that is not recognized
+counts as unindexable.
 """
 
 from __future__ import annotations
@@ -16,8 +16,6 @@ from holdfast.sql.lexer import SqlToken, TokenKind, split_statements
 
 
 class PredicateKind(Enum):
-    """What a term asks of its column."""
-
     EQUAL = auto()
     IN_LIST = auto()
     IS_NULL = auto()
@@ -26,7 +24,7 @@ class PredicateKind(Enum):
 
 @dataclass(frozen=True, slots=True)
 class ColumnPredicate:
-    """One term, on one column. ``cast``: the type that the column is taken for, "" for its own."""
+    """Condition on one column. ``cast`` is the type that the column is cast to, if any."""
 
     column: str
     kind: PredicateKind
@@ -35,14 +33,14 @@ class ColumnPredicate:
 
 @dataclass(frozen=True, slots=True)
 class ScanFilter:
-    """Terms that must all hold. ``others``: how many of them no index on a column serves."""
+    """Conjunction of column predicates and ``unindexable_count`` other terms."""
 
     predicates: tuple[ColumnPredicate, ...] = ()
     unindexable_count: int = 0
 
 
 LENGTH_MAX: Final = 5000
-"""Of a filter: who reads it has more urgent things to do."""
+"""Longest filter that is parsed, to bound the agent's CPU time."""
 
 _Tokens = Sequence[SqlToken]
 
@@ -58,7 +56,7 @@ _OPERATOR_CHARACTERS: Final = frozenset("+-*/<>=~!@#%^&|`?")
 
 
 def parse_filter(text: str, alias: str) -> ScanFilter:
-    """The terms of a filter on the table that the plan calls ``alias``; a very long one is not read."""
+    """Extract the predicates on the table with the given alias."""
     statements = split_statements(text.encode()) if len(text) <= LENGTH_MAX else ()
     if len(statements) != 1:
         return ScanFilter(unindexable_count=1)
@@ -69,14 +67,12 @@ def parse_filter(text: str, alias: str) -> ScanFilter:
 
 
 def _strip_parentheses(tokens: _Tokens) -> _Tokens:
-    """Without the parentheses around all of it."""
     while len(tokens) > 1 and _is_symbol(tokens[0], "(") and _find_closing_parenthesis(tokens) == len(tokens) - 1:
         tokens = tokens[1:-1]
     return tokens
 
 
 def _find_closing_parenthesis(tokens: _Tokens) -> int:
-    """Where the parenthesis that the tokens begin with is closed."""
     depth = 0
     for index, token in enumerate(tokens):
         depth += _is_symbol(token, "(") - _is_symbol(token, ")")
@@ -86,7 +82,7 @@ def _find_closing_parenthesis(tokens: _Tokens) -> int:
 
 
 def _split_conjuncts(tokens: _Tokens) -> list[_Tokens]:
-    """The terms that AND joins; all of it if OR does, or anything else."""
+    """Split at top-level AND."""
     terms: list[_Tokens] = []
     begin = depth = 0
     for index, token in enumerate(tokens):
@@ -117,7 +113,7 @@ def _parse_predicate(term: _Tokens, alias: str) -> ColumnPredicate | None:
 
 
 def _parse_column(term: _Tokens, alias: str) -> tuple[str, str, _Tokens]:
-    """The column that a term begins with, its cast, and what follows; "" if it begins with something else."""
+    """Return the leading column of a term ("" if none), its cast and the remaining tokens."""
     if len(term) > 2 and _is_column(term[0], term[1], alias):
         return _decode_name(term[2]), "", term[3:]
     is_cast = len(term) > 7 and _is_symbol(term[0], "(") and [t.text for t in term[4:7]] == [")", ":", ":"]
@@ -132,12 +128,12 @@ def _is_column(table: SqlToken, dot: SqlToken, alias: str) -> bool:
 
 
 def _depends_on_row(tokens: _Tokens, alias: str) -> bool:
-    """Whether another column of the table has a part in it, or a query that is run anew for each row."""
+    """Return True if the tokens refer to another column of the table or to a correlated subplan."""
     return (TokenKind.WORD, "subplan") in tokens or any(_is_column(*pair, alias) for pair in pairwise(tokens))
 
 
 def _decode_name(token: SqlToken) -> str:
-    """Tokens are decoded as Latin-1; what is not ASCII is always quoted in a plan."""
+    """Re-decode a Latin-1 token as UTF-8. Plans always quote non-ASCII names."""
     return token.text.encode("latin-1").decode(errors="replace")
 
 

@@ -1,8 +1,7 @@
-"""From a statement's plan, and the statistics of its tables, to an index that would spare it most of its work.
+"""Choice of an index for a selective sequential scan, from the plan and table statistics.
 
-Looked for is a table that is read as a whole although few of its rows are wanted (a "Seq Scan" with a filter). Costs
-are those of PostgreSQL's planner, with its defaults (PostgreSQL manual, "Planner Cost Constants"). What the filter asks
-by equality comes first in the key, the column with the most values before the others; a range can only be the last.
+Costs use the planner's defaults (PostgreSQL manual, "Planner Cost Constants"). Equality columns come first in the key,
+the most selective one leading. A range column can only be last.
 """
 
 from __future__ import annotations
@@ -16,44 +15,43 @@ from holdfast.tuning.advisor.plan_conditions import ColumnPredicate, PredicateKi
 from holdfast.tuning.advisor.types import ColumnStats, IndexProposal, TableStats
 
 TABLE_BYTES_MIN: Final = 8 * 1024 * 1024
-"""A smaller table is read in a moment."""
 GAIN_MIN: Final = 4.0
-"""An index costs every write something: the statement must become so many times cheaper."""
+"""Minimum cost ratio that justifies the write overhead of an index."""
 COLUMNS_MAX: Final = 3
 TARGET_ROWS: Final = 10.0
-"""When no more than these are left, another column in the key spares nothing."""
+"""Row count below which no further column is added to the key."""
 WIDTH_BYTES_MAX: Final = 256
-"""On average; a B-tree takes no key above a third of a page, and a wide one is large."""
+"""Maximum average column width. A B-tree key is limited to a third of a page, and wide keys make a large index."""
 
 _BLOCK_BYTES: Final = 8192
 _RANDOM_PAGE_COST, _ROW_COST, _DESCENT_COST = 4.0, 0.015, 0.5
-"""Costs: a page read by itself, a row with its entry in the index, the way down the tree."""
+"""Costs of a random page read, of one row with its index entry, and of descending the tree."""
 _LIST_LENGTH: Final = 10
-"""What the planner takes for the length of a list that it does not know."""
+"""The planner's assumed length for an array of unknown size."""
 _ENTRY_BYTES, _FILL_FACTOR = 16, 0.9
-"""Of an entry without its key, and how full a new B-tree's pages are."""
+"""Size of an index entry without its key, and the fill factor of a new B-tree."""
 
 _CACHING_NODES: Final = ("Materialize", "Memoize", "Hash", "Sort", "CTE Scan")
-"""Nodes that read what is below them once, however often they are read."""
+"""Plan nodes that execute their input only once, even if rescanned."""
 
 
 @dataclass(frozen=True, slots=True)
 class SeqScan:
-    """One table that is read as a whole, row by row against a filter."""
+    """Sequential scan with a filter."""
 
     schema: str
     table: str
     alias: str
     filter: str
     rows: float
-    """That pass the filter, each time."""
+    """Rows that pass the filter per loop."""
     cost: float
-    """Of all times together."""
+    """Total over all loops."""
     loops: float = 1
 
 
 def find_seq_scans(plan: Mapping[str, Any]) -> tuple[SeqScan, ...]:
-    """The scans with a filter in a plan (``Plan`` in ``EXPLAIN (FORMAT JSON, VERBOSE)``)."""
+    """Return the filtered sequential scans in the ``Plan`` of ``EXPLAIN (FORMAT JSON, VERBOSE)``."""
     return tuple(_walk_plan(plan, 1.0, 1.0))
 
 
@@ -65,7 +63,7 @@ def _walk_plan(node: Mapping[str, Any], loops: float, workers: float) -> Iterato
         yield SeqScan(*names, str(node["Filter"]), rows, cost, loops)
     if node["Node Type"] in ("Gather", "Gather Merge"):
         planned = node["Workers Planned"]
-        workers = planned + max(0.0, 1 - 0.3 * planned)  # the leader helps a little
+        workers = planned + max(0.0, 1 - 0.3 * planned)  # the leader's contribution, as in the planner
     outer_rows = 1.0
     for child in node.get("Plans", ()):
         is_inner = node["Node Type"] == "Nested Loop" and child.get("Parent Relationship") == "Inner"
@@ -76,10 +74,7 @@ def _walk_plan(node: Mapping[str, Any], loops: float, workers: float) -> Iterato
 
 
 def propose_index(database: str, plan: Mapping[str, Any], tables: Collection[TableStats]) -> IndexProposal | None:
-    """The index that makes the statement cheapest; None if none is worth what it costs.
-
-    ``tables``: those that `find_seq_scans` names, as far as they are known.
-    """
+    """Return the index that lowers the cost most, or None if none reaches `GAIN_MIN`."""
     tables_by_name = {(table.schema, table.name): table for table in tables}
     total = float(plan["Total Cost"])
     proposals = []
@@ -102,13 +97,13 @@ def propose_index(database: str, plan: Mapping[str, Any], tables: Collection[Tab
 
 
 def verify_proposal(proposal: IndexProposal, plan: Mapping[str, Any]) -> IndexProposal | None:
-    """The proposal with what the planner says when it takes the index for there; None if that is no gain."""
+    """Update the proposal from a plan with the hypothetical index. Return None if it no longer reaches `GAIN_MIN`."""
     updated = replace(proposal, cost_after=float(plan["Total Cost"]), is_verified=True)
     return updated if updated.cost_ratio >= GAIN_MIN else None
 
 
 def is_covered(table: TableStats, columns: Sequence[str]) -> bool:
-    """Whether an index that is there begins with these columns, in any order."""
+    """Return True if a valid, non-partial B-tree index begins with these columns, in any order."""
     return any(
         index.is_valid and index.is_full_btree and set(index.columns[: len(columns)]) == set(columns)
         for index in table.indexes
@@ -116,7 +111,7 @@ def is_covered(table: TableStats, columns: Sequence[str]) -> bool:
 
 
 def _choose_key(scan: SeqScan, table: TableStats) -> tuple[list[ColumnStats], float]:
-    """The columns of the key, and the part of the table's rows that the index leaves."""
+    """Return the key columns and their combined selectivity."""
     scan_filter = parse_filter(scan.filter, scan.alias)
     columns = {column.name: column for column in table.columns if _is_indexable(column)}
     usable = [c for c in scan_filter.predicates if c.column in columns and _is_cast_compatible(c, columns[c.column])]
@@ -138,7 +133,7 @@ def _choose_key(scan: SeqScan, table: TableStats) -> tuple[list[ColumnStats], fl
             key_selectivity *= selectivities[name]
     if ranges and len(key) < COLUMNS_MAX and key_selectivity * table.rows > TARGET_ROWS:
         key.append(columns[ranges[0]])
-        # What a range leaves is only known from the whole filter, if there is nothing else in it.
+        # The plan's row estimate gives the range's selectivity only if the filter has no other terms.
         covers_filter = (
             len(usable) == len(scan_filter.predicates) and not scan_filter.unindexable_count and len(set(ranges)) == 1
         )
@@ -151,7 +146,7 @@ def _is_indexable(column: ColumnStats) -> bool:
 
 
 def _is_cast_compatible(predicate: ColumnPredicate, column: ColumnStats) -> bool:
-    """Whether an index on the column serves the term: varchar is stored and sorted like text."""
+    """Return True if an index on the column can serve the predicate. varchar is binary-compatible with text."""
     return not predicate.cast or (predicate.cast, column.type) == ("text", "character varying")
 
 
@@ -163,12 +158,12 @@ def _estimate_selectivity(predicate: ColumnPredicate, column: ColumnStats, table
 
 
 def _estimate_cost(rows: float, table: TableStats) -> float:
-    """Of fetching so many rows by an index: each from a page of its own, as long as there are as many."""
+    """Estimate the cost of an index scan, assuming one random page per row, up to the table's size."""
     pages = min(rows, table.size_bytes / _BLOCK_BYTES)
     return _DESCENT_COST + _RANDOM_PAGE_COST * (pages + 1) + _ROW_COST * rows
 
 
 def _estimate_size_bytes(table: TableStats, key: Sequence[ColumnStats]) -> int:
-    """About; equal keys that a B-tree stores once make it smaller."""
+    """Estimate the index size without B-tree deduplication."""
     width = sum(8 * math.ceil(column.width_bytes / 8) for column in key)
     return math.ceil(table.rows * (_ENTRY_BYTES + width) / _FILL_FACTOR)

@@ -1,4 +1,4 @@
-"""What a server knows of its tables and their indexes, and which index would help a statement."""
+"""Catalog queries for the index advisor."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from holdfast.tuning.advisor.proposal import find_seq_scans, propose_index, veri
 from holdfast.tuning.advisor.types import ColumnStats, IndexProposal, TableIndex, TableStats
 
 MAX_TABLES: Final = 20
-"""Of one plan; a view over hundreds of partitions has that many."""
+"""Tables examined per plan. A query on a partitioned table may scan hundreds."""
 
 _TABLE_QUERY = """
 SELECT c.oid::bigint, greatest(c.reltuples, 0)::float8, pg_relation_size(c.oid)::bigint,
@@ -53,11 +53,11 @@ _CATALOG_SETTINGS: Final = {
 }
 
 Fetch = Callable[[str, Sequence[Any]], Awaitable[list[tuple[Any, ...]]]]
-"""Runs one statement and returns its rows; raises PostgresError."""
+"""Function that runs a query and returns its rows. Raises `PostgresError`."""
 
 
 async def read_table(fetch: Fetch, schema: str, name: str) -> TableStats | None:
-    """What is known of a table; None if there is none."""
+    """Return a table's statistics and indexes, or None if it does not exist."""
     table_rows = await fetch(_TABLE_QUERY, (schema, name))
     if not table_rows:
         return None
@@ -72,7 +72,7 @@ async def read_table(fetch: Fetch, schema: str, name: str) -> TableStats | None:
 
 
 def build_create_index(proposal: IndexProposal, name: str | None = None) -> sql.Composed:
-    """The CREATE INDEX for a proposal: CONCURRENTLY under a name, or as hypopg takes it."""
+    """Build CREATE INDEX CONCURRENTLY with ``name``, or without it the plain form that hypopg accepts."""
     return sql.SQL("CREATE INDEX {}ON {} ({})").format(
         sql.SQL("") if name is None else sql.SQL("CONCURRENTLY {} ").format(sql.Identifier(name)),
         sql.Identifier(proposal.schema, proposal.table),
@@ -81,9 +81,9 @@ def build_create_index(proposal: IndexProposal, name: str | None = None) -> sql.
 
 
 async def suggest_index(instance: Instance, database: str, user: str, text: str) -> IndexProposal | None:
-    """The index that would spare the statement that ``user`` sent most of its work; None if there is none.
+    """Return an index that would make the statement much cheaper, or None. The statement is never executed.
 
-    The statement is planned and never run. Raises NoPlan, PostgresError.
+    Raises `PlanUnavailableError` or `PostgresError`.
     """
 
     async def plan_of(index: str | None = None) -> Mapping[str, Any]:

@@ -1,4 +1,4 @@
-"""The primary's agent looks at the plan of what it has to stop again and again, and names the index that is missing."""
+"""Agent service that analyzes repeatedly stopped statements on the primary and records index suggestions."""
 
 from __future__ import annotations
 
@@ -21,13 +21,13 @@ from holdfast.tuning.workload.rules import LimitViolation
 log = structlog.get_logger(__name__)
 
 MAX_PENDING_PLANS: Final = 20
-"""Plans to be looked at; of more the oldest are left out."""
+"""Queue length. The oldest request is dropped on overflow."""
 
 _TRIGGER_RULES: Final = ("limit.statement", "limit.cpu", "limit.blocking")
 
 
 class _PlanRequest(NamedTuple):
-    """A plan to be looked at. The text, with its values, is kept here only until then."""
+    """Queued statement. Its text, which includes constants, is kept only until it has been planned."""
 
     fingerprint: Fingerprint
     user: str
@@ -37,7 +37,7 @@ class _PlanRequest(NamedTuple):
 
 
 class IndexAdvisor:
-    """Looks at one plan at a time, beside everything else."""
+    """Background analysis of one statement at a time."""
 
     def __init__(self, agent: AgentContext, instance: Instance) -> None:
         self._agent = agent
@@ -47,10 +47,10 @@ class IndexAdvisor:
         self._pending: deque[_PlanRequest] = deque(maxlen=MAX_PENDING_PLANS)
         self._has_pending = asyncio.Event()
         self._last_proposals: dict[str, IndexProposal] = {}
-        """What was last said of each fingerprint."""
+        """Last recorded proposal for each fingerprint."""
 
     def on_statement_stopped(self, violation: LimitViolation) -> None:
-        """Something was stopped; returns at once."""
+        """Queue the statement for analysis if it has been stopped often enough. Does not block."""
         session = violation.session
         # Planning creates a function, which a standby cannot do.
         if violation.rule not in _TRIGGER_RULES or not session.is_active or not self._agent.serves_writes():
@@ -62,7 +62,6 @@ class IndexAdvisor:
             self._has_pending.set()
 
     async def run(self) -> None:
-        """Look, for ever."""
         while True:
             await self._has_pending.wait()
             self._has_pending.clear()
@@ -74,10 +73,10 @@ class IndexAdvisor:
             async with asyncio.timeout(self._timeouts.index_advice_timeout_ms / 1000):
                 proposal = await suggest_index(self._instance, request.database, request.user, request.text)
         except (PostgresError, TimeoutError) as error:
-            log.info("index.unknown", statement_id=request.fingerprint.id, reason=str(error) or "it took too long")
+            log.info("index.unknown", statement_id=request.fingerprint.id, reason=str(error) or "timeout")
             return
         except (ValueError, LookupError, TypeError, RecursionError) as error:
-            # Whatever a client may send must not end the agent. What the error says may quote it.
+            # Client input must not crash the agent. Log only the type, because the message may quote the statement.
             log.error("index.unreadable", statement_id=request.fingerprint.id, error=type(error).__name__)
             return
         if proposal is None:
@@ -104,6 +103,6 @@ class IndexAdvisor:
             stopped=request.cancel_count,
             index=proposal.display_name,
             gain=round(proposal.cost_ratio),
-            how="as the planner says" if proposal.is_verified else "estimated, not verified",
+            how="verified by the planner" if proposal.is_verified else "estimated, not verified",
             proposal=proposal.to_detail(),
         )

@@ -1,4 +1,4 @@
-"""Statements that are stopped again and again: whose plans are worth a look, and when."""
+"""Tracking of repeatedly stopped statements, to decide when to analyze their plans."""
 
 from __future__ import annotations
 
@@ -6,11 +6,10 @@ from dataclasses import dataclass
 from typing import Final
 
 STOPS_MIN: Final = 2
-"""Stopped once may have been bad luck."""
 RETENTION_MS: Final = 86_400_000
-"""Since it was last stopped."""
+"""Time after the last stop at which a statement's count is reset."""
 EXPLAIN_INTERVAL_MS: Final = 3_600_000
-"""Between two looks at one plan: it changes with the statistics."""
+"""Minimum interval between analyses of one statement, whose plan may change with the statistics."""
 STATEMENTS_MAX: Final = 500
 
 
@@ -22,13 +21,13 @@ class _StopRecord:
 
 
 class StoppedStatementTracker:
-    """What one primary has stopped lately. Times are milliseconds of the caller's clock."""
+    """Stop counts by statement fingerprint."""
 
     def __init__(self) -> None:
         self._records: dict[str, _StopRecord] = {}
 
     def record_stop(self, key: str, now_ms: int) -> int | None:
-        """A statement of this fingerprint was stopped: how often by now, if its plan is to be looked at, else None."""
+        """Count a stop. Return the total if the statement should be analyzed now, else None."""
         record = self._records.pop(key, None)
         if record is None or now_ms - record.last_stopped_ms > RETENTION_MS:
             record = _StopRecord(0, now_ms)

@@ -1,4 +1,4 @@
-"""An index that would spare a statement the reading of a whole table, and what is known of the table."""
+"""Table statistics and index proposals."""
 
 from __future__ import annotations
 
@@ -12,47 +12,45 @@ from holdfast.model.quoting import format_name
 
 @dataclass(frozen=True, slots=True)
 class ColumnStats:
-    """A column, as the server's statistics have it (PostgreSQL manual, "pg_stats")."""
+    """Column with its statistics from pg_stats."""
 
     name: str
     type: str
     is_sortable: bool
-    """Whether a B-tree can have it."""
+    """True if the type has a default B-tree operator class."""
     distinct_values: float | None = None
-    """Different values; None: the table was never analysed."""
+    """None if the table has not been analyzed."""
     null_fraction: float = 0.0
     width_bytes: int = 0
 
 
 @dataclass(frozen=True, slots=True)
 class TableIndex:
-    """An index that is there."""
+    """Existing index."""
 
     name: str
     columns: tuple[str, ...]
-    """Its key in order; an expression is an empty name."""
+    """Key columns in order. An expression has an empty name."""
     is_valid: bool = True
     is_full_btree: bool = True
-    """A B-tree of all rows."""
+    """True for a B-tree index that is not partial."""
 
 
 @dataclass(frozen=True, slots=True)
 class TableStats:
-    """A table that a statement reads as a whole."""
-
     schema: str
     name: str
     rows: float
     size_bytes: int
     supports_concurrent_index: bool
-    """Whether an index can be built in it without keeping anybody out: no partition, no temporary table."""
+    """False for partitions and temporary tables."""
     columns: tuple[ColumnStats, ...] = ()
     indexes: tuple[TableIndex, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)
 class IndexProposal:
-    """An index for a statement. Costs are the planner's own, without a unit, and of the whole statement."""
+    """Proposed index. Costs are for the entire statement, in planner units."""
 
     database: str
     schema: str
@@ -61,32 +59,30 @@ class IndexProposal:
     cost_before: float
     cost_after: float
     size_bytes: int
-    """What it will take, about."""
+    """Estimated size of the index."""
     is_verified: bool = False
-    """The planner would use it, and ``cost_after`` is what it says itself (extension hypopg); else an estimate."""
+    """True if ``cost_after`` comes from the planner (with hypopg) rather than from Holdfast's estimate."""
 
     @property
     def cost_ratio(self) -> float:
-        """How many times cheaper the statement becomes."""
         return self.cost_before / max(self.cost_after, 0.01)
 
     @property
     def display_name(self) -> str:
-        """For people: ``public.orders (customer, state)``."""
+        """Table and columns, as in ``public.orders (customer, state)``."""
         return f"{format_name(self.schema, self.table)} ({', '.join(map(format_name, self.columns))})"
 
     def to_detail(self) -> JsonValue:
-        """The form in the journal."""
         detail: JsonValue = _ADAPTER.dump_python(self, mode="json")
         return detail
 
     @classmethod
     def from_detail(cls, detail: JsonValue) -> IndexProposal:
-        """Read the form in the journal; raises RegisterError."""
+        """Parse an event detail. Raises `StoredStateError`."""
         try:
             return _ADAPTER.validate_python(detail)
         except ValidationError as error:
-            raise StoredStateError(f"the proposal of an index cannot be read: {error.errors()[0]['msg']}") from error
+            raise StoredStateError(f"invalid index proposal: {error.errors()[0]['msg']}") from error
 
 
 _ADAPTER = TypeAdapter(IndexProposal)

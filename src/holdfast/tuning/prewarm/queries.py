@@ -1,8 +1,7 @@
-"""Which blocks a server has in its cache, and how those that another has are read into it.
+"""Listing and loading of shared buffers, using pg_buffercache and pg_prewarm.
 
-What is hot is told as text, one line for up to 64 neighbouring blocks of a file, those used most first: the oids of
-database, tablespace and file, the fork, which 64 they are, and a bit for each that is cached. A standby has the same
-files under the same numbers. PostgreSQL manual: pg_buffercache, pg_prewarm.
+The hot block list is text, hottest first. Each line covers 64 adjacent blocks: database OID, tablespace OID, filenode,
+fork number, block number / 64, and a bitmap of the cached blocks. These numbers are the same on a standby.
 """
 
 from __future__ import annotations
@@ -16,11 +15,11 @@ from holdfast.postgres.instance import Instance
 from holdfast.postgres.session import SuperuserSession
 
 MIN_LINE_BYTES: Final = 16
-"""The shortest line of a list: so many are looked at at most before their lengths are added up."""
+"""Minimum line length, used to bound the number of lines before their sizes are summed."""
 BATCH_BLOCKS: Final = 128
-"""Read at once, 1 MB: whoever needs the disk, or a lock on the table, does not wait long."""
+"""1 MB, small enough not to delay other I/O or lock requests."""
 MAX_SESSIONS: Final = 4
-"""Databases in which a session is held at the same time."""
+"""Number of databases with an open connection at a time."""
 
 SESSION_LIFETIME_S: Final = 1.0
 """DROP DATABASE and CREATE DATABASE wait only five seconds for other sessions to leave the database or template."""
@@ -35,7 +34,7 @@ SELECT reldatabase AS database, reltablespace AS tablespace, relfilenode AS file
  WHERE reldatabase <> 0 AND relforknumber <= 2
  GROUP BY 1, 2, 3, 4, 5
 """
-# Nobody is asked for the extension where usually nobody works: in templates, and in the database with Holdfast's rows.
+# Skip templates, and database postgres unless it has pg_prewarm, so that the extension is not required there.
 _HOT_BLOCKS_QUERY = """
 WITH cached AS ({cached}), served AS (
     SELECT oid FROM pg_database
@@ -50,7 +49,7 @@ WITH cached AS ({cached}), served AS (
 SELECT coalesce(string_agg(line, E'\\n' ORDER BY place), '')
   FROM (SELECT *, sum(length(line) + 1) OVER (ORDER BY place) AS bytes FROM hot) AS h WHERE bytes <= %s
 """
-# What is wanted is cut at three quarters of the cache: the rest is for what this server is asked for itself.
+# Fill at most three quarters of shared_buffers, leaving the rest for this server's own queries.
 _MISSING_BLOCKS_QUERY = """
 WITH listed AS (
     SELECT place, f[1]::oid AS database, f[2]::oid AS tablespace, f[3]::oid AS file, f[4]::smallint AS fork,
@@ -76,7 +75,7 @@ SELECT (SELECT coalesce(sum(bit_count(mask::bit(64))), 0)::bigint FROM wanted),
        (SELECT coalesce(json_agg(json_build_array(datname, blocks, lines) ORDER BY portion, datname), '[]')
           FROM portions)
 """
-# Files that are gone, and ends of files that were cut off meanwhile, are left out.
+# Skip relations that have been dropped and blocks that have been truncated since the list was made.
 _PREWARM_QUERY = """
 WITH pieces AS MATERIALIZED (
     SELECT pg_filenode_relation(f[1]::oid, f[2]::oid) AS relation, (ARRAY['main', 'fsm', 'vm'])[f[3]::int + 1] AS fork,
@@ -97,18 +96,16 @@ SELECT coalesce(sum({schema}.pg_prewarm(relation, 'buffer'::text, fork, first, l
 
 
 class ExtensionMissingError(PostgresError):
-    """An extension is not there in a database; the message names the fix."""
-
     def __init__(self, extension: str, database: str) -> None:
         super().__init__(
-            f"database {database} has no extension {extension}: run `CREATE EXTENSION {extension}` there on the "
-            "primary, as a superuser (it comes with PostgreSQL; some systems have it in a package postgresql-contrib)"
+            f"extension {extension} is not installed in database {database}. Run `CREATE EXTENSION {extension}` there "
+            "on the primary as a superuser (some systems need the package postgresql-contrib)"
         )
 
 
 @dataclass(frozen=True, slots=True)
 class PrewarmBatch:
-    """Blocks of one database that are read at once; ``lines`` is for `BufferCache.prewarm`."""
+    """Blocks of one database to load in a single call. ``lines`` holds hot block list lines without the database."""
 
     database: str
     blocks: int
@@ -117,40 +114,35 @@ class PrewarmBatch:
 
 @dataclass(frozen=True, slots=True)
 class PrewarmPlan:
-    """What a cache lacks of a list: ``hot_blocks`` is how much of the list it can hold, ``portions`` the rest to read.
-
-    Those used most come first.
-    """
+    """Missing blocks, hottest first. ``hot_blocks`` counts the listed blocks that fit in the cache."""
 
     hot_blocks: int
     batches: tuple[PrewarmBatch, ...]
 
     @property
     def blocks(self) -> int:
-        """How many are missing."""
         return sum(batch.blocks for batch in self.batches)
 
 
 class BufferCache:
-    """The cache of one server. Every call may raise PostgresError, and ExtensionMissing."""
+    """Shared buffers of one server. All methods can raise `PostgresError`, including `ExtensionMissingError`."""
 
     def __init__(self, instance: Instance) -> None:
         self._instance = instance
         self._sessions: dict[str, tuple[SuperuserSession, str]] = {}
-        """In each database: a session, and the schema of pg_prewarm."""
+        """Connection and the schema of pg_prewarm, by database."""
         self._close_at_s = 0.0
 
     async def list_hot_blocks(self, max_bytes: int) -> str:
-        """The list of what is cached and in use. PostgreSQL looks at every buffer: a second for eight gigabytes."""
+        """Return the hot block list. This scans all buffers, which takes about one second per 8 GB."""
         return str((await self._query_buffercache(_HOT_BLOCKS_QUERY, max_bytes // MIN_LINE_BYTES, max_bytes))[0])
 
     async def plan_prewarm(self, hot_list: str) -> PrewarmPlan:
-        """What of a list is not in this server's cache."""
         hot_blocks, batches = await self._query_buffercache(_MISSING_BLOCKS_QUERY, hot_list, BATCH_BLOCKS)
         return PrewarmPlan(hot_blocks, tuple(PrewarmBatch(*batch) for batch in batches))
 
     async def prewarm(self, batch: PrewarmBatch) -> int:
-        """Read a portion into the cache; how many blocks were there to be read."""
+        """Load a batch and return the number of blocks read."""
         if time.monotonic() >= self._close_at_s:
             await self.close_sessions()
             self._close_at_s = time.monotonic() + SESSION_LIFETIME_S
@@ -158,7 +150,7 @@ class BufferCache:
         return int((await session.fetch(_PREWARM_QUERY.format(schema=schema), (batch.lines,)))[0][0])
 
     async def close_sessions(self) -> None:
-        """Close the sessions in databases of applications: who wants to drop one is not to meet them."""
+        """Close the connections to application databases, so that they do not block DROP DATABASE."""
         while self._sessions:
             await self._sessions.popitem()[1][0].close()
 

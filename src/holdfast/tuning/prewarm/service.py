@@ -1,7 +1,7 @@
-"""A promotion that does not begin cold: standbys keep their caches near the primary's.
+"""Agent service for prewarming.
 
-The primary's agent notes which blocks are hot; those of standbys ask for that list and read what their server lacks.
-A new primary goes on with the list that it had, until all of it is there or the time is up. Nothing waits for that.
+The primary publishes its hot block list, and standbys load the blocks that they lack. After a promotion, the new
+primary continues with its last list in the background, until it is done or times out.
 """
 
 from __future__ import annotations
@@ -21,26 +21,26 @@ from holdfast.postgres.instance import Instance
 from holdfast.postgres.session import NoResponseError
 from holdfast.system.clock import monotonic_ms
 from holdfast.tuning.prewarm.queries import BufferCache, ExtensionMissingError, PrewarmPlan
-from holdfast.tuning.prewarm.rules import compute_throttle_delay_ms
 
 log = structlog.get_logger(__name__)
 BLOCK_BYTES = 8192
 
 
+def compute_throttle_delay_ms(read_bytes: int, duration_ms: float, mib_per_s: int) -> float:
+    """Return the pause that keeps reads below the rate and leaves a slow disk idle at least half of the time."""
+    return max(duration_ms, 1000 * read_bytes / (mib_per_s * 1024 * 1024) - duration_ms)
+
+
 class HotBlockClient(Protocol):
-    """The way to the list of the one that leads."""
-
     async def fetch_hot_blocks(self, api_url: str) -> str:
-        """The list that the agent there has; raises OSError or TimeoutError."""
+        """Return another agent's hot block list. Raises `OSError` or `TimeoutError`."""
         ...
 
-    async def close(self) -> None:
-        """Release connections."""
-        ...
+    async def close(self) -> None: ...
 
 
 class PrewarmService:
-    """Works while the policy gives it a rate. ``hot`` is the list that others may have, ``report`` how it does."""
+    """Prewarming loop, active while the policy sets a rate. ``hot_blocks`` is the list served to standbys."""
 
     def __init__(self, agent: AgentContext, instance: Instance, client: HotBlockClient) -> None:
         self._agent = agent
@@ -50,12 +50,11 @@ class PrewarmService:
         self._next_refresh_ms = 0
         self._leader_epoch = 0
         self._reported_reasons: set[str] = set()
-        """What has been said of extensions that are not there."""
+        """Missing-extension messages already recorded in the event log."""
         self.hot_blocks = ""
         self.report: CacheReport | None = None
 
     async def run(self) -> None:
-        """Look, and read, for ever."""
         try:
             while True:
                 await asyncio.sleep(self._timeouts.loop_interval_ms / 1000)
@@ -74,7 +73,6 @@ class PrewarmService:
             await self._caches.close_sessions()
 
     def _rate_mib_per_s(self) -> int:
-        """In MiB a second; 0: nothing is to be done here."""
         policy = self._agent.policy
         return 0 if policy.paused else policy.prewarm_mib_per_s
 
@@ -92,10 +90,11 @@ class PrewarmService:
                 self.hot_blocks = hot_blocks
                 await self._load_missing_blocks(self._is_promotable_standby, self._timeouts.prewarm_interval_ms)
             else:
-                self._next_refresh_ms -= self._timeouts.prewarm_interval_ms * 9 // 10  # it has only just begun, too
+                # the primary has no list yet; retry soon
+                self._next_refresh_ms -= self._timeouts.prewarm_interval_ms * 9 // 10
 
     def _is_promotable_standby(self) -> bool:
-        """Whether this is a standby with nothing better to do: not while an epoch is opened."""
+        """Return True on a promotable standby, except during an election."""
         return self._agent.serves_reads() and self._agent.policy.is_promotable(self._agent.settings.node.name)
 
     def _is_refresh_due(self) -> bool:
@@ -106,7 +105,6 @@ class PrewarmService:
         return True
 
     async def _prewarm_after_promotion(self) -> None:
-        """What a new primary lacks, beside the ramp."""
         if not self.hot_blocks:
             return
         started_ms = monotonic_ms()
@@ -125,7 +123,7 @@ class PrewarmService:
     async def _load_missing_blocks(
         self, should_continue: Callable[[], bool], timeout_ms: int
     ) -> tuple[PrewarmPlan, int]:
-        """Read what is missing in the order of heat; what was missing at the beginning, and how much was read."""
+        """Load the missing blocks, hottest first. Return the initial plan and the number of blocks read."""
         end_ms = monotonic_ms() + timeout_ms
         uncached, blocks_read = await self._caches.plan_prewarm(self.hot_blocks), 0
         self.report = CacheReport(uncached.hot_blocks, uncached.blocks, tuple(sorted(self._reported_reasons)))
@@ -142,9 +140,9 @@ class PrewarmService:
                 missing_extensions[batch.database] = missing
                 continue
             except NoResponseError:
-                break  # a disk that takes seconds for a megabyte is needed by others
+                break  # the disk is overloaded
             except PostgresError as error:
-                log.debug("prewarm.read_failed", error=str(error))  # its file has gone at that moment, say
+                log.debug("prewarm.read_failed", error=str(error))  # for example, the relation was just dropped
             await asyncio.sleep(
                 compute_throttle_delay_ms(batch.blocks * BLOCK_BYTES, monotonic_ms() - started_ms, rate) / 1000
             )
@@ -155,7 +153,7 @@ class PrewarmService:
         return uncached, blocks_read
 
     def _publish_report(self, report: CacheReport, missing: Collection[ExtensionMissingError]) -> None:
-        """How it does; into the journal once, not at every look, which extensions are not there."""
+        """Update the status report, and record each missing extension in the event log once."""
         reasons = [str(error) for error in missing]
         self.report = replace(report, missing_extensions=tuple(reasons))
         for reason in reasons:

@@ -1,1 +1,1 @@
-"""Package holdfast.tuning.workload."""
+"""Enforcement of traffic class limits on the server, and reporting of deadlocks."""

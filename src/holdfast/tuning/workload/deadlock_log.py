@@ -1,7 +1,7 @@
-"""Deadlocks with both sides: PostgreSQL tells the loser that there was one, and only its log says who was in it.
+"""Extraction of deadlock reports from the server log, the only place where all statements involved appear.
 
-The text is that of `DeadLockReport` (``lc_messages`` is C). A client can imitate it with RAISE, so a report counts
-only if its victim is the process in the line's prefix, where the prefix names one.
+The format is that of PostgreSQL's ``DeadLockReport`` with ``lc_messages = C``. A client can imitate it with RAISE, so a
+report counts only if its victim matches the PID in the line prefix, when the prefix has one.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ SELECT pid, coalesce(usename, ''), coalesce(datname, ''), application_name FROM 
 
 
 def parse_deadlocks(log: str) -> list[dict[int, str]]:
-    """The statements of each deadlock in a part of a server's log by process; the one that lost is the first."""
+    """Return the statements of each deadlock by PID, with the victim first."""
     deadlocks: list[dict[int, str]] = []
     last_pid: int | None = None
     in_report = False
@@ -44,7 +44,7 @@ def parse_deadlocks(log: str) -> list[dict[int, str]]:
 
 
 class DeadlockLogReader:
-    """Tells of deadlocks that are new since it was last asked."""
+    """Incremental reader of deadlocks in the server log."""
 
     def __init__(self, instance: Instance) -> None:
         self._instance = instance
@@ -52,10 +52,14 @@ class DeadlockLogReader:
         self._last_deadlock: dict[int, str] | None = None
 
     async def read_new(self) -> tuple[Deadlock, ...]:
-        """Raises PostgresError. The server's own count is of no use: it counts when the loser's transaction is over."""
+        """Return the deadlocks since the last call. Raises `PostgresError`.
+
+        pg_stat_database.deadlocks cannot serve as a trigger, because it is updated only when the victim's transaction
+        ends.
+        """
         log = await self._instance.disk.call("log", self._read_log, self._instance.timeouts.agent_statement_timeout_ms)
         deadlocks = parse_deadlocks(log)
-        if deadlocks and deadlocks[0] == self._last_deadlock:  # written between the two steps of the last look
+        if deadlocks and deadlocks[0] == self._last_deadlock:  # logged during the previous read, so seen twice
             del deadlocks[0]
         if not deadlocks:
             return ()

@@ -1,4 +1,4 @@
-"""The primary's agent names both sides of a deadlock: the server tells only the one that lost."""
+"""Agent service that records all participants of each deadlock on the primary in the event log."""
 
 from __future__ import annotations
 
@@ -17,15 +17,12 @@ log = structlog.get_logger(__name__)
 
 
 class DeadlockMonitor:
-    """Looks again and again, while the node ``serves`` as primary."""
-
     def __init__(self, agent: AgentContext, instance: Instance) -> None:
         self._agent = agent
         self._timeouts = agent.settings.timeouts
         self._reader = DeadlockLogReader(instance)
 
     async def run(self) -> None:
-        """Look, for ever."""
         while True:
             await asyncio.sleep(self._timeouts.deadlock_check_interval_ms / 1000)
             if not self._agent.serves_writes():

@@ -1,4 +1,4 @@
-"""What clients have under way on a server, and how it is stopped."""
+"""Queries that list client sessions and cancel or terminate them."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from holdfast.tuning.workload.types import ActiveSession, StatementId
 
 _SESSIONS_QUERY = """
 SELECT pid, backend_start::text, query_start::text, coalesce(usename, ''), coalesce(datname, ''), application_name,
-       coalesce(host(client_addr), 'this machine'), state = 'active' OR state LIKE 'fastpath%%',
+       coalesce(host(client_addr), 'local'), state = 'active' OR state LIKE 'fastpath%%',
        greatest(0, 1000 * extract(epoch FROM clock_timestamp()
                    - CASE WHEN state LIKE 'idle%%' THEN state_change ELSE query_start END))::bigint,
        backend_xid IS NOT NULL, coalesce(lower(wait_event) = 'syncrep', false), query,
@@ -29,7 +29,7 @@ _TERMINATE_QUERY = _SIGNAL_TEMPLATE.format(function="pg_terminate_backend", cond
 
 
 async def list_client_sessions(instance: Instance) -> tuple[ActiveSession, ...]:
-    """Sessions that run a statement or stand in a transaction, without the agent's own; raises PostgresError."""
+    """Return the non-idle client sessions, except the agent's. Raises `PostgresError`."""
     rows = await instance.get_session("activity").fetch(_SESSIONS_QUERY, (APPLICATION_NAME,))
     sessions = []
     for pid, session, statement, *columns, blocked_by, blocked_ms in rows:
@@ -39,9 +39,9 @@ async def list_client_sessions(instance: Instance) -> tuple[ActiveSession, ...]:
 
 
 async def stop_statement(instance: Instance, statement: StatementId, *, terminate: bool) -> bool:
-    """Cancel a statement, or end its session; False if it has ended, or was to be cancelled and has written meanwhile.
+    """Cancel a statement or terminate its session. Raises `PostgresError`.
 
-    Raises PostgresError.
+    Returns False if the statement has finished or, for a cancel, if its transaction has since written.
     """
     rows = await instance.get_session("activity").fetch(_TERMINATE_QUERY if terminate else _CANCEL_QUERY, statement)
     return rows == [(True,)]

@@ -1,4 +1,4 @@
-"""What the statements of clients use: processor time, and room for temporary files."""
+"""Measurement of the CPU time and temporary file usage of statements."""
 
 from __future__ import annotations
 
@@ -19,24 +19,24 @@ from holdfast.tuning.workload.types import ActiveSession, StatementId
 
 _PARALLEL_WORKERS_QUERY: Final = "SELECT leader_pid, pid FROM pg_stat_activity WHERE backend_type = 'parallel worker'"
 _TEMP_FILE_PID: Final = re.compile(r"pgsql_tmp(\d+)\.")
-"""Temporary files, and directories of those that a statement shares with its parallel workers, begin with a process."""
+"""Temporary files, and the directories shared with parallel workers, are named after the backend's PID."""
 
 
 class ResourceUsageTracker:
-    """Counts from the look on at which it saw a statement first: what came before is the session's, not its own."""
+    """Usage per statement. CPU time counts from the first poll that saw it, to exclude the session's earlier work."""
 
     def __init__(self, instance: Instance) -> None:
         self._instance = instance
         self._cpu_times: dict[StatementId, _StatementCpuTime] = {}
 
     async def measure(self, sessions: Sequence[ActiveSession]) -> tuple[ActiveSession, ...]:
-        """The same sessions with what they use; raises PostgresError."""
+        """Return the sessions with ``cpu_ms`` and ``temp_bytes`` filled in. Raises `PostgresError`."""
         workers: dict[int, list[int]] = defaultdict(list)
         for leader, pid in await self._instance.get_session("activity").fetch(_PARALLEL_WORKERS_QUERY):
             workers[leader].append(pid)
         scan = partial(measure_temp_files, self._instance.layout.data_dir)
         temp_sizes: Mapping[int, int] = {}
-        with suppress(DiskTimeoutError, OSError):  # all other limits are needed most when the disk has too much to do
+        with suppress(DiskTimeoutError, OSError):  # the other limits matter most when the disk is overloaded
             temp_sizes = await self._instance.disk.call(
                 "temporary files", scan, self._instance.timeouts.agent_statement_timeout_ms
             )
@@ -59,7 +59,7 @@ class ResourceUsageTracker:
 
 
 class _StatementCpuTime:
-    """That of one statement: its session's process, and parallel workers, also those that have ended."""
+    """CPU time of a backend and its parallel workers, including workers that have exited."""
 
     def __init__(self, pid: int) -> None:
         self._pid = pid
@@ -67,7 +67,6 @@ class _StatementCpuTime:
         self._cpu_ms = {pid: self._baseline_ms}
 
     def sample_ms(self, workers: Iterable[int]) -> int:
-        """Milliseconds so far."""
         for pid in (self._pid, *workers):
             cpu_ms = _read_cpu_ms(pid)
             if cpu_ms is not None:
@@ -76,7 +75,6 @@ class _StatementCpuTime:
 
 
 def _read_cpu_ms(pid: int) -> int | None:
-    """What a process has used since it began; None if it has ended."""
     try:
         times = psutil.Process(pid).cpu_times()
     except psutil.Error:
@@ -85,7 +83,7 @@ def _read_cpu_ms(pid: int) -> int | None:
 
 
 def measure_temp_files(data_dir: Path) -> Mapping[int, int]:
-    """Room that temporary files take by the process that made them, in all tablespaces; raises OSError."""
+    """Return the bytes of temporary files by PID, in all tablespaces. Raises `OSError`."""
     sizes: dict[int, int] = defaultdict(int)
     for temp_dir in (data_dir / "base" / "pgsql_tmp", *(data_dir / "pg_tblspc").glob("*/PG_*/pgsql_tmp")):
         for path in temp_dir.glob("pgsql_tmp*"):
@@ -96,7 +94,6 @@ def measure_temp_files(data_dir: Path) -> Mapping[int, int]:
 
 
 def _measure_size(path: Path) -> int:
-    """Of a file, or of those in a directory; 0 if the statement has ended meanwhile."""
     try:
         return sum(map(_measure_size, path.iterdir())) if path.is_dir() else path.stat().st_size
     except FileNotFoundError:

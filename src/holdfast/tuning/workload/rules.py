@@ -1,9 +1,8 @@
-"""What lasts longer on a server than its class allows, or uses more of it, and how it is stopped.
+"""Detection of sessions that exceed the limits of their traffic class.
 
-A statement is cancelled. A session that has written is ended instead: it may be about to commit, and a commit that is
-cancelled while it waits for standbys is acknowledged although none has confirmed it (PostgreSQL manual, "Synchronous
-Replication"). A session that is ended acknowledges nothing more. On a standby nobody has written. Who keeps its replay
-waiting is no client's matter but PostgreSQL's (``max_standby_streaming_delay``), and nor are those who wait for replay.
+Normally the statement is cancelled. A session that has written is terminated instead, because a commit cancelled while
+waiting for standbys is acknowledged without their confirmation (PostgreSQL manual, "Synchronous Replication").
+Conflicts with replay on a standby are left to ``max_standby_streaming_delay``.
 """
 
 from __future__ import annotations
@@ -17,33 +16,31 @@ from holdfast.model.locks import find_root_blockers
 from holdfast.tuning.workload.types import ActiveSession, StatementId
 
 RULES: Final = {
-    "limit.cancel-ignored": "its statement was cancelled, and goes on",
-    "limit.blocking": "others have waited for its locks for longer than its class allows",
-    "limit.statement": "its statement has run for longer than its class allows",
-    "limit.cpu": "its statement has used more processor time than its class allows",
-    "limit.temp": "its temporary files take more room than its class allows",
-    "limit.idle": "it has stood still in an open transaction for longer than its class allows",
-    "limit.no-response": "its server has neither answered nor stopped it, well after the time that its class allows",
+    "limit.cancel-ignored": "the statement kept running after it was cancelled",
+    "limit.blocking": "the session blocked others for longer than its class allows",
+    "limit.statement": "the statement ran for longer than its class allows",
+    "limit.cpu": "the statement used more CPU time than its class allows",
+    "limit.temp": "the statement's temporary files are larger than its class allows",
+    "limit.idle": "the session was idle in a transaction for longer than its class allows",
+    "limit.no-response": "the server neither responded nor stopped the statement, well after its class's time limit",
 }
 
 REPORTED_WAITERS_MAX: Final = 3
-"""So many of those who waited are named."""
 
 
 @dataclass(frozen=True, slots=True)
 class LimitViolation:
-    """One session that is to be stopped: its statement cancelled, or the session ended."""
+    """Session whose statement must be cancelled, or which must be terminated."""
 
     session: ActiveSession
     traffic_class: str
     rule: str
     measurements: Mapping[str, int]
-    """``spent_ms``, the limit, and what was measured against it if that is not the time."""
+    """``elapsed_ms``, the limit, and the measured value if the limit is not on elapsed time."""
     blocked_count: int
-    """How many sessions waited for its locks, one behind the other."""
+    """Sessions blocked directly or indirectly by this one."""
     should_terminate: bool
     longest_blocked: tuple[ActiveSession, ...] = ()
-    """Those of them who have waited longest, `REPORTED_WAITERS_MAX` at most."""
 
 
 def find_violations(
@@ -52,14 +49,14 @@ def find_violations(
     cancelled_ms: Mapping[StatementId, int],
     grace_ms: int,
 ) -> Iterator[LimitViolation]:
-    """Who is to be stopped now.
+    """Yield the sessions to stop.
 
-    ``cancelled_ms``: how long ago statements were cancelled; after ``grace_ms`` one that goes on costs its session.
+    ``cancelled_ms`` holds the time since each statement was cancelled. After ``grace_ms``, its session is terminated.
     """
     queues = _build_lock_queues(sessions)
     for session in sessions:
         if session.is_waiting_for_standbys:
-            continue  # that is the cluster's doing; and see above
+            continue  # not the client's fault, and unsafe to cancel
         name = classify_session(classes, session.user, session.database, session.application_name)
         queue = queues.get(session.id[0], [])
         since_ms = cancelled_ms.get(session.id) if session.is_active else None
@@ -79,7 +76,7 @@ def find_violations(
 def _check_limits(
     session: ActiveSession, limits: TrafficClass, queue: Sequence[ActiveSession]
 ) -> tuple[str, Mapping[str, int]] | None:
-    """The rule, and the figures."""
+    """Return the first violated rule with its measurements, or None."""
     blocking = "limit.blocking", queue[0].blocked_ms if queue else 0, limits.max_blocking_ms
     running = "limit.statement", session.elapsed_ms, limits.statement_timeout_ms
     idle = "limit.idle", session.elapsed_ms, limits.idle_in_transaction_timeout_ms
@@ -99,7 +96,7 @@ def _build_measurements(elapsed_ms: int, limit_ms: int) -> Mapping[str, int]:
 
 
 def _build_lock_queues(sessions: Sequence[ActiveSession]) -> dict[int, list[ActiveSession]]:
-    """Who stands at the head of a queue for locks, and who is behind him, the longest first."""
+    """Map the PID at the head of each lock queue to its waiters, longest wait first."""
     waits_for = {s.id[0]: s.blocked_by for s in sessions if s.blocked_by}
     queues: dict[int, list[ActiveSession]] = {}
     for session in sorted((s for s in sessions if s.blocked_by), key=lambda s: -s.blocked_ms):

@@ -1,4 +1,4 @@
-"""The agent keeps the limits that the policy gives to classes, on a standby, too, and says whom it stopped."""
+"""Agent service that enforces traffic class limits on the primary and on standbys."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ log = structlog.get_logger(__name__)
 
 
 class ClassLimitEnforcer:
-    """Looks again and again, while the node ``serves`` and a class has a limit."""
+    """Polling loop that stops sessions over their limits and records them in the event log."""
 
     def __init__(self, agent: AgentContext, instance: Instance, on_stopped: Callable[[LimitViolation], None]) -> None:
         self._agent = agent
@@ -32,10 +32,8 @@ class ClassLimitEnforcer:
         self._resource_usage = ResourceUsageTracker(instance)
         self._on_stopped = on_stopped
         self._cancelled_at_ms: dict[StatementId, int] = {}
-        """When each was cancelled (monotonic)."""
 
     async def run(self) -> None:
-        """Look, for ever."""
         while True:
             await asyncio.sleep(self._timeouts.limit_check_interval_ms / 1000)
             policy = self._agent.policy

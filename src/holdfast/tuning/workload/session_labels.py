@@ -1,4 +1,4 @@
-"""How the journal names somebody's session: whose it is, and its statement without the values."""
+"""Descriptions of sessions for the event log, with the constants removed from their statements."""
 
 from __future__ import annotations
 
@@ -6,11 +6,9 @@ from holdfast.sql.fingerprint import fingerprint
 
 
 def normalize_statement(statement: str) -> str:
-    """A statement without its values."""
     return fingerprint(statement.encode(errors="replace")).text
 
 
 def describe_session(user: str, database: str, application_name: str, statement: str) -> str:
-    """One of several; without a user nobody knows who it was."""
-    client = f"{user} in {database} ({application_name or 'no application_name'})" if user else "one"
+    client = f"{user} in {database} ({application_name or 'no application_name'})" if user else "unknown client"
     return f"{client}: {normalize_statement(statement)}"

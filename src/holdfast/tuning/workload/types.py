@@ -1,42 +1,41 @@
-"""What a client's session has under way on a server, as that shows it."""
+"""Client sessions and deadlocks as seen on the server."""
 
 from __future__ import annotations
 
 from dataclasses import dataclass
 
 StatementId = tuple[int, str, str]
-"""The process of a session, and when it and its last statement began, in the server's words."""
+"""PID, ``backend_start`` and ``query_start`` from pg_stat_activity."""
 
 
 @dataclass(frozen=True, slots=True)
 class ActiveSession:
-    """A session that runs a statement, or stands still in an open transaction."""
+    """Session that is running a statement or is idle in a transaction."""
 
     id: StatementId
     user: str
     database: str
     application_name: str
     address: str
-    """Of the client as the server sees it: behind a proxy, the proxy's."""
+    """Client address as the server sees it, which is the proxy's address for proxied clients."""
     is_active: bool
     elapsed_ms: int
-    """Since the statement began, or since the session last did something in its transaction."""
+    """Time since the statement began, or since the session became idle in its transaction."""
     has_written: bool
-    """Whether its transaction has an id: its end may be a commit that standbys have to confirm."""
+    """True if the transaction has an XID, so that its commit may wait for standbys."""
     is_waiting_for_standbys: bool
     query: str
     blocked_by: tuple[int, ...] = ()
     blocked_ms: int = 0
-    """For how long it has been waiting for a lock."""
     cpu_ms: int = 0
-    """Processor time of its statement, with its parallel workers; 0 unless it was measured."""
+    """CPU time of the statement and its parallel workers; 0 if not measured."""
     temp_bytes: int = 0
-    """Its temporary files; 0 unless they were measured."""
+    """Size of its temporary files; 0 if not measured."""
 
 
 @dataclass(frozen=True, slots=True)
 class DeadlockParticipant:
-    """One of those who waited for each other. Who it was is empty if its session has ended meanwhile."""
+    """Session in a deadlock. User, database and application are empty if it has since ended."""
 
     user: str
     database: str
@@ -46,7 +45,5 @@ class DeadlockParticipant:
 
 @dataclass(frozen=True, slots=True)
 class Deadlock:
-    """A ring of sessions that waited for each other, until the server cancelled one statement."""
-
     victim: DeadlockParticipant
     others: tuple[DeadlockParticipant, ...]
