@@ -8,7 +8,7 @@ from holdfast.dcs.hlc import sort_causally
 from holdfast.ha.actions import WaitCondition
 from holdfast.model.event import Event
 
-PHASES = ("detect", "recruit", "choose", "promote", "barrier", "reroute")
+PHASES = ("detect", "elect", "choose", "promote", "barrier", "reroute")
 """Phases in order. Together they span the time from the fault to the first acknowledged write."""
 
 PHASE_END_EVENTS = {
@@ -22,7 +22,7 @@ PHASE_END_EVENTS = {
 
 PHASE_DESCRIPTIONS = {
     "detect": "until a new epoch was opened",
-    "recruit": "until enough standbys had stopped streaming from the old primary",
+    "elect": "until enough standbys had stopped streaming from the old primary",
     "choose": "until the standby with the most WAL was chosen",
     "promote": "until that standby had left recovery",
     "barrier": "until the barrier was replicated and the primary accepted writes",
@@ -91,7 +91,7 @@ def _find_end_times_by_epoch(events: Sequence[Event], epoch_before: int) -> list
             by_kind = {n: [ms for ms in times_ms if ms <= by_kind["barrier"][0]] for n, times_ms in by_kind.items()}
         if by_kind["choose"]:
             # A node that joins after the choice, such as the old primary, did not delay it.
-            by_kind["recruit"] = [ms for ms in by_kind["recruit"] if ms <= by_kind["choose"][-1]]
+            by_kind["elect"] = [ms for ms in by_kind["elect"] if ms <= by_kind["choose"][-1]]
         # "detect" and "barrier" end at their first event, the other phases at their last.
         end_times = {n: t[0] if n in ("detect", "barrier") else t[-1] for n, t in by_kind.items() if t}
         if end_times:

@@ -10,8 +10,6 @@ from holdfast.model.errors import ConfigurationError
 
 async def read_captures(cluster: ClusterClient) -> tuple[list[CaptureManifest], list[str]]:
     """Return all captures, oldest first, and the names of the unreachable agents."""
-    from aiohttp import ClientError
-
     captures: list[CaptureManifest] = []
     unreachable: list[str] = []
     for name in cluster.nodes:

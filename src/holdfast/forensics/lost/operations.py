@@ -35,8 +35,6 @@ SELECT k.key, current_database(), n.nspname, c.relname
 
 async def read_lost_reports(cluster: ClusterClient) -> tuple[list[LostTransactionReport], list[str]]:
     """Return all reports, oldest epoch first, and the names of the unreachable agents."""
-    from aiohttp import ClientError
-
     reports: list[LostTransactionReport] = []
     unreachable: list[str] = []
     for name in cluster.nodes:
