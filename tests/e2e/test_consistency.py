@@ -17,7 +17,7 @@ import psycopg
 import pytest
 
 from holdfast.api.requests import send_request
-from holdfast.forensics.consistency.operations import ComparisonProgress, DutyCycle, compare_standbys
+from holdfast.forensics.consistency.operations import ComparisonProgress, Throttle, compare_standbys
 from holdfast.model.errors import ConfigurationError
 from holdfast.model.quoting import format_name
 from holdfast.ops.status import read_status
@@ -32,7 +32,7 @@ from tests.support.postgres.hostile import DATABASE, SCHEMA, TABLE, HostileDatab
 pytestmark = pytest.mark.live
 BLOCK_BYTES = 8192
 _XMIN_COMMITTED, _XMIN_INVALID = 0x0100, 0x0200
-FAST = DutyCycle(1.0)
+FAST = Throttle(1.0)
 
 
 async def holdfast(cluster: LocalCluster, *words: str) -> tuple[int, dict[str, Any]]:

@@ -56,7 +56,7 @@ def consistency(
     PostgreSQL cannot read what it has.
     """
     from holdfast.api.requests import record_audit_event
-    from holdfast.forensics.consistency.operations import DutyCycle, compare_standbys, exclude_from_reads
+    from holdfast.forensics.consistency.operations import Throttle, compare_standbys, exclude_from_reads
 
     bars = ProgressBars(hidden=as_json)
 
@@ -66,14 +66,14 @@ def consistency(
     async def work(cluster: ClusterClient) -> tuple[list[ConsistencyReport], list[str]]:
         try:
             results = await compare_standbys(
-                cluster, nodes, tables, DutyCycle(share), check_indexes=indexes, progress=show
+                cluster, nodes, tables, Throttle(share), check_indexes=indexes, progress=show
             )
             inconsistent = [] if keep_reading else [r.node for r in results if not r.is_standby_intact]
             for node in inconsistent:
                 await exclude_from_reads(cluster, node)
             outcome = "; ".join(_format_summary(result) for result in results)
             await record_audit_event(
-                cluster, "parity.checked", outcome=outcome, holds=all(p.is_consistent for p in results)
+                cluster, "consistency.checked", outcome=outcome, holds=all(p.is_consistent for p in results)
             )
             return results, inconsistent
         finally:

@@ -40,6 +40,8 @@ _CAPTURE_EVENT_KINDS = ("capture.done", "capture.partial", "capture.failed", "sn
 
 @dataclass(frozen=True, slots=True)
 class FailoverPhase:
+    """Duration of one phase of a failover."""
+
     name: str
     ms: float
     description: str

@@ -226,7 +226,8 @@ def _find_prior_degradation(
     ]
     if matching:
         evidence = tuple(
-            f"{e.source}, {format_duration(max(0.0, history.began_at_ms - e.time_ms))} before: {e.detail.get('evidence')}"
+            f"{e.source}, {format_duration(max(0.0, history.began_at_ms - e.time_ms))} before: "
+            f"{e.detail.get('evidence')}"
             for e in matching[-3:]
         )
         yield PossibleCause("the primary was degraded before it failed", evidence, "what changed at that time")

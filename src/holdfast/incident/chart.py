@@ -30,6 +30,8 @@ class ChartMarker(NamedTuple):
 
 
 class Chart(NamedTuple):
+    """Panels, milestone markers and the labels of the time axis."""
+
     panels: tuple[ChartPanel, ...]
     markers: tuple[ChartMarker, ...]
     start_label: str

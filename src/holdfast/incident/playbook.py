@@ -36,9 +36,9 @@ STEPS = (
     PlaybookStep("I", "isolate", "cut the old primary off from standbys and clients", (), "it acknowledges no commits"),
     PlaybookStep("L", "load shed", "admit only part of the normal load", ("F",), "the new primary is not overloaded"),
     PlaybookStep("O", "offline snapshot", "capture the old primary before changing it", ("I",), "its state at failure"),
-    PlaybookStep("V", "verify parity", "list lost transactions and compare nodes", ("F", "O"), "extent of data loss"),
+    PlaybookStep("V", "verify data", "list lost transactions and compare nodes", ("F", "O"), "extent of data loss"),
     PlaybookStep("E", "ease traffic back", "raise the limit gradually", ("L",), "the new primary carries the load"),
-    PlaybookStep("R", "retrospective", "write the incident report", ("F", "A", "V", "E"), "recommended changes"),
+    PlaybookStep("R", "report", "write the incident report", ("F", "A", "V", "E"), "recommended changes"),
 )
 
 _BY_LETTER = {step.letter: step for step in STEPS}
@@ -58,6 +58,8 @@ def find_concurrent_steps(letter: str) -> tuple[str, ...]:
 
 
 class StepState(StrEnum):
+    """State of a playbook step."""
+
     WAITING = "waiting"
     RUNNING = "running"
     DONE = "done"
@@ -65,6 +67,8 @@ class StepState(StrEnum):
 
 
 class SkipReason(StrEnum):
+    """Reason why a step was not done, as shown in reports."""
+
     PLANNED = "planned switchover: no node failed"
     SAME_LEADER = "the same node is the primary again"
     NO_PROXY_REPORT = "no proxy reported held statements"
@@ -76,6 +80,8 @@ class SkipReason(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class FailoverEvidence:
+    """New primary and the time until it accepted writes."""
+
     leader: str
     epoch: int
     after_ms: int
@@ -89,6 +95,8 @@ class FailoverEvidence:
 
 @dataclass(frozen=True, slots=True)
 class HoldEvidence:
+    """Held and failed statements, summed over all proxies."""
+
     proxies: tuple[str, ...]
     held: int
     failed: int
@@ -133,6 +141,8 @@ class IsolationEvidence:
 
 @dataclass(frozen=True, slots=True)
 class LoadShedEvidence:
+    """Initial concurrency limit of the ramp."""
+
     proxies: tuple[str, ...]
     limit: int
     percent: int
@@ -144,6 +154,8 @@ class LoadShedEvidence:
 
 @dataclass(frozen=True, slots=True)
 class CaptureEvidence:
+    """Location and size of the old primary's capture."""
+
     directory: str
     files: int
     size_bytes: int
@@ -187,6 +199,8 @@ class VerificationEvidence:
 
 @dataclass(frozen=True, slots=True)
 class RampEvidence:
+    """Length of the completed ramp."""
+
     steps: int
     duration_ms: int
 
@@ -197,6 +211,8 @@ class RampEvidence:
 
 @dataclass(frozen=True, slots=True)
 class ReportEvidence:
+    """Author and files of the incident report."""
+
     author: str
     files: tuple[str, ...]
 
@@ -438,7 +454,7 @@ def _evaluate_verification(
     if history.rejoined_ms is None:
         return StepStatus(step, StepState.RUNNING, began_ms, note=f"{history.old_primary} has not rejoined yet")
     rows = context.find_events("rows.salvaged", "rows.partially_salvaged", source=history.old_primary)
-    checks = context.find_events("parity.checked")
+    checks = context.find_events("consistency.checked")
     ended_ms = max(history.rejoined_ms, *(context.get_offset_ms(e) for e in (*listed, *rows, *checks)), began_ms)
     evidence = VerificationEvidence(
         context.nothing_lost,

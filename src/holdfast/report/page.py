@@ -62,7 +62,6 @@ def to_datetime(at_ms: float) -> datetime:
 
 def write_report_file(path: Path, text: str) -> None:
     """Write a file atomically. Raises `HostEnvironmentError`."""
-    temp_path = path.with_name(f".{path.name}.part")
     try:
         path.parent.mkdir(parents=True, exist_ok=True)
         write_atomically(path, text, None, get_default_mode())

@@ -14,13 +14,17 @@ ENCRYPTED_SUFFIX = ".age"
 
 
 class Readable(Protocol):
-    def read(self, size: int = -1, /) -> bytes: ...  # noqa: D102
+    """Input stream as required by pyrage."""
+
+    def read(self, size: int = -1, /) -> bytes: ...
 
 
 class Writable(Protocol):
-    def write(self, data: bytes, /) -> int: ...  # noqa: D102
+    """Output stream as required by pyrage."""
 
-    def flush(self) -> None: ...  # noqa: D102
+    def write(self, data: bytes, /) -> int: ...
+
+    def flush(self) -> None: ...
 
 
 class Encryptor:

@@ -79,7 +79,7 @@ class S3Bucket:
     async def put(self, key: str, path: Path, sha256: str) -> None:
         """Create or replace an object. Raises `HostEnvironmentError`, or `OSError` if the file is missing.
 
-        The object is created only if the file still matches ``sha256``. The server verifies the SHA-256 of each request.
+        The object is created only if the file still matches ``sha256``. The server also verifies each request.
         """
         from obstore.exceptions import BaseError
 

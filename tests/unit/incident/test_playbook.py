@@ -53,7 +53,7 @@ WHOLE = [
     event(
         20_000,
         "commands",
-        "parity.checked",
+        "consistency.checked",
         2,
         None,
         outcome="n1 has what n2 has",

@@ -107,7 +107,8 @@ class CaptureCollector:
                 future.cancel()
                 raise HostEnvironmentError(
                     f"capture of {job.layout.data_dir} to {self.directory} did not finish within "
-                    f"{job.request.timeout_s + 2 * _GRACE_PERIOD_S:.0f} s. Check for a hung file system or CPU starvation"
+                    f"{job.request.timeout_s + 2 * _GRACE_PERIOD_S:.0f} s. Check for a hung file system "
+                    "or CPU starvation"
                 )
             return future.result()
         except (CaptureCancelledError, PostgresError) as error:

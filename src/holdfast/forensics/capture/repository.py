@@ -36,6 +36,8 @@ def get_captures_dir(settings: CaptureSettings, state_dir: Path) -> Path:
 
 @dataclass(frozen=True, slots=True)
 class VerificationProblem:
+    """File that does not match the manifest."""
+
     path: str
     message: str
 

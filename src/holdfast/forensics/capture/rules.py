@@ -61,6 +61,8 @@ class CaptureLimits:
 
 @dataclass(frozen=True, slots=True)
 class CapturePlan:
+    """Files to capture, in order, and the omitted ones."""
+
     items: tuple[CaptureItem, ...]
     omitted: tuple[OmittedItem, ...]
 

@@ -34,6 +34,8 @@ JsonRow = Mapping[str, JsonValue]
 
 
 class SymptomKind(StrEnum):
+    """Category of a symptom, as stored in the event log."""
+
     LOCKS = "locks"
     LONG_QUERY = "long_query"
     IDENTICAL_QUERIES = "identical_queries"
@@ -45,6 +47,8 @@ class SymptomKind(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class Symptom:
+    """Sign of trouble in a diagnostic snapshot."""
+
     kind: SymptomKind
     message: str
 

@@ -44,6 +44,8 @@ class UploadDestination(Protocol):
 
 
 class CaptureUploader:
+    """Resumable upload of one node's captures."""
+
     def __init__(self, destination: UploadDestination, base: Path, node: str) -> None:
         self._destination = destination
         self._base_dir = base
@@ -88,6 +90,8 @@ def create_uploader(settings: CaptureSettings, state_dir: Path, node: str) -> Ca
 
 
 class S3Destination:
+    """Key prefix in an S3 bucket."""
+
     def __init__(self, settings: CaptureSettings, endpoint: str, key_file: Path) -> None:
         parts = urlsplit(str(settings.upload_url))
         self.url = str(settings.upload_url).rstrip("/")

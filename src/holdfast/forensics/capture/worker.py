@@ -76,6 +76,8 @@ ProgressCallback = Callable[[str, float | None], None]
 
 @dataclass(frozen=True, slots=True)
 class CaptureJob:
+    """Inputs of a `CaptureWorker`."""
+
     node: str
     incarnation: str
     identity: str
@@ -107,6 +109,8 @@ def find_existing_capture(captures_dir: Path, node: str, identity: str) -> Captu
 
 
 class CaptureWorker:
+    """One attempt at a capture."""
+
     def __init__(self, job: CaptureJob, cancelled: threading.Event, progress: ProgressCallback) -> None:
         self._job = job
         self._cancelled = cancelled

@@ -36,8 +36,8 @@ _MAX_KEYS_SHOWN = 5
 
 
 @dataclass(frozen=True, slots=True)
-class DutyCycle:
-    """Throttle. A ``fraction`` of 0.25 means a pause of three seconds after one second of work."""
+class Throttle:
+    """Load limit. A ``fraction`` of 0.25 means a pause of three seconds after one second of work."""
 
     fraction: float
 
@@ -47,6 +47,8 @@ class DutyCycle:
 
 @dataclass(frozen=True, slots=True)
 class ComparisonProgress:
+    """Progress for one standby, in blocks of the primary's tables."""
+
     node: str
     table: str
     done_blocks: int
@@ -57,7 +59,7 @@ async def compare_standbys(
     cluster: ClusterClient,
     nodes: Sequence[str],
     tables: Sequence[str],
-    duty_cycle: DutyCycle,
+    throttle: Throttle,
     *,
     check_indexes: bool,
     progress: Callable[[ComparisonProgress], None],
@@ -78,7 +80,7 @@ async def compare_standbys(
             raise ConfigurationError(f"{name} is {role}; the standbys are {', '.join(standbys)}")
     return [
         await _StandbyComparison(
-            cluster, primary, node, cluster_state.committed.epoch, duty_cycle, check_indexes, progress
+            cluster, primary, node, cluster_state.committed.epoch, throttle, check_indexes, progress
         ).run(tables)
         for node in nodes or standbys
     ]
@@ -95,7 +97,7 @@ class _StandbyComparison:
     primary_name: str
     node: str
     timeline: int
-    duty_cycle: DutyCycle
+    throttle: Throttle
     check_indexes: bool
     progress: Callable[[ComparisonProgress], None]
     _tables: int = 0
@@ -206,7 +208,7 @@ class _StandbyComparison:
             self._rows += primary_sum.rows
         self._done_blocks += (chunks[-1].end or max(table.blocks, 1)) - chunks[0].first
         self.progress(ComparisonProgress(self.node, str(table), self._done_blocks, self._total_blocks))
-        await self.duty_cycle.pause(time.monotonic() - started_s)
+        await self.throttle.pause(time.monotonic() - started_s)
         return differing
 
     async def _compare_rows(

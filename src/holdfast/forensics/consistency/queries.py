@@ -98,6 +98,8 @@ class BlockRange:
 
 @dataclass(frozen=True, slots=True)
 class ChunkChecksum:
+    """Row count and hash of the visible rows in a block range."""
+
     rows: int
     digest: int
 

@@ -19,7 +19,7 @@ _SESSION_SETUP_SQL = (
     "SET bytea_output = 'hex'; SET client_encoding = 'UTF8'"
 )
 _DEFAULTS = {"application_name": "holdfast_reconcile", "connect_timeout": "10"}
-_PASSWORD_HINT = "Use PGPASSFILE (or ~/.pgpass), PGPASSWORD or a service file for the password"
+_CREDENTIALS_HINT = "Use PGPASSFILE (or ~/.pgpass), PGPASSWORD or a service file for the password"
 
 
 def is_dsn(ledger: str) -> bool:
@@ -44,7 +44,7 @@ class QueryLedger:
             ) from error
         if settings.get("password"):
             raise ConfigurationError(
-                f"--ledger: a password on the command line is visible to other users. {_PASSWORD_HINT}"
+                f"--ledger: a password on the command line is visible to other users. {_CREDENTIALS_HINT}"
             )
         self._conninfo = make_conninfo(dsn, **{k: v for k, v in _DEFAULTS.items() if k not in settings})
 
@@ -55,7 +55,7 @@ class QueryLedger:
         try:
             connection = psycopg.connect(self._conninfo, autocommit=True)
         except psycopg.Error as error:
-            hint = f" {_PASSWORD_HINT}." if "password" in str(error) else ""
+            hint = f" {_CREDENTIALS_HINT}." if "password" in str(error) else ""
             raise ConfigurationError(f"--ledger: could not connect: {str(error).strip()}.{hint}") from error
         with connection:
             try:

@@ -14,6 +14,8 @@ ComparedValues = tuple[str | None, ...]
 
 
 class ReconcileAction(StrEnum):
+    """Action recommended for a ledger entry or lost row."""
+
     REAPPLY = "re-apply"
     REFUND = "refund"
     DIFFERS = "differs"

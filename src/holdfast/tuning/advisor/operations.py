@@ -21,6 +21,8 @@ from holdfast.tuning.advisor.types import IndexProposal
 
 
 class SuggestionStatus(StrEnum):
+    """Current state of a suggested index on the primary."""
+
     MISSING = "missing"
     EXISTS = "exists"
     """An index with these leading columns exists."""

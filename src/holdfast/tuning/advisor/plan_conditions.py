@@ -16,6 +16,8 @@ from holdfast.sql.lexer import SqlToken, TokenKind, split_statements
 
 
 class PredicateKind(Enum):
+    """Comparison that a B-tree index can serve."""
+
     EQUAL = auto()
     IN_LIST = auto()
     IS_NULL = auto()

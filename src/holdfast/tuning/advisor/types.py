@@ -38,6 +38,8 @@ class TableIndex:
 
 @dataclass(frozen=True, slots=True)
 class TableStats:
+    """Size, column statistics and indexes of a table."""
+
     schema: str
     name: str
     rows: float

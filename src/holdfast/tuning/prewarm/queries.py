@@ -96,6 +96,8 @@ SELECT coalesce(sum({schema}.pg_prewarm(relation, 'buffer'::text, fork, first, l
 
 
 class ExtensionMissingError(PostgresError):
+    """Required extension that is not installed in a database."""
+
     def __init__(self, extension: str, database: str) -> None:
         super().__init__(
             f"extension {extension} is not installed in database {database}. Run `CREATE EXTENSION {extension}` there "

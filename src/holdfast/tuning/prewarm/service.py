@@ -32,6 +32,8 @@ def compute_throttle_delay_ms(read_bytes: int, duration_ms: float, mib_per_s: in
 
 
 class HotBlockClient(Protocol):
+    """Access to the primary's hot block list."""
+
     async def fetch_hot_blocks(self, api_url: str) -> str:
         """Return another agent's hot block list. Raises `OSError` or `TimeoutError`."""
         ...

@@ -17,6 +17,8 @@ log = structlog.get_logger(__name__)
 
 
 class DeadlockMonitor:
+    """Polling loop over the primary's server log."""
+
     def __init__(self, agent: AgentContext, instance: Instance) -> None:
         self._agent = agent
         self._timeouts = agent.settings.timeouts

@@ -45,5 +45,7 @@ class DeadlockParticipant:
 
 @dataclass(frozen=True, slots=True)
 class Deadlock:
+    """Deadlock, with the session that PostgreSQL aborted as ``victim``."""
+
     victim: DeadlockParticipant
     others: tuple[DeadlockParticipant, ...]

@@ -143,7 +143,7 @@ class _SalvageJob:
             yield compute_net_changes(entry, self.wal.get_writes(entry))
 
     def _find_first_consistent_lsn(self, committed: Sequence[LostTransaction]) -> Lsn:
-        """Return the earliest LSN at which the copy is consistent: the divergence point, or after a later checkpoint."""
+        """Return the first LSN at which the copy is consistent: the divergence point, or after a checkpoint."""
         needed = max(self.control.checkpoint, self.control.min_recovery_lsn)
         if self.report.divergence_lsn > needed:
             return self.report.divergence_lsn

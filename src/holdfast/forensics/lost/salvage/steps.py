@@ -33,6 +33,8 @@ class TupleChange:
 
 @dataclass(frozen=True, slots=True)
 class TransactionChanges:
+    """Net row changes of one transaction, in order."""
+
     transaction: LostTransaction
     changes: tuple[TupleChange, ...]
 

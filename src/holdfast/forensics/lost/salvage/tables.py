@@ -81,6 +81,8 @@ SELECT r.rolname FROM pg_roles r, pg_class c
 
 
 class VisibleTuple(NamedTuple):
+    """Tuple visible at the current replay position."""
+
     location: TupleLocation
     xmin: int
     table: TableDefinition
