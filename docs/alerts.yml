@@ -1,14 +1,14 @@
-# Rules for Prometheus to begin with: see monitoring.md.
+# Example alerting rules for Prometheus; see admin/monitoring.md.
 groups:
   - name: holdfast
     rules:
       - alert: HoldfastNoPrimary
         expr: holdfast_proxy_serving == 0
         for: 15s
-        annotations: {summary: "Writes wait: `holdfast status` says what for."}
-      - alert: HoldfastNeedsAPerson
+        annotations: {summary: "The proxy has no primary and holds writes: `holdfast status` shows the cause."}
+      - alert: HoldfastOperatorActionRequired
         expr: holdfast_node_alarm == 1
-        annotations: {summary: "An agent cannot go on by itself: `holdfast status` says what to do."}
+        annotations: {summary: "An agent needs operator action: `holdfast status` shows the cause and the fix."}
       - alert: HoldfastHealthAlarm
         expr: holdfast_node_findings{severity="alarm"} > 0
         for: 15s
@@ -30,21 +30,21 @@ groups:
         expr: holdfast_node_primary + holdfast_node_streaming == 0 and on (instance) holdfast_node_disk_free_bytes
         for: 1m
         annotations: {summary: "A standby does not stream: `holdfast status` shows why."}
-      - alert: HoldfastCriticalRefused
+      - alert: HoldfastCriticalStatementsRejected
         expr: increase(holdfast_proxy_statements_rejected_total{class="critical"}[5m]) > 0
-        annotations: {summary: "Critical statements are refused: `holdfast ramp show` says who has the places."}
+        annotations: {summary: "Critical statements are being rejected: `holdfast ramp show` shows the load of each class."}
       - alert: HoldfastPoolNearlyFull
         expr: holdfast_proxy_pools_nearly_full > 0
         for: 1m
-        annotations: {summary: "Raise proxy.default_pool_size if the server bears more, or shorten transactions."}
-      - alert: HoldfastStatementRefused
-        expr: holdfast_proxy_quarantined_queries{standing="refused"} > 0
-        annotations: {summary: "A statement may have killed a primary: `holdfast quarantine list`."}
-      - alert: HoldfastRampForgotten
+        annotations: {summary: "A connection pool is nearly exhausted: shorten transactions or raise proxy.default_pool_size."}
+      - alert: HoldfastQueryQuarantined
+        expr: holdfast_proxy_quarantined_queries{state="refused"} > 0
+        annotations: {summary: "A query is rejected because it may have crashed a primary: see `holdfast quarantine list`."}
+      - alert: HoldfastRampOnHold
         expr: holdfast_proxy_ramp_held == 1
         for: 30m
-        annotations: {summary: "Somebody holds the ramp: `holdfast ramp resume`."}
-      - alert: HoldfastStandbyLeftOut
+        annotations: {summary: "The admission ramp has been on hold for 30 minutes: run `holdfast ramp resume`."}
+      - alert: HoldfastStandbyNotReadable
         expr: holdfast_proxy_standby_readable == 0
         for: 5m
-        annotations: {summary: "A standby is too far behind to be read from: look at its disk and its long reads."}
+        annotations: {summary: "A standby lags too much to serve reads: check its storage and long-running queries."}

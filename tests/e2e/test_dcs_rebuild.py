@@ -87,7 +87,7 @@ async def test_an_older_register_raises_alarms_and_is_replaced(cluster: LocalClu
     now = await the_register(cluster)
     refused = await asyncio.to_thread(holdfast, "dcs", "rebuild", "--dir", cluster.layout.root, "--yes")
     assert refused.returncode == 1
-    assert f"the register of epoch {now.epoch} is in force: nothing to do" in refused.stderr
+    assert f"the cluster state of epoch {now.epoch} is valid: nothing to do" in refused.stderr
     async with await connect(cluster.write_dsn) as connection:
         await connection.execute("CREATE TABLE IF NOT EXISTS after_backup AS SELECT 1 AS id")
     await cluster.dcs().put(keys.cluster_state, old.to_json())
@@ -111,7 +111,7 @@ async def test_a_missing_agent_is_named_before_anything_is_written(cluster: Loca
         told = await asyncio.to_thread(
             holdfast, "dcs", "rebuild", "--dir", cluster.layout.root, "--ignore", absent, "--dry-run"
         )
-        assert f"RISK {absent}: could not have taken over alone" in told.stdout
+        assert f"RISK {absent}: could not have replaced" in told.stdout
         await recovered(cluster, "--ignore", absent, "--yes")
     await until_whole(cluster)
     assert (await the_register(cluster)).epoch > register.epoch

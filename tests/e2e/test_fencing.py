@@ -111,7 +111,7 @@ async def _lose_the_leader(
         await wait_until_epoch_serves(cluster, before.epoch + 1)
     await until_whole(cluster)
     fenced = await noted(cluster, "fence.done", 0)
-    assert (fenced.detail["node"], fenced.detail["outcome"]) == (leader, "exit status 3; it said: refused")
+    assert (fenced.detail["node"], fenced.detail["outcome"]) == (leader, "exit status 3; last output: refused")
     assert fenced.source != leader
     new = await the_leader(cluster)
     async with asyncio.timeout(WHOLE_S):

@@ -260,7 +260,7 @@ async def test_a_node_that_is_not_promotable_confirms_nothing_and_is_never_chose
     reporting, able = (n for n in ordered.nodes if n != leader)
     await send_request(ordered, "/policy", {"durability": "degrading", "nodes": {reporting: {"promotable": False}}})
     await until(ordered, lambda r: {m.node for m in r.committed.quorum.members} == {able})
-    with pytest.raises(HoldfastError, match="not to be promoted by policy"):
+    with pytest.raises(HoldfastError, match="is not promotable"):
         await switch_over(ordered, reporting)
 
 
@@ -268,9 +268,9 @@ async def test_a_wrong_policy_changes_nothing(ordered: LocalCluster) -> None:
     before = await ordered.read_policy()
     for changes, said in (
         ({"durability": "never"}, "policy durability: should be"),
-        ({"synchronous_node_count": 2}, "would stop all writes at the loss of one node"),
+        ({"synchronous_node_count": 2}, "would block all writes if one node failed"),
         ({"nodes": {"n9": {"priority": 1}}}, "there is no such node"),
-        ({"nodes": {"n3": {"promotable": False}}}, "nobody would take over"),
+        ({"nodes": {"n3": {"promotable": False}}}, "neither could be promoted without the other"),
     ):
         with pytest.raises(HoldfastError, match=said):
             await send_request(ordered, "/policy", changes)

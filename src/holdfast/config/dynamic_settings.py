@@ -1,6 +1,4 @@
-"""What people wish: values that are checked, and what a wrong one should have been, in words for those who write
-settings: pydantic's are for programmers.
-"""
+"""Validation of settings, with error messages for operators instead of pydantic's."""
 
 from __future__ import annotations
 
@@ -44,10 +42,22 @@ _BOUND_MESSAGES: Final = {
 }
 
 
-class DynamicSettings(BaseModel):
-    """Values that people set at run time. ``true`` is no number: whoever switches a bound on does not mean 1."""
+class Section(BaseModel):
+    """Base of all settings. The docstring of a field is its description for operators."""
 
-    model_config = ConfigDict(extra="forbid", frozen=True)
+    model_config = ConfigDict(extra="forbid", frozen=True, use_attribute_docstrings=True)
+
+    @classmethod
+    def __pydantic_init_subclass__(cls, **kwargs: Any) -> None:
+        for field in cls.model_fields.values():
+            field.description = " ".join((field.description or "").split())
+
+
+class DynamicSettings(Section):
+    """Base of run-time settings.
+
+    Booleans are rejected for numeric fields, so that ``true`` does not set a limit of 1.
+    """
 
     @field_validator("*", mode="before")
     @classmethod
@@ -60,7 +70,7 @@ class DynamicSettings(BaseModel):
 
 
 def format_validation_error(kind: str, message: str, context: Mapping[str, Any] | None) -> str:
-    """What a setting should have been, by pydantic's ``kind`` of error, its own words and its context."""
+    """Return the expectation that a value violates, given the type, message and context of pydantic's error."""
     context = context or {}
     if kind == "string_pattern_mismatch" and context.get("pattern") in _PATTERN_MESSAGES:
         return _PATTERN_MESSAGES[context["pattern"]]

@@ -1,24 +1,18 @@
-"""Every limit of Holdfast that is no time, each with its reason. Units are in the names; times are in ``timeouts``."""
+"""Failure detection thresholds other than timeouts."""
 
 from __future__ import annotations
 
-from pydantic import BaseModel, ConfigDict, Field
+from pydantic import Field
+
+from holdfast.config.dynamic_settings import Section
 
 
-class Thresholds(BaseModel):
-    """``[thresholds]``: from which measure on a verdict is passed. All processes of a cluster need the same ones."""
+class Thresholds(Section):
+    """``[thresholds]``: limits of the health checks. Use the same values on all agents and witnesses."""
 
-    model_config = ConfigDict(extra="forbid", frozen=True)
-
-    disk_full_bytes: int = Field(
-        32 * 1024 * 1024,
-        ge=0,
-        description="a data or log file system with less than this free is full: PostgreSQL stops when it cannot add "
-        "the next 16 MB of log",
-    )
-    disk_low_bytes: int = Field(
-        1024 * 1024 * 1024, ge=0, description="with less than this free, `status` and `forecast` warn"
-    )
-    overload_sessions_percent: int = Field(
-        95, ge=1, le=100, description="a primary with this share of the sessions that clients may have is overloaded"
-    )
+    disk_full_bytes: int = Field(32 * 1024 * 1024, ge=0)
+    """Free space below which a data or WAL file system is considered full."""
+    disk_low_bytes: int = Field(1024 * 1024 * 1024, ge=0)
+    """Free space below which `holdfast status` and `holdfast check failover` warn."""
+    overload_sessions_percent: int = Field(95, ge=1, le=100)
+    """Percentage of client connection slots in use at which the primary is reported as overloaded."""

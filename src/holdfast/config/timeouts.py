@@ -6,6 +6,8 @@ from typing import ClassVar, Self
 
 from pydantic import BaseModel, ConfigDict, Field, model_validator
 
+from holdfast.config.dynamic_settings import Section
+
 MAX_LEASE_MS = 120_000
 
 HTTP_ANONYMOUS_TIMEOUT_S = 5.0
@@ -20,186 +22,129 @@ ABANDONED_AUTH_QUERY_TIMEOUT_S = 1.0
 """Time that an authentication query may take to finish after its clients have left; cancelling it costs a backend."""
 
 
-class Timeouts(BaseModel):
+class Timeouts(Section):
     """``[timeouts]``: timeouts and intervals. Use the same values on all processes of a cluster."""
-
-    model_config = ConfigDict(extra="forbid", frozen=True)
 
     heartbeat_interval_ms: int = Field(500, ge=50, le=5000)
     """Interval between polls of each peer, and between heartbeat commits on the primary."""
-
     unreachable_timeout_ms: int = Field(1500, ge=300, le=60_000)
     """Time without a response on any path after which the primary is unreachable; three heartbeats by default."""
-
     hang_timeout_ms: int = Field(3000, ge=500, le=120_000)
     """Time without a commit or a new connection after which a reachable primary is considered hung."""
-
     confirmed_hang_timeout_ms: int = Field(1500, ge=500, le=120_000)
     """Replaces `hang_timeout_ms` if a commit is waiting and no PostgreSQL process uses any CPU."""
-
     storage_stall_timeout_ms: int = Field(3000, ge=500, le=120_000)
     """Time without a commit, while disk writes are blocked, after which the primary's storage is considered stalled."""
-
     confirmed_storage_stall_timeout_ms: int = Field(1500, ge=500, le=120_000)
     """Replaces `storage_stall_timeout_ms` if the agent's probe is also blocked and the device completes no write."""
-
     storage_probe_interval_ms: int = Field(500, ge=100, le=60_000)
     """Interval between the agent's fsync probes of the data file system."""
-
     health_stall_timeout_ms: int = Field(6000, ge=1000, le=600_000)
     """Time without progress (WAL receipt, replay, the HA loop, a peer) before a health check raises an alarm; half of
     it for etcd. Longer than the default `max_standby_streaming_delay`, so that ordinary conflicts raise none."""
-
     max_catch_up_ms: int = Field(30_000, ge=1000, le=86_400_000)
     """A standby that would need longer to receive or replay its WAL backlog raises an alarm. With the default of
     `hold_timeout_ms`, held statements would fail before its promotion completes."""
-
     archive_stall_timeout_ms: int = Field(10_000, ge=1000, le=86_400_000)
     """Time that the archiver may spend on one WAL segment before a health check raises an alarm."""
-
     slow_connect_threshold_ms: int = Field(500, ge=10, le=60_000)
     """Connection time above which the primary is reported as overloaded. This never causes a failover."""
-
     slow_commit_threshold_ms: int = Field(500, ge=10, le=60_000)
     """Local commit time above which the primary is reported as overloaded."""
-
     loop_interval_ms: int = Field(250, ge=20, le=5000)
     """Interval of the HA loop when idle. Events wake the agent immediately."""
-
     busy_loop_interval_ms: int = Field(10, ge=1, le=1000)
     """Interval of the HA loop during a failover or switchover."""
-
     peer_timeout_ms: int = Field(400, ge=20, le=10_000)
     """Timeout of one request to another agent; at most `heartbeat_interval_ms`."""
-
     walreceiver_exit_timeout_ms: int = Field(100, ge=10, le=10_000)
     """Time after a reload at which a remaining walreceiver gets SIGTERM. It never exits while replay is paused."""
-
     election_grace_ms: int = Field(150, ge=0, le=5000)
     """Time that an election with enough participants waits for more, which may have more WAL."""
-
     leader_restart_grace_ms: int = Field(2000, ge=0, le=60_000)
     """Time that the standbys have to elect a new primary before a crashed primary is restarted or chosen again."""
-
     election_timeout_ms: int = Field(3000, ge=200, le=120_000)
     """Time without progress after which an election is restarted in a new epoch; doubled for each restart."""
-
     promotion_timeout_ms: int = Field(5000, ge=500, le=300_000)
     """Time without progress of WAL replay or barrier replication after which a promotion is abandoned."""
-
     discard_wal_grace_ms: int = Field(3000, ge=0, le=600_000)
     """Time that a new primary waits for a synchronous standby before nodes with divergent WAL are rewound to serve as
     one.
     """
-
     max_phase_backoff_ms: int = Field(60_000, ge=1000, le=600_000)
     """Upper limit of the doubled election and promotion timeouts."""
-
     failover_cooldown_ms: int = Field(3000, ge=0, le=600_000)
     """Minimum time between two failovers decided by vote, so that two unhealthy nodes do not alternate."""
-
     standby_removal_timeout_ms: int = Field(5000, ge=500, le=600_000)
     """Time without streaming after which a standby is removed from `synchronous_standby_names`."""
-
     read_lease_ms: int = Field(1000, ge=200, le=60_000)
     """Time after the last quorum commit during which a proxy without etcd may return the primary's results.
 
     A candidate waits for its own value, so it must be equal on all nodes.
     """
-
     proxy_lease_s: int = Field(2, ge=1, le=60)
     """TTL of a proxy's etcd lease. A new primary waits this long for an unresponsive proxy."""
-
     leader_lease_ms: int = Field(3000, ge=500, le=MAX_LEASE_MS)
     """Duration of the primary's lease under asynchronous replication. A failover waits until it expires."""
-
     quorum_reload_wait_ms: int = Field(100, ge=10, le=10_000)
     """Time to wait for walsenders to apply new `synchronous_standby_names` before the HA loop continues."""
-
     switchover_notice_ms: int = Field(500, ge=0, le=60_000)
     """Time between announcing a switchover and holding statements, in which proxies close idle server connections."""
-
     switchover_drain_timeout_ms: int = Field(1000, ge=0, le=60_000)
     """Time that running transactions have to finish before the primary stops for a switchover."""
-
     switchover_stop_timeout_ms: int = Field(5000, ge=100, le=600_000)
     """Time that the primary has for its fast shutdown before the switchover is cancelled."""
-
     start_timeout_ms: int = Field(60_000, ge=1000, le=3_600_000)
     """Time that a starting server may go without recovery progress before it must accept connections."""
-
     agent_statement_timeout_ms: int = Field(2000, ge=50, le=60_000)
     """Timeout of one statement of the agent on its local server."""
-
     rewind_checkpoint_timeout_ms: int = Field(300_000, ge=1000, le=3_600_000)
     """Time for the source server of `pg_rewind` to complete a fast checkpoint."""
-
     salvage_timeout_ms: int = Field(60_000, ge=1000, le=86_400_000)
     """Time for extracting the rows of lost transactions, which delays the rejoin.
 
     Without reflinks, most of it goes into copying the data directory.
     """
-
     capture_upload_interval_ms: int = Field(60_000, ge=100, le=86_400_000)
     """Interval between attempts to upload a capture after its node has rejoined."""
-
     rejoin_timeout_ms: int = Field(20_000, ge=1000, le=600_000)
     """Time for a rewound node to start streaming, not counting WAL replay, before it is cloned instead."""
-
     probe_interval_ms: int = Field(1000, ge=100, le=60_000)
     """Interval at which each voter opens a test connection to the primary."""
-
     probe_timeout_ms: int = Field(1000, ge=50, le=60_000)
     """Timeout of a query on each voter's persistent connection to the primary."""
-
     durability_check_interval_ms: int = Field(1000, ge=100, le=600_000)
     """Interval at which an agent checks the settings that affect durability."""
-
     limit_check_interval_ms: int = Field(500, ge=100, le=60_000)
     """Interval at which agents and proxies enforce the time and resource limits of traffic classes."""
-
     prewarm_timeout_ms: int = Field(300_000, ge=0, le=3_600_000)
     """Time for a new primary to load the blocks that were cached on the former one."""
-
     cancel_grace_ms: int = Field(3000, ge=100, le=600_000)
     """Time for a statement cancelled by a class limit to end before its session is terminated."""
-
     slot_check_interval_ms: int = Field(2000, ge=100, le=600_000)
     """Interval at which replication slots are checked and, on standbys, advanced."""
-
     min_retry_delay_ms: int = Field(250, ge=1, le=60_000)
     """Delay before a failed action is retried; doubled for each consecutive failure."""
-
     max_retry_delay_ms: int = Field(10_000, ge=10, le=600_000)
     """Upper limit of the retry delay."""
-
     stop_timeout_ms: int = Field(10_000, ge=100, le=600_000)
     """Time for a fast shutdown outside a switchover before PostgreSQL is killed."""
-
     fence_timeout_ms: int = Field(1000, ge=10, le=60_000)
     """Time for an immediate shutdown before PostgreSQL is killed."""
-
     dcs_request_timeout_ms: int = Field(2000, ge=50, le=60_000)
     """Timeout of one request to an etcd endpoint."""
-
     dcs_hedge_delay_ms: int = Field(300, ge=20, le=10_000)
     """Time to wait for an etcd endpoint before also sending a read to the next one."""
-
     dcs_watch_timeout_ms: int = Field(1500, ge=200, le=60_000)
     """Time without an event or progress notification after which an etcd watch moves to another endpoint."""
-
     etcd_start_timeout_ms: int = Field(20_000, ge=500, le=600_000)
     """Time for the etcd of a local cluster (`holdfast up`) to start."""
-
     etcd_stop_timeout_ms: int = Field(10_000, ge=500, le=600_000)
     """Time for the etcd of a local cluster to exit after SIGTERM."""
-
     node_lease_s: int = Field(5, ge=1, le=300)
     """TTL of a node's record in etcd. Proxies stop routing reads to the node when it expires."""
-
     hold_timeout_ms: int = Field(30_000, ge=0, le=600_000)
     """Time that the proxy holds a statement while no server is available; it then fails with SQLSTATE 57P03."""
-
     server_connect_timeout_ms: int = Field(1000, ge=50, le=60_000)
     """Time for the proxy to open and authenticate a server connection."""
 
@@ -342,7 +287,7 @@ class ProxyTimeouts(BaseModel):
     min_reconnect_delay_ms: int = Field(10, ge=1, le=1000)
     """First delay after a refused server connection; doubled each time, and cut short by a cluster state change."""
     opt_out_retention_ms: int = Field(600_000, ge=1000, le=86_400_000)
-    """How long a session that lowered synchronous_commit is reported after it was last seen."""
+    """Time for which a session that lowered synchronous_commit is reported after it was last seen."""
     commit_verification_threshold_ms: int = Field(50, ge=1, le=60_000)
     """A commit that may have waited this long for its standbys is verified, in case the wait was cancelled."""
     commit_verification_interval_ms: int = Field(10, ge=1, le=1000)

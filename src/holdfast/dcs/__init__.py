@@ -1,1 +1,1 @@
-"""The register's home: the contract, an etcd client, an in-memory twin that passes the same suite."""
+"""The distributed configuration store: its interface, etcd and in-memory implementations, and the event log."""

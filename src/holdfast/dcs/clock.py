@@ -1,4 +1,4 @@
-"""The clock of one process: what it stamps its entries of the journal with, and what it has seen of others' clocks."""
+"""The hybrid logical clock of a process, which timestamps its events."""
 
 from __future__ import annotations
 
@@ -18,27 +18,25 @@ def _wall_us() -> int:
 
 
 class HybridClock:
-    """A hybrid logical clock (see `holdfast.dcs.hlc`); ``wall_us`` is Unix time in microseconds."""
+    """A clock as described in `holdfast.dcs.hlc`; ``wall_us`` returns Unix microseconds."""
 
     def __init__(self, wall_us: Callable[[], int] = _wall_us, max_drift_us: int = MAX_DRIFT_US) -> None:
         self._wall_us = wall_us
         self._max_drift_us = max_drift_us
         self.last = HlcTimestamp(0)
-        """The newest stamp given or seen."""
         self._is_skewed = False
 
     @property
     def wall_ms(self) -> float:
-        """The wall clock: Unix time, milliseconds."""
         return self._wall_us() / 1000
 
     def tick(self) -> HlcTimestamp:
-        """For something that happens, or is sent, now."""
+        """Return a timestamp for a local event or an outgoing message."""
         self.last = next_timestamp(self.last, self._wall_us())
         return self.last
 
     def observe(self, timestamp: HlcTimestamp) -> None:
-        """Something that carried this stamp arrived. One that is too far ahead is not followed; that is logged."""
+        """Advance to a received timestamp. One that is too far ahead is logged and ignored."""
         wall_us = self._wall_us()
         is_plausible = is_within_drift(timestamp, wall_us, self._max_drift_us)
         if is_plausible:

@@ -1,4 +1,4 @@
-"""The store on etcd: what each request of the contract is in etcd's words."""
+"""Implementation of `Dcs` on etcd."""
 
 from __future__ import annotations
 
@@ -40,16 +40,16 @@ from holdfast.model.errors import ConfigurationError, DcsUnavailableError, HostE
 from holdfast.model.event import ChainHead, Event
 
 _TRIM_BATCH = 60
-"""Deletions in one transaction; etcd accepts 128 requests, and each may be another source's last."""
+"""Deletions per transaction. etcd allows 128 operations, and each deletion may need a chain base update."""
 
 _log = structlog.get_logger(__name__)
 
 
 class EtcdDcs:
-    """`Store` on etcd's JSON gateway.
+    """`Dcs` on etcd's JSON gateway.
 
-    Every method raises StoreUnavailable as the contract says. Until the store has worked for the first time, a wrong
-    setting is told as ConfigurationError and an etcd that is too old as EnvironmentFault, also by `watch`.
+    Until the first request has succeeded, all methods, including `watch`, raise `ConfigurationError` for a wrong
+    setting and `HostEnvironmentError` for an unsupported etcd version.
     """
 
     def __init__(
@@ -61,9 +61,9 @@ class EtcdDcs:
         max_events: int = MAX_EVENTS,
         owner: str | None = None,
     ) -> None:
-        """Connects with the first request. Raises ConfigurationError for files that cannot be used.
+        """Prepare a lazy connection; raise `ConfigurationError` for unusable files.
 
-        ``owner`` names the process for the key that carries its clock; None: its writes carry none.
+        With an ``owner``, every write also publishes the process's clock under that name.
         """
         self._max_events = max_events
         self._gateway = EtcdGateway(settings, timeouts)
@@ -74,29 +74,26 @@ class EtcdDcs:
         self._pending_appends = PendingAppends()
         self._append_lock = asyncio.Lock()
         self._heads: dict[str, tuple[ChainHead | None, int]] = {}
-        """Of each source that was appended to from here: the head, and its revision."""
+        """Cached chain head and its revision, by event source."""
         self._owner = owner
         self.clock = HybridClock()
 
     async def server_version(self) -> str:
-        """The version of the etcd in use, such as ``3.5.1``."""
+        """Return the etcd version, such as ``3.5.1``."""
         response = await self._call("/v3/kv/range", {"key": encode(self._keys.cluster_state), "count_only": True})
         return self._gateway.get_version(response.endpoint)
 
     async def get(self, key: str) -> DcsEntry | None:
-        """See `Store.get`."""
         response = await self._call("/v3/kv/range", {"key": encode(key)})
         return next(iter(parse_entries(response.body)), None)
 
     async def list(self, prefix: str) -> DcsSnapshot:
-        """See `Store.list`."""
         try:
             return await read_prefix(self._gateway, prefix)
         except EtcdRejectedError as error:
             raise _translate_error(error) from error
 
     async def put(self, key: str, value: bytes, lease: DcsLease | None = None) -> int:
-        """See `Store.put`."""
         body = {"key": encode(key), "value": encode(value)}
         if lease is not None:
             body["lease"] = str(lease.id)
@@ -106,7 +103,7 @@ class EtcdDcs:
         return (await self._call("/v3/kv/txn", {"success": requests})).revision
 
     async def compare_and_swap(self, key: str, value: bytes, expected_revision: int) -> int | None:
-        """See `Store.compare_and_swap`. `ABSENT_REVISION` needs no case of its own: etcd's mod-revision is 0 then, too."""
+        # etcd compares a missing key as revision 0, which is ABSENT_REVISION.
         body = _conditional_txn(
             _compare_revision(key, expected_revision), *self._build_clock_requests(), _put_request(key, value)
         )
@@ -114,25 +111,20 @@ class EtcdDcs:
         return response.revision if response.body.get("succeeded") else None
 
     async def delete(self, key: str) -> None:
-        """See `Store.delete`."""
         await self._call("/v3/kv/deleterange", {"key": encode(key)})
 
     async def delete_prefix(self, prefix: str) -> None:
-        """See `Store.delete_prefix`."""
         await self._call("/v3/kv/deleterange", build_key_range(prefix))
 
     async def grant_lease(self, ttl_s: int) -> DcsLease:
-        """See `Store.grant_lease`."""
         response = await self._call("/v3/lease/grant", {"TTL": str(ttl_s)})
         return DcsLease(int(response.body["ID"]), int(response.body["TTL"]))
 
     async def keep_alive(self, lease: DcsLease) -> bool:
-        """See `Store.keep_alive`."""
         response = await self._call("/v3/lease/keepalive", {"ID": str(lease.id)})
         return int(response.body.get("TTL", 0)) > 0
 
     async def revoke_lease(self, lease: DcsLease) -> None:
-        """See `Store.revoke_lease`."""
         try:
             await self._gateway.call("/v3/lease/revoke", {"ID": str(lease.id)})
         except EtcdRejectedError as error:
@@ -140,7 +132,6 @@ class EtcdDcs:
                 raise _translate_error(error) from error
 
     def watch(self, prefix: str) -> AsyncIterator[WatchEvent]:
-        """See `Store.watch`."""
         return self._watch(prefix)
 
     async def _watch(self, prefix: str) -> AsyncIterator[WatchEvent]:
@@ -151,7 +142,7 @@ class EtcdDcs:
                 yield change
 
     async def append_event(self, event: Event) -> Event:
-        """See `Store.append_event`. Entry and head are written together, if the head is still the one that is known."""
+        """Write the event and the chain head in one transaction, provided that the head has not changed."""
         number = next(self._append_counter)
         name = f"{event.at_ms:015.0f}-{event.source}-{self._writer_id}-{number:08d}"
         async with self._append_lock:
@@ -175,7 +166,7 @@ class EtcdDcs:
                 )
                 on_failure = {"failure": [{"request_range": {"key": encode(head_key)}}]}
                 response = await self._call("/v3/kv/txn", {**body, **on_failure})
-                if not response.body.get("succeeded"):  # another head, or ours already and the answer was lost
+                if not response.body.get("succeeded"):  # another writer, or our own write whose response was lost
                     current = _get_range_entry(response.body)
                     head, revision = parse_head(current), ABSENT_REVISION if current is None else current.revision
                     continue
@@ -185,9 +176,9 @@ class EtcdDcs:
             return stored
 
     async def read_events(self, limit: int = 1000) -> tuple[Event, ...]:
-        """See `Store.read_events`. Ordered by create-revision: clocks differ, revisions do not."""
+        """Order events by create revision, which does not depend on clocks."""
         if limit <= 0:
-            return ()  # to etcd a limit of 0 is none
+            return ()  # etcd treats 0 as unlimited
         body = {**build_key_range(self._keys.events), **_sort_options("DESCEND", limit)}
         events = []
         for entry in parse_entries((await self._call("/v3/kv/range", body)).body):
@@ -198,11 +189,10 @@ class EtcdDcs:
         return tuple(reversed(events))
 
     async def close(self) -> None:
-        """See `Store.close`."""
         await self._gateway.close()
 
     async def _trim_event_log(self) -> None:
-        """Delete the oldest entries beyond the bound. The entry just written is safe whatever happens here."""
+        """Delete the oldest events beyond the limit. A failure does not affect the event just written."""
         key_filter = build_key_range(self._keys.events)
         try:
             counted = await self._call("/v3/kv/range", {**key_filter, "count_only": True})
@@ -214,7 +204,7 @@ class EtcdDcs:
             )
             for batch in (oldest[i : i + _TRIM_BATCH] for i in range(0, len(oldest), _TRIM_BATCH)):
                 last_removed = find_last_links((entry.key, entry.value) for entry in batch).items()
-                # Only if nobody has dropped them meanwhile: what is kept of the chains' beginnings never goes back.
+                # Fail if another process has trimmed them, so that a chain base never moves backwards.
                 compare = [{"key": encode(key), **_KEY_EXISTS} for _, (key, _) in last_removed]
                 requests = [
                     *({"request_delete_range": {"key": encode(entry.key)}} for entry in batch),
@@ -255,7 +245,6 @@ def _conditional_txn(compare: JsonObject, *requests: JsonObject) -> JsonObject:
 
 
 def _get_range_entry(response: JsonObject) -> DcsEntry | None:
-    """What the range of a transaction found."""
     responses = response.get("responses", ())
     return next((e for r in responses for e in parse_entries(r.get("response_range", {}))), None)
 
@@ -265,14 +254,14 @@ def _sort_options(order: str, limit: int) -> JsonObject:
 
 
 def _translate_error(error: EtcdRejectedError) -> DcsUnavailableError | HostEnvironmentError | ConfigurationError:
-    """What a refusal means to the caller. None of these has taken effect."""
+    """Translate a rejection; the request has had no effect."""
     if error.code == NOT_FOUND and "lease" in error.message:
-        return LeaseExpiredError("the lease has ended: grant a new one")
+        return LeaseExpiredError("the lease has expired: grant a new one")
     if "too large" in error.message or "larger than max" in error.message:
         return HostEnvironmentError(f"etcd refuses a value of this size (its --max-request-bytes): {error.message}")
     if error.code == RESOURCE_EXHAUSTED:
         return DcsUnavailableError(
-            f"etcd refuses writes ({error.message}): if its space is used up, compact and defragment it, "
-            "raise --quota-backend-bytes, then `etcdctl alarm disarm`"
+            f"etcd refuses writes ({error.message}): if it is out of space, compact and defragment it, "
+            "raise --quota-backend-bytes, then run `etcdctl alarm disarm`"
         )
     return DcsUnavailableError(f"etcd refuses: {error.message}")

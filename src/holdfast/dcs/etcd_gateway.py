@@ -1,11 +1,8 @@
-"""etcd's JSON gateway over HTTP: endpoints tried in turn, deadlines, TLS, tokens. It knows no keys and no meanings.
+"""HTTP transport for etcd's JSON gateway: endpoint failover, timeouts, TLS and authentication.
 
-Two things about the gateway that shape this file:
-
-- A watch is one HTTP/1.1 exchange whose request body stays open, so that progress can be asked for on it. That needs
-  ``Connection: close`` in the request: otherwise Go's server wants the whole body before it sends the first answer.
-- The header ``Grpc-Metadata-Hasleader`` makes a member that has lost its leader refuse (and end its watches) instead
-  of waiting or, worse, staying silent on the minority's side of a cut network.
+A watch is one HTTP/1.1 request whose body stays open for progress requests. It needs ``Connection: close``, or Go's
+server reads the whole body before responding. ``Grpc-Metadata-Hasleader`` makes a member without a leader reject
+requests and end its watches, instead of staying silent in a minority partition.
 """
 
 from __future__ import annotations
@@ -40,10 +37,10 @@ _INDETERMINATE_CODES = frozenset({1, 2, 4, 10, 13, 14})
 """Cancelled, unknown, deadline, aborted, internal, unavailable: the request may or may not have taken effect."""
 
 _HEDGEABLE_PATHS = frozenset({"/v3/kv/range", "/v3/lease/keepalive"})
-"""May be asked of two endpoints at the same time: a late answer to one changes nothing that came after it."""
+"""Requests that may be sent to two endpoints at once, because a late duplicate is harmless."""
 
 _LIVENESS_REQUEST: JsonObject = {"key": b64encode(b"/holdfast/").decode(), "count_only": True}
-"""Linearizable: a member that is cut off from the others does not answer it."""
+"""A linearizable read, which a partitioned member cannot answer."""
 
 _STALE_TOKEN = ("invalid auth token", "revision of auth store is old")
 
@@ -51,7 +48,7 @@ _log = structlog.get_logger(__name__)
 
 
 class EtcdRejectedError(Exception):
-    """etcd answered that it will not do this: it has taken no effect. For this package only."""
+    """A request that etcd rejected without effect. Internal to this package."""
 
     def __init__(self, code: int, message: str) -> None:
         super().__init__(message)
@@ -60,14 +57,11 @@ class EtcdRejectedError(Exception):
 
 
 class StreamBrokenError(Exception):
-    """A watch's stream ended or fell silent. For this package only."""
+    """A watch stream that ended or timed out. Internal to this package."""
 
 
 class _EndpointError(Exception):
-    """No usable answer from one endpoint.
-
-    ``reached``: whether the request may have arrived there. ``fault``: what to raise if it never worked anywhere.
-    """
+    """Failure of one endpoint. ``setup_error`` is raised instead if no request has ever succeeded."""
 
     def __init__(self, reason: str, *, maybe_delivered: bool, setup_error: HoldfastError | None = None) -> None:
         super().__init__(reason)
@@ -77,22 +71,21 @@ class _EndpointError(Exception):
 
 @dataclass(frozen=True, slots=True)
 class EtcdResponse:
-    """What etcd answered, and which endpoint did."""
+    """A response and the endpoint that sent it."""
 
     body: JsonObject
     endpoint: str
 
     @property
     def revision(self) -> int:
-        """The store's revision when it answered."""
         return int(self.body.get("header", {}).get("revision", 0))
 
 
 class EtcdGateway:
-    """Requests to etcd. Remembers the endpoint that answered last and begins with it."""
+    """Client that prefers the endpoint which responded last."""
 
     def __init__(self, settings: DcsSettings, timeouts: Timeouts) -> None:
-        """Raises ConfigurationError if certificates or the password cannot be used."""
+        """Raise `ConfigurationError` if the certificates or the password are unusable."""
         self._settings = settings
         self._timeouts = timeouts
         self._endpoints = settings.endpoints
@@ -111,13 +104,11 @@ class EtcdGateway:
             raise ConfigurationError("dcs.password_file is set but dcs.user is not: set both, or neither")
 
     async def call(self, path: str, body: JsonObject, *, idempotent: bool = True) -> EtcdResponse:
-        """POST ``body``; one endpoint after the other until one answers.
+        """POST ``body`` to each endpoint in turn until one responds.
 
-        A question goes to the next endpoint also when the one before is slow to answer. What changes something does
-        not: it is sent to an endpoint that has just answered, and, if it is not ``repeatable``, to a second one only
-        if it cannot have reached the first.
-        Raises EtcdRefusal; StoreUnavailable; ConfigurationError or EnvironmentFault if it has never worked so far and
-        that is why.
+        Reads are hedged. A write goes to an endpoint that has responded recently and, unless it is ``idempotent``, is
+        retried only if it cannot have been delivered. Raises `EtcdRejectedError`, `DcsUnavailableError` or, until the
+        first success, `ConfigurationError` or `HostEnvironmentError`.
         """
         if path in _HEDGEABLE_PATHS:
             return await self._call_hedged(path, body)
@@ -135,7 +126,7 @@ class EtcdGateway:
         raise self._summarize_errors(failures)
 
     async def _call_hedged(self, path: str, body: JsonObject) -> EtcdResponse:
-        """Ask one endpoint after the other, a slow one and the next at the same time; the first answer counts."""
+        """Try the next endpoint without cancelling a slow one, and return the first response."""
         untried = list(self._order_endpoints())
         in_flight: dict[asyncio.Task[EtcdResponse], str] = {}
         failures: list[_EndpointError] = []
@@ -160,7 +151,6 @@ class EtcdGateway:
         raise self._summarize_errors(failures)
 
     async def _call_endpoint(self, endpoint: str, path: str, body: JsonObject) -> EtcdResponse:
-        """Raises EtcdRefusal, _Unanswered."""
         try:
             async with asyncio.timeout(self._timeouts.dcs_request_timeout_ms / 1000):
                 payload = await self._post_authenticated(endpoint, path, body)
@@ -172,25 +162,22 @@ class EtcdGateway:
         return EtcdResponse(payload, endpoint)
 
     def _order_endpoints(self) -> tuple[str, ...]:
-        """All endpoints, the one in use first."""
         return self._endpoints[self._preferred :] + self._endpoints[: self._preferred]
 
     def _is_idle(self, endpoint: str) -> bool:
-        """Whether it has not answered anything of late."""
         last_response_at = self._last_response_at.get(endpoint)
         idle_s = self._timeouts.dcs_hedge_delay_ms / 1000
         return last_response_at is None or asyncio.get_running_loop().time() - last_response_at > idle_s
 
     def get_version(self, endpoint: str) -> str:
-        """The version of an endpoint that has answered."""
         return self._versions[endpoint]
 
     def stream(self, path: str, first_message: JsonObject) -> GatewayStream:
-        """An exchange in both directions with the endpoint in use, to be opened with ``async with``."""
+        """Return a bidirectional stream to the preferred endpoint, for ``async with``."""
         return GatewayStream(self, self._endpoints[self._preferred], path, first_message)
 
     async def open_stream(self, endpoint: str, path: str, outgoing: AsyncIterator[bytes]) -> aiohttp.ClientResponse:
-        """POST a body that stays open; returns with the first answer. Raises StreamBroken; for `GatewayStream`."""
+        """POST a streaming body and return when the response starts; raise `StreamBrokenError`."""
         headers = {**_build_headers(self._token), "Connection": "close", "Content-Type": "application/json"}
         unlimited = aiohttp.ClientTimeout(total=None)
         try:
@@ -208,19 +195,18 @@ class EtcdGateway:
             raise StreamBrokenError(str(self._classify(endpoint, error))) from error
 
     def rotate_endpoint(self, endpoint: str) -> None:
-        """Begin with the next endpoint from now on, if ``endpoint`` is the one in use."""
+        """Prefer the next endpoint if ``endpoint`` is the preferred one."""
         if self._endpoints[self._preferred] == endpoint:
             self._preferred = (self._preferred + 1) % len(self._endpoints)
 
     async def close(self) -> None:
-        """Drop all connections. Idempotent."""
         self.closed = True
         if self._session is not None:
             await self._session.close()
 
     def _get_session(self) -> aiohttp.ClientSession:
         if self.closed:
-            raise DcsUnavailableError("this store was closed by its owner")
+            raise DcsUnavailableError("the DCS client is closed")
         if self._session is None:
             connector = aiohttp.TCPConnector(limit=0, ssl=self._ssl if self._ssl is not None else True)
             self._session = aiohttp.ClientSession(connector=connector)
@@ -251,16 +237,16 @@ class EtcdGateway:
             raise _not_etcd_error(endpoint)
         if "error" in payload:
             raise self._classify_error_response(endpoint, path, raw, 200)
-        result = payload.get("result", payload)  # a streaming method wraps each of its answers
+        result = payload.get("result", payload)  # streaming methods wrap each response
         return result if isinstance(result, dict) else {}
 
     def _classify_error_response(
         self, endpoint: str, path: str, raw: bytes, status: int
     ) -> EtcdRejectedError | _EndpointError:
-        """What an error answer means: refused (no effect), or no answer at all."""
+        """Distinguish a rejection without effect from an endpoint failure."""
         if status == 404 and _parse_json_object(raw) is None:
             absent = ConfigurationError(
-                f"{endpoint} (dcs.endpoints) is etcd without its JSON gateway ({path} is not there): "
+                f"{endpoint} (dcs.endpoints) is etcd without its JSON gateway ({path} was not found): "
                 "start it with --enable-grpc-gateway=true"
             )
             return _EndpointError(f"{endpoint}: no JSON gateway", maybe_delivered=False, setup_error=absent)
@@ -276,11 +262,11 @@ class EtcdGateway:
         user = self._settings.user
         if "invalid user ID or password" in rejection.message:
             return ConfigurationError(
-                f"etcd refuses the password of user {user!r}: put the right one into dcs.password_file "
-                f"({self._settings.password_file}), or correct dcs.user"
+                f"etcd refuses the password of user {user!r}: correct dcs.password_file "
+                f"({self._settings.password_file}) or dcs.user"
             )
         if "user name is empty" in rejection.message:
-            return ConfigurationError("etcd asks for a user: set dcs.user and dcs.password_file")
+            return ConfigurationError("etcd requires authentication: set dcs.user and dcs.password_file")
         if "authentication is not enabled" in rejection.message:
             return ConfigurationError(
                 "dcs.user is set but etcd has no authentication: "
@@ -288,12 +274,12 @@ class EtcdGateway:
             )
         if rejection.code == PERMISSION_DENIED:
             return ConfigurationError(
-                f"etcd denies user {user!r} (dcs.user) this: grant it a role with readwrite on the prefix /holdfast/"
+                f"etcd denies access to user {user!r} (dcs.user): grant it readwrite on the prefix /holdfast/"
             )
         return None
 
     async def _read_version(self, endpoint: str) -> None:
-        """Once for each endpoint, before anything else is asked of it."""
+        """Check an endpoint's version before its first request."""
         async with self._get_session().get(f"{endpoint}/version") as response:
             payload = _parse_json_object(await response.read())
         text = str(payload["etcdserver"]) if payload is not None and "etcdserver" in payload else ""
@@ -323,7 +309,7 @@ class EtcdGateway:
             return self._token
 
     def _read_password(self) -> str:
-        """Read anew for every token, so that a changed password needs no restart."""
+        """Read the file for every token, so that a password change needs no restart."""
         path = self._settings.password_file
         if path is None:
             raise ConfigurationError("dcs.user is set but dcs.password_file is not: set both, or neither")
@@ -342,7 +328,7 @@ class EtcdGateway:
             return _EndpointError(
                 f"{endpoint}: no answer in {self._timeouts.dcs_request_timeout_ms} ms", maybe_delivered=True
             )
-        if isinstance(error, aiohttp.ClientResponseError):  # it speaks, but not HTTP
+        if isinstance(error, aiohttp.ClientResponseError):  # the response is not HTTP
             return _not_etcd_error(endpoint)
         reason = f"{endpoint}: {error or type(error).__name__}"
         if endpoint not in self._versions and _is_disconnect(error):
@@ -354,7 +340,7 @@ class EtcdGateway:
         )
 
     def _summarize_errors(self, failures: list[_EndpointError]) -> HoldfastError:
-        """A wrong setting is one only as long as nothing has worked; later the world has changed, not the setting."""
+        """Blame the configuration only if no request has ever succeeded."""
         setup_errors = [failure.setup_error for failure in failures if failure.setup_error is not None]
         if setup_errors and not self._has_succeeded:
             return setup_errors[0]
@@ -363,7 +349,7 @@ class EtcdGateway:
 
 
 class GatewayStream:
-    """One open exchange: JSON objects out and in. An endpoint that breaks it is turned away."""
+    """A bidirectional stream of JSON objects. If it breaks, the gateway moves to the next endpoint."""
 
     def __init__(self, gateway: EtcdGateway, endpoint: str, path: str, first_message: JsonObject) -> None:
         self.endpoint = endpoint
@@ -389,7 +375,6 @@ class GatewayStream:
             self._response.close()
 
     def send(self, message: JsonObject) -> None:
-        """Send one object; does not wait."""
         self._outgoing.put_nowait(json.dumps(message).encode() + b"\n")
 
     async def _body(self) -> AsyncIterator[bytes]:
@@ -397,7 +382,7 @@ class GatewayStream:
             yield await self._outgoing.get()
 
     async def receive(self, timeout_s: float) -> JsonObject | None:
-        """The next object, or None if none came in time; raises StreamBroken."""
+        """Return the next object, or None on timeout; raise `StreamBrokenError`."""
         assert self._response is not None
         searched = 0
         try:
@@ -410,13 +395,13 @@ class GatewayStream:
                     self._pending += chunk
         except TimeoutError:
             return None
-        except (aiohttp.ClientError, OSError, RuntimeError) as error:  # RuntimeError: aiohttp's word for a closed one
+        except (aiohttp.ClientError, OSError, RuntimeError) as error:  # RuntimeError: the session is closed
             raise StreamBrokenError(f"{self.endpoint}: {error or type(error).__name__}") from error
         line = bytes(self._pending[:end])
         del self._pending[: end + 1]
         message = _parse_json_object(line) if line else {}
         if message is None:
-            raise StreamBrokenError(f"{self.endpoint}: not JSON on a watch")
+            raise StreamBrokenError(f"{self.endpoint}: invalid JSON in a watch response")
         if "error" in message:
             raise StreamBrokenError(f"{self.endpoint}: {_parse_error(line, 200).message}")
         result = message.get("result", {})
@@ -424,14 +409,14 @@ class GatewayStream:
 
 
 def build_tls_context(settings: DcsSettings) -> ssl.SSLContext | None:
-    """TLS as the settings want it, None without an https endpoint; raises ConfigurationError."""
+    """Return the TLS context, or None without an https endpoint; raise `ConfigurationError`."""
     if (settings.cert_file is None) != (settings.key_file is None):
         absent = "dcs.key_file" if settings.key_file is None else "dcs.cert_file"
         raise ConfigurationError(f"{absent} is missing: a client certificate needs dcs.cert_file and dcs.key_file")
     if not any(endpoint.startswith("https://") for endpoint in settings.endpoints):
         for name in ("ca_file", "cert_file"):
             if getattr(settings, name) is not None:
-                raise ConfigurationError(f"store.{name} is set but no URL in dcs.endpoints begins with https://")
+                raise ConfigurationError(f"dcs.{name} is set but no URL in dcs.endpoints begins with https://")
         return None
     try:
         context = ssl.create_default_context(cafile=settings.ca_file)
@@ -466,12 +451,12 @@ def _find_tls_error(endpoint: str, error: Exception) -> ConfigurationError | Non
             f"to one that etcd's --trusted-ca-file signed ({error})"
         )
     if isinstance(error, aiohttp.ClientConnectorSSLError):
-        return ConfigurationError(f"no TLS with {endpoint}: is it https at all? Correct dcs.endpoints ({error})")
+        return ConfigurationError(f"TLS handshake with {endpoint} failed: check the scheme in dcs.endpoints ({error})")
     return None
 
 
 def _is_disconnect(error: Exception) -> bool:
-    """Whether somebody was there and closed the connection, as a server does that wants TLS, or wants none."""
+    """Return whether the server accepted and closed the connection, which suggests a TLS mismatch."""
     if isinstance(error, aiohttp.ClientConnectorError):
         return error.os_error.errno in (None, errno.ECONNRESET)
     return isinstance(error, aiohttp.ServerDisconnectedError | ConnectionResetError)
@@ -479,7 +464,7 @@ def _is_disconnect(error: Exception) -> bool:
 
 def _not_etcd_error(endpoint: str) -> _EndpointError:
     setup_error = ConfigurationError(
-        f"{endpoint} is not etcd: correct dcs.endpoints (and use https:// if it wants TLS)"
+        f"{endpoint} is not etcd: correct dcs.endpoints (and use https:// if it requires TLS)"
     )
     return _EndpointError(str(setup_error), maybe_delivered=False, setup_error=setup_error)
 
@@ -487,7 +472,7 @@ def _not_etcd_error(endpoint: str) -> _EndpointError:
 def _parse_error(raw: bytes, status: int) -> EtcdRejectedError:
     payload = _parse_json_object(raw) or {}
     error = payload.get("error")
-    if isinstance(error, dict):  # how streaming methods say it
+    if isinstance(error, dict):  # format of streaming methods
         return EtcdRejectedError(int(error.get("grpc_code") or error.get("code") or 2), str(error.get("message", "")))
     message = str(payload.get("message") or error or f"HTTP status {status}")
     return EtcdRejectedError(int(payload.get("code", 14 if status >= 500 else 2)), message)

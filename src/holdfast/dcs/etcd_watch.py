@@ -1,4 +1,4 @@
-"""A watch on etcd that survives whatever happens to the endpoints, and says so when history was lost."""
+"""An etcd watch that resumes after endpoint failures and detects lost history."""
 
 from __future__ import annotations
 
@@ -36,10 +36,9 @@ _log = structlog.get_logger(__name__)
 
 @dataclass(frozen=True, slots=True)
 class WatchCheckpoint:
-    """The last thing seen. If etcd does not remember it just so, its history is not the one that we have followed.
+    """The last change seen: at ``revision``, ``key`` had ``entry`` (None if deleted; no key if the prefix was empty).
 
-    That is how a store restored from a backup is noticed, also when it has been written to since: at ``revision``,
-    ``key`` must have been ``entry`` (None: not there). Without ``key`` nothing at all was there.
+    If etcd disagrees, it was restored from a backup. This is detected even after new writes.
     """
 
     revision: int
@@ -49,11 +48,10 @@ class WatchCheckpoint:
 
 @dataclass(frozen=True, slots=True)
 class CatchUpTarget:
-    """How far a watch must have come to be live.
+    """Revision that a resumed watch must reach to be live.
 
-    Below 3.4.25 and 3.5.8 an answer about progress may overtake changes that are still to come (up to 0.1 s after the
-    watch was resumed). So if there are such ``pending`` changes, only a message that brings changes counts, and it
-    must bring the newest one, of ``newest``.
+    Before etcd 3.4.25 and 3.5.8, a progress notification can overtake events for up to 0.1 s. With pending changes, the
+    watch is therefore live only after it has delivered ``newest_revision``.
     """
 
     revision: int
@@ -71,7 +69,7 @@ _NEWEST = {"sort_target": "MOD", "sort_order": "DESCEND", "limit": "1", "keys_on
 
 
 class EtcdWatch:
-    """One watch below one prefix."""
+    """Watch of one key prefix."""
 
     def __init__(self, gateway: EtcdGateway, prefix: str, timeouts: Timeouts) -> None:
         self._gateway = gateway
@@ -83,10 +81,7 @@ class EtcdWatch:
         self._state = _WatchState.UNKNOWN
 
     async def changes(self) -> AsyncIterator[WatchEvent]:
-        """All changes, until the gateway is closed. See `Store.watch`.
-
-        Raises ConfigurationError or EnvironmentFault if a setting or the server is wrong from the start.
-        """
+        """Yield changes as `Dcs.watch` does, until the gateway is closed."""
         while not self._gateway.closed:
             try:
                 snapshot = await self._resume_or_resync()
@@ -107,7 +102,7 @@ class EtcdWatch:
                     await asyncio.sleep(self._retry_s)
 
     async def _resume_or_resync(self) -> DcsSnapshot | None:
-        """A fresh list, or None if what was seen so far can be continued. Linearizable: never from a member behind."""
+        """Return a new snapshot, or None if the watch can resume. The reads are linearizable."""
         if self._checkpoint is not None:
             target = await self._find_resume_target(self._checkpoint)
             if target is not None:
@@ -120,7 +115,7 @@ class EtcdWatch:
         return snapshot
 
     async def _find_resume_target(self, checkpoint: WatchCheckpoint) -> CatchUpTarget | None:
-        """What is to be caught up with; None if it is another history or the anchor has been compacted away."""
+        """Return None if the checkpoint has been compacted or is not in etcd's history."""
         prefix_range = build_key_range(self._prefix)
         at_checkpoint = {"revision": str(checkpoint.revision), "limit": "1"}
         checkpoint_range = prefix_range if checkpoint.key is None else {"key": encode(checkpoint.key)}
@@ -128,12 +123,12 @@ class EtcdWatch:
             checkpoint_response = await self._gateway.call("/v3/kv/range", {**checkpoint_range, **at_checkpoint})
             before = await self._gateway.call("/v3/kv/range", {**prefix_range, **at_checkpoint, "count_only": True})
         except EtcdRejectedError as rejection:
-            if rejection.code != OUT_OF_RANGE:  # compacted, or a revision that etcd has not reached (any more)
+            if rejection.code != OUT_OF_RANGE:  # compacted, or a future revision after a restore
                 raise
             _log.warning("dcs.history_lost", prefix=self._prefix, reason=rejection.message)
             return None
         if next(iter(parse_entries(checkpoint_response.body)), None) != checkpoint.entry:
-            _log.warning("dcs.history_lost", prefix=self._prefix, reason="another history: restored from a backup?")
+            _log.warning("dcs.history_lost", prefix=self._prefix, reason="history differs; etcd may have been restored")
             return None
         current = await self._gateway.call("/v3/kv/range", {**prefix_range, **_NEWEST})
         newest = max((entry.revision for entry in parse_entries(current.body)), default=0)
@@ -146,7 +141,7 @@ class EtcdWatch:
         return {"create_request": {**build_key_range(self._prefix), "start_revision": start, "progress_notify": True}}
 
     async def _receive(self, stream: GatewayStream) -> list[WatchEvent] | None:
-        """The changes of the next message (often none); None when etcd cancelled the watch. Raises StreamBroken."""
+        """Return the changes in the next message, or None after a compaction; raise `StreamBrokenError`."""
         deadline = asyncio.get_running_loop().time() + self._timeout_s
         while True:
             pause_s = self._timeout_s / 3 if self._state is _WatchState.LIVE else self._retry_s
@@ -154,7 +149,7 @@ class EtcdWatch:
             if message is not None:
                 break
             if asyncio.get_running_loop().time() >= deadline:
-                raise StreamBrokenError(f"{stream.endpoint}: silent for {self._timeout_s * 1000:.0f} ms")
+                raise StreamBrokenError(f"{stream.endpoint}: no message for {self._timeout_s * 1000:.0f} ms")
             stream.send({"progress_request": {}})
         if message.get("canceled"):
             if int(message.get("compact_revision", 0)) == 0:
@@ -189,31 +184,28 @@ class EtcdWatch:
 
 
 async def read_prefix(gateway: EtcdGateway, prefix: str) -> DcsSnapshot:
-    """All below a prefix at one revision."""
     response = await gateway.call("/v3/kv/range", build_key_range(prefix))
     return DcsSnapshot(parse_entries(response.body), response.revision)
 
 
 def encode(text: str | bytes) -> str:
-    """Bytes as the gateway wants them."""
     return b64encode(text.encode() if isinstance(text, str) else text).decode("ascii")
 
 
 def build_key_range(prefix: str) -> JsonObject:
-    """The keys below a prefix, as etcd says it; the empty prefix is everything."""
+    """Return etcd's key range for a prefix. The empty prefix selects all keys."""
     raw = prefix.encode()
     if not raw:
         return {"key": encode(b"\0"), "range_end": encode(b"\0")}
-    # UTF-8 has no byte 0xff, so that the last one can always be raised
+    # UTF-8 never contains 0xff, so the last byte can be incremented.
     return {"key": encode(raw), "range_end": encode(raw[:-1] + bytes([raw[-1] + 1]))}
 
 
 def parse_entry(kv: JsonObject) -> DcsEntry:
-    """One key as the gateway shows it. Empty fields are left out there."""
+    """Parse a key-value pair. The gateway omits empty fields."""
     value = b64decode(kv.get("value", ""))
     return DcsEntry(b64decode(kv["key"]).decode(errors="surrogateescape"), value, int(kv.get("mod_revision", 0)))
 
 
 def parse_entries(response: JsonObject) -> tuple[DcsEntry, ...]:
-    """The keys in the answer to a range request."""
     return tuple(parse_entry(kv) for kv in response.get("kvs", ()))

@@ -1,4 +1,4 @@
-"""What all stores do alike about the journal and the clocks: links of chains, what trimming leaves, stamps."""
+"""Hash chain and clock handling shared by the `Dcs` implementations."""
 
 from __future__ import annotations
 
@@ -17,31 +17,29 @@ log = structlog.get_logger(__name__)
 
 
 class PendingAppends:
-    """The entries whose writing was begun, until their writer knows that they are kept; by source."""
+    """The unacknowledged append of each source, which makes retries idempotent."""
 
     def __init__(self) -> None:
         self._pending: dict[str, tuple[Event, Event]] = {}
 
     def seal(self, event: Event, head: ChainHead | None) -> Event:
-        """The entry to write."""
         sealed = seal(event, head)
         self._pending[event.source] = event, sealed
         return sealed
 
     def find_committed(self, event: Event, head: ChainHead | None) -> Event | None:
-        """The entry, if it was written before and only the answer was lost."""
+        """Return the sealed event if an earlier attempt succeeded but its response was lost."""
         original, sealed = self._pending.get(event.source, (None, None))
         if original == event and sealed is not None and head == get_head(sealed):
             return sealed
         return None
 
     def acknowledge(self, event: Event) -> None:
-        """The writer knows that it is kept."""
         self._pending.pop(event.source, None)
 
 
 def parse_head(entry: DcsEntry | None) -> ChainHead | None:
-    """The head in the store; one that cannot be read is as good as none: the chain begins anew, and checks tell."""
+    """Parse a chain head. An unreadable one restarts the chain, which verification then reports."""
     try:
         return None if entry is None else ChainHead.from_json(entry.value)
     except StoredStateError as error:
@@ -50,7 +48,7 @@ def parse_head(entry: DcsEntry | None) -> ChainHead | None:
 
 
 def find_last_links(entries: Iterable[tuple[str, bytes]]) -> dict[str, tuple[str, ChainHead]]:
-    """Of entries that leave (oldest first): each source's last link, with its key."""
+    """Return the key and link of each source's last event among ``entries``, given oldest first."""
     result: dict[str, tuple[str, ChainHead]] = {}
     for key, raw in entries:
         try:
@@ -63,7 +61,7 @@ def find_last_links(entries: Iterable[tuple[str, bytes]]) -> dict[str, tuple[str
 
 
 def observe_clocks(clock: HybridClock, keys: DcsKeys, change: WatchEvent) -> None:
-    """Let the clock follow what a watch brings of others' clocks."""
+    """Advance the clock to the timestamps of other processes in a watch event."""
     entries: tuple[DcsEntry, ...] = ()
     if isinstance(change, KeyPut):
         entries = (change.entry,)

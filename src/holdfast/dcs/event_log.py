@@ -1,4 +1,4 @@
-"""Events on their way to the store: written in order, in the background, never in anybody's way."""
+"""Buffered writer that appends a process's events to the DCS in order."""
 
 from __future__ import annotations
 
@@ -16,14 +16,14 @@ from holdfast.model.event import Event, HlcTimestamp
 log = structlog.get_logger(__name__)
 
 MAX_PENDING_EVENTS = 10_000
-"""While the store is away; beyond it the oldest are dropped from here (the process's own log still has them)."""
+"""Limit while the DCS is unavailable. The oldest events are dropped, but remain in the process's log output."""
 
 RECENT_EVENTS = 500
-"""Of its own, kept in memory: enough for the story of several failovers."""
+"""Events kept in memory; enough for several failovers."""
 
 
 class EventLog:
-    """The journal of one process."""
+    """Event log writer of one process."""
 
     def __init__(self, dcs: Dcs, source: str, timeouts: Timeouts) -> None:
         self._dcs = dcs
@@ -31,13 +31,12 @@ class EventLog:
         self._timeouts = timeouts
         self._pending: deque[Event] = deque(maxlen=MAX_PENDING_EVENTS)
         self.recent: deque[Event] = deque(maxlen=RECENT_EVENTS)
-        """For who asks while the store is away."""
+        """Served over HTTP while the DCS is unavailable."""
         self.counts: Counter[str] = Counter()
-        """Events of each kind, since the start."""
         self._wakeup = asyncio.Event()
 
     def take_timestamp(self) -> HlcTimestamp:
-        """Now, for `record`: taken before others are told of what is going to be recorded."""
+        """Return a timestamp for `record`. Take it before other processes can observe the event."""
         return self._dcs.clock.tick()
 
     def record(
@@ -49,7 +48,7 @@ class EventLog:
         timestamp: HlcTimestamp | None = None,
         **detail: JsonValue,
     ) -> None:
-        """Note that something happened, now or at the `moment` that is given; returns at once."""
+        """Queue an event without blocking. The default ``timestamp`` is now."""
         event = Event(
             self._dcs.clock.wall_ms, self._source, kind, epoch, rule, detail, timestamp or self.take_timestamp()
         )
@@ -60,7 +59,7 @@ class EventLog:
         self._wakeup.set()
 
     async def run(self) -> None:
-        """Write what is recorded, for ever; tries again while the store is away."""
+        """Write queued events forever, retrying while the DCS is unavailable."""
         while True:
             await self._wakeup.wait()
             await self._wait_until_quiet()
@@ -76,10 +75,7 @@ class EventLog:
             self._wakeup.clear()
 
     async def _wait_until_quiet(self) -> None:
-        """Events come in crowds, and just when every write to the store is in somebody's way.
-
-        What a person has asked for is written at once: he may look for it.
-        """
+        """Wait for a burst to end, because bursts occur during failovers. Audit events are written at once."""
         if any("author" in event.detail for event in self._pending):
             return
         now_s = asyncio.get_running_loop().time
@@ -94,7 +90,7 @@ class EventLog:
             pass
 
     async def flush(self) -> None:
-        """Write what is left, as far as the store answers: for a clean stop."""
+        """Write the remaining events at shutdown, unless the DCS is unavailable."""
         while self._pending:
             try:
                 await self._append(self._pending[0])

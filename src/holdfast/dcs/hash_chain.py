@@ -1,8 +1,6 @@
-"""Tamper evidence: each writer's entries of the journal are a chain, and what was done to one is seen.
+"""Tamper evidence for the event log: the events of each writer form a hash chain.
 
-Every entry has the digest of the one before it, so that none can be changed, taken out or put in between without all
-that follow being made anew. The digest is SHA-256 of the entry as JSON: keys sorted, no spaces, ASCII only, members
-that are null left out, and without the digest itself.
+A digest is the SHA-256 of the event as ASCII JSON with sorted keys, without spaces, null members or the digest itself.
 """
 
 from __future__ import annotations
@@ -22,7 +20,6 @@ from holdfast.model.event import VERIFIABLE_CHAIN_FORMATS, ChainHead, ChainLink,
 
 
 def compute_digest(fields: Mapping[str, JsonValue]) -> str:
-    """The digest that an entry with these members must have."""
     present = {name: value for name, value in fields.items() if value is not None}
     link = present.get("link")
     if isinstance(link, dict):
@@ -32,40 +29,40 @@ def compute_digest(fields: Mapping[str, JsonValue]) -> str:
 
 
 def seal(event: Event, head: ChainHead | None) -> Event:
-    """The event as the next link after ``head`` (None: as the first)."""
+    """Return the event linked after ``head``, or as the first of its chain."""
     number, previous = (1, "") if head is None else (head.number + 1, head.digest)
     open_link = replace(event, link=ChainLink(number, previous, ""))
     return replace(event, link=ChainLink(number, previous, compute_digest(json.loads(open_link.to_json()))))
 
 
 def get_head(event: Event) -> ChainHead:
-    """Where the chain goes on after a sealed event; raises ValueError for one that is not sealed."""
+    """Return the chain head after a sealed event; raise ValueError if it is not sealed."""
     if event.link is None:
-        raise ValueError("an event that is no link of a chain has no head")
+        raise ValueError("the event is not sealed")
     return ChainHead(event.link.number, event.link.digest)
 
 
 @dataclass(frozen=True, slots=True)
 class ChainEntry:
-    """An entry as it was found, and the digest that what was found gives."""
+    """A stored event and the digest computed from its stored fields."""
 
     event: Event
     digest: str
 
     @classmethod
     def parse(cls, raw: bytes | str) -> ChainEntry:
-        """From its stored form; raises RegisterError."""
+        """Parse a stored event; raise `StoredStateError` if it is malformed."""
         try:
             fields = json.loads(raw)
         except ValueError as error:
-            raise StoredStateError(f"a journal entry is no JSON: {error}") from error
+            raise StoredStateError(f"the event is not valid JSON: {error}") from error
         if not isinstance(fields, dict):
-            raise StoredStateError("a journal entry is no JSON object")
+            raise StoredStateError("the event is not a JSON object")
         return cls(Event.from_mapping(fields), compute_digest(fields))
 
 
 class TamperKind(StrEnum):
-    """What was done to a chain."""
+    """Kind of damage to a chain."""
 
     CHANGED = "changed"
     REMOVED = "removed"
@@ -74,7 +71,7 @@ class TamperKind(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class ChainBreak:
-    """One place where a chain is broken: entries ``number`` to ``until``; ``event`` is one of them, if it is known."""
+    """Damage to a range of events; ``event`` is one of them, if known."""
 
     kind: TamperKind
     first_number: int
@@ -85,7 +82,7 @@ class ChainBreak:
 
 @dataclass(frozen=True, slots=True)
 class ChainReport:
-    """What became of one writer's chain; ``unlinked`` entries are older than the chain, or of another form."""
+    """Result of verifying one writer's chain. ``unlinked`` counts events without a link of a known format."""
 
     source: str
     first: int | None
@@ -96,13 +93,12 @@ class ChainReport:
 
     @property
     def is_intact(self) -> bool:
-        """Whether nothing speaks against it."""
         return not self.breaks
 
 
 @dataclass(frozen=True, slots=True)
 class ChainBounds:
-    """What the store knows of the ends of all chains, by source: the newest entries, and the last that were dropped."""
+    """The newest link and the last trimmed link of each source."""
 
     heads: Mapping[str, ChainHead]
     bases: Mapping[str, ChainHead]
@@ -111,9 +107,9 @@ class ChainBounds:
 def verify_chains(
     entries: Iterable[ChainEntry], bounds: ChainBounds | None = None, cached_events: Iterable[Event] = ()
 ) -> tuple[ChainReport, ...]:
-    """Every writer's chain. ``ends`` None: of a part of the journal, whose ends are not known.
+    """Verify every writer's chain. Pass no ``bounds`` for an excerpt of the event log.
 
-    ``remembered`` is what the writers themselves still have in memory, read before the entries were.
+    ``cached_events`` are the writers' in-memory copies, and must have been read before ``entries``.
     """
     by_source: dict[str, list[ChainEntry]] = defaultdict(list)
     for entry in entries:
@@ -130,8 +126,6 @@ def verify_chains(
 
 
 class _ChainVerifier:
-    """One writer's chain while it is looked at."""
-
     def __init__(
         self, source: str, entries: Sequence[ChainEntry], bounds: ChainBounds | None, cached: Mapping[int, Event]
     ) -> None:
@@ -162,7 +156,7 @@ class _ChainVerifier:
         return ChainReport(self._source, first, last, len(self._linked), len(self._unlinked), ordered)
 
     def _select_genuine(self, by_number: Mapping[int, Sequence[ChainEntry]], number: int) -> ChainEntry:
-        """The entry that its neighbours are chained to; others of the same number were put beside it."""
+        """Return the entry that its neighbors link to, and report others with the same number as inserted."""
         expected_digests = {_get_link(after.event).previous for after in by_number.get(number + 1, ())}
         if self._head is not None and self._head.number == number:
             expected_digests.add(self._head.digest)
@@ -176,7 +170,7 @@ class _ChainVerifier:
 
         best, *others = sorted(by_number[number], key=rank, reverse=True)
         for other in others:
-            self._report(TamperKind.INSERTED, number, number, "was put beside the entry of this number", other.event)
+            self._report(TamperKind.INSERTED, number, number, "duplicates the number of another entry", other.event)
         return best
 
     def _check_unlinked(self, genuine: Sequence[ChainEntry]) -> None:
@@ -188,7 +182,7 @@ class _ChainVerifier:
                 near = max(
                     (_get_link(e.event).number for e in genuine if e.event.sort_key <= event.sort_key), default=0
                 )
-                message = "has no place in the chain: put in, or written by an agent older than the chain"
+                message = "is not linked: it was inserted, or written by a version without hash chains"
                 self._report(TamperKind.INSERTED, near, near, message, event)
 
     def _check_start(self, genuine: Sequence[ChainEntry]) -> None:
@@ -199,24 +193,18 @@ class _ChainVerifier:
         if _get_link(first).number > base.number + 1:
             self._report_missing(base.number + 1, _get_link(first).number - 1, None, first)
         elif _get_link(first).number == base.number + 1 and _get_link(first).previous != base.digest:
-            self._report(
-                TamperKind.CHANGED,
-                _get_link(first).number,
-                _get_link(first).number,
-                _BASE_MISMATCH_MESSAGE.format(base.number),
-                first,
-            )
+            message = f"does not follow entry {base.number}, the last one trimmed from the event log"
+            self._report(TamperKind.CHANGED, base.number + 1, base.number + 1, message, first)
 
     def _check_entry(self, entry: ChainEntry) -> None:
         link = _get_link(entry.event)
         cached = self._cached.get(link.number)
         if cached is not None and (_get_link(cached).digest != link.digest or entry.digest != link.digest):
-            message = (
-                f"differs from what {self._source} remembers: {'; '.join(describe_differences(cached, entry.event))}"
-            )
+            differences = "; ".join(describe_differences(cached, entry.event))
+            message = f"differs from the copy cached by {self._source}: {differences}"
             self._report(TamperKind.CHANGED, link.number, link.number, message, entry.event)
         elif entry.digest != link.digest:
-            message = "is not what it was sealed as: its content, or its digest, was changed"
+            message = "does not match its digest: the content or the digest was changed"
             self._report(TamperKind.CHANGED, link.number, link.number, message, entry.event)
 
     def _check_link(self, before: ChainEntry, entry: ChainEntry) -> None:
@@ -224,7 +212,7 @@ class _ChainVerifier:
         if other.number > left.number + 1:
             self._report_missing(left.number + 1, other.number - 1, before.event, entry.event)
         elif other.previous != left.digest and not self._is_reported(left.number):
-            message = f"is another than the one that entry {other.number} follows: it was replaced"
+            message = f"is not the entry that entry {other.number} links to: it was replaced"
             self._report(TamperKind.CHANGED, left.number, left.number, message, before.event)
 
     def _check_end(self, genuine: Sequence[ChainEntry]) -> None:
@@ -234,16 +222,18 @@ class _ChainVerifier:
         if self._head is not None:
             if reached == self._head.number and last is not None and _get_link(last).digest != self._head.digest:
                 if not self._is_reported(reached):
-                    self._report(
-                        TamperKind.CHANGED, reached, reached, "is another than the one that was written last", last
-                    )
+                    self._report(TamperKind.CHANGED, reached, reached, "does not match the chain head", last)
             elif reached > self._head.number:
                 message = f"was not written by {self._source}: its last entry is {self._head.number}"
                 self._report(TamperKind.INSERTED, self._head.number + 1, reached, message, last)
             known = max(known, self._head.number)
         elif self._has_bounds and genuine:
             self._report(
-                TamperKind.REMOVED, reached, reached, "is no longer known as the last one: the head is gone", last
+                TamperKind.REMOVED,
+                reached,
+                reached,
+                "cannot be confirmed as the last entry: the chain head is missing",
+                last,
             )
         if known > reached:
             self._report_missing(reached + 1, known, last, None)
@@ -258,7 +248,7 @@ class _ChainVerifier:
         )
         message = f"{which}, {around}" if around else which
         if known is not None:
-            message += f"; {self._source} remembers {known.kind} ({_get_link(known).number})"
+            message += f"; {self._source} has a cached copy of {known.kind} ({_get_link(known).number})"
         self._report(TamperKind.REMOVED, number, last_number, message, known)
 
     def _is_reported(self, number: int) -> bool:
@@ -268,7 +258,6 @@ class _ChainVerifier:
         self._breaks.append(ChainBreak(kind, number, last_number, message, event))
 
 
-_BASE_MISMATCH_MESSAGE = "does not follow entry {}, the last one that has left the journal"
 _NO_LINK = ChainLink(0, "", "", format=0)
 
 
@@ -277,7 +266,7 @@ def _get_link(event: Event) -> ChainLink:
 
 
 def describe_differences(left: Event, other: Event) -> Iterator[str]:
-    """What is different in ``other``, member by member."""
+    """Yield a description of each field that differs."""
     before, after = _flatten(left), _flatten(other)
     for name in sorted({*before, *after}):
         if before.get(name) != after.get(name):
@@ -292,7 +281,7 @@ def _flatten(event: Event) -> dict[str, str]:
 
 
 def fill_gaps(subset: Sequence[Event], event_log: Iterable[Event]) -> list[Event]:
-    """A part of the journal, with what of its writers' chains lies between: it can be checked by itself."""
+    """Add the events that lie between those of ``subset`` in their chains, so that the result can be verified."""
     spans: dict[str, tuple[int, int]] = {}
     for event in subset:
         if event.link is not None:

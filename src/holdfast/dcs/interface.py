@@ -1,4 +1,4 @@
-"""What Holdfast asks of a store, and nothing more. Both implementations pass the same suite (tests/store)."""
+"""Interface of the DCS. Both implementations pass the same contract tests."""
 
 from __future__ import annotations
 
@@ -11,13 +11,12 @@ from holdfast.model.errors import DcsUnavailableError
 from holdfast.model.event import Event
 
 ABSENT_REVISION = 0
-"""The revision of a key that is not there."""
+"""Revision of a key that does not exist."""
 
 MAX_EVENTS = 10_000
-"""The journal's length, give or take what is appended between two looks at it."""
+"""Length to which the event log is trimmed."""
 
 APPENDS_PER_TRIM = 128
-"""Appends by one process between two looks at the journal's length."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -31,7 +30,7 @@ class DcsEntry:
 
 @dataclass(frozen=True, slots=True)
 class DcsSnapshot:
-    """All entries below a prefix at one revision of the whole store."""
+    """All entries under a prefix at one revision."""
 
     entries: tuple[DcsEntry, ...]
     revision: int
@@ -46,7 +45,7 @@ class KeyPut:
 
 @dataclass(frozen=True, slots=True)
 class KeyDeleted:
-    """A key was deleted, or its lease ended."""
+    """A key was deleted, or its lease expired."""
 
     key: str
     revision: int
@@ -54,14 +53,14 @@ class KeyDeleted:
 
 @dataclass(frozen=True, slots=True)
 class WatchResync:
-    """The history in between is gone (compaction, a store restored): forget what was seen, this is how it is now."""
+    """A snapshot that replaces all earlier state: at the start, and after a compaction or a restore."""
 
     snapshot: DcsSnapshot
 
 
 @dataclass(frozen=True, slots=True)
 class WatchDisconnected:
-    """The store fell silent; what was seen so far may be stale until the next change or `WatchConnected`."""
+    """The connection was lost. Cached state may be stale until the next change or `WatchConnected`."""
 
     reason: str
 
@@ -78,28 +77,22 @@ WatchEvent = KeyPut | KeyDeleted | WatchResync | WatchDisconnected | WatchConnec
 
 @dataclass(frozen=True, slots=True)
 class DcsLease:
-    """A lease; keys bound to it are deleted when it ends."""
+    """A lease whose keys are deleted when it expires."""
 
     id: int
     ttl_s: int
 
 
 class LeaseExpiredError(DcsUnavailableError):
-    """A key was to be bound to a lease that has ended: nothing was written, grant a new lease.
-
-    A StoreUnavailable, because who treats every failed write alike does the right thing.
-    """
+    """A write that failed without effect because its lease has expired. Callers may treat it as any failed write."""
 
 
 class Dcs(Protocol):
-    """The store of one cluster. Every method raises StoreUnavailable when no endpoint answers in time."""
+    """The DCS of one cluster. Methods raise `DcsUnavailableError` if no endpoint responds in time."""
 
     @property
     def clock(self) -> HybridClock:
-        """The clock of this process. If the store was made for an ``owner``, its writes carry what the clock shows.
-
-        Whoever watches the keys that were written sees it, before what was written, and its clock follows.
-        """
+        """The process's clock. With an ``owner``, watchers receive its value before each write and advance theirs."""
         ...
 
     async def get(self, key: str) -> DcsEntry | None:
@@ -111,19 +104,18 @@ class Dcs(Protocol):
         ...
 
     async def put(self, key: str, value: bytes, lease: DcsLease | None = None) -> int:
-        """Write a key; returns its new revision. Raises LeaseEnded if ``lease`` has ended."""
+        """Write a key and return its revision; raise `LeaseExpiredError` if ``lease`` has expired."""
         ...
 
     async def compare_and_swap(self, key: str, value: bytes, expected_revision: int) -> int | None:
-        """Write ``value`` if the key is still at ``expected_revision`` (`ABSENT_REVISION`: not there).
+        """Write ``value`` if the key is at ``expected_revision``; return the new revision, or None on a conflict.
 
-        Returns the new revision, or None if somebody else was first. If the answer is lost it raises
-        StoreUnavailable, and the caller must read the key again to learn what happened.
+        After `DcsUnavailableError` the outcome is unknown, and the caller must read the key again.
         """
         ...
 
     async def delete(self, key: str) -> None:
-        """Delete a key; no error if it is not there."""
+        """Delete a key if it exists."""
         ...
 
     async def delete_prefix(self, prefix: str) -> None:
@@ -131,11 +123,11 @@ class Dcs(Protocol):
         ...
 
     async def grant_lease(self, ttl_s: int) -> DcsLease:
-        """A new lease of at least ``ttl_s`` seconds."""
+        """Grant a lease of at least ``ttl_s`` seconds."""
         ...
 
     async def keep_alive(self, lease: DcsLease) -> bool:
-        """Renew a lease once; False if it has already ended."""
+        """Renew a lease; return False if it has expired."""
         ...
 
     async def revoke_lease(self, lease: DcsLease) -> None:
@@ -143,24 +135,22 @@ class Dcs(Protocol):
         ...
 
     def watch(self, prefix: str) -> AsyncIterator[WatchEvent]:
-        """Everything that happens below a prefix, for ever, in order.
+        """Yield all changes under a prefix in order, until `close`. Never raises `DcsUnavailableError`.
 
-        Begins with a `WatchResync` of how it is now. Survives endpoints that die, restart or fall silent by resuming from
-        the last revision seen; what cannot be resumed (compaction) is a `WatchResync` again. Never raises StoreUnavailable.
-        A store that is away from the start is told as `WatchDisconnected` before the first `WatchResync`. Ends with `close`.
+        The stream starts with a `WatchResync`, preceded by `WatchDisconnected` if the DCS is down. After an endpoint
+        failure it resumes from the last revision, or sends another `WatchResync` if that is impossible.
         """
         ...
 
     async def append_event(self, event: Event) -> Event:
-        """Append to the journal as the next link of its source's chain; returns it as it is kept.
+        """Append an event to its source's hash chain and return it sealed. A retry does not duplicate it.
 
-        Entries are never changed. Beyond `MAX_EVENTS` the oldest leave; where the chain of each source goes
-        on after them is kept. An event that is given again after StoreUnavailable is there once.
+        Stored events are never changed. Beyond `MAX_EVENTS`, the oldest are trimmed and their last links are kept.
         """
         ...
 
     async def read_events(self, limit: int = 1000) -> tuple[Event, ...]:
-        """The newest ``limit`` journal entries, oldest first."""
+        """Return the newest ``limit`` events, oldest first."""
         ...
 
     async def close(self) -> None:

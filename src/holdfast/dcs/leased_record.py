@@ -1,4 +1,4 @@
-"""One record of a process in the store, kept under a lease: it leaves when the process does."""
+"""A DCS record that expires when its process stops."""
 
 from __future__ import annotations
 
@@ -15,12 +15,12 @@ log = structlog.get_logger(__name__)
 
 
 class LeasedRecord:
-    """Publishes the newest record and renews its lease; nobody waits for it."""
+    """Background publisher of a record's latest value."""
 
     def __init__(
         self, dcs: Dcs, timeouts: Timeouts, before_write: Callable[[bool], Awaitable[None]] | None = None
     ) -> None:
-        """``first`` is awaited before each write, and told whether the lease is a new one."""
+        """``before_write`` is awaited before each write; its argument is true for a new lease."""
         self._before_write = before_write
         self._dcs = dcs
         self._timeouts = timeouts
@@ -31,13 +31,13 @@ class LeasedRecord:
         self._renew_at_s = 0.0
 
     def publish(self, key: str, value: bytes) -> None:
-        """Say this from now on; returns at once."""
+        """Set the value to publish, without blocking."""
         if (key, value) != self._desired:
             self._desired = key, value
             self._changed.set()
 
     async def run(self) -> None:
-        """Write changes and renew the lease, for ever."""
+        """Write changes and renew the lease forever."""
         while True:
             try:
                 async with asyncio.timeout_at(self._renew_at_s):
@@ -51,7 +51,7 @@ class LeasedRecord:
                 await asyncio.sleep(self._timeouts.min_retry_delay_ms / 1000)
 
     async def withdraw(self) -> None:
-        """Take the record back: for a clean stop."""
+        """Remove the record at shutdown."""
         if self._lease is not None:
             try:
                 await self._dcs.revoke_lease(self._lease)
@@ -59,7 +59,7 @@ class LeasedRecord:
                 log.debug("record.withdraw_failed", error=str(error))
 
     async def _sync(self) -> None:
-        """Write what has changed, and renew the lease when that is due: not for each change, which come in crowds."""
+        """Write a changed value. Renew the lease only when it is due, because changes come in bursts."""
         now_s = asyncio.get_running_loop().time()
         if now_s >= self._renew_at_s:
             if self._lease is not None and not await self._dcs.keep_alive(self._lease):

@@ -1,8 +1,7 @@
-"""The store in memory: passes the same suite as etcd, and can be made to fail in every way that etcd can.
+"""In-memory DCS with fault injection, for tests and the simulator.
 
-Several `MemoryDcs` share one `MemoryBackend`, as several processes share one etcd. Time comes from ``clock`` in
-seconds; without one the running event loop's clock is used and leases end by themselves. With one, whoever moves the
-clock calls `MemoryBackend.expire_leases` afterwards.
+Several `MemoryDcs` clients share one `MemoryBackend`. Leases expire on the event loop's clock. With a custom ``clock``
+(seconds), call `MemoryBackend.expire_leases` after advancing it.
 """
 
 from __future__ import annotations
@@ -40,7 +39,7 @@ from holdfast.model.event import Event
 
 
 class DcsFault(Enum):
-    """What a request meets."""
+    """Fault injected into requests."""
 
     NONE = auto()
     REFUSED = auto()
@@ -53,8 +52,6 @@ class DcsFault(Enum):
 
 @dataclass(slots=True)
 class _BackendState:
-    """What a backup would hold."""
-
     revision: int = 1
     entries: dict[str, DcsEntry] = field(default_factory=dict)
     created: dict[str, int] = field(default_factory=dict)
@@ -72,18 +69,18 @@ class _LeaseState:
 
 @dataclass(frozen=True, slots=True)
 class DcsBackup:
-    """A copy of all keys and leases, as `MemoryBackend.backup` made it."""
+    """Result of `MemoryBackend.backup`."""
 
     state: _BackendState
     leases: dict[int, _LeaseState]
 
 
 class MemoryBackend:
-    """What several stores share."""
+    """Storage shared by several clients."""
 
     def __init__(self, clock: Callable[[], float] | None = None) -> None:
         self.fault = DcsFault.NONE
-        """Met by every store; a `MemoryDcs` has one of its own besides."""
+        """Applies to all clients that have no fault of their own."""
         self._clock = clock
         self._state = _BackendState()
         self._leases: dict[int, _LeaseState] = {}
@@ -95,25 +92,22 @@ class MemoryBackend:
 
     @property
     def revision(self) -> int:
-        """The revision of the whole store."""
         return self._state.revision
 
     def set_fault(self, fault: DcsFault) -> None:
-        """Break or mend the store for everybody."""
         self.fault = fault
         self._wake()
 
     def compact(self) -> None:
-        """Forget all history: watches that were away must resync."""
+        """Discard the history, so that disconnected watches must resynchronize."""
         self._state.history.clear()
         self._state.compacted = self._state.revision
 
     def backup(self) -> DcsBackup:
-        """A copy of all keys now."""
         return DcsBackup(copy.deepcopy(self._state), copy.deepcopy(self._leases))
 
     def restore(self, backup: DcsBackup) -> None:
-        """Put an older copy in place, as an operator would after a disaster; its leases begin anew, as in etcd."""
+        """Restore a backup. As in etcd, its leases start again with their full TTL."""
         self._state = copy.deepcopy(backup.state)
         self._leases = copy.deepcopy(backup.leases)
         for lease_state in self._leases.values():
@@ -123,13 +117,10 @@ class MemoryBackend:
         self._wake()
 
     def expire_leases(self) -> None:
-        """End every lease whose time is up, as of the clock now."""
         now = self._now()
         for lease_id in [i for i, lease_state in self._leases.items() if lease_state.expires_at_s <= now]:
             self._end_lease(lease_id)
         self._schedule_expiry()
-
-    # What stores do; called by MemoryStore only.
 
     def _now(self) -> float:
         return self._clock() if self._clock is not None else asyncio.get_running_loop().time()
@@ -137,7 +128,7 @@ class MemoryBackend:
     def _write(self, key: str, value: bytes, lease: DcsLease | None) -> int:
         self.expire_leases()
         if lease is not None and lease.id not in self._leases:
-            raise LeaseExpiredError("the lease has ended: grant a new one")
+            raise LeaseExpiredError("the lease has expired: grant a new one")
         for lease_state in self._leases.values():
             lease_state.keys.discard(key)
         if lease is not None:
@@ -181,7 +172,6 @@ class MemoryBackend:
         return history[bisect_right(history, revision, key=_revision) :]
 
     def _keys_by_creation(self, prefix: str) -> list[str]:
-        """Keys below a prefix, in the order in which they were created."""
         created = self._state.created
         return sorted((key for key in created if key.startswith(prefix)), key=created.__getitem__)
 
@@ -206,7 +196,6 @@ class MemoryBackend:
             self._delete_keys([key for key in lease_state.keys if key in self._state.entries])
 
     def _schedule_expiry(self) -> None:
-        """Without a clock of the caller's, the event loop ends leases."""
         if self._clock is not None:
             return
         if self._timer is not None:
@@ -222,10 +211,7 @@ class MemoryBackend:
 
 
 class MemoryDcs:
-    """`Store` in memory.
-
-    A silent request fails after ``timeouts.dcs_request_timeout_ms``, a silent watch says so after ``dcs_watch_timeout_ms``.
-    """
+    """`Dcs` client of a `MemoryBackend`."""
 
     def __init__(
         self,
@@ -236,7 +222,7 @@ class MemoryDcs:
         max_events: int = MAX_EVENTS,
         owner: str | None = None,
     ) -> None:
-        """``owner`` names the process for the key that carries its clock; None: its writes carry none."""
+        """With an ``owner``, every write also publishes the process's clock under that name."""
         timeouts = timeouts if timeouts is not None else Timeouts()
         self.backend = backend if backend is not None else MemoryBackend()
         self._max_events = max_events
@@ -252,12 +238,11 @@ class MemoryDcs:
         self.clock = HybridClock()
 
     def set_fault(self, fault: DcsFault) -> None:
-        """Cut this client off, or mend it."""
+        """Set the fault of this client only."""
         self._fault = fault
         self.backend._wake()
 
     async def get(self, key: str) -> DcsEntry | None:
-        """See `Store.get`."""
         await self._simulate_request()
         self.backend.expire_leases()
         entry = self.backend._state.entries.get(key)
@@ -265,14 +250,12 @@ class MemoryDcs:
         return entry
 
     async def list(self, prefix: str) -> DcsSnapshot:
-        """See `Store.list`."""
         await self._simulate_request()
         snapshot = self.backend._list_prefix(prefix)
         await self._simulate_response()
         return snapshot
 
     async def put(self, key: str, value: bytes, lease: DcsLease | None = None) -> int:
-        """See `Store.put`."""
         await self._simulate_request()
         self._publish_clock()
         revision = self.backend._write(key, value, lease)
@@ -280,7 +263,6 @@ class MemoryDcs:
         return revision
 
     async def compare_and_swap(self, key: str, value: bytes, expected_revision: int) -> int | None:
-        """See `Store.compare_and_swap`."""
         await self._simulate_request()
         if self.backend._has_revision(key, expected_revision):
             self._publish_clock()
@@ -289,45 +271,39 @@ class MemoryDcs:
         return revision
 
     async def delete(self, key: str) -> None:
-        """See `Store.delete`."""
         await self._simulate_request()
         self.backend._delete_keys([key] if key in self.backend._state.entries else [])
         await self._simulate_response()
 
     async def delete_prefix(self, prefix: str) -> None:
-        """See `Store.delete_prefix`."""
         await self._simulate_request()
         self.backend._delete_keys([entry.key for entry in self.backend._list_prefix(prefix).entries])
         await self._simulate_response()
 
     async def grant_lease(self, ttl_s: int) -> DcsLease:
-        """See `Store.grant_lease`."""
         await self._simulate_request()
         lease = self.backend._grant(ttl_s)
         await self._simulate_response()
         return lease
 
     async def keep_alive(self, lease: DcsLease) -> bool:
-        """See `Store.keep_alive`."""
         await self._simulate_request()
         renewed = self.backend._renew(lease)
         await self._simulate_response()
         return renewed
 
     async def revoke_lease(self, lease: DcsLease) -> None:
-        """See `Store.revoke_lease`."""
         await self._simulate_request()
         self.backend._end_lease(lease.id)
         self.backend._schedule_expiry()
         await self._simulate_response()
 
     async def watch(self, prefix: str) -> AsyncIterator[WatchEvent]:
-        """See `Store.watch`."""
         backend = self.backend
         seen = generation = -1
         live: bool | None = None
         while not self._closed:
-            changed = backend._changed  # taken first, so that nothing that happens from here on is slept through
+            changed = backend._changed  # taken first, so that no later change is missed
             if self._effective_fault() is not DcsFault.NONE:
                 if live is not False:
                     if (
@@ -337,7 +313,7 @@ class MemoryDcs:
                     ):
                         continue
                     live = False
-                    yield WatchDisconnected("the store does not answer")
+                    yield WatchDisconnected("the DCS does not answer")
                     continue
             else:
                 if seen < backend._state.compacted or generation != backend._generation:
@@ -361,7 +337,6 @@ class MemoryDcs:
             await changed.wait()
 
     async def append_event(self, event: Event) -> Event:
-        """See `Store.append_event`."""
         await self._simulate_request()
         head = parse_head(self.backend._state.entries.get(self._keys.event_head(event.source)))
         stored = self._pending_appends.find_committed(event, head)
@@ -385,7 +360,6 @@ class MemoryDcs:
         self.backend._delete_keys(keys)
 
     async def read_events(self, limit: int = 1000) -> tuple[Event, ...]:
-        """See `Store.read_events`."""
         await self._simulate_request()
         keys = self.backend._keys_by_creation(self._keys.events)[-limit:] if limit > 0 else []
         events = tuple(Event.from_json(self.backend._state.entries[key].value) for key in keys)
@@ -393,7 +367,6 @@ class MemoryDcs:
         return events
 
     async def close(self) -> None:
-        """See `Store.close`."""
         self._closed = True
         self.backend._wake()
 
@@ -405,21 +378,19 @@ class MemoryDcs:
         return self._fault if self._fault is not DcsFault.NONE else self.backend.fault
 
     async def _simulate_request(self) -> None:
-        """The way there: one turn of the event loop, or the fault."""
         if self._closed:
-            raise DcsUnavailableError("this store was closed by its owner")
+            raise DcsUnavailableError("the DCS client is closed")
         await asyncio.sleep(0)
         fault = self._effective_fault()
         if fault is DcsFault.TIMEOUT:
             await asyncio.sleep(self._request_timeout_s)
         if fault in (DcsFault.REFUSED, DcsFault.TIMEOUT):
-            raise DcsUnavailableError("the store does not answer")
+            raise DcsUnavailableError("the DCS does not answer")
 
     async def _simulate_response(self) -> None:
-        """The way back."""
         if self._effective_fault() is DcsFault.RESPONSE_LOST:
             await asyncio.sleep(self._request_timeout_s)
-            raise DcsUnavailableError("the store does not answer")
+            raise DcsUnavailableError("the DCS does not answer")
         await asyncio.sleep(0)
 
 

@@ -1,1 +1,1 @@
-"""Decisions as pure functions: the leadership table, quorums, verdicts."""
+"""Failure detection, election and quorum decisions as pure functions. The agent executes them."""

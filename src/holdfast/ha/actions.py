@@ -1,4 +1,4 @@
-"""What a decision asks for: values, in the order in which they must happen. ``node`` performs them."""
+"""Actions that the rules request. The agent executes them in order."""
 
 from __future__ import annotations
 
@@ -11,57 +11,57 @@ from holdfast.model.cluster_state import ClusterStateVersion, Member, Quorum
 
 @dataclass(frozen=True, slots=True)
 class Initialize:
-    """Make a new data directory and a new cluster identity."""
+    """Run initdb and create a new cluster identity."""
 
 
 @dataclass(frozen=True, slots=True)
 class CreateClusterState:
-    """Create the register, absent so far: epoch 1, promoting this node."""
+    """Create the cluster state: epoch 1, promoting this node."""
 
 
 @dataclass(frozen=True, slots=True)
 class PersistPromisedEpoch:
-    """Write the promise to disk, fsynced, before anything that follows."""
+    """Write and fsync the promised epoch before any later action."""
 
     epoch: int
 
 
 @dataclass(frozen=True, slots=True)
 class PersistStateVersion:
-    """Write down how new the register is, so that an older one is not obeyed after a restart either."""
+    """Store the newest cluster state version, so that an older one is also rejected after a restart."""
 
     version: ClusterStateVersion
 
 
 @dataclass(frozen=True, slots=True)
 class Detach:
-    """Stop following, and prove that no walreceiver is left."""
+    """Stop streaming and verify that the walreceiver has exited."""
 
 
 @dataclass(frozen=True, slots=True)
 class JoinElection:
-    """Tell the store that this node joined the epoch, and where its log ends."""
+    """Publish this node's end of WAL for the election."""
 
     epoch: int
 
 
 @dataclass(frozen=True, slots=True)
 class StartPostgres:
-    """Start PostgreSQL: as a standby of nobody, or as a primary closed by the barrier."""
+    """Start PostgreSQL as a standby without an upstream, or as a primary with the barrier set."""
 
     standby: bool
 
 
 @dataclass(frozen=True, slots=True)
 class StopPostgres:
-    """Stop PostgreSQL. ``immediate`` fences: no checkpoint, everything killed past a short deadline."""
+    """Stop PostgreSQL. ``immediate`` skips the checkpoint and kills it after ``fence_timeout_ms``."""
 
     immediate: bool
 
 
 @dataclass(frozen=True, slots=True)
 class KillPostgres:
-    """Kill every process of PostgreSQL."""
+    """Kill all PostgreSQL processes."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -73,21 +73,21 @@ class Follow:
 
 @dataclass(frozen=True, slots=True)
 class Promote:
-    """Leave recovery on timeline ``epoch``; the barrier keeps PostgreSQL closed."""
+    """Promote to timeline ``epoch`` with the barrier set."""
 
     epoch: int
 
 
 @dataclass(frozen=True, slots=True)
 class WriteBarrier:
-    """Write this leadership's record; where it ends is the marker that the quorum must flush."""
+    """Write the barrier record, which the quorum must flush before writes are enabled."""
 
     epoch: int
 
 
 @dataclass(frozen=True, slots=True)
 class CommitConfiguration:
-    """Swap the register to serving under this member and quorum."""
+    """Record this node as the primary, with its quorum, in the cluster state."""
 
     quorum: Quorum
 
@@ -101,62 +101,62 @@ class ApplyPostgresQuorum:
 
 @dataclass(frozen=True, slots=True)
 class ApplyDcsQuorum:
-    """Swap the committed quorum in the register."""
+    """Change the quorum in the cluster state."""
 
     quorum: Quorum
 
 
 @dataclass(frozen=True, slots=True)
 class ReadEndOfWal:
-    """Read where the log of the stopped directory ends."""
+    """Read the end of WAL of the stopped server."""
 
 
 @dataclass(frozen=True, slots=True)
 class Rewind:
-    """Take the log beyond the fork back, with the leader as the source."""
+    """Run pg_rewind against the primary."""
 
     source: Member
 
 
 @dataclass(frozen=True, slots=True)
 class Clone:
-    """Copy the leader's data directory."""
+    """Replace the data directory with a base backup of the primary."""
 
     source: Member
 
 
 @dataclass(frozen=True, slots=True)
 class StopForSwitchover:
-    """Let running transactions end within a bound, then stop fast while the target still streams."""
+    """Drain running transactions, then perform a fast shutdown while the target is still streaming."""
 
 
 @dataclass(frozen=True, slots=True)
 class CancelSwitchover:
-    """Give the switchover up: the leader goes on."""
+    """Clear the switchover target; the primary keeps its role."""
 
 
 @dataclass(frozen=True, slots=True)
 class PollPeers:
-    """Ask every peer now."""
+    """Poll all other agents now."""
 
 
 @dataclass(frozen=True, slots=True)
 class OpenEpoch:
-    """Swap the register to the next epoch, recruiting."""
+    """Start an election in the next epoch."""
 
     reason: str
 
 
 @dataclass(frozen=True, slots=True)
 class OpenSwitchoverEpoch:
-    """Swap the register to the next epoch, promoting the one that has all of the log of this stopped leader."""
+    """Start the next epoch by promoting a standby that has all WAL of this stopped primary."""
 
     candidate: Member
 
 
 @dataclass(frozen=True, slots=True)
 class ChooseCandidate:
-    """Swap the register to promoting."""
+    """End the election and name the node to promote."""
 
     candidate: Member
     reason: ChoiceReason
@@ -164,21 +164,19 @@ class ChooseCandidate:
 
 @dataclass(frozen=True, slots=True)
 class RevokeLease:
-    """See to it that the lost leader's lease can be renewed no more."""
+    """Prevent the failed primary from renewing its lease."""
 
 
 class WaitCondition(StrEnum):
-    """What a failover may wait for."""
+    """Condition that a blocked failover waits for."""
 
     NODES = "nodes"
-    """Some must come back first."""
     APPROVAL = "approval"
-    """A person's word."""
 
 
 @dataclass(frozen=True, slots=True)
 class ReportWait:
-    """Tell people what the cluster waits for."""
+    """Report why a failover is blocked."""
 
     reason: str
     condition: WaitCondition = WaitCondition.NODES
@@ -186,7 +184,7 @@ class ReportWait:
 
 @dataclass(frozen=True, slots=True)
 class RaiseAlarm:
-    """Tell people; touch nothing."""
+    """Alert the operator without changing anything."""
 
     reason: str
 

@@ -1,4 +1,4 @@
-"""Choosing the candidate among the recruits of an epoch (docs/protocol.md, "Choose")."""
+"""Selection of the node to promote among the participants of an election (docs/internals/protocol.md)."""
 
 from __future__ import annotations
 
@@ -14,13 +14,13 @@ from holdfast.model.lsn import Lsn, TimelineSwitch, WalPosition, is_on_history
 
 
 class ChoiceReason(StrEnum):
-    """Why this candidate is safe to promote."""
+    """Reason why a candidate is safe to promote."""
 
-    MOST_WAL = "enough members joined, and this one has the most log of them"
-    HAS_ALL_LEADER_WAL = "the committed leader joined, and this one has all of its log"
-    FORMER_LEADER = "only the committed leader has all that was acknowledged"
-    SWITCHOVER_TARGET = "the leader has stopped, and this one has all of its log"
-    WITHIN_LAG = "commits were local, the lost leader is fenced, and this one's lag is within max_failover_lag_bytes"
+    MOST_WAL = "enough standbys joined the election, and this one has the most WAL"
+    HAS_ALL_LEADER_WAL = "the former primary joined the election, and this node has all of its WAL"
+    FORMER_LEADER = "only the former primary is known to have every acknowledged commit"
+    SWITCHOVER_TARGET = "the primary has stopped, and this node has all of its WAL"
+    WITHIN_LAG = "replication was asynchronous, the former primary is fenced, and lag is within max_failover_lag_bytes"
 
 
 @dataclass(frozen=True, slots=True)
@@ -33,9 +33,10 @@ class CandidateChoice:
 
 @dataclass(frozen=True, slots=True)
 class SelectionCriteria:
-    """What else decides: a preferred node breaks ties, then the policy's tags; ``allowance`` is what may be lost.
+    """Inputs of the choice besides WAL positions. ``preferred`` breaks ties before the policy's node tags do.
 
-    ``leader_may_lead``: the others have had their time. ``leader_failed``: it was chosen before and did not serve.
+    ``allow_former_leader`` is set once the standbys have had their grace period, and ``leader_failed`` if the former
+    primary was chosen before and did not complete its promotion.
     """
 
     preferred: str | None = None
@@ -74,8 +75,8 @@ def _choose_among(
 ) -> CandidateChoice | None:
     """Return the best safe candidate that is not ``excluded``.
 
-    The leader that was lost is chosen only as the last resort: what killed it may kill it again. Among equal logs
-    what has been replayed decides, since the rest delays the promotion.
+    The failed primary is the last resort, because the cause may recur. With equal WAL, the node that has replayed more
+    is promoted sooner.
     """
     others = [r for r in participants if r.member != committed.leader]
     eligible = [r for r in others if criteria.policy.is_promotable(r.member.node) and r.member not in excluded]
@@ -95,7 +96,7 @@ def _choose_among(
         return CandidateChoice(best.member, reason)
     if best is not None and _is_within_lag(best, former_leader, committed, criteria):
         return CandidateChoice(best.member, ChoiceReason.WITHIN_LAG)
-    # The best of the others is safe, but its barrier could never be passed; with the leader the others fit.
+    # The best standby is safe, but no node could confirm its barrier. All of them can follow the former primary.
     needs_former_leader = (
         reason is not None and former_leader is not None and _has_follower(former_leader, participants, criteria.policy)
     )
@@ -111,7 +112,6 @@ def _choose_among(
 
 
 def is_within_loss_limit(position: WalPosition, loss_limit: WalLossLimit) -> bool:
-    """Whether a promotion at this position loses no more than is allowed."""
     missing_bytes = loss_limit.leader_lsn - position.lsn
     return position.timeline == loss_limit.timeline and missing_bytes <= loss_limit.max_failover_lag_bytes
 
@@ -126,7 +126,7 @@ def _is_within_lag(
         return False
     if former_leader is None:
         return criteria.loss_limit is not None and is_within_loss_limit(best.position, criteria.loss_limit)
-    # It has joined, so it is fenced and what it has is known; it goes first, unless it could not serve.
+    # It has joined, so it is fenced and its end of WAL is known. It is preferred unless its promotion has failed.
     loss_limit = WalLossLimit(
         former_leader.position.timeline, former_leader.position.lsn, criteria.policy.max_failover_lag_bytes
     )
@@ -134,7 +134,7 @@ def _is_within_lag(
 
 
 def _has_follower(candidate: ElectionParticipant, participants: Sequence[ElectionParticipant], policy: Policy) -> bool:
-    """Whether another recruit can follow the candidate as it is, and is one of those who confirm its barrier."""
+    """Return whether another participant can confirm the candidate's barrier without a rewind."""
     branch = TimelineSwitch(candidate.position.timeline, candidate.position.lsn)
     history = (*candidate.history, branch)
     confirming = (r for r in participants if r is not candidate and policy.is_promotable(r.member.node))

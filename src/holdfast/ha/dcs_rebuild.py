@@ -1,7 +1,7 @@
-"""A new register from what all agents say, after the store was lost or restored from a backup (docs/protocol.md).
+"""Reconstruction of the cluster state from agent reports after etcd was lost or restored (docs/runbooks/dcs-loss.md).
 
-The register that is built names the node with the newest log as the committed leader under k = 0: an epoch then needs
-that very node, or one that has all of its log. Nothing of the former quorum has to be believed.
+The new state names the node with the newest WAL as an asynchronous primary. The election then needs that node or one
+with all of its WAL, so the former quorum need not be known.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from holdfast.model.server_view import ServerStatus
 
 @dataclass(frozen=True, slots=True)
 class RebuildInput:
-    """What is known. ``found`` is the register that the store has, if it can be read."""
+    """Agent reports (None without a response), and the stored cluster state if it is readable."""
 
     cluster: str
     data_nodes: tuple[str, ...]
@@ -29,7 +29,7 @@ class RebuildInput:
 
 @dataclass(frozen=True, slots=True)
 class RebuildPlan:
-    """What would be written, why, and what it could cost."""
+    """Cluster state to write, with its justification and risks."""
 
     cluster_state: ClusterState
     reasons: tuple[str, ...]
@@ -38,26 +38,22 @@ class RebuildPlan:
 
 @dataclass(frozen=True, slots=True)
 class RebuildRefusal:
-    """Why nothing may be written, each reason with its fix."""
+    """Reasons why no cluster state may be written, each with a hint."""
 
     reasons: tuple[str, ...]
 
 
 def plan_rebuild(inputs: RebuildInput) -> RebuildPlan | RebuildRefusal:
-    """The register to write, or why none may be written now."""
     known = {name: r for name in inputs.data_nodes if (r := inputs.reports.get(name)) is not None}
     reasons = _find_blockers(inputs, known)
     counted = {name: r for name, r in known.items() if name not in inputs.ignored and r.member is not None}
     if not reasons and not counted:
-        reasons = ["no agent that answers has a data directory: there is nothing to recover a cluster from"]
+        reasons = ["no responding agent has a data directory to rebuild the cluster from"]
     if reasons:
         return RebuildRefusal(tuple(reasons))
     if _is_existing_state_valid(inputs, list(known.values())):
-        return RebuildRefusal(
-            (
-                f"the register of epoch {inputs.existing_state.epoch if inputs.existing_state else 0} is in force: nothing to do",
-            )
-        )
+        epoch = inputs.existing_state.epoch if inputs.existing_state else 0
+        return RebuildRefusal((f"the cluster state of epoch {epoch} is valid: nothing to do",))
     newest = max(counted.values(), key=_wal_sort_key)
     epoch = 1 + max(
         [r.promised_epoch for r in known.values()]
@@ -84,38 +80,35 @@ def plan_rebuild(inputs: RebuildInput) -> RebuildPlan | RebuildRefusal:
 def _find_blockers(inputs: RebuildInput, known: Mapping[str, NodeReport]) -> list[str]:
     unresponsive = [n for n in inputs.data_nodes if n not in known and n not in inputs.ignored]
     reasons = [
-        f"{name}: its agent does not answer; it may have log that nobody else has. Start it, or say --ignore {name}"
+        f"{name}: its agent does not answer and it may have the newest WAL: start it, or use --ignore {name}"
         for name in unresponsive
     ]
     reasons += [f"--ignore {name}: there is no such node" for name in sorted(inputs.ignored - set(inputs.data_nodes))]
     counted = [r for name, r in known.items() if name not in inputs.ignored]
     for r in counted:
         if r.progress is not None or r.observed_state == "rebuilding":
-            reasons.append(f"{r.node}: {r.progress or 'its directory is being rebuilt'}; wait until that has ended")
+            reasons.append(f"{r.node}: {r.progress or 'its directory is being rebuilt'}; wait until it completes")
         elif r.member is not None and r.position is None:
-            reasons.append(f"{r.node}: where its log ends is not known yet ({r.status.value}); try again in a moment")
+            reasons.append(f"{r.node}: its end of WAL is not known yet ({r.status.value}); try again in a moment")
     for field_name in ("cluster_id", "system_identifier"):
         values = {getattr(r, field_name) for r in counted if r.member is not None}
         if len(values) > 1:
-            reasons.append(
-                f"the agents disagree on the {field_name}: they belong to different clusters; --ignore the strangers"
-            )
+            reasons.append(f"the agents disagree on the {field_name}: use --ignore for the nodes of the other cluster")
     return reasons
 
 
 def _is_existing_state_valid(inputs: RebuildInput, known: Sequence[NodeReport]) -> bool:
-    """Whether the register that is there is obeyed by everybody who answers."""
+    """Return whether every responding agent accepts the stored cluster state."""
     if inputs.existing_state is None or any(r.alarm is not None for r in known):
         return False
     return inputs.existing_state.epoch >= max((r.promised_epoch for r in known), default=0)
 
 
 def _wal_sort_key(report: NodeReport) -> tuple[int, int, bool]:
-    """By log; among equals one that leads is taken, which may have written more since it said so."""
     if report.position is None:
         return 0, 0, False
     is_primary = report.status is ServerStatus.PRIMARY
-    # What a primary reports is behind what it has: it goes before any standby of its own timeline.
+    # A primary may have written more since its report, so it ranks above every standby on its timeline.
     return report.position.timeline, 2**64 if is_primary else int(report.position.lsn), is_primary
 
 
@@ -124,35 +117,34 @@ def _explain_plan(newest: NodeReport, epoch: int, inputs: RebuildInput) -> tuple
     end = f"{position.lsn} of timeline {position.timeline}" if position is not None else "?"
     role_text = "is a primary" if newest.status is ServerStatus.PRIMARY else f"is {newest.status.value}"
     state_text = (
-        "the store has no register"
+        "etcd has no cluster state"
         if inputs.existing_state is None
-        else f"the store's register is of epoch {inputs.existing_state.epoch}"
+        else f"the cluster state in etcd has epoch {inputs.existing_state.epoch}"
     )
     return (
         state_text,
-        f"{newest.node} has the newest log: it {role_text}, and its log ends at {end}",
-        f"epoch {epoch} is above every promise and every timeline",
-        f"all nodes join epoch {epoch}; {newest.node}, or one that has all of its log, is promoted in it",
+        f"{newest.node} has the newest WAL: it {role_text}, and its WAL ends at {end}",
+        f"epoch {epoch} is above every promised epoch and every timeline",
+        f"all nodes join the election of epoch {epoch}; {newest.node}, or a node with all of its WAL, is promoted",
     )
 
 
 def _list_risks(inputs: RebuildInput, newest: NodeReport) -> tuple[str, ...]:
-    """What could be lost because nodes are ignored."""
     if not inputs.ignored:
         return ()
     names = ", ".join(sorted(inputs.ignored))
     quorum = parse_effective_quorum(newest.synchronous_standby_names) if newest.status is ServerStatus.PRIMARY else None
     if quorum is not None and quorum.num_sync > 0 and _cannot_have_led(quorum, inputs.ignored):
         return (
-            f"{names}: could not have taken over alone from {newest.node}, which leads and answers, so nothing "
-            "acknowledged is lost; its directory is rewound or cloned when it comes back",
+            f"{names}: could not have replaced {newest.node}, which is still the primary, so no acknowledged "
+            "commit is lost; it is rewound or cloned when it returns",
         )
     return (
-        f"{names}: if it was promoted later than everybody who answers, or has log that nobody else has, what was "
-        "acknowledged there is lost for good when it comes back and is rewound; make sure that it does not run",
+        f"{names}: if it was promoted after the responding nodes or has WAL that they lack, acknowledged commits "
+        "are lost when it returns and is rewound; make sure that it is not running",
     )
 
 
 def _cannot_have_led(quorum: Quorum, ignored: Collection[str]) -> bool:
-    """Whether the ignored members of a primary's quorum are too few to have been recruited without it."""
+    """Return whether the ignored members are too few to have held an election without the primary."""
     return sum(m.node in ignored for m in quorum.members) < quorum.participants_needed

@@ -1,4 +1,4 @@
-"""When a node gives its log up for a candidate whose epoch does not serve yet (docs/protocol.md, "Join")."""
+"""Conditions for discarding divergent WAL before the candidate's promotion is complete (docs/internals/protocol.md)."""
 
 from __future__ import annotations
 
@@ -11,19 +11,18 @@ from holdfast.model.server_view import ServerStatus
 
 
 def is_candidate_sufficient(cluster_state: ClusterState) -> bool:
-    """Whether the candidate can be recruited again with nobody's help: only the committed leader can.
+    """Return whether the candidate is the former primary.
 
-    It has every acknowledged write, so that nobody needs the log that is given up for it, now or in a later epoch.
+    It then has every acknowledged commit and can win a later election alone, so the discarded WAL is never needed.
     """
     return cluster_state.candidate is not None and cluster_state.candidate == cluster_state.committed.leader
 
 
 def are_others_sufficient(o: Observation, cluster_state: ClusterState) -> bool:
-    """Whether the candidate and those who joined suffice for a later epoch, without this node.
+    """Return whether the candidate and the other participants could hold a later election without this node.
 
-    Of those who joined only the ones are counted whose names come after its own: several nodes may ask themselves this
-    at the same time, each without the others' answers, and whom the last of them counts on, all others do, too. Each
-    must have said lately that it still has the directory with which it joined.
+    Several nodes may decide this concurrently. Each counts only participants whose names sort after its own, so the set
+    that the last one relies on is kept by all. Each participant must have recently reported the same data directory.
     """
     local_node = o.member.node if o.member is not None else o.node
     joined = [r.member for r in o.participants if r.epoch == cluster_state.epoch]
@@ -34,10 +33,10 @@ def are_others_sufficient(o: Observation, cluster_state: ClusterState) -> bool:
 
 
 def should_discard_wal(o: Observation, cluster_state: ClusterState) -> bool:
-    """Whether this node, whose log does not fit the candidate's, takes it back now instead of after the barrier.
+    """Return whether this diverged node should be rewound now instead of after the barrier is confirmed.
 
-    Else logs could wait for each other for ever: one of them is the candidate's, and nobody else confirms it. The
-    candidate must lead already, or there would be nothing to rewind to, and those who fit have had their time.
+    Otherwise a candidate that no node can follow would wait forever. The candidate must already be promoted, to be the
+    source of the rewind, and ``discard_wal_grace_ms`` must have passed.
     """
     candidate = cluster_state.candidate
     if candidate is None or not (is_candidate_sufficient(cluster_state) or are_others_sufficient(o, cluster_state)):
@@ -50,12 +49,12 @@ def should_discard_wal(o: Observation, cluster_state: ClusterState) -> bool:
     streaming = frozenset(r.member for r in report.replicas if r.state == "streaming")
     quorum = planned_quorum(o, cluster_state, candidate, streaming)
     if quorum is None:
-        return True  # too few have a log that fits, whoever comes
+        return True  # too few nodes can follow without a rewind
     return is_candidate_sufficient(cluster_state) and len(quorum.members & streaming) < quorum.num_sync
 
 
 def get_promoted_report(o: Observation, cluster_state: ClusterState, candidate: Member) -> NodeReport | None:
-    """What the candidate says, if it said lately that it is promoted."""
+    """Return the candidate's recent report if it shows that the candidate has been promoted."""
     report = _get_fresh_report(o, candidate)
     if report is None:
         return None
@@ -64,7 +63,7 @@ def get_promoted_report(o: Observation, cluster_state: ClusterState, candidate: 
 
 
 def _get_fresh_report(o: Observation, member: Member) -> NodeReport | None:
-    """What the node said lately, if it has this directory still."""
+    """Return the node's report if it is recent and for the same data directory."""
     peer = o.peers.get(member.node)
     if peer is None or peer.report is None or peer.responded_ms is None:
         return None

@@ -1,4 +1,4 @@
-"""What the policy asks of a quorum, and when commits may be local (docs/protocol.md, "Asynchronous and degraded")."""
+"""Quorum size, and the leader lease under asynchronous replication (docs/concepts/durability.md)."""
 
 from __future__ import annotations
 
@@ -13,11 +13,11 @@ from holdfast.model.lease import LeaseRecord
 from holdfast.model.lsn import Lsn
 
 CLOCK_DRIFT_PERCENT = 2
-"""How much faster or slower the clocks of two machines may run."""
+"""Assumed bound on the difference between the clock rates of two hosts."""
 
 
 def compute_num_sync(policy: Policy, size: int) -> int | None:
-    """How many of ``size`` members confirm a commit; None: too few for what the policy asks, so that writes wait."""
+    """Return how many of ``size`` standbys must confirm a commit; None if there are too few for the policy."""
     if policy.durability is Durability.ASYNCHRONOUS:
         return 0
     wanted = policy.synchronous_node_count or default_num_sync(size)
@@ -28,41 +28,38 @@ def compute_num_sync(policy: Policy, size: int) -> int | None:
 
 @dataclass(frozen=True, slots=True)
 class WalLossLimit:
-    """How much log a promotion may lose: commits were local, and the lost leader is known to be fenced."""
+    """WAL that a promotion may lose after an asynchronous primary has been fenced."""
 
     timeline: int
     leader_lsn: Lsn
-    """Where the leader's log ended when it last said so."""
+    """The primary's last reported end of WAL."""
     max_failover_lag_bytes: int
 
 
 def is_async(quorum: Quorum | None) -> bool:
-    """Whether commits under this quorum are acknowledged with nobody's word."""
     return quorum is not None and quorum.num_sync == 0
 
 
 def commits_asynchronously(o: Observation) -> bool:
-    """Whether what this primary acknowledges may be on no other node."""
     return o.cluster_state is not None and is_async(o.cluster_state.committed.quorum)
 
 
 def holds_lease(o: Observation) -> bool:
-    """Whether this leader may acknowledge alone now."""
     return o.leased_until_ms is not None and o.now_ms < o.leased_until_ms
 
 
 def may_acquire_lease(record: LeaseRecord | None, epoch: int) -> bool:
-    """Whether the leader of a serving ``epoch`` may write the lease over this record.
+    """Return whether the primary of ``epoch`` may overwrite the lease.
 
-    A record of a later epoch was written by those who are replacing this leader: it is over.
+    A later epoch means that it is being replaced.
     """
     return record is None or record.epoch <= epoch
 
 
 def may_grant_lease(o: Observation, leader: Member, epoch: int) -> bool:
-    """Whether this node may promise a leader that cannot use the store to join no epoch for a moment.
+    """Return whether this voter may promise a primary without DCS access to join no election for a time.
 
-    Without a register that it can obey, its own promise is all that it knows against that leader.
+    Without a valid cluster state, only the promised epoch can refuse the grant.
     """
     cluster_state = o.cluster_state
     if o.promised_epoch > epoch:
@@ -75,14 +72,15 @@ def may_grant_lease(o: Observation, leader: Member, epoch: int) -> bool:
 
 
 def lease_duration_ms(record: LeaseRecord | None, timeouts: Timeouts) -> int:
-    """How long a lease must be taken to last by who does not hold it."""
+    """Return the duration that other nodes must assume for the lease."""
     return max(timeouts.leader_lease_ms, record.duration_ms if record is not None else 0)
 
 
 def may_have_granted_lease(node: str, cluster_state: ClusterState | None, lease: LeaseRecord | None) -> bool:
-    """Whether a former agent of this node may have given a word that counts: not to itself, nor under a quorum.
+    """Return whether this node's agent may have granted a lease before it was restarted.
 
-    Only a lease that it has renewed shows that it led: a recovered register may call a standby the leader.
+    Grants exist only under asynchronous replication, and a primary grants none to itself. Only a renewed lease proves
+    that the node was the primary, because a rebuilt cluster state may name a standby.
     """
     if cluster_state is None or not is_async(cluster_state.committed.quorum):
         return False
@@ -91,12 +89,11 @@ def may_have_granted_lease(node: str, cluster_state: ClusterState | None, lease:
 
 
 def is_lease_revoked(o: Observation, cluster_state: ClusterState) -> bool:
-    """Whether the lease of the leader that this epoch replaces can be renewed no more."""
     return o.lease is not None and o.lease.revoked and o.lease.epoch > cluster_state.committed.epoch
 
 
 def is_lease_expired(o: Observation, cluster_state: ClusterState) -> bool:
-    """Whether the lost leader's lease has ended on every clock."""
+    """Return whether the failed primary's lease has expired on every clock."""
     if not is_lease_revoked(o, cluster_state) or o.lease_renewed_ms is None:
         return False
     leader_lease_ms = lease_duration_ms(o.lease, o.timeouts) * (100 + CLOCK_DRIFT_PERCENT) // 100
@@ -104,7 +101,7 @@ def is_lease_expired(o: Observation, cluster_state: ClusterState) -> bool:
 
 
 def get_loss_limit(o: Observation, cluster_state: ClusterState) -> WalLossLimit | None:
-    """What a promotion without the committed leader may lose now; None: nothing, or not yet."""
+    """Return the WAL that a promotion without the former primary may lose; None if it may lose none yet."""
     if not is_async(cluster_state.committed.quorum) or not is_lease_expired(o, cluster_state):
         return None
     if o.lease is None or o.lease.lsn is None:

@@ -1,4 +1,4 @@
-"""What any voter may do for the whole cluster: open an epoch, choose, take over (docs/protocol.md, "Failover")."""
+"""Decisions that any voter may take: start an election, choose a candidate (docs/internals/protocol.md)."""
 
 from __future__ import annotations
 
@@ -30,22 +30,22 @@ from holdfast.model.server_view import ServerStatus
 
 
 class CoordinationTrigger(StrEnum):
-    """What calls for coordination."""
+    """Condition that selects a coordination rule."""
 
     IDLE = "idle"
     LEADER_FAILED = "leader_failed"
-    """A majority of the voters, or the leader's own agent, holds that the one that leads is lost."""
+    """A majority of the voters, or its own agent, reports that the primary or candidate has failed."""
     LEASE_ACTIVE = "lease_active"
-    """Commits were local, the leader has not joined, and it could still renew its lease."""
+    """Replication was asynchronous, and the former primary has not joined and could still renew its lease."""
     CANDIDATE_READY = "candidate_ready"
-    """A safe candidate is among the recruits."""
+    """A participant can be promoted safely."""
     STALLED = "stalled"
-    """The phase has not advanced for its time."""
+    """The phase has timed out."""
 
 
 @dataclass(frozen=True, slots=True)
 class CoordinationRule:
-    """One row of the second table."""
+    """One row of `COORDINATION_TABLE`."""
 
     id: str
     description: str
@@ -55,7 +55,7 @@ class CoordinationRule:
 
 @dataclass(frozen=True, slots=True)
 class CoordinationDecision:
-    """What to do now for the cluster, and the rule that says so."""
+    """The rule that applies and its actions."""
 
     phase: EpochPhase
     trigger: CoordinationTrigger
@@ -72,7 +72,7 @@ _INELIGIBLE_STATES = (
 
 
 def find_available_members(o: Observation, cluster_state: ClusterState, since_ms: int) -> frozenset[Member]:
-    """The directories that would join an epoch now, by answers not older than ``since_ms``; the own one included."""
+    """Return the members, including this one, that would join an election according to reports since ``since_ms``."""
     available = {
         p.report.member
         for p in o.peers.values()
@@ -90,17 +90,14 @@ def find_available_members(o: Observation, cluster_state: ClusterState, since_ms
 
 
 def _has_wal_of_epoch(o: Observation, cluster_state: ClusterState, member: Member) -> bool:
-    """Whether a directory that the quorum does not name has followed this leader, or this candidate.
-
-    It can follow the next one, too.
-    """
+    """Return whether a member outside the quorum has followed this primary or candidate, and so can follow the next."""
     peer = o.peers.get(member.node)
     position = o.get_end_of_wal() if member == o.member else peer.report.position if peer and peer.report else None
     return position is not None and position.timeline in (cluster_state.committed.epoch, cluster_state.epoch)
 
 
 def would_join(report: NodeReport, cluster_state: ClusterState) -> bool:
-    """Whether a node that says this would join the next epoch: who does not hear the store would not hear of it."""
+    """Return whether the node would join the next election, of which it learns only through the DCS."""
     return report.dcs_connected and _is_eligible(report, cluster_state)
 
 
@@ -113,7 +110,7 @@ def _is_eligible(report: NodeReport, cluster_state: ClusterState) -> bool:
 
 
 def prevote_passes(o: Observation, cluster_state: ClusterState, available: frozenset[Member]) -> bool:
-    """Whether an epoch opened now could be recruited, and its candidate pass the barrier."""
+    """Return whether an election now would have enough participants to choose a candidate and confirm its barrier."""
     promotable = [m for m in available if o.policy.is_promotable(m.node)]
     enough = has_enough_participants(cluster_state.committed, available) or any(
         _is_within_lag(o, cluster_state, m) for m in promotable
@@ -123,7 +120,7 @@ def prevote_passes(o: Observation, cluster_state: ClusterState, available: froze
 
 
 def _is_within_lag(o: Observation, cluster_state: ClusterState, member: Member) -> bool:
-    """Whether commits were local and, as far as is known, the member lacks no more than the policy lets go."""
+    """Return whether replication is asynchronous and the member's known lag is within the policy's limit."""
     if not is_async(cluster_state.committed.quorum) or o.lease is None or o.lease.lsn is None:
         return False
     peer = o.peers.get(member.node)
@@ -133,7 +130,10 @@ def _is_within_lag(o: Observation, cluster_state: ClusterState, member: Member) 
 
 
 def _try_open_epoch(o: Observation, cluster_state: ClusterState, reason: str, summary: str) -> tuple[Action, ...]:
-    """``why`` is for the journal; ``state`` is what people are told while it cannot be done, and does not tick."""
+    """Start an election if the pre-vote passes.
+
+    ``summary`` is shown while it does not, and must be stable over time.
+    """
     since_ms = o.suspected_since_ms if o.suspected_since_ms is not None else o.now_ms
     if prevote_passes(o, cluster_state, find_available_members(o, cluster_state, since_ms)):
         return (OpenEpoch(reason),)
@@ -143,9 +143,9 @@ def _try_open_epoch(o: Observation, cluster_state: ClusterState, reason: str, su
     if o.now_ms - since_ms < o.timeouts.dcs_watch_timeout_ms and any(
         _is_reconnecting(p, cluster_state) for p in o.peers.values()
     ):
-        # Who watched through the endpoint beside the lost leader is back within moments: wait for no heartbeat.
+        # A peer whose etcd endpoint failed with the primary reconnects quickly, so poll without delay.
         return (PollPeers(),) if o.now_ms - max(polled_ms) >= o.timeouts.busy_loop_interval_ms else ()
-    return (ReportWait(f"{summary}: nobody can take over safely: {_find_blocker(o, cluster_state, since_ms)}"),)
+    return (ReportWait(f"{summary}: no node can be promoted safely: {_find_blocker(o, cluster_state, since_ms)}"),)
 
 
 def _find_blocker(o: Observation, cluster_state: ClusterState, since_ms: int) -> FailoverBlocker:
@@ -163,7 +163,7 @@ def _find_blocker(o: Observation, cluster_state: ClusterState, since_ms: int) ->
 
 
 def _is_reconnecting(peer: PeerState, cluster_state: ClusterState) -> bool:
-    """Whether all that a peer lacks to join an epoch is its connection to the store."""
+    """Return whether only the DCS connection keeps the peer from joining an election."""
     report = peer.report
     return (
         report is not None
@@ -174,7 +174,7 @@ def _is_reconnecting(peer: PeerState, cluster_state: ClusterState) -> bool:
 
 
 def _describe_failure(o: Observation, cluster_state: ClusterState) -> tuple[str, str]:
-    """Why the one that leads is replaced, for the journal, and in words that do not tick."""
+    """Return the reason for the event log, and a summary that is stable over time."""
     subject = cluster_state.candidate or cluster_state.committed.leader
     if o.health_status is None:
         return "suspected by the voters", f"{subject.node} is suspected"
@@ -194,12 +194,11 @@ def _on_candidate_failed(o: Observation, cluster_state: ClusterState) -> tuple[A
 
 
 def _on_stalled(o: Observation, cluster_state: ClusterState) -> tuple[Action, ...]:
-    text = f"{cluster_state.phase.value} did not advance"
+    text = f"{cluster_state.phase.value} timed out"
     return _try_open_epoch(o, cluster_state, text, text)
 
 
 def find_best_candidate(o: Observation, cluster_state: ClusterState) -> CandidateChoice | None:
-    """The candidate that the recruits of this epoch allow."""
     participants = [r for r in o.participants if r.epoch == cluster_state.epoch]
     criteria = SelectionCriteria(
         preferred=cluster_state.switchover_target,
@@ -213,9 +212,9 @@ def find_best_candidate(o: Observation, cluster_state: ClusterState) -> Candidat
 
 
 def _choose(o: Observation, cluster_state: ClusterState) -> tuple[Action, ...]:
-    """The one to be chosen says so itself, and goes on at once; others do it for him only if he does not.
+    """Name the candidate. Other voters wait longer than the candidate itself.
 
-    If all tried, he would mostly hear that another was first, and lose the time of two more questions to the store.
+    If all tried at once, the candidate would usually lose the compare-and-swap and need two more DCS round trips.
     """
     choice = find_best_candidate(o, cluster_state)
     if choice is None:
@@ -225,11 +224,8 @@ def _choose(o: Observation, cluster_state: ClusterState) -> tuple[Action, ...]:
     missing = find_available_members(o, cluster_state, recent_ms) - {r.member for r in o.participants}
     waited_ms = o.now_ms - (o.candidate_ready_since_ms if o.candidate_ready_since_ms is not None else o.now_ms)
     grace_ms = o.timeouts.election_grace_ms if missing - {leader} else 0
-    unpolled = set(cluster_state.data_nodes) - {
-        o.node,
-        *o.peers,
-        *(r.member.node for r in o.participants),
-    }  # after a restart
+    # Peers are unknown after the agent has restarted.
+    unpolled = set(cluster_state.data_nodes) - {o.node, *o.peers, *(r.member.node for r in o.participants)}
     if failed and choice.candidate in (*failed, leader) and (unpolled or missing.difference(failed)):
         grace_ms = o.timeouts.leader_restart_grace_ms  # a node that is about to join may allow a better choice
     if choice.candidate != o.member:
@@ -252,34 +248,34 @@ def _cancel_switchover(o: Observation, cluster_state: ClusterState) -> tuple[Act
 
 
 _OPEN = CoordinationRule(
-    "epoch.leader-failed",
-    "pre-vote; if the epoch could be recruited and barred, open it",
-    _on_leader_failed,
-    EpochPhase.ELECTING,
+    "epoch.leader-failed", "start an election if the pre-vote passes", _on_leader_failed, EpochPhase.ELECTING
 )
 _REPLACE = CoordinationRule(
-    "epoch.replace", "pre-vote, then open the next epoch in place of a stalled one", _on_stalled, EpochPhase.ELECTING
+    "epoch.replace",
+    "the phase timed out: start a new election if the pre-vote passes",
+    _on_stalled,
+    EpochPhase.ELECTING,
 )
-_IDLE = CoordinationRule("epoch.idle", "nothing calls for the voters", _no_action)
+_IDLE = CoordinationRule("epoch.idle", "no coordination is needed", _no_action)
 
 COORDINATION_TABLE: dict[tuple[EpochPhase, CoordinationTrigger], CoordinationRule] = {
     (EpochPhase.SERVING, CoordinationTrigger.IDLE): _IDLE,
     (EpochPhase.SERVING, CoordinationTrigger.LEADER_FAILED): _OPEN,
     (EpochPhase.SERVING, CoordinationTrigger.STALLED): CoordinationRule(
-        "switchover.expire", "a switchover whose leader does not go on with it is given up for it", _cancel_switchover
+        "switchover.expire", "cancel a switchover that the primary has not completed in time", _cancel_switchover
     ),
     (EpochPhase.ELECTING, CoordinationTrigger.IDLE): _IDLE,
     (EpochPhase.ELECTING, CoordinationTrigger.LEASE_ACTIVE): CoordinationRule(
-        "lease.revoke", "the lost leader acknowledged alone: see that it can renew its lease no more", _revoke_lease
+        "lease.revoke", "revoke the lease of the failed asynchronous primary", _revoke_lease
     ),
     (EpochPhase.ELECTING, CoordinationTrigger.CANDIDATE_READY): CoordinationRule(
-        "epoch.choose", "after a short grace for more log, swap to promoting", _choose, EpochPhase.PROMOTING
+        "epoch.choose", "wait briefly for more participants, then name the candidate", _choose, EpochPhase.PROMOTING
     ),
     (EpochPhase.ELECTING, CoordinationTrigger.STALLED): _REPLACE,
     (EpochPhase.PROMOTING, CoordinationTrigger.IDLE): _IDLE,
     (EpochPhase.PROMOTING, CoordinationTrigger.LEADER_FAILED): CoordinationRule(
         "epoch.candidate-failed",
-        "pre-vote, then open the next epoch in place of a lost candidate's",
+        "the candidate failed: start a new election if the pre-vote passes",
         _on_candidate_failed,
         EpochPhase.ELECTING,
     ),
@@ -288,29 +284,29 @@ COORDINATION_TABLE: dict[tuple[EpochPhase, CoordinationTrigger], CoordinationRul
 
 
 def phase_timeout_ms(o: Observation, cluster_state: ClusterState) -> int:
-    """How long the phase may stand still: doubled for each epoch replaced, apart by rank so that voters do not duel."""
-    recruiting = cluster_state.phase is EpochPhase.ELECTING
-    base_ms = o.timeouts.election_timeout_ms if recruiting else o.timeouts.promotion_timeout_ms
+    """Return the phase's timeout, doubled for each failed epoch and staggered by voter to avoid races."""
+    is_electing = cluster_state.phase is EpochPhase.ELECTING
+    base_ms = o.timeouts.election_timeout_ms if is_electing else o.timeouts.promotion_timeout_ms
     replaced = min(cluster_state.epoch - cluster_state.committed.epoch - 1, 16)
     rank = cluster_state.voters.index(o.node) if o.node in cluster_state.voters else len(cluster_state.voters)
     return min(base_ms << max(replaced, 0), o.timeouts.max_phase_backoff_ms) + rank * base_ms // 8
 
 
 def switchover_timeout_ms(o: Observation) -> int:
-    """How long a switchover may be on its way before an epoch is opened for it."""
+    """Return the time after which the voters cancel an unfinished switchover."""
     return (
         o.timeouts.switchover_drain_timeout_ms + o.timeouts.switchover_stop_timeout_ms + o.timeouts.promotion_timeout_ms
     )
 
 
 def is_leader_suspected(o: Observation, cluster_state: ClusterState) -> bool:
-    """Whether enough voters hold that the one that leads is lost."""
+    """Return whether enough voters report that the primary or candidate has failed."""
     subject = o.leader_or_candidate
     health_status = o.health_status
     if subject is None or health_status is None or health_status.member != subject:
         return False
     if subject == o.member and health_status.state is HealthState.DEAD:
-        return True  # its own agent knows best
+        return True  # the primary's own agent needs no vote
     if o.last_failover_ms is not None and o.now_ms - o.last_failover_ms < o.timeouts.failover_cooldown_ms:
         return False
     oldest_ms = o.now_ms - 2 * o.timeouts.heartbeat_interval_ms - o.timeouts.peer_timeout_ms
@@ -332,7 +328,6 @@ def _votes_for_failover(health_status: HealthStatus | None, subject: Member, clu
 
 
 def detect_trigger(o: Observation, cluster_state: ClusterState) -> CoordinationTrigger:
-    """What calls for coordination now."""
     match cluster_state.phase:
         case EpochPhase.SERVING:
             if is_leader_suspected(o, cluster_state):
@@ -351,7 +346,7 @@ def detect_trigger(o: Observation, cluster_state: ClusterState) -> CoordinationT
             return _check_phase_timeout(o, cluster_state)
         case EpochPhase.PROMOTING:
             if cluster_state.epoch == 1:
-                return CoordinationTrigger.IDLE  # a new cluster: there is nobody else to promote
+                return CoordinationTrigger.IDLE  # a new cluster has no other node to promote
             if o.leader_or_candidate != o.member and is_leader_suspected(o, cluster_state):
                 return CoordinationTrigger.LEADER_FAILED
             return _check_phase_timeout(o, cluster_state)
@@ -366,7 +361,7 @@ def _check_phase_timeout(o: Observation, cluster_state: ClusterState) -> Coordin
 
 
 def coordinate(o: Observation) -> CoordinationDecision | None:
-    """What this voter may do for the cluster now; None without a register to go by, or if it is no voter."""
+    """Return this voter's decision; None if it is not a voter, is paused or has no valid cluster state."""
     cluster_state = o.cluster_state
     if cluster_state is None or o.state_problem is not None or o.node not in cluster_state.voters or o.policy.paused:
         return None

@@ -1,4 +1,4 @@
-"""What would happen if a node died now, by the same rules that would decide then."""
+"""Prediction of what would happen if a node failed now, using the rules of a real failover."""
 
 from __future__ import annotations
 
@@ -21,12 +21,12 @@ from holdfast.model.node_report import NodeReport
 from holdfast.model.server_view import ABSENT_SERVER, ServerStatus
 
 NodeReports = Mapping[str, NodeReport | None]
-"""What each voter's agent says now; None for one that does not answer."""
+"""Report of each voter's agent; None if it does not respond."""
 
 
 @dataclass(frozen=True, slots=True)
 class DurationEstimate:
-    """A time, and where it comes from."""
+    """A duration and the source of the estimate."""
 
     ms: int
     source: str
@@ -34,10 +34,9 @@ class DurationEstimate:
 
 @dataclass(frozen=True, slots=True)
 class FailoverForecast:
-    """What would come of the loss of the primary.
+    """Predicted result of losing the primary.
 
-    ``rpo_bytes`` is how much acknowledged log would be lost (0: nothing acknowledged); ``obstacles`` are what stands in
-    the way, or makes it worse than it could be.
+    ``rpo_bytes`` is the acknowledged WAL that would be lost. ``blockers`` prevent, delay or endanger the failover.
     """
 
     candidate: str | None
@@ -46,12 +45,12 @@ class FailoverForecast:
     rto: DurationEstimate | None
     blockers: tuple[str, ...]
     is_async: bool = False
-    """Whether ``rpo_bytes`` is the lag of this moment: what is acknowledged in the last one comes on top."""
+    """True if ``rpo_bytes`` is only the current lag, and the actual loss may be larger."""
 
 
 @dataclass(frozen=True, slots=True)
 class StandbyLossForecast:
-    """What would come of the loss of one standby: for writes, and for a primary that died after it."""
+    """Effect of losing one standby on writes and on a subsequent failover."""
 
     node: str
     writes_continue: bool
@@ -60,37 +59,36 @@ class StandbyLossForecast:
 
 @dataclass(frozen=True, slots=True)
 class ClusterForecast:
-    """For every node, what its loss would mean now."""
+    """Predicted effect of losing each node."""
 
     primary: str | None
     on_primary_loss: FailoverForecast
     on_standby_loss: tuple[StandbyLossForecast, ...]
-    """Empty while the primary is lost."""
+    """Empty if the primary has already failed."""
     primary_failure: str | None = None
-    """As what enough voters for a failover hold the primary for lost; None while they do not."""
+    """Health state that a majority of the voters reports for a failed primary."""
 
 
 @dataclass(frozen=True, slots=True)
 class ClusterSnapshot:
-    """The cluster as its agents report it at one moment; times are the usual ones if they are not told."""
+    """The cluster as its agents report it at one moment."""
 
-    register: ClusterState
+    cluster_state: ClusterState
     reports: NodeReports
     policy: Policy
     rto: DurationEstimate | None = None
-    """How long a takeover took before."""
+    """Duration of earlier failovers."""
     thresholds: Thresholds = field(default_factory=Thresholds)
     timeouts: Timeouts = field(default_factory=Timeouts)
     lease: LeaseRecord | None = None
-    """The lease in the store; without it, what the leader says of itself is where its log ended."""
+    """Without it, the lag is measured against the primary's own report."""
 
 
 def build_forecast(snapshot: ClusterSnapshot) -> ClusterForecast:
-    """What the loss of each node would mean now."""
-    cluster_state = snapshot.register
+    cluster_state = snapshot.cluster_state
     if cluster_state.phase is not EpochPhase.SERVING:
         no_failover = FailoverForecast(
-            None, "no primary serves now", None, None, (f"epoch {cluster_state.epoch} is {cluster_state.phase}",)
+            None, "there is no primary", None, None, (f"epoch {cluster_state.epoch} is {cluster_state.phase}",)
         )
         return ClusterForecast(None, no_failover, ())
     leader = cluster_state.committed.leader
@@ -104,8 +102,7 @@ def build_forecast(snapshot: ClusterSnapshot) -> ClusterForecast:
 
 
 def _find_majority_failure(snapshot: ClusterSnapshot) -> str | None:
-    """What a majority of the voters says of a leader that is to be replaced."""
-    leader, voters = snapshot.register.committed.leader.node, snapshot.register.voters
+    leader, voters = snapshot.cluster_state.committed.leader.node, snapshot.cluster_state.voters
     statuses = [r.health_status for name, r in snapshot.reports.items() if r is not None and name in voters]
     failure_votes = [
         v.state.value for v in statuses if v is not None and v.member.node == leader and v.requires_failover
@@ -114,7 +111,7 @@ def _find_majority_failure(snapshot: ClusterSnapshot) -> str | None:
 
 
 def _forecast_standby_loss(snapshot: ClusterSnapshot, lost: str) -> StandbyLossForecast:
-    committed = snapshot.register.committed
+    committed = snapshot.cluster_state.committed
     quorum = committed.quorum
     streaming = {r.member for r in snapshot.reports.values() if r is not None and is_receiving(r) and r.node != lost}
     present = len(quorum.members & streaming)
@@ -122,16 +119,16 @@ def _forecast_standby_loss(snapshot: ClusterSnapshot, lost: str) -> StandbyLossF
     remaining = frozenset(m for m in quorum.members if m.node != lost)
     k = compute_num_sync(snapshot.policy, len(remaining))
     if writes_continue and remaining != quorum.members and k is not None and (remaining or k == 0):
-        # The leader drops who is silent for a while, and asks less of the rest.
+        # The primary removes an unresponsive standby from the quorum and lowers num_sync.
         committed = replace(committed, quorum=Quorum(remaining, min(quorum.num_sync, k)))
-    after = replace(snapshot, register=replace(snapshot.register, committed=committed))
+    after = replace(snapshot, cluster_state=replace(snapshot.cluster_state, committed=committed))
     return StandbyLossForecast(
         lost, writes_continue, _forecast_primary_loss(after, frozenset({lost, committed.leader.node}))
     )
 
 
 def _forecast_primary_loss(snapshot: ClusterSnapshot, lost_nodes: frozenset[str]) -> FailoverForecast:
-    cluster_state, committed = snapshot.register, snapshot.register.committed
+    cluster_state, committed = snapshot.cluster_state, snapshot.cluster_state.committed
     survivors = {
         name: report
         for name, report in snapshot.reports.items()
@@ -169,26 +166,28 @@ def _forecast_primary_loss(snapshot: ClusterSnapshot, lost_nodes: frozenset[str]
 
 
 def simulate_prevote(snapshot: ClusterSnapshot, extra_members: frozenset[Member]) -> tuple[frozenset[Member], bool]:
-    """The directories that would join an epoch opened now, ``more`` included, and whether the pre-vote would pass."""
-    survivors = {name: report for name, report in snapshot.reports.items() if name in snapshot.register.voters}
+    """Return the members that would join an election, with ``extra_members``, and whether the pre-vote would pass."""
+    survivors = {name: report for name, report in snapshot.reports.items() if name in snapshot.cluster_state.voters}
     available = _find_available_members(snapshot, _list_participants(snapshot, survivors)) | extra_members
-    return available, prevote_passes(_build_external_observation(snapshot, survivors), snapshot.register, available)
+    return available, prevote_passes(
+        _build_external_observation(snapshot, survivors), snapshot.cluster_state, available
+    )
 
 
 def _list_participants(snapshot: ClusterSnapshot, survivors: NodeReports) -> list[ElectionParticipant]:
-    return [r for report in survivors.values() if (r := _to_participant(report, snapshot.register)) is not None]
+    return [r for report in survivors.values() if (r := _to_participant(report, snapshot.cluster_state)) is not None]
 
 
 def _find_available_members(snapshot: ClusterSnapshot, participants: list[ElectionParticipant]) -> frozenset[Member]:
-    committed = snapshot.register.committed
+    committed = snapshot.cluster_state.committed
     committed_members = committed.quorum.members | {committed.leader}
-    epochs = (committed.epoch, snapshot.register.epoch)
+    epochs = (committed.epoch, snapshot.cluster_state.epoch)
     return frozenset(r.member for r in participants if r.member in committed_members or r.position.timeline in epochs)
 
 
 def _build_external_observation(snapshot: ClusterSnapshot, survivors: NodeReports) -> Observation:
-    """What an observer without a node of its own would see, for the rules of the voters."""
-    committed = snapshot.register.committed
+    """Return the observation of a voter that has no node of its own."""
+    committed = snapshot.cluster_state.committed
     leader_report = snapshot.reports.get(committed.leader.node)
     lsn = leader_report.position.lsn if leader_report is not None and leader_report.position is not None else None
     return Observation(
@@ -196,10 +195,10 @@ def _build_external_observation(snapshot: ClusterSnapshot, survivors: NodeReport
         node="",
         timeouts=snapshot.timeouts,
         member=None,
-        promised_epoch=snapshot.register.epoch,
-        cluster_id=snapshot.register.cluster_id,
+        promised_epoch=snapshot.cluster_state.epoch,
+        cluster_id=snapshot.cluster_state.cluster_id,
         server=ABSENT_SERVER,
-        cluster_state=snapshot.register,
+        cluster_state=snapshot.cluster_state,
         peers={name: PeerState(report, responded_ms=0) for name, report in survivors.items() if report is not None},
         policy=snapshot.policy,
         lease=snapshot.lease or LeaseRecord(committed.leader, committed.epoch, lsn),
@@ -207,9 +206,9 @@ def _build_external_observation(snapshot: ClusterSnapshot, survivors: NodeReport
 
 
 def _find_failover_blockers(snapshot: ClusterSnapshot, survivors: NodeReports) -> list[str]:
-    """What forbids a failover although somebody could take over."""
+    """Return what prevents a failover although there is a candidate."""
     messages = []
-    voters = snapshot.register.voters
+    voters = snapshot.cluster_state.voters
     voting = [
         name
         for name, r in survivors.items()
@@ -217,31 +216,30 @@ def _find_failover_blockers(snapshot: ClusterSnapshot, survivors: NodeReports) -
     ]
     majority = len(voters) // 2 + 1
     if snapshot.policy.paused:
-        messages.append("the cluster is paused by policy: nobody would take over before `holdfast resume`")
+        messages.append("the cluster is paused by policy: there is no failover until `holdfast resume`")
     if len(voting) < majority:
         messages.append(
-            f"only {len(voting)} of {len(voters)} voters would be left, and {majority} must agree that the primary is "
-            "lost (its own agent, if it lives, needs nobody)"
+            f"only {len(voting)} of {len(voters)} voters would be left, and {majority} must agree that the primary has "
+            "failed (unless its own agent reports the failure)"
         )
     return messages
 
 
 def _find_failover_delays(snapshot: ClusterSnapshot) -> list[str]:
-    """What a failover would wait for."""
     messages = []
     if snapshot.policy.promotion is PromotionMode.APPROVED:
-        messages.append("the policy asks for approval: a failover waits for `holdfast approve`")
-    if not snapshot.register.committed.quorum.num_sync:
+        messages.append("the policy requires approval: a failover waits for `holdfast approve`")
+    if not snapshot.cluster_state.committed.quorum.num_sync:
         length_ms = lease_duration_ms(snapshot.lease, snapshot.timeouts)
-        messages.append(f"commits are local: who takes over waits until the lease ends ({length_ms} ms)")
+        messages.append(f"replication is asynchronous: a failover waits until the lease expires ({length_ms} ms)")
     return messages
 
 
 def _to_participant(report: NodeReport | None, cluster_state: ClusterState) -> ElectionParticipant | None:
-    """The record with which a node would join the next epoch."""
     if report is None or report.member is None or report.position is None or not would_join(report, cluster_state):
         return None
-    promoted = report.status is ServerStatus.PRIMARY and report.member == cluster_state.candidate  # it stops, and joins
+    # It would stop and then join.
+    promoted = report.status is ServerStatus.PRIMARY and report.member == cluster_state.candidate
     if report.status not in (ServerStatus.STANDBY, ServerStatus.STOPPED) and not promoted:
         return None
     replayed = report.replay_lsn or report.position.lsn
@@ -249,33 +247,30 @@ def _to_participant(report: NodeReport | None, cluster_state: ClusterState) -> E
 
 
 def _explain_no_candidate(snapshot: ClusterSnapshot, available: frozenset[Member]) -> str:
-    quorum = snapshot.register.committed.quorum
+    quorum = snapshot.cluster_state.committed.quorum
     if not quorum.num_sync:
-        return "commits are local, and no standby that may be promoted is within max_failover_lag_bytes of the primary"
+        return "replication is asynchronous, and no promotable standby is within max_failover_lag_bytes of the primary"
     present = len(quorum.members & available)
     if present < quorum.participants_needed:
         return (
-            f"{present} of the {len(quorum.members)} members of the quorum could join, and {quorum.participants_needed} "
-            "must, to be sure that nothing acknowledged is lost"
+            f"{present} of the {len(quorum.members)} synchronous standbys could join the election, but "
+            f"{quorum.participants_needed} are needed to preserve every acknowledged commit"
         )
     return "a new primary needs another node to confirm its first commit, and none would be left"
 
 
 def _find_node_problems(name: str, report: NodeReport | None, snapshot: ClusterSnapshot) -> list[str]:
-    """What is not as it should be with a node that would have to take over or help."""
     if report is None:
         return [f"{name}: its agent does not answer"]
     messages = []
-    leader, members = (
-        snapshot.register.committed.leader.node,
-        {m.node for m in snapshot.register.committed.quorum.members},
-    )
+    leader = snapshot.cluster_state.committed.leader.node
+    members = {m.node for m in snapshot.cluster_state.committed.quorum.members}
     if report.alarm is not None:
         messages.append(f"{name}: alarm: {report.alarm}")
     if not report.dcs_connected:
-        messages.append(f"{name}: cannot reach the store")
+        messages.append(f"{name}: cannot reach etcd")
     messages += [f"{name}: {finding.message}" for finding in report.findings if finding.severity is Severity.ALARM]
-    if name in snapshot.register.witnesses:
+    if name in snapshot.cluster_state.witnesses:
         return messages
     if report.progress is not None:
         messages.append(f"{name}: {report.progress}")
@@ -284,7 +279,7 @@ def _find_node_problems(name: str, report: NodeReport | None, snapshot: ClusterS
     elif name not in members and name != leader and snapshot.policy.is_promotable(name):
         messages.append(f"{name}: is not a member of the quorum yet")
     health = report.health
-    for volume, space in (("data", health.data_space), ("log", health.wal_space)) if health is not None else ():
+    for volume, space in (("data", health.data_space), ("WAL", health.wal_space)) if health is not None else ():
         if _is_low(space, snapshot.thresholds):
             messages.append(f"{name}: its {volume} disk is nearly full")
     return messages

@@ -1,7 +1,6 @@
-"""From evidence to a verdict on the one that leads (docs/protocol.md, "Verdicts on the primary").
+"""Assessment of the primary's health from evidence (docs/concepts/failure-detection.md).
 
-One table, read from the top: the first rule that finds what it looks for decides. Slowness that still makes progress
-never calls for a failover, and neither do standbys that confirm nothing.
+The first matching rule decides. Neither overload with progress nor stalled replication causes a failover.
 """
 
 from __future__ import annotations
@@ -34,13 +33,13 @@ __all__ = [
 ]
 
 SWITCHOVER_GOAL = "switchover"
-"""The duty (core.leadership) of a leader that hands over."""
+"""Value of `GoalState.SWITCHOVER`."""
 _NO_SPACE = ("No space left on device", "Disk quota exceeded")
 
 
 @dataclass(frozen=True, slots=True)
 class DetectionInput:
-    """One observer's evidence on one member. ``vitals`` are of now, ``age_ms`` old."""
+    """One observer's evidence about a member; ``health`` was measured ``age_ms`` ago."""
 
     member: Member
     evidence: HealthEvidence
@@ -49,17 +48,16 @@ class DetectionInput:
 
     @property
     def timeouts(self) -> Timeouts:
-        """The times."""
         return self.evidence.timeouts
 
 
 HealthCheckFn = Callable[[DetectionInput], str | None]
-"""The evidence in words, or None if it is not there."""
+"""Function that returns the reason if its rule matches, and otherwise None."""
 
 
 @dataclass(frozen=True, slots=True)
 class DetectionRule:
-    """One row: which evidence leads to which verdict."""
+    """A check and the health state that it implies."""
 
     id: str
     state: HealthState
@@ -68,7 +66,7 @@ class DetectionRule:
 
 
 def assess_peer(member: Member, epoch: int, evidence: HealthEvidence) -> HealthStatus:
-    """The verdict of an observer on another node."""
+    """Assess a primary on another node."""
     case = DetectionInput(member, evidence, evidence.health, evidence.agent_age_ms or 0)
     return _apply_rules(PEER_RULES, case, epoch, collect_evidence(evidence))
 
@@ -82,9 +80,9 @@ def assess_local(
     *,
     in_switchover: bool = False,
 ) -> HealthStatus:
-    """The leader's own agent knows first when its process is gone. Not started yet, or stopped on purpose, is not."""
+    """Assess the local primary. A stopped server is dead unless it has not been started or is in a switchover."""
 
-    def verdict(rule: str, kind: HealthState, evidence: str) -> HealthStatus:
+    def build_status(rule: str, kind: HealthState, evidence: str) -> HealthStatus:
         return HealthStatus(member, epoch, kind, evidence, rule, evidence_items)
 
     case = DetectionInput(member, health_evidence, health_evidence.local_health, 0)
@@ -95,11 +93,11 @@ def assess_local(
     )
     evidence_items = tuple(r for r in result if r is not None)
     if status is ServerStatus.STOPPED and not seen_alive:
-        return verdict("health.not-started", HealthState.UNKNOWN, "the own PostgreSQL has not been started yet")
+        return build_status("health.not-started", HealthState.UNKNOWN, "the local server has not been started yet")
     if status is ServerStatus.STOPPED and in_switchover:
-        return verdict("health.switchover", HealthState.UNKNOWN, "the own PostgreSQL was stopped for a switchover")
+        return build_status("health.switchover", HealthState.UNKNOWN, "the local server was stopped for a switchover")
     if status in (ServerStatus.STOPPED, ServerStatus.ABSENT):
-        return verdict("health.process-gone", HealthState.DEAD, "the own PostgreSQL is gone")
+        return build_status("health.process-gone", HealthState.DEAD, "the local server is not running")
     return _apply_rules(LOCAL_RULES, case, epoch, evidence_items)
 
 
@@ -111,15 +109,15 @@ def _apply_rules(
         if text is not None:
             has_free_space = rule.state is HealthState.DISK_FULL and case.evidence.standby_has_free_space
             return HealthStatus(case.member, epoch, rule.state, text, rule.id, evidence_items, has_free_space)
-    raise AssertionError("the last rule always finds something")
+    raise AssertionError("the last rule must always match")
 
 
 def any_standby_has_free_space(
     leader: NodeHealth | None, others: list[NodeHealth | None], thresholds: Thresholds
 ) -> bool:
-    """Whether a standby is known to have room on a disk that is not the leader's.
+    """Return whether a standby has free space on another file system than the primary's.
 
-    A disk that two machines share over a network looks like two: only what is on one machine can be told.
+    A network file system shared by two hosts is not recognized as the same one.
     """
     leader_file_systems = {s.file_system for s in _list_disk_spaces(leader)}
     return any(
@@ -130,18 +128,15 @@ def any_standby_has_free_space(
 
 
 def list_detection_rules() -> tuple[DetectionRule, ...]:
-    """All rules, each once, in the order in which they are tried."""
+    """Return each rule once, in order of evaluation."""
     return tuple({rule.id: rule for rule in (*PEER_RULES, *LOCAL_RULES)}.values())
-
-
-# ---- what is looked for -----------------------------------------------------------------------------------------
 
 
 def _check_other_directory(case: DetectionInput) -> str | None:
     report = case.evidence.agent.report
     if not case.evidence.is_agent_report_fresh or report is None or report.member in (None, case.member):
         return None
-    return "its agent has another data directory"
+    return "its agent has a different data directory"
 
 
 def _is_reported_stopped(case: DetectionInput) -> bool:
@@ -166,7 +161,7 @@ def _check_switchover(case: DetectionInput) -> str | None:
 
 
 def _check_process_gone(case: DetectionInput) -> str | None:
-    return "its agent says that PostgreSQL is gone" if _is_reported_stopped(case) else None
+    return "its agent reports that PostgreSQL is not running" if _is_reported_stopped(case) else None
 
 
 def _check_refused(case: DetectionInput) -> str | None:
@@ -179,7 +174,7 @@ def _check_refused(case: DetectionInput) -> str | None:
 def _check_unreachable(case: DetectionInput) -> str | None:
     s = case.evidence
     if s.agent.last_poll_succeeded:
-        return None  # however long ago: then it is the observer that stood still
+        return None  # if that poll is old, the observer itself was stalled
     received_ms = s.now_ms - s.replication_age_ms if s.replication_age_ms is not None else 0
     contact_times_ms = (
         s.agent.responded_ms,
@@ -190,17 +185,15 @@ def _check_unreachable(case: DetectionInput) -> str | None:
         s.resumed_ms,
     )
     unreachable_ms = s.now_ms - max(ms or 0 for ms in contact_times_ms)
-    return (
-        f"no answer on any path for {unreachable_ms} ms"
-        if unreachable_ms >= case.timeouts.unreachable_timeout_ms
-        else None
-    )
+    if unreachable_ms < case.timeouts.unreachable_timeout_ms:
+        return None
+    return f"no answer on any path for {unreachable_ms} ms"
 
 
 def _check_starting(case: DetectionInput) -> str | None:
     report = case.evidence.agent.report
     if case.evidence.is_candidate and report is not None and report.status is ServerStatus.STARTING:
-        return "is starting; the phase's time-out decides"
+        return "is starting; the promotion timeout applies"
     return None
 
 
@@ -211,9 +204,9 @@ def _check_disk_full(case: DetectionInput) -> str | None:
     for error in (v.local_heartbeat.error, v.quorum_heartbeat.error):
         if error is not None and any(text in error for text in _NO_SPACE):
             return f"a write fails: {error}"
-    for volume, space in (("data", v.data_space), ("log", v.wal_space)):
+    for volume, space in (("data", v.data_space), ("WAL", v.wal_space)):
         if space is not None and space.free_bytes < case.evidence.thresholds.disk_full_bytes:
-            return f"{space.free_bytes // 1024:,} kB are left for its {volume}"
+            return f"{space.free_bytes // 1024:,} kB are free on its {volume} file system"
     return None
 
 
@@ -227,9 +220,9 @@ def _is_wal_advancing(case: DetectionInput, within_ms: int) -> bool:
 
 
 def _check_confirmed_storage_stall(case: DetectionInput, v: NodeHealth) -> str | None:
-    """Commit, the agent's own write and the device itself: none of them moves. A slow disk moves one of them.
+    """Match if the heartbeat commit, the fsync probe and the device are all stalled; on a slow disk, one progresses.
 
-    Of the device counts only what was watched; its next write may have been completed since the report.
+    The device's stall is not extended by the report's age, because a write may have completed since.
     """
     limit_ms = case.timeouts.confirmed_storage_stall_timeout_ms
     if min(_commit_wait_ms(case), v.disk_stalled_ms or 0) < limit_ms or v.storage_probe_pending_ms is None:
@@ -238,7 +231,7 @@ def _check_confirmed_storage_stall(case: DetectionInput, v: NodeHealth) -> str |
     if written_ms < limit_ms or _is_wal_advancing(case, limit_ms):
         return None
     return (
-        f"no commit for {_commit_wait_ms(case)} ms, nor a small write to its disk for {written_ms} ms, "
+        f"no commit for {_commit_wait_ms(case)} ms, the fsync probe has been blocked for {written_ms} ms, "
         f"and the device has completed no write for {v.disk_stalled_ms} ms"
     )
 
@@ -253,24 +246,22 @@ def _check_storage_stall(case: DetectionInput) -> str | None:
     if wait_ms < limit_ms or _is_wal_advancing(case, limit_ms):
         return None
     if v.storage_probe_ms is not None and v.storage_probe_ms + case.age_ms >= limit_ms:
-        return (
-            f"no commit for {wait_ms} ms, and a small write to its disk has taken {v.storage_probe_ms + case.age_ms} ms"
-        )
+        return f"no commit for {wait_ms} ms, and the fsync probe has taken {v.storage_probe_ms + case.age_ms} ms"
     if v.wal_waiters:
-        return f"no commit for {wait_ms} ms, and {v.wal_waiters} sessions wait for its disk to take the log"
+        return f"no commit for {wait_ms} ms, and {v.wal_waiters} sessions are waiting for WAL I/O"
     return None
 
 
 def _check_confirmed_hang(case: DetectionInput) -> str | None:
-    """A commit waits, and no process of PostgreSQL runs: what is overloaded, or waits for a lock, still does.
+    """Match if a commit is waiting and no PostgreSQL process uses CPU; under overload or lock waits, some do.
 
-    Counted is only what was watched; one of them may have run since the report.
+    The stall is not extended by the report's age, because a process may have run since.
     """
     v, limit_ms = case.health, case.timeouts.confirmed_hang_timeout_ms
     stalled_ms = 0 if v is None else v.processes_stalled_ms or 0
     if min(_commit_wait_ms(case), stalled_ms) < limit_ms or _is_wal_advancing(case, limit_ms):
         return None
-    return f"PostgreSQL has committed nothing for {_commit_wait_ms(case)} ms, and none of its processes runs"
+    return f"PostgreSQL has committed nothing for {_commit_wait_ms(case)} ms, and none of its processes is running"
 
 
 def _check_no_commit(case: DetectionInput) -> str | None:
@@ -288,7 +279,6 @@ def _no_connection_ms(case: DetectionInput) -> int:
 
 
 def _is_committing(case: DetectionInput) -> bool:
-    """Whether the primary is known to commit, from whatever side."""
     v, own, limit_ms = case.health, case.evidence.local_health, case.timeouts.hang_timeout_ms
     ages_ms = [v.local_heartbeat.age_ms + case.age_ms] if v is not None and v.local_heartbeat.age_ms is not None else []
     ages_ms += [own.local_heartbeat_age_ms] if own is not None and own.local_heartbeat_age_ms is not None else []
@@ -296,43 +286,42 @@ def _is_committing(case: DetectionInput) -> bool:
 
 
 def _check_slow(case: DetectionInput) -> str | None:
-    """What is slow about a primary that answers."""
     v, sql, t = case.health, case.evidence.sql, case.timeouts
     if v is not None:
         if _commit_wait_ms(case) >= t.slow_commit_threshold_ms:
-            return f"a commit has been under way for {_commit_wait_ms(case)} ms"
+            return f"a commit has been running for {_commit_wait_ms(case)} ms"
         if (v.local_heartbeat.latency_ms or 0) >= t.slow_commit_threshold_ms:
             return f"a commit took {v.local_heartbeat.latency_ms} ms"
         full = v.sessions is not None and v.max_sessions
         if full and 100 * (v.sessions or 0) >= case.evidence.thresholds.overload_sessions_percent * (
             v.max_sessions or 0
         ):
-            return f"{v.sessions} of {v.max_sessions} sessions are taken"
+            return f"{v.sessions} of {v.max_sessions} connection slots are in use"
     if (sql.persistent_latency_ms or 0) >= t.slow_connect_threshold_ms:
-        return f"a session answered after {sql.persistent_latency_ms} ms"
+        return f"a probe query took {sql.persistent_latency_ms} ms"
     if sql.latency_ms is not None and sql.latency_ms >= t.slow_connect_threshold_ms:
-        return f"a new session took {sql.latency_ms} ms"
+        return f"a new connection took {sql.latency_ms} ms"
     return None
 
 
 def _check_postmaster_busy(case: DetectionInput) -> str | None:
-    """After a storm the postmaster works through all who knocked, also those who have left, and nobody new gets in."""
+    """Match if the postmaster is working off a connection storm, including clients that have given up."""
     busy_age_ms = None if case.health is None else case.health.postmaster_busy_age_ms
     if busy_age_ms is None or busy_age_ms + case.age_ms >= case.timeouts.hang_timeout_ms:
         return None
-    return "its postmaster is busy with others who knocked"
+    return "its postmaster is busy accepting other connections"
 
 
 def _check_connection_overload(case: DetectionInput) -> str | None:
     if _no_connection_ms(case) < case.timeouts.hang_timeout_ms or not _is_committing(case):
         return None
     slow = _check_slow(case) or _check_postmaster_busy(case)
-    return None if slow is None else f"no new session for {_no_connection_ms(case)} ms, but it commits; {slow}"
+    return None if slow is None else f"no new connection for {_no_connection_ms(case)} ms, but it commits; {slow}"
 
 
 def _check_no_connection(case: DetectionInput) -> str | None:
     ms = _no_connection_ms(case)
-    return f"PostgreSQL accepts no session for {ms} ms" if ms >= case.timeouts.hang_timeout_ms else None
+    return f"PostgreSQL has accepted no connection for {ms} ms" if ms >= case.timeouts.hang_timeout_ms else None
 
 
 def _check_replication_stall(case: DetectionInput) -> str | None:
@@ -342,7 +331,7 @@ def _check_replication_stall(case: DetectionInput) -> str | None:
         return None
     if v.local_heartbeat.age_ms + case.age_ms >= case.timeouts.replication_stall_timeout_ms:
         return None
-    return f"it commits by itself, but its standbys have confirmed nothing for {wait_ms} ms"
+    return f"the primary can write, but its standbys have confirmed nothing for {wait_ms} ms"
 
 
 def _check_not_observed(case: DetectionInput) -> str | None:
@@ -352,14 +341,14 @@ def _check_not_observed(case: DetectionInput) -> str | None:
 
 def _describe_responsive(case: DetectionInput) -> str:
     sql, received_ms = case.evidence.sql, case.evidence.replication_age_ms
-    session = None if sql.latency_ms is None else f"a new session took {sql.latency_ms} ms"
-    replication_text = None if received_ms is None else f"heard through replication {received_ms} ms ago"
+    session = None if sql.latency_ms is None else f"a new connection took {sql.latency_ms} ms"
+    replication_text = None if received_ms is None else f"last replication message {received_ms} ms ago"
     return "; ".join(text for text in ("answers", session, replication_text) if text is not None)
 
 
 def _describe_running(case: DetectionInput) -> str:
     latency_ms = case.health.local_heartbeat.latency_ms if case.health is not None else None
-    return "the own PostgreSQL runs" + ("" if latency_ms is None else f"; its last commit took {latency_ms} ms")
+    return "the local server is running" + ("" if latency_ms is None else f"; its last commit took {latency_ms} ms")
 
 
 def _was_refused_last(refused_ms: int | None, answered_ms: int | None) -> bool:
@@ -372,52 +361,40 @@ def _list_disk_spaces(health: NodeHealth | None) -> list[DiskSpace]:
 
 _K = HealthState
 _STORAGE_AND_COMMIT_RULES = (
-    DetectionRule(
-        "health.disk-full", _K.DISK_FULL, "a write fails for want of room, or hardly any is left", _check_disk_full
-    ),
-    DetectionRule(
-        "health.storage-stall",
-        _K.STORAGE_STALLED,
-        "nothing is committed, and the disk holds it up",
-        _check_storage_stall,
-    ),
-    DetectionRule("health.no-commit", _K.HUNG, "nothing is committed, and the log does not move", _check_no_commit),
+    DetectionRule("health.disk-full", _K.DISK_FULL, "the data or WAL file system is full", _check_disk_full),
+    DetectionRule("health.storage-stall", _K.STORAGE_STALLED, "commits are blocked on disk I/O", _check_storage_stall),
+    DetectionRule("health.no-commit", _K.HUNG, "no commit completes and WAL does not advance", _check_no_commit),
 )
 _DEGRADED_RULES = (
     DetectionRule(
-        "health.replication-stall",
-        _K.REPLICATION_STALLED,
-        "local commits go on; none is confirmed",
-        _check_replication_stall,
+        "health.replication-stall", _K.REPLICATION_STALLED, "no standby confirms commits", _check_replication_stall
     ),
-    DetectionRule("health.slow", _K.OVERLOADED, "slow, but it makes progress", _check_slow),
+    DetectionRule("health.slow", _K.OVERLOADED, "the primary is slow but makes progress", _check_slow),
 )
 
 PEER_RULES: tuple[DetectionRule, ...] = (
-    DetectionRule("health.other-directory", _K.DEAD, "the directory that led is gone", _check_other_directory),
-    DetectionRule("health.not-started", _K.UNKNOWN, "its agent is about to start it", _check_not_started),
-    DetectionRule("health.switchover", _K.UNKNOWN, "stopped on purpose, for a switchover", _check_switchover),
-    DetectionRule("health.process-gone", _K.DEAD, "its own agent says so", _check_process_gone),
-    DetectionRule("health.refused", _K.DEAD, "the host is there, PostgreSQL and agent are not", _check_refused),
-    DetectionRule("health.unreachable", _K.UNREACHABLE, "nothing heard on any path", _check_unreachable),
-    DetectionRule("health.starting", _K.HEALTHY, "a candidate may take its time to recover", _check_starting),
+    DetectionRule("health.other-directory", _K.DEAD, "the primary's data directory is gone", _check_other_directory),
+    DetectionRule("health.not-started", _K.UNKNOWN, "the agent is about to start PostgreSQL", _check_not_started),
+    DetectionRule("health.switchover", _K.UNKNOWN, "the primary was stopped for a switchover", _check_switchover),
+    DetectionRule("health.process-gone", _K.DEAD, "the agent reports that PostgreSQL is down", _check_process_gone),
+    DetectionRule("health.refused", _K.DEAD, "both PostgreSQL and the agent refuse connections", _check_refused),
+    DetectionRule("health.unreachable", _K.UNREACHABLE, "no response on any path", _check_unreachable),
+    DetectionRule("health.starting", _K.HEALTHY, "the candidate is starting or in recovery", _check_starting),
     *_STORAGE_AND_COMMIT_RULES,
     DetectionRule(
         "health.connection-overload",
         _K.OVERLOADED,
-        "no new session, but slow commits go on",
+        "connections time out but commits succeed",
         _check_connection_overload,
     ),
-    DetectionRule("health.no-connection", _K.HUNG, "no new session gets an answer", _check_no_connection),
+    DetectionRule("health.no-connection", _K.HUNG, "new connections get no response", _check_no_connection),
     *_DEGRADED_RULES,
-    DetectionRule("health.not-observed", _K.UNKNOWN, "not observed for long enough", _check_not_observed),
-    DetectionRule("health.responsive", _K.HEALTHY, "it answers", _describe_responsive),
+    DetectionRule("health.not-observed", _K.UNKNOWN, "the primary has not been observed yet", _check_not_observed),
+    DetectionRule("health.responsive", _K.HEALTHY, "the primary responds", _describe_responsive),
 )
-"""What an observer holds of another node."""
 
 LOCAL_RULES: tuple[DetectionRule, ...] = (
     *_STORAGE_AND_COMMIT_RULES,
     *_DEGRADED_RULES,
-    DetectionRule("health.running", _K.HEALTHY, "the leader's own agent sees it run", _describe_running),
+    DetectionRule("health.running", _K.HEALTHY, "the local primary is running", _describe_running),
 )
-"""What the leader's own agent holds of it."""

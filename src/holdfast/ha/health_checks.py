@@ -1,4 +1,4 @@
-"""Health checks: conditions that prevent or endanger the next failover (docs/monitoring.md, "Health").
+"""Health checks: conditions that prevent or endanger the next failover (docs/admin/monitoring.md).
 
 The checks measure progress rather than amounts, so that a busy cluster raises no alarm. Their findings inform the
 operator and can refuse a switchover; no failover decision depends on them.

@@ -1,4 +1,4 @@
-"""What one observer knows of the primary, as one value, and how it is told to people (docs/protocol.md, "Verdicts")."""
+"""An observer's evidence about the primary, and its description for operators."""
 
 from __future__ import annotations
 
@@ -12,22 +12,20 @@ from holdfast.model.node_report import EvidenceItem, EvidenceSource, ProxyHealth
 
 MEGABYTE = 1024 * 1024
 _MIN_REPORTED_WAIT_MS = 200
-"""A heartbeat row that has been under way for less is not worth a word."""
 _DEFAULT_THRESHOLDS = Thresholds()
 _EMPTY_PEER = PeerState()
 
 
 @dataclass(frozen=True, slots=True)
 class SqlProbeState:
-    """What the observer's own sessions on the primary met, and when (monotonic)."""
+    """Results of the observer's connections to the primary. Times are monotonic."""
 
     responded_ms: int | None = None
     refused_ms: int | None = None
     latency_ms: int | None = None
-    """What the last fresh session that was answered took."""
+    """Duration of the last successful connection attempt."""
     attempted_ms: int | None = None
     persistent_responded_ms: int | None = None
-    """When a session that was opened earlier last answered."""
     persistent_latency_ms: int | None = None
 
 
@@ -36,7 +34,7 @@ _EMPTY_PROBE = SqlProbeState()
 
 @dataclass(frozen=True, slots=True)
 class HealthEvidence:
-    """Everything that one observer has on the one that leads. ``since_ms``: when it began to observe it."""
+    """Everything that one observer has measured since it began to observe the primary at ``since_ms``."""
 
     now_ms: int
     since_ms: int
@@ -45,47 +43,45 @@ class HealthEvidence:
     agent: PeerState = _EMPTY_PEER
     sql: SqlProbeState = _EMPTY_PROBE
     local_health: NodeHealth | None = None
-    """What the observer measures on its own node: of a standby, what it receives."""
+    """Measurements of the observer's own node, including its WAL receipt."""
     proxies: tuple[ProxyHealthReport, ...] = ()
     standby_has_free_space: bool = False
     is_candidate: bool = False
     resumed_ms: int = 0
-    """When the observer last went on after a sleep in which it could hear nobody; 0 if it never slept."""
+    """Time at which the observer last resumed from a suspension, or 0."""
 
     @property
     def agent_age_ms(self) -> int | None:
-        """Since the primary's agent last answered."""
         return None if self.agent.responded_ms is None else self.now_ms - self.agent.responded_ms
 
     @property
     def is_agent_report_fresh(self) -> bool:
-        """Whether the agent's word is one of now."""
         age_ms = self.agent_age_ms
         return self.agent.report is not None and age_ms is not None and age_ms <= max_report_age_ms(self.timeouts)
 
     @property
     def health(self) -> NodeHealth | None:
-        """What the agent measured, while its word is one of now."""
+        """Measurements of the primary's agent, if its report is fresh."""
         return self.agent.report.health if self.is_agent_report_fresh and self.agent.report is not None else None
 
     @property
     def replication_age_ms(self) -> int | None:
-        """Since the observer's own standby heard of the primary."""
+        """Time since the observer's standby last received a message from the primary."""
         return self.local_health.last_receive_age_ms if self.local_health is not None else None
 
 
 def max_report_age_ms(timeouts: Timeouts) -> int:
-    """How old a peer's answer may be and still count as its word of now."""
+    """Return the age up to which a peer's report is fresh."""
     return 2 * timeouts.heartbeat_interval_ms + timeouts.peer_timeout_ms
 
 
 def heartbeat_wait_ms(heartbeat: HeartbeatStats, report_age_ms: int) -> int:
-    """For how long a heartbeat row has been waiting, given the age of the report that says so; 0 if none is."""
+    """Return how long a heartbeat commit has been pending, including the report's age; 0 if none is."""
     return 0 if heartbeat.pending_ms is None else heartbeat.pending_ms + report_age_ms
 
 
 def collect_evidence(evidence: HealthEvidence) -> tuple[EvidenceItem, ...]:
-    """All evidence there is, in the order in which people want it."""
+    """Return all evidence in display order."""
     items = [_describe_agent(evidence), _describe_new_connection(evidence), _describe_persistent_connection(evidence)]
     health, age_ms = evidence.health, evidence.agent_age_ms or 0
     if health is not None:
@@ -93,7 +89,7 @@ def collect_evidence(evidence: HealthEvidence) -> tuple[EvidenceItem, ...]:
     if evidence.local_health is not None and evidence.local_health.last_receive_age_ms is not None:
         items.append(_describe_replication(evidence.local_health))
     for proxy in evidence.proxies:
-        waiting = f", {proxy.clients_waiting} clients wait" if proxy.clients_waiting else ""
+        waiting = f", {proxy.clients_waiting} clients waiting" if proxy.clients_waiting else ""
         items.append(
             EvidenceItem(
                 EvidenceSource.PROXY, max(0, evidence.now_ms - proxy.received_ms), f"{proxy.outcome.value}{waiting}"
@@ -103,7 +99,7 @@ def collect_evidence(evidence: HealthEvidence) -> tuple[EvidenceItem, ...]:
 
 
 def collect_local_evidence(health: NodeHealth, age_ms: int, thresholds: Thresholds) -> list[EvidenceItem | None]:
-    """What the primary's own agent measures."""
+    """Return the evidence that the primary's own agent measures."""
     return [
         _describe_heartbeat(EvidenceSource.LOCAL_COMMIT, health.local_heartbeat, age_ms),
         _describe_heartbeat(EvidenceSource.QUORUM_COMMIT, health.quorum_heartbeat, age_ms),
@@ -122,7 +118,7 @@ def _describe_agent(evidence: HealthEvidence) -> EvidenceItem:
         return EvidenceItem(
             EvidenceSource.AGENT, evidence.now_ms - (evidence.agent.refused_ms or 0), "refuses connections"
         )
-    return EvidenceItem(EvidenceSource.AGENT, age_ms, f"says that PostgreSQL is {report.status.value}")
+    return EvidenceItem(EvidenceSource.AGENT, age_ms, f"reports that PostgreSQL is {report.status.value}")
 
 
 def _describe_new_connection(evidence: HealthEvidence) -> EvidenceItem:
@@ -130,7 +126,7 @@ def _describe_new_connection(evidence: HealthEvidence) -> EvidenceItem:
     if sql.refused_ms is not None and sql.refused_ms > (sql.responded_ms or 0):
         return EvidenceItem(EvidenceSource.NEW_CONNECTION, evidence.now_ms - sql.refused_ms, "refused")
     if sql.responded_ms is None:
-        return EvidenceItem(EvidenceSource.NEW_CONNECTION, None, "none has been answered yet")
+        return EvidenceItem(EvidenceSource.NEW_CONNECTION, None, "no successful attempt yet")
     latency_text = f" in {sql.latency_ms} ms" if sql.latency_ms is not None else ""
     return EvidenceItem(EvidenceSource.NEW_CONNECTION, evidence.now_ms - sql.responded_ms, f"answered{latency_text}")
 
@@ -161,7 +157,7 @@ def _describe_heartbeat(source: EvidenceSource, heartbeat: HeartbeatStats, age_m
 
 def _describe_replication(local_health: NodeHealth) -> EvidenceItem:
     seen = [
-        f"{label} row {age_ms} ms old"
+        f"{label} heartbeat {age_ms} ms old"
         for label, age_ms in (
             ("local", local_health.local_heartbeat_age_ms),
             ("quorum", local_health.quorum_heartbeat_age_ms),
@@ -169,19 +165,21 @@ def _describe_replication(local_health: NodeHealth) -> EvidenceItem:
         if age_ms is not None
     ]
     return EvidenceItem(
-        EvidenceSource.REPLICATION, local_health.last_receive_age_ms, "; ".join(["heard of the primary", *seen])
+        EvidenceSource.REPLICATION,
+        local_health.last_receive_age_ms,
+        "; ".join(["message received from the primary", *seen]),
     )
 
 
 def _describe_disk(health: NodeHealth, age_ms: int, thresholds: Thresholds) -> EvidenceItem | None:
     parts, measurements = [], {}
-    for label, space in (("data", health.data_space), ("log", health.wal_space)):
+    for label, space in (("data", health.data_space), ("WAL", health.wal_space)):
         if space is not None and (label == "data" or space != health.data_space):
             low = ", low" if space.free_bytes < thresholds.disk_low_bytes else ""
             parts.append(f"{label} {space.free_bytes // MEGABYTE:,} MB free{low}")
-            measurements[f"{label}_free_bytes"] = float(space.free_bytes)
+            measurements[f"{label.lower()}_free_bytes"] = float(space.free_bytes)
     if health.storage_probe_ms is not None:
-        parts.append(f"a small write took {health.storage_probe_ms} ms")
+        parts.append(f"the fsync probe took {health.storage_probe_ms} ms")
         measurements["write_ms"] = float(health.storage_probe_ms)
     return EvidenceItem(EvidenceSource.DISK, age_ms, "; ".join(parts), measurements) if parts else None
 
@@ -191,11 +189,9 @@ def _describe_load(health: NodeHealth, age_ms: int) -> EvidenceItem | None:
     if health.sessions is not None:
         limit_text = f" of {health.max_sessions}" if health.max_sessions else ""
         parts.append(f"{health.sessions}{limit_text} sessions, {health.active_sessions or 0} active")
-        measurements["overload_sessions_percent"] = (
-            100 * health.sessions / health.max_sessions if health.max_sessions else 0.0
-        )
+        measurements["sessions_percent"] = 100 * health.sessions / health.max_sessions if health.max_sessions else 0.0
     if health.pressure is not None:
         p = health.pressure
-        parts.append(f"waits for cpu {p.cpu:.0f} %, io {p.io:.0f} %, memory {p.memory:.0f} %")
+        parts.append(f"pressure: cpu {p.cpu:.0f} %, io {p.io:.0f} %, memory {p.memory:.0f} %")
         measurements |= {"cpu_waits_percent": p.cpu, "io_waits_percent": p.io, "memory_waits_percent": p.memory}
     return EvidenceItem(EvidenceSource.LOAD, age_ms, "; ".join(parts), measurements) if parts else None

@@ -1,7 +1,7 @@
-"""Whether this node's server is cut off, because another leads where it led; and which nodes a leader has cut off.
+"""Decisions to isolate a former primary, locally or by the new primary (docs/admin/isolation.md).
 
-Never while an epoch is open, for whoever is left may be needed then, and nobody's peers are kept out as long as the
-quorum counts on the directory: a second failure finds everybody whom it may need.
+No node is isolated during an election, and replication stays allowed while the node is in the quorum, so that a second
+failover can use it.
 """
 
 from __future__ import annotations
@@ -18,25 +18,25 @@ from holdfast.model.server_view import ServerStatus
 
 
 class AccessLevel(IntEnum):
-    """Who reaches PostgreSQL from outside; each keeps out whom the one before it does."""
+    """Clients that may connect to PostgreSQL, from least to most restrictive."""
 
     UNRESTRICTED = 0
     PEERS = 1
-    """Replication and the investigator: no client."""
+    """Replication and the investigator role."""
     INVESTIGATOR = 2
-    """Of those outside of this host only who looks into what happened."""
+    """From other hosts, only the investigator role."""
 
 
 @dataclass(frozen=True, slots=True)
 class LeadershipHistory:
-    """What an agent remembers of its node's leadership. ``epoch``: in which another was found to lead instead."""
+    """A node's past role. ``lost_epoch`` is the epoch in which it was found to have been replaced as the primary."""
 
     was_leader: bool = False
     lost_epoch: int | None = None
 
 
 def update_leadership_history(history: LeadershipHistory, o: Observation) -> LeadershipHistory:
-    """The same after one more look. A planned hand-over is no loss, and it ends when the node streams or leads."""
+    """Apply an observation. A switchover is not a loss, and a loss ends when the node streams or is promoted."""
     cluster_state = o.cluster_state
     if cluster_state is None or o.state_problem is not None:
         return history
@@ -56,12 +56,12 @@ def update_leadership_history(history: LeadershipHistory, o: Observation) -> Lea
 
 
 def has_rejoined(o: Observation) -> bool:
-    """Whether the node streams from the one that leads, with a log that fits."""
+    """Return whether the node streams from the primary and has not diverged."""
     return get_observed_state(o) is ObservedState.ATTACHED and o.server.streaming and o.is_on_leader_history() is True
 
 
 def decide_access_level(history: LeadershipHistory, o: Observation) -> AccessLevel | None:
-    """Who may reach the server now; None: leave it as it is (nothing is known, or people asked for hands off)."""
+    """Return the required access level; None to leave it unchanged (no valid cluster state, or paused)."""
     cluster_state = o.cluster_state
     if cluster_state is None or o.state_problem is not None:
         return None
@@ -73,20 +73,16 @@ def decide_access_level(history: LeadershipHistory, o: Observation) -> AccessLev
 
 
 def explain_isolation_end(o: Observation) -> str:
-    """Why a node that was cut off is not any more, in words."""
     cluster_state = o.cluster_state
     if cluster_state is None or cluster_state.leader is None:
-        return "an epoch is open, in which every node may be needed"
+        return "a failover is in progress and may need every node"
     if cluster_state.leader.node == o.node:
-        return "it leads again"
+        return "it is the primary again"
     return f"it streams from {cluster_state.leader.node}" if has_rejoined(o) else "isolation.enabled is false"
 
 
-# ---- what the leader has done about others --------------------------------------------------------------------------
-
-
 def find_deposed_leader(before: ClusterState, current: ClusterState) -> str | None:
-    """The node whose leadership another one's has replaced, unless it was planned or the quorum counts on the node."""
+    """Return the primary that a failover has replaced, unless it is a member of the new quorum."""
     former, leader = before.committed.leader, current.leader
     if leader is None or before.switchover_target is not None or current.epoch <= before.committed.epoch:
         return None
@@ -96,14 +92,14 @@ def find_deposed_leader(before: ClusterState, current: ClusterState) -> str | No
 
 @dataclass(frozen=True, slots=True)
 class NetworkFenceRequest:
-    """The command is to be run for ``node``."""
+    """A pending run of ``isolation.command``."""
 
     node: str
     lift: bool
 
 
 def next_fence_request(fenced: Mapping[str, NetworkFenceRecord], o: Observation) -> NetworkFenceRequest | None:
-    """What the leader of a serving epoch has to see to now: who is back is let in first."""
+    """Return the next command for the primary to run. Lifting an isolation comes first."""
     cluster_state = o.cluster_state
     if (
         cluster_state is None

@@ -1,4 +1,4 @@
-"""Everything a decision may look at, as one value. ``now_ms`` is monotonic; nothing here is a call."""
+"""The complete input of a decision. Times are monotonic milliseconds."""
 
 from __future__ import annotations
 
@@ -16,58 +16,55 @@ from holdfast.model.server_view import ServerView
 
 
 class ClusterStateProblem(StrEnum):
-    """Why the register cannot be obeyed."""
+    """Reason why the agent cannot act on the cluster state."""
 
-    MISSING = "there is no register although this node has promised an epoch"
-    FOREIGN = "the register belongs to another cluster"
-    SYSTEM_ID_MISMATCH = "the register names another system identifier than this data directory has"
-    OLDER_THAN_PROMISED_EPOCH = "the register is older than this node's promise"
-    OLDER_THAN_SEEN = "the register is older than the one that this node has seen before"
-    UNREADABLE = "the register cannot be read"
-    UNKNOWN_DATA_DIRECTORY = "there is a data directory, but neither a promise nor a register"
+    MISSING = "there is no cluster state although this node has promised an epoch"
+    FOREIGN = "the cluster state belongs to another cluster"
+    SYSTEM_ID_MISMATCH = "the cluster state has another system identifier than this data directory"
+    OLDER_THAN_PROMISED_EPOCH = "the cluster state is older than this node's promised epoch"
+    OLDER_THAN_SEEN = "the cluster state is older than one that this node has seen before"
+    UNREADABLE = "the cluster state cannot be read"
+    UNKNOWN_DATA_DIRECTORY = "there is a data directory, but neither agent state nor cluster state"
 
     @property
     def description(self) -> str:
-        """What is wrong, and what a person can do about it."""
+        """The problem followed by a hint."""
         return f"{self.value}: {_HINTS[self]}"
 
 
-_STALE_DCS_HINT = (
-    "the store was restored from a backup, or dcs.endpoints names an old one: correct the setting, or run "
-    "`holdfast dcs rebuild`"
-)
+_STALE_DCS_HINT = "if etcd was restored from a backup, run `holdfast dcs rebuild`; otherwise correct dcs.endpoints"
 _HINTS = {
-    ClusterStateProblem.MISSING: "if dcs.endpoints and cluster.name name another store or cluster, correct them; if the "
-    "store has lost its data, run `holdfast dcs rebuild`",
-    ClusterStateProblem.FOREIGN: "correct dcs.endpoints or cluster.name; a node that is to change to that cluster must "
-    "begin with an empty node.state_dir and without postgres.data_dir",
-    ClusterStateProblem.SYSTEM_ID_MISMATCH: "correct postgres.data_dir, dcs.endpoints or cluster.name; if nobody needs the "
-    "data, move postgres.data_dir away, and the node clones",
+    ClusterStateProblem.MISSING: "check dcs.endpoints and cluster.name; if etcd has lost its data, run "
+    "`holdfast dcs rebuild`",
+    ClusterStateProblem.FOREIGN: "correct dcs.endpoints or cluster.name; to move this node to that cluster, empty "
+    "node.state_dir and remove postgres.data_dir",
+    ClusterStateProblem.SYSTEM_ID_MISMATCH: "correct postgres.data_dir, dcs.endpoints or cluster.name; if the data is "
+    "not needed, move postgres.data_dir away so that the node is cloned",
     ClusterStateProblem.OLDER_THAN_PROMISED_EPOCH: _STALE_DCS_HINT,
     ClusterStateProblem.OLDER_THAN_SEEN: _STALE_DCS_HINT,
-    ClusterStateProblem.UNREADABLE: "run the same version of Holdfast everywhere; if it is damaged, run `holdfast dcs rebuild`",
-    ClusterStateProblem.UNKNOWN_DATA_DIRECTORY: "correct dcs.endpoints, cluster.name, node.state_dir or postgres.data_dir; "
-    "to begin a new cluster, move postgres.data_dir away",
+    ClusterStateProblem.UNREADABLE: "run the same version of Holdfast everywhere; if the value is damaged or has an "
+    "earlier format, run `holdfast dcs rebuild`",
+    ClusterStateProblem.UNKNOWN_DATA_DIRECTORY: "correct dcs.endpoints, cluster.name, node.state_dir or "
+    "postgres.data_dir; to create a new cluster, move postgres.data_dir away",
 }
 
 
 @dataclass(frozen=True, slots=True)
 class PeerState:
-    """What is known of a peer: when it last answered, was last found closed, and what it said."""
+    """A peer's last report, and the times of the last response, refused connection and poll."""
 
     report: NodeReport | None = None
     responded_ms: int | None = None
     refused_ms: int | None = None
     polled_ms: int | None = None
     seen_primary_ms: int | None = None
-    """When it last said that its PostgreSQL runs as a primary."""
+    """Time at which it last reported a running primary."""
     last_poll_succeeded: bool = False
-    """Whether the last question that has come to an end was answered."""
 
 
 @dataclass(frozen=True, slots=True)
 class Observation:
-    """One look at the world by one node's agent."""
+    """State of the node, its peers and the DCS in one iteration of the HA loop."""
 
     now_ms: int
     node: str
@@ -77,63 +74,60 @@ class Observation:
     cluster_id: str | None
     server: ServerView
     persisted_version: ClusterStateVersion = (0, 0)
-    """The newest register that is written down here."""
+    """Newest cluster state version stored on local disk."""
     rebuilding: bool = False
     stopped_end_of_wal: WalPosition | None = None
-    """End of log of a stopped directory, once it was read."""
     stopped_ms: int | None = None
-    """Since when the own PostgreSQL is known to be stopped."""
+    """Time since which the local server is known to be stopped."""
     seen_alive: bool = False
-    """Whether this agent has seen the own PostgreSQL run."""
+    """True if this agent process has seen the local server running."""
     unresponsive_since_ms: int | None = None
-    """Since when the own PostgreSQL has not answered."""
     max_unresponsive_ms: int = 0
-    """For how long a standby may be silent before it is killed, at least `Timeouts.hang_timeout_ms`."""
+    """Time after which an unresponsive standby is killed, if above `Timeouts.hang_timeout_ms`."""
     leader_address: str | None = None
-    """``host:port`` of the one that the register wants followed."""
+    """``host:port`` of `leader_or_candidate`."""
     needs_reinit: bool = False
-    """Whether the directory was rewound, or started once more, and yet does not stream: only a clone helps."""
+    """True if the node does not stream even after a rewind or restart, and must be cloned."""
     is_streaming_stuck: bool = False
-    """Whether it follows the right one and yet has not streamed for its time: a new start may help."""
+    """True if the standby has the right upstream but has not streamed in time; a restart may help."""
     barrier_lsn: Lsn | None = None
-    """End of the marker that this leadership wrote after the server's start; None until it is written."""
+    """End of the barrier record written since the server started."""
     quorum_applied_lsn: Lsn | None = None
-    """A position of the own log taken after the quorum last told to PostgreSQL took effect."""
+    """An LSN read after the last change of ``synchronous_standby_names`` took effect."""
     bootstrap_requested: bool = False
-    """Whether a person asked to create the cluster on this node."""
     cluster_state: ClusterState | None = None
     cluster_state_revision: int = 0
-    """The revision of ``register``: a swap that a decision asks for must be of exactly this one."""
+    """Revision against which a resulting compare-and-swap must be made."""
     state_problem: ClusterStateProblem | None = None
     participants: tuple[ElectionParticipant, ...] = ()
     phase_since_ms: int = 0
     progress_ms: int = 0
-    """When the current phase last advanced: its start, a recruit, replay or the barrier moving."""
+    """Time of the last progress in this phase: its start, a new participant, replay or barrier replication."""
     candidate_ready_since_ms: int | None = None
-    """Since when the recruits of this epoch suffice."""
+    """Time since which the election has had enough participants."""
     last_failover_ms: int | None = None
     suspected_since_ms: int | None = None
-    """Since when, in this phase, enough voters suspect the one that leads."""
+    """Time since which enough voters have reported a failure in this phase."""
     peers: Mapping[str, PeerState] = field(default_factory=dict)
     health_status: HealthStatus | None = None
     last_streamed_ms: Mapping[Member, int] = field(default_factory=dict)
-    """For a leader: when each member was last seen streaming."""
+    """On the primary: time at which each member was last seen streaming."""
     proxy_epochs: Mapping[str, int] = field(default_factory=dict)
-    """The newest epoch that each living proxy has obeyed."""
+    """Newest epoch that each live proxy has applied."""
     policy: Policy = DEFAULT_POLICY
     approved_epoch: int | None = None
-    """The epoch whose end a person has approved."""
+    """Epoch whose primary the operator has allowed to be replaced."""
     lease: LeaseRecord | None = None
     lease_renewed_ms: int | None = None
-    """When this agent saw the lease's last renewal; one that it may have missed counts from when it looked again."""
+    """Time at which this agent saw the last renewal, or resumed watching if it may have missed one."""
     leased_until_ms: int | None = None
-    """For a leader: until when it may acknowledge alone, the time to kill it taken off; None without a lease."""
+    """On the primary: end of its lease, less the time needed to kill it."""
     lease_granted_until_ms: int | None = None
-    """Until when this node has promised a leader cut off from the store to join no epoch."""
+    """End of this voter's promise to a primary without DCS access not to join an election."""
 
     @property
     def leader_or_candidate(self) -> Member | None:
-        """Whom the register wants followed: the candidate while promoting, the leader while serving."""
+        """The member that standbys should follow; None during an election."""
         if self.cluster_state is None:
             return None
         return (
@@ -150,19 +144,17 @@ class Observation:
 
     @property
     def flush_lsns(self) -> Mapping[Member, Lsn]:
-        """For a primary: what its members have flushed."""
         return {r.member: r.flush_lsn for r in self.server.replicas if r.flush_lsn is not None}
 
     def find_participant(self, member: Member | None) -> ElectionParticipant | None:
-        """The record with which a member joined the current epoch."""
         return next((r for r in self.participants if r.member == member), None)
 
     def has_wal_of_epoch(self, member: Member) -> bool:
-        """Whether a node's agent says that its log has come to the timeline of this epoch, and so is the leader's log.
+        """Return whether a member's agent reports WAL on the timeline of this epoch.
 
-        That it streams does not show it: PostgreSQL lets one in whose log goes beyond the fork within a segment, and
-        takes its word that it has flushed what the leader writes there. Such a one never gets to the new timeline.
-        Where a leader has handed over, its own timeline will do: it ends at the fork.
+        Streaming does not prove this: PostgreSQL accepts a standby that diverged within the current segment and trusts
+        its flush position, although it never reaches the new timeline. After a switchover the former timeline also
+        counts, because it ends at the divergence point.
         """
         peer = self.peers.get(member.node)
         report = peer.report if peer is not None else None
@@ -175,10 +167,9 @@ class Observation:
         return at_switchover_point or report.position.timeline == self.cluster_state.epoch
 
     def get_leader_history(self) -> tuple[int, TimelineHistory] | None:
-        """Timeline and history of the log to follow, as far as known.
+        """Return the timeline and history of `leader_or_candidate`, if known.
 
-        A serving leader tells its own history. Of a candidate the record with which it joined tells enough, also
-        before it is promoted: its new timeline branches off where its log ended.
+        Before a candidate is promoted they follow from its election record: the new timeline starts at its end of WAL.
         """
         leader = self.leader_or_candidate
         if leader is None or self.cluster_state is None:
@@ -197,14 +188,12 @@ class Observation:
             branch = TimelineSwitch(participant.position.timeline, participant.position.lsn)
             return self.cluster_state.epoch, (*participant.history, branch)
         if self.cluster_state.is_switchover_promotion:
-            return (
-                self.cluster_state.committed.epoch,
-                (),
-            )  # it has all that was written there, and nobody writes there now
+            # The candidate has all WAL of that timeline, and its primary has stopped.
+            return self.cluster_state.committed.epoch, ()
         return None
 
     def get_end_of_wal(self) -> WalPosition | None:
-        """Where the own complete records end: replayed by a standby, read from the files of a stopped directory."""
+        """Return the end of the last complete local record: the replay LSN, or the value read from a stopped server."""
         if self.stopped_end_of_wal is not None:
             return self.stopped_end_of_wal
         position, replayed = self.server.position, self.server.replay_lsn
@@ -213,7 +202,7 @@ class Observation:
         return WalPosition(position.timeline, replayed) if replayed is not None else position
 
     def is_on_leader_history(self) -> bool | None:
-        """Whether the own log is a prefix of the one to follow; None while that cannot be told."""
+        """Return whether the local WAL has not diverged from `leader_or_candidate`; None if that is not known yet."""
         end, leader_history = self.get_end_of_wal(), self.get_leader_history()
         if end is None or leader_history is None:
             return None

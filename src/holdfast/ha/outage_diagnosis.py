@@ -1,4 +1,4 @@
-"""Why a cluster does not serve, as whoever asks every agent can tell: what ``holdfast status`` says."""
+"""Diagnosis of a cluster that accepts no writes, for ``holdfast status``."""
 
 from __future__ import annotations
 
@@ -19,8 +19,8 @@ from holdfast.model.server_view import ServerStatus
 
 
 def find_cluster_blocker(snapshot: ClusterSnapshot) -> FailoverBlocker | None:
-    """What keeps the cluster from serving, and does not pass by itself; None if nothing does, as far as can be told."""
-    cluster_state = snapshot.register
+    """Return the reason for an outage that will not end without intervention, if one is known."""
+    cluster_state = snapshot.cluster_state
     leader = cluster_state.leader
     if leader is not None:
         leader_report = snapshot.reports.get(leader.node)
@@ -34,14 +34,13 @@ def find_cluster_blocker(snapshot: ClusterSnapshot) -> FailoverBlocker | None:
             return None
     subject = leader or cluster_state.candidate or cluster_state.committed.leader
     if snapshot.policy.paused:
-        return FailoverBlocker(f"{subject.node} is lost, and the cluster is paused by policy", (), "`holdfast resume`")
+        return FailoverBlocker(
+            f"{subject.node} has failed, and the cluster is paused by policy", (), "`holdfast resume`"
+        )
     if leader is not None:
         if snapshot.policy.promotion is PromotionMode.APPROVED:
-            return FailoverBlocker(
-                f"{subject.node} is lost, and a failover waits for approval, as the policy asks",
-                (),
-                "`holdfast approve`",
-            )
+            message = f"{subject.node} has failed, and the policy requires approval for a failover"
+            return FailoverBlocker(message, (), "`holdfast approve`")
         majority_blocker = _find_majority_blocker(snapshot, leader)
         if majority_blocker is not None:
             prevote_blocker = _find_prevote_blocker(snapshot, majority_blocker.missing_nodes)
@@ -61,11 +60,11 @@ def find_cluster_blocker(snapshot: ClusterSnapshot) -> FailoverBlocker | None:
 
 
 def find_bootstrap_blocker(reports: Mapping[str, NodeReport | None]) -> FailoverBlocker | None:
-    """Why there is no cluster yet, if that does not pass by itself: who was to create it does not answer."""
+    """Return a blocker if there is no cluster yet and an agent that might create it does not respond."""
     unresponsive = tuple(name for name, report in reports.items() if report is None)
     if not unresponsive or any(r is not None and r.promised_epoch for r in reports.values()):
         return None
-    message = f"the store knows no cluster, and nothing is heard of {', '.join(unresponsive)}"
+    message = f"etcd has no cluster state, and there is no answer from {', '.join(unresponsive)}"
     return FailoverBlocker(
         message,
         unresponsive,
@@ -74,10 +73,9 @@ def find_bootstrap_blocker(reports: Mapping[str, NodeReport | None]) -> Failover
 
 
 def _find_sync_commit_blocker(snapshot: ClusterSnapshot, leader_report: NodeReport) -> FailoverBlocker | None:
-    """A primary whose commits nobody confirms."""
-    quorum = snapshot.register.committed.quorum
+    quorum = snapshot.cluster_state.committed.quorum
     streaming = {r.member for r in leader_report.replicas if r.state == "streaming"}
-    if snapshot.register.phase is not EpochPhase.SERVING or len(quorum.members & streaming) >= quorum.num_sync:
+    if snapshot.cluster_state.phase is not EpochPhase.SERVING or len(quorum.members & streaming) >= quorum.num_sync:
         return None
     responding = _find_responding_nodes(snapshot)
     missing = {
@@ -86,7 +84,7 @@ def _find_sync_commit_blocker(snapshot: ClusterSnapshot, leader_report: NodeRepo
     }
     member_names = ", ".join(sorted(m.node for m in quorum.members))
     required = f"{quorum.num_sync} of {member_names}" if len(quorum.members) > 1 else member_names
-    message = f"writes wait: {required} must confirm each commit: {', '.join(missing.values())}"
+    message = f"writes are blocked: {required} must confirm each commit: {', '.join(missing.values())}"
     hint = format_restore_hint(missing)
     may_degrade = snapshot.policy.allows_async_commit
     return FailoverBlocker(message, tuple(missing), hint if may_degrade else f"{hint}, or: {DEGRADE_HINT}")
@@ -98,35 +96,35 @@ def _is_reported_failed(leader: Member, snapshot: ClusterSnapshot) -> bool:
 
 
 def _find_majority_blocker(snapshot: ClusterSnapshot, leader: Member) -> FailoverBlocker | None:
-    voters = snapshot.register.voters
+    voters = snapshot.cluster_state.voters
     majority = len(voters) // 2 + 1
     present = [name for name in voters if (report := snapshot.reports.get(name)) is not None and report.dcs_connected]
     leader_report = snapshot.reports.get(leader.node)
     if len(present) >= majority or (leader_report is not None and leader_report.member == leader):
-        return None  # the leader's own agent needs nobody to agree
+        return None  # the primary's own agent needs no majority
     missing_nodes = tuple(name for name in voters if name not in present)
     message = (
-        f"{majority} of {len(voters)} voters must agree that {leader.node} is lost, and {len(present)} can be asked"
+        f"{majority} of {len(voters)} voters must agree that {leader.node} has failed, and {len(present)} can vote"
     )
     return FailoverBlocker(
-        f"{message}: nothing is heard of {', '.join(missing_nodes)}",
+        f"{message}: no vote from {', '.join(missing_nodes)}",
         missing_nodes,
         _format_voter_hint(snapshot, missing_nodes, majority - len(present)),
     )
 
 
 def _format_voter_hint(snapshot: ClusterSnapshot, missing_nodes: Collection[str], needed: int) -> str:
-    nodes = [name for name in missing_nodes if name not in snapshot.register.witnesses]
-    witnesses = ", ".join(name for name in missing_nodes if name in snapshot.register.witnesses)
+    nodes = [name for name in missing_nodes if name not in snapshot.cluster_state.witnesses]
+    witnesses = ", ".join(name for name in missing_nodes if name in snapshot.cluster_state.witnesses)
     if nodes and witnesses:
         return f"{format_restore_hint(nodes)}, {'or' if needed == 1 else 'and'} start the witness {witnesses} again"
     hint = format_restore_hint(nodes) if nodes else f"start the witness {witnesses} again"
-    return f"{hint} ({needed} of them will do)" if needed < len(missing_nodes) else hint
+    return f"{hint} (at least {needed} of them)" if needed < len(missing_nodes) else hint
 
 
 def _find_prevote_blocker(snapshot: ClusterSnapshot, restored_nodes: Collection[str] = ()) -> FailoverBlocker | None:
-    """Why the pre-vote would fail; ``back``: as if these nodes were there with all that is counted on."""
-    committed = snapshot.register.committed
+    """Explain a failing pre-vote, assuming that ``restored_nodes`` have returned with their data."""
+    committed = snapshot.cluster_state.committed
     committed_members = {
         m.node: m for m in (*sorted(committed.quorum.members), committed.leader) if m.node in restored_nodes
     }
@@ -153,5 +151,5 @@ def _find_responding_nodes(snapshot: ClusterSnapshot) -> dict[str, Member | None
     return {
         name: report.member
         for name, report in snapshot.reports.items()
-        if report is not None and name in snapshot.register.data_nodes
+        if report is not None and name in snapshot.cluster_state.data_nodes
     }

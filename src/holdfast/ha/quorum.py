@@ -1,4 +1,4 @@
-"""Quorum arithmetic: which recruits suffice, what a flush covers, and how (S, k) may change (docs/protocol.md)."""
+"""Quorum arithmetic, and the safe order of changes to the synchronous standbys (docs/internals/protocol.md)."""
 
 from __future__ import annotations
 
@@ -10,40 +10,37 @@ from holdfast.model.lsn import Lsn
 
 
 def default_num_sync(size: int) -> int:
-    """How many of ``size`` members confirm a commit unless policy says otherwise: half, rounded up."""
     return (size + 1) // 2
 
 
 def implies(stronger: Quorum, weaker: Quorum) -> bool:
-    """Whether whatever satisfies ``stronger`` has at least ``weaker.k`` acknowledgements from ``weaker.members``."""
+    """Return whether every set of acknowledgements that satisfies ``stronger`` also satisfies ``weaker``."""
     return stronger.num_sync - len(stronger.members - weaker.members) >= weaker.num_sync
 
 
 def is_flushed_by_quorum(quorum: Quorum, flush_lsns: Mapping[Member, Lsn], lsn: Lsn) -> bool:
-    """Whether ``k`` of the members have flushed their log up to ``lsn``."""
     return sum(flush_lsns.get(member, Lsn(0)) >= lsn for member in quorum.members) >= quorum.num_sync
 
 
 def has_enough_standbys(committed: LeaderConfiguration, participants: Collection[Member]) -> bool:
-    """Whether the recruits among the members intersect every set that could have acknowledged a commit."""
+    """Return whether the participants intersect every set of standbys that could have confirmed a commit."""
     return len(committed.quorum.members & frozenset(participants)) >= committed.quorum.participants_needed
 
 
 def has_enough_participants(committed: LeaderConfiguration, participants: Collection[Member]) -> bool:
-    """Whether an epoch may choose: the committed leader, or enough of its members, have joined."""
     return committed.leader in participants or has_enough_standbys(committed, participants)
 
 
 @dataclass(frozen=True, slots=True)
 class PostgresQuorumStep:
-    """Tell PostgreSQL first."""
+    """A change of ``synchronous_standby_names``."""
 
     quorum: Quorum
 
 
 @dataclass(frozen=True, slots=True)
 class DcsQuorumStep:
-    """Tell the register."""
+    """A change of the quorum in the cluster state."""
 
     quorum: Quorum
 
@@ -58,12 +55,12 @@ def next_quorum_step(
     flush_lsns: Mapping[Member, Lsn],
     quorum_applied_lsn: Lsn | None,
 ) -> QuorumStep:
-    """The next legal move towards ``wanted``, or None: nothing to do, or not yet.
+    """Return the next safe step towards ``target``, or None if there is none yet.
 
-    PostgreSQL's setting always implies the register's, and the register tightens only when the log so far
-    (``settled_lsn``: taken after PostgreSQL's setting took effect) is flushed by ``k`` of the members it will name.
+    PostgreSQL's quorum always implies the one in the DCS. The latter becomes stricter only when the new quorum has
+    flushed WAL up to ``quorum_applied_lsn``, read after PostgreSQL's setting took effect.
     """
-    effective = target if target.num_sync > 0 else NO_QUORUM  # PostgreSQL has no way to spell a quorum of none
+    effective = target if target.num_sync > 0 else NO_QUORUM  # PostgreSQL cannot express ANY 0
     if in_postgres != effective and implies(effective, in_dcs):
         return PostgresQuorumStep(target)
     if in_dcs != target and implies(in_postgres, target):
@@ -80,11 +77,11 @@ def compute_target_quorum(
     num_sync_for: Callable[[int], int | None],
     may_degrade: bool,
 ) -> Quorum:
-    """What the leader should work towards, one kind of change at a time: take in, then drop, then adjust ``k``.
+    """Return the next target, with one kind of change at a time: add members, remove members, adjust ``num_sync``.
 
-    ``streaming`` have caught up and may be taken in; ``leaving`` are silent for too long, replaced or not wanted.
-    ``confirmations`` says what ``k`` policy asks of a size (None: too few). The last member that confirms is never
-    dropped: then writes wait, or, if they ``may_degrade``, commits become local and the members are kept.
+    ``streaming`` members have caught up; ``leaving`` ones are unresponsive, replaced or not promotable.
+    ``num_sync_for`` maps a member count to the policy's ``num_sync`` (None if too few). The last synchronous standby is
+    never removed: commits block or, with ``may_degrade``, become asynchronous.
     """
     members, num_sync = in_dcs.members, in_dcs.num_sync
     if num_sync_for(len(members)) == 0 and num_sync > 0:
@@ -103,24 +100,22 @@ def compute_target_quorum(
         return Quorum(members, 0)
     goal = num_sync_for(len(members))
     if goal is not None and goal > num_sync:
-        goal = max(num_sync, min(goal, len(members & streaming)))  # what nobody confirms would only make writes wait
+        goal = max(num_sync, min(goal, len(members & streaming)))  # a higher value would only block commits
     return Quorum(members, num_sync if goal is None else goal)
 
 
 @dataclass(frozen=True, slots=True)
 class FaultTolerance:
-    """Which losses the cluster survives right now without losing a row or blocking."""
+    """Failures that the cluster can survive now without data loss or blocked writes."""
 
     survives_primary_loss: bool
     tolerated_standby_losses: int
-    """How many members may be lost, the primary staying, before writes wait."""
 
 
 def compute_fault_tolerance(
     quorum: Quorum, streaming: Collection[Member], *, may_degrade: bool = False
 ) -> FaultTolerance:
-    """What may be lost now, given the members that stream; ``may_degrade``: without any, commits are local."""
     present = len(quorum.members & frozenset(streaming))
-    # After the primary's loss one of the present is promoted and another must confirm its barrier.
+    # One standby is promoted, and another must confirm its barrier.
     survives_primary = quorum.num_sync >= 1 and present >= max(quorum.participants_needed, 2)
     return FaultTolerance(survives_primary, present if may_degrade else max(0, present - quorum.num_sync))

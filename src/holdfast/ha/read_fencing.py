@@ -1,4 +1,4 @@
-"""When nobody can be shown what the old leader has any more (docs/protocol.md, "Reads")."""
+"""Read leases, which keep proxies from returning results of a replaced primary (docs/internals/protocol.md)."""
 
 from __future__ import annotations
 
@@ -13,17 +13,17 @@ _NO_PRIMARY = (ServerStatus.STOPPED, ServerStatus.ABSENT, ServerStatus.STARTING,
 
 
 def have_old_read_leases_expired(o: Observation, cluster_state: ClusterState) -> bool:
-    """Whether a candidate may serve without any proxy still showing its client the old leader's state.
+    """Return whether no proxy can still return results of the former primary.
 
-    The old leader is known to be stopped; or every living proxy has obeyed this epoch, and those that lost the store
-    have lost the old leader's word too: what its quorum confirmed last, it sent before the recruits fell silent.
+    This holds if that primary is fenced, or if every live proxy has applied this epoch and the read leases of proxies
+    without DCS access have expired. Those leases began before the participants stopped receiving WAL.
     """
     if cluster_state.committed.epoch == 0 or is_fenced(o, cluster_state):
         return True
     if any(epoch < cluster_state.epoch for epoch in o.proxy_epochs.values()):
         return False
     if is_async(cluster_state.committed.quorum):
-        return True  # the candidate was chosen when the leader's lease was over
+        return True  # the candidate was chosen after the leader lease expired
     members = cluster_state.committed.quorum.members
     idle_ms = [r.receive_idle_ms for r in o.participants if r.epoch == cluster_state.epoch and r.member in members]
     read_lease_ms = o.timeouts.read_lease_ms * (100 + CLOCK_DRIFT_PERCENT) // 100
@@ -31,9 +31,9 @@ def have_old_read_leases_expired(o: Observation, cluster_state: ClusterState) ->
 
 
 def compute_read_lease_ms(o: Observation, lease_left_ms: int, quorum_heartbeat: HeartbeatStats) -> int:
-    """For how long a leader is surely the only one: by its lease if its commits are local, else by its quorum's word.
+    """Return for how long no other primary can exist, by the leader lease or by the last quorum heartbeat.
 
-    Never for longer than ``read_lease_ms``: as soon as a quorum is in force again, a candidate waits for no more.
+    The result is at most ``read_lease_ms``, which is all that a candidate waits once replication is synchronous again.
     """
     if is_async(parse_effective_quorum(o.server.synchronous_standby_names)):
         return max(0, min(lease_left_ms, o.timeouts.read_lease_ms))
@@ -43,10 +43,9 @@ def compute_read_lease_ms(o: Observation, lease_left_ms: int, quorum_heartbeat: 
 
 
 def is_fenced(o: Observation, cluster_state: ClusterState) -> bool:
-    """Whether the committed leader's server is known to have ended, by its own agent, which obeys this epoch.
+    """Return whether the former primary's agent has promised this epoch, which it does only after stopping it.
 
-    It promises only after that end. Started again it is a standby: no session of before lives there, and a proxy that
-    still takes it for the primary refuses it.
+    The server then restarts as a standby, which a proxy that expects a primary rejects.
     """
     leader = cluster_state.committed.leader
     participant = o.find_participant(leader)

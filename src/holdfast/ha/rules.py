@@ -1,4 +1,4 @@
-"""The rules of the leadership table: what each is for, and what it asks for. Which one applies is in `leadership`."""
+"""Rules for a single node and their actions. `state_table` selects the rule that applies."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ from holdfast.model.server_view import ServerStatus
 
 @dataclass(frozen=True, slots=True)
 class NodeRule:
-    """One row of the table: a stable id, what it is for, the actions it asks for, and where they may take the epoch."""
+    """A rule with a stable id; ``next_phase`` is the phase to which its actions may move the epoch."""
 
     id: str
     description: str
@@ -53,13 +53,13 @@ class NodeRule:
 
 def _require_cluster_state(o: Observation) -> ClusterState:
     if o.cluster_state is None:
-        raise ProtocolViolationError("a rule that needs the register fired without one")
+        raise ProtocolViolationError("a rule that needs the cluster state fired without one")
     return o.cluster_state
 
 
 def _require_leader(o: Observation) -> Member:
     if o.leader_or_candidate is None:
-        raise ProtocolViolationError("a rule that follows fired while nobody leads")
+        raise ProtocolViolationError("a standby rule fired without a primary or candidate")
     return o.leader_or_candidate
 
 
@@ -69,12 +69,12 @@ def _promise_epoch(o: Observation) -> tuple[Action, ...]:
 
 
 def _is_leader_change_recent(o: Observation) -> bool:
-    """Whether clients are only just going on with a new leader: what nobody waits for would take from them."""
+    """Return whether clients are just resuming on a new primary, so that optional work should wait."""
     return o.last_failover_ms is not None and o.now_ms - o.last_failover_ms < o.timeouts.heartbeat_interval_ms
 
 
 def _persist_state_version(o: Observation) -> tuple[Action, ...]:
-    """Once it is quiet: nobody waits for this write, and until it is done the running agent remembers by itself."""
+    """Defer this write until the cluster is stable; the running agent keeps the version in memory."""
     cluster_state = _require_cluster_state(o)
     is_quiet = (
         cluster_state.phase is EpochPhase.SERVING
@@ -89,7 +89,7 @@ def _persist_state_version(o: Observation) -> tuple[Action, ...]:
 
 
 def expected_quorum(o: Observation) -> Quorum | None:
-    """The quorum that this candidate is to commit, or None if too few could confirm a commit."""
+    """Return `planned_quorum` for this node as the candidate."""
     streaming = frozenset(r.member for r in o.server.replicas if r.state == "streaming")
     return None if o.member is None else planned_quorum(o, _require_cluster_state(o), o.member, streaming)
 
@@ -97,9 +97,9 @@ def expected_quorum(o: Observation) -> Quorum | None:
 def planned_quorum(
     o: Observation, cluster_state: ClusterState, candidate: Member, streaming: frozenset[Member]
 ) -> Quorum | None:
-    """What a candidate is to commit, given who streams from it; None if too few could confirm a commit.
+    """Return the quorum for a candidate to commit, or None if too few standbys could confirm a commit.
 
-    Everybody promotable who joined the epoch and can follow, and every such voter that streams log of the epoch.
+    It has the promotable participants that have not diverged, and the promotable voters that stream WAL of this epoch.
     """
     leader_history = o.get_leader_history()
     joined = {
@@ -108,22 +108,21 @@ def planned_quorum(
         if leader_history is not None and r.member != candidate and is_on_history(r.position, *leader_history)
     }
     followers = {m for m in streaming if m.node in cluster_state.voters and o.has_wal_of_epoch(m)}
-    by_node = {
-        m.node: m for m in (*sorted(joined), *sorted(followers))
-    }  # a directory made anew replaces the one that joined
+    # A new data directory replaces the one with which its node joined.
+    by_node = {m.node: m for m in (*sorted(joined), *sorted(followers))}
     members = frozenset(m for m in by_node.values() if m.node != candidate.node and o.policy.is_promotable(m.node))
     num_sync = compute_num_sync(o.policy, len(members))
     return None if num_sync is None else Quorum(members, num_sync)
 
 
 def _poll_again(o: Observation) -> tuple[Action, ...]:
-    """Each answer wakes the agent: without a pause it would ask as fast as the network allows."""
+    """Poll at a limited rate, because every response wakes the HA loop."""
     polled_ms = max((p.polled_ms or 0 for p in o.peers.values()), default=0)
     return (PollPeers(),) if o.now_ms - polled_ms >= o.timeouts.busy_loop_interval_ms else ()
 
 
 def _wait_for_quorum(o: Observation) -> tuple[Action, ...]:
-    """Who streams and has not joined confirms nothing before it has said that its log fits: ask it."""
+    """Poll streaming standbys that did not join; they count only after reporting WAL of this epoch."""
     cluster_state = _require_cluster_state(o)
     joined = {r.member for r in o.participants}
     streaming = {
@@ -157,22 +156,18 @@ def _start_candidate(o: Observation) -> tuple[Action, ...]:
 def _promote(o: Observation) -> tuple[Action, ...]:
     cluster_state, position = _require_cluster_state(o), o.server.position
     if position is not None and position.timeline >= cluster_state.epoch:
-        return (
-            StopPostgres(immediate=False),
-        )  # it was promoted before and came back as a standby: start it as what it is
+        # It was promoted earlier but restarted as a standby; restart it as a primary.
+        return (StopPostgres(immediate=False),)
     return (*_promise_epoch(o), Promote(cluster_state.epoch))
 
 
 def _promote_switchover_target(o: Observation) -> tuple[Action, ...]:
-    """Nobody can send it log any more: what recruits do to be sure of that has been done by the one that stopped."""
+    """Promote without detaching if the former primary stopped for a switchover and so can send no more WAL."""
     return _promote(o) if _require_cluster_state(o).is_switchover_promotion else (Detach(),)
 
 
 def _is_old_leader_deposed(o: Observation) -> bool:
-    """Whether the former leader can lead no more: it, or enough of its quorum, has promised the epoch.
-
-    Where the candidate was chosen among recruits they had done so before.
-    """
+    """Return whether the former primary, or enough of its quorum, has promised the epoch. An election implies this."""
     cluster_state = _require_cluster_state(o)
     promised = {
         p.report.member
@@ -186,14 +181,13 @@ def _is_old_leader_deposed(o: Observation) -> bool:
 def _write_barrier(o: Observation) -> tuple[Action, ...]:
     cluster_state, position = _require_cluster_state(o), o.server.position
     if position is not None and position.timeline != cluster_state.epoch:
-        return (
-            StopPostgres(immediate=True),
-        )  # promoted for an epoch that was replaced meanwhile: begin anew, as a standby
+        # It was promoted for an epoch that has been replaced, and must restart as a standby.
+        return (StopPostgres(immediate=True),)
     return (WriteBarrier(cluster_state.epoch), PollPeers())
 
 
 def has_all_wal(o: Observation, successor: NodeReport) -> bool:
-    """Whether a node has all of the log of this stopped leader, the shutdown checkpoint included."""
+    """Return whether a node has all WAL of this stopped primary, including the shutdown checkpoint."""
     position, end = successor.position, o.stopped_end_of_wal
     if position is None or end is None:
         return False
@@ -206,7 +200,7 @@ def _complete_switchover(o: Observation) -> tuple[Action, ...]:
     if report is not None and report.member is not None and has_all_wal(o, report):
         return (OpenSwitchoverEpoch(report.member),)
     if o.now_ms - (o.stopped_ms or o.now_ms) > o.timeouts.switchover_drain_timeout_ms:
-        # Given up only once it runs again: until then the voters know that it was stopped on purpose.
+        # Restart before cancelling, so that the voters do not take the stopped server for a failure.
         return (StartPostgres(standby=False),)
     return (PollPeers(),)
 
@@ -219,7 +213,7 @@ def _clone(o: Observation) -> tuple[Action, ...]:
         and cluster_state.committed.quorum.members
         and promoting_ms < o.timeouts.election_timeout_ms
     ):
-        return ()  # the failover comes first, unless it waits for just this copy
+        return ()  # delay the clone during a failover, unless the failover needs it
     source = o.peers.get(_require_leader(o).node)
     if source is None or source.report is None or source.report.status is not ServerStatus.PRIMARY:
         return ()
@@ -239,7 +233,7 @@ def _kill_after_timeout(o: Observation) -> tuple[Action, ...]:
 
 
 def _start_following(o: Observation) -> tuple[Action, ...]:
-    """Who has handed over is in no hurry if others can confirm the barrier, and nobody is when they have done so."""
+    """Start as a standby, after a short delay if the start would slow a switchover or the clients' resumption."""
     cluster_state = _require_cluster_state(o)
     if cluster_state.phase is EpochPhase.SERVING and _is_leader_change_recent(o):
         return _promise_epoch(o)
@@ -269,9 +263,9 @@ def _no_action(o: Observation) -> tuple[Action, ...]:
 
 
 def _raise_alarm(o: Observation) -> tuple[Action, ...]:
-    alarm = RaiseAlarm(o.state_problem.description if o.state_problem else "the register is not to be obeyed")
+    alarm = RaiseAlarm(o.state_problem.description if o.state_problem else "the cluster state is not valid")
     is_wal_end_unknown = o.server.status is ServerStatus.STOPPED and o.stopped_end_of_wal is None
-    return (alarm, ReadEndOfWal()) if is_wal_end_unknown else (alarm,)  # whoever recovers the register has to know
+    return (alarm, ReadEndOfWal()) if is_wal_end_unknown else (alarm,)  # `holdfast dcs rebuild` needs the end of WAL
 
 
 def _join(o: Observation) -> tuple[Action, ...]:
@@ -283,115 +277,91 @@ def _join_stopped(o: Observation) -> tuple[Action, ...]:
 
 
 _ALL = (
-    NodeRule("bootstrap.initdb", "make the first data directory", lambda o: (Initialize(),)),
+    NodeRule("bootstrap.initdb", "create the first data directory", lambda o: (Initialize(),)),
     NodeRule(
         "bootstrap.cluster-state",
-        "create the register: epoch 1, promoting this node",
+        "create the cluster state with this node as the candidate of epoch 1",
         lambda o: (CreateClusterState(),),
         EpochPhase.PROMOTING,
     ),
-    NodeRule("wait.cluster-state", "a new node waits for a cluster to be created", _no_action),
-    NodeRule(
-        "alarm.raise",
-        "a register that must not be obeyed: touch nothing, tell people",
-        _raise_alarm,
-    ),
-    NodeRule("wait.busy", "something is under way that must end first", _no_action),
-    NodeRule("wait.evidence", "not enough is known yet", _no_action),
-    NodeRule("wal.read-end", "read where the log of the stopped directory ends", lambda o: (ReadEndOfWal(),)),
-    NodeRule("election.no-data", "a node without data has nothing to offer an epoch", _no_action),
+    NodeRule("wait.cluster-state", "wait for the cluster to be created", _no_action),
+    NodeRule("alarm.raise", "the cluster state is not valid: raise an alarm and change nothing", _raise_alarm),
+    NodeRule("wait.busy", "wait for the running operation to finish", _no_action),
+    NodeRule("wait.evidence", "wait until it is known whether the local WAL has diverged", _no_action),
+    NodeRule("wal.read-end", "read the end of WAL of the stopped server", lambda o: (ReadEndOfWal(),)),
+    NodeRule("election.no-data", "a node without data does not join the election", _no_action),
     NodeRule(
         "election.promise-first",
-        "promise, so that the old leader is never followed again; then look at the log",
+        "promise the epoch, which rules out following the old primary, then read the end of WAL",
         lambda o: (*_promise_epoch(o), ReadEndOfWal()),
     ),
-    NodeRule("election.detach", "promise, stop following, prove it, and only then report the position", _join),
-    NodeRule("election.stopped", "a stopped directory streams from nobody: promise and report", _join_stopped),
+    NodeRule("election.detach", "promise the epoch, stop streaming, then publish the end of WAL", _join),
+    NodeRule("election.stopped", "promise the epoch and publish the stopped server's end of WAL", _join_stopped),
     NodeRule(
         "election.fence",
-        "the old leader joins by stopping at once",
+        "stop the old primary immediately, then promise the epoch",
         lambda o: (StopPostgres(immediate=True), *_promise_epoch(o)),
     ),
-    NodeRule(
-        "election.unresponsive",
-        "what does not answer is killed: only then is its log known to stand still",
-        _kill_unresponsive,
-    ),
-    NodeRule("election.wait", "joined; the choice is another's", _no_action),
-    NodeRule("election.detach-again", "joined, and yet it follows somebody: stop that", lambda o: (Detach(),)),
-    NodeRule("promote.start", "the candidate stopped: start it as what it was", _start_candidate),
-    NodeRule("promote.promote", "leave recovery on the timeline of the epoch, closed by the barrier", _promote),
-    NodeRule(
-        "promote.switchover-target",
-        "the same, with all of the log of a leader that has stopped for it",
-        _promote_switchover_target,
-    ),
-    NodeRule(
-        "barrier.write",
-        "write the epoch's record, on its timeline only; meanwhile ask whether the old leader is stopped",
-        _write_barrier,
-    ),
-    NodeRule("barrier.wait", "wait until the quorum has flushed the record", _wait_for_quorum),
+    NodeRule("election.unresponsive", "kill an unresponsive server so that its WAL cannot advance", _kill_unresponsive),
+    NodeRule("election.wait", "wait for a candidate to be chosen", _no_action),
+    NodeRule("election.detach-again", "stop streaming from an upstream that is not allowed", lambda o: (Detach(),)),
+    NodeRule("promote.start", "restart the stopped candidate in its previous role", _start_candidate),
+    NodeRule("promote.promote", "promote to the epoch's timeline, with the barrier blocking commits", _promote),
+    NodeRule("promote.switchover-target", "promote the target of a switchover", _promote_switchover_target),
+    NodeRule("barrier.write", "write the barrier record and check whether the old primary has stopped", _write_barrier),
+    NodeRule("barrier.wait", "wait until the quorum has flushed the barrier record", _wait_for_quorum),
     NodeRule(
         "barrier.commit",
-        "the record is on the quorum, and nobody reads from the old leader: commit the new configuration",
+        "record the new primary in the cluster state once no proxy can read from the old one",
         _commit_configuration,
         EpochPhase.SERVING,
     ),
-    NodeRule("promote.unresponsive", "the candidate does not answer: the phase's time-out decides", _no_action),
-    NodeRule("follow.start", "start as a standby of nobody, unless that would hold a switchover up", _start_following),
-    NodeRule(
-        "follow.attach",
-        "stream from the one that the register names",
-        lambda o: (*_promise_epoch(o), Follow(_require_leader(o))),
-    ),
-    NodeRule("follow.steady", "streams from the one that the register names", _persist_state_version),
+    NodeRule("promote.unresponsive", "the candidate does not respond: wait for the promotion timeout", _no_action),
+    NodeRule("follow.start", "start as a standby, unless that would delay a switchover", _start_following),
+    NodeRule("follow.attach", "stream from the primary", lambda o: (*_promise_epoch(o), Follow(_require_leader(o)))),
+    NodeRule("follow.steady", "continue streaming from the primary", _persist_state_version),
     NodeRule(
         "follow.fence",
-        "another leads: stop being a primary, at once",
+        "another node is the primary: stop this one immediately",
         lambda o: (StopPostgres(immediate=True), *_promise_epoch(o)),
     ),
-    NodeRule("follow.clone", "copy the leader's data", _clone),
-    NodeRule("follow.unresponsive", "a server that no longer answers is killed and started again", _kill_after_timeout),
-    NodeRule("serve.restart", "the leader's server died: others take over, or it restarts, closed", _restart),
+    NodeRule("follow.clone", "take a base backup of the primary", _clone),
+    NodeRule("follow.unresponsive", "kill and restart an unresponsive standby", _kill_after_timeout),
+    NodeRule(
+        "serve.restart", "restart the crashed primary with the barrier set, unless a standby takes over", _restart
+    ),
     NodeRule(
         "serve.write-barrier",
-        "after a start, write a marker",
+        "write a barrier record after a restart",
         lambda o: (WriteBarrier(_require_cluster_state(o).epoch),),
     ),
-    NodeRule("serve.wait", "closed until the marker is on the committed quorum", _no_action),
+    NodeRule("serve.wait", "block commits until the quorum has flushed the barrier record", _no_action),
     NodeRule(
         "serve.enable-writes",
-        "the configuration is committed and the marker on its quorum: acknowledge",
+        "replace the barrier with the quorum, which enables commits",
         lambda o: (ApplyPostgresQuorum(_require_cluster_state(o).committed.quorum),),
     ),
-    NodeRule("serve.steady", "leads", _persist_state_version),
-    NodeRule("serve.unresponsive", "the leader's server does not answer: the observers' verdict decides", _no_action),
-    NodeRule("lease.await", "commits would be local: opens only with the lease", _no_action),
-    NodeRule(
-        "lease.lost",
-        "acknowledges alone and holds no lease any more: killed before anybody else may take over",
-        lambda o: (KillPostgres(),),
-    ),
-    NodeRule(
-        "lease.grant-wait", "has promised a leader cut off from the store to join no epoch for a moment", _no_action
-    ),
-    NodeRule("pause.observe", "paused by policy: look on, touch nothing", _no_action),
-    NodeRule("switchover.stop", "drain, then stop fast while the target streams", lambda o: (StopForSwitchover(),)),
+    NodeRule("serve.steady", "continue as the primary", _persist_state_version),
+    NodeRule("serve.unresponsive", "the primary does not respond: leave the decision to the voters", _no_action),
+    NodeRule("lease.await", "wait for the lease before enabling asynchronous commits", _no_action),
+    NodeRule("lease.lost", "kill an asynchronous primary whose lease is expiring", lambda o: (KillPostgres(),)),
+    NodeRule("lease.grant-wait", "join no election until the lease granted to the primary expires", _no_action),
+    NodeRule("pause.observe", "the cluster is paused: change nothing", _no_action),
+    NodeRule("switchover.stop", "drain transactions, then shut down the primary", lambda o: (StopForSwitchover(),)),
     NodeRule(
         "switchover.open-epoch",
-        "open the epoch and name the target its candidate, once it has the shutdown checkpoint; else go on",
+        "name the target as the candidate once it has the shutdown checkpoint; on timeout, restart the primary",
         _complete_switchover,
         EpochPhase.PROMOTING,
     ),
-    NodeRule("switchover.cancel", "the hand-over cannot go on: lead again", lambda o: (CancelSwitchover(),)),
-    NodeRule("rejoin.wait", "the log goes beyond the fork; wait until nobody counts on this directory", _no_action),
+    NodeRule("switchover.cancel", "cancel the switchover and remain the primary", lambda o: (CancelSwitchover(),)),
+    NodeRule("rejoin.wait", "the WAL has diverged: wait until the quorum no longer needs this node", _no_action),
     NodeRule(
         "rejoin.stop",
-        "the log goes beyond the fork: stop before it is taken back",
+        "the WAL has diverged: stop the server before rewinding it",
         lambda o: (*_promise_epoch(o), StopPostgres(immediate=False)),
     ),
-    NodeRule("rejoin.rewind", "take the log beyond the fork back; clone what a rewind did not mend", _rejoin),
+    NodeRule("rejoin.rewind", "run pg_rewind, or clone the primary if that did not help", _rejoin),
     NodeRule("external.stop", "stop a server that runs in the wrong role or with unusable parameters", _stop_unusable),
     NodeRule("external.abstain", "a standby that was promoted outside Holdfast takes no part in elections", _no_action),
 )

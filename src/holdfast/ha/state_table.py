@@ -1,7 +1,6 @@
-"""The leadership table: what a node does, given what it is (situation) and what the register asks of it (duty).
+"""The state table, which maps a node's observed state and goal state to a rule.
 
-One table for everything: the agent obeys it, the tests walk every pair of it, ``holdfast rules`` prints it and the
-diagram in the docs is drawn from it. A pair that is not in it raises ProtocolViolation, and the agent fences itself.
+A pair that is not in the table raises `ProtocolViolationError`, and the agent fences its server.
 """
 
 from __future__ import annotations
@@ -21,32 +20,29 @@ from holdfast.model.server_view import ServerStatus
 
 
 class ObservedState(StrEnum):
-    """What a node is."""
+    """State of the local server."""
 
     ABSENT = "absent"
-    """No data directory that could be started."""
+    """No usable data directory."""
     REBUILDING = "rebuilding"
-    """A clone or a rewind is at work."""
+    """A clone or rewind is running."""
     WAL_END_UNKNOWN = "wal_end_unknown"
-    """Stopped, and where its log ends has not been read yet."""
+    """Stopped; the end of WAL has not been read yet."""
     STOPPED = "stopped"
     STARTING = "starting"
     DETACHED = "detached"
-    """A standby of nobody, proven so."""
+    """A standby without an upstream or a walreceiver."""
     ATTACHED = "attached"
-    """A standby of the one that the register names."""
+    """A standby of the primary or candidate."""
     WRONG_UPSTREAM = "wrong_upstream"
-    """A standby of somebody else, or one that streams through no slot."""
+    """A standby of another server, or one that does not use its slot."""
     BARRIER_SET = "barrier_set"
-    """A primary that waits for the barrier name: it can acknowledge nothing."""
+    """A primary whose commits are blocked by the barrier."""
     BARRIER_WRITTEN = "barrier_written"
-    """Closed, its marker written."""
     BARRIER_REPLICATED = "barrier_replicated"
-    """Closed, its marker flushed by the quorum."""
+    """The quorum has flushed the barrier record."""
     WRITABLE = "writable"
-    """A primary that may acknowledge."""
     UNRESPONSIVE = "unresponsive"
-    """A postmaster that no longer answers its agent."""
     MUST_STOP = "must-stop"
     """A running server that cannot be used as it is: it has the wrong parameters, or was promoted externally."""
     FOREIGN_WAL = "foreign-wal"
@@ -54,45 +50,35 @@ class ObservedState(StrEnum):
 
 
 class GoalState(StrEnum):
-    """What the register asks of a node."""
+    """State that the cluster state requires of a node."""
 
     BOOTSTRAP = "bootstrap"
-    """Nothing there, and a person asked for a new cluster here."""
     AWAIT_CLUSTER = "await_cluster"
-    """A new node, and no cluster yet."""
     ALARM = "alarm"
-    """A register that must not be obeyed."""
+    """The cluster state is not valid for this node."""
     JOIN_ELECTION = "join_election"
-    """An epoch is recruiting, and this node has not joined it."""
     AWAIT_ELECTION = "await_election"
-    """An epoch is recruiting, and this node has joined it."""
     PROMOTE = "promote"
-    """This node is the candidate."""
     FOLLOW_CANDIDATE = "follow_candidate"
-    """Another is the candidate, and this node's log fits."""
     LEAD = "lead"
-    """This node leads."""
     LEASE_EXPIRED = "lease_expired"
-    """This node leads, its commits are local, and it does not hold the lease."""
+    """This node is an asynchronous primary without the lease."""
     SWITCHOVER = "switchover"
-    """This node leads and hands over."""
     FOLLOW = "follow"
-    """Another leads, and this node's log fits."""
     CHECK_DIVERGENCE = "check_divergence"
-    """Another leads (or is the candidate); whether the own log fits cannot be told yet."""
+    """It is not known yet whether the local WAL has diverged."""
     AWAIT_REMOVAL = "await_removal"
-    """The own log does not fit, and it may still be needed: the quorum names this directory, or nobody serves yet."""
+    """The WAL has diverged but may be needed: the node is in the quorum, or the promotion is not complete."""
     REJOIN = "rejoin"
-    """The own log does not fit, and nobody needs it any more."""
+    """The WAL has diverged and may be discarded."""
     LEASE_GRANTED = "lease_granted"
-    """An epoch is recruiting, and this node's word to its leader still binds it."""
+    """An election is running, but this node's lease grant to the primary has not expired."""
     PAUSED = "paused"
-    """By policy: hands off."""
 
 
 @dataclass(frozen=True, slots=True)
 class NodeDecision:
-    """What to do now, in order, and the rule that says so."""
+    """The rule that applies and its actions, in order."""
 
     observed_state: ObservedState
     goal_state: GoalState
@@ -108,8 +94,8 @@ _COULD_ACKNOWLEDGE = (_S.BARRIER_REPLICATED, _S.WRITABLE, _S.UNRESPONSIVE, _S.MU
 
 _ROWS: dict[GoalState, dict[ObservedState, str]] = {
     _D.BOOTSTRAP: {
-        _S.ABSENT: "bootstrap.initdb", _S.REBUILDING: "wait.busy",
-        _S.WAL_END_UNKNOWN: "bootstrap.cluster-state", _S.STOPPED: "bootstrap.cluster-state",
+        _S.ABSENT: "bootstrap.initdb", _S.REBUILDING: "wait.busy", _S.WAL_END_UNKNOWN: "bootstrap.cluster-state",
+        _S.STOPPED: "bootstrap.cluster-state",
     },
     _D.AWAIT_CLUSTER: {_S.ABSENT: "wait.cluster-state"},
     _D.ALARM: dict.fromkeys(_S, "alarm.raise"),
@@ -126,45 +112,52 @@ _ROWS: dict[GoalState, dict[ObservedState, str]] = {
     },
     _D.PROMOTE: {
         _S.WAL_END_UNKNOWN: "wal.read-end", _S.STOPPED: "promote.start", _S.STARTING: "wait.busy",
-        _S.DETACHED: "promote.promote", _S.WRONG_UPSTREAM: "promote.switchover-target",
-        _S.BARRIER_SET: "barrier.write", _S.BARRIER_WRITTEN: "barrier.wait",
-        _S.BARRIER_REPLICATED: "barrier.commit", _S.UNRESPONSIVE: "promote.unresponsive",
+        _S.DETACHED: "promote.promote", _S.WRONG_UPSTREAM: "promote.switchover-target", _S.BARRIER_SET: "barrier.write",
+        _S.BARRIER_WRITTEN: "barrier.wait", _S.BARRIER_REPLICATED: "barrier.commit",
+        _S.UNRESPONSIVE: "promote.unresponsive",
     },
     _D.FOLLOW_CANDIDATE: {
-        _S.ABSENT: "follow.clone", _S.REBUILDING: "wait.busy", _S.WAL_END_UNKNOWN: "wal.read-end", _S.STOPPED: "follow.start",
-        _S.STARTING: "wait.busy", _S.DETACHED: "follow.attach", _S.ATTACHED: "follow.steady",
-        _S.WRONG_UPSTREAM: "follow.attach", _S.UNRESPONSIVE: "follow.unresponsive", **dict.fromkeys(_PRIMARIES, "follow.fence"),
+        _S.ABSENT: "follow.clone", _S.REBUILDING: "wait.busy", _S.WAL_END_UNKNOWN: "wal.read-end",
+        _S.STOPPED: "follow.start", _S.STARTING: "wait.busy", _S.DETACHED: "follow.attach",
+        _S.ATTACHED: "follow.steady", _S.WRONG_UPSTREAM: "follow.attach", _S.UNRESPONSIVE: "follow.unresponsive",
+        **dict.fromkeys(_PRIMARIES, "follow.fence"),
     },
     _D.LEAD: {
-        _S.WAL_END_UNKNOWN: "serve.restart", _S.STOPPED: "serve.restart", _S.STARTING: "wait.busy", _S.BARRIER_SET: "serve.write-barrier",
-        _S.BARRIER_WRITTEN: "serve.wait", _S.BARRIER_REPLICATED: "serve.enable-writes", _S.WRITABLE: "serve.steady", _S.UNRESPONSIVE: "serve.unresponsive",
-        **dict.fromkeys(_STANDBYS, "external.stop"),
+        _S.WAL_END_UNKNOWN: "serve.restart", _S.STOPPED: "serve.restart", _S.STARTING: "wait.busy",
+        _S.BARRIER_SET: "serve.write-barrier", _S.BARRIER_WRITTEN: "serve.wait",
+        _S.BARRIER_REPLICATED: "serve.enable-writes", _S.WRITABLE: "serve.steady",
+        _S.UNRESPONSIVE: "serve.unresponsive", **dict.fromkeys(_STANDBYS, "external.stop"),
     },
-    _D.LEASE_EXPIRED: {_S.BARRIER_REPLICATED: "lease.await", _S.WRITABLE: "lease.lost", _S.UNRESPONSIVE: "lease.lost", _S.MUST_STOP: "lease.lost"},
+    _D.LEASE_EXPIRED: {
+        _S.BARRIER_REPLICATED: "lease.await", _S.WRITABLE: "lease.lost", _S.UNRESPONSIVE: "lease.lost",
+        _S.MUST_STOP: "lease.lost",
+    },
     _D.SWITCHOVER: {
         _S.WAL_END_UNKNOWN: "wal.read-end", _S.STOPPED: "switchover.open-epoch", _S.STARTING: "wait.busy",
-        _S.BARRIER_SET: "switchover.cancel", _S.BARRIER_WRITTEN: "switchover.cancel", _S.BARRIER_REPLICATED: "switchover.cancel",
-        _S.WRITABLE: "switchover.stop", _S.UNRESPONSIVE: "wait.busy", **dict.fromkeys(_STANDBYS, "external.stop"),
+        _S.BARRIER_SET: "switchover.cancel", _S.BARRIER_WRITTEN: "switchover.cancel",
+        _S.BARRIER_REPLICATED: "switchover.cancel", _S.WRITABLE: "switchover.stop", _S.UNRESPONSIVE: "wait.busy",
+        **dict.fromkeys(_STANDBYS, "external.stop"),
     },
     _D.FOLLOW: {
-        _S.ABSENT: "follow.clone", _S.REBUILDING: "wait.busy", _S.WAL_END_UNKNOWN: "wal.read-end", _S.STOPPED: "follow.start",
-        _S.STARTING: "wait.busy", _S.DETACHED: "follow.attach", _S.ATTACHED: "follow.steady",
-        _S.WRONG_UPSTREAM: "follow.attach", _S.UNRESPONSIVE: "follow.unresponsive", **dict.fromkeys(_PRIMARIES, "follow.fence"),
+        _S.ABSENT: "follow.clone", _S.REBUILDING: "wait.busy", _S.WAL_END_UNKNOWN: "wal.read-end",
+        _S.STOPPED: "follow.start", _S.STARTING: "wait.busy", _S.DETACHED: "follow.attach",
+        _S.ATTACHED: "follow.steady", _S.WRONG_UPSTREAM: "follow.attach", _S.UNRESPONSIVE: "follow.unresponsive",
+        **dict.fromkeys(_PRIMARIES, "follow.fence"),
     },
     _D.CHECK_DIVERGENCE: {
-        _S.ABSENT: "wait.evidence",
-        _S.REBUILDING: "wait.busy", _S.WAL_END_UNKNOWN: "wal.read-end", _S.STOPPED: "wait.evidence", _S.STARTING: "wait.busy",
-        _S.DETACHED: "wait.evidence", _S.ATTACHED: "wait.evidence", _S.WRONG_UPSTREAM: "election.detach-again",
+        _S.ABSENT: "wait.evidence", _S.REBUILDING: "wait.busy", _S.WAL_END_UNKNOWN: "wal.read-end",
+        _S.STOPPED: "wait.evidence", _S.STARTING: "wait.busy", _S.DETACHED: "wait.evidence",
+        _S.ATTACHED: "wait.evidence", _S.WRONG_UPSTREAM: "election.detach-again",
         _S.UNRESPONSIVE: "follow.unresponsive", **dict.fromkeys(_PRIMARIES, "follow.fence"),
     },
     _D.AWAIT_REMOVAL: {
         _S.STOPPED: "rejoin.wait", _S.STARTING: "wait.busy", _S.DETACHED: "rejoin.wait",
-        _S.ATTACHED: "election.detach-again", _S.WRONG_UPSTREAM: "election.detach-again", _S.UNRESPONSIVE: "follow.unresponsive",
-        **dict.fromkeys(_PRIMARIES, "follow.fence"),
+        _S.ATTACHED: "election.detach-again", _S.WRONG_UPSTREAM: "election.detach-again",
+        _S.UNRESPONSIVE: "follow.unresponsive", **dict.fromkeys(_PRIMARIES, "follow.fence"),
     },
     _D.REJOIN: {
-        _S.STOPPED: "rejoin.rewind", _S.STARTING: "wait.busy", _S.DETACHED: "rejoin.stop",
-        _S.ATTACHED: "rejoin.stop", _S.WRONG_UPSTREAM: "rejoin.stop", _S.UNRESPONSIVE: "follow.unresponsive",
+        _S.STOPPED: "rejoin.rewind", _S.STARTING: "wait.busy", _S.DETACHED: "rejoin.stop", _S.ATTACHED: "rejoin.stop",
+        _S.WRONG_UPSTREAM: "rejoin.stop", _S.UNRESPONSIVE: "follow.unresponsive",
         **dict.fromkeys(_PRIMARIES, "follow.fence"),
     },
     _D.LEASE_GRANTED: dict.fromkeys(_S, "lease.grant-wait"),
@@ -173,7 +166,8 @@ _ROWS: dict[GoalState, dict[ObservedState, str]] = {
 
 _EXTERNAL_CHANGES: dict[ObservedState, dict[GoalState, str]] = {
     _S.MUST_STOP: dict.fromkeys(
-        (_D.JOIN_ELECTION, _D.AWAIT_ELECTION, _D.PROMOTE, _D.FOLLOW_CANDIDATE, _D.LEAD, _D.SWITCHOVER, _D.FOLLOW, _D.CHECK_DIVERGENCE, _D.AWAIT_REMOVAL, _D.REJOIN),
+        (_D.JOIN_ELECTION, _D.AWAIT_ELECTION, _D.PROMOTE, _D.FOLLOW_CANDIDATE, _D.LEAD, _D.SWITCHOVER,
+         _D.FOLLOW, _D.CHECK_DIVERGENCE, _D.AWAIT_REMOVAL, _D.REJOIN),
         "external.stop",
     ),
     _S.FOREIGN_WAL: {
@@ -197,7 +191,6 @@ STATE_TABLE = {
 
 
 def get_observed_state(o: Observation) -> ObservedState:
-    """What this node is."""
     server = o.server
     if o.rebuilding:
         return ObservedState.REBUILDING
@@ -240,7 +233,6 @@ def _get_primary_state(o: Observation) -> ObservedState:
 
 
 def get_goal_state(o: Observation, observed_state: ObservedState) -> GoalState:
-    """What the register asks of this node."""
     if o.state_problem is not None:
         return GoalState.ALARM
     cluster_state = o.cluster_state
@@ -282,7 +274,7 @@ def _get_election_goal(o: Observation, cluster_state: ClusterState) -> GoalState
 def _get_follower_goal(o: Observation, cluster_state: ClusterState, observed_state: ObservedState) -> GoalState:
     follow = GoalState.FOLLOW_CANDIDATE if cluster_state.phase is EpochPhase.PROMOTING else GoalState.FOLLOW
     if o.leader_or_candidate is not None and o.leader_or_candidate.node == o.node:
-        return GoalState.CHECK_DIVERGENCE  # the directory that leads was lost here: the others must find a new leader
+        return GoalState.CHECK_DIVERGENCE  # the primary's data directory was lost; the others must fail over
     if observed_state in (ObservedState.ABSENT, ObservedState.REBUILDING):
         return follow
     if observed_state is ObservedState.ATTACHED and o.server.streaming:
@@ -292,7 +284,7 @@ def _get_follower_goal(o: Observation, cluster_state: ClusterState, observed_sta
         return GoalState.CHECK_DIVERGENCE
     is_stuck = (
         o.is_streaming_stuck and observed_state is not ObservedState.STOPPED
-    )  # one that is stopped is to be started anyway
+    )  # a stopped server is started anyway
     if on_leader_history and not (o.needs_reinit or is_stuck):
         return follow
     if follow is GoalState.FOLLOW_CANDIDATE:
@@ -305,17 +297,15 @@ def _get_follower_goal(o: Observation, cluster_state: ClusterState, observed_sta
 
 
 def get_rule(observed_state: ObservedState, goal_state: GoalState) -> NodeRule:
-    """The row of the table; raises ProtocolViolation for a pair that must not happen."""
+    """Look up a rule; raise `ProtocolViolationError` for an impossible pair."""
     rule = STATE_TABLE.get((observed_state, goal_state))
     if rule is None:
-        raise ProtocolViolationError(
-            f"no rule for a node that is {observed_state.value} and asked to {goal_state.value}"
-        )
+        raise ProtocolViolationError(f"no rule for observed state {observed_state} and goal state {goal_state}")
     return rule
 
 
 def decide(o: Observation) -> NodeDecision:
-    """What this node does now; raises ProtocolViolation as `get_rule` does."""
+    """Return this node's next actions; raise like `get_rule`."""
     observed_state = get_observed_state(o)
     goal_state = get_goal_state(o, observed_state)
     rule = get_rule(observed_state, goal_state)

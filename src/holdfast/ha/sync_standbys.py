@@ -1,4 +1,4 @@
-"""How the leader keeps (S, k) true to who streams (docs/protocol.md, "Changing S and k")."""
+"""Maintenance of the synchronous standbys and the leader lease by the primary (docs/internals/protocol.md)."""
 
 from __future__ import annotations
 
@@ -15,20 +15,20 @@ from holdfast.model.cluster_state import BARRIER_NAME, NO_QUORUM, ClusterState, 
 from holdfast.model.server_view import ServerStatus
 
 CATCH_UP_BYTES = 16 * 1024 * 1024
-"""A standby within one log segment of the leader has caught up: it will confirm commits without delay."""
+"""Lag within which a standby can confirm commits without delay."""
 
 
 class MembershipRule(StrEnum):
-    """Why (S, k) is changed."""
+    """Reason for a step of a quorum change."""
 
     RESTORE = "quorum.restore"
-    """PostgreSQL has a setting that is none of ours: put the committed one back."""
+    """``synchronous_standby_names`` was changed externally: restore the committed quorum."""
     POSTGRES_FIRST = "quorum.postgres-first"
-    """Tightening: PostgreSQL asks for it before the register promises it."""
+    """A stricter quorum takes effect in PostgreSQL before it is recorded in the DCS."""
     DCS = "quorum.dcs"
-    """PostgreSQL's setting implies it, and if it tightens, the log so far is flushed accordingly."""
+    """PostgreSQL's quorum implies the new one, which has also flushed all earlier WAL if it is stricter."""
     LEASE_FIRST = "quorum.lease-first"
-    """Commits are to become local: nothing turns to k = 0 before the leader has the lease."""
+    """Replication becomes asynchronous only after the primary has acquired the lease."""
 
 
 _RULES = {PostgresQuorumStep: MembershipRule.POSTGRES_FIRST, DcsQuorumStep: MembershipRule.DCS}
@@ -36,18 +36,17 @@ _RULES = {PostgresQuorumStep: MembershipRule.POSTGRES_FIRST, DcsQuorumStep: Memb
 
 @dataclass(frozen=True, slots=True)
 class MembershipChange:
-    """One legal step; no actions while it has to wait."""
+    """One step of a quorum change; without actions while it has to wait."""
 
     rule: MembershipRule
     actions: tuple[Action, ...]
 
 
 def plan_membership_change(o: Observation, cluster_state: ClusterState) -> MembershipChange | None:
-    """The next step for a leader, or None."""
     in_dcs = cluster_state.committed.quorum
     if BARRIER_NAME in (o.server.synchronous_standby_names or ""):
-        # Closed: PostgreSQL implies everything, so the register may loosen. It may be what opens us: a member more, or
-        # fewer confirmations than there are members left.
+        # The barrier implies every quorum, so the one in the DCS may be relaxed. That may be what lets the barrier be
+        # confirmed.
         target = _compute_target_quorum(o, cluster_state)
         loosens = target != in_dcs and implies(in_dcs, target)
         return _build_change(o, DcsQuorumStep(target), MembershipRule.DCS) if loosens else None
@@ -61,22 +60,22 @@ def plan_membership_change(o: Observation, cluster_state: ClusterState) -> Membe
 
 
 class LeaseAction(Enum):
-    """What an agent does about the lease, and about the guard that ends the server together with it."""
+    """Treatment of the leader lease and of the watchdog that kills the server when it expires."""
 
     RENEW = auto()
-    """This leader acknowledges alone, or is about to."""
+    """The primary commits asynchronously, or is about to."""
     UNCHANGED = auto()
-    """It does not answer, and may acknowledge as soon as it does: what was done for its lease is still done."""
+    """The server is unresponsive but may resume committing, so the previous action continues."""
     RENEW_BY_GRANTS = auto()
-    """It has no register to obey, but others may have one, and replace it: only their word lengthens its lease."""
+    """This agent has no valid cluster state, but others may; only their grants can extend the lease."""
     LET_EXPIRE = auto()
-    """It leads no more: the guard stays until the server has ended."""
+    """The node is no longer the primary. The watchdog stays until the server has stopped."""
     RELEASE = auto()
-    """Its commits wait for others: neither lease nor guard is needed."""
+    """Replication is synchronous."""
 
 
 def decide_lease_action(o: Observation, *, is_leader: bool, in_doubt: bool) -> LeaseAction:
-    """``leads``: whether this node's duty is that of a serving leader; ``in_doubt``: a swap to k = 0 may have been."""
+    """Decide on the lease. ``in_doubt`` means that a write of an asynchronous quorum to the DCS may have succeeded."""
     cluster_state, status = o.cluster_state, o.server.status
     if cluster_state is None or o.state_problem is not None:
         return LeaseAction.RENEW_BY_GRANTS
@@ -119,14 +118,14 @@ def _build_change(o: Observation, step: PostgresQuorumStep | DcsQuorumStep, rule
 
 
 def parse_effective_quorum(standby_names: str | None) -> Quorum | None:
-    """The quorum that PostgreSQL asks for now; None if the setting is none of ours."""
+    """Return the quorum in effect in PostgreSQL; None if Holdfast did not write the setting."""
     if standby_names == "":
         return NO_QUORUM
     return Quorum.parse(standby_names or "")
 
 
 def find_caught_up_members(o: Observation, cluster_state: ClusterState) -> frozenset[Member]:
-    """Members that stream close behind, and new ones whose agents have promised this epoch and have log of it."""
+    """Return the caught-up standbys that are in the quorum, or have promised this epoch and have WAL of it."""
     local_position = o.server.position
     near = {
         r.member

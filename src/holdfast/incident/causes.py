@@ -194,7 +194,7 @@ _PRESSURES = (
     ("cpu_waits_percent", CPU_PRESSURE_PERCENT, "CPU pressure was high", "`ps` and pg_stat_statements"),
     ("io_waits_percent", IO_PRESSURE_PERCENT, "I/O pressure was high", "`iostat -x`, checkpoints and vacuum"),
     ("memory_waits_percent", MEMORY_PRESSURE_PERCENT, "memory pressure was high", "`free`, work_mem and swap"),
-    ("overload_sessions_percent", SESSIONS_PERCENT, "nearly all connections were in use", "application pool sizes"),
+    ("sessions_percent", SESSIONS_PERCENT, "nearly all connections were in use", "application pool sizes"),
 )
 
 

@@ -1,1 +1,1 @@
-"""The words of the domain: values only, no I/O, no clock, no randomness."""
+"""Data types shared by several packages. This package uses no I/O, clock or randomness."""

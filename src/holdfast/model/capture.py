@@ -1,4 +1,4 @@
-"""What was taken of a failed node before anything touched it: the manifest of one capture."""
+"""Manifest of a capture: the diagnostic copy of a failed node, taken before the node is changed."""
 
 from __future__ import annotations
 
@@ -15,29 +15,27 @@ CAPTURE_FORMAT = 2
 
 
 class CaptureFileKind(StrEnum):
-    """What a file tells; in the order of value in which they are taken."""
+    """Category of a captured file, in the order in which files are captured."""
 
     DIAGNOSTICS = "diagnostics"
-    """Sessions, locks, processes and pressure, taken when the trouble was noticed and once more now."""
+    """Sessions, locks, processes and resource pressure, at the time of the failure and of the capture."""
     CONTROL = "control"
-    """The control file and what else says which directory this is and how it was run."""
+    """pg_control and other files that identify the data directory."""
     CONFIGURATION = "configuration"
     HISTORY = "history"
-    """The histories of timelines."""
+    """Timeline history files."""
     SERVER_LOG = "server-log"
-    """What the server said, the newest first."""
     DIVERGENT_WAL = "divergent-wal"
-    """The write-ahead log beyond the fork, from the fork on."""
+    """WAL after the divergence point."""
     STATE = "state"
     """Prepared transactions, slots, commit status, statistics."""
     EARLIER_WAL = "earlier-wal"
-    """The write-ahead log before the fork, the newest first."""
+    """WAL before the divergence point, newest first."""
     DATA = "data"
-    """Tables and indexes."""
 
 
 class OmissionReason(StrEnum):
-    """Why something is not in a capture."""
+    """Reason why a file is not in a capture."""
 
     NOT_REQUESTED = "not-requested"
     SECRET = "secret"  # noqa: S105
@@ -50,29 +48,29 @@ class OmissionReason(StrEnum):
 
     @property
     def description(self) -> str:
-        """In words, with what to change."""
         return _REASON_DESCRIPTIONS[self]
 
     @property
     def is_unintended(self) -> bool:
-        """Whether it was wanted: a capture that lacks it is not whole."""
+        """True if the omission makes the capture partial."""
         return self not in (OmissionReason.NOT_REQUESTED, OmissionReason.SECRET)
 
 
 _REASON_DESCRIPTIONS = {
-    OmissionReason.NOT_REQUESTED: "not asked for (capture.include_data_files, capture.wal_before_divergence_bytes, capture.server_log_bytes)",
-    OmissionReason.SECRET: "never taken, it may hold a key or a password",
-    OmissionReason.SIZE_LIMIT: "more than one capture may have (capture.max_bytes)",
-    OmissionReason.NO_SPACE: "too little room in the directory (capture.directory)",
-    OmissionReason.TIMEOUT: "no time was left (policy capture_timeout_s)",
-    OmissionReason.VANISHED: "it was gone when its turn came",
-    OmissionReason.UNREADABLE: "it could not be read",
-    OmissionReason.CHANGED: "it changed while it was read",
+    OmissionReason.NOT_REQUESTED: "not requested (capture.include_data_files, capture.wal_before_divergence_bytes, "
+    "capture.server_log_bytes)",
+    OmissionReason.SECRET: "excluded because it may contain a key or a password",
+    OmissionReason.SIZE_LIMIT: "size limit exceeded (capture.max_bytes)",
+    OmissionReason.NO_SPACE: "not enough free space (capture.directory)",
+    OmissionReason.TIMEOUT: "timed out (policy capture_timeout_s)",
+    OmissionReason.VANISHED: "removed before it was copied",
+    OmissionReason.UNREADABLE: "could not be read",
+    OmissionReason.CHANGED: "changed while it was read",
 }
 
 
 class CaptureTrigger(StrEnum):
-    """What was about to touch the directory."""
+    """Action that was about to change the data directory."""
 
     REWIND = "rewind"
     CLONE = "clone"
@@ -80,22 +78,22 @@ class CaptureTrigger(StrEnum):
 
 
 class CaptureState(StrEnum):
-    """How far a capture has come."""
+    """Progress of a capture."""
 
     RUNNING = "running"
     INTERRUPTED = "interrupted"
-    """Nobody is at work on it any more, and it was not ended: what it has is listed all the same."""
+    """Stopped before it finished. The files copied so far are listed."""
     PARTIAL = "partial"
-    """Ended, and something that was wanted is missing."""
+    """Finished, but requested files are missing."""
     COMPLETE = "complete"
 
 
 @dataclass(frozen=True, slots=True)
 class CapturedFile:
-    """One file of a capture. ``stored`` is its name below ``files/``, which ends in ``.age`` if it is encrypted.
+    """One file of a capture: ``size_bytes`` from ``offset`` of the original, stored as ``files/stored_name``.
 
-    ``size_bytes`` were taken from ``offset`` of the original. ``sha256`` is of what is stored, so that it can be
-    verified without the key; ``plain_sha256`` of what was read, where the two differ.
+    ``sha256`` covers the stored file, so it can be verified without the decryption key. ``plain_sha256`` covers the
+    plaintext of an encrypted file.
     """
 
     path: str
@@ -105,7 +103,7 @@ class CapturedFile:
     stored_bytes: int
     sha256: str
     method: str
-    """``shared`` blocks, ``copied``, ``redacted`` or ``written`` by the agent."""
+    """``shared`` (reflink), ``copied``, ``redacted``, or ``written`` by the agent."""
     modified_at_ms: int = 0
     offset: int = 0
     plain_sha256: str | None = None
@@ -113,7 +111,7 @@ class CapturedFile:
 
 @dataclass(frozen=True, slots=True)
 class OmittedItem:
-    """What is not in a capture: a file, or so many of a kind."""
+    """A file, or a group of files, that is not in a capture."""
 
     name: str
     kind: CaptureFileKind
@@ -125,7 +123,7 @@ class OmittedItem:
 
 @dataclass(frozen=True, slots=True)
 class VolumeSnapshotResult:
-    """What became of the command that makes a snapshot of the volume; ``words`` are for people."""
+    """Result of ``capture.snapshot_command``."""
 
     ok: bool
     message: str
@@ -134,10 +132,10 @@ class VolumeSnapshotResult:
 
 @dataclass(frozen=True, slots=True)
 class CaptureManifest(JsonRecord):
-    """The manifest. ``identity`` is a digest of the control file: it says that nobody touched the directory since.
+    """Contents and state of a capture. Times are Unix milliseconds.
 
-    ``begun_at_ms`` and ``ended_at_ms`` are Unix time. ``attempts`` counts from one; more mean that it was resumed.
-    ``tools`` are the versions of what took it. ``encrypted_to`` lists the recipients, public keys of age.
+    ``control_file_digest`` shows whether the data directory has changed since. ``attempts`` above 1 means that the
+    capture was resumed. ``encrypted_to`` lists age public keys.
     """
 
     node: str
@@ -159,22 +157,20 @@ class CaptureManifest(JsonRecord):
     snapshot: VolumeSnapshotResult | None = None
     notes: tuple[str, ...] = ()
     sent_to: str | None = None
-    """Where all of it has arrived; kept beside the manifest, not in it."""
+    """Destination of the completed upload; stored in a separate file."""
     format: int = CAPTURE_FORMAT
 
     @property
     def size_bytes(self) -> int:
-        """How much was read."""
         return sum(f.size_bytes for f in self.files)
 
     @property
     def missing_items(self) -> tuple[OmittedItem, ...]:
-        """What was wanted and is missing."""
+        """Requested items that are missing."""
         return tuple(item for item in self.omitted if item.reason.is_unintended)
 
     @property
     def is_finished(self) -> bool:
-        """Whether nothing more will be added."""
         return self.state in (CaptureState.COMPLETE, CaptureState.PARTIAL)
 
     def to_json(self) -> bytes:
@@ -183,10 +179,10 @@ class CaptureManifest(JsonRecord):
 
 @dataclass(frozen=True, slots=True)
 class CaptureRequest:
-    """What an agent asks its server to take. ``leading``: timeline and history of the log that replaced the own one.
+    """Parameters of a capture.
 
-    ``seconds`` is what is left of the time that the node's return may wait. ``essentials``: a promotion waits for
-    this node, so nothing but the small files is to be taken.
+    ``leader_history`` is the new primary's timeline and its history. ``essentials_only`` restricts the capture to small
+    files, because a promotion is waiting for this node.
     """
 
     epoch: int
@@ -199,12 +195,12 @@ class CaptureRequest:
 
 
 def file_to_json(file: CapturedFile) -> bytes:
-    """One line of the list that grows while a capture is made."""
+    """Return one line of the file list that is appended to during a capture."""
     return _FILE.dump_json(file)
 
 
 def file_from_json(raw: bytes) -> CapturedFile | None:
-    """Read such a line; None for one that was cut off."""
+    """Parse a line of the file list; return None if it is truncated."""
     try:
         return _FILE.validate_json(raw)
     except ValidationError:
@@ -212,5 +208,4 @@ def file_from_json(raw: bytes) -> CapturedFile | None:
 
 
 DiagnosticSnapshot = Mapping[str, JsonValue]
-"""Volatile evidence, as it is written down."""
 _FILE = TypeAdapter(CapturedFile)

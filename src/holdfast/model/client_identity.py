@@ -1,4 +1,4 @@
-"""Whose a transaction is: the client of a session, as the proxy saw it."""
+"""Identity of the client that issued a transaction."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from enum import StrEnum
 
 @dataclass(frozen=True, slots=True)
 class ClientIdentity:
-    """A client by what it logged in with and where it came from (``address`` is ``host:port``)."""
+    """A client's login parameters and ``host:port`` address, as seen by the proxy."""
 
     user: str
     database: str
@@ -17,15 +17,13 @@ class ClientIdentity:
 
     @property
     def description(self) -> str:
-        """``alice@app (billing) from 10.0.0.7:51234``."""
+        """Text such as ``alice@app (billing) from 10.0.0.7:51234``."""
         application_suffix = f" ({self.application})" if self.application else ""
         return f"{self.user}@{self.database}{application_suffix} from {self.address or 'an unknown address'}"
 
 
 class InterruptedOutcome(StrEnum):
-    """What a client was told of a transaction that its server took with it."""
+    """Outcome reported to a client whose server was lost during a transaction."""
 
     UNKNOWN = "unknown"
-    """It may or may not have been committed."""
     ROLLED_BACK = "rolled_back"
-    """Nothing of it was committed."""

@@ -1,4 +1,4 @@
-"""The register: the one value in the store that says who leads, and how it is changed (docs/protocol.md, "State")."""
+"""The cluster state, which names the primary and its quorum, and related DCS records (docs/internals/protocol.md)."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from holdfast.model.lsn import Lsn, TimelineHistory, WalPosition
 
 CLUSTER_STATE_FORMAT = 2
 BARRIER_NAME = "holdfast_barrier"
-"""A synchronous standby that nobody may be named: while PostgreSQL waits for it, nothing is acknowledged."""
+"""Name of a synchronous standby that never connects. No commit is acknowledged while PostgreSQL waits for it."""
 
 NODE_NAME = re.compile(r"\A[a-z][a-z0-9]{0,15}\Z")
 _ANY = re.compile(r"\AANY (\d+) \(([^()]+)\)\Z")
@@ -32,19 +32,19 @@ NodeName = Annotated[str, AfterValidator(_validate_node_name)]
 
 @dataclass(frozen=True, slots=True, order=True)
 class Member:
-    """A data directory, not a name: a node and the incarnation of the directory it has now."""
+    """One data directory of a node. The incarnation changes whenever the directory is replaced."""
 
     node: NodeName
     incarnation: str
 
     @property
     def application_name(self) -> str:
-        """What PostgreSQL counts in ``synchronous_standby_names``: never a stranger under the node's name."""
+        """Name in ``synchronous_standby_names``. A new directory of the same node does not match it."""
         return f"{self.node}_{self.incarnation}"
 
     @classmethod
     def parse(cls, application_name: str) -> Member | None:
-        """The member that streams under this name, or None for a client that is no member."""
+        """Return the member with this application name, or None for another replication client."""
         node, _, incarnation = application_name.partition("_")
         if NODE_NAME.match(node) and INCARNATION.match(incarnation):
             return cls(node, incarnation)
@@ -56,9 +56,9 @@ class Member:
 
 @dataclass(frozen=True, slots=True)
 class Quorum:
-    """``ANY k (members)``: an acknowledged commit is on the leader and on at least ``k`` of ``members``.
+    """``ANY num_sync (members)``: an acknowledged commit is on the primary and on ``num_sync`` of the members.
 
-    ``k = 0`` is degraded: commits are local. ``members`` is kept, so that it is known whom to take back.
+    ``num_sync = 0`` means asynchronous replication; ``members`` is kept so that the quorum can be restored.
     """
 
     members: frozenset[Member]
@@ -66,11 +66,11 @@ class Quorum:
 
     def __post_init__(self) -> None:
         if not 0 <= self.num_sync <= len(self.members):
-            raise ValueError(f"k = {self.num_sync} of {len(self.members)} members can never be satisfied")
+            raise ValueError(f"num_sync = {self.num_sync} of {len(self.members)} members can never be satisfied")
 
     @property
     def participants_needed(self) -> int:
-        """How many members intersect every set that could have acknowledged a commit."""
+        """Number of members that includes at least one copy of every acknowledged commit."""
         return len(self.members) - self.num_sync + 1
 
     def __str__(self) -> str:
@@ -78,7 +78,7 @@ class Quorum:
 
     @classmethod
     def parse(cls, text: str) -> Quorum | None:
-        """The quorum that ``synchronous_standby_names`` spells, or None if it is none of ours (the barrier, say)."""
+        """Parse ``synchronous_standby_names``; return None unless it is a quorum of members."""
         match = _ANY.match(text)
         if match is None:
             return None
@@ -92,7 +92,7 @@ NO_QUORUM = Quorum(frozenset(), 0)
 
 @dataclass(frozen=True, slots=True)
 class LeaderConfiguration:
-    """A committed configuration: who led last, in which epoch, and which quorum acknowledged."""
+    """The last primary that completed its promotion, with its epoch and quorum."""
 
     leader: Member
     epoch: int
@@ -100,7 +100,7 @@ class LeaderConfiguration:
 
 
 class EpochPhase(StrEnum):
-    """Where the current epoch stands."""
+    """Phase of the current epoch."""
 
     SERVING = "serving"
     ELECTING = "electing"
@@ -113,9 +113,9 @@ ClusterStateVersion = tuple[int, int]
 
 @dataclass(frozen=True, slots=True)
 class ClusterState(JsonRecord):
-    """The whole state of the leadership protocol; immutable, swapped by compare-and-swap.
+    """State of the leadership protocol, changed only by compare-and-swap.
 
-    ``handover`` is set while a switchover is on its way: proxies hold new work, ``committed`` still leads.
+    While ``switchover_target`` is set, proxies hold new statements and ``committed.leader`` is still the primary.
     """
 
     cluster: str
@@ -128,12 +128,12 @@ class ClusterState(JsonRecord):
     committed: LeaderConfiguration
     switchover_target: NodeName | None = None
     witnesses: tuple[NodeName, ...] = ()
-    """Voters that have no PostgreSQL."""
+    """Voters without PostgreSQL."""
     generation: int = 0
-    """How many swaps came before; within an epoch it tells a register put back from a backup from the newest one."""
+    """Number of changes so far. It reveals a value restored from a backup within the same epoch."""
     format: int = CLUSTER_STATE_FORMAT
     failed_candidates: tuple[Member, ...] = ()
-    """Candidates since the committed epoch that did not come to serve, the most recent last."""
+    """Candidates since the committed epoch whose promotion failed, the most recent last."""
 
     __pydantic_config__ = ConfigDict(extra="forbid")
 
@@ -145,21 +145,19 @@ class ClusterState(JsonRecord):
 
     @property
     def version(self) -> ClusterStateVersion:
-        """Where it stands among all registers of the cluster: a later one is greater."""
         return self.epoch, self.generation
 
     @property
     def leader(self) -> Member | None:
-        """The member that serves, or None while no primary does."""
+        """The primary, or None during an election or a promotion."""
         return self.committed.leader if self.phase is EpochPhase.SERVING else None
 
     @property
     def data_nodes(self) -> tuple[NodeName, ...]:
-        """The voters that have a PostgreSQL."""
         return tuple(name for name in self.voters if name not in self.witnesses)
 
     def open_epoch(self) -> ClusterState:
-        """The next epoch, recruiting; the committed configuration stays in force, also the wish for a successor."""
+        """Start an election in the next epoch, keeping the committed configuration and the switchover target."""
         failed = self.failed_candidates
         if self.candidate is not None:
             failed = (*(member for member in failed if member.node != self.candidate.node), self.candidate)
@@ -168,20 +166,20 @@ class ClusterState(JsonRecord):
         )
 
     def with_candidate(self, candidate: Member) -> ClusterState:
-        """The same epoch, promoting ``candidate``; the wish for a successor has been heard."""
+        """End the election and start promoting ``candidate``."""
         return self._next_generation(phase=EpochPhase.PROMOTING, candidate=candidate, switchover_target=None)
 
     def open_switchover_epoch(self, candidate: Member) -> ClusterState:
-        """The next epoch, promoting whom the leader has named: it has stopped, and left that one all of its log."""
+        """Promote ``candidate`` in the next epoch without an election. It must have all WAL of the stopped primary."""
         return self._next_generation(epoch=self.epoch + 1, phase=EpochPhase.PROMOTING, candidate=candidate)
 
     @property
     def is_switchover_promotion(self) -> bool:
-        """Whether the candidate was named by the leader before it, and not chosen among recruits."""
+        """True if the candidate was named by the former primary instead of being elected."""
         return self.phase is EpochPhase.PROMOTING and self.switchover_target is not None
 
     def with_leader(self, leader: Member, quorum: Quorum) -> ClusterState:
-        """The same epoch, serving under a new committed configuration."""
+        """Complete the promotion by committing a new configuration."""
         return self._next_generation(
             phase=EpochPhase.SERVING,
             candidate=None,
@@ -191,11 +189,9 @@ class ClusterState(JsonRecord):
         )
 
     def with_switchover_target(self, target: str | None) -> ClusterState:
-        """The same leadership, about to be handed to ``target`` (None: no longer)."""
         return self._next_generation(switchover_target=target)
 
     def with_quorum(self, quorum: Quorum) -> ClusterState:
-        """The same leadership under another quorum."""
         return self._next_generation(committed=replace(self.committed, quorum=quorum))
 
     def _next_generation(self, **changes: Any) -> ClusterState:
@@ -211,23 +207,22 @@ class ClusterState(JsonRecord):
 
 @dataclass(frozen=True, slots=True)
 class ElectionParticipant(JsonRecord):
-    """What a member wrote when it joined a new epoch: it streams from nobody any more, and its log ends here.
+    """Record of a member that has joined an election: it has stopped streaming, and its WAL ends at ``position``.
 
-    ``history`` lists the timelines before ``position.timeline``: others learn from it whether they can follow.
-    ``replayed_lsn`` is how much of the log it has replayed; the rest has to be before a promotion ends. ``silent_ms``
-    is for how long it had received nothing: what the old leader sent later was confirmed by others only.
+    ``history`` lists the earlier timelines, so that others can check for divergence. ``receive_idle_ms`` is the time
+    since it last received WAL; it has confirmed nothing that the old primary sent later.
     """
 
     member: Member
     epoch: int
     position: WalPosition
     history: TimelineHistory
-    replayed_lsn: Lsn = Lsn(0)  # noqa: RUF009 - an immutable number
+    replayed_lsn: Lsn = Lsn(0)  # noqa: RUF009 - immutable
     receive_idle_ms: int = 0
 
 
 class NodeState(StrEnum):
-    """What a node's PostgreSQL is, as its agent tells the world: for routing and for people, never for safety."""
+    """Role of a node, for routing and display. Safety never depends on it."""
 
     STOPPED = "stopped"
     STARTING = "starting"
@@ -235,17 +230,16 @@ class NodeState(StrEnum):
     PRIMARY = "primary"
     REBUILDING = "rebuilding"
     WITNESS = "witness"
-    """No PostgreSQL, on purpose."""
     UNRESPONSIVE = "unresponsive"
-    """Its agent is away: nothing is known but its address."""
+    """The agent is down; only the address is known."""
 
 
 @dataclass(frozen=True, slots=True)
 class NodeRecord(JsonRecord):
-    """Where a node is and what it does now; its agent keeps it in the store under a lease.
+    """Address and role of a node, published by its agent under a DCS lease.
 
-    ``epoch`` is the epoch of the leader that it follows or the one that it leads (0 if neither). The address alone is
-    kept without a lease, too: a leader that serves without its agent must be found by those who start meanwhile.
+    ``epoch`` is that of the primary that the node is or follows, or 0. The address is also stored without a lease, so
+    that a primary whose agent is down can still be found.
     """
 
     member: Member
@@ -256,9 +250,7 @@ class NodeRecord(JsonRecord):
     api_url: str
 
     def to_address_record(self) -> NodeRecord:
-        """What stays true of it when its agent falls silent."""
         return replace(self, state=NodeState.UNRESPONSIVE, epoch=0)
 
     def with_address(self, address: NodeRecord) -> NodeRecord:
-        """The same node elsewhere."""
         return replace(address, state=self.state, epoch=self.epoch)

@@ -1,4 +1,4 @@
-"""Tokens in the log: which transaction of a client a commit in the log belongs to, whatever the client still knows."""
+"""Commit tokens: WAL messages that identify a client's transaction, used to resolve in-doubt commits."""
 
 from __future__ import annotations
 
@@ -14,31 +14,30 @@ from holdfast.model.lsn import Lsn
 from holdfast.model.outcome import TransactionOutcome
 
 MESSAGE_PREFIX: Final = "holdfast"
-"""Of the logical messages (PostgreSQL manual, ``pg_logical_emit_message``)."""
+"""Prefix passed to ``pg_logical_emit_message``."""
 MAX_TOKEN_QUERIES: Final = 1000
-"""That an agent takes at once."""
+"""Limit per request to an agent."""
 MAX_APP_TOKEN_LENGTH: Final = 200
-"""Characters of a token that an application gives."""
 _MAX_NAME_LENGTH: Final = 200
-"""Of each name in a mark: a client may call itself anything."""
+"""Limit for each client-supplied name in a message."""
 
 
 @dataclass(frozen=True, slots=True)
 class TokenMessage:
-    """What a transaction has in its log: the token, and whose the transaction is."""
+    """Content of a token's WAL message."""
 
     token: str
     client: ClientIdentity
 
     def to_text(self) -> str:
-        """The content of the message: ASCII, whatever encoding the session has."""
+        """Serialize the message as ASCII, which is valid in every encoding."""
         client = self.client
         names = (client.user, client.database, client.application, client.address)
         return json.dumps([self.token, *(name[:_MAX_NAME_LENGTH] for name in names)])
 
     @classmethod
     def from_text(cls, text: str) -> TokenMessage | None:
-        """Read that; None for what somebody else has written under the same prefix."""
+        """Parse a message; return None for other content with the same prefix."""
         try:
             parsed = json.loads(text)
         except ValueError:
@@ -50,32 +49,30 @@ class TokenMessage:
 
 
 def parse_token(text: str) -> str:
-    """A token that an application gives; raises ConfigurationError, which names the fix."""
+    """Validate an application's token; raise `ConfigurationError` if it could never be found."""
     if not text:
-        raise ConfigurationError("TOKEN is empty: give what the application passed to pg_logical_emit_message")
-    if len(text) > MAX_APP_TOKEN_LENGTH:
         raise ConfigurationError(
-            f"TOKEN has {len(text)} characters, and a token at most {MAX_APP_TOKEN_LENGTH}: a longer one is never found"
+            "TOKEN is empty: give the value that the application passed to pg_logical_emit_message"
         )
+    if len(text) > MAX_APP_TOKEN_LENGTH:
+        raise ConfigurationError(f"TOKEN has {len(text)} characters, but the maximum is {MAX_APP_TOKEN_LENGTH}")
     if not (text.isascii() and text.isprintable()):
         raise ConfigurationError(
-            f"TOKEN {text!r} has characters that are not printable ASCII, which is never found: databases differ in "
-            "how they encode them"
+            f"TOKEN {text!r} has characters that are not printable ASCII, whose encoding depends on the database"
         )
     return text
 
 
 def is_app_token(text: str) -> bool:
-    """Whether the content of a message can be a token that an application gave."""
     return 0 < len(text) <= MAX_APP_TOKEN_LENGTH and text.isascii() and text.isprintable()
 
 
 @dataclass(frozen=True, slots=True)
 class TokenQuery:
-    """What became of the transaction that was to carry a token.
+    """Request for the outcome of a tracked commit.
 
-    It was sent to the primary of ``epoch`` when that had written its log up to ``after`` (0/0: not known), in the
-    session of server process ``pid`` (0: not known).
+    The transaction was sent to backend ``pid`` of the primary of ``epoch`` when its WAL ended at ``after_lsn``. Zero
+    means unknown for both.
     """
 
     token: str
@@ -86,7 +83,7 @@ class TokenQuery:
 
 @dataclass(frozen=True, slots=True)
 class TokenResult:
-    """``outcome`` is COMMITTED, ABORTED, IN_PROGRESS (ask again) or UNKNOWN; ``xid`` (32 bits) if the log has it."""
+    """Outcome of a tracked commit; never LOST, and IN_PROGRESS means retry. ``xid`` has 32 bits."""
 
     token: str
     outcome: TransactionOutcome
@@ -96,32 +93,30 @@ class TokenResult:
 
 
 def parse_token_queries(raw: bytes) -> tuple[TokenQuery, ...]:
-    """Read a list of questions; raises ConfigurationError."""
+    """Parse a request body; raise `ConfigurationError` if it is malformed or too long."""
     try:
         parsed = _TOKEN_QUERIES.validate_json(raw)
     except ValidationError as error:
         where = ".".join(map(str, error.errors()[0]["loc"]))
-        raise ConfigurationError(f"the questions cannot be read: {where}: {error.errors()[0]['msg']}") from error
+        raise ConfigurationError(f"the token queries cannot be read: {where}: {error.errors()[0]['msg']}") from error
     if len(parsed) > MAX_TOKEN_QUERIES:
-        raise ConfigurationError(f"{len(parsed)} questions at once: ask at most {MAX_TOKEN_QUERIES}")
+        raise ConfigurationError(f"{len(parsed)} token queries in one request: send at most {MAX_TOKEN_QUERIES}")
     return parsed
 
 
 def serialize_token_queries(queries: tuple[TokenQuery, ...]) -> bytes:
-    """Their form as JSON."""
     return _TOKEN_QUERIES.dump_json(queries)
 
 
 def parse_token_results(raw: bytes) -> tuple[TokenResult, ...]:
-    """Read the answers of an agent; raises RegisterError."""
+    """Parse an agent's response; raise `StoredStateError` if it is malformed."""
     try:
         return _TOKEN_RESULTS.validate_json(raw)
     except ValidationError as error:
-        raise StoredStateError(f"answers about tokens cannot be read: {error.errors()[0]['msg']}") from error
+        raise StoredStateError(f"the token results cannot be read: {error.errors()[0]['msg']}") from error
 
 
 def serialize_token_results(results: tuple[TokenResult, ...]) -> bytes:
-    """Their form as JSON."""
     return _TOKEN_RESULTS.dump_json(results)
 
 

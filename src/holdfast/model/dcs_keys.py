@@ -1,10 +1,10 @@
-"""Names of the keys in the store, all below ``/holdfast/<cluster>/``."""
+"""Names of the DCS keys, all under ``/holdfast/<cluster>/``."""
 
 from __future__ import annotations
 
 
 class DcsKeys:
-    """The keys of one cluster."""
+    """Keys of one cluster. Keys with durable values keep their format 1 names, so that old values are found."""
 
     def __init__(self, cluster: str) -> None:
         self.prefix = f"/holdfast/{cluster}/"
@@ -14,11 +14,10 @@ class DcsKeys:
         self.all_participants = f"{self.prefix}elections/"
         self.proxies = f"{self.prefix}proxies/"
         self.proxy_epochs = f"{self.prefix}proxy-epochs/"
-        self.events = f"{self.prefix}journal/"
-        self.event_heads = f"{self.prefix}journal-heads/"
-        self.event_bases = f"{self.prefix}journal-bases/"
         self.event_log_prefix = f"{self.prefix}journal"
-        """The prefix of these three."""
+        self.events = f"{self.event_log_prefix}/"
+        self.event_heads = f"{self.event_log_prefix}-heads/"
+        self.event_bases = f"{self.event_log_prefix}-bases/"
         self.clocks = f"{self.prefix}clocks/"
         self.policy = f"{self.prefix}policy"
         self.lease = f"{self.prefix}leader-lease"
@@ -33,45 +32,40 @@ class DcsKeys:
         self.ramp_request = f"{self.prefix}ramp-request"
 
     def node(self, name: str) -> str:
-        """Where a node's record is."""
         return f"{self.nodes}{name}"
 
     def address(self, name: str) -> str:
-        """Where a node's address is, also while its agent is away."""
+        """Return the key of a node's address, which has no lease."""
         return f"{self.addresses}{name}"
 
     def proxy(self, name: str) -> str:
-        """Where a proxy says what it sees of the primary."""
+        """Return the key of a proxy's health report."""
         return f"{self.proxies}{name}"
 
     def quarantined_query(self, fingerprint: str) -> str:
-        """Where the record of a statement that may have killed a primary is."""
         return f"{self.quarantined_queries}{fingerprint}"
 
     def network_fence(self, name: str) -> str:
-        """Where it is kept that a leader runs its command against a node."""
         return f"{self.network_fences}{name}"
 
     def clock(self, owner: str) -> str:
-        """What a process's clock showed when it last wrote anything."""
+        """Return the key of a process's hybrid logical clock."""
         return f"{self.clocks}{owner}"
 
     def event_head(self, source: str) -> str:
-        """The last entry of a writer's chain in the journal."""
+        """Return the key of the last link of a writer's hash chain."""
         return f"{self.event_heads}{source}"
 
     def event_base(self, source: str) -> str:
-        """The last entry of a writer's chain that has left the journal."""
+        """Return the key of the last link that was trimmed from a writer's hash chain."""
         return f"{self.event_bases}{source}"
 
     def proxy_epoch(self, proxy: str) -> str:
-        """Where a proxy says which epoch it has obeyed."""
+        """Return the key of the newest epoch that a proxy has applied."""
         return f"{self.proxy_epochs}{proxy}"
 
     def participants(self, epoch: int) -> str:
-        """The prefix below which the recruits of an epoch are."""
         return f"{self.all_participants}{epoch:010d}/"
 
     def participant(self, epoch: int, name: str) -> str:
-        """Where a node says that it joined an epoch."""
         return f"{self.participants(epoch)}{name}"

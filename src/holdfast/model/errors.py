@@ -1,40 +1,31 @@
-"""Errors, by whose fault they are.
-
-HoldfastError            everything we raise on purpose; the message says what to do next
-  ConfigurationError     a setting or an argument is wrong          (exit status 2)
-  EnvironmentFault       the machine lacks something                (exit status 2)
-  StoreUnavailable       the store did not answer in time
-  RegisterError          the register is missing, foreign, unreadable or older than a promise
-  PostgresError          a PostgreSQL server did not do what it was told
-  ProtocolViolation      an illegal pair in a table: our own bug, or somebody else's writing in the store
-"""
+"""Exception classes."""
 
 from __future__ import annotations
 
 
 class HoldfastError(Exception):
-    """Base of all errors raised on purpose."""
+    """Base of all expected errors. The message tells the operator what to do."""
 
 
 class ConfigurationError(HoldfastError):
-    """A setting or an argument is wrong. The message names it and the fix."""
+    """Invalid setting or argument (exit status 2)."""
 
 
 class HostEnvironmentError(HoldfastError):
-    """The machine lacks something: a server, a port, disk space, a right. The message names the fix."""
+    """Missing program, port, disk space or permission on the host (exit status 2)."""
 
 
 class DcsUnavailableError(HoldfastError):
-    """The store did not answer within its deadline."""
+    """Timeout or failure of a DCS request."""
 
 
 class StoredStateError(HoldfastError):
-    """The register is missing, foreign, unreadable or older than a promise: raise an alarm, never bootstrap."""
+    """Stored state that is missing, unreadable, outdated or of another cluster. It never justifies a bootstrap."""
 
 
 class PostgresError(HoldfastError):
-    """A PostgreSQL server did not do what it was told."""
+    """Failure of an operation on a PostgreSQL server."""
 
 
 class ProtocolViolationError(HoldfastError):
-    """A pair of state and input that no rule covers, or a message out of order."""
+    """A state that no rule covers, or a message out of order."""

@@ -1,4 +1,4 @@
-"""What the journal keeps: everything that happened, who saw it, which rule fired, and what cannot be changed unseen."""
+"""Entries of the event log, with their timestamps and hash chain links."""
 
 from __future__ import annotations
 
@@ -20,10 +20,7 @@ _FORMAT_1_NAMES: Final = {"stamp": "timestamp", "count": "counter", "form": "for
 
 @dataclass(frozen=True, slots=True, order=True)
 class HlcTimestamp:
-    """A time of a hybrid logical clock: later than every stamp its writer had seen, and close to the wall clock.
-
-    ``us`` is Unix time in microseconds, ``count`` tells apart what happened at the same one.
-    """
+    """Value of a hybrid logical clock: Unix microseconds, and a counter that orders events at the same time."""
 
     us: int
     counter: int = 0
@@ -33,24 +30,23 @@ class HlcTimestamp:
 
     @property
     def ms(self) -> float:
-        """Unix time, milliseconds."""
         return self.us / 1000
 
     @classmethod
     def parse(cls, text: str) -> HlcTimestamp:
-        """Read what `str` gave; raises RegisterError."""
+        """Parse the result of `str`; raise `StoredStateError` if it is malformed."""
         us, plus, count = text.partition("+")
         if not plus or not (us.isascii() and us.isdigit() and count.isascii() and count.isdigit()) or len(text) > 40:
-            raise StoredStateError(f"{text[:60]!r} is no time of a hybrid clock, such as 1795260000000000+0")
+            raise StoredStateError(f"{text[:60]!r} is not a hybrid logical clock value, such as 1795260000000000+0")
         return cls(int(us), int(count))
 
 
 @dataclass(frozen=True, slots=True)
 class ChainLink:
-    """Where an entry stands among those of its writer. Digests are SHA-256 in hexadecimal digits.
+    """Position of an event in its writer's hash chain.
 
-    ``number`` counts from 1; ``previous`` is the digest of the entry before it ("" for the first), ``digest`` that of
-    this entry, with all but this field.
+    ``number`` starts at 1. ``digest`` is the hexadecimal SHA-256 of the event, ``previous`` that of its predecessor (""
+    for the first).
     """
 
     number: int
@@ -61,7 +57,7 @@ class ChainLink:
 
 @dataclass(frozen=True, slots=True)
 class ChainHead(JsonRecord):
-    """The last entry of one writer's chain, or of the part of it that has left the journal."""
+    """Last link of a writer's chain, or of the part that was trimmed."""
 
     number: int
     digest: str
@@ -69,11 +65,10 @@ class ChainHead(JsonRecord):
 
 @dataclass(frozen=True, slots=True)
 class Event(JsonRecord):
-    """One entry of the journal.
+    """One entry of the event log.
 
-    ``at_ms`` is the writer's wall clock (Unix time, milliseconds); ``kind`` is a stable dotted id such as
-    ``epoch.opened``; ``rule`` is the id of the rule that led to it, if one did. ``stamp`` and ``link`` are missing in
-    entries that were written before there were any.
+    ``at_ms`` is the writer's wall clock in Unix milliseconds, ``kind`` a stable id such as ``epoch.opened``, and
+    ``rule`` the id of the rule that caused the event. ``link`` is set when the event is stored.
     """
 
     at_ms: float
@@ -87,12 +82,12 @@ class Event(JsonRecord):
 
     @property
     def sort_key(self) -> HlcTimestamp:
-        """What entries of all writers are sorted by: a cause before what it led to."""
+        """Key that orders causes before their effects across writers."""
         return self.timestamp or HlcTimestamp(int(self.at_ms * 1000))
 
     @property
     def time_ms(self) -> float:
-        """When it happened (Unix time, milliseconds), on a clock that never runs backwards from cause to effect."""
+        """Unix milliseconds on the hybrid logical clock."""
         return self.at_ms if self.timestamp is None else self.timestamp.ms
 
     def to_json(self) -> bytes:

@@ -1,10 +1,10 @@
-"""Figures as people read them."""
+"""Formatting of numbers for messages."""
 
 from __future__ import annotations
 
 
 def format_duration(ms: float) -> str:
-    """``<0.1 ms``, ``0.4 ms``, ``420 ms``, ``1.24 s``, ``2 min 5 s``."""
+    """Return text such as ``<0.1 ms``, ``420 ms``, ``1.24 s`` or ``2 min 5 s``."""
     if 0 < ms < 0.05:
         return "<0.1 ms"
     if 0 < ms < 9.95:
@@ -18,10 +18,8 @@ def format_duration(ms: float) -> str:
 
 
 def format_count(count: int) -> str:
-    """``12,345``."""
     return f"{count:,}"
 
 
 def pluralize(count: int, noun: str) -> str:
-    """A number with its noun."""
     return f"{count} {noun}" if count == 1 else f"{count} {noun}s"

@@ -1,4 +1,4 @@
-"""What is kept about nodes that are cut off: by their own agent on its disk, by the leader in the store."""
+"""Records of isolated nodes."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from holdfast.model.json_record import JsonRecord
 
 @dataclass(frozen=True, slots=True)
 class NetworkFenceRecord(JsonRecord):
-    """A node for which a leader runs its command. ``epoch``: the one in which it was lost; ``ran``: the command has."""
+    """DCS record of a node that the primary isolates with ``isolation.command`` after it failed in ``epoch``."""
 
     node: str
     epoch: int
@@ -18,9 +18,9 @@ class NetworkFenceRecord(JsonRecord):
 
 @dataclass(frozen=True, slots=True)
 class IsolationRecord(JsonRecord):
-    """What an agent writes down before it cuts its own node off, for whoever is the agent later.
+    """File that an agent writes before it isolates its own node.
 
-    ``measures``: what it may have done, by name, so that it is undone also if the settings say otherwise by then.
+    ``measures`` lists what may have been applied, so that it is undone even after a restart with other settings.
     """
 
     epoch: int

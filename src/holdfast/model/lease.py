@@ -1,4 +1,4 @@
-"""The lease: what stands in for the quorum while commits are local (docs/protocol.md, "Asynchronous and degraded")."""
+"""The leader lease, which replaces the quorum under asynchronous replication (docs/internals/protocol.md)."""
 
 from __future__ import annotations
 
@@ -13,10 +13,10 @@ from holdfast.model.lsn import Lsn
 
 @dataclass(frozen=True, slots=True)
 class LeaseRecord(JsonRecord):
-    """Who may acknowledge alone. Each renewal swaps it by its revision, so that one written after `revoked` fails.
+    """Permission to acknowledge commits without a standby. Renewal is a compare-and-swap, so it fails once revoked.
 
-    ``lsn`` is the holder's flushed position when it renewed, what a candidate's lag is measured against; None if it
-    was never told. ``epoch`` is the holder's own, or of those who revoked it.
+    ``lsn`` is the holder's flush LSN at the last renewal, against which a candidate's lag is measured. ``epoch`` is the
+    holder's, or the epoch that revoked the lease.
     """
 
     holder: Member
@@ -24,12 +24,12 @@ class LeaseRecord(JsonRecord):
     lsn: Lsn | None
     revoked: bool = False
     renewed_revision: int = 0
-    """Of a revoked lease: the revision of its last renewal, so that others can tell whether they have seen that."""
+    """Revision of the last renewal of a revoked lease, so that others can tell whether they missed one."""
     duration_ms: int = 0
-    """For how long the holder may rely on this renewal: its ``leader_lease_ms`` need not be that of who waits for it."""
+    """The holder's ``leader_lease_ms``, which may differ from a candidate's."""
 
     __pydantic_config__ = ConfigDict(extra="forbid")
 
     def revoke(self, epoch: int, revision: int) -> LeaseRecord:
-        """The lease at ``revision``, which its holder can renew no more: a later ``epoch`` replaces it."""
+        """Return the lease at ``revision`` as revoked by ``epoch``."""
         return replace(self, epoch=epoch, revoked=True, renewed_revision=revision)

@@ -1,4 +1,4 @@
-"""What a log beyond the fork held: the transactions that did not make it into the new timeline."""
+"""Reports of the transactions in divergent WAL, which the new primary does not have."""
 
 from __future__ import annotations
 
@@ -11,16 +11,16 @@ from holdfast.model.json_record import JsonRecord, get_adapter
 from holdfast.model.lsn import Lsn
 
 RECOVERY_SCRIPT = "lost.sql"
-"""The script that brings the rows back, in the directory of the evidence."""
+"""Script in the evidence directory that restores the lost rows."""
 IN_DOUBT_COMMENT = "-- COMMIT if the transaction was to be committed"
-"""How a transaction ends in the script that was prepared, and that nobody had decided."""
+"""Line that ends a prepared transaction of unknown outcome in that script."""
 INTERNAL_SCHEMA = "postgres.holdfast."
-"""Relations of Holdfast's own: its heartbeats are lost with every fork, and nobody misses them."""
+"""Prefix of Holdfast's own relations. Their heartbeat rows are lost at every divergence and are not reported."""
 
 
 @dataclass(frozen=True, slots=True)
 class TupleCounts:
-    """How many tuples of one relation a transaction wrote."""
+    """Tuples that a transaction wrote in one relation."""
 
     inserted: int = 0
     updated: int = 0
@@ -29,13 +29,12 @@ class TupleCounts:
 
 @dataclass(frozen=True, slots=True)
 class LostTransaction:
-    """One commit (or PREPARE, which can no longer be committed) whose record lies beyond the fork.
+    """A transaction whose COMMIT or PREPARE record follows the divergence point.
 
-    ``open_as``: it was prepared under that name before the fork, so that the new primary may hold it, undecided.
-    ``is_partial``: it may have written more, before what was read of the log.
-    ``owner``: whose it was, if its commit was guarded. ``tokens`` are those that its application gave it.
-    ``committed_at`` is UTC as PostgreSQL wrote it. ``relations`` counts what it wrote, its subtransactions included, by
-    name (database, schema and relation), or by ``tablespace/database/filenode`` where nobody knew a name.
+    ``in_doubt_gid`` is set if it was prepared before that point, so the new primary may still hold it. ``is_partial``
+    means that it may have written before the WAL that was read. ``client`` is known with commit tracking.
+    ``committed_at`` is UTC. ``relations`` includes subtransactions and is keyed by ``database.schema.relation``, or by
+    ``tablespace/database/filenode`` if the name is unknown.
     """
 
     xid: int
@@ -51,7 +50,7 @@ class LostTransaction:
 
     @property
     def is_internal(self) -> bool:
-        """Whether it is nothing but Holdfast's own bookkeeping, or wrote no tuple at all."""
+        """True if it wrote no tuples, or only Holdfast's own."""
         if not self.relations:
             return not self.is_partial
         return all(name.startswith(INTERNAL_SCHEMA) for name in self.relations)
@@ -59,10 +58,10 @@ class LostTransaction:
 
 @dataclass(frozen=True, slots=True)
 class SalvageResult:
-    """What became of the rows. ``files`` holds the file of each table, below ``evidence_dir``, beside ``SCRIPT``.
+    """Result of extracting the lost rows.
 
-    ``is_whole``: every row that the log speaks of was read, as it was before and after; else ``notes`` say what is
-    missing, why, and what to do. ``rows`` counts the changes that were read.
+    ``files`` maps tables to files in the evidence directory. If a before or after image could not be read,
+    ``is_complete`` is false and ``notes`` explain why.
     """
 
     is_complete: bool
@@ -74,10 +73,9 @@ class SalvageResult:
 
 @dataclass(frozen=True, slots=True)
 class LostTransactionReport(JsonRecord):
-    """The account of one divergent log. ``evidence_dir`` holds a copy of it; ``left_out`` says what is missing there.
+    """Analysis of one node's divergent WAL, which is copied to ``evidence_dir`` except for ``omitted``.
 
-    A transaction that was never acknowledged is in the list like any other: whether its client was told is not in the
-    log.
+    Unacknowledged transactions are included, because WAL does not record what a client was told.
     """
 
     member: Member
@@ -89,25 +87,23 @@ class LostTransactionReport(JsonRecord):
     transactions: tuple[LostTransaction, ...]
     omitted: tuple[str, ...] = ()
     read_error: str = ""
-    """Why the log could not be listed up to its end, if it could not."""
+    """Reason why the WAL could not be read to its end."""
     salvage: SalvageResult | None = None
-    """None: no transaction of a client is lost, or the setting says that rows are not to be read."""
+    """None if no client transaction was lost or ``postgres.salvage`` is off."""
     next_xid: int | None = None
-    """The log shows that ids below this one (32 bits) were given away; None: it does not tell of any."""
+    """Upper bound (32 bits, exclusive) of the transaction IDs in the WAL; None if it has none."""
 
     @property
     def lost_bytes(self) -> int:
-        """How much log lies beyond the fork."""
         return max(0, self.end_lsn - self.divergence_lsn)
 
     @property
     def superseding_epochs(self) -> range:
-        """The epochs that the log is not in."""
+        """Epochs whose history does not contain this WAL."""
         return range(self.timeline + 1, self.epoch + 1)
 
     @property
     def client_transactions(self) -> tuple[LostTransaction, ...]:
-        """Without Holdfast's own."""
         return tuple(t for t in self.transactions if not t.is_internal)
 
     def to_json(self) -> bytes:
@@ -116,6 +112,6 @@ class LostTransactionReport(JsonRecord):
 
 @dataclass(frozen=True, slots=True)
 class WalAnalysisFailure:
-    """A divergent log that could not be listed, and why."""
+    """Reason why divergent WAL could not be analyzed."""
 
     reason: str

@@ -1,4 +1,4 @@
-"""Positions in PostgreSQL's write-ahead log."""
+"""WAL positions and timeline histories."""
 
 from __future__ import annotations
 
@@ -13,14 +13,14 @@ _LSN = re.compile(r"\A([0-9A-Fa-f]{1,8})/([0-9A-Fa-f]{1,8})\Z")
 
 
 class Lsn(int):
-    """A byte position in the log (PostgreSQL manual, "pg_lsn Type"), printed as two hexadecimal halves."""
+    """A WAL byte position (PostgreSQL manual, "pg_lsn Type")."""
 
     @classmethod
     def parse(cls, text: str) -> Lsn:
-        """Read ``16/B374D848``; raises ValueError for anything else."""
+        """Parse text such as ``16/B374D848``; raise ValueError if it is malformed."""
         match = _LSN.match(text)
         if match is None:
-            raise ValueError(f"not a log position: {text!r} (expected two hexadecimal numbers, such as 16/B374D848)")
+            raise ValueError(f"invalid LSN: {text!r} (expected two hexadecimal numbers, such as 16/B374D848)")
         return cls((int(match[1], 16) << 32) | int(match[2], 16))
 
     def __str__(self) -> str:
@@ -36,7 +36,7 @@ class Lsn(int):
                 return value
             if isinstance(value, str):
                 return cls.parse(value)
-            raise ValueError("a log position is written as a string, such as 16/B374D848")
+            raise ValueError("an LSN must be a string, such as 16/B374D848")
 
         return core_schema.no_info_plain_validator_function(
             read, serialization=core_schema.plain_serializer_function_ser_schema(str)
@@ -45,7 +45,7 @@ class Lsn(int):
 
 @dataclass(frozen=True, slots=True, order=True)
 class WalPosition:
-    """The end of a node's log. Ordered as protocol.md orders logs: the newer timeline first, then the longer log."""
+    """End of a node's WAL, ordered by timeline and then by LSN."""
 
     timeline: int
     lsn: Lsn
@@ -53,7 +53,7 @@ class WalPosition:
 
 @dataclass(frozen=True, slots=True)
 class TimelineSwitch:
-    """One line of a history file: ``timeline`` was left at ``switch_lsn``."""
+    """One line of a timeline history file: ``timeline`` ended at ``switch_lsn``."""
 
     timeline: int
     switch_lsn: Lsn
@@ -63,10 +63,7 @@ TimelineHistory = tuple[TimelineSwitch, ...]
 
 
 def is_on_history(position: WalPosition, timeline: int, history: TimelineHistory) -> bool:
-    """Whether a log that ends at ``position`` is a prefix of a log on ``timeline`` with ``history``.
-
-    Only such a node can follow as it is; any other has log beyond the fork and must be rewound or cloned.
-    """
+    """Return whether WAL that ends at ``position`` has not diverged from ``timeline`` with its ``history``."""
     if position.timeline == timeline:
         return True
     return any(s.timeline == position.timeline and position.lsn <= s.switch_lsn for s in history)

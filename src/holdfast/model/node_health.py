@@ -1,6 +1,6 @@
-"""How a node's server, its disks and its machine do, as its agent measures them; told to peers in its report.
+"""Measurements of a node's server, disks and host.
 
-Clocks of two machines share no zero, so everything that has a time carries an age, as of the report.
+Times are ages relative to the report, because the monotonic clocks of two hosts cannot be compared.
 """
 
 from __future__ import annotations
@@ -11,21 +11,20 @@ from typing import Final
 
 @dataclass(frozen=True, slots=True)
 class HeartbeatStats:
-    """How one kind of heartbeat commit goes on a primary."""
+    """Progress of one kind of heartbeat commit on a primary."""
 
     age_ms: int | None = None
-    """Since one last succeeded."""
+    """Time since the last success."""
     latency_ms: int | None = None
-    """What that one took."""
     pending_ms: int | None = None
-    """For how long one has been under way; None if none is."""
+    """Running time of the commit in progress, if any."""
     error: str | None = None
-    """Why the last one failed, if none has succeeded since."""
+    """Last error since the last success."""
 
 
 @dataclass(frozen=True, slots=True)
 class DiskSpace:
-    """One file system. ``file_system`` is the same text for two nodes only if both see the same one on one machine."""
+    """Space on a file system. Equal ``file_system`` values mean the same file system on the same host."""
 
     free_bytes: int
     total_bytes: int
@@ -34,7 +33,7 @@ class DiskSpace:
 
 @dataclass(frozen=True, slots=True)
 class ResourcePressure:
-    """Share of the last ten seconds in which something waited for a resource, in percent (/proc/pressure, "some")."""
+    """Percentage of the last ten seconds in which a task waited for each resource (/proc/pressure, "some")."""
 
     cpu: float
     io: float
@@ -43,14 +42,14 @@ class ResourcePressure:
 
 @dataclass(frozen=True, slots=True)
 class ServerLoad:
-    """What a primary has to do for its clients, over the last second or two; None: not known."""
+    """Load of a primary over the last second or two; None means unknown."""
 
     sync_wait_ms: float | None = None
-    """How much longer a commit takes that the standbys confirm."""
+    """Commit latency added by synchronous replication."""
     io_wait_percent: float | None = None
-    """Of the statements under way, those that wait for a read or a write."""
+    """Percentage of active statements that wait for I/O."""
     cache_miss_percent: float | None = None
-    """Of the blocks that were asked for, those that were not in PostgreSQL's own cache."""
+    """Percentage of block requests not served from shared buffers."""
 
 
 UNKNOWN_LOAD: Final = ServerLoad()
@@ -58,47 +57,43 @@ UNKNOWN_LOAD: Final = ServerLoad()
 
 @dataclass(frozen=True, slots=True)
 class NodeHealth:
-    """What an agent measures beside its looks at the server; None: not measured (yet), or not on such a server."""
+    """An agent's measurements; None means not measured or not applicable."""
 
     local_heartbeat: HeartbeatStats = HeartbeatStats()
-    """Heartbeat rows committed with ``synchronous_commit = local``: the server and its disk alone."""
+    """Commits with ``synchronous_commit = local``, which test the server and its disk."""
     quorum_heartbeat: HeartbeatStats = HeartbeatStats()
-    """Heartbeat rows committed with ``synchronous_commit = on``: the standbys too."""
+    """Commits with ``synchronous_commit = on``, which also test the standbys."""
     wal_advance_age_ms: int | None = None
-    """Since the end of the log last moved."""
     wal_waiters: int | None = None
-    """How many sessions wait for the log to be written or brought to the disk."""
+    """Sessions that wait for a WAL write or flush."""
     sessions: int | None = None
-    """Client sessions, and how many of them run a statement."""
     active_sessions: int | None = None
     max_sessions: int | None = None
-    """So many clients may have; the rest is for superusers."""
+    """Connection limit without the superuser reserve."""
     data_space: DiskSpace | None = None
     wal_space: DiskSpace | None = None
     storage_probe_ms: int | None = None
-    """What the agent's own small write to the data file system took, or has taken so far."""
+    """Duration of the agent's last fsync probe, or of the running one so far."""
     storage_probe_pending_ms: int | None = None
-    """For how long that write has been under way; None if none is."""
+    """Running time of the probe in progress, if any."""
     disk_stalled_ms: int | None = None
-    """For how long the device below the data file system was watched to complete no write; None: it tells nothing."""
+    """Observed time in which the data device completed no write."""
     processes_stalled_ms: int | None = None
-    """For how long no process of the server was watched to run; None: no commit waits, or the kernel does not tell."""
+    """Observed time in which no server process used CPU while a commit was waiting."""
     postmaster_busy_age_ms: int | None = None
-    """Since its postmaster last had work for most of the time between two looks: clients to let in, one by one."""
+    """Time since the postmaster was last busy accepting connections for most of a sampling interval."""
     pressure: ResourcePressure | None = None
     last_receive_age_ms: int | None = None
-    """On a standby: since its walreceiver last heard of the primary."""
+    """On a standby: time since the last message from the primary."""
     local_heartbeat_age_ms: int | None = None
-    """On a standby: since it saw a new heartbeat row of the first kind in its own copy."""
+    """On a standby: time since a new local heartbeat row was replayed."""
     quorum_heartbeat_age_ms: int | None = None
-    """The same of the second kind."""
     load: ServerLoad | None = None
-    """On a primary."""
 
 
 @dataclass(frozen=True, slots=True)
 class ActivityStats:
-    """What a server says when it is asked how busy it is; times are the server's own."""
+    """Activity statistics of a server."""
 
     sessions: int
     active_sessions: int
@@ -106,16 +101,15 @@ class ActivityStats:
     wal_waiters: int
     last_receive_age_ms: int | None = None
     io_waiters: int = 0
-    """Of the active sessions, those that wait for a read or a write."""
     blocks_hit_and_read: tuple[int, int] | None = None
-    """Found in the cache, and not found there, since the server counts; None: too dear to ask."""
+    """Cumulative buffer hits and reads; None if querying them is too expensive."""
     heartbeats: tuple[str | None, str | None] = (None, None)
-    """The time in the heartbeat row of each kind, local and quorum, as text: only whether it changes matters."""
+    """Timestamps in the local and quorum heartbeat rows; only used to detect changes."""
 
 
 @dataclass(frozen=True, slots=True)
 class HostResources:
-    """What a look at the machine and the file systems of a server says."""
+    """Free space and resource pressure of a host."""
 
     data_space: DiskSpace | None = None
     wal_space: DiskSpace | None = None

@@ -1,4 +1,4 @@
-"""What an agent tells its peers and people about its node (``GET /node``)."""
+"""An agent's report of its node (``GET /node``), including its assessment of the primary."""
 
 from __future__ import annotations
 
@@ -14,45 +14,37 @@ from holdfast.model.server_view import ServerStatus
 
 
 class HealthState(StrEnum):
-    """What an observer holds of the primary."""
+    """One observer's assessment of the primary."""
 
     HEALTHY = "healthy"
     UNKNOWN = "unknown"
-    """Not observed for long enough to say."""
     DEAD = "dead"
-    """Its process is gone and its host is there to say so."""
+    """The host responds, but PostgreSQL is not running."""
     UNREACHABLE = "unreachable"
-    """Silence on every path."""
+    """No response on any path."""
     HUNG = "hung"
-    """Its host answers, but it accepts no session or commits nothing."""
+    """The host responds, but PostgreSQL accepts no connections or commits nothing."""
     STORAGE_STALLED = "storage stalled"
-    """It commits nothing, and its disk is why."""
     DISK_FULL = "disk full"
-    """It has no room left for its data or its log."""
     OVERLOADED = "overloaded"
-    """Slow, but it makes progress: a failover would help nobody."""
+    """Slow but making progress; no reason for a failover."""
     REPLICATION_STALLED = "replication stalled"
-    """It commits by itself, but its standbys confirm nothing: a failover would make it worse."""
+    """The primary can write, but no standby confirms commits; a failover would make this worse."""
 
 
 _FAILED_STATES = (HealthState.DEAD, HealthState.UNREACHABLE, HealthState.HUNG, HealthState.STORAGE_STALLED)
 
 
 class EvidenceSource(StrEnum):
-    """Where a piece of evidence comes from."""
+    """Origin of an item of evidence."""
 
     AGENT = "agent"
-    """The agent beside the primary, over HTTP."""
     NEW_CONNECTION = "new connection"
-    """A session opened just now, over TCP."""
     PERSISTENT_CONNECTION = "persistent connection"
-    """A session opened earlier."""
     LOCAL_COMMIT = "local commit"
-    """A heartbeat row that needs the primary alone."""
     QUORUM_COMMIT = "quorum commit"
-    """A heartbeat row that needs the standbys too."""
     REPLICATION = "replication"
-    """What the observer's own standby receives."""
+    """WAL received by the observer's own standby."""
     DISK = "disk"
     LOAD = "load"
     PROXY = "proxy"
@@ -60,20 +52,20 @@ class EvidenceSource(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class EvidenceItem:
-    """One piece of evidence: how old it was when the verdict was formed (None: never obtained), and what it said."""
+    """One observation, with its age at the time of the assessment (None if it was never obtained)."""
 
     source: EvidenceSource
     age_ms: int | None
     message: str
     measurements: dict[str, float] = field(default_factory=dict)
-    """The same for programs, where there are figures: ``cpu_waits_percent``, ``free_bytes``, ``sessions``..."""
+    """Numeric values such as ``cpu_waits_percent`` and ``data_free_bytes``."""
 
 
 @dataclass(frozen=True, slots=True)
 class HealthStatus:
-    """A verdict, the evidence that decided it, the rule that turned the one into the other, and all other evidence.
+    """An assessment of the primary, with the deciding rule and all evidence.
 
-    ``room_elsewhere``: of a full disk, whether a standby that could take over is known to have another disk with room.
+    ``standby_has_free_space`` is true if the disk is full and a candidate has free space on another one.
     """
 
     member: Member
@@ -86,17 +78,16 @@ class HealthStatus:
 
     @property
     def is_unhealthy(self) -> bool:
-        """Whether something is wrong, be it a reason for a failover or not."""
         return self.state not in (HealthState.HEALTHY, HealthState.UNKNOWN)
 
     @property
     def requires_failover(self) -> bool:
-        """Whether a majority that holds this verdict opens an epoch."""
+        """True if this assessment counts as a vote for a failover."""
         return self.state in _FAILED_STATES or (self.state is HealthState.DISK_FULL and self.standby_has_free_space)
 
 
 class ProxyContactResult(StrEnum):
-    """What a proxy met when it last used the primary."""
+    """Result of a proxy's last contact with the primary."""
 
     RESPONSIVE = "responsive"
     REFUSED = "refused a connection"
@@ -106,7 +97,7 @@ class ProxyContactResult(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class ProxyHealthReport(JsonRecord):
-    """What a proxy says of the primary: evidence, never a vote. ``heard_ms`` is the observer's, monotonic."""
+    """A proxy's view of the primary; evidence but not a vote. ``received_ms`` is the observer's monotonic time."""
 
     proxy: str
     node: str
@@ -118,7 +109,7 @@ class ProxyHealthReport(JsonRecord):
 
 @dataclass(frozen=True, slots=True)
 class ReplicaReport:
-    """A member as the primary sees it."""
+    """A standby as shown in the primary's pg_stat_replication."""
 
     member: Member
     state: str
@@ -127,21 +118,18 @@ class ReplicaReport:
 
 @dataclass(frozen=True, slots=True)
 class CacheReport:
-    """How near a cache is to that of the primary, as of the last look; of a primary, to that of the former one.
-
-    Both figures are 0 while there is nothing to compare with.
-    """
+    """Buffer cache of a node compared with that of the current or, on a primary, the former primary."""
 
     hot_blocks: int = 0
-    """What is hot there, as far as there is room for it here."""
+    """Blocks cached on that primary, limited to this node's cache size."""
     missing_blocks: int = 0
     missing_extensions: tuple[str, ...] = ()
-    """Extensions that would be needed, each with the fix."""
+    """Required extensions that are missing, each with a hint."""
 
 
 @dataclass(frozen=True, slots=True)
 class NodeReport(JsonRecord):
-    """A node, as its agent sees it at one moment."""
+    """State of a node as observed by its agent."""
 
     node: str
     member: Member | None
@@ -164,16 +152,14 @@ class NodeReport(JsonRecord):
     alarm: str | None
     version: str
     progress: str | None = None
-    """What a clone or a rewind under way is doing, and how far it is."""
+    """Progress of a running clone or rewind."""
     health: NodeHealth | None = None
     system_identifier: str | None = None
-    """Of the data directory, as PostgreSQL prints it."""
     wait_reason: str | None = None
-    """What a failover waits for: a person's word, or nodes that do not answer."""
+    """Reason why a failover is blocked."""
     waiting_ms: int | None = None
-    """For how long it has waited."""
     isolation_reason: str | None = None
-    """Who is kept out of its PostgreSQL, and why, while it is cut off."""
+    """Restrictions that apply while the node is isolated, and their cause."""
     cache: CacheReport | None = None
-    """None: the policy does not have caches kept warm."""
+    """None if prewarming is off."""
     findings: tuple[HealthFinding, ...] = ()

@@ -1,4 +1,4 @@
-"""A statement that may have killed a primary: kept in the store, where every proxy hears of it."""
+"""DCS records of queries that may have crashed a primary."""
 
 from __future__ import annotations
 
@@ -9,30 +9,30 @@ from typing import Final
 from holdfast.model.json_record import JsonRecord
 
 FINGERPRINT_DIGITS: Final = 12
-"""Hexadecimal ones, of a statement's id."""
+"""Length of a query fingerprint in hexadecimal digits."""
 
 
 class QuarantineState(StrEnum):
-    """What becomes of a suspect."""
+    """Restriction on a quarantined query."""
 
     PROBATION = "probation"
-    """Each proxy lets one in at a time, and more step by step as they do no harm."""
+    """Each proxy admits one at a time, and gradually more while they succeed."""
     REFUSED = "refused"
     """Rejected until the record expires or the operator releases the statement."""
     RELEASED = "released"
 
 
 class QuarantineDecision(StrEnum):
-    """What a person says of a suspect."""
+    """The operator's decision about a quarantined query."""
 
     RELEASE = "release"
     KEEP = "keep"
-    """Refuse it until it is released."""
+    """Reject the query until it is released."""
 
 
 @dataclass(frozen=True, slots=True)
 class QuarantinedQuery(JsonRecord):
-    """A fingerprint, and what speaks against it."""
+    """A query fingerprint and the crashes attributed to it."""
 
     id: str
     text: str
@@ -41,13 +41,13 @@ class QuarantinedQuery(JsonRecord):
     """The epochs of the crashes attributed to it, oldest first."""
     state: QuarantineState
     rule: str
-    """By which it has this standing: one of `suspicion.RULES`."""
+    """The rule that set ``state``; a key of `holdfast.admission.quarantine.RULES`."""
     sessions: int
     """Sessions of the reporting proxy that were executing it during the last crash."""
     runtime_ms: int
     """Time for which the responsible backend had been executing it."""
     at_ms: float
-    """When it got this standing: wall clock, Unix time."""
+    """Time of the last state change, in Unix milliseconds."""
     crashes: tuple[str, ...] = ()
     """The ids of the crash reports."""
     evidence: str = ""
@@ -60,5 +60,4 @@ class QuarantinedQuery(JsonRecord):
 
     @property
     def is_restricted(self) -> bool:
-        """Whether it may not simply run."""
         return self.state is not QuarantineState.RELEASED

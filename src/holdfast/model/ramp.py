@@ -1,4 +1,4 @@
-"""What a person says of a ramp: kept in the store, where every proxy hears it."""
+"""Operator requests that control the admission ramp of all proxies through the DCS."""
 
 from __future__ import annotations
 
@@ -9,21 +9,17 @@ from holdfast.model.json_record import JsonRecord
 
 
 class RampAction(StrEnum):
-    """How the ramp is to go on."""
+    """Change to a running ramp."""
 
     HOLD = "hold"
-    """Stay at this step."""
     RESUME = "resume"
-    """Go on by the rules."""
     FASTER = "faster"
-    """Take the next step now."""
     END = "end"
-    """Let everybody in."""
 
 
 @dataclass(frozen=True, slots=True)
 class RampRequest(JsonRecord):
-    """An order, for the ramps of one epoch."""
+    """A request that applies to the ramps of one epoch."""
 
     epoch: int
     action: RampAction

@@ -1,4 +1,4 @@
-"""A planned switchover: kept in the store beside the register, begun by the agent of whoever leads then."""
+"""DCS record of a scheduled switchover, which the primary's agent starts when it is due."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from holdfast.model.json_record import JsonRecord
 
 @dataclass(frozen=True, slots=True)
 class PlannedSwitchover(JsonRecord):
-    """To whom (None: the most suitable standby of then), and when (Unix time, milliseconds)."""
+    """Target (None for the best standby at that time) and start time in Unix milliseconds."""
 
     target: NodeName | None
     at_ms: int

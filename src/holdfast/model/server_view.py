@@ -1,4 +1,4 @@
-"""One PostgreSQL server as its agent sees it: a value, taken at one moment."""
+"""Snapshot of a PostgreSQL server as observed by its agent."""
 
 from __future__ import annotations
 
@@ -10,27 +10,26 @@ from holdfast.model.lsn import Lsn, TimelineHistory, WalPosition
 
 
 class ServerStatus(StrEnum):
-    """What there is of the server."""
+    """Process state of the server."""
 
     ABSENT = "absent"
-    """No data directory that could be started: empty, or half made by a clone or a rewind that did not end."""
+    """The data directory is empty, or left incomplete by an interrupted clone or rewind."""
 
     STOPPED = "stopped"
-    """A complete data directory without a postmaster."""
 
     STARTING = "starting"
-    """A postmaster that does not accept sessions yet (or a standby whose end of log is not known yet)."""
+    """Not accepting connections yet, or a standby whose end of WAL is not known yet."""
 
     STANDBY = "standby"
     PRIMARY = "primary"
 
     UNRESPONSIVE = "unresponsive"
-    """A postmaster that was up and now does not answer the agent in time."""
+    """The postmaster was ready but no longer responds in time."""
 
 
 @dataclass(frozen=True, slots=True)
 class Upstream:
-    """Whom a standby streams from."""
+    """Server from which a standby streams."""
 
     node: str
     host: str
@@ -39,30 +38,30 @@ class Upstream:
 
 @dataclass(frozen=True, slots=True)
 class Replica:
-    """One walsender of a primary (pg_stat_replication), already known to be a member by its application_name."""
+    """A member's row in pg_stat_replication."""
 
     member: Member
     state: str
     flush_lsn: Lsn | None
     is_sync_candidate: bool
-    """Whether the walsender itself counts this member for synchronous commit (its sync_priority is not 0)."""
+    """True if its sync_priority is not 0."""
 
 
 @dataclass(frozen=True, slots=True)
 class WalSender:
-    """The process that holds a node's slot on the server that the node streams from, or did."""
+    """The walsender that holds a node's replication slot on its upstream server."""
 
     pid: int
     reply_time: str | None
-    """When the standby spoke last, by its own clock: good for nothing but to see that it has spoken again."""
+    """Time of the last reply on the standby's clock; only used to detect changes."""
 
 
 @dataclass(frozen=True, slots=True)
 class ServerView:
-    """What one look at the server said. Fields that the status makes meaningless are None or empty.
+    """Result of one poll of the server. Fields that do not apply to ``status`` are None or empty.
 
-    ``position`` is the end of the log: of a standby the greater of received and replayed, of a primary what it has
-    flushed. ``history`` lists the timelines before the server's own. ``synchronous_names`` is the text in effect.
+    ``position`` is the flush LSN on a primary, and the greater of the receive and replay LSNs on a standby. ``history``
+    lists the earlier timelines.
     """
 
     status: ServerStatus
@@ -74,12 +73,11 @@ class ServerView:
     uses_own_slot: bool = True
     """False unless the standby uses its own replication slot and the connection settings that the agent wrote."""
     has_walreceiver: bool = False
-    """Whether a walreceiver *process* exists, streaming or not."""
+    """True if the process exists, even if it is not streaming."""
     streaming: bool = False
-    """Whether that walreceiver is in state streaming."""
     synchronous_standby_names: str | None = None
     standby_names_applied: bool = False
-    """Whether no commit can end by former names any more. What ``position`` covers was before that."""
+    """True if no commit can complete under earlier standby names; ``position`` covers all that did."""
     replicas: tuple[Replica, ...] = ()
     restart_reason: str | None = None
     """A fault of the running server that only a restart by the agent corrects."""

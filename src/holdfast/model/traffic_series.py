@@ -1,8 +1,4 @@
-"""The course of an incident as clients met it: what was done, waited and failed, one short step after the other. Pure.
-
-A proxy looks at its counters again and again and keeps the looks of the last minutes. When something is over it tells
-the steps from shortly before it began; those of several proxies are added up.
-"""
+"""Time series of completed, failed and held statements during an incident, built from proxy counters."""
 
 from __future__ import annotations
 
@@ -14,24 +10,23 @@ from typing import Final, NamedTuple
 from pydantic import JsonValue
 
 LEAD_MS: Final = 2000
-"""How much of the time before the first trouble is shown: what was usual."""
+"""Time included before the first affected sample, as a baseline."""
 MAX_BUCKETS: Final = 120
-"""Of one course; a longer time has longer steps."""
+"""Longer series use longer steps."""
 
 
 class TrafficSample(NamedTuple):
-    """What a proxy had counted at a time (Unix time, milliseconds): ``done`` and ``failed`` since its start."""
+    """A proxy's counters at ``at_ms`` (Unix time). ``done`` and ``failed`` are cumulative; ``held`` is a gauge."""
 
     at_ms: float
     done: int
     failed: int
     held: int
-    """Statements that waited then."""
 
 
 @dataclass(frozen=True, slots=True)
 class TrafficSeries:
-    """Steps of ``step_ms`` from ``since_ms`` on: what ended and failed in each, and the most that waited."""
+    """Statements completed and failed in each step from ``since_ms``, and the peak number held."""
 
     since_ms: float
     step_ms: int
@@ -40,13 +35,12 @@ class TrafficSeries:
     held: tuple[int, ...]
 
     def to_detail(self) -> dict[str, JsonValue]:
-        """For an entry of the journal."""
         numbers: dict[str, list[JsonValue]] = {"done": [*self.done], "failed": [*self.failed], "held": [*self.held]}
         return {"since_ms": round(self.since_ms), "step_ms": self.step_ms, **numbers}
 
     @classmethod
     def from_detail(cls, detail: JsonValue) -> TrafficSeries | None:
-        """Read what `to_detail` gave; None for anything else."""
+        """Parse the result of `to_detail`; return None if it is malformed."""
         if not isinstance(detail, dict):
             return None
         since_ms, step_ms = detail.get("since_ms"), detail.get("step_ms")
@@ -65,7 +59,7 @@ def _parse_counts(values: JsonValue) -> tuple[int, ...]:
 
 
 def build_traffic_series(samples: Sequence[TrafficSample]) -> TrafficSeries | None:
-    """The course of what is in ``looks``, oldest first, from shortly before the first trouble; None without any."""
+    """Build a series from samples, oldest first; return None if no statement was held or failed."""
     affected_at_ms = [
         current.at_ms
         for previous, current in pairwise(samples)
@@ -93,7 +87,7 @@ def build_traffic_series(samples: Sequence[TrafficSample]) -> TrafficSeries | No
 
 
 def merge_traffic_series(all_series: Iterable[TrafficSeries]) -> TrafficSeries | None:
-    """The course of several proxies, or of one proxy's several entries; None if there are none."""
+    """Sum series on a common time axis; return None if all are empty."""
     non_empty = [series for series in all_series if series.done]
     if not non_empty:
         return None
@@ -111,8 +105,6 @@ def merge_traffic_series(all_series: Iterable[TrafficSeries]) -> TrafficSeries |
 
 
 class _Buckets:
-    """Steps that are being filled."""
-
     def __init__(self, since_ms: float, step_ms: int, count: int) -> None:
         self.since_ms = since_ms
         self.step_ms = step_ms
@@ -121,19 +113,17 @@ class _Buckets:
         self.held = [0] * count
 
     def add(self, at_ms: float, done: int, failed: int, held: int) -> None:
-        """What happened at a time; what lies beyond the last step is counted in it."""
+        """Add counts to the step that contains ``at_ms``, or to the nearest one."""
         n = min(len(self.done) - 1, max(0, int((at_ms - self.since_ms) // self.step_ms)))
         self.done[n] += max(0, done)
         self.failed[n] += max(0, failed)
         self.held[n] = max(self.held[n], held)
 
     def merge(self, other: _Buckets) -> None:
-        """The same steps of another proxy."""
         for n in range(len(self.done)):
             self.done[n] += other.done[n]
             self.failed[n] += other.failed[n]
             self.held[n] += other.held[n]
 
     def to_series(self) -> TrafficSeries:
-        """What was filled."""
         return TrafficSeries(self.since_ms, self.step_ms, tuple(self.done), tuple(self.failed), tuple(self.held))

@@ -1,4 +1,4 @@
-"""The metrics of an agent, or a witness, read from its report."""
+"""Metrics of an agent or a witness."""
 
 from __future__ import annotations
 
@@ -13,27 +13,25 @@ from holdfast.model.node_report import HealthState, NodeReport
 from holdfast.monitoring.exposition import Metric, Samples, ms_to_seconds
 
 _ALWAYS_COUNTED: Final = ("session.cancelled", "session.ended", "session.deadlock", "index.suggested")
-"""A counter that first appears with a 1 has not grown, for Prometheus: these are there with a 0 before."""
+"""Event kinds exported as 0 from the start, because Prometheus sees no increase in a counter that starts at 1."""
 
 
 @dataclass(frozen=True, slots=True)
 class NodeMetricsSource:
-    """What an agent knows now."""
+    """State from which an agent's metrics are read."""
 
     report: NodeReport
     serves_writes: bool
     serves_reads: bool
     events: Mapping[str, int]
-    """How many of each kind it has noted."""
+    """Number of recorded events by kind."""
 
     @property
     def health(self) -> NodeHealth:
-        """As far as they are measured."""
         return self.report.health or NodeHealth()
 
     @property
     def load(self) -> ServerLoad:
-        """As far as it is measured."""
         return self.health.load or UNKNOWN_LOAD
 
 
@@ -60,7 +58,7 @@ def _sample_standby_lag(node: NodeMetricsSource) -> Samples:
 
 
 def _sample_free_space(node: NodeMetricsSource) -> Samples:
-    spaces = {"data": node.health.data_space, "log": node.health.wal_space}
+    spaces = {"data": node.health.data_space, "wal": node.health.wal_space}
     return [(name, space.free_bytes) for name, space in spaces.items() if space is not None]
 
 
@@ -79,49 +77,40 @@ def _sample_event_counts(node: NodeMetricsSource) -> Samples:
 
 
 NODE_METRICS: Final[tuple[Metric[NodeMetricsSource], ...]] = (
-    _scalar_metric("primary", lambda n: n.serves_writes, "1 on the primary that serves."),
+    _scalar_metric("primary", lambda n: n.serves_writes, "1 if the node is the primary and accepts writes."),
     _scalar_metric(
-        "streaming", lambda n: n.serves_reads and is_receiving(n.report), "1 on a standby that streams from it."
+        "streaming", lambda n: n.serves_reads and is_receiving(n.report), "1 if the node is a streaming standby."
     ),
-    _scalar_metric("epoch", lambda n: n.report.cluster_epoch, "The newest epoch that is known here."),
-    _scalar_metric("dcs_connected", lambda n: n.report.dcs_connected, "1 while the store is heard."),
-    _scalar_metric(
-        "alarm", lambda n: n.report.alarm is not None, "1 while a person is needed: `holdfast status` says what for."
-    ),
+    _scalar_metric("epoch", lambda n: n.report.cluster_epoch, "Newest epoch known to the agent."),
+    _scalar_metric("dcs_connected", lambda n: n.report.dcs_connected, "1 if the agent is connected to etcd."),
+    _scalar_metric("alarm", lambda n: n.report.alarm is not None, "1 if operator action is required."),
     Metric("holdfast_node_findings", "Current health findings.", ("code", "severity"), _count_findings),
     _scalar_metric("replay_backlog_bytes", _measure_replay_backlog, "On a standby: WAL received but not yet replayed."),
     Metric(
         "holdfast_node_primary_health",
-        "1 for what this voter holds of the primary.",
-        ("verdict",),
+        "1 for this voter's assessment of the primary.",
+        ("state",),
         _sample_health_states,
     ),
     Metric(
-        "holdfast_node_standby_lag_bytes",
-        "On the primary: log that a standby has not flushed.",
-        ("node",),
-        _sample_standby_lag,
+        "holdfast_node_standby_lag_bytes", "On the primary: flush lag of a standby.", ("node",), _sample_standby_lag
     ),
-    _scalar_metric("sessions", lambda n: n.health.sessions, "Sessions of clients on its server."),
-    _scalar_metric("sessions_active", lambda n: n.health.active_sessions, "Those that run a statement."),
-    _scalar_metric("max_sessions", lambda n: n.health.max_sessions, "So many there may be."),
+    _scalar_metric("sessions", lambda n: n.health.sessions, "Client sessions on the server."),
+    _scalar_metric("sessions_active", lambda n: n.health.active_sessions, "Client sessions running a statement."),
+    _scalar_metric("max_sessions", lambda n: n.health.max_sessions, "Connection slots available to clients."),
     _scalar_metric(
-        "standby_wait_seconds", lambda n: ms_to_seconds(n.load.sync_wait_ms), "How long a commit waits for standbys."
+        "standby_wait_seconds", lambda n: ms_to_seconds(n.load.sync_wait_ms), "Commit latency added by replication."
     ),
     _scalar_metric(
-        "io_wait_ratio",
-        lambda n: _percent_to_ratio(n.load.io_wait_percent),
-        "Of running statements, those that wait for I/O.",
+        "io_wait_ratio", lambda n: _percent_to_ratio(n.load.io_wait_percent), "Share of statements waiting for I/O."
     ),
     _scalar_metric(
-        "cache_miss_ratio",
-        lambda n: _percent_to_ratio(n.load.cache_miss_percent),
-        "Of blocks, those not in shared_buffers.",
+        "cache_miss_ratio", lambda n: _percent_to_ratio(n.load.cache_miss_percent), "Miss ratio of shared_buffers."
     ),
-    Metric("holdfast_node_disk_free_bytes", "Room for the data, and for the log.", ("volume",), _sample_free_space),
+    Metric("holdfast_node_disk_free_bytes", "Free space on the data or wal volume.", ("volume",), _sample_free_space),
     Metric(
         "holdfast_node_events_total",
-        f"Entries that it has made in the journal, among them {', '.join(_ALWAYS_COUNTED)}.",
+        f"Events recorded, including {', '.join(_ALWAYS_COUNTED)}.",
         ("kind",),
         _sample_event_counts,
     ),

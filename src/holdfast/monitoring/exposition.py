@@ -1,4 +1,4 @@
-"""Metrics as rows of a table, from which both the answer to a scrape and docs/metrics.md are made."""
+"""Metric definitions, from which both scrape responses and docs/reference/metrics.md are generated."""
 
 from __future__ import annotations
 
@@ -11,16 +11,15 @@ from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily
 from prometheus_client.registry import Collector
 
 HEADERS: Final = {"Content-Type": "text/plain; version=0.0.4; charset=utf-8"}
-"""Of the answer: the text format that every Prometheus reads."""
 
 Subject = TypeVar("Subject")
 Samples = Iterable[tuple[Any, ...]]
-"""Each has the values of the labels, and then the figure; None if that is not known, or not set."""
+"""Tuples of label values followed by the sample value, which is None if unknown."""
 
 
 @dataclass(frozen=True, slots=True)
 class Metric(Generic[Subject]):
-    """One metric, named by https://prometheus.io/docs/practices/naming/: what ends in ``_total`` is a counter."""
+    """One metric. A name that ends in ``_total`` is a counter (https://prometheus.io/docs/practices/naming/)."""
 
     name: str
     description: str
@@ -29,17 +28,15 @@ class Metric(Generic[Subject]):
 
     @property
     def is_counter(self) -> bool:
-        """Whether it only grows while its process lives."""
         return self.name.endswith("_total")
 
 
 def render_metrics(table: Iterable[Metric[Subject]], subject: Subject) -> bytes:
-    """The text for a scrape. Figures with the same labels are added up; what is None is left out."""
+    """Return the Prometheus text format. Samples with equal labels are summed, and None is omitted."""
     return generate_latest(_Scrape(table, subject))
 
 
 def ms_to_seconds(milliseconds: float | None) -> float | None:
-    """A time in Prometheus' unit."""
     return None if milliseconds is None else milliseconds / 1000
 
 

@@ -1,4 +1,4 @@
-"""The policy as metrics, made from its fields: a new setting is among them without anybody's doing."""
+"""Metrics generated from the fields of the policy."""
 
 from __future__ import annotations
 
@@ -22,11 +22,11 @@ def _sample_enum_settings(policy: Policy) -> Samples:
 POLICY_METRICS: Final[tuple[Metric[Policy], ...]] = (
     Metric(
         "holdfast_policy_setting",
-        "A setting in force at this process, in the unit of its name; true is 1; of a list, its length.",
+        "Policy value in effect in this process, in the unit of its name. True is 1; a list gives its length.",
         ("name",),
         _sample_numeric_settings,
     ),
     Metric(
-        "holdfast_policy_choice", "1 for a setting in force that is a word.", ("name", "value"), _sample_enum_settings
+        "holdfast_policy_choice", "1 for the current value of a text setting.", ("name", "value"), _sample_enum_settings
     ),
 )

@@ -1,4 +1,4 @@
-"""The metrics of a proxy, read from what its ``/status`` says: the two cannot disagree."""
+"""Metrics of a proxy, derived from its ``/status`` document."""
 
 from __future__ import annotations
 
@@ -10,13 +10,13 @@ from holdfast.monitoring.exposition import Metric, Samples, ms_to_seconds
 
 ProxyStatus = Mapping[str, Any]
 ValueGetter = str | Callable[[Any], Any]
-"""A key of a part of the status, or how to get a figure out of that part."""
+"""Key in a part of the status, or a function that computes a value from that part."""
 
 
 def _metric_factory(
     labels: tuple[str, ...], parts: Callable[[ProxyStatus], Samples]
 ) -> Callable[[str, ValueGetter, str], Metric[ProxyStatus]]:
-    """What makes metrics of like ``parts`` of the status; each part comes behind the values of its labels."""
+    """Return a constructor of metrics over ``parts``, which yields label values followed by a part of the status."""
 
     def row(name: str, getter: ValueGetter, description: str) -> Metric[ProxyStatus]:
         def read(status: ProxyStatus) -> Samples:
@@ -35,7 +35,7 @@ def _sample_classes(status: ProxyStatus) -> Samples:
 
 
 def _sample_pools(status: ProxyStatus) -> Samples:
-    """Not of databases that were only asked for: a client could make up any number of them."""
+    """Skip databases that were never connected to, because a client could request any number of names."""
     return [
         (port, p["user"], p["database"], p["class"], p)
         for port, pools in status["pools"].items()
@@ -57,7 +57,7 @@ def _sample_primary_reads(status: ProxyStatus) -> Samples:
     reads = status["reads"]
     return [
         *((reason, reads[f"on_primary_{reason}"]) for reason in ("not_replayed", "no_standby", "busy")),
-        ("redone", reads["retried_on_primary"]),
+        ("retried", reads["retried_on_primary"]),
     ]
 
 
@@ -78,83 +78,81 @@ _class_metric = _metric_factory(("port", "class"), _sample_classes)
 _pool_metric = _metric_factory(("port", "user", "database", "class"), _sample_pools)
 _database_metric = _metric_factory(("database",), lambda status: status["databases"].items())
 _breaker_metric = _metric_factory(("node",), _sample_breakers)
-_quarantine_metric = _metric_factory(("standing",), _sample_quarantine)
+_quarantine_metric = _metric_factory(("state",), _sample_quarantine)
 _standby_metric = _metric_factory(
     ("node",), lambda status: [(item["node"], item) for item in status["reads"]["standbys"]]
 )
 _primary_read_metric = _metric_factory(("reason",), _sample_primary_reads)
 
 PROXY_METRICS: Final = (
-    _global_metric("serving", "serving", "1 while there is a primary to send writes to."),
-    _global_metric("dcs_connected", "dcs_connected", "1 while the store is heard."),
-    _global_metric("epoch", "epoch", "The newest epoch that is known here."),
-    _global_metric("clients", "clients", "Connections of clients."),
+    _global_metric("serving", "serving", "1 if the proxy has a primary for writes."),
+    _global_metric("dcs_connected", "dcs_connected", "1 if the proxy is connected to etcd."),
+    _global_metric("epoch", "epoch", "Newest epoch known to the proxy."),
+    _global_metric("clients", "clients", "Client connections."),
     _database_metric(
-        "transactions_total", "transactions", "Transactions that have ended, without reads_on_standbys_total."
+        "transactions_total", "transactions", "Completed transactions, excluding reads_on_standbys_total."
     ),
-    _database_metric(
-        "transaction_seconds_total", _seconds_getter("transaction_ms"), "The time that they were in the database."
-    ),
-    _database_metric("wait_seconds_total", _seconds_getter("wait_ms"), "The time that statements waited in the proxy."),
-    _hold_metric("statements_on_hold", int, "Statements that are held because no server is to be had."),
-    _class_metric("statements_in_flight", "in_flight", "Statements and transactions in the database."),
-    _class_metric("statements_waiting", "waiting", "Statements that wait to be let in."),
-    _class_metric("statements_over_quota", "over_quota", "Those of them that wait for a quota of their own."),
+    _database_metric("transaction_seconds_total", _seconds_getter("transaction_ms"), "Time spent in transactions."),
+    _database_metric("wait_seconds_total", _seconds_getter("wait_ms"), "Time that statements waited in the proxy."),
+    _hold_metric("statements_on_hold", int, "Statements held because no server is available."),
+    _class_metric("statements_in_flight", "in_flight", "Admitted statements and transactions."),
+    _class_metric("statements_waiting", "waiting", "Statements waiting for admission."),
+    _class_metric("statements_over_quota", "over_quota", "Statements waiting because of a class quota."),
     _class_metric("statements_held_total", _class_counter("held"), "Statements that were held."),
     _class_metric(
-        "statements_rejected_total", _class_counter("refused"), "Statements that were shed, or waited in vain."
+        "statements_rejected_total", _class_counter("refused"), "Statements rejected by admission control or a timeout."
     ),
     _class_metric(
         "outcomes_unknown_total",
         _class_counter("unknown"),
-        "Transactions lost with a server that may have been committed.",
+        "Interrupted transactions with an unknown outcome.",
     ),
     _class_metric(
         "transactions_rolled_back_total",
         _class_counter("rolled_back"),
-        "Transactions lost with a server that were not committed.",
+        "Transactions rolled back by a server failure.",
     ),
     _port_metric(
-        "sessions_timed_out_total", "sessions_timed_out", "Sessions ended for a limit that their server did not keep."
+        "sessions_timed_out_total", "sessions_timed_out", "Sessions that the proxy terminated for a class limit."
     ),
-    _limiter_metric("admission_limit", "limit", "Statements that are let in at once, for whatever reason."),
-    _limiter_metric("admission_baseline", "baseline", "Statements that are usually inside at once."),
+    _limiter_metric("admission_limit", "limit", "Effective concurrency limit."),
+    _limiter_metric("admission_baseline", "baseline", "Normal number of concurrent statements."),
     _limiter_metric(
         "adaptive_limit",
         lambda limiter: limiter["adaptive"] and limiter["adaptive"]["limit"],
-        "The bound found by trial.",
+        "Adaptive concurrency limit.",
     ),
     _limiter_metric(
         "ramp_ratio",
         lambda limiter: limiter["ramp"] and limiter["ramp"]["percent"] / 100,
-        "While there is a ramp: what it lets in, relative to what is usual.",
+        "Limit of the running ramp relative to the baseline.",
     ),
     _limiter_metric(
-        "ramp_held", lambda limiter: bool(limiter["ramp"] and limiter["ramp"]["held"]), "1 while a person holds a ramp."
+        "ramp_held", lambda limiter: bool(limiter["ramp"] and limiter["ramp"]["held"]), "1 if the ramp is on hold."
     ),
-    _pool_metric("default_pool_size", "size", "Shared server connections that there may be."),
-    _pool_metric("pool_open", "open", "Those that there are."),
-    _pool_metric("pool_in_use", lambda pool: pool["open"] - pool["idle"], "Those that somebody has."),
-    _pool_metric("pool_waiting", "waiting", "Sessions that wait for one."),
-    _pool_metric("pools_nearly_full", "nearly_full", "Pools that have been nearly used up for a while."),
-    _port_metric("server_connections_opened_total", "servers_opened", "Connections to servers that were made."),
-    _port_metric("server_connections_failed_total", "servers_refused", "Those that came to nothing."),
-    _port_metric("server_connections_lost_total", "servers_lost", "Those that were lost while a session had them."),
-    _breaker_metric("breaker_open", lambda breaker: breaker["state"] != "closed", "1 while a server is only probed."),
-    _global_metric("breakers_opened_total", "breakers_opened", "How often a breaker has opened."),
-    _quarantine_metric("suspects", len, "Statements in quarantine: on trial (alone), or refused."),
-    _stale_cache_metric("stale_results_total", "hits", "Older answers that were given because there was no other."),
-    _stale_cache_metric("stale_cache_bytes", "size_bytes", "Memory that such answers take."),
-    _standby_metric("standby_readable", "eligible", "1 while a standby is near enough to be read from."),
-    _standby_metric("standby_lag_seconds", _seconds_getter("lag_ms"), "How far its replay is behind the primary."),
+    _pool_metric("pool_size", "size", "Maximum number of pooled server connections."),
+    _pool_metric("pool_open", "open", "Open pooled server connections."),
+    _pool_metric("pool_in_use", lambda pool: pool["open"] - pool["idle"], "Pooled server connections in use."),
+    _pool_metric("pool_waiting", "waiting", "Sessions waiting for a pooled connection."),
+    _pool_metric("pools_nearly_full", "nearly_full", "Pools that have been nearly exhausted for some time."),
+    _port_metric("server_connections_opened_total", "servers_opened", "Server connections opened."),
+    _port_metric("server_connections_failed_total", "servers_refused", "Failed server connection attempts."),
+    _port_metric("server_connections_lost_total", "servers_lost", "Server connections lost while in use."),
+    _breaker_metric("breaker_open", lambda breaker: breaker["state"] != "closed", "1 if the breaker is not closed."),
+    _global_metric("breakers_opened_total", "breakers_opened", "Times that a circuit breaker has opened."),
+    _quarantine_metric("quarantined_queries", len, "Queries in quarantine, by state (probation or refused)."),
+    _stale_cache_metric("stale_results_total", "hits", "Stale results served from the cache."),
+    _stale_cache_metric("stale_cache_bytes", "size_bytes", "Memory used by the stale result cache."),
+    _standby_metric("standby_readable", "eligible", "1 if the standby's lag allows reads."),
+    _standby_metric("standby_lag_seconds", _seconds_getter("lag_ms"), "Replay lag of the standby."),
     _global_metric(
         "reads_on_standbys_total",
         lambda status: status["reads"]["on_standbys"],
-        "Reads of route=auto that a standby answered.",
+        "Reads with route=auto that a standby served.",
     ),
     _primary_read_metric(
         "reads_on_primary_total",
         int,
-        "Those that went to the primary: no standby had what was written, none was near, all were busy, or one failed.",
+        "Reads with route=auto sent to the primary: standbys lacked a write, were unavailable or busy, or failed.",
     ),
 )

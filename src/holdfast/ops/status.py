@@ -201,7 +201,7 @@ async def read_status(cluster: ClusterClient) -> ClusterStatus:
 
 def is_healthy(forecast_input: ClusterSnapshot) -> bool:
     """Return whether the primary serves, all voters take part without an alarm, and any one node may be lost."""
-    cluster_state, reports, policy = forecast_input.register, forecast_input.reports, forecast_input.policy
+    cluster_state, reports, policy = forecast_input.cluster_state, forecast_input.reports, forecast_input.policy
     if (
         cluster_state.leader is None
         or policy.paused

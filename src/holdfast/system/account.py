@@ -1,4 +1,4 @@
-"""The operating-system user that PostgreSQL runs as: it refuses to run as root."""
+"""The operating system user that runs PostgreSQL when Holdfast runs as root."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from holdfast.model.errors import ConfigurationError, HostEnvironmentError
 
 @dataclass(frozen=True, slots=True)
 class OsUser:
-    """An entry of passwd."""
+    """A passwd entry."""
 
     name: str
     uid: int
@@ -19,9 +19,9 @@ class OsUser:
 
 
 def resolve_os_user(os_user: str | None) -> OsUser | None:
-    """Whom to run PostgreSQL as: None (ourselves) unless we are root, then ``os_user``, postgres or nobody.
+    """Return None unless running as root; otherwise ``os_user``, or by default ``postgres`` or ``nobody``.
 
-    Raises ConfigurationError for a named user that does not exist or is root, EnvironmentFault if there is nobody.
+    Raises `ConfigurationError` if ``os_user`` is root or unknown, and `HostEnvironmentError` if no default exists.
     """
     if os.geteuid() != 0:
         return None
@@ -36,6 +36,5 @@ def resolve_os_user(os_user: str | None) -> OsUser | None:
     if os_user:
         raise ConfigurationError(f"postgres.os_user = {os_user!r} does not exist: create it, or name another user")
     raise HostEnvironmentError(
-        "running as root, and there is neither a user postgres nor nobody to run PostgreSQL as: "
-        "create one and name it in postgres.os_user"
+        "running as root, but no unprivileged user was found for PostgreSQL: create one and set postgres.os_user"
     )

@@ -1,4 +1,4 @@
-"""The one clock of an agent: its event loop's, so that time-outs and time stamps never disagree."""
+"""The agent's clock. Timeouts and timestamps both use the event loop's, so that they agree."""
 
 from __future__ import annotations
 
@@ -7,13 +7,12 @@ import time
 
 
 class BootTimeLoop(asyncio.SelectorEventLoop):
-    """The loop of an agent's process: its clock never goes back and goes on while the machine sleeps."""
+    """Event loop with a monotonic clock that includes the time for which the host was suspended."""
 
     def time(self) -> float:
-        """CLOCK_BOOTTIME in seconds."""
         return time.clock_gettime(time.CLOCK_BOOTTIME)
 
 
 def monotonic_ms() -> int:
-    """Milliseconds on the running loop's clock."""
+    """Return the running loop's time in milliseconds."""
     return int(asyncio.get_running_loop().time() * 1000)

@@ -1,4 +1,4 @@
-"""Runs a command that people configured: bounded in time, killed with all it started, and told in one line."""
+"""Execution of operator-configured commands with a timeout."""
 
 from __future__ import annotations
 
@@ -14,29 +14,29 @@ _MAX_OUTPUT_BYTES = 4096
 
 @dataclass(frozen=True, slots=True)
 class CommandResult:
-    """How it ended. ``words`` are for people."""
+    """Result of a command, with a one-line message for the operator."""
 
     ok: bool
     message: str
 
 
 async def run_command(command: Sequence[str], env: Mapping[str, str], timeout_s: float, kill_ms: int) -> CommandResult:
-    """Run ``command`` with our environment and these variables; never raises for a command that fails.
+    """Run ``command`` with additional environment variables. Failures are returned, not raised.
 
-    One that is killed is gone before this returns, or its outcome says that something of it was left after ``kill_ms``.
+    On timeout its process group is killed; the message says so if any process remains after ``kill_ms``.
     """
     try:
         process = await _start(command, env, kill_ms)
     except OSError as error:
-        return CommandResult(False, f"cannot be run: {error.strerror or error}")
+        return CommandResult(False, f"could not be run: {error.strerror or error}")
     output = bytearray()
     try:
         async with asyncio.timeout(timeout_s):
             await _read_output(process, output)
             status = await process.wait()
     except TimeoutError:
-        leftover = "" if await _kill(process, kill_ms) else f"; some of it was still there {kill_ms / 1000:g} s later"
-        return CommandResult(False, f"killed after {timeout_s:g} s without an end{leftover}{_format_last_line(output)}")
+        leftover = "" if await _kill(process, kill_ms) else f"; some processes remained {kill_ms / 1000:g} s later"
+        return CommandResult(False, f"killed after {timeout_s:g} s (timeout){leftover}{_format_last_line(output)}")
     except asyncio.CancelledError:
         await _kill(process, kill_ms)
         raise
@@ -57,14 +57,14 @@ async def _start(command: Sequence[str], env: Mapping[str, str], kill_ms: int) -
     try:
         return await asyncio.shield(starting)
     except asyncio.CancelledError:
-        # It runs before it counts as started; asyncio itself would kill it then without what it has started.
+        # The process is already running, and asyncio would kill it without its children.
         with contextlib.suppress(OSError):
             await _kill(await starting, kill_ms)
         raise
 
 
 async def _kill(process: asyncio.subprocess.Process, kill_ms: int) -> bool:
-    """Kill it with its session, also what is left of that without it; whether all that held its output is gone."""
+    """Kill the process group; return whether every process that held the output pipe has exited."""
     with contextlib.suppress(ProcessLookupError, PermissionError):
         os.killpg(process.pid, signal.SIGKILL)
     try:
@@ -85,4 +85,4 @@ async def _read_output(process: asyncio.subprocess.Process, output: bytearray) -
 
 def _format_last_line(output: bytearray) -> str:
     lines = output.decode(errors="replace").strip().splitlines()
-    return f"; it said: {lines[-1].strip()}" if lines else ""
+    return f"; last output: {lines[-1].strip()}" if lines else ""

@@ -1,7 +1,6 @@
-"""Touches the server's directories on threads of their own: a file system that hangs holds up only those.
+"""File system calls on dedicated threads, so that stalled storage cannot block the HA loop.
 
-The agent's own loop must go on when the storage stalls, to say so and to fence. The default executor of a loop will not
-do: a few hanging calls take all its threads, and everything else that uses them (name resolution) hangs with them.
+The default executor is unsuitable: a few blocked calls would exhaust it and stall name resolution too.
 """
 
 from __future__ import annotations
@@ -29,17 +28,17 @@ BOOT_ID = Path("/proc/sys/kernel/random/boot_id")
 
 
 class DiskTimeoutError(PostgresError):
-    """The file system did not answer in time; what was asked may still happen."""
+    """A file system call that timed out and may still complete."""
 
 
 class DiskExecutor:
-    """At most one call for each purpose at a time: while one hangs, others for the same purpose fail at once."""
+    """Runner of one call per purpose. While a call is blocked, others with the same purpose fail immediately."""
 
     def __init__(self) -> None:
         self._in_flight: dict[str, asyncio.Future[object]] = {}
 
     async def call(self, purpose: str, function: Callable[[], T], deadline_ms: int | None) -> T:
-        """Run ``work`` on a thread; raises DiskSilent, or what ``work`` raises. None waits for as long as it takes."""
+        """Run ``function`` on a thread; raise `DiskTimeoutError` after ``deadline_ms``, unless that is None."""
         if purpose in self._in_flight:
             raise DiskTimeoutError(f"the file system has not answered an earlier call yet ({purpose})")
         loop = asyncio.get_running_loop()
@@ -47,7 +46,7 @@ class DiskExecutor:
         self._in_flight[purpose] = future  # type: ignore[assignment]
         future.add_done_callback(lambda _: self._in_flight.pop(purpose, None))
 
-        def tell(result: T | None, error: Exception | None) -> None:
+        def deliver(result: T | None, error: Exception | None) -> None:
             if future.cancelled():
                 return
             if error is not None:
@@ -57,14 +56,14 @@ class DiskExecutor:
 
         def run() -> None:
             result: T | None = None
-            error: Exception | None = RuntimeError(f"a bug below ({purpose}): the thread's own words are in the log")
+            error: Exception | None = RuntimeError(f"unexpected error in a disk thread ({purpose}); see the log")
             try:
                 result, error = function(), None
             except (OSError, ValueError, HoldfastError, psutil.Error) as expected:
                 error = expected
             finally:
-                with contextlib.suppress(RuntimeError):  # the loop has ended meanwhile
-                    loop.call_soon_threadsafe(tell, result, error)
+                with contextlib.suppress(RuntimeError):  # the loop is closed
+                    loop.call_soon_threadsafe(deliver, result, error)
 
         threading.Thread(target=run, name=f"disk-{purpose}", daemon=True).start()
         try:
@@ -79,13 +78,12 @@ class DiskExecutor:
 
 
 def _discard_result(future: asyncio.Future[T]) -> None:
-    """Nobody waits for it any more."""
     if not future.cancelled():
         future.exception()
 
 
 def write_probe(side_dir: Path) -> None:
-    """A small write brought to the disk, beside the data directory; what it takes is what the storage takes."""
+    """Write and fsync one block next to the data directory, to measure storage latency."""
     descriptor = os.open(side_dir / _PROBE_FILE, os.O_WRONLY | os.O_CREAT | os.O_NOFOLLOW, 0o600)
     try:
         os.pwrite(descriptor, b"\0" * _PROBE_BYTES, 0)
@@ -95,13 +93,12 @@ def write_probe(side_dir: Path) -> None:
 
 
 def remove_probe(side_dir: Path) -> None:
-    """Take the file of the small write away."""
     (side_dir / _PROBE_FILE).unlink(missing_ok=True)
     sync_directory(side_dir)
 
 
 def read_disk_space(directory: Path) -> DiskSpace | None:
-    """Room on the file system of a directory; None if there is no such directory."""
+    """Return the space on a directory's file system, or None if it cannot be read."""
     try:
         fs_stat, device = os.statvfs(directory), os.stat(directory).st_dev
         boot_id = BOOT_ID.read_text().strip()
@@ -112,9 +109,9 @@ def read_disk_space(directory: Path) -> DiskSpace | None:
 
 
 def read_completed_writes(device: int) -> int | None:
-    """How many writes and flushes a block device has completed; None for what is none (network, overlay, btrfs...).
+    """Return a block device's completed writes and flushes; None without one (network, overlay, Btrfs).
 
-    The kernel tells from memory (Documentation/admin-guide/iostats.rst), also while the device does not answer.
+    The counters can be read while the device is stalled (Documentation/admin-guide/iostats.rst).
     """
     try:
         counts = Path(f"/sys/dev/block/{os.major(device)}:{os.minor(device)}/stat").read_text().split()
@@ -124,7 +121,7 @@ def read_completed_writes(device: int) -> int | None:
 
 
 def read_pressure() -> ResourcePressure | None:
-    """Waits for resources on this machine; None where the kernel does not tell (before 4.20, or without PSI)."""
+    """Return pressure stall information, or None if the kernel has none."""
     try:
         averages = [
             _parse_some_avg10(Path("/proc/pressure", resource).read_text()) for resource in ("cpu", "io", "memory")
@@ -135,5 +132,5 @@ def read_pressure() -> ResourcePressure | None:
 
 
 def _parse_some_avg10(text: str) -> float:
-    """The ten-second average of "some" (Documentation/accounting/psi.rst)."""
+    """Return the ten-second average of "some" (Documentation/accounting/psi.rst)."""
     return float(text.split("avg10=", 1)[1].split()[0])

@@ -1,4 +1,4 @@
-"""Files made for the server: written durably, owned by the user that the server runs as."""
+"""Atomic and durable file operations, with ownership for the PostgreSQL user."""
 
 from __future__ import annotations
 
@@ -69,7 +69,7 @@ def get_default_mode() -> int:
 
 
 def write_if_changed(path: Path, data: str, owner: OsUser | None, mode: int = 0o600) -> bool:
-    """``write_atomically`` unless the file already says that; returns whether it wrote."""
+    """Replace ``path`` atomically if its content differs; return whether it did."""
     try:
         if path.read_bytes() == data.encode():
             return False
@@ -80,7 +80,7 @@ def write_if_changed(path: Path, data: str, owner: OsUser | None, mode: int = 0o
 
 
 def remove_durably(path: Path) -> bool:
-    """Remove a file; returns whether there was one."""
+    """Remove a file; return whether it existed."""
     try:
         path.unlink()
     except FileNotFoundError:
@@ -90,7 +90,7 @@ def remove_durably(path: Path) -> bool:
 
 
 def make_directory(path: Path, owner: OsUser | None, mode: int = 0o700) -> None:
-    """Make a directory, and the missing ones above it, for ``owner``; one that exists is left as it is."""
+    """Create a directory and its missing parents for ``owner``. Existing ones are not changed."""
     if path.is_dir():
         return
     if not path.parent.is_dir():
@@ -103,7 +103,6 @@ def make_directory(path: Path, owner: OsUser | None, mode: int = 0o700) -> None:
 
 
 def sync_file(path: Path) -> None:
-    """Bring one file's content to the disk."""
     descriptor = os.open(path, os.O_RDWR)
     try:
         os.fsync(descriptor)
@@ -112,7 +111,6 @@ def sync_file(path: Path) -> None:
 
 
 def sync_directory(path: Path) -> None:
-    """Bring a directory's entries to the disk."""
     descriptor = os.open(path, os.O_RDONLY | os.O_DIRECTORY)
     try:
         os.fsync(descriptor)

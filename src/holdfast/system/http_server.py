@@ -70,7 +70,7 @@ def read_token_file(path: Path, setting: str) -> str:
         reason = error.strerror if isinstance(error, OSError) else "it is not text"
         raise ConfigurationError(f"{setting}: cannot read {path} ({reason})") from error
     if not token:
-        raise ConfigurationError(f"{setting}: {path} is empty: put a token there")
+        raise ConfigurationError(f"{setting}: {path} is empty: write a token into it")
     return token
 
 

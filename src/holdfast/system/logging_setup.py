@@ -1,4 +1,4 @@
-"""Structured logs, configured once per process."""
+"""Configuration of structured logging."""
 
 from __future__ import annotations
 
@@ -16,10 +16,9 @@ _DRAIN_TIMEOUT_S = 2.0
 
 
 class BackgroundWriter:
-    """Writes on a thread of its own: a disk that hangs below the log must not hold up an agent that has to say so.
+    """Stream written by a separate thread, so that a stalled log disk cannot block the agent.
 
-    What does not fit into the queue meanwhile is dropped, and what meets a full disk, too; their number is told when it
-    goes on.
+    Lines are dropped if the queue or the disk is full; their number is logged afterwards.
     """
 
     def __init__(self, stream: TextIO, limit: int = MAX_QUEUED_LINES) -> None:
@@ -32,7 +31,6 @@ class BackgroundWriter:
         atexit.register(self.drain)
 
     def write(self, text: str) -> int:
-        """Take it; returns at once."""
         self._idle.clear()
         try:
             self._queue.put_nowait(text)
@@ -41,10 +39,10 @@ class BackgroundWriter:
         return len(text)
 
     def flush(self) -> None:
-        """The thread does that."""
+        """Do nothing; the thread flushes."""
 
     def drain(self, timeout_s: float = _DRAIN_TIMEOUT_S) -> None:
-        """Wait until everything is written, at most that long."""
+        """Wait until the queue is empty, or at most ``timeout_s``."""
         self._idle.wait(timeout_s)
 
     def _run(self) -> None:
@@ -64,7 +62,7 @@ class BackgroundWriter:
 
 
 def configure_process_logs(**context: Any) -> None:
-    """Log to standard error: JSON lines, or for people if that is a terminal. ``context`` goes into every line."""
+    """Log to standard error, as JSON lines unless it is a terminal. ``context`` is added to every line."""
     is_terminal = sys.stderr.isatty()
     structlog.configure(
         processors=[
@@ -80,12 +78,12 @@ def configure_process_logs(**context: Any) -> None:
         cache_logger_on_first_use=True,
     )
     structlog.contextvars.bind_contextvars(**context)
-    # What strangers send to an HTTP port is answered, not logged with a traceback each.
+    # Malformed HTTP requests must not fill the log with tracebacks.
     logging.getLogger("aiohttp.server").setLevel(logging.CRITICAL)
 
 
 def configure_quiet_logs() -> None:
-    """For commands that talk to people: they say themselves what is worth saying; only errors go to standard error."""
+    """Log only errors, for interactive commands."""
     structlog.configure(
         wrapper_class=structlog.make_filtering_bound_logger(logging.ERROR),
         logger_factory=structlog.PrintLoggerFactory(sys.stderr),

@@ -13,22 +13,19 @@ LISTEN_BACKLOG: Final = 4096
 
 
 async def resolve(host: str, port: int) -> list[tuple[int, Any]]:
-    """Families and addresses of a host; raises OSError.
-
-    One that is written as numbers is not looked up, which would take a thread.
-    """
+    """Return the families and addresses of a host; raise OSError. A numeric address needs no resolver thread."""
     with contextlib.suppress(ValueError):
         return [(socket.AF_INET if ipaddress.ip_address(host).version == 4 else socket.AF_INET6, (host, port))]
     loop = asyncio.get_running_loop()
     try:
         addresses = await loop.getaddrinfo(host, port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE)
-    except UnicodeError as error:  # two dots in a row, say
-        raise OSError(f"{host} is no name of a host") from error
+    except UnicodeError as error:  # for example, an empty label
+        raise OSError(f"{host} is not a valid host name") from error
     return list(dict.fromkeys((family, address) for family, _, _, _, address in addresses))
 
 
 async def listen(host: str, port: int, backlog: int) -> list[socket.socket]:
-    """Listening sockets on all addresses of a host; raises OSError."""
+    """Return listening sockets for all addresses of a host; raise OSError."""
     sockets: list[socket.socket] = []
     try:
         for family, address in await resolve(host, port):

@@ -39,7 +39,7 @@ class PendingConnections:
     """
 
     def __init__(self, name: str, capacity: Callable[[], int], grace_s: Callable[[], float] = lambda: 0.0) -> None:
-        """A connection is not replaced within ``grace_s`` of entering a stage. ``name`` is used in the log."""
+        """Protect each connection for ``grace_s`` after it enters a stage. ``name`` is used in the log."""
         self._name = name
         self._capacity = capacity
         self._grace_s = grace_s

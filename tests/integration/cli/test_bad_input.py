@@ -140,7 +140,7 @@ def test_words_that_are_no_command() -> None:
         (None, ("No such file",)),
         (b"\xff\xfe", ("not a text file",)),
         (b"[store\n", ("not valid TOML",)),
-        (b"[storage]\n", ("unknown setting storage", "known here: ")),
+        (b"[storage]\n", ("unknown setting storage", "the closest setting is ")),
         (b"[store]\nendpoints = 3\n", ("setting dcs.endpoints",)),
         (b"[store]\nendpoints = ['localhost:2379']\n", ("dcs.endpoints", "http://host:2379")),
         (b"[timeouts]\nsilence_ms = 'long'\n", ("timeouts.unreachable_timeout_ms", "whole number")),

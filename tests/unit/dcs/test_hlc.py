@@ -114,7 +114,7 @@ def test_a_clock_that_was_set_back_goes_on_where_it_was() -> None:
 def test_a_stamp_is_read_as_it_was_written() -> None:
     assert HlcTimestamp.parse(str(HlcTimestamp(START_US, 7))) == HlcTimestamp(START_US, 7)
     for wrong in ("", "1", "+1", "1+", "-1+0", "1+x", "1" * 50 + "+0", "\u0661+0"):
-        with pytest.raises(StoredStateError, match="hybrid clock"):
+        with pytest.raises(StoredStateError, match="hybrid logical clock"):
             HlcTimestamp.parse(wrong)
 
 

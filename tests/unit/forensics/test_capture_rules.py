@@ -216,5 +216,5 @@ def test_a_manifest_is_read_back_and_a_torn_line_is_none() -> None:
     assert CaptureManifest.from_json(made.to_json()) == made
     assert made.missing_items == ()
     assert file_from_json(b'{"path": "data/PG_VER') is None
-    with pytest.raises(StoredStateError, match="manifest of a capture"):
+    with pytest.raises(StoredStateError, match="capture manifest"):
         CaptureManifest.from_json(b"{}")

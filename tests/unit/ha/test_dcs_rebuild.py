@@ -79,28 +79,28 @@ def test_a_silent_agent_is_named_and_may_be_ignored_with_its_risk() -> None:
     silent = {**ALL, "n3": None}
     assert "n3: its agent does not answer" in refused(silent)
     assert "--ignore n3" in refused(silent)
-    assert "nothing acknowledged is lost" in recovered(silent, None, "n3").risks[0]
+    assert "no acknowledged commit is lost" in recovered(silent, None, "n3").risks[0]
     both = {**ALL, "n2": None, "n3": None}
-    assert "is lost for good" in recovered(both, None, "n2", "n3").risks[0]
+    assert "acknowledged commits are lost" in recovered(both, None, "n2", "n3").risks[0]
     without_leader = {**ALL, "n1": None}
-    assert "is lost for good" in recovered(without_leader, None, "n1").risks[0]
+    assert "acknowledged commits are lost" in recovered(without_leader, None, "n1").risks[0]
     assert recovered(ALL).risks == ()
 
 
 def test_what_cannot_be_told_is_refused() -> None:
-    assert "where its log ends is not known yet" in refused({**ALL, "n2": node(N2, position=None)})
-    assert "wait until that has ended" in refused({**ALL, "n2": node(N2, progress="copying 40%")})
+    assert "its end of WAL is not known yet" in refused({**ALL, "n2": node(N2, position=None)})
+    assert "wait until it completes" in refused({**ALL, "n2": node(N2, progress="copying 40%")})
     assert "disagree on the cluster_id" in refused({**ALL, "n2": node(N2, cluster_id="another")})
     assert "there is no such node" in refused(ALL, None, "n9")
     empty = replace(node(N1, position=None), member=None)
-    assert "nothing to recover" in refused({"n1": empty, "n2": empty, "n3": empty})
+    assert "no responding agent has a data directory" in refused({"n1": empty, "n2": empty, "n3": empty})
 
 
 def test_a_register_in_force_is_left_alone_and_an_older_one_is_replaced() -> None:
     sound = {name: replace(r, alarm=None) for name, r in ALL.items() if r is not None}
-    assert "is in force: nothing to do" in refused({**sound}, register(4, EpochPhase.ELECTING))
+    assert "is valid: nothing to do" in refused({**sound}, register(4, EpochPhase.ELECTING))
     old = recovered(ALL, register(2, EpochPhase.ELECTING))
     assert old.cluster_state.epoch == 5
-    assert old.reasons[0] == "the store's register is of epoch 2"
+    assert old.reasons[0] == "the cluster state in etcd has epoch 2"
     ahead = recovered(ALL, register(9, EpochPhase.ELECTING))
     assert ahead.cluster_state.epoch == 10

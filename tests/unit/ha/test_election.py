@@ -139,7 +139,7 @@ def test_a_limping_cluster_is_not_turned_into_a_blocked_one() -> None:
     rule, (waits,) = rule_and_actions(o)
     assert rule == "epoch.leader-failed"
     assert isinstance(waits, a.ReportWait)
-    assert "nobody can take over safely" in waits.reason
+    assert "no node can be promoted safely" in waits.reason
 
 
 def test_votes_for_another_epoch_or_from_strangers_do_not_count() -> None:

@@ -44,7 +44,7 @@ def test_a_second_loss_that_nobody_could_confirm() -> None:
 def test_a_silent_agent_stands_in_the_way() -> None:
     found = look({**WHOLE, "n3": None})
     assert found.on_primary_loss.candidate is None
-    assert "1 of the 2 members of the quorum could join, and 2 must" in found.on_primary_loss.reason
+    assert "1 of the 2 synchronous standbys could join the election, but 2 are needed" in found.on_primary_loss.reason
     assert "n3: its agent does not answer" in found.on_primary_loss.blockers
     by_node = {loss.node: loss for loss in found.on_standby_loss}
     assert not by_node["n2"].writes_continue
@@ -55,7 +55,7 @@ def test_what_stands_in_the_way_is_named() -> None:
     sick = replace(WHOLE["n2"] or LEADING, dcs_connected=False, streaming=False, health=full)
     obstacles = look({**WHOLE, "n2": sick}).on_primary_loss.blockers
     assert obstacles[:3] == (
-        "n2: cannot reach the store",
+        "n2: cannot reach etcd",
         "n2: does not stream (standby)",
         "n2: its data disk is nearly full",
     )
@@ -71,7 +71,7 @@ def test_local_commits_may_lose_what_the_candidate_lacks() -> None:
     behind: dict[str, NodeReport | None] = {**WHOLE, "n3": report(N3, position=at(1, 470))}
     takeover = look(behind, degraded, loose).on_primary_loss
     assert (takeover.candidate, takeover.rpo_bytes) == ("n2", 20)
-    assert any("until the lease ends" in words for words in takeover.blockers)
+    assert any("until the lease expires" in words for words in takeover.blockers)
     tight = Policy(durability=Durability.ASYNCHRONOUS, max_failover_lag_bytes=10)
     assert look(behind, degraded, tight).on_primary_loss.candidate is None
 
@@ -79,9 +79,9 @@ def test_local_commits_may_lose_what_the_candidate_lacks() -> None:
 def test_what_policy_asks_for_first_is_told() -> None:
     careful = Policy(promotion=PromotionMode.APPROVED, paused=True)
     takeover = look(WHOLE, policy=careful).on_primary_loss
-    assert "the policy asks for approval: a failover waits for `holdfast approve`" in takeover.blockers
+    assert "the policy requires approval: a failover waits for `holdfast approve`" in takeover.blockers
     assert takeover.candidate is None
-    assert takeover.reason == "the cluster is paused by policy: nobody would take over before `holdfast resume`"
+    assert takeover.reason == "the cluster is paused by policy: there is no failover until `holdfast resume`"
 
 
 def test_nobody_takes_over_when_too_few_are_left_to_agree() -> None:
@@ -116,7 +116,7 @@ def test_while_the_primary_is_lost_it_is_told_who_can_take_over() -> None:
     agreed = {**alone, "n3": replace(alone["n3"] or LEADING, health_status=lost)}
     found = look(agreed, policy=Policy(promotion=PromotionMode.APPROVED))
     assert (found.primary_failure, found.on_primary_loss.candidate, found.on_standby_loss) == ("unreachable", "n3", ())
-    assert found.on_primary_loss.blockers == ("the policy asks for approval: a failover waits for `holdfast approve`",)
+    assert found.on_primary_loss.blockers == ("the policy requires approval: a failover waits for `holdfast approve`",)
 
 
 def test_while_nobody_serves_there_is_nothing_to_foretell() -> None:

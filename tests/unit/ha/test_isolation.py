@@ -78,12 +78,12 @@ def test_the_next_failure_lets_the_node_in_at_once_and_it_may_lead_again() -> No
     opened = seen_by_n1(cluster_state=served_by_n2().open_epoch())
     assert update_leadership_history(loss, opened) == loss
     assert decide_access_level(loss, opened) is AccessLevel.UNRESTRICTED
-    assert "an epoch is open" in explain_isolation_end(opened)
+    assert "a failover is in progress" in explain_isolation_end(opened)
     again = served_by(N1, 3, BOTH)
     leads = seen_by_n1(cluster_state=again, server=primary(3, 200), stopped_end_of_wal=None)
     assert update_leadership_history(loss, leads) == LeadershipHistory(was_leader=True)
     assert decide_access_level(loss, leads) is AccessLevel.UNRESTRICTED
-    assert explain_isolation_end(leads) == "it leads again"
+    assert explain_isolation_end(leads) == "it is the primary again"
 
 
 @pytest.mark.parametrize(

@@ -50,8 +50,8 @@ def test_what_passes_by_itself_is_no_impasse() -> None:
     [
         ({"n2": without_data(N2), "n3": WELL["n3"]}, ("n1", "n2"), "n2 has lost its data directory"),
         ({"n2": report(replace(N2, incarnation="0000000a"), health_status=LOST), "n3": WELL["n3"]},
-         ("n1", "n2"), "n2 has another data directory"),
-        ({"n2": WELL["n2"], "n3": report(N3, alarm="x", health_status=LOST)}, ("n1", "n3"), "n3 is not fit"),
+         ("n1", "n2"), "n2 has a different data directory"),
+        ({"n2": WELL["n2"], "n3": report(N3, alarm="x", health_status=LOST)}, ("n1", "n3"), "n3 cannot join"),
         ({"n2": WELL["n2"], "n3": None}, ("n1", "n3"), "2 of 3 voters must agree that n1 is lost, and 1 can be asked"),
     ],
 )  # fmt: skip
@@ -62,7 +62,7 @@ def test_who_is_missing_for_a_failover(
     assert found is not None
     assert found.missing_nodes == away
     assert words in str(found)
-    assert "bring back, with its data: n1" in found.hint
+    assert "restart with its existing data: n1" in found.hint
 
 
 def test_a_directory_that_was_replaced_cannot_come_back() -> None:
@@ -87,7 +87,7 @@ def test_a_candidate_whom_nobody_could_confirm() -> None:
     beside = without_data(N1)
     found = look({"n1": beside, "n2": WELL["n2"]}, pair)
     assert found is not None
-    assert "n2 could lead, and another node must confirm" in found.message
+    assert "n2 could be promoted, but another node must confirm" in found.message
     assert "durability=degrading" in found.hint
     assert look({"n1": beside, "n2": WELL["n2"]}, pair, DEGRADING) is None
 
@@ -99,7 +99,7 @@ def test_a_candidate_that_is_promoted_and_alone_is_not_called_unfit() -> None:
     found = look({"n2": promoted}, pair)
     assert found is not None
     assert found.missing_nodes == ("n1",)
-    assert "n2 could lead, and another node must confirm" in found.message
+    assert "n2 could be promoted, but another node must confirm" in found.message
 
 
 def test_a_witness_is_started_again_and_has_no_data() -> None:
@@ -108,13 +108,13 @@ def test_a_witness_is_started_again_and_has_no_data() -> None:
     found = look({"n1": None, "n2": WELL["n2"], "w1": None}, pair, DEGRADING)
     assert found is not None
     assert found.missing_nodes == ("n1", "w1")
-    assert found.hint == "bring back, with its data: n1, or start the witness w1 again"
+    assert found.hint == "restart with its existing data: n1, or start the witness w1 again"
 
 
 def test_it_says_how_many_of_the_voters_will_do() -> None:
     found = look({"n1": None, "n2": WELL["n2"], "n3": None})
     assert found is not None
-    assert found.hint == "bring back, with its data: n1, n3 (1 of them will do)"
+    assert found.hint == "restart with its existing data: n1, n3 (at least 1 of them)"
 
 
 def test_writes_that_wait_for_standbys() -> None:

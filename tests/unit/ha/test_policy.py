@@ -77,14 +77,14 @@ def test_a_policy_must_suit_the_cluster() -> None:
     assert validate_policy(DEFAULT_POLICY, VOTERS) == []
     assert "there is no such node" in validate_policy(Policy(nodes={"n7": NodeTags()}), VOTERS)[0]
     not_promotable = {name: NodeTags(promotable=False) for name in ("n2", "n3")}
-    assert "nobody could take over" in validate_policy(Policy(nodes=not_promotable), VOTERS)[0]
+    assert "needs at least two promotable nodes" in validate_policy(Policy(nodes=not_promotable), VOTERS)[0]
     reporting = {"n3": NodeTags(promotable=False)}
     assert "only n1 and n2 would lead or confirm" in validate_policy(Policy(nodes=reporting), VOTERS)[0]
     assert validate_policy(Policy(nodes=reporting), (*VOTERS, "n4")) == []
     assert validate_policy(Policy(nodes=reporting, durability=Durability.DEGRADING), VOTERS) == []
     assert validate_policy(DEFAULT_POLICY, ("n1", "n2")) == []
     assert (
-        "would stop all writes at the loss of one node: at most 1"
+        "would block all writes if one node failed: use at most 1"
         in validate_policy(Policy(synchronous_node_count=2), VOTERS)[0]
     )
     assert validate_policy(Policy(synchronous_node_count=2, durability=Durability.DEGRADING), VOTERS) == []

@@ -65,7 +65,7 @@ REGISTERS = {
 @pytest.mark.parametrize(("situation", "duty"), list(product(ObservedState, GoalState)))
 def test_every_pair_asks_for_actions_or_is_refused(situation: ObservedState, duty: GoalState) -> None:
     if (situation, duty) not in STATE_TABLE:
-        with pytest.raises(ProtocolViolationError, match=f"{situation.value} and asked to {duty.value}"):
+        with pytest.raises(ProtocolViolationError, match=f"{situation.value} and goal state {duty.value}"):
             get_rule(situation, duty)
         return
     o = observation(

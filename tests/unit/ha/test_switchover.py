@@ -24,13 +24,13 @@ def test_one_that_raises_an_alarm_or_is_cut_off_from_the_store_is_refused() -> N
         "n2 raises an alarm: the register is older than this node's promise",
     )
     cut_off = leading(peers={"n2": peer(N2, dcs_connected=False), "n3": peer(N3)})
-    assert select_switchover_target(cut_off, "n2") == (None, "n2 cannot reach the store, so it could not take over")
+    assert select_switchover_target(cut_off, "n2") == (None, "n2 cannot reach etcd, so it could not take over")
 
 
 def test_what_would_be_done_names_both_sides_and_the_bounds() -> None:
     told = describe_switchover_steps(leading(), "n2")
-    assert "n1 stops in good order while n2 still streams, within 5000 ms" in told[3]
-    assert "n1 starts again and goes on leading" in told[-1]
+    assert "n1 shuts down within 5000 ms while n2 is still streaming" in told[3]
+    assert "n1 restarts and remains the primary" in told[-1]
 
 
 def test_one_that_fell_silent_is_refused_although_it_seems_to_stream() -> None:
@@ -45,5 +45,5 @@ def test_one_that_fell_silent_is_refused_although_it_seems_to_stream() -> None:
     )
     assert select_switchover_target(silent, None) == (
         None,
-        "only one standby streams: after the switchover nobody could confirm a commit",
+        "only one standby streams: after the switchover no standby could confirm a commit",
     )

@@ -110,9 +110,9 @@ def test_a_switchover_needs_a_close_standby_and_another_to_confirm() -> None:
     behind = replace(o, server=replace(far, position=replace(far.position, lsn=Lsn(1 << 30))))  # type: ignore[type-var]
     assert "bytes behind" in select_switchover_target(behind, "n3")[1]
     alone, _ = leader(BOTH, BOTH, N2)
-    assert "nobody could confirm" in select_switchover_target(alone, "n2")[1]
-    assert "not a member that streams" in select_switchover_target(alone, "n3")[1]
-    assert "ask the primary's agent" in select_switchover_target(observation(), None)[1]
+    assert "no standby could confirm" in select_switchover_target(alone, "n2")[1]
+    assert "not a streaming member" in select_switchover_target(alone, "n3")[1]
+    assert "send the request to the primary's agent" in select_switchover_target(observation(), None)[1]
 
 
 def test_a_closed_leader_may_take_in_who_could_open_it() -> None:

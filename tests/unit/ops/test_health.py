@@ -52,7 +52,7 @@ def test_warning_and_overload_leave_cluster_healthy() -> None:
 
 
 def test_asynchronous_cluster_needs_a_candidate_but_tolerates_momentary_lag() -> None:
-    state = replace(HEALTHY.register, committed=LeaderConfiguration(N1, 1, Quorum(BOTH.members, 0)))
+    state = replace(HEALTHY.cluster_state, committed=LeaderConfiguration(N1, 1, Quorum(BOTH.members, 0)))
     policy = DEFAULT_POLICY.with_changes({"durability": "asynchronous"})
     assert is_healthy(ClusterSnapshot(state, REPORTS, policy))
     barred = policy.with_changes({"nodes": {name: {"promotable": False} for name in ("n2", "n3")}})

@@ -147,7 +147,7 @@ def test_what_can_be_a_token(token: str) -> None:
     ("token", "says"),
     [
         ("", "empty"),
-        ("x" * (MAX_APP_TOKEN_LENGTH + 1), "201 characters, and a token at most 200"),
+        ("x" * (MAX_APP_TOKEN_LENGTH + 1), "201 characters, but the maximum is 200"),
         ("ü", "ASCII"),
         ("a\n", "ASCII"),
     ],

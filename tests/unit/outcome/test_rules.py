@@ -393,10 +393,10 @@ def test_transaction_ids(text: str) -> None:
 @pytest.mark.parametrize(
     ("text", "words"),
     [
-        ("", "is no transaction id"), ("-5", "is no transaction id"), ("0x10", "is no transaction id"),
-        ("7.0", "is no transaction id"), ("٣", "is no transaction id"), (" 7", "is no transaction id"),
+        ("", "is not a transaction ID"), ("-5", "is not a transaction ID"), ("0x10", "is not a transaction ID"),
+        ("7.0", "is not a transaction ID"), ("٣", "is not a transaction ID"), (" 7", "is not a transaction ID"),
         ("18446744073709551616", "more than 64 bits"), ("9" * 5000, "more than 64 bits"),
-        ("0", "never given"), ("2", "never given"), ("4294967296", "never given"),
+        ("0", "reserved"), ("2", "reserved"), ("4294967296", "reserved"),
     ],
 )  # fmt: skip
 def test_what_is_no_transaction_id_is_refused(text: str, words: str) -> None:
@@ -408,7 +408,7 @@ def test_what_is_no_transaction_id_is_refused(text: str, words: str) -> None:
 
 @pytest.mark.parametrize("text", ["", "0", "-1", "two", "1.5", "2147483648", "9" * 5000])
 def test_what_is_no_epoch_is_refused(text: str) -> None:
-    with pytest.raises(ConfigurationError, match=r"epoch .* is none: give the number"):
+    with pytest.raises(ConfigurationError, match=r"epoch .* is invalid: give the number"):
         parse_epoch(text)
 
 
@@ -420,5 +420,5 @@ def test_an_id_of_32_bits_is_widened_to_the_nearest(near: int, offset: int) -> N
 
 
 def test_an_answer_that_cannot_be_read() -> None:
-    with pytest.raises(StoredStateError, match="an outcome cannot be read"):
+    with pytest.raises(StoredStateError, match="the outcome result cannot be read"):
         OutcomeResult.from_json(b"{}")

@@ -253,7 +253,7 @@ async def test_connecting_tries_every_address_and_says_why_not() -> None:
     listening.close()
     with pytest.raises(ConnectionRefusedError):
         await connect("127.0.0.1", port)
-    with pytest.raises(OSError, match="no name of a host"):
+    with pytest.raises(OSError, match="not a valid host name"):
         await connect("two..dots", port)
 
 

@@ -56,7 +56,7 @@ def life(tmp_path: Path) -> Iterator[Life]:
 async def test_one_that_does_not_end_is_killed_with_all_it_started(life: Life, tmp_path: Path) -> None:
     script = f"exec 9> {tmp_path}/life; sleep 600 & echo begun >&9; wait"
     outcome = await run_command(["sh", "-c", script], {}, 3, KILL_MS)
-    assert outcome.message.startswith("killed after 3 s without an end")
+    assert outcome.message.startswith("killed after 3 s (timeout)")
     assert await life.read() == b"begun\n"
     assert await life.read() == b""
 
@@ -65,7 +65,7 @@ async def test_what_outlives_the_command_is_killed_too(life: Life, tmp_path: Pat
     """It is gone itself; what it left behind in its session still holds its output."""
     script = f"exec 9> {tmp_path}/life; sleep 600 & echo begun >&9"
     outcome = await run_command(["sh", "-c", script], {}, 3, KILL_MS)
-    assert outcome.message == "killed after 3 s without an end"
+    assert outcome.message == "killed after 3 s (timeout)"
     assert await life.read() == b"begun\n"
     assert await life.read() == b""
 
@@ -74,7 +74,7 @@ async def test_what_left_its_session_is_not_waited_for_for_ever(life: Life, tmp_
     script = f"exec 9> {tmp_path}/life; setsid sh -c 'echo $$ >&9; exec sleep 600' & wait"
     outcome = await run_command(["sh", "-c", script], {}, 3, 100)
     left = int(await life.read())
-    assert outcome.message == "killed after 3 s without an end; some of it was still there 0.1 s later"
+    assert outcome.message == "killed after 3 s (timeout); some processes remained 0.1 s later"
     os.kill(left, signal.SIGKILL)
     assert await life.read() == b""
 
