@@ -243,13 +243,13 @@ async def test_the_barrier_holds_sessions_from_before_the_promotion(lab: Lab) ->
 
 async def test_promote_refuses_what_would_break_the_protocol(lab: Lab) -> None:
     primary = await lab.primary()
-    with pytest.raises(PostgresError, match="leads timeline 1"):
+    with pytest.raises(PostgresError, match="already primary on timeline 1"):
         await primary.promote(2)
     with pytest.raises(PostgresError, match="primary"):
         await primary.stop_streaming()
     standby, _ = await lab.standby("b")
     (lab.data_dir("b") / "pg_wal" / "00000009.history").write_text("1\t0/3000000\tx\n")
-    with pytest.raises(PostgresError, match="timeline 9 exists already"):
+    with pytest.raises(PostgresError, match="timeline 9 already exists"):
         await standby.promote(9)
 
 

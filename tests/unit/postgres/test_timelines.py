@@ -42,7 +42,7 @@ def test_history_is_read(wal: Path) -> None:
 
 
 def test_the_first_timeline_is_there_without_a_file(wal: Path) -> None:
-    with pytest.raises(PostgresError, match="timeline 1 exists already"):
+    with pytest.raises(PostgresError, match="timeline 1 already exists"):
         write_placeholders(wal, 1, None, archived=False)
 
 
@@ -54,7 +54,7 @@ def test_placeholders_fill_only_the_gaps(wal: Path) -> None:
     assert (wal / "archive_status" / "00000005.history.ready").exists()
     assert read_history(wal, 5) is None
     assert write_placeholders(wal, 7, None, archived=True) == []
-    with pytest.raises(PostgresError, match="timeline 6 exists already"):
+    with pytest.raises(PostgresError, match="timeline 6 already exists"):
         write_placeholders(wal, 6, None, archived=False)
 
 
