@@ -31,15 +31,15 @@ cdef inline bint has_prefix_at(bytes data, bytes word, Py_ssize_t start) noexcep
 
 cdef inline bytes replace_name(bytes data, Py_ssize_t message_start, Py_ssize_t name_start, Py_ssize_t name_end, bytes name):
     cdef Py_ssize_t size = PyBytes_GET_SIZE(data), more = PyBytes_GET_SIZE(name)
-    cdef long long length = read_header(data, message_at)[1] + more - (name_end - name_at)
+    cdef long long length = read_header(data, message_start)[1] + more - (name_end - name_start)
     cdef const char* old = PyBytes_AS_STRING(data)
-    cdef bytes made = PyBytes_FromStringAndSize(NULL, size + more - (name_end - name_at))
+    cdef bytes made = PyBytes_FromStringAndSize(NULL, size + more - (name_end - name_start))
     cdef char* new = PyBytes_AS_STRING(made)
-    memcpy(new, old, name_at)
-    memcpy(new + name_at, PyBytes_AS_STRING(name), more)
-    memcpy(new + name_at + more, old + name_end, size - name_end)
-    new[message_at + 1], new[message_at + 2] = <char>(length >> 24), <char>(length >> 16)
-    new[message_at + 3], new[message_at + 4] = <char>(length >> 8), <char>length
+    memcpy(new, old, name_start)
+    memcpy(new + name_start, PyBytes_AS_STRING(name), more)
+    memcpy(new + name_start + more, old + name_end, size - name_end)
+    new[message_start + 1], new[message_start + 2] = <char>(length >> 24), <char>(length >> 16)
+    new[message_start + 3], new[message_start + 4] = <char>(length >> 8), <char>length
     return made
 
 
