@@ -49,7 +49,7 @@ with atheris.instrument_imports(include=["holdfast.pgwire", "holdfast.sql", "hol
     from holdfast.model.errors import ProtocolViolationError
     from holdfast.pgwire import messages as m
     from holdfast.pgwire.startup import pop_startup_packet
-    from tests.support.proxy.session_harness import World
+    from tests.support.proxy.session_harness import SessionHarness
 
 MAX_INPUT_BYTES = 400
 MAX_MEMORY_GROWTH = 1.2
@@ -89,18 +89,20 @@ class SessionFuzzer:
 
     def __init__(self, side: str) -> None:
         self._side = side
-        self._worlds = [World(pooling, fast=fast) for pooling in ("session", "transaction") for fast in (True, False)]
+        self._worlds = [
+            SessionHarness(pooling, fast=fast) for pooling in ("session", "transaction") for fast in (True, False)
+        ]
 
-    def _feed(self, world: World, data: bytes) -> None:
+    def _feed(self, world: SessionHarness, data: bytes) -> None:
         if self._side == "client":
             world.send(data, 0)
         else:
             world.say(data)
 
-    def _inject_event(self, world: World, which: int) -> None:
+    def _inject_event(self, world: SessionHarness, which: int) -> None:
         """What may happen to any session meanwhile."""
         events: tuple[Callable[[], None], ...] = (
-            world.lose, world.attach, world.cancel, world.cancelled, world.let_go, world.look, world.give_up,
+            world.lose, world.attach, world.cancel, world.cancelled, world.let_go, world.fall_back, world.give_up,
             lambda: world.busy(True), lambda: world.busy(False),
         )  # fmt: skip
         events[which % len(events)]()
@@ -118,21 +120,21 @@ class SessionFuzzer:
             elif opcode < 160:
                 world.send(m.query(QUERIES[opcode % len(QUERIES)]), 0)
             elif opcode < 230:
-                world.heard()
+                world.observe()
                 world.answer(100 if opcode < 210 else 1 + opcode % 100)
             else:
                 self._inject_event(world, opcode)
         await self._finish_session(world)
 
-    async def _finish_session(self, world: World) -> None:
+    async def _finish_session(self, world: SessionHarness) -> None:
         world.leave()
         for backend in world.backends:
             backend.connection.connection_lost(None)
         await asyncio.sleep(0)
-        limiter, pool = world.lane.admission.limiter, world.relay.pool
-        leaks = {"in_flight": limiter.in_flight, "waiting": limiter.waiting, "orphans": len(world.lane.orphans)}
-        leaks["in line"] = 0 if pool is None else pool.waiting_count
-        leaks["on trial"] = int(world.relay._admission_control.quarantine_permit.entry is not None)
+        limiter, pool = world.endpoint.admission.limiter, world.session.pool
+        leaks = {"in_flight": limiter.in_flight, "waiting": limiter.waiting, "orphans": len(world.endpoint.orphans)}
+        leaks["pool queue"] = 0 if pool is None else pool.waiting_count
+        leaks["on probation"] = int(world.session._admission_control.quarantine_permit.entry is not None)
         assert not any(leaks.values()), leaks
         world.backends.clear()
         if pool is not None:

@@ -1,7 +1,6 @@
-"""One session between two sinks: the real classes of the proxy, a client that only listens and servers that make up
-their answers from what they are sent.
+"""Deterministic harness for one session: the proxy's real classes between a recording client and fake servers.
 
-What a world does follows from its events alone, so that two worlds can be compared event by event.
+Its behavior depends only on the events applied to it, so two runs can be compared event by event.
 """
 
 from __future__ import annotations
@@ -25,8 +24,7 @@ from holdfast.proxy.net.reactor import Reactor
 from holdfast.proxy.pool.counters import ClassCounters
 from holdfast.proxy.pool.pool import PoolWaiter
 from holdfast.proxy.pool.users import UserRegistry
-from holdfast.proxy.protocol import session_state as wire_state
-from holdfast.proxy.protocol import shared_statements as wire_sharing
+from holdfast.proxy.protocol import session_state, shared_statements
 from holdfast.proxy.protocol.connection_loss import classify_connection_loss
 from holdfast.proxy.protocol.response_queue import PendingResponse
 from holdfast.proxy.routing.route_cache import LeaseDeadline
@@ -46,24 +44,24 @@ class SkippedStateCheck(StateCheck):
 
 
 class ObservedSession(Session):
-    """With a dictionary, so that `World` can look on."""
+    """Session with an instance dictionary, so that the harness can patch it."""
 
     place: PoolWaiter | None = None
-    """Where a task of it waits that was not the first to do so."""
+    """The pool waiter that a task has taken over from the fast path."""
 
     def _wait_for_server_in_task(self, data: bytes, waiter: PoolWaiter) -> None:
         self.place = waiter
         super()._wait_for_server_in_task(data, waiter)
 
     def leave_place(self) -> None:
-        """What comes once the task has ended."""
+        """Do what the wait task's done callback would do."""
         place, self.place = self.place, None
         if place is not None and self.pool is not None:
             self._abandon_waiter(place, self.pool)
 
 
-class Soon:
-    """What comes in the next turn of the event loop, but for tasks, which are given none."""
+class DeferredCallbacks:
+    """Selected ``call_soon`` callbacks, which the harness runs itself because the event loop never iterates."""
 
     NAMES = ("put_callback", "_on_admission_result")
 
@@ -88,11 +86,11 @@ class Soon:
         return self._call_soon(callback, *arguments, context=context)
 
 
-class World:
-    """One session and its servers. Needs a running event loop, which is given no turn."""
+class SessionHarness:
+    """One session and its fake servers. It needs a running event loop, but never yields to it."""
 
-    def __init__(self, pooling: str, *, fast: bool, guard: bool = False) -> None:
-        self._soon = Soon()
+    def __init__(self, pooling: str, *, fast: bool, tracking: bool = False) -> None:
+        self._soon = DeferredCallbacks()
         self._sock, self._other = socket.socketpair()
         settings = ProxySettings(
             proxy=ListenerSettings(
@@ -102,51 +100,54 @@ class World:
         )
         self._target = ServerTarget("n1", "127.0.0.1", 1, 1, True)
         self._reactor = Reactor()
-        self.trust = LeaseDeadline()
-        self.lane = Endpoint(
+        self.lease = LeaseDeadline()
+        self.endpoint = Endpoint(
             EndpointKind.WRITE,
             self._reactor,
             Routing("main"),
             UserRegistry.parse(""),
             settings,
-            lease_deadline=self.trust,
+            lease_deadline=self.lease,
         )
-        self.lane.routing.get_primary = lambda: self._target  # type: ignore[method-assign]
-        self.lane.commit_tracker.is_enabled, self.lane.commit_tracker._token_prefix = guard, "token"
+        self.endpoint.routing.get_primary = lambda: self._target  # type: ignore[method-assign]
+        self.endpoint.commit_tracker.is_enabled, self.endpoint.commit_tracker._token_prefix = tracking, "token"
         self._fast = fast
         self.begin()
 
     def begin(self) -> None:
-        """A session begins; of a former one only what the lane knows is left."""
-        wire_state._transaction_key_counter, wire_sharing._change_counter = itertools.count(1), itertools.count(1, 0)
+        """Start a new session on the same endpoint."""
+        session_state._transaction_key_counter, shared_statements._change_counter = (
+            itertools.count(1),
+            itertools.count(1, 0),
+        )
         self.sink = Sink(self._sock)
-        self.client = ProxyClient(cast(ProxyContext, None), self.lane)
+        self.client = ProxyClient(cast(ProxyContext, None), self.endpoint)
         self.client._transport = self.sink
         login = StartupMessage(0, {"user": "app", "database": "app", "application_name": "test"}, ())
-        self.relay = ObservedSession(self.client, self.lane, login, 1, b"key!")
-        self.relay._state_check = SkippedStateCheck(self.relay)
-        self.relay.is_fast_path_allowed = self._fast
-        self.relay.catalog.due_s = self.relay.catalog.budget_available_s = math.inf
-        land = self.relay.fall_back
+        self.session = ObservedSession(self.client, self.endpoint, login, 1, b"key!")
+        self.session._state_check = SkippedStateCheck(self.session)
+        self.session.is_fast_path_allowed = self._fast
+        self.session.catalog.due_s = self.session.catalog.budget_available_s = math.inf
+        fall_back = self.session.fall_back
 
         def count() -> None:
-            self.landings += bool(self.relay.fast_batch.data)
-            land()
+            self.fallbacks += bool(self.session.fast_batch.data)
+            fall_back()
 
-        self.relay.fall_back = count  # type: ignore[method-assign]
-        self.client.session = self.relay
+        self.session.fall_back = count  # type: ignore[method-assign]
+        self.client.session = self.session
         self.backends: list[Backend] = []
         self.held_back = b""
-        self.flights = self.landings = self.waits = self.gated = self.refused_at_gate = 0
-        if self.relay.pool is None:
-            self.relay.start(self._new_server().connection, {"x": "y"})
+        self.fast_batches = self.fallbacks = self.waits = self.admission_waits = self.admission_timeouts = 0
+        if self.session.pool is None:
+            self.session.start(self._new_server().connection, {"x": "y"})
         else:
-            self.relay.start(None, {"x": "y"})
+            self.session.start(None, {"x": "y"})
             for _ in range(2):
                 self._new_pooled()
 
     def close(self) -> None:
-        for task in (self.relay._wait_task, self.lane.commit_tracker._lookup_task):
+        for task in (self.session._wait_task, self.endpoint.commit_tracker._lookup_task):
             if task is not None:
                 task.cancel()
         self._soon.close()
@@ -161,26 +162,24 @@ class World:
         return backend
 
     def _new_pooled(self) -> None:
-        pool = self.relay.pool
+        pool = self.session.pool
         if pool is not None and pool.open_count < pool.limits.size:
             pool.open_count += 1
             server = self._new_server().connection
             pool.add_connection(server)
             pool.put(server)
 
-    # events
-
     def send(self, data: bytes, kept: int) -> None:
-        """The client sends all but the last bytes of it, after what it kept before."""
+        """Send the bytes held back earlier and ``data``, holding back the last ``kept`` bytes."""
         data = self.held_back + data
         kept = min(kept, len(data))
         self.held_back = data[len(data) - kept :]
         if kept < len(data):
             self.client.data_received(data[: len(data) - kept])
-            self.flights += bool(self.relay.fast_batch.data)
+            self.fast_batches += bool(self.session.fast_batch.data)
 
     def answer(self, percent: int) -> None:
-        """A part of what the servers have to say arrives."""
+        """Deliver ``percent`` of each server's pending output."""
         for backend in self.backends:
             count = -(-len(backend.pending) * percent // 100)
             if count and not backend.sink.is_closing():
@@ -189,235 +188,234 @@ class World:
                 backend.connection.data_received(part)
 
     def lose(self) -> None:
-        """The server of the moment breaks."""
-        server = self.relay.server
+        """Break the current server connection."""
+        server = self.session.server
         if server is not None:
             server.connection_lost(None)
 
     def attach(self) -> None:
-        """A session that waits for a server gets one."""
-        relay = self.relay
-        if (relay._wait_task is None and relay._waiter is None) or self._at_gate() is not None:
+        """Give a server to the session if it waits for one; otherwise add one to the pool."""
+        session = self.session
+        if (session._wait_task is None and session._waiter is None) or self._get_admission_wait() is not None:
             self._new_pooled()
             return
-        if not self.trust.is_valid():
-            relay.fall_back()
-        relay.leave_place()
+        if not self.lease.is_valid():
+            session.fall_back()
+        session.leave_place()
         backend = self._new_server()
-        if relay.pool is not None:
-            relay.pool.open_count += (
-                relay.pool.open_count < relay.pool.limits.size
-            )  # else it is one of those that others had
-            relay.pool.add_connection(backend.connection)
-        if relay._waiter is not None and relay.pool is not None:
+        if session.pool is not None:
+            # If the pool is full, this connection stands for one that another session has released.
+            session.pool.open_count += session.pool.open_count < session.pool.limits.size
+            session.pool.add_connection(backend.connection)
+        if session._waiter is not None and session.pool is not None:
             self.waits += 1
-            relay.pool.put(backend.connection)
-        if relay._wait_task is not None:
-            relay._wait_task.cancel()
-            self._leave_line()
-            relay.place = None  # if it was given a connection there, this is it
-            relay._resume_after_wait(backend.connection)
+            session.pool.put(backend.connection)
+        if session._wait_task is not None:
+            session._wait_task.cancel()
+            self._leave_wait_queue()
+            session.place = None  # this connection stands for any that the waiter was assigned
+            session._resume_after_wait(backend.connection)
 
-    def crowd(self) -> None:
-        """Others have taken all the connections that are shared; nobody can while the primary is not believed."""
-        pool = self.relay.pool
-        if pool is not None and self.trust.is_valid():
+    def exhaust_pool(self) -> None:
+        """Let other sessions take all pooled connections, which is possible only under a valid read lease."""
+        pool = self.session.pool
+        if pool is not None and self.lease.is_valid():
             while pool.acquire_idle() is not None:
                 pass
             pool.open_count = max(pool.open_count, pool.limits.size)
 
     def _cancel_wait(self, task: asyncio.Task[None]) -> None:
         task.cancel()
-        self.relay.leave_place()
-        self._leave_line()
+        self.session.leave_place()
+        self._leave_wait_queue()
 
-    def _leave_line(self) -> None:
-        """What a task that was cancelled does in its next turn, which it is not given."""
-        pool = self.relay.pool
+    def _leave_wait_queue(self) -> None:
+        """Clean up as a canceled wait task would in its next step."""
+        pool = self.session.pool
         while pool is not None and pool._wait_queue:
             waiter = pool._wait_queue.first
             pool._wait_queue.remove(waiter)
             waiter.abandon(pool)
 
     def give_up(self) -> None:
-        """A session that waits has waited for too long."""
-        relay, at_gate = self.relay, self._at_gate()
-        if at_gate is not None:
-            self.refused_at_gate += 1
-            self.lane.admission.limiter.cancel_wait(relay.permit)
-            del self.lane.admission._waiters[relay.permit]
-            at_gate.set_result(m.error("53400", "it waited for too long"))
-            self._go_in(at_gate)
-        elif relay._waiter is not None:
-            relay.on_wait_timeout()
-        elif relay._wait_task is not None:
-            self._cancel_wait(relay._wait_task)
-            relay.rejection = self.lane.record_wait_timeout(relay.pool, relay.traffic_class)
-            relay._resume_after_wait(None)
+        """Time out the session's wait."""
+        session, admission_wait = self.session, self._get_admission_wait()
+        if admission_wait is not None:
+            self.admission_timeouts += 1
+            self.endpoint.admission.limiter.cancel_wait(session.permit)
+            del self.endpoint.admission._waiters[session.permit]
+            admission_wait.set_result(m.error("53400", "it waited for too long"))
+            self._resume_after_admission(admission_wait)
+        elif session._waiter is not None:
+            session.on_wait_timeout()
+        elif session._wait_task is not None:
+            self._cancel_wait(session._wait_task)
+            session.rejection = self.endpoint.record_wait_timeout(session.pool, session.traffic_class)
+            session._resume_after_wait(None)
 
     def shut(self) -> None:
-        """Nobody else is let into the database."""
-        self.lane.admission.limiter.limit = 0
+        """Close admission."""
+        self.endpoint.admission.limiter.limit = 0
 
     def open(self) -> None:
-        """Everybody is."""
-        at_gate = self._at_gate()
-        self.lane.admission.limiter.limit = None
-        self.lane.admission._admit_waiters()
-        if at_gate is not None:
-            self._go_in(at_gate)
+        """Reopen admission."""
+        admission_wait = self._get_admission_wait()
+        self.endpoint.admission.limiter.limit = None
+        self.endpoint.admission._admit_waiters()
+        if admission_wait is not None:
+            self._resume_after_admission(admission_wait)
 
-    def _at_gate(self) -> asyncio.Future[Any] | None:
-        """What the session waits for there."""
-        waiting: asyncio.Future[Any] | None = self.lane.admission._waiters.get(self.relay.permit)
+    def _get_admission_wait(self) -> asyncio.Future[Any] | None:
+        """Return the future on which the session waits for admission."""
+        waiting: asyncio.Future[Any] | None = self.endpoint.admission._waiters.get(self.session.permit)
         return waiting
 
-    def _go_in(self, waiting: asyncio.Future[Any]) -> None:
-        """What a task does that waited at the gate."""
-        relay = self.relay
-        if relay._wait_task is None:
-            self.gated += 1
+    def _resume_after_admission(self, waiting: asyncio.Future[Any]) -> None:
+        """Continue as the task that waited for admission would."""
+        session = self.session
+        if session._wait_task is None:
+            self.admission_waits += 1
             return
-        relay._wait_task.cancel()
-        relay.rejection = waiting.result()
-        if relay.rejection is not None:
-            self.lane.counters.record_shed(relay.traffic_class)
-        if relay.server is None and relay.pool_handle is None:
-            self.lane.admission.release_unused(relay.permit)
-        relay._resume_after_wait(None)
+        session._wait_task.cancel()
+        session.rejection = waiting.result()
+        if session.rejection is not None:
+            self.endpoint.counters.record_shed(session.traffic_class)
+        if session.server is None and session.pool_handle is None:
+            self.endpoint.admission.release_unused(session.permit)
+        session._resume_after_wait(None)
 
     def cancel(self) -> None:
-        server = self.relay.cancel()
+        server = self.session.cancel()
         if server is not None:
             server.pending_cancels += 1
 
     def cancelled(self) -> None:
-        """All requests to cancel have arrived."""
+        """Complete the delivery of all cancel requests."""
         for backend in self.backends:
             backend.connection.pending_cancels = 0
-        self.relay.release_pooled_server()
+        self.session.release_pooled_server()
 
     def doubt(self, fresh: bool) -> None:
-        """Whether the primary may be believed changes."""
-        self.trust.expires_s = math.inf if fresh else -math.inf
+        """Renew the read lease, or let it expire."""
+        self.lease.expires_s = math.inf if fresh else -math.inf
         if fresh:
-            self.relay.reroute()
-            self.lane.pools.reroute()
+            self.session.reroute()
+            self.endpoint.pools.reroute()
 
-    def suspect(self, sql: bytes, standing: QuarantineState) -> None:
-        """A statement is suspected of the loss of a primary, and of no other one."""
+    def suspect(self, sql: bytes, state: QuarantineState) -> None:
+        """Make ``sql`` the only quarantined query."""
         key, text = fingerprint(sql)
-        self.lane.quarantine.replace_queries(
-            [QuarantinedQuery(key, text, (1,), standing, "quarantine.crashed", 1, 1, 0)]
+        self.endpoint.quarantine.replace_queries(
+            [QuarantinedQuery(key, text, (1,), state, "quarantine.crashed", 1, 1, 0)]
         )
 
     def busy(self, busy: bool) -> None:
-        """The client reads slowly, or does not any more."""
-        self.relay.on_client_backpressure(busy)
+        """Apply or lift backpressure from the client."""
+        self.session.on_client_backpressure(busy)
 
     def full(self, full: bool) -> None:
-        """The server of the moment takes nothing, or all take again."""
+        """Fill the current server's write buffer, or drain those of all servers."""
         for backend in self.backends:
             if not full and backend.connection.is_write_buffer_full:
                 backend.connection.resume_writing()
-        if full and self.relay.server is not None:
-            self.relay.server.pause_writing()
+        if full and self.session.server is not None:
+            self.session.server.pause_writing()
 
     def let_go(self) -> None:
-        self.relay.mark_unused()
-        self.relay.close_unused_server()
+        self.session.mark_unused()
+        self.session.close_unused_server()
 
     def say(self, data: bytes) -> None:
-        """The server of the moment says something of its own accord, or all do."""
+        """Queue unsolicited output on every server."""
         for backend in self.backends:
             backend.pending += data
 
     def rest(self) -> None:
-        """Nothing happens."""
+        """Do nothing."""
 
-    def look(self) -> None:
-        """The session has to go on in the full way."""
-        self.relay.fall_back()
+    def fall_back(self) -> None:
+        """Force the session onto the general path."""
+        self.session.fall_back()
 
     def leave(self) -> None:
-        self.relay.on_client_lost()
-        self._leave_line()
+        self.session.on_client_lost()
+        self._leave_wait_queue()
 
-    # comparing
-
-    def heard(self) -> tuple[object, ...]:
-        """All that the two sides have been told."""
+    def observe(self) -> tuple[object, ...]:
+        """Run deferred callbacks, and return everything that the client and the servers have received."""
         self._soon.run()
-        if self.relay._waiter is None and self.relay._wait_task is None:
-            self.relay.leave_place()  # of a wait that was cancelled after it had been given one
-            self._leave_line()
+        if self.session._waiter is None and self.session._wait_task is None:
+            self.session.leave_place()  # the wait was canceled after a connection had been assigned
+            self._leave_wait_queue()
         for backend in self.backends:
             backend.listen()
         servers = tuple((bytes(b.sink.written), tuple(b.sink.told)) for b in self.backends)
         return bytes(self.sink.written), tuple(self.sink.told), servers
 
-    def _on_trial(self) -> list[dict[str, object]]:
-        """Of the suspects all but what follows from the time that has passed."""
-        return [{name: v for name, v in entry.items() if name != "limit"} for entry in self.lane.quarantine.status()]
+    def _quarantine_status(self) -> list[dict[str, object]]:
+        """Return the quarantine status without its time-dependent field."""
+        return [
+            {name: v for name, v in entry.items() if name != "limit"} for entry in self.endpoint.quarantine.status()
+        ]
 
     def _counted(self) -> dict[str, object]:
-        """What was counted but for holds: on the full way a task counts them, and is given no turn."""
-        counters = self.lane.counters
+        """Return the counters except for holds, which the general path counts in a task that never runs here."""
+        counters = self.endpoint.counters
         classes = {name: replace(counted, held=0) for name, counted in counters.classes.items()}
         met = {name: counted for name, counted in classes.items() if counted != ClassCounters()}
         return counters.status() | {"statements_held": 0, "classes": met}
 
-    def known(self) -> dict[str, object]:
-        """All that the session knows, in the terms of the full way."""
-        relay = self.relay
-        relay.fall_back()
-        ledger, state, replies, share = relay.response_queue, relay.state, relay.replies, relay.pool_handle
-        names = share.names if share is not None else None
+    def dump_state(self) -> dict[str, object]:
+        """Return the session's complete state, after falling back to the general path."""
+        session = self.session
+        session.fall_back()
+        queue, state, replies, pool_handle = session.response_queue, session.state, session.replies, session.pool_handle
+        names = pool_handle.names if pool_handle is not None else None
         ids = {id(backend.connection): number for number, backend in enumerate(self.backends)}
-        pool = relay.pool
-        # For a connection whose place is reserved, or not yet; on the fast way it may have been let in before.
-        waits, gate = relay._wait_task is not None, self.lane.admission.limiter
+        pool = session.pool
+        # During a wait, the two paths may differ in whether a pool slot is reserved and admission is granted.
+        waits, limiter = session._wait_task is not None, self.endpoint.admission.limiter
         return {
-            "ledger": (ledger.status, ledger.in_batch, ledger.is_skipping, ledger.has_executed, ledger.batch_failed),
-            "copying": (ledger.is_copying_in, ledger.has_ignored_syncs),
-            "pending": [_described(owed) for owed in ledger.pending()],
-            "loss": classify_connection_loss(ledger),
+            "queue": (queue.status, queue.in_batch, queue.is_skipping, queue.has_executed, queue.batch_failed),
+            "copying": (queue.is_copying_in, queue.has_ignored_syncs),
+            "pending": [_described(response) for response in queue.pending()],
+            "loss": classify_connection_loss(queue),
             "reported_parameters": replies.reported_parameters,
             "given up": (replies.abandon_reason, replies.is_commit_unconfirmed),
-            "cut": (replies._decoder._buffer, replies._decoder._remaining_bytes, relay.client_parser._buffer),
+            "cut": (replies._decoder._buffer, replies._decoder._remaining_bytes, session.client_parser._buffer),
             "settings": list(state.settings.items()),
             "prepared": state.prepared,
             "by sql": state.prepared_by_sql,
             "pins": state.pins,
             "uncommitted": state._uncommitted,
             "mark": state.settings_key,
-            "texts": relay.requests.texts,
-            "portals": relay.requests.portals,
+            "texts": session.requests.texts,
+            "portals": session.requests.portals,
             "names": None if names is None else (names._definitions, names._pending_parses, names._has_unnamed),
             "held": [
                 (held.application_name, held.settings, list(held.prepared))
                 for held in (backend.connection.backend_state for backend in self.backends)
             ],
-            "server": None if relay.server is None else ids[id(relay.server)],
+            "server": None if session.server is None else ids[id(session.server)],
             "pool": None if pool is None else ([ids[id(server)] for server in pool.idle], waits or pool.open_count),
             "admission": (
-                relay.permit.is_admitted and not waits,
-                gate.in_flight - (relay.permit.is_admitted and waits),
-                gate.completed,
+                session.permit.is_admitted and not waits,
+                limiter.in_flight - (session.permit.is_admitted and waits),
+                limiter.completed,
             ),
-            "quarantine": (self._on_trial(), relay._admission_control.quarantine_permit.entry is not None),
-            "orphans": len(self.lane.orphans),
+            "quarantine": (self._quarantine_status(), session._admission_control.quarantine_permit.entry is not None),
+            "orphans": len(self.endpoint.orphans),
             "counters": self._counted(),
             "flags": (
-                relay.phase,
-                relay._is_discarding,
-                relay._withheld_data,
-                relay._lost_transaction_reason,
-                relay.rejection,
+                session.phase,
+                session._is_discarding,
+                session._withheld_data,
+                session._lost_transaction_reason,
+                session.rejection,
             ),
             "waits": waits,
         }
 
 
-def _described(owed: PendingResponse) -> tuple[object, ...]:
-    return tuple(getattr(owed, name) for name in PendingResponse.__slots__)
+def _described(response: PendingResponse) -> tuple[object, ...]:
+    return tuple(getattr(response, name) for name in PendingResponse.__slots__)

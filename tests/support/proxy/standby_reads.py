@@ -21,7 +21,7 @@ from holdfast.proxy.reads.freshness import StandbyEligibility, WalPosition
 from holdfast.proxy.reads.standbys import ReadReplica
 from tests.support.proxy.cluster import Pair, fetch, until
 from tests.support.proxy.fake_backend import Backend, Sink
-from tests.support.proxy.session_harness import World
+from tests.support.proxy.session_harness import SessionHarness
 
 AUTO = "-c holdfast.route=auto"
 POOLINGS = pytest.mark.parametrize("pooling", ["session", "transaction"])
@@ -86,25 +86,25 @@ async def tried_there(pair: Pair, connection: Connection, sql: str) -> Any:
         await asyncio.sleep(0.01)
 
 
-class RoutedWorld(World):
+class RoutedHarness(SessionHarness):
     """A routed session between sinks: its primary is the first backend, its standby the second one."""
 
     def __init__(self) -> None:
         super().__init__("session", fast=True)
         told = {"x": "y", "standard_conforming_strings": "on"}
-        self.relay.replies.set_reported_parameters(told)
-        replicas = self.lane.replicas
+        self.session.replies.set_reported_parameters(told)
+        replicas = self.endpoint.replicas
         replicas.set_sampler_login = lambda user, database: None  # type: ignore[method-assign]
         self.primary = self.backends[0]
         self.replica = ReadReplica(replicas, replace(self._target, node="n2", is_primary=False))
         self.replica.sampler.target = self.replica.target
         replicas._members.append(self.replica)
         self.standby = self.new_reader()
-        catalog = self.lane.databases.get_catalog("app", "standby n2")
+        catalog = self.endpoint.databases.get_catalog("app", "standby n2")
         catalog.due_s = catalog.budget_available_s = math.inf  # these servers have no catalog
-        self.relay.enable_read_routing(ReadRoute.AUTO)
-        assert self.relay.read_router is not None
-        self.reads = self.relay.read_router
+        self.session.enable_read_routing(ReadRoute.AUTO)
+        assert self.session.read_router is not None
+        self.reads = self.session.read_router
         self.sampled()
         self.reads._get_required_positions()  # what was before is taken for written
         self.sampled()
@@ -115,7 +115,7 @@ class RoutedWorld(World):
         backend = Backend(self.replica.target, Sink(self._sock), told)
         backend.connection.backend_state.application_name = "test"
         self.backends.append(backend)
-        replica, moments = self.replica, self.lane.replicas.ticks
+        replica, moments = self.replica, self.endpoint.replicas.ticks
         replica.sampler.connected_tick = replica.sampler.connected_tick or next(moments)
         pool = replica.pools._get_pool(self.key)
         pool.open_count += 1
@@ -127,12 +127,12 @@ class RoutedWorld(World):
 
     @property
     def key(self) -> PoolKey:
-        login = self.relay.login
+        login = self.session.login
         return make_pool_key(login.user, login.database, login.parameters.items())
 
     def sampled(self, written: int = 100, replayed: int | None = None) -> None:
         """Both servers tell how far they are; the standby as far as the primary unless told otherwise."""
-        replicas = self.lane.replicas
+        replicas = self.endpoint.replicas
         reached = WalPosition(1, Lsn(written))
         replicas.primary.record_sample(replicas.primary.begin_sample(), 0.0, reached, 0.0)
         self.replica.sampler.position = reached if replayed is None else WalPosition(1, Lsn(replayed))
@@ -159,7 +159,7 @@ class RoutedWorld(World):
 
 
 @pytest.fixture
-async def world() -> AsyncIterator[RoutedWorld]:
-    made = RoutedWorld()
+async def world() -> AsyncIterator[RoutedHarness]:
+    made = RoutedHarness()
     yield made
     made.close()

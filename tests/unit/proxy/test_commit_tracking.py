@@ -1,4 +1,4 @@
-"""Guarded commits: clients hear the same as without the guard, and a lost answer can be found in the log."""
+"""Commit tracking is invisible to clients, and resolves a commit whose response was lost."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from holdfast.pgwire import messages as m
 from holdfast.proxy.endpoint.commit_tracker import CommitTracker
 from holdfast.proxy.protocol.response_queue import CommitToken
 from holdfast.proxy.routing.router import Routing
-from tests.support.proxy.session_harness import World
+from tests.support.proxy.session_harness import SessionHarness
 
 TEXTS = (
     b"select 1",
@@ -72,7 +72,7 @@ def a_batch(rng: random.Random) -> bytes:
 
 
 def a_session(rng: random.Random) -> list[Sent]:
-    """What is sent, and how much of the answers comes before more is sent."""
+    """Return random requests, each with the percentage of pending responses that arrives before the next."""
     found = []
     for _ in range(rng.randrange(1, 12)):
         data = m.query(rng.choice(TEXTS)) if rng.random() < 0.6 else a_batch(rng)
@@ -85,28 +85,39 @@ def a_session(rng: random.Random) -> list[Sent]:
 EXTENDED_INSERT = parsed(b"", b"insert into t values (1)") + executed(b"") + m.SYNC_MESSAGE
 
 
-def heard(pooling: str, events: list[Sent], *, guard: bool, fast: bool) -> tuple[bytes, dict[str, Any], int]:
-    """All that a client hears, what its session knows at the end, and how often the server was given a token."""
-    world = World(pooling, fast=fast, guard=guard)
+def heard(pooling: str, events: list[Sent], *, tracking: bool, fast: bool) -> tuple[bytes, dict[str, Any], int]:
+    """Return the client's output, the final session state, and the number of tokens sent to the server."""
+    world = SessionHarness(pooling, fast=fast, tracking=tracking)
     try:
         for data, percent in events:
             world.send(data, 0)
-            world.heard()
+            world.observe()
             world.answer(percent)
         for _ in range(3):
-            world.heard()
+            world.observe()
             world.answer(100)
         written = b"".join(bytes(backend.sink.written) for backend in world.backends)
-        return bytes(world.sink.written), world.known(), written.count(b'["token-')
+        return bytes(world.sink.written), world.dump_state(), written.count(b'["token-')
     finally:
         world.close()
 
 
 def compare(pooling: str, events: list[Sent], *, fast: bool) -> int:
-    plain, knows, none = heard(pooling, events, guard=False, fast=fast)
-    guarded, also_knows, tokens = heard(pooling, events, guard=True, fast=fast)
-    assert guarded == plain
-    for name in ("ledger", "copying", "pending", "settings", "prepared", "pins", "uncommitted", "admission", "flags", "waits"):
+    plain, knows, none = heard(pooling, events, tracking=False, fast=fast)
+    tracked, also_knows, tokens = heard(pooling, events, tracking=True, fast=fast)
+    assert tracked == plain
+    for name in (
+        "queue",
+        "copying",
+        "pending",
+        "settings",
+        "prepared",
+        "pins",
+        "uncommitted",
+        "admission",
+        "flags",
+        "waits",
+    ):
         assert also_knows[name] == knows[name], name
     assert not none
     return tokens
@@ -120,9 +131,9 @@ AT_LEAST: list[list[Sent]] = [
 ]
 
 
-@pytest.mark.parametrize("fast", [False, True], ids=["full", "fast"])
+@pytest.mark.parametrize("fast", [False, True], ids=["general", "fast"])
 @pytest.mark.parametrize("pooling", ["session", "transaction"])
-async def test_clients_hear_the_same_with_the_guard_as_without(pooling: str, fast: bool) -> None:
+async def test_client_output_is_identical_with_and_without_commit_tracking(pooling: str, fast: bool) -> None:
     tokens = 0
     for seed in range(SESSIONS):
         session = AT_LEAST[seed] if seed < len(AT_LEAST) else a_session(random.Random(seed))
@@ -133,33 +144,33 @@ async def test_clients_hear_the_same_with_the_guard_as_without(pooling: str, fas
     assert tokens > SESSIONS // 3
 
 
-async def test_a_statement_can_be_cancelled_and_a_guarded_commit_cannot() -> None:
-    world = World("session", fast=True, guard=True)
+async def test_statement_can_be_canceled_but_tracked_commit_cannot() -> None:
+    world = SessionHarness("session", fast=True, tracking=True)
     try:
         for statement in (m.query("insert into t values (1)"), EXTENDED_INSERT):
             world.send(statement, 0)
-            assert world.relay.cancel() is world.relay.server
+            assert world.session.cancel() is world.session.server
             world.cancelled()
-            world.heard()
+            world.observe()
             world.answer(100)
         world.send(m.query("begin"), 0)
-        world.heard()
+        world.observe()
         world.answer(100)
         for commit in (m.query("commit"), parsed(b"", b"commit") + executed(b"") + m.SYNC_MESSAGE):
             world.send(commit, 0)
-            assert world.relay.cancel() is None
-            world.heard()
+            assert world.session.cancel() is None
+            world.observe()
             world.answer(100)
             world.send(m.query("begin"), 0)
-            world.heard()
+            world.observe()
             world.answer(100)
     finally:
         world.close()
         await asyncio.sleep(0)
 
 
-class Told(CommitTracker):
-    """Has been told of every transaction."""
+class FixedOutcomeTracker(CommitTracker):
+    """Commit tracker that resolves every token to the same outcome."""
 
     def __init__(self, routing: Routing, outcome: TransactionOutcome) -> None:
         super().__init__(routing)
@@ -169,21 +180,21 @@ class Told(CommitTracker):
         return self.outcome
 
 
-async def lose(events: list[bytes], percent: int, outcome: TransactionOutcome) -> tuple[bytes, World]:
-    """What the client hears from when the server is lost in the middle of the answer to the last of ``events``."""
-    world = World("session", fast=True, guard=True)
+async def lose(events: list[bytes], percent: int, outcome: TransactionOutcome) -> tuple[bytes, SessionHarness]:
+    """Lose the server after ``percent`` of the last response; return what the client receives from then on."""
+    world = SessionHarness("session", fast=True, tracking=True)
 
-    world.lane.commit_tracker = Told(world.lane.routing, outcome)
+    world.endpoint.commit_tracker = FixedOutcomeTracker(world.endpoint.routing, outcome)
     for data in events[:-1]:
         world.send(data, 0)
-        world.heard()
+        world.observe()
         world.answer(100)
     world.send(events[-1], 0)
-    world.heard()
+    world.observe()
     world.answer(percent)
     told = len(world.sink.written)
     world.lose()
-    waiting = world.relay._wait_task
+    waiting = world.session._wait_task
     if waiting is not None:
         await waiting
     heard = bytes(world.sink.written[told:])
@@ -198,19 +209,19 @@ BLOCK = [m.query("begin"), m.query("insert into t values (1)"), m.query("commit"
 INSERTED = m.message(m.COMMAND_COMPLETE, b"INSERT 0 1\0")
 
 
-async def test_a_lost_commit_is_answered_with_the_truth() -> None:
+async def test_lost_commit_is_answered_with_its_resolved_outcome() -> None:
     assert (await lose(BLOCK, 0, TransactionOutcome.COMMITTED))[0] == COMMITTED + READY
     undone, world = await lose(BLOCK, 0, TransactionOutcome.ABORTED)
     assert b"C40001\0" in undone
     assert undone.endswith(READY)
-    assert (world.lane.counters.transactions_lost, world.lane.counters.outcomes_unknown) == (1, 0)
+    assert (world.endpoint.counters.transactions_lost, world.endpoint.counters.outcomes_unknown) == (1, 0)
     unknown, world = await lose(BLOCK, 0, TransactionOutcome.UNKNOWN)
     assert b"C08007\0" in unknown
-    assert world.lane.counters.outcomes_unknown == 1
+    assert world.endpoint.counters.outcomes_unknown == 1
 
 
 @pytest.mark.parametrize("statement", [m.query("insert into t values (1)"), EXTENDED_INSERT], ids=["Query", "Execute"])
-async def test_a_statement_by_itself_has_its_tag_if_the_server_said_it(statement: bytes) -> None:
+async def test_lost_autocommit_statement_reports_its_tag_if_the_server_sent_it(statement: bytes) -> None:
     heard, _ = await lose([statement], 90, TransactionOutcome.COMMITTED)
     assert heard == INSERTED + READY
     heard, _ = await lose([statement], 0, TransactionOutcome.COMMITTED)
@@ -221,9 +232,9 @@ async def test_a_statement_by_itself_has_its_tag_if_the_server_said_it(statement
     assert INSERTED not in heard
 
 
-async def test_what_a_committed_transaction_set_is_kept() -> None:
+async def test_settings_of_a_lost_transaction_are_kept_only_if_it_committed() -> None:
     session = [m.query("begin"), m.query("set x = 1"), m.query("commit")]
     _, world = await lose(session, 0, TransactionOutcome.COMMITTED)
-    assert list(world.relay.state.settings) == ["x"]
+    assert list(world.session.state.settings) == ["x"]
     _, world = await lose(session, 0, TransactionOutcome.ABORTED)
-    assert not world.relay.state.settings
+    assert not world.session.state.settings

@@ -1,4 +1,4 @@
-"""The fast way of a session does what the full way does: the same events, with and without it, byte for byte."""
+"""Differential test: for the same events, the fast path and the general path produce the same bytes and state."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from hypothesis import strategies as st
 from holdfast.model.quarantine import QuarantineState
 from holdfast.pgwire import messages as m
 from tests.support.proxy.fake_backend import HOLE
-from tests.support.proxy.session_harness import World
+from tests.support.proxy.session_harness import SessionHarness
 
 TEXTS = (
     b"select 1",
@@ -120,7 +120,7 @@ Event = tuple[str, tuple[Any, ...]]
 
 
 def _round(data: bytes) -> list[Event]:
-    """Asked and answered."""
+    """Return the events for one request and its complete response."""
     return [("send", (data, 0)), ("answer", (100,))]
 
 
@@ -128,7 +128,7 @@ MADE_BESIDE: list[Event] = [
     *_round(_whole(b"s2", b"select 3", b"p", bytes(4))),
     *_round(m.message(m.PARSE, b"s1\0select 1\0\0\0") + _prepared(b"s2", b"p", bytes(4))),
 ]
-"""One statement is made, and another one used, in the same batch."""
+"""A batch that prepares one statement and executes another."""
 
 MADE_TWICE: list[Event] = [
     *_round(m.message(m.PARSE, b"s1\0select 1\0\0\0") + m.SYNC_MESSAGE),
@@ -138,7 +138,7 @@ MADE_TWICE: list[Event] = [
     *_round(m.query("select 1")),
     *_round(_whole(b"s1", b"select 1", b"", bytes(4))),
 ]
-"""A statement that is there already is made again, after a batch that a lost server has not answered."""
+"""An existing statement is prepared again, after a batch that a lost server did not answer."""
 REFUSED_IN_EITHER_LINE: list[Event] = [
     ("say", (m.fatal("57P01", "bye").encode(),)),
     ("answer", (100,)),
@@ -148,7 +148,7 @@ REFUSED_IN_EITHER_LINE: list[Event] = [
     ("open", ()),
     *_round(m.query("select 1")),
 ]
-"""All connections are lost and nobody is let in."""
+"""All server connections are lost, and admission is closed."""
 _REFUSED = re.compile(rb"E....SERROR\0VERROR\0C53[34]00\0.*?\0\0", re.DOTALL)
 _REFUSALS_COUNTED = ("statements_shed", "holds_failed")
 
@@ -158,9 +158,9 @@ some_time = st.sampled_from(
 disturbance = st.one_of(
     st.sampled_from(
         [
-            *[("lose", ()), ("attach", ()), ("cancel", ()), ("cancelled", ()), ("let_go", ()), ("look", ())],
+            *[("lose", ()), ("attach", ()), ("cancel", ()), ("cancelled", ()), ("let_go", ()), ("fall_back", ())],
             *[("doubt", (False,)), ("doubt", (True,)), ("busy", (True,)), ("busy", (False,))],
-            *[("full", (True,)), ("full", (False,)), ("leave", ()), ("crowd", ()), ("give_up", ())],
+            *[("full", (True,)), ("full", (False,)), ("leave", ()), ("exhaust_pool", ()), ("give_up", ())],
             *[("shut", ()), ("open", ())],
         ]
     ),
@@ -172,7 +172,13 @@ waiting: st.SearchStrategy[list[Event]] = st.one_of(
 )
 steps = st.one_of(
     st.builds(
-        lambda data, meanwhile: [("crowd", ()), ("send", (data, 0)), *meanwhile, ("attach", ()), ("answer", (100,))],
+        lambda data, meanwhile: [
+            ("exhaust_pool", ()),
+            ("send", (data, 0)),
+            *meanwhile,
+            ("attach", ()),
+            ("answer", (100,)),
+        ],
         st.one_of(common, common, batches),
         waiting,
     ),
@@ -198,60 +204,60 @@ sessions = st.lists(steps, min_size=1, max_size=12).map(lambda parts: [event for
 
 
 def _play(
-    pooling: str, events: list[Event], *, fast: bool, guard: bool = False
+    pooling: str, events: list[Event], *, fast: bool, tracking: bool = False
 ) -> tuple[list[object], dict[str, object], Counter[str]]:
-    world = World(pooling, fast=fast, guard=guard)
+    world = SessionHarness(pooling, fast=fast, tracking=tracking)
     try:
         heard: list[object] = []
         for number, (name, arguments) in enumerate(events):
-            random.seed(number)  # the jitter of refusals: the same on both ways
+            random.seed(number)  # both paths get the same jitter in retry hints
             getattr(world, name)(*arguments)
-            heard.append(world.heard())
+            heard.append(world.observe())
         return (
             heard,
-            world.known(),
+            world.dump_state(),
             Counter(
-                flights=world.flights,
-                landings=world.landings,
+                fast_batches=world.fast_batches,
+                fallbacks=world.fallbacks,
                 waits=world.waits,
-                gated=world.gated,
-                refused_at_gate=world.refused_at_gate,
+                admission_waits=world.admission_waits,
+                admission_timeouts=world.admission_timeouts,
             ),
         )
     finally:
         world.close()
 
 
-def _whatever_for(heard: list[Any], known: dict[str, Any]) -> tuple[list[object], dict[str, object]]:
-    """The same without what somebody had waited for in vain.
+def _mask_rejection_reason(heard: list[Any], known: dict[str, Any]) -> tuple[list[object], dict[str, object]]:
+    """Remove the reason for a wait timeout from the results.
 
-    Who can neither go in nor has a connection waits for the first or for the second, and is refused accordingly.
+    A session that lacks both admission and a connection may wait for either, and is rejected accordingly.
     """
     counters = {name: count for name, count in known["counters"].items() if name not in _REFUSALS_COUNTED}
     alike: list[object] = [(_REFUSED.sub(b"refused", told), *others) for told, *others in heard]
     return alike, {**known, "counters": counters}
 
 
-async def _compare(pooling: str, events: list[Event], *, guard: bool = False) -> Counter[str]:
-    expected, known, none = _play(pooling, events, fast=False, guard=guard)
-    heard, also_known, seen = _play(pooling, events, fast=True, guard=guard)
-    if seen["refused_at_gate"] != none["refused_at_gate"]:
-        expected, known = _whatever_for(expected, known)
-        heard, also_known = _whatever_for(heard, also_known)
+async def _compare(pooling: str, events: list[Event], *, tracking: bool = False) -> Counter[str]:
+    expected, known, none = _play(pooling, events, fast=False, tracking=tracking)
+    heard, also_known, seen = _play(pooling, events, fast=True, tracking=tracking)
+    if seen["admission_timeouts"] != none["admission_timeouts"]:
+        expected, known = _mask_rejection_reason(expected, known)
+        heard, also_known = _mask_rejection_reason(heard, also_known)
     for number, (event, one, other) in enumerate(zip(events, expected, heard, strict=True)):
         assert other == one, f"event {number}: {event}"
     assert also_known == known
-    assert not none["flights"]
-    await asyncio.sleep(0)  # what was cancelled ends
+    assert not none["fast_batches"]
+    await asyncio.sleep(0)  # let canceled tasks finish
     return seen
 
 
-@pytest.mark.parametrize("guard", [False, True], ids=["", "guarded"])
+@pytest.mark.parametrize("tracking", [False, True], ids=["", "tracked"])
 @pytest.mark.parametrize("pooling", ["session", "transaction"])
-def test_the_fast_way_does_what_the_full_way_does(pooling: str, guard: bool) -> None:
+def test_fast_path_matches_general_path(pooling: str, tracking: bool) -> None:
     seen: Counter[str] = Counter()
 
-    # One in some thirty sessions waits in line: enough of them for that to be seen each time.
+    # About one session in thirty waits for a pooled connection; the thresholds below need this many examples.
     @settings(
         deadline=None, max_examples=600 if pooling == "session" else 2000, suppress_health_check=list(HealthCheck)
     )
@@ -279,7 +285,7 @@ def test_the_fast_way_does_what_the_full_way_does(pooling: str, guard: bool) -> 
             *_round(m.query("select 1")),
         ]
     )
-    @example([("send", (_whole(b"s1", b"select 1", b"", bytes(4)), 0)), ("answer", (30,)), ("look", ())])
+    @example([("send", (_whole(b"s1", b"select 1", b"", bytes(4)), 0)), ("answer", (30,)), ("fall_back", ())])
     @example(
         [
             *_round(_whole(b"s1", b"select 3", b"", bytes(4))),
@@ -298,15 +304,15 @@ def test_the_fast_way_does_what_the_full_way_does(pooling: str, guard: bool) -> 
     @example(REFUSED_IN_EITHER_LINE)
     @example([("doubt", (False,)), ("send", (m.query("select 1"), 0)), ("answer", (100,)), ("cancel", ())])
     def play(events: list[Event]) -> None:
-        seen.update(asyncio.run(_compare(pooling, events, guard=guard)))
+        seen.update(asyncio.run(_compare(pooling, events, tracking=tracking)))
 
     play()
-    assert seen["flights"] > 100
-    assert seen["landings"] > 20
-    assert min(seen["waits"], seen["gated"]) > 20 or pooling == "session"
+    assert seen["fast_batches"] > 100
+    assert seen["fallbacks"] > 20
+    assert min(seen["waits"], seen["admission_waits"]) > 20 or pooling == "session"
 
 
-def test_what_a_batch_leaves_is_forgotten_on_both_ways() -> None:
+def test_both_paths_discard_leftovers_of_a_failed_batch() -> None:
     failed, parse = _whole(b"s1", b"select 1", b"", bytes(4)), m.message(m.PARSE, b"s1\0select 1\0\0\0")
     begin, told = _round(m.query("begin")), _round(_whole(b"", b"select 1", b"", bytes(4)))
     asyncio.run(_compare("transaction", [("say", (HOLE,)), *_round(failed), *begin]))

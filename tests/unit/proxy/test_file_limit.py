@@ -1,4 +1,4 @@
-"""How many files the proxy may have open."""
+"""The proxy's limit on open files."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from tests.support.proxy.cluster import Cluster
 
 @pytest.fixture
 def few_files() -> Iterator[tuple[int, int]]:
-    """The soft limit is half of the hard one; both."""
+    """Halve the soft limit, and yield the soft and hard limits."""
     before = resource.getrlimit(resource.RLIMIT_NOFILE)
     soft, hard = before[1] // 2, before[1]
     resource.setrlimit(resource.RLIMIT_NOFILE, (soft, hard))
@@ -22,13 +22,15 @@ def few_files() -> Iterator[tuple[int, int]]:
     resource.setrlimit(resource.RLIMIT_NOFILE, before)
 
 
-async def test_a_proxy_takes_as_many_as_it_may(few_files: tuple[int, int], cluster: Cluster) -> None:
+async def test_proxy_raises_soft_limit_to_hard_limit(few_files: tuple[int, int], cluster: Cluster) -> None:
     await cluster.start()
     assert resource.getrlimit(resource.RLIMIT_NOFILE) == (few_files[1], few_files[1])
 
 
 @pytest.mark.parametrize(("missing", "told"), [(0, []), (1, ["proxy.file_limit_too_low"])])
-def test_it_says_how_many_are_missing(few_files: tuple[int, int], missing: int, told: list[str]) -> None:
+def test_warning_is_logged_only_if_hard_limit_is_too_low(
+    few_files: tuple[int, int], missing: int, told: list[str]
+) -> None:
     with capture_logs() as logs:
         raise_file_limit(few_files[1] - RESERVED_FILES + missing)
     assert [entry["event"] for entry in logs] == told

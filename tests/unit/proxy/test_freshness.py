@@ -1,4 +1,4 @@
-"""Who may answer a read. The properties are played against a log that is written, sampled and replayed at random."""
+"""Eligibility of standbys for reads, including property tests against a randomly written and replayed WAL."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ from holdfast.proxy.reads.freshness import (
 BOUNDS = ReadRoutingLimits(lag_max_ms=1000, readmit_delay_ms=500)
 
 
-def test_only_a_sample_that_was_sent_after_the_answer_covers_a_write() -> None:
+def test_write_is_covered_only_by_a_sample_sent_after_its_response() -> None:
     primary = PrimaryWalTracker()
     under_way = primary.begin_sample()
     written = WriteMark(1, primary.last_sample_number)
@@ -39,25 +39,26 @@ def test_only_a_sample_that_was_sent_after_the_answer_covers_a_write() -> None:
     assert primary.find_covering_position(written) == WalPosition(1, Lsn(200))
 
 
-def test_the_answer_of_an_older_primary_covers_nothing_of_a_newer_one() -> None:
+def test_sample_from_an_older_epoch_does_not_cover_a_newer_write() -> None:
     primary = PrimaryWalTracker()
     written = WriteMark(2, primary.last_sample_number)
     primary.record_sample(primary.begin_sample(), 0.0, WalPosition(1, Lsn(900)), 1.0)
     assert primary.find_covering_position(written) is None
     primary.record_sample(primary.begin_sample(), 2.0, WalPosition(2, Lsn(500)), 3.0)
     assert primary.find_covering_position(written) == WalPosition(2, Lsn(500))
-    primary.record_sample(primary.begin_sample(), 4.0, WalPosition(1, Lsn(999)), 5.0)  # it woke up
+    # a late response from the old primary
+    primary.record_sample(primary.begin_sample(), 4.0, WalPosition(1, Lsn(999)), 5.0)
     assert primary.latest == WalPosition(2, Lsn(500))
 
 
-def test_what_is_forgotten_is_covered_by_what_came_later() -> None:
+def test_evicted_sample_is_replaced_by_a_later_one() -> None:
     primary = PrimaryWalTracker()
     for n in range(2 * SAMPLES_MAX):
         primary.record_sample(primary.begin_sample(), n, WalPosition(1, Lsn(n)), n)
     assert primary.find_covering_position(WriteMark(1, 3)) == WalPosition(1, Lsn(SAMPLES_MAX))
 
 
-def test_positions_of_an_earlier_epoch_are_there_with_all_that_is_left_of_it() -> None:
+def test_position_from_an_earlier_epoch_is_visible_once_the_next_epoch_is_replayed() -> None:
     primary = PrimaryWalTracker()
     primary.record_sample(primary.begin_sample(), 0.0, WalPosition(7, Lsn(1000)), 1.0)
     old = WalPosition(7, Lsn(1000))
@@ -66,12 +67,12 @@ def test_positions_of_an_earlier_epoch_are_there_with_all_that_is_left_of_it() -
     primary.record_sample(primary.begin_sample(), 2.0, WalPosition(8, Lsn(600)), 3.0)
     primary.record_sample(primary.begin_sample(), 4.0, WalPosition(8, Lsn(700)), 5.0)
     assert not primary.is_visible(old, WalPosition(8, Lsn(599)))
-    assert primary.is_visible(old, WalPosition(8, Lsn(600)))  # what was beyond that in epoch 7 is nowhere
+    assert primary.is_visible(old, WalPosition(8, Lsn(600)))  # later WAL of epoch 7 was lost
     assert not primary.is_visible(WalPosition(9, Lsn(1)), WalPosition(8, Lsn(9000)))
     assert not primary.is_visible(WalPosition(8, Lsn(650)), WalPosition(7, Lsn(9000)))
 
 
-def test_lag_is_the_age_of_what_is_surely_there() -> None:
+def test_lag_is_the_age_of_the_newest_replayed_sample() -> None:
     primary = PrimaryWalTracker()
     assert primary.compute_lag_ms(WalPosition(1, Lsn(5))) is None
     for n in range(10):
@@ -82,8 +83,8 @@ def test_lag_is_the_age_of_what_is_surely_there() -> None:
     assert primary.compute_lag_ms(WalPosition(2, Lsn(109))) is None
 
 
-def test_what_is_not_flushed_is_not_missing() -> None:
-    """On a quiet cluster with a transaction that goes on: an insert of it, and the page that was flushed meanwhile."""
+def test_unflushed_wal_does_not_count_as_lag() -> None:
+    """An open transaction on an idle cluster has inserted WAL, of which only a page was flushed."""
     primary = PrimaryWalTracker()
     for now_ms in range(0, 20_000, 250):
         flushed = 110 if now_ms > 5000 else 100  # 110 is within a record
@@ -97,7 +98,7 @@ def test_what_is_not_flushed_is_not_missing() -> None:
     assert primary.compute_lag_ms(WalPosition(1, Lsn(130))) == 0
 
 
-def test_nothing_is_known_of_lag_before_an_end_of_a_record_was_flushed() -> None:
+def test_lag_is_unknown_until_a_record_end_is_flushed() -> None:
     primary = PrimaryWalTracker()
     primary.record_sample(primary.begin_sample(), 0, WalPosition(1, Lsn(120)), 1, Lsn(110))
     assert not primary.can_measure_lag(WalPosition(1, Lsn(100)))
@@ -107,8 +108,8 @@ def test_nothing_is_known_of_lag_before_an_end_of_a_record_was_flushed() -> None
     assert primary.compute_lag_ms(WalPosition(1, Lsn(100))) is None
 
 
-def test_a_standby_has_a_moment_for_what_was_there_when_it_was_looked_for_first() -> None:
-    """On a busy cluster it has not replayed that yet when a proxy starts, or an epoch begins."""
+def test_standby_gets_a_grace_period_for_the_first_sample() -> None:
+    """On a busy cluster, the standby has not replayed the first sample when a proxy starts or an epoch begins."""
     primary = PrimaryWalTracker()
     for now_ms in range(0, INITIAL_GRACE_MS, 250):
         primary.record_sample(primary.begin_sample(), now_ms, WalPosition(1, Lsn(120)), now_ms + 1)
@@ -119,8 +120,8 @@ def test_a_standby_has_a_moment_for_what_was_there_when_it_was_looked_for_first(
     assert primary.compute_lag_ms(WalPosition(1, Lsn(119))) is None
 
 
-def test_a_disk_that_is_slow_for_long_does_not_hide_who_is_behind() -> None:
-    """More positions than are remembered, and a primary that lost what was not flushed."""
+def test_slow_flushes_do_not_hide_lag() -> None:
+    """The unflushed positions exceed their limit, and the primary then loses its unflushed WAL."""
     primary = PrimaryWalTracker()
     primary.record_sample(primary.begin_sample(), 0, WalPosition(1, Lsn(10)), 0, Lsn(10))
     for n in range(2 * UNFLUSHED_MAX):
@@ -137,7 +138,7 @@ def test_a_disk_that_is_slow_for_long_does_not_hide_who_is_behind() -> None:
     ("named", "end"),
     [(0x6000, 0x6000), (0x6018, 0x6000), (0x6028, 0x6028), (0x100028, 0x100000), (0x100018, 0x100018)],
 )
-def test_the_header_of_a_page_that_is_yet_to_be_written_is_not_waited_for(named: int, end: int) -> None:
+def test_header_of_an_unwritten_page_need_not_be_replayed(named: int, end: int) -> None:
     primary = PrimaryWalTracker()
     primary.geometry = WalGeometry(page_bytes=8192, segment_bytes=1 << 20)
     before, at_end = WalPosition(1, Lsn(end - 1)), WalPosition(1, Lsn(end))
@@ -153,8 +154,8 @@ PAGE = 50
 
 @settings(max_examples=150, deadline=None)
 @given(st.integers(0, 2**32))
-def test_whoever_replays_what_it_is_sent_is_never_behind_and_whoever_does_not_soon_is(seed: int) -> None:
-    """Records are written and flushed, whole or up to a page; samples are answered at once."""
+def test_current_standby_has_no_lag_and_stalled_standby_accumulates_it(seed: int) -> None:
+    """WAL is flushed up to a record end or a page boundary, and samples are answered immediately."""
     rng, primary = random.Random(seed), PrimaryWalTracker()
     ends, flushed, now_ms, stuck = [1000], 1000, 0.0, 1000
     stuck_since_ms: float | None = None
@@ -177,30 +178,30 @@ def test_whoever_replays_what_it_is_sent_is_never_behind_and_whoever_does_not_so
 
 
 @pytest.mark.parametrize("text", ["", "7", "7:", "x:0/1", "-1:0/1", "7:0/zz", "0/3000148", "7:0/1:0/2"])
-def test_what_is_no_token_is_refused(text: str) -> None:
+def test_malformed_token_is_rejected(text: str) -> None:
     with pytest.raises(ValueError, match="not a"):
         WalPosition.parse(text)
 
 
 @given(st.integers(0, 2**31), st.integers(0, 2**63))
-def test_a_token_is_read_as_it_was_written(epoch: int, lsn: int) -> None:
+def test_token_round_trip(epoch: int, lsn: int) -> None:
     assert WalPosition.parse(str(WalPosition(epoch, Lsn(lsn)))) == WalPosition(epoch, Lsn(lsn))
 
 
 @dataclass
 class World:
-    """A log of epochs, sessions that write, standbys that replay, and samples that take their time."""
+    """Model of a WAL with epochs, writing sessions, replaying standbys and delayed samples."""
 
     rng: random.Random
     primary: PrimaryWalTracker = field(default_factory=PrimaryWalTracker)
     epoch: int = 1
     log: int = 1000
     written: list[tuple[WriteMark, int, int]] = field(default_factory=list)
-    """Mark, epoch and position of each write whose answer has come."""
+    """Mark, epoch and position of each acknowledged write."""
     replayed: list[tuple[int, int]] = field(default_factory=lambda: [(1, 0), (1, 0)])
-    """Of each standby: the epoch that it follows, and how far it is."""
+    """Epoch and replay position of each standby."""
     forks: dict[int, int] = field(default_factory=dict)
-    """Where each epoch but the first began."""
+    """Divergence point of each epoch after the first."""
     under_way: tuple[int, float, WalPosition | None] | None = None
     now_ms: float = 0.0
 
@@ -213,7 +214,7 @@ class World:
         self.written.append((WriteMark(self.epoch, self.primary.last_sample_number), self.epoch, self.log))
 
     def sample(self) -> None:
-        """Sent, looked at by the server, or answered: in three steps, with anything in between."""
+        """Advance a sample by one of three steps: send, execute on the server, receive."""
         if self.under_way is None:
             self.under_way = self.primary.begin_sample(), self.now_ms, None
         elif self.under_way[2] is None:
@@ -232,7 +233,7 @@ class World:
         self.replayed[index] = epoch, reached
 
     def promote(self) -> None:
-        """A standby takes over; with the log beyond its own what others had is lost."""
+        """Promote a standby, losing the WAL that it has not replayed."""
         if self.rng.random() > 0.1:
             return
         self.epoch += 1
@@ -242,7 +243,7 @@ class World:
         self.replayed = [(epoch, min(reached, self.log)) for epoch, reached in self.replayed]
 
     def is_there(self, epoch: int, position: int, index: int) -> bool:
-        """Whether a standby shows a write, or the write was lost with a primary."""
+        """Return whether the write is visible on the standby, or was lost in a failover."""
         follows, reached = self.replayed[index]
         survives = all(position <= fork for born, fork in self.forks.items() if epoch < born <= follows)
         return not survives or (follows >= epoch and reached >= position)
@@ -250,7 +251,7 @@ class World:
 
 @settings(max_examples=80, deadline=None)
 @given(st.integers(0, 2**32))
-def test_no_standby_is_used_that_lacks_a_write_and_one_that_lacks_nothing_is(seed: int) -> None:
+def test_standby_is_used_only_with_all_writes_and_eventually_is_used(seed: int) -> None:
     world = World(random.Random(seed))
     used = 0
     for _ in range(200):
@@ -263,7 +264,7 @@ def test_no_standby_is_used_that_lacks_a_write_and_one_that_lacks_nothing_is(see
                 if world.primary.is_visible(needed, WalPosition(follows, Lsn(reached))):
                     used += 1
                     assert world.is_there(epoch, position, index)
-    # And it comes to something: with one more sample, and all replayed, every standby of the epoch is good.
+    # Liveness: after one more sample, every fully replayed standby of the current epoch qualifies.
     while world.under_way is not None:
         world.sample()
     for _ in range(3):
@@ -274,42 +275,42 @@ def test_no_standby_is_used_that_lacks_a_write_and_one_that_lacks_nothing_is(see
         assert world.primary.is_visible(needed, WalPosition(world.epoch, Lsn(world.log)))
 
 
-def test_one_that_left_comes_back_when_it_has_been_well_for_a_while() -> None:
-    standing = update_eligibility(StandbyEligibility(), 10, BOUNDS, 0)
-    assert standing.is_eligible
-    standing = update_eligibility(standing, 1001, BOUNDS, 100)
-    assert (standing.is_eligible, standing.exclusion_count) == (False, 1)
-    standing = update_eligibility(standing, 900, BOUNDS, 200)  # within the bound is not enough
-    assert not standing.is_eligible
-    standing = update_eligibility(standing, 400, BOUNDS, 300)
-    assert not standing.is_eligible
-    standing = update_eligibility(standing, 600, BOUNDS, 700)  # and it must not waver
-    standing = update_eligibility(standing, 400, BOUNDS, 900)
-    standing = update_eligibility(standing, 400, BOUNDS, 1300)
-    assert not standing.is_eligible
-    assert update_eligibility(standing, 400, BOUNDS, 1400).is_eligible
+def test_excluded_standby_returns_after_the_readmit_delay() -> None:
+    eligibility = update_eligibility(StandbyEligibility(), 10, BOUNDS, 0)
+    assert eligibility.is_eligible
+    eligibility = update_eligibility(eligibility, 1001, BOUNDS, 100)
+    assert (eligibility.is_eligible, eligibility.exclusion_count) == (False, 1)
+    eligibility = update_eligibility(eligibility, 900, BOUNDS, 200)  # within the bound is not enough
+    assert not eligibility.is_eligible
+    eligibility = update_eligibility(eligibility, 400, BOUNDS, 300)
+    assert not eligibility.is_eligible
+    eligibility = update_eligibility(eligibility, 600, BOUNDS, 700)  # a relapse restarts the delay
+    eligibility = update_eligibility(eligibility, 400, BOUNDS, 900)
+    eligibility = update_eligibility(eligibility, 400, BOUNDS, 1300)
+    assert not eligibility.is_eligible
+    assert update_eligibility(eligibility, 400, BOUNDS, 1400).is_eligible
 
 
 @settings(max_examples=200)
 @given(st.lists(st.tuples(st.floats(1, 400), st.one_of(st.none(), st.floats(0, 3000))), max_size=80))
-def test_whoever_is_in_was_never_beyond_the_bound_and_changes_are_rare(looks: list[tuple[float, float | None]]) -> None:
-    standing, now_ms, came_ms, left_ms = StandbyEligibility(), 0.0, 0.0, None
-    for step_ms, lag_ms in looks:
+def test_eligible_standby_is_within_the_lag_limit_and_does_not_flap(samples: list[tuple[float, float | None]]) -> None:
+    eligibility, now_ms, came_ms, left_ms = StandbyEligibility(), 0.0, 0.0, None
+    for step_ms, lag_ms in samples:
         now_ms += step_ms
-        before, standing = standing, update_eligibility(standing, lag_ms, BOUNDS, now_ms)
-        if standing.is_eligible:
+        before, eligibility = eligibility, update_eligibility(eligibility, lag_ms, BOUNDS, now_ms)
+        if eligibility.is_eligible:
             assert lag_ms is not None
             assert lag_ms <= BOUNDS.lag_max_ms
-        if before.is_eligible and not standing.is_eligible:
+        if before.is_eligible and not eligibility.is_eligible:
             left_ms = now_ms
-        if standing.is_eligible and not before.is_eligible and left_ms is not None:
+        if eligibility.is_eligible and not before.is_eligible and left_ms is not None:
             assert now_ms - left_ms >= BOUNDS.readmit_delay_ms
             came_ms = now_ms
     assert came_ms <= now_ms
 
 
 @given(st.lists(st.tuples(st.integers(0, 50), st.floats(0, 1000)), min_size=1, max_size=6), st.integers(0, 100))
-def test_the_least_load_comes_first_and_lag_counts_as_load(found: list[tuple[int, float]], turn: int) -> None:
+def test_ranking_prefers_low_load_and_counts_lag_as_load(found: list[tuple[int, float]], turn: int) -> None:
     choices = [ReadCandidate(load, lag_ms) for load, lag_ms in found]
     order = rank_standbys(choices, BOUNDS, turn)
     assert sorted(order) == list(range(len(choices)))
@@ -318,16 +319,16 @@ def test_the_least_load_comes_first_and_lag_counts_as_load(found: list[tuple[int
         assert not (other.load < best.load and other.lag_ms <= best.lag_ms - 100)
 
 
-def test_equals_take_turns() -> None:
+def test_equal_standbys_are_ranked_round_robin() -> None:
     choices = [ReadCandidate(0, 0.0)] * 3
     assert [rank_standbys(choices, BOUNDS, turn)[0] for turn in range(4)] == [0, 1, 2, 0]
 
 
-def test_a_standby_that_is_there_again_gets_its_part_of_the_reads_in_steps() -> None:
+def test_returning_standby_receives_reads_gradually() -> None:
     bounds = ReadRoutingLimits(lag_max_ms=1000, start_percent=10, window_ms=60_000)
 
     def sessions(age_ms: float) -> int:
-        """Of 1,100 new sessions beside a standby that has long been there, those that it gets."""
+        """Return how many of 1,100 sessions go to a standby of this age, next to an established one."""
         loads = [0, 0]
         for turn in range(1100):
             choices = [ReadCandidate(loads[0], 0.0), ReadCandidate(loads[1], 0.0, age_ms)]

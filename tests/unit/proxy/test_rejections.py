@@ -1,4 +1,4 @@
-"""Whoever is refused for want of a server, or of a connection, is told when to come back."""
+"""Rejections for lack of a server or a connection tell the client when to retry."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ REFUSALS = (
 @pytest.mark.parametrize(
     "refuse", [*REFUSALS, partial(build_connection_limit_error, "too many clients"), build_hold_limit_error]
 )
-def test_who_are_refused_together_do_not_return_together(refuse: Callable[[int], ErrorReport]) -> None:
+def test_retry_delays_are_jittered(refuse: Callable[[int], ErrorReport]) -> None:
     told_ms = set()
     for report in (refuse(3000) for _ in range(200)):
         retry_ms = int((report.detail or "").removeprefix("retry_after_ms="))

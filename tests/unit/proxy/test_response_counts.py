@@ -1,4 +1,4 @@
-"""A client gets as many answers as it has asked for, whatever happens on the way; and no place is kept for ever."""
+"""Under any sequence of faults, each batch gets exactly one response and no admission permit leaks."""
 
 from __future__ import annotations
 
@@ -11,12 +11,24 @@ import pytest
 from holdfast.model.quarantine import QuarantineState
 from holdfast.pgwire import messages as m
 from tests.support.proxy.fake_backend import HOLE
-from tests.support.proxy.session_harness import World
+from tests.support.proxy.session_harness import SessionHarness
 
 READ = m.query(b"select 1")
 FATAL = m.fatal("57P01", "bye").encode()
 EVENTS = (
-    *("lose", "attach", "answer", "answer", "answer", "crowd", "look", "give_up", "let_go", "refuse", "refuse not"),
+    *(
+        "lose",
+        "attach",
+        "answer",
+        "answer",
+        "answer",
+        "exhaust_pool",
+        "fall_back",
+        "give_up",
+        "let_go",
+        "refuse",
+        "refuse not",
+    ),
     *("doubt", "doubt not", "shut", "open", "busy", "busy not", "full", "full not", "fatal", "hole"),
 )
 
@@ -30,7 +42,7 @@ BATCHES = (by_name(b"s"), m.message(m.PARSE, b"\0select 1\0\0\0") + by_name(b"")
 
 
 def kinds(data: bytes) -> str:
-    """The types of whole messages."""
+    """Return the type bytes of the messages in ``data``."""
     found, at = "", 0
     while at < len(data):
         found += chr(data[at])
@@ -38,15 +50,15 @@ def kinds(data: bytes) -> str:
     return found
 
 
-def refuse(world: World, *, is_on: bool) -> None:
-    """Nobody may wait to be let in, and nobody is."""
-    gate = world.lane.admission.limiter
-    for line in gate.queues.values():
+def refuse(world: SessionHarness, *, is_on: bool) -> None:
+    """Close admission and its queues, or reopen them."""
+    limiter = world.endpoint.admission.limiter
+    for line in limiter.queues.values():
         line.settings = line.settings.model_copy(update={"max_queue_length": 0 if is_on else 1000})
     (world.shut if is_on else world.open)()
 
 
-def happen(world: World, event: str, rng: random.Random) -> None:
+def happen(world: SessionHarness, event: str, rng: random.Random) -> None:
     name, _, no = event.partition(" ")
     if name == "answer":
         world.answer(rng.choice((10, 30, 50, 80, 100)))
@@ -61,15 +73,15 @@ def happen(world: World, event: str, rng: random.Random) -> None:
         getattr(world, name)()
 
 
-def live(world: World, rng: random.Random) -> tuple[int, list[str]]:
-    """One session with all kinds of trouble; how many answers it is owed, and what happened."""
+def live(world: SessionHarness, rng: random.Random) -> tuple[int, list[str]]:
+    """Run a session with random faults; return the number of responses due and the list of events."""
     happened: list[str] = []
 
     def trouble(most: int) -> None:
         for event in rng.choices(EVENTS, k=rng.randrange(most)):
             happened.append(event)
             happen(world, event, rng)
-            world.heard()
+            world.observe()
 
     world.send(m.message(m.PARSE, b"s\0select 1\0\0\0") + m.SYNC_MESSAGE, 0)
     world.answer(100)
@@ -90,7 +102,7 @@ def live(world: World, rng: random.Random) -> tuple[int, list[str]]:
 
 async def play(seed: int) -> None:
     rng = random.Random(seed)
-    world = World(rng.choice(("session", "transaction")), fast=rng.random() < 0.7)
+    world = SessionHarness(rng.choice(("session", "transaction")), fast=rng.random() < 0.7)
     try:
         asked, happened = live(world, rng)
         for event in ("doubt not", "refuse not", "busy not", "full not"):
@@ -98,11 +110,11 @@ async def play(seed: int) -> None:
         for _ in range(2 * asked):
             world.attach()
             world.answer(100)
-            world.heard()
+            world.observe()
         told = kinds(bytes(world.sink.written))
         if not world.sink.is_closing():
             assert told.count("Z") == asked, (seed, happened, told)
-            assert world.lane.admission.limiter.in_flight == 0, (seed, happened)
+            assert world.endpoint.admission.limiter.in_flight == 0, (seed, happened)
     finally:
         world.close()
 
@@ -113,22 +125,22 @@ def test_each_batch_is_answered_once() -> None:
 
 
 @pytest.fixture(params=["session", "transaction"])
-async def world(request: pytest.FixtureRequest) -> AsyncIterator[World]:
-    world = World(request.param, fast=True)
+async def world(request: pytest.FixtureRequest) -> AsyncIterator[SessionHarness]:
+    world = SessionHarness(request.param, fast=True)
     yield world
     world.close()
 
 
-def answered(world: World) -> bytes:
-    """What the client is told once everybody has spoken."""
+def answered(world: SessionHarness) -> bytes:
+    """Deliver all pending responses, and return what the client receives."""
     before = len(world.sink.written)
-    world.heard()
+    world.observe()
     world.answer(100)
-    world.heard()
+    world.observe()
     return bytes(world.sink.written)[before:]
 
 
-async def test_a_read_that_was_refused_is_not_asked_when_a_later_transaction_is_lost(world: World) -> None:
+async def test_rejected_read_is_not_retried_when_a_later_transaction_is_lost(world: SessionHarness) -> None:
     refuse(world, is_on=True)
     world.send(READ, 0)
     assert b"C53300" in answered(world) + bytes(world.sink.written)
@@ -140,15 +152,15 @@ async def test_a_read_that_was_refused_is_not_asked_when_a_later_transaction_is_
     assert not answered(world)
     world.send(m.query("insert into t values (2)"), 0)
     assert b"C57P01" in bytes(world.sink.written)
-    assert world.lane.counters.reads_retried == 0
+    assert world.endpoint.counters.reads_retried == 0
 
 
-async def test_a_refused_repetition_may_have_been_executed(world: World) -> None:
+async def test_rejected_retry_reports_unknown_outcome(world: SessionHarness) -> None:
     world.send(READ, 0)
-    world.heard()
+    world.observe()
     world.lose()
     world.give_up()
-    world.heard()
+    world.observe()
     assert b"C08007" in bytes(world.sink.written)
     world.attach()
     world.send(m.query("begin") + READ, 0)
@@ -157,13 +169,13 @@ async def test_a_refused_repetition_may_have_been_executed(world: World) -> None
     assert not any(b"transaction_read_only" in backend.sink.written for backend in world.backends)
 
 
-async def test_a_refusal_to_write_after_the_first_row_is_a_doubt(world: World) -> None:
+async def test_read_only_violation_after_first_row_reports_unknown_outcome(world: SessionHarness) -> None:
     world.send(READ, 0)
-    world.heard()
+    world.observe()
     world.lose()
     world.attach()
-    world.heard()
-    backend = next(b for b in world.backends if b.connection is world.relay.server)
+    world.observe()
+    backend = next(b for b in world.backends if b.connection is world.session.server)
     answer = bytes(backend.pending)
     backend.pending[:] = answer[: answer.index(b"D\0\0\0")] + m.message(m.DATA_ROW, b"\0\1\0\0\0\1x")
     backend.pending += m.error("25006", "cannot execute UPDATE in a read-only transaction").encode()
@@ -173,12 +185,12 @@ async def test_a_refusal_to_write_after_the_first_row_is_a_doubt(world: World) -
     assert b"25006" not in told
 
 
-async def test_a_place_is_given_back_by_who_is_refused_as_a_suspect(world: World) -> None:
+async def test_quarantine_rejection_releases_admission_permit(world: SessionHarness) -> None:
     world.shut()
     world.send(READ, 0)
-    world.heard()
+    world.observe()
     world.suspect(b"select 1", QuarantineState.REFUSED)
     world.open()
-    world.heard()
+    world.observe()
     assert b"C53400" in bytes(world.sink.written)
-    assert world.lane.admission.limiter.in_flight == 0
+    assert world.endpoint.admission.limiter.in_flight == 0

@@ -1,4 +1,4 @@
-"""Every session comes to rest: whatever happened, in the end nobody waits, and nothing is kept of it."""
+"""After any sequence of events, a session ends with no waits and no leaked permits."""
 
 from __future__ import annotations
 
@@ -13,30 +13,32 @@ from holdfast.model.quarantine import QuarantineState
 from holdfast.pgwire import messages as m
 from holdfast.proxy.session.fast_path import SessionPhase
 from holdfast.proxy.throttle.quarantine import QuarantinePermit
-from tests.support.proxy.session_harness import World
+from tests.support.proxy.session_harness import SessionHarness
 from tests.unit.proxy.test_fast_path import Event, sessions, steps
 
 ASKED = m.query("select 1")
 
 
-class Crowded(World):
-    """There are others: one that runs the suspects on trial, and one that fills the gate."""
+class Crowded(SessionHarness):
+    """Harness with a competing session, which takes the probation slot or the only admission slot."""
 
     def __init__(self, pooling: str) -> None:
         super().__init__(pooling, fast=True)
-        self._custody = QuarantinePermit()
+        self._quarantine_permit = QuarantinePermit()
         self._permit = Permit()
 
     def rival(self, comes: bool) -> None:
-        """Another session runs what is on trial now, or does not any more."""
-        quarantine = self.lane.quarantine
-        quarantine.release(self._custody)
-        if comes and self._custody.entry is None:
-            quarantine.request_admission(self._custody, b"select 1", self._permit, may_wait=False, is_executed=True)
+        """Start or end another session's execution of the query on probation."""
+        quarantine = self.endpoint.quarantine
+        quarantine.release(self._quarantine_permit)
+        if comes and self._quarantine_permit.entry is None:
+            quarantine.request_admission(
+                self._quarantine_permit, b"select 1", self._permit, may_wait=False, is_executed=True
+            )
 
-    def gate(self, closes: bool) -> None:
-        """Another session has the only place, or gives it back."""
-        admission = self.lane.admission
+    def occupy_admission(self, closes: bool) -> None:
+        """Take or release the only admission slot for another session."""
+        admission = self.endpoint.admission
         admission.limiter.limit = 1 if closes else None
         if closes and not self._permit.is_admitted:
             admission.try_admit(self._permit)
@@ -45,42 +47,42 @@ class Crowded(World):
             admission._admit_waiters()
 
     def overdue(self) -> None:
-        """Whoever waits to be let in has waited for as long as he may."""
-        admission, quarantine = self.lane.admission, self.lane.quarantine
-        for line in admission.limiter.queues.values():
-            before, line.settings = line.settings, line.settings.model_copy(update={"queue_timeout_ms": 0})
+        """Expire all waits for admission and probation."""
+        admission, quarantine = self.endpoint.admission, self.endpoint.quarantine
+        for queue in admission.limiter.queues.values():
+            before, queue.settings = queue.settings, queue.settings.model_copy(update={"queue_timeout_ms": 0})
             admission._poll()
-            line.settings = before
-        for cell in list(quarantine._entries.values()):
-            for custody in list(cell.queue):
-                quarantine._on_wait_timeout(cell, custody)
+            queue.settings = before
+        for entry in list(quarantine._entries.values()):
+            for permit in list(entry.queue):
+                quarantine._on_wait_timeout(entry, permit)
 
     @property
     def _waits_for_server(self) -> bool:
-        task = self.relay._wait_task
-        return self.relay._waiter is not None or (task is not None and "_acquire_server" in repr(task.get_coro()))
+        task = self.session._wait_task
+        return self.session._waiter is not None or (task is not None and "_acquire_server" in repr(task.get_coro()))
 
     def attach(self) -> None:
-        """A server for a session that waits for one, by the pool's line if it is there."""
-        pool = self.relay.pool
+        """Provide a server to the waiting session, through the pool's queue if it waits there."""
+        pool = self.session.pool
         if pool is not None and pool.waiting_count:
             backend = self._new_server()
             pool.open_count += pool.open_count < pool.limits.size
             pool.add_connection(backend.connection)
             pool.put(backend.connection)
-        elif self.relay._wait_task is None or self._waits_for_server:
+        elif self.session._wait_task is None or self._waits_for_server:
             super().attach()
 
     async def turn(self) -> None:
-        """The event loop has a turn, and whoever waits to be let in may go on."""
+        """Run a few event loop iterations."""
         for _ in range(3):
             await asyncio.sleep(0)
 
     async def settle(self) -> None:
-        """All that could be waited for comes."""
+        """Lift every restriction, and deliver all responses."""
         self.rival(False)
-        self.gate(False)
-        self.lane.quarantine.replace_queries([])
+        self.occupy_admission(False)
+        self.endpoint.quarantine.replace_queries([])
         self.doubt(True)
         self.busy(False)
         self.full(False)
@@ -89,31 +91,36 @@ class Crowded(World):
             await self.turn()
             if self._waits_for_server:
                 self.attach()
-            self.heard()
+            self.observe()
             self.answer(100)
 
     def kept(self) -> dict[str, object]:
-        """What is counted or remembered of sessions that are under way."""
-        relay, lane, pool = self.relay, self.lane, self.relay.pool
-        cell = relay._admission_control.quarantine_permit.entry
+        """Return the counts that must be zero once the session has ended."""
+        session, endpoint, pool = self.session, self.endpoint, self.session.pool
+        entry = session._admission_control.quarantine_permit.entry
         return {
-            "waits": relay._wait_task is not None or relay._waiter is not None,
-            "in_flight": lane.admission.limiter.in_flight,
-            "at the gate": lane.admission.limiter.waiting,
-            "on trial": 0 if cell is None else cell.probation.in_flight,
-            "orphans": len(lane.orphans),
-            "in line": 0 if pool is None else pool.waiting_count,
+            "waits": session._wait_task is not None or session._waiter is not None,
+            "in_flight": endpoint.admission.limiter.in_flight,
+            "admission queue": endpoint.admission.limiter.waiting,
+            "on probation": 0 if entry is None else entry.probation.in_flight,
+            "orphans": len(endpoint.orphans),
+            "pool queue": 0 if pool is None else pool.waiting_count,
             "client is held back": self.sink.told.count("pause") - self.sink.told.count("resume") > 0,
         }
 
-    def has_places_of_what_runs(self) -> bool:
-        """Whether all that runs on servers, and nobody waits for any more, is counted."""
-        return all(orphan.permit.is_admitted for orphan in self.lane.orphans._orphans)
+    def orphans_hold_permits(self) -> bool:
+        return all(orphan.permit.is_admitted for orphan in self.endpoint.orphans._orphans)
 
 
 others = st.sampled_from(
     [
-        *[("rival", (True,)), ("rival", (True,)), ("rival", (False,)), ("gate", (True,)), ("gate", (False,))],
+        *[
+            ("rival", (True,)),
+            ("rival", (True,)),
+            ("rival", (False,)),
+            ("occupy_admission", (True,)),
+            ("occupy_admission", (False,)),
+        ],
         *[("overdue", ()), ("suspect", (b"select 1", QuarantineState.PROBATION)), ("leave", ()), ("lose", ())],
     ]
 ).map(lambda event: [event])
@@ -134,15 +141,15 @@ async def _play(pooling: str, events: list[Event]) -> None:
         for name, arguments in events:
             getattr(world, name)(*arguments)
             await world.turn()
-            world.heard()
-            assert world.has_places_of_what_runs(), (name, arguments)
+            world.observe()
+            assert world.orphans_hold_permits(), (name, arguments)
         await world.settle()
-        if world.relay.phase is not SessionPhase.CLOSED and not world.sink.is_closing():
+        if world.session.phase is not SessionPhase.CLOSED and not world.sink.is_closing():
             kept = world.kept()
             assert not kept["waits"]
             assert not kept["client is held back"]
         world.leave()
-        world.leave()  # after a goodbye the connection ends, too
+        world.leave()  # Terminate is followed by the end of the connection
         await world.settle()
         assert not any(value for name, value in world.kept().items() if name != "client is held back"), world.kept()
     finally:
@@ -151,7 +158,7 @@ async def _play(pooling: str, events: list[Event]) -> None:
 
 
 @pytest.mark.parametrize("pooling", ["session", "transaction"])
-def test_every_session_comes_to_rest(pooling: str) -> None:
+def test_session_ends_without_waits_or_leaks(pooling: str) -> None:
     @settings(deadline=None, max_examples=40, suppress_health_check=list(HealthCheck))
     @given(crowded)
     @example(
@@ -163,7 +170,7 @@ def test_every_session_comes_to_rest(pooling: str) -> None:
     @example(
         [
             ("suspect", (b"select 1", QuarantineState.PROBATION)),
-            *[("gate", (True,)), ("send", (ASKED, 0)), ("overdue", ()), ("gate", (False,))],
+            *[("occupy_admission", (True,)), ("send", (ASKED, 0)), ("overdue", ()), ("occupy_admission", (False,))],
         ]
     )
     @example([("say", (m.parameter_status("x", "z"),)), ("answer", (1,)), ("send", (ASKED, 0)), ("answer", (100,))])

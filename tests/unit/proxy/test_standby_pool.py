@@ -1,4 +1,4 @@
-"""Connections to a standby to read on: who gets one, and when another one is opened."""
+"""Pools of standby connections for routed reads."""
 
 from __future__ import annotations
 
@@ -20,12 +20,12 @@ from tests.support.proxy.fake_backend import Sink
 SIZE = 3
 
 
-class Run:
-    """All that is asked is answered at once."""
+class FakeSampler:
+    """Sampler whose samples complete immediately."""
 
-    def __init__(self, moments: itertools.count[int]) -> None:
-        self.moments = moments
-        self.connected_tick = next(moments)
+    def __init__(self, ticks: itertools.count[int]) -> None:
+        self.moments = ticks
+        self.connected_tick = next(ticks)
         self.confirmed_tick = self.connected_tick
 
     def request_sample(self) -> None:
@@ -33,16 +33,16 @@ class Run:
 
 
 class Standby:
-    """It lets in whoever comes, or nobody."""
+    """Fake standby that accepts all logins, or none if ``is_full``."""
 
     def __init__(self) -> None:
         self.sock, self.other = socket.socketpair()
         self.logins: list[ServerConnection | None] = []
         self.is_full = False
         self.now_s = 0.0
-        moments = itertools.count(1)
+        ticks = itertools.count(1)
         limits = PoolLimits(size=SIZE, idle_timeout_s=600, lifetime_s=3600, wait_timeout_s=0)
-        self.readers = StandbyPools(Run(moments), limits, moments, self.connect, lambda: None, lambda: self.now_s)
+        self.readers = StandbyPools(FakeSampler(ticks), limits, ticks, self.connect, lambda: None, lambda: self.now_s)
 
     async def connect(self, parameters: dict[str, str]) -> ServerConnection:
         if self.is_full:
@@ -54,14 +54,14 @@ class Standby:
         return server
 
     async def borrow(self, key: PoolKey) -> ServerConnection | None:
-        """One attempt, and whatever it has begun is done."""
+        """Try once to acquire a connection, and wait for any login that this starts."""
         server = self.readers.acquire(key, "test")
         while self.readers._open_tasks:
             await asyncio.gather(*self.readers._open_tasks)
         return server
 
     def end(self) -> None:
-        """What was closed has ended."""
+        """Report the loss of all closed connections."""
         for server in self.logins:
             if server is not None and not (server.is_open or server.has_ended):
                 server.connection_lost(None)
@@ -84,7 +84,7 @@ def key(options: str = "", database: str = "app") -> PoolKey:
     return make_pool_key("app", database, (("options", options),))
 
 
-async def test_a_standby_that_lets_nobody_in_is_asked_again_after_a_pause(standby: Standby) -> None:
+async def test_rejected_login_is_retried_with_backoff(standby: Standby) -> None:
     standby.is_full = True
     for _ in range(50):
         assert await standby.borrow(key()) is None
@@ -104,7 +104,7 @@ async def test_a_standby_that_lets_nobody_in_is_asked_again_after_a_pause(standb
     assert len(standby.logins) == 4
 
 
-async def test_others_are_let_in_meanwhile(standby: Standby) -> None:
+async def test_backoff_does_not_affect_other_databases(standby: Standby) -> None:
     standby.is_full = True
     await standby.borrow(key())
     standby.is_full = False
@@ -112,7 +112,7 @@ async def test_others_are_let_in_meanwhile(standby: Standby) -> None:
     assert standby.open == 1
 
 
-async def test_all_startup_options_of_a_user_have_one_cap(standby: Standby) -> None:
+async def test_size_limit_is_shared_by_all_startup_options(standby: Standby) -> None:
     for n in range(20):
         await standby.borrow(key(f"-c a={n}"))
     assert standby.open == len(standby.logins) == SIZE
@@ -120,7 +120,7 @@ async def test_all_startup_options_of_a_user_have_one_cap(standby: Standby) -> N
     assert standby.open == SIZE + 1
 
 
-async def test_a_session_with_options_of_its_own_gets_the_place_of_what_is_unused(standby: Standby) -> None:
+async def test_idle_connection_is_reclaimed_for_other_startup_options(standby: Standby) -> None:
     used = []
     for n in range(SIZE - 1):
         await standby.borrow(key(f"-c a={n}"))
@@ -135,7 +135,7 @@ async def test_a_session_with_options_of_its_own_gets_the_place_of_what_is_unuse
     assert standby.open == SIZE
 
 
-async def test_pools_that_nobody_uses_are_forgotten(standby: Standby) -> None:
+async def test_unused_pools_expire(standby: Standby) -> None:
     standby.is_full = True
     for n in range(10):
         await standby.borrow(key(f"-c a={n}"))

@@ -1,4 +1,4 @@
-"""The proxy's own transport against real sockets: what an `asyncio.Protocol` may rely on."""
+"""The `asyncio.Protocol` contract of `SocketTransport`, tested on real sockets."""
 
 from __future__ import annotations
 
@@ -56,7 +56,7 @@ async def test_bytes_go_both_ways(pair: Pair) -> None:
     assert await pair.read(6) == b"answer"
 
 
-async def test_what_the_socket_does_not_take_follows_in_order(pair: Pair) -> None:
+async def test_buffered_writes_are_sent_in_order(pair: Pair) -> None:
     sent = os.urandom(3_000_000)
     for begin in range(0, len(sent), 100_000):
         pair.stream.write(sent[begin : begin + 100_000])
@@ -65,7 +65,7 @@ async def test_what_the_socket_does_not_take_follows_in_order(pair: Pair) -> Non
     assert pair.stream.get_write_buffer_size() == 0
 
 
-async def test_a_slow_reader_is_told_of_once_and_its_catching_up_once(pair: Pair) -> None:
+async def test_pause_and_resume_writing_are_each_called_once(pair: Pair) -> None:
     for _ in range(30):
         pair.stream.write(bytes(100_000))
     assert pair.protocol.told == ["made", "pause"]
@@ -74,10 +74,10 @@ async def test_a_slow_reader_is_told_of_once_and_its_catching_up_once(pair: Pair
     assert pair.protocol.told == ["made", "pause", "resume"]
 
 
-async def test_while_reading_is_paused_nothing_comes_and_nothing_spins(pair: Pair, reactor: Reactor) -> None:
+async def test_paused_reading_delivers_nothing_and_does_not_spin(pair: Pair, reactor: Reactor) -> None:
     pair.stream.pause_reading()
     pair.peer.send(b"later")
-    pair.peer.close()  # a hang-up, which epoll reports whether one asked for it or not
+    pair.peer.close()  # epoll reports a hangup even if it was not requested
     await asyncio.sleep(0)
     assert select.select([reactor], [], [], 0) == ([], [], [])
     assert pair.protocol.received == b""
@@ -97,25 +97,25 @@ async def test_closing_sends_all_that_was_written(pair: Pair) -> None:
     assert await asyncio.get_running_loop().sock_recv(pair.peer, 1) == b""
 
 
-async def test_aborting_sends_no_more_and_tells_in_a_turn_of_its_own(pair: Pair) -> None:
+async def test_abort_drops_output_and_reports_loss_in_a_later_iteration(pair: Pair) -> None:
     pair.stream.write(bytes(2_000_000))
     pair.stream.abort()
     assert "lost" not in pair.protocol.told
     await pair.protocol.until(lambda: "lost" in pair.protocol.told)
     assert pair.protocol.told.count("lost") == 1
     assert "resume" not in pair.protocol.told
-    pair.stream.write(b"nobody hears this")
+    pair.stream.write(b"discarded")
     pair.stream.close()
     pair.stream.abort()
     await asyncio.sleep(0)
     assert pair.protocol.told.count("lost") == 1
 
 
-async def test_the_end_of_file_closes_after_what_came_before(pair: Pair) -> None:
-    pair.peer.send(b"last words")
+async def test_eof_closes_after_delivering_earlier_data(pair: Pair) -> None:
+    pair.peer.send(b"final data")
     pair.peer.close()
     await pair.protocol.until(lambda: "lost" in pair.protocol.told)
-    assert pair.protocol.received == b"last words"
+    assert pair.protocol.received == b"final data"
     assert pair.protocol.error is None
 
 
@@ -134,7 +134,7 @@ async def test_a_reset_is_an_error(reactor: Reactor) -> None:
     listener.close()
 
 
-async def test_a_broken_pipe_met_by_writing_is_told_once(pair: Pair) -> None:
+async def test_broken_pipe_is_reported_once(pair: Pair) -> None:
     pair.stream.pause_reading()
     pair.peer.close()
     for _ in range(3):
@@ -144,14 +144,14 @@ async def test_a_broken_pipe_met_by_writing_is_told_once(pair: Pair) -> None:
     assert pair.protocol.told.count("lost") == 1
 
 
-async def test_more_than_one_read_takes_comes_whole(pair: Pair) -> None:
+async def test_data_larger_than_one_read_arrives_completely(pair: Pair) -> None:
     sent = os.urandom(5 * READ_BYTES + 1)
     await asyncio.get_running_loop().sock_sendall(pair.peer, sent)
     await pair.protocol.until(lambda: len(pair.protocol.received) == len(sent))
     assert pair.protocol.received == sent
 
 
-async def test_one_that_is_closed_by_another_in_the_same_turn_is_not_called(reactor: Reactor) -> None:
+async def test_transport_aborted_earlier_in_the_iteration_gets_no_data(reactor: Reactor) -> None:
     first, second = Pair(reactor), Pair(reactor)
     second.protocol.changed = first.protocol.changed
     first.protocol.on_data = lambda data: second.stream.abort()
@@ -167,7 +167,7 @@ async def test_one_that_is_closed_by_another_in_the_same_turn_is_not_called(reac
     assert sorted([bytes(first.protocol.received), bytes(second.protocol.received)]) in ([b"", b"1"], [b"", b"2"])
 
 
-async def test_a_fault_costs_one_connection_and_the_loop_tells_of_it(reactor: Reactor) -> None:
+async def test_callback_exception_closes_one_connection_and_is_reported(reactor: Reactor) -> None:
     faulty, other = Pair(reactor), Pair(reactor)
     heard: list[object] = []
     asyncio.get_running_loop().set_exception_handler(lambda loop, context: heard.append(context.get("exception")))
@@ -186,17 +186,17 @@ async def test_a_fault_costs_one_connection_and_the_loop_tells_of_it(reactor: Re
         pair.peer.close()
 
 
-async def test_a_detached_socket_keeps_what_was_not_read(pair: Pair) -> None:
+async def test_detached_socket_keeps_unread_data(pair: Pair) -> None:
     pair.stream.pause_reading()
     pair.peer.send(b"for the next owner")
     sock = pair.stream.detach()
     assert await asyncio.get_running_loop().sock_recv(sock, 100) == b"for the next owner"
     assert pair.protocol.received == b""
     sock.close()
-    pair.protocol.told.append("lost")  # nobody will
+    pair.protocol.told.append("lost")  # a detached transport never reports the loss
 
 
-async def test_a_crowd_of_clients_is_accepted(reactor: Reactor) -> None:
+async def test_listener_accepts_more_clients_than_one_batch(reactor: Reactor) -> None:
     (listening,) = await listen("127.0.0.1", 0, 1024)
     accepted: list[socket.socket] = []
     all_in = asyncio.Event()
@@ -216,7 +216,7 @@ async def test_a_crowd_of_clients_is_accepted(reactor: Reactor) -> None:
         sock.close()
 
 
-async def test_without_a_free_descriptor_it_goes_on_accepting_later(
+async def test_listener_resumes_after_running_out_of_descriptors(
     reactor: Reactor, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("holdfast.proxy.net.streams.ACCEPT_PAUSE_S", 0.01)
@@ -244,7 +244,7 @@ async def test_without_a_free_descriptor_it_goes_on_accepting_later(
     client.close()
 
 
-async def test_connecting_tries_every_address_and_says_why_not() -> None:
+async def test_connect_tries_every_address_and_reports_the_error() -> None:
     (listening,) = await listen("127.0.0.1", 0, 1)
     port = listening.getsockname()[1]
     sock = await connect("localhost", port)
@@ -264,7 +264,7 @@ async def test_a_port_in_use_is_an_error_and_leaves_nothing_open() -> None:
     listening.close()
 
 
-def test_a_reactor_that_is_not_open_says_so() -> None:
+def test_unopened_reactor_raises() -> None:
     reactor = Reactor()
     with pytest.raises(RuntimeError, match="open the reactor first"):
         _ = reactor.loop

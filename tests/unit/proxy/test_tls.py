@@ -1,4 +1,4 @@
-"""An encrypted connection of the proxy's own, against a client that has OpenSSL do it in the ordinary way."""
+"""The proxy's TLS transport, tested against a blocking `ssl` client."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ class Encrypted:
 
 @pytest.fixture(scope="module")
 def contexts() -> tuple[ssl.SSLContext, ssl.SSLContext]:
-    """The server's and the client's."""
+    """Return the server's and the client's context."""
     authority = trustme.CA()
     server, client = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER), ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     authority.issue_cert(NAME).configure_cert(server)
@@ -75,8 +75,8 @@ async def test_bytes_go_both_ways(pair: Encrypted) -> None:
     assert pair.stream.get_extra_info("ssl_object").version().startswith("TLS")
 
 
-async def test_what_the_socket_does_not_take_follows_in_order_while_more_is_written(pair: Encrypted) -> None:
-    """OpenSSL wants a record that was begun again as it was, whatever has been added behind it."""
+async def test_buffered_writes_stay_in_order_while_more_is_written(pair: Encrypted) -> None:
+    """OpenSSL requires a partly written record to be retried with the same content."""
     sent = os.urandom(MANY)
     reading = asyncio.create_task(pair.read(len(sent)))
     for begin in range(0, len(sent), 70_001):
@@ -86,7 +86,7 @@ async def test_what_the_socket_does_not_take_follows_in_order_while_more_is_writ
     await pair.protocol.until(lambda: pair.stream.get_write_buffer_size() == 0)
 
 
-async def test_a_slow_reader_is_told_of_once_and_its_catching_up_once(pair: Encrypted) -> None:
+async def test_pause_and_resume_writing_are_each_called_once(pair: Encrypted) -> None:
     for _ in range(30):
         pair.stream.write(bytes(100_000))
     assert pair.protocol.told == ["made", "pause"]
@@ -95,7 +95,7 @@ async def test_a_slow_reader_is_told_of_once_and_its_catching_up_once(pair: Encr
     assert pair.protocol.told == ["made", "pause", "resume"]
 
 
-async def test_many_records_at_once_are_all_heard(pair: Encrypted) -> None:
+async def test_all_records_of_a_burst_are_delivered(pair: Encrypted) -> None:
     """Nothing may stay behind in OpenSSL, where epoll does not see it."""
     sent = os.urandom(5 * TLS_RECORD_BYTES + 1)
     pair.stream.pause_reading()
@@ -105,25 +105,25 @@ async def test_many_records_at_once_are_all_heard(pair: Encrypted) -> None:
     assert pair.protocol.received == sent
 
 
-async def test_closing_sends_all_that_was_written_and_says_goodbye(pair: Encrypted) -> None:
+async def test_close_flushes_output_and_sends_close_notify(pair: Encrypted) -> None:
     pair.stream.write(bytes(MANY))
     pair.stream.close()
     assert await pair.read(MANY) == bytes(MANY)
-    assert await asyncio.to_thread(pair.client.recv, 1) == b""  # an end that nobody announced would be an error here
+    assert await asyncio.to_thread(pair.client.recv, 1) == b""  # an EOF without close_notify would raise here
     await pair.protocol.until(lambda: "lost" in pair.protocol.told)
     assert pair.protocol.error is None
 
 
 @pytest.mark.parametrize("says_goodbye", [True, False])
-async def test_the_clients_end_closes_after_what_came_before(pair: Encrypted, says_goodbye: bool) -> None:
-    pair.client.send(b"last words")
+async def test_client_eof_closes_after_delivering_earlier_data(pair: Encrypted, says_goodbye: bool) -> None:
+    pair.client.send(b"final data")
     if says_goodbye:
         plain = await asyncio.to_thread(pair.client.unwrap)
         plain.close()
     else:
         pair.client.close()
     await pair.protocol.until(lambda: "lost" in pair.protocol.told)
-    assert pair.protocol.received == b"last words"
+    assert pair.protocol.received == b"final data"
     assert pair.protocol.error is None
 
 
@@ -134,13 +134,13 @@ async def test_a_record_that_was_tampered_with_ends_the_connection(pair: Encrypt
     assert pair.protocol.received == b""
 
 
-async def test_what_encrypts_goes_when_the_connection_closes(pair: Encrypted) -> None:
+async def test_ssl_object_is_released_on_close(pair: Encrypted) -> None:
     encryption = pair.stream.socket.raw_socket._sslobj  # type: ignore[attr-defined]
     pair.stream.abort()
     assert sys.getrefcount(encryption) == 2, "it takes kilobytes, and the stream may be there for long"
 
 
-async def test_a_handshake_that_is_given_up_leaves_nothing_open(
+async def test_canceled_handshake_closes_the_socket(
     reactor: Reactor, contexts: tuple[ssl.SSLContext, ssl.SSLContext]
 ) -> None:
     ours, peer = socket.socketpair()
