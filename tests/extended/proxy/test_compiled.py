@@ -23,7 +23,7 @@ from tools.compile import (
 )
 
 ROOT = Path(__file__).resolve().parents[3]
-_FAST = "tests/unit/proxy/test_fast_path.py::test_the_fast_way_does_what_the_full_way_does"
+_FAST = "tests/unit/proxy/test_fast_path.py::test_fast_path_matches_general_path"
 TESTS = (
     *(
         "tests/unit/pgwire",

@@ -15,7 +15,10 @@ from holdfast.admission.deadlines import DeadlineViolation, SessionWait, check_d
 from holdfast.config.timeouts import Timeouts
 from holdfast.config.traffic_classes import classify_session
 from holdfast.model.cluster_state import EpochPhase
+from holdfast.proxy.protocol.connection_loss import classify_connection_loss
+from holdfast.proxy.protocol.errors import build_idle_timeout_error, build_statement_timeout_error
 from holdfast.proxy.routing.router import Routing
+from holdfast.proxy.session.commit_tracking import is_committing
 from holdfast.proxy.session.session import Session
 from holdfast.proxy.throttle.admission import RecordEvent
 from holdfast.sql.fingerprint import fingerprint
@@ -61,14 +64,14 @@ class SessionTimeoutEnforcer:
             since_ms = self._first_seen_ms[key] = previous.get(key, now_ms)
             name = classify_session(classes, login.user, login.database, _get_application_name(session))
             violation = check_deadline(wait, now_ms - since_ms, classes[name], self._timeouts())
-            if violation is not None and not session.may_change_application_name():
+            if violation is not None and not _may_change_application_name(session):
                 self._terminate_session(session, name, wait, violation)
 
     def _terminate_session(
         self, session: Session, traffic_class: str, wait: SessionWait, violation: DeadlineViolation
     ) -> None:
         limit = f"classes.{traffic_class}.{violation.setting} is {violation.limit_ms}"
-        if not session.terminate_on_timeout(limit, is_idle=not wait.statements):
+        if not _terminate_on_timeout(session, limit, is_idle=not wait.statements):
             return
         session.endpoint.counters.sessions_timed_out += 1
         self._record_event(
@@ -90,3 +93,25 @@ class SessionTimeoutEnforcer:
 def _get_application_name(session: Session) -> str:
     """Return the server's current value, by which the agent also classifies the session."""
     return session.reported_parameters.get("application_name", "")
+
+
+def _may_change_application_name(session: Session) -> bool:
+    """Return whether a pending statement may set application_name, which the server reports only afterwards."""
+    session.fall_back()
+    texts = (text for response in session.response_queue.pending() for text in (response.sql, *response.values) if text)
+    return any(b"application_name" in text.lower() for text in texts)
+
+
+def _terminate_on_timeout(session: Session, limit: str, *, is_idle: bool) -> bool:
+    """End the session for exceeding the limit that ``limit`` describes; return False if it is committing."""
+    session.fall_back()
+    if is_committing(session):
+        return False
+    may_commit = (
+        session.server is not None
+        and session.server.target.is_primary
+        and classify_connection_loss(session.response_queue).is_outcome_unknown
+    )
+    report = build_idle_timeout_error(limit) if is_idle else build_statement_timeout_error(limit, may_commit=may_commit)
+    session.terminate(None if session.replies.inside_frame else report)
+    return True

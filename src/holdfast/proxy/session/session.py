@@ -33,10 +33,8 @@ from holdfast.proxy.pool.server_connection import ServerConnection, ServerRefuse
 from holdfast.proxy.protocol.commit_tracking import OutgoingMessages, build_committed_response, build_discard_sequences
 from holdfast.proxy.protocol.connection_loss import ConnectionLoss, classify_connection_loss, is_session_error
 from holdfast.proxy.protocol.errors import (
-    build_idle_timeout_error,
     build_loss_response,
     build_pinned_session_error,
-    build_statement_timeout_error,
     build_transaction_lost_error,
 )
 from holdfast.proxy.protocol.inspection import Inspection
@@ -188,30 +186,6 @@ class Session(FastPath):
             return SessionWait((start_times, response_queue.head), statements, text)
         is_idle = response_queue.is_between_statements and self._wait_task is None
         return SessionWait(start_times, 0) if is_idle and response_queue.status != m.IDLE else None
-
-    def may_change_application_name(self) -> bool:
-        """Return whether a pending statement may set application_name, which the server reports only afterwards."""
-        self.fall_back()
-        texts = (
-            text for response in self.response_queue.pending() for text in (response.sql, *response.values) if text
-        )
-        return any(b"application_name" in text.lower() for text in texts)
-
-    def terminate_on_timeout(self, limit: str, *, is_idle: bool) -> bool:
-        """End the session for exceeding the limit that ``limit`` describes; return False if it is committing."""
-        self.fall_back()
-        if is_committing(self):
-            return False
-        may_commit = (
-            self.server is not None
-            and self.server.target.is_primary
-            and classify_connection_loss(self.response_queue).is_outcome_unknown
-        )
-        report = (
-            build_idle_timeout_error(limit) if is_idle else build_statement_timeout_error(limit, may_commit=may_commit)
-        )
-        self.terminate(None if self.replies.inside_frame else report)
-        return True
 
     def enable_read_routing(self, route: ReadRoute) -> None:
         """Create the read router. ``route`` applies unless the session sets ``holdfast.route``."""
