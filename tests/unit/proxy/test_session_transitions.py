@@ -217,7 +217,7 @@ async def test_server_with_full_write_buffer_is_not_closed_as_unused() -> None:
         world.let_go()
         assert world.session.server is not None
         world.full(False)
-        assert world.sink.count_sent == ["pause", "resume"]
+        assert world.sink.told == ["pause", "resume"]
         world.let_go()
         assert world.session.server is None
 
@@ -294,17 +294,17 @@ async def test_unexpected_exception_ends_the_session() -> None:
     async def fail() -> None:
         raise LookupError("unexpected")
 
-    count_sent: list[object] = []
-    asyncio.get_running_loop().set_exception_handler(lambda loop, context: count_sent.append(context["exception"]))
+    errors: list[object] = []
+    asyncio.get_running_loop().set_exception_handler(lambda loop, context: errors.append(context["exception"]))
     async with world_of("transaction") as world:
         world.session._start_wait_task(fail())
         await a_few_turns()
-        assert world.sink.count_sent == ["close"]
+        assert world.sink.told == ["close"]
     async with world_of("transaction") as world:
         no_console = cast(AdminConsole, None)
         ConsoleSession(world.client, world.session.login, no_console, b"", is_admin=True).on_client_data(
             m.query("show pools")
         )
         await a_few_turns()
-        assert world.sink.count_sent == ["abort"]
-    assert {type(fault) for fault in count_sent} == {LookupError, AttributeError}
+        assert world.sink.told == ["abort"]
+    assert {type(fault) for fault in errors} == {LookupError, AttributeError}
