@@ -179,7 +179,7 @@ def test_current_standby_has_no_lag_and_stalled_standby_accumulates_it(seed: int
 
 @pytest.mark.parametrize("text", ["", "7", "7:", "x:0/1", "-1:0/1", "7:0/zz", "0/3000148", "7:0/1:0/2"])
 def test_malformed_token_is_rejected(text: str) -> None:
-    with pytest.raises(ValueError, match="not a"):
+    with pytest.raises(ValueError, match=r"invalid (WAL position|LSN)"):
         WalPosition.parse(text)
 
 
