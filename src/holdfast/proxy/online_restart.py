@@ -319,7 +319,7 @@ class TakeoverClient:
         proxy.predecessor = self
         proxy.process_ids = itertools.count(self._greeting["first_process_id"])
         proxy.databases.import_admin_state(self._greeting["admin_state"])
-        for port, baseline in self._greeting["baseline"].items():
+        for port, baseline in self._greeting.get("baseline", {}).items():  # optional
             proxy.endpoints[EndpointKind(port)].admission.import_baseline(baseline)
         for user, keys in self.parse_user_keys():
             if user in proxy.users or proxy.settings.proxy.auth_user is not None:

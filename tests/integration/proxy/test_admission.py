@@ -218,7 +218,7 @@ async def test_who_cancels_in_the_moment_of_being_let_in_runs_nothing(served: Cl
         crossing = asyncio.create_task(second.execute("insert into crossed values (1)"))
         await until(lambda: waiting(served) == 1)
         inside_now, in_line = (relay_of(served, c) for c in (first, second))
-        served.proxy.endpoints[EndpointKind.WRITE].admission.release_unused(inside_now._permit)
+        served.proxy.endpoints[EndpointKind.WRITE].admission.release_unused(inside_now.permit)
         assert in_line.cancel() is None  # before its task has run
         with pytest.raises(psycopg.errors.QueryCanceled):
             await crossing

@@ -161,7 +161,7 @@ async def test_cancelled_wait_for_standbys_is_no_success(pair: Pair) -> None:
             await victim.cancel_safe()
             with pytest.raises(psycopg.errors.TransactionResolutionUnknown) as caught:
                 await running
-            assert "standbys" in (caught.value.diag.message_detail or "")
+            assert "synchronous replication" in (caught.value.diag.message_detail or "")
             assert await fetch(victim, "select 1") == 1
 
 

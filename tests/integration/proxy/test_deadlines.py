@@ -124,5 +124,5 @@ async def test_a_read_that_was_sent_to_a_standby_has_its_limit_too(pair: Pair) -
                 with frozen(*(pid for (pid,) in await asyncio.to_thread(pair.n2.query, readers))):
                     await session.execute("select 1")
 
-        with pytest.raises(psycopg.errors.QueryCanceled, match="not answer"):
+        with pytest.raises(psycopg.errors.QueryCanceled, match="not respond"):
             await read_for_ever()
