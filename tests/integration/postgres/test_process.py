@@ -252,7 +252,7 @@ async def test_faults_of_a_start_are_told_in_our_terms(lab: Lab) -> None:
     version = lab.data_dir("a") / "PG_VERSION"
     right = version.read_text()
     version.write_text("99\n")
-    with pytest.raises(ConfigurationError, match=r"made by PostgreSQL 99"):
+    with pytest.raises(ConfigurationError, match=r"created by PostgreSQL 99"):
         await primary.start(standby=False)
     version.write_text(right)
 
