@@ -9,7 +9,7 @@ from typing import Annotated, Any
 
 from pydantic import AfterValidator, ConfigDict
 
-from holdfast.model.json_record import JsonRecord, check_format
+from holdfast.model.json_record import JsonRecord, check_format, get_adapter
 from holdfast.model.lsn import Lsn, TimelineHistory, WalPosition
 
 CLUSTER_STATE_FORMAT = 2
@@ -196,6 +196,11 @@ class ClusterState(JsonRecord):
 
     def _next_generation(self, **changes: Any) -> ClusterState:
         return replace(self, generation=self.generation + 1, **changes)
+
+    def to_json(self) -> bytes:
+        """Serialize the state, omitting ``failed_candidates`` when it is empty."""
+        exclude = None if self.failed_candidates else {"failed_candidates"}
+        return get_adapter(ClusterState).dump_json(self, exclude=exclude)
 
     @classmethod
     def from_json(cls, raw: bytes) -> ClusterState:

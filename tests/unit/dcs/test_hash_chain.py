@@ -151,7 +151,7 @@ def test_what_was_removed_is_told_by_who_remembers_it() -> None:
     events = written(5)
     found = the_break([*events[:2], *events[3:]], ends(events), events)
     assert (found.kind, found.event and found.event.kind) == (TamperKind.REMOVED, "test.2")
-    assert found.message == "is missing, after test.1 (2) and before test.3 (4); n1 remembers test.2 (3)"
+    assert found.message == "is missing, after test.1 (2) and before test.3 (4); n1 has a cached copy of test.2 (3)"
     assert breaks(events[:3], ends(events[:3]), events) == [(TamperKind.REMOVED, 4, 5)]
     assert breaks([], ChainBounds({}, {}), events) == [(TamperKind.REMOVED, 1, 5)]
 

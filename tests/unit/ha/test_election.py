@@ -50,7 +50,7 @@ def rule_and_actions(o: Observation) -> tuple[str, tuple[a.Action, ...]]:
 
 def suspicious(*others: str) -> Observation:
     """N2 holds that N1 is dead, and so do the others named; all of them answer."""
-    answers = {m.node: peer(m, verdict=DEAD if m.node in others else None) for m in (N1, N3)}
+    answers = {m.node: peer(m, health_status=DEAD if m.node in others else None) for m in (N1, N3)}
     return observation(health_status=DEAD, suspected_since_ms=NOW_MS, peers=answers)
 
 
@@ -88,24 +88,24 @@ def test_a_majority_opens_an_epoch_that_could_be_recruited() -> None:
 
 
 def test_nobody_asks_for_an_epoch_on_stale_answers() -> None:
-    o = replace(suspicious("n3"), peers={"n3": peer(N3, answered_ms=NOW_MS - 500, verdict=DEAD)})
+    o = replace(suspicious("n3"), peers={"n3": peer(N3, answered_ms=NOW_MS - 500, health_status=DEAD)})
     assert rule_and_actions(o) == ("epoch.leader-failed", (a.PollPeers(),))
 
 
 def test_who_does_not_hear_the_store_joins_no_epoch_and_is_waited_for_while_it_may_reconnect() -> None:
     """N3 watched the store through the host that was lost; N1 is gone."""
-    deaf = {"n3": peer(N3, verdict=DEAD, dcs_connected=False), "n1": PeerState(polled_ms=NOW_MS)}
+    deaf = {"n3": peer(N3, health_status=DEAD, dcs_connected=False), "n1": PeerState(polled_ms=NOW_MS)}
     o = replace(suspicious("n3"), peers=deaf)
     assert rule_and_actions(o) == ("epoch.leader-failed", ())
     tick_ms = NOW_MS + TIMEOUTS.busy_loop_interval_ms
     assert rule_and_actions(replace(o, now_ms=tick_ms - 1)) == ("epoch.leader-failed", ())
     assert rule_and_actions(replace(o, now_ms=tick_ms)) == ("epoch.leader-failed", (a.PollPeers(),))
-    back = {**deaf, "n3": peer(N3, answered_ms=tick_ms, verdict=DEAD)}
+    back = {**deaf, "n3": peer(N3, answered_ms=tick_ms, health_status=DEAD)}
     assert isinstance(rule_and_actions(replace(o, peers=back, now_ms=tick_ms))[1][0], a.OpenEpoch)
     late_ms = NOW_MS + TIMEOUTS.dcs_watch_timeout_ms
     still = {**deaf, "n3": replace(deaf["n3"], responded_ms=late_ms)}
     assert isinstance(rule_and_actions(replace(o, peers=still, now_ms=late_ms))[1][0], a.ReportWait)
-    unfit = {**deaf, "n3": peer(N3, verdict=DEAD, dcs_connected=False, observed_state="rebuilding")}
+    unfit = {**deaf, "n3": peer(N3, health_status=DEAD, dcs_connected=False, observed_state="rebuilding")}
     assert isinstance(rule_and_actions(replace(o, peers=unfit))[1][0], a.ReportWait)
     empty = {
         **deaf,
@@ -134,7 +134,7 @@ def test_a_limping_cluster_is_not_turned_into_a_blocked_one() -> None:
     alone = replace(o, policy=Policy(durability=Durability.DEGRADING))
     assert prevote_passes(alone, register(), frozenset({N1}))
     assert not prevote_passes(alone, register(), frozenset({N2}))
-    busy = peer(N3, observed_state="rebuilding", verdict=DEAD)
+    busy = peer(N3, observed_state="rebuilding", health_status=DEAD)
     o = replace(suspicious("n3"), peers={"n3": busy, "n1": replace(peer(N1), responded_ms=None)})
     rule, (waits,) = rule_and_actions(o)
     assert rule == "epoch.leader-failed"
@@ -143,9 +143,9 @@ def test_a_limping_cluster_is_not_turned_into_a_blocked_one() -> None:
 
 
 def test_votes_for_another_epoch_or_from_strangers_do_not_count() -> None:
-    old = peer(N3, verdict=verdict(HealthState.DEAD, N1, 0))
+    old = peer(N3, health_status=verdict(HealthState.DEAD, N1, 0))
     assert rule_and_actions(replace(suspicious(), peers={"n3": old}))[0] == "epoch.idle"
-    stranger = {"n3": peer(N3), "n9": peer(replace(N3, node="n9"), verdict=DEAD)}
+    stranger = {"n3": peer(N3), "n9": peer(replace(N3, node="n9"), health_status=DEAD)}
     assert rule_and_actions(replace(suspicious(), peers=stranger))[0] == "epoch.idle"
 
 
@@ -273,10 +273,10 @@ def test_an_epoch_is_opened_for_local_commits_only_if_somebody_is_near_enough() 
 def test_one_outside_of_the_quorum_that_followed_the_leader_can_follow_the_next() -> None:
     """The quorum was narrowed to N2, N1 is lost, and N3 is back: it was never in danger of having too much."""
     narrowed = register().with_quorum(Quorum(frozenset({N2}), 1))
-    gone = {"n1": PeerState(polled_ms=NOW_MS), "n3": peer(N3, verdict=DEAD, observed_state="stopped")}
+    gone = {"n1": PeerState(polled_ms=NOW_MS), "n3": peer(N3, health_status=DEAD, observed_state="stopped")}
     o = replace(suspicious("n3"), cluster_state=narrowed, peers=gone)
     assert isinstance(rule_and_actions(o)[1][0], a.OpenEpoch)
-    elsewhere = {**gone, "n3": peer(N3, verdict=DEAD, observed_state="stopped", position=at(3, 100))}
+    elsewhere = {**gone, "n3": peer(N3, health_status=DEAD, observed_state="stopped", position=at(3, 100))}
     assert isinstance(rule_and_actions(replace(o, peers=elsewhere))[1][0], a.ReportWait)
     follows_candidate = replace(narrowed, epoch=3, phase=EpochPhase.PROMOTING, candidate=N1)
     rule, (opened,) = rule_and_actions(replace(o, peers=elsewhere, cluster_state=follows_candidate, progress_ms=0))

@@ -85,16 +85,15 @@ def test_an_agent_that_died_alone_is_no_reason() -> None:
     assert kind(PeerState(responded_ms=LONG_AGO_MS, refused_ms=NOW_MS)) is HealthState.HEALTHY
 
 
-@pytest.mark.parametrize(
-    ("receive_idle_ms", "expected"), [(1499, HealthState.HEALTHY), (1500, HealthState.UNREACHABLE)]
-)
+@pytest.mark.parametrize(("silent_ms", "expected"), [(1499, HealthState.HEALTHY), (1500, HealthState.UNREACHABLE)])
 def test_silence_on_every_path(silent_ms: int, expected: HealthState) -> None:
     last_ms = NOW_MS - silent_ms
     assert kind(PeerState(responded_ms=last_ms), SqlProbeState(responded_ms=last_ms)) is expected
 
 
 @pytest.mark.parametrize(
-    "sign", [{"sql": SqlProbeState(persistent_responded_ms=NOW_MS)}, {"own": NodeHealth(last_receive_age_ms=0)}]
+    "sign",
+    [{"sql": SqlProbeState(persistent_responded_ms=NOW_MS)}, {"local_health": NodeHealth(last_receive_age_ms=0)}],
 )
 def test_one_sign_of_life_on_any_path_is_enough(sign: dict[str, object]) -> None:
     before = SqlProbeState(responded_ms=NOW_MS - 2000)
@@ -307,17 +306,17 @@ def test_a_verdict_carries_every_piece_of_evidence_with_its_age() -> None:
         proxies=(ProxyHealthReport("p1", "n1", 1, ProxyContactResult.REFUSED, 4, NOW_MS - 60),),
     )
     readings = {r.source: (r.age_ms, r.message) for r in assess_peer(N1, 1, sight).evidence_items}
-    assert readings[EvidenceSource.AGENT] == (40, "says that PostgreSQL is primary")
+    assert readings[EvidenceSource.AGENT] == (40, "reports that PostgreSQL is primary")
     assert readings[EvidenceSource.NEW_CONNECTION] == (30, "answered in 5 ms")
     assert readings[EvidenceSource.PERSISTENT_CONNECTION] == (20, "answered in 1 ms")
     assert readings[EvidenceSource.LOCAL_COMMIT] == (140, "took 2 ms")
     assert readings[EvidenceSource.REPLICATION] == (
         10,
-        "heard of the primary; local row 300 ms old; quorum row 310 ms old",
+        "message received from the primary; local heartbeat 300 ms old; quorum heartbeat 310 ms old",
     )
-    assert readings[EvidenceSource.PROXY] == (60, "refused a connection, 4 clients wait")
+    assert readings[EvidenceSource.PROXY] == (60, "refused a connection, 4 clients waiting")
     assert "7 of 300 sessions, 2 active" in readings[EvidenceSource.LOAD][1]
-    assert "log 0 MB free, low" in readings[EvidenceSource.DISK][1]
+    assert "WAL 0 MB free, low" in readings[EvidenceSource.DISK][1]
 
 
 def test_a_commit_that_is_under_way_for_long_is_read_as_waiting() -> None:

@@ -42,7 +42,7 @@ def seen_by_n1(**changes: object) -> Observation:
     plain: dict[str, object] = {
         "server": STOPPED,
         "stopped_end_of_wal": at(1, 140),
-        "register": served_by_n2(),
+        "cluster_state": served_by_n2(),
         "leader_address": "n2:1",
         "peers": {"n2": leads},
     }
@@ -128,8 +128,8 @@ def test_peers_of_a_directory_that_the_quorum_counts_on_are_not_kept_out() -> No
 @pytest.mark.parametrize(
     "changes",
     [
-        {"register": None},
-        {"trouble": ClusterStateProblem.OLDER_THAN_SEEN},
+        {"cluster_state": None},
+        {"state_problem": ClusterStateProblem.OLDER_THAN_SEEN},
         {"policy": DEFAULT_POLICY.model_copy(update={"paused": True})},
     ],
     ids=["no register", "a register not to be obeyed", "paused"],

@@ -52,7 +52,7 @@ def test_what_passes_by_itself_is_no_impasse() -> None:
         ({"n2": report(replace(N2, incarnation="0000000a"), health_status=LOST), "n3": WELL["n3"]},
          ("n1", "n2"), "n2 has a different data directory"),
         ({"n2": WELL["n2"], "n3": report(N3, alarm="x", health_status=LOST)}, ("n1", "n3"), "n3 cannot join"),
-        ({"n2": WELL["n2"], "n3": None}, ("n1", "n3"), "2 of 3 voters must agree that n1 is lost, and 1 can be asked"),
+        ({"n2": WELL["n2"], "n3": None}, ("n1", "n3"), "2 of 3 voters must agree that n1 has failed, and 1 can vote"),
     ],
 )  # fmt: skip
 def test_who_is_missing_for_a_failover(

@@ -21,7 +21,9 @@ def test_answers_that_may_be_old_are_named_by_fingerprints() -> None:
         {"max_staleness_s_by_query": {"a1b2c3d4e5f6": 300}}
     ).max_staleness_s_by_query == {"a1b2c3d4e5f6": 300}
     for wrong in ("select 1", "A1B2C3D4E5F6", "a1b2"):
-        with pytest.raises(ConfigurationError, match="is no fingerprint: `holdfast quarantine fingerprint"):
+        with pytest.raises(
+            ConfigurationError, match="is not a fingerprint: compute one with `holdfast quarantine fingerprint"
+        ):
             DEFAULT_POLICY.with_changes({"max_staleness_s_by_query": {wrong: 300}})
 
 
@@ -31,7 +33,7 @@ def test_a_policy_survives_the_store() -> None:
     with pytest.raises(StoredStateError, match="cannot be read"):
         Policy.from_json(b"{}x")
     with pytest.raises(StoredStateError, match="upgrade every process"):
-        Policy.from_json(Policy(format=2).to_json())
+        Policy.from_json(Policy(format=3).to_json())
 
 
 def test_changes_merge_into_what_there_is() -> None:
@@ -49,7 +51,7 @@ def test_changes_merge_into_what_there_is() -> None:
     [
         ({"durability": "sometimes"}, "policy durability: should be"),
         ({"colour": "red"}, "policy colour is not known"),
-        ({"synchronous_node_count": 0}, "policy confirmations: should be at least 1, not 0"),
+        ({"synchronous_node_count": 0}, "policy synchronous_node_count: should be at least 1, not 0"),
         (
             {"nodes": {"n2": {"zone": "Zone A"}}},
             "policy nodes.n2.zone: should be at most 31 of a-z, 0-9 and -",
@@ -79,7 +81,7 @@ def test_a_policy_must_suit_the_cluster() -> None:
     not_promotable = {name: NodeTags(promotable=False) for name in ("n2", "n3")}
     assert "needs at least two promotable nodes" in validate_policy(Policy(nodes=not_promotable), VOTERS)[0]
     reporting = {"n3": NodeTags(promotable=False)}
-    assert "only n1 and n2 would lead or confirm" in validate_policy(Policy(nodes=reporting), VOTERS)[0]
+    assert "only n1 and n2 would be promotable" in validate_policy(Policy(nodes=reporting), VOTERS)[0]
     assert validate_policy(Policy(nodes=reporting), (*VOTERS, "n4")) == []
     assert validate_policy(Policy(nodes=reporting, durability=Durability.DEGRADING), VOTERS) == []
     assert validate_policy(DEFAULT_POLICY, ("n1", "n2")) == []

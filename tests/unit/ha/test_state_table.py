@@ -93,7 +93,7 @@ def test_every_pair_asks_for_actions_or_is_refused(situation: ObservedState, dut
 def test_the_table_is_the_one_that_was_reviewed() -> None:
     """A change of the table shows as a change of this file; rewrite it with HOLDFAST_REWRITE=1 and explain the diff."""
     path = Path(__file__).with_name("leadership_table.txt")
-    text = "".join(f"{row.table:8}{row.state:12}{row.input:10}{row.rule}\n" for row in list_rules())
+    text = "".join(f"{row.table:8}{row.state:19} {row.input:19} {row.rule}\n" for row in list_rules())
     if os.environ.get("HOLDFAST_REWRITE") == "1":
         path.write_text(text)
     assert path.read_text() == text
@@ -284,7 +284,7 @@ HANDED_OVER = replace(register(), switchover_target="n2").open_switchover_epoch(
 
 def test_a_leader_that_handed_over_starts_when_it_takes_nothing_from_the_barrier() -> None:
     start, grace_ms = a.StartPostgres(standby=True), 2 * TIMEOUTS.election_grace_ms
-    stopped: dict[str, object] = {"server": STOPPED, "own_end": at(1, 100), "promised_epoch": 1}
+    stopped: dict[str, object] = {"server": STOPPED, "stopped_end_of_wal": at(1, 100), "promised_epoch": 1}
     early = NOW_MS - grace_ms + 1
     assert acts(observation(N1, cluster_state=HANDED_OVER, phase_since_ms=early, **stopped)) == (
         a.PersistPromisedEpoch(2),

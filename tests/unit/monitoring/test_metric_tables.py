@@ -24,10 +24,10 @@ def test_every_setting_of_the_policy_that_has_a_value_is_there() -> None:
     assert {key[1] for key in found} >= {name for name, value in policy if value is not None} - {*changes, "format"}
     assert found["policy_setting", "max_concurrent_statements"] == 7
     assert found["policy_setting", "classes.bi.users"] == 2
-    assert found["policy_setting", "classes.critical.share"] == 60
+    assert found["policy_setting", "classes.critical.weight"] == 60
     assert found["policy_setting", "n2.promotable"] == 0
-    assert found["policy_choice", "quarantine", "alone"] == 1
-    assert ("policy_setting", "confirmations") not in found
+    assert found["policy_choice", "quarantine", "probation"] == 1
+    assert ("policy_setting", "synchronous_node_count") not in found
 
 
 def test_alerts_name_metrics_that_exist() -> None:

@@ -18,13 +18,13 @@ KILL_MS = 60_000
 
 async def test_its_end_and_its_last_words_are_told() -> None:
     outcome = await run_command(["sh", "-c", "echo first; echo $WHO >&2; exit 3"], {"WHO": "n1"}, 10, KILL_MS)
-    assert (outcome.ok, outcome.message) == (False, "exit status 3; it said: n1")
+    assert (outcome.ok, outcome.message) == (False, "exit status 3; last output: n1")
     assert (await run_command(["true"], {}, 10, KILL_MS)).ok
 
 
 async def test_one_that_cannot_be_run_says_why() -> None:
     outcome = await run_command(["/nonexistent/fence"], {}, 10, KILL_MS)
-    assert (outcome.ok, outcome.message) == (False, "cannot be run: No such file or directory")
+    assert (outcome.ok, outcome.message) == (False, "could not be run: No such file or directory")
 
 
 class Life:
