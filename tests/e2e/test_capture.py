@@ -47,7 +47,7 @@ async def test_a_killed_primary_is_captured_before_it_is_rewound(ordered: LocalC
     assert any(TOLD in (Path(taken.directory) / FILES_DIR / f.stored_name).read_bytes() for f in divergent)
     moments = [f for f in taken.files if f.kind is CaptureFileKind.DIAGNOSTICS]
     whys = [json.loads((Path(taken.directory) / FILES_DIR / f.stored_name).read_bytes())["reason"] for f in moments]
-    assert "the primary has ended" in whys
+    assert "the primary exited" in whys
     events = await noted_by_all(
         ordered, lambda events: any((e.kind, e.source) == ("rewind.started", old) for e in events)
     )

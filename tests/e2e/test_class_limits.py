@@ -189,7 +189,7 @@ async def test_what_is_stopped_again_is_told_which_index_it_misses_and_a_command
     assert "app: public.sold (customer), " in shown
     assert answer(cluster, "build", key)["name"] == "holdfast_sold_customer"
     assert answer(cluster, "list")["suggestions"][0]["standing"] == "there"
-    assert "is there already" in index(cluster, "build", key).stderr
+    assert "already exists" in index(cluster, "build", key).stderr
     assert answer(cluster, "drop-invalid") == {"dropped": []}
 
 

@@ -126,7 +126,7 @@ async def test_what_cannot_be_compared_is_said(cluster: LocalCluster) -> None:
     leader = await the_leader(cluster)
     for nodes, tables, words in (
         ((leader,), (), "is the primary"),
-        (("n9",), (), "no node of this cluster"),
+        (("n9",), (), "not a node of this cluster"),
         ((), ("app.public.nothing",), "--table app.public.nothing: there is no such table"),
     ):
         with pytest.raises(ConfigurationError, match=words):

@@ -141,9 +141,9 @@ async def test_what_a_primary_in_trouble_shows_is_in_the_report_though_it_lets_n
     )
     incident = (await read_incident_log(cluster)).incidents[-1]
     causes = {cause.description: cause.evidence for cause in incident.causes}
-    (said,) = causes["sessions waited for each other's locks"]
+    (said,) = causes["sessions were blocked by locks"]
     assert said.startswith(f"{leader}, ")
-    assert "2 sessions waited behind session " in said
+    assert "2 sessions blocked by session " in said
     assert "idle in transaction" in said
 
 

@@ -74,7 +74,7 @@ async def fail_over(cluster: LocalCluster, before: ClusterState, *, ends: tuple[
             "unknown.not-listed",
             False,
         )
-        assert f"the agent of {old}, which led epoch {before.epoch}, does not answer" in answer.evidence
+        assert f"the agent of {old}, the primary of epoch {before.epoch}, is unreachable" in answer.evidence
         # Given away again: the log of the old primary, which would say that it was, is not listed yet.
         async with await connect(cluster.superuser_dsn(await the_leader(cluster), "app")) as connection:
             while await written(connection) <= xids[0]:

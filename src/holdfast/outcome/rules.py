@@ -179,7 +179,7 @@ class _OutcomeResolver:
         return began[-1] if began else lineage[0]
 
     def _get_xid_boundary(self, epoch: int) -> int | None:
-        """Return the next XID at the end of ``epoch`` in the current history, or else at the start of the next epoch."""
+        """Return the first XID of the epoch that follows ``epoch`` in the current history, if recorded."""
         if epoch in self._lineage:
             after = next((e for e in self._lineage if e > epoch), None)
             return self._epoch_starts[after].next_xid if after in self._epoch_starts else None

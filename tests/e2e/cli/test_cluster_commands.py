@@ -292,14 +292,14 @@ def test_what_happened_so_far_is_told_as_incidents(running: Running, tmp_path: P
     proved = not has_unreplicated_commits(running)
     assert (crash["nothing_lost"], crash["old"]) == (proved, planned["new"])
     told = answer("incident", "show", crash["number"], "--rto", "30s", "--dir", running.root)
-    assert told["causes"][0]["what"].startswith("its PostgreSQL ended")
+    assert told["causes"][0]["description"].startswith("PostgreSQL exited")
     assert sum(each["held"] for each in told["impact"]["classes"]) == told["impact"]["held"] > 0
     assert sum(part["ms"] for part in told["parts"]) == pytest.approx(told["history"]["serving_ms"], abs=2)
     assert any("holdfast drill run primary-crash" in g["command"] for g in told["recommendations"])
     assert "kept." in told["against_objectives"][0]
     assert answer("policy", "set", "objective_rpo_ms=0", "--dir", running.root)["ok"]
     told_again = holdfast("incident", "show", crash["number"], "--dir", running.root).stdout
-    assert ("lost, against nothing: kept." if proved else "is not known; promised was nothing.") in told_again
+    assert ("RPO met: no acknowledged commit was lost" if proved else "RPO unknown: ") in told_again
     assert re.search(r"by class\n  class +held .*\n  normal +\d", told_again)
     assert crash["summary"][0] in holdfast("incident", "show", "--dir", running.root).stdout
     steps = {s["step"]["letter"]: s for s in told["steps"]}
@@ -315,7 +315,7 @@ def test_what_happened_so_far_is_told_as_incidents(running: Running, tmp_path: P
     assert f"done: written by {describe_requester()}: {page}, {text}" in shown
     lines = holdfast("incident", "export", planned["number"], "--dir", running.root).stdout.splitlines()
     assert "switchover.started" in {json.loads(line)["kind"] for line in lines}
-    assert_refused(holdfast("incident", "show", 99, "--dir", running.root), "there is no incident 99", "incident list")
+    assert_refused(holdfast("incident", "show", 99, "--dir", running.root), "incident 99 not found", "incident list")
 
 
 def test_what_people_did_is_in_the_journal_with_who_and_from_where(running: Running) -> None:
@@ -330,7 +330,7 @@ def test_what_people_did_is_in_the_journal_with_who_and_from_where(running: Runn
         {**mine, "changes": {"max_concurrent_statements": limit}} for limit in (51, None)
     ]
     told = holdfast("events", "--people", "--kind", "policy.*", "--last", 1, "--dir", running.root).stdout
-    assert f"was given another policy by {describe_requester()}, from 192.0.2.7 (127.0.0.1)" in told
+    assert f"received a policy change by {describe_requester()}, from 192.0.2.7 (127.0.0.1)" in told
     everything = answer("events", "--dir", running.root)
     assert [e["timestamp"] for e in everything] == sorted(
         (e["timestamp"] for e in everything), key=lambda s: tuple(s.values())
@@ -446,7 +446,7 @@ def test_rows_of_lost_transactions_and_their_script_are_shown(running: Running) 
         )
         assert answer("lost", "sql", *where)["sql"] == script.stdout
         (evidence / RECOVERY_SCRIPT).unlink()
-        assert_refused(holdfast("lost", "sql", *where), "cannot be read here", "the host of n2")
+        assert_refused(holdfast("lost", "sql", *where), "could not read", "the host of n2")
     finally:
         shutil.rmtree(evidence)
 

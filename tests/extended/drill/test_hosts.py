@@ -41,7 +41,7 @@ def check_retrospective(result: dict[str, Any], scratch: Path) -> None:
     page = scratch / "report-incident-2.html"
     assert result["incident_reports"] == [str(page)]
     assert page.name in Path(result["report"]).read_text()
-    headline = f"{result['old_primary']} was lost, and {result['new_primary']} took over."
+    headline = f"{result['old_primary']} failed, and {result['new_primary']} took over."
     assert headline in page.read_text()
     if (browser := find_browser()) is not None:
         document = shown(browser, page, scratch)

@@ -141,9 +141,9 @@ async def test_damage_is_found(lab: Lab) -> None:
     (directory / FILES_DIR / "data/added").touch()
     _, problems = verify_capture(directory)
     assert {(p.path, p.message) for p in problems} == {
-        (file_of_fork(taken), "its checksum is another one"),
-        ("data/PG_VERSION", "it is missing"),
-        ("data/added", "it is not in the manifest"),
+        (file_of_fork(taken), "checksum mismatch"),
+        ("data/PG_VERSION", "file is missing"),
+        ("data/added", "not in the manifest"),
     }
 
 
@@ -189,7 +189,7 @@ async def test_a_server_that_hangs_does_not_hold_a_moment_up(lab: Lab) -> None:
         os.kill(server.pid, signal.SIGCONT)
     (moment,) = list_pending_snapshots(captures(server).directory, "a")
     found = json.loads(moment.read_bytes())
-    assert "no answer" in found["server"]["activity"]
+    assert "error" in found["server"]["activity"]
     assert found["processes"]
 
 
@@ -223,10 +223,10 @@ async def test_a_moment_shows_the_queue_of_locks_and_the_table_that_is_read_whol
         await asyncio.gather(*tasks, return_exceptions=True)
         await scanning.close()
     queue, scan = found
-    head = f"2 sessions waited behind session {holder.info.backend_pid} of postgres (till) in postgres, idle in "
-    assert queue.message.startswith(f"{head}transaction, in a transaction of ")
-    assert queue.message.endswith("; its last statement was: update accounts set name = ? where id = ?")
-    assert scan.message.startswith("shop.public.orders (150,000 rows) was read from end to end ")
+    head = f"2 sessions blocked by session {holder.info.backend_pid} of postgres (till) in postgres, idle in "
+    assert queue.message.startswith(f"{head}transaction, in a transaction open for ")
+    assert queue.message.endswith("; last statement: update accounts set name = ? where id = ?")
+    assert scan.message.startswith("shop.public.orders (150,000 rows) had ")
 
 
 # -- a directory without a server ----------------------------------------------------------------
@@ -457,17 +457,17 @@ async def test_an_encrypted_capture_shows_nothing_and_is_read_with_the_key(lab: 
     assert len(moments) == 2
     wrong = tmp_path / "wrong.txt"
     wrong.write_text(str(pyrage.x25519.Identity.generate()))
-    with pytest.raises(HostEnvironmentError, match="is it the right --identity"):
+    with pytest.raises(HostEnvironmentError, match="Check --identity"):
         decrypt_capture(directory, wrong, tmp_path / "nothing")
 
 
 def test_wrong_keys_are_told_by_the_setting_and_not_shown(tmp_path: Path) -> None:
     secret = str(pyrage.x25519.Identity.generate())
-    with pytest.raises(ValueError, match="is no public key of age"):
+    with pytest.raises(ValueError, match="is not an age public key"):
         CaptureSettings(recipients=(secret,))
     empty = tmp_path / "empty"
     empty.touch()
-    with pytest.raises(ConfigurationError, match="has no private key"):
+    with pytest.raises(ConfigurationError, match="contains no private key"):
         decrypt_capture(tmp_path, empty, tmp_path / "to")
 
 
@@ -475,7 +475,7 @@ async def test_a_directory_that_takes_nothing_is_named(lab: Lab) -> None:
     old, new = await diverged_pair(lab)
     in_the_way = lab.root / "a" / "file"
     in_the_way.touch()
-    with pytest.raises(HostEnvironmentError, match=r"capture\.directory .* does not take the capture"):
+    with pytest.raises(HostEnvironmentError, match=r"could not write to capture\.directory"):
         await captures(old, directory=str(in_the_way / "below")).take_capture(await order_of(old, new), nothing)
 
 

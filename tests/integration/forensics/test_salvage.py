@@ -233,7 +233,7 @@ async def test_what_a_row_was_is_known_although_its_page_was_cleaned_and_written
 async def test_a_table_that_was_locked_hinders_nobody(lab: Lab) -> None:
     """What it was before can be seen only while the transaction is open, and it had locked everybody out."""
     lost = await lose_and_clean(lab, "BEGIN; LOCK t; UPDATE t SET words = 'uno' WHERE id = 1; COMMIT")
-    assert f"{T}: the row before of an update is not known any more, 1 times" in notes_of(lost)
+    assert f"{T}: before image of update is unavailable for 1 row" in notes_of(lost)
     assert rows_in(lost)[0]["after"] == {"id": "1", "words": "uno"}
     assert lost.salvage is not None
     assert lost.salvage.rows == 39902
@@ -254,10 +254,10 @@ async def test_what_a_checkpoint_made_unreadable_is_told(lab: Lab) -> None:
     afters = [r["after"] for r in rows_in(lost)]
     assert {"id": "3", "words": "three"} in afters
     assert {"id": "4", "words": "four"} in afters
-    assert f"{T}: the row before of an update is not known any more, 1 times" in notes_of(lost)
-    assert f"{T}: the row before of a delete is not known any more, 1 times" in notes_of(lost)
+    assert f"{T}: before image of update is unavailable for 1 row" in notes_of(lost)
+    assert f"{T}: before image of delete is unavailable for 1 row" in notes_of(lost)
     script = (Path(lost.evidence_dir) / RECOVERY_SCRIPT).read_text()
-    assert "-- what this row was before is not known any more: compare before you run it" in script
+    assert "-- the before image of this row is unavailable: check its current values before running this" in script
     await run_script(lab, "b", script)
     assert await lab.execute("b", "SELECT * FROM t ORDER BY id") == [
         (1, "uno"), (2, "two"), (3, "three"), (4, "four")
@@ -292,13 +292,13 @@ async def test_rows_are_read_as_their_table_was_at_that_moment(lab: Lab) -> None
         (None, {"id": "9", "words": "new", "more": "9"}),
     ]
     script = (Path(lost.evidence_dir) / RECOVERY_SCRIPT).read_text()
-    assert script.count("ROLLBACK; -- COMMIT when you have done what it did to the catalog") == 2
-    assert script.count("-- it also changed pg_catalog.pg_") == 2
+    assert script.count("ROLLBACK; -- change to COMMIT after repeating its DDL manually") == 2
+    assert script.count("-- this transaction also changed pg_catalog.pg_") == 2
 
 
 async def test_the_salvage_is_bounded_in_time_and_the_node_comes_back_all_the_same(lab: Lab) -> None:
     lost = await lose(lab, timeouts=Timeouts().model_copy(update={"salvage_timeout_ms": 1}))
-    assert "it took longer than timeouts.salvage_timeout_ms = 1" in notes_of(lost)
+    assert "salvage exceeded timeouts.salvage_timeout_ms = 1" in notes_of(lost)
     assert len(lost.client_transactions) == 3
     assert not list(lab.root.rglob("salvage"))
 
@@ -306,14 +306,14 @@ async def test_the_salvage_is_bounded_in_time_and_the_node_comes_back_all_the_sa
 async def test_the_salvage_is_bounded_in_size(lab: Lab, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(run, "MAX_ROWS_BYTES", 600)
     lost = await lose(lab)
-    assert "the rest was not written" in notes_of(lost)
+    assert "the remaining rows were not written" in notes_of(lost)
     assert 0 < len(rows_in(lost)) < 3
 
 
 async def test_too_many_rows_are_counted_and_not_read(lab: Lab, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(waldump, "MAX_TRACKED_WRITES", 50)
     lost = await lose(lab, lost="INSERT INTO t SELECT i, 'many' FROM generate_series(3, 100) i")
-    assert "too many to be read one by one" in notes_of(lost)
+    assert "too many tuples to salvage" in notes_of(lost)
     assert [t.relations for t in lost.client_transactions] == [{T: TupleCounts(inserted=98)}]
 
 

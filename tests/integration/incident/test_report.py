@@ -44,12 +44,12 @@ HELD = event(
 def test_the_page_says_what_the_incident_says() -> None:
     page = render_incident_html(an_incident(HELD), "shop", objectives=ServiceObjectives(500, 99.95))
     for words in (
-        "n1 was lost, and n2 took over.",
+        "n1 failed, and n2 took over.",
         "12 statements had to wait, the longest for 870 ms; 1 refused.",
-        "A stall of 870 ms against at most 500 ms: missed.",
-        "its host, its network or its power failed",
+        "RTO missed: the stall was 870 ms, the objective is 500 ms.",
+        "host, network or power failure",
         "holdfast drill run power-loss",
-        "passed the barrier and serves",
+        "passed the barrier and accepts writes",
         "health.unreachable",
     ):
         assert words in page, words
@@ -62,7 +62,7 @@ def test_each_class_is_in_the_page_and_in_the_markdown_with_what_it_took() -> No
     objectives = ServiceObjectives(500, 99.95, 0)
     page = render_incident_html(an_incident(told), "shop", objectives=objectives)
     assert "<tr><td>critical</td><td>12</td><td>1</td><td>5</td><td>870 ms (missed)</td><td>0.1 %</td></tr>" in page
-    assert "Nothing that was acknowledged is lost, against nothing: kept." in page
+    assert "RPO met: no acknowledged commit was lost, the objective is no loss." in page
     markdown = render_incident_markdown(an_incident(told), "shop", (), objectives)
     assert "| critical | 12 | 1 | 5 | 870 ms (missed) | 0.1 % |" in markdown
     assert "by class" not in render_incident_markdown(an_incident(HELD), "shop", (), objectives)
@@ -88,14 +88,17 @@ def with_course(course: JsonValue) -> Incident:
 
 def test_how_it_went_for_clients_is_drawn_and_told_to_who_cannot_see_it() -> None:
     page = render_incident_html(with_course(COURSE), "shop")
-    assert 'aria-label="statements and transactions done: at most 1,800 a second; none in 9 of 40 steps"' in page
-    assert 'aria-label="statements that waited: at most 36 at once; none in 30 of 40 steps"' in page
+    assert (
+        'aria-label="completed statements and transactions: at most 1,800 per second; zero in 9 of 40 intervals"'
+        in page
+    )
+    assert 'aria-label="held statements: at most 36 at once; zero in 30 of 40 intervals"' in page
     assert "at most 1 in 100 ms; 1 statement in all" in page
-    assert "from 2.00 s before to 2.00 s after the first sign" in page
+    assert "from 2.00 s before to 2.00 s after the start of the incident" in page
     assert page.count("<polygon") == 3
     assert page.count('class="moment"') == 3 * 4
-    assert "How it went" not in render_incident_html(an_incident(HELD), "shop")
-    assert "How it went" not in render_incident_html(with_course({"since_ms": 0, "step_ms": 1}), "shop")
+    assert "Client traffic" not in render_incident_html(an_incident(HELD), "shop")
+    assert "Client traffic" not in render_incident_html(with_course({"since_ms": 0, "step_ms": 1}), "shop")
 
 
 def test_the_page_needs_nothing_from_elsewhere_and_runs_nothing() -> None:
@@ -128,26 +131,26 @@ def test_markdown_keeps_its_tables_whatever_the_journal_holds() -> None:
     text = render_incident_markdown(an_incident(HELD, event(300, "n2", "alarm", 2, None, reason=HOSTILE)), "shop")
     rows = [line for line in text.splitlines() if line.startswith("|")]
     assert {len(re.findall(r"(?<!\\)\|", row)) for row in rows} == {4, 5, 6}
-    assert "- n1 was lost, and n2 took over." in text
+    assert "- n1 failed, and n2 took over." in text
     assert "`holdfast drill run power-loss`" in text
 
 
 def test_the_steps_are_shown_with_their_evidence() -> None:
     for tell in (render_incident_html, render_incident_markdown):
         text = tell(an_incident(HELD), "shop")
-        assert "n2 leads in epoch 2; it served after 190 ms" in text
+        assert "n2 is the primary in epoch 2; writes resumed after 190 ms" in text
         assert "12 statements waited, at most 870 ms; 1 failed" in text
         assert "waits for F" not in text
-        assert "this is it" in text
-        assert "nobody has written it" not in text
+        assert "this report" in text
+        assert "no report has been written" not in text
     (early,) = build_incidents([CREATED, SERVING, *failover(0, "n1", "n2", 2)[:4]])
     assert "waits for F and O" in render_incident_html(early, "shop")
 
 
 def test_one_that_goes_on_can_be_told_too() -> None:
     (incident,) = build_incidents([CREATED, SERVING, *failover(0, "n1", "n2", 2)[:4]])
-    assert "Not over" in render_incident_html(incident, "shop")
-    assert "nobody has taken over yet" in render_incident_markdown(incident, "shop")
+    assert "Ongoing" in render_incident_html(incident, "shop")
+    assert "no standby has been promoted yet" in render_incident_markdown(incident, "shop")
 
 
 def test_a_page_that_cannot_be_written_leaves_nothing(tmp_path: Path) -> None:
@@ -162,7 +165,7 @@ def test_a_browser_shows_it_whole(tmp_path: Path) -> None:
     browser = the_browser()
     page = tmp_path / "incident.html"
     page.write_text(render_incident_html(with_course(COURSE), "shop", objectives=ServiceObjectives(500, 99.95)))
-    assert "n1 was lost, and n2 took over." in shown(browser, page, tmp_path)
+    assert "n1 failed, and n2 took over." in shown(browser, page, tmp_path)
     assert picture(browser, page, tmp_path).stat().st_size > 20_000
 
 
@@ -180,7 +183,7 @@ def test_the_clients_whose_transactions_were_cut_off_are_named() -> None:
     told = event(240, "proxy p", "outcomes.unknown", 2, None, unknown=4, undone=0, omitted_count=3, clients=[client])
     incident = an_incident(told)
     for text in (render_incident_html(incident, "shop"), render_incident_markdown(incident, "shop")):
-        assert "Whose transactions were cut off" in text
+        assert "Interrupted transactions" in text
         assert "10.0.0.7:51234" in text
         assert "outcome unknown" in text
         assert "And 3 more" in text

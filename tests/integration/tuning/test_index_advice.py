@@ -105,7 +105,7 @@ async def test_nothing_that_a_client_sends_is_more_than_not_planned(lab: Lab) ->
     nested = f"{'(SELECT * FROM ' * 25}(VALUES (1)) v{') v' * 25}"
     assert await suggested(primary, f"SELECT * FROM {nested}") is None
     many = "SELECT " + ", ".join("(SELECT 1 FROM pg_class WHERE relname = '')" for _ in range(15))
-    with pytest.raises(PlanUnavailableError, match="longer than the server remembers"):
+    with pytest.raises(PlanUnavailableError, match="statement text is truncated"):
         await suggested(primary, many + many[6:].replace("''", "'x'") * 3)
     for text in ("SELECT * FROM nowhere", "SELECT '", 'SELECT "', "SELECT $", "SELECT ((", "((", "\x00", "WITH"):
         with pytest.raises(PlanUnavailableError):

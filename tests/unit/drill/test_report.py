@@ -156,7 +156,7 @@ def test_it_is_written_whole_or_not_at_all(tmp_path: Path) -> None:
     assert path.read_text().startswith("<!doctype html>")
     assert [p.name for p in path.parent.iterdir()] == ["report.html"]
     (tmp_path / "file").write_text("")
-    with pytest.raises(HostEnvironmentError, match="report cannot be written"):
+    with pytest.raises(HostEnvironmentError, match="could not write report"):
         write_report(tmp_path / "file" / "report.html", a_result(), some_samples(), [])
 
 

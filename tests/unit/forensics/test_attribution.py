@@ -19,13 +19,21 @@ def entry(n: int, told: str = "unknown", epoch: int = 1, **more: Any) -> dict[st
 
 def entries(*clients: Any, unnamed: int = 0) -> Event:
     return event(
-        5, "proxy p", "outcomes.unknown", 2, None, unknown=1, undone=1, omitted_count=unnamed, clients=list(clients)
+        5,
+        "proxy p",
+        "outcomes.unknown",
+        2,
+        None,
+        unknown=1,
+        rolled_back=1,
+        omitted_count=unnamed,
+        clients=list(clients),
     )
 
 
 def test_clients_are_told_oldest_first_with_how_many_are_not_named() -> None:
     found = attribute_transactions(
-        [event(1, "n1", "alarm", 1, None), entries(entry(1), unnamed=2), entries(entry(2, "undone"), unnamed=3)]
+        [event(1, "n1", "alarm", 1, None), entries(entry(1), unnamed=2), entries(entry(2, "rolled_back"), unnamed=3)]
     )
     assert [(c.client.user, c.outcome, c.at_ms) for c in found.transactions] == [
         ("u2", InterruptedOutcome.ROLLED_BACK, 998),
@@ -53,14 +61,16 @@ def test_a_client_in_words() -> None:
 
 
 def test_an_unknown_outcome_names_the_clients_that_have_no_answer() -> None:
-    journal = (entries(*(entry(n) for n in range(MAX_CLIENTS_NAMED + 2)), entry(50, "undone"), entry(51, epoch=2)),)
+    journal = (
+        entries(*(entry(n) for n in range(MAX_CLIENTS_NAMED + 2)), entry(50, "rolled_back"), entry(51, epoch=2)),
+    )
     evidence = OutcomeEvidence(2, XactStatus.ABORTED, False, (), (), events=journal)
     answer = decide_outcome(800, 1, evidence)
     assert answer.outcome is TransactionOutcome.UNKNOWN
-    named = [words for words in answer.evidence if "has no answer" in words]
+    named = [words for words in answer.evidence if "in-doubt client" in words]
     assert len(named) == MAX_CLIENTS_NAMED
     assert (
-        f"a client of epoch 1 that has no answer: u{MAX_CLIENTS_NAMED + 1}@app (shop) from 10.0.0.7:{MAX_CLIENTS_NAMED + 1}"
+        f"in-doubt client in epoch 1: u{MAX_CLIENTS_NAMED + 1}@app (shop) from 10.0.0.7:{MAX_CLIENTS_NAMED + 1}"
         in named
     )
-    assert "and 2 more: `holdfast lost show` has them all" in answer.evidence
+    assert "and 2 more: see `holdfast lost show`" in answer.evidence

@@ -48,16 +48,16 @@ candidates = st.builds(
     path=st.uuids().map(str),
     kind=kinds,
     size_bytes=sizes,
-    place=st.integers(0, 20),
-    asked=st.sampled_from([True, True, True, False]),
+    rank=st.integers(0, 20),
+    requested=st.sampled_from([True, True, True, False]),
     secret=st.sampled_from([False, False, False, True]),
 )
 many = st.lists(candidates, max_size=40, unique_by=lambda c: c.path)
 bounds = st.builds(
     CaptureLimits,
-    bytes_max=st.integers(0, 512 * MEBIBYTE),
-    room_bytes=st.integers(0, 512 * MEBIBYTE),
-    server_log_bytes_max=st.integers(0, 64 * MEBIBYTE),
+    max_bytes=st.integers(0, 512 * MEBIBYTE),
+    free_bytes=st.integers(0, 512 * MEBIBYTE),
+    max_server_log_bytes=st.integers(0, 64 * MEBIBYTE),
     shares_blocks=st.booleans(),
 )
 
@@ -113,7 +113,11 @@ def test_of_a_long_server_log_the_end_is_taken() -> None:
     made = plan_capture([log], replace(PLENTY, max_server_log_bytes=3 * MEBIBYTE))
     assert made.items == (CaptureItem(log.path, log.kind, 3 * MEBIBYTE, offset=7 * MEBIBYTE),)
     (left,) = made.omitted
-    assert (left.size_bytes, left.reason, left.detail) == (7 * MEBIBYTE, OmissionReason.NOT_REQUESTED, "its beginning")
+    assert (left.size_bytes, left.reason, left.detail) == (
+        7 * MEBIBYTE,
+        OmissionReason.NOT_REQUESTED,
+        "beginning of file",
+    )
     none = plan_capture([log], replace(PLENTY, max_server_log_bytes=MIN_TAIL_BYTES - 1))
     assert none.items == ()
 
@@ -165,18 +169,16 @@ def test_a_primary_in_trouble_is_noted_once_for_each_change() -> None:
     well = observation(N1, server=primary(1, 100))
     slow = replace(well, health_status=verdict(HealthState.OVERLOADED))
     assert detect_primary_failure(well, None) is None
-    assert detect_primary_failure(slow, well) == "the primary is held for overloaded: as the test says"
+    assert detect_primary_failure(slow, well) == "the primary is considered overloaded: as the test says"
     assert detect_primary_failure(slow, slow) is None
     hung = replace(well, health_status=verdict(HealthState.HUNG))
     assert detect_primary_failure(hung, slow) is not None
-    assert (
-        detect_primary_failure(replace(well, server=ServerView(ServerStatus.STOPPED)), well) == "the primary has ended"
-    )
+    assert detect_primary_failure(replace(well, server=ServerView(ServerStatus.STOPPED)), well) == "the primary exited"
     silent = replace(well, server=ServerView(ServerStatus.UNRESPONSIVE))
-    assert detect_primary_failure(silent, well) == "the primary does not answer"
+    assert detect_primary_failure(silent, well) == "the primary is unresponsive"
     assert detect_primary_failure(silent, silent) is None
     opened = replace(well, cluster_state=register(2, EpochPhase.ELECTING))
-    assert detect_primary_failure(opened, well) == "epoch 2 was opened against this primary"
+    assert detect_primary_failure(opened, well) == "epoch 2 was opened to replace this primary"
     assert detect_primary_failure(opened, opened) is None
 
 

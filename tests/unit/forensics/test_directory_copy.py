@@ -50,7 +50,7 @@ async def test_nobody_writes_on_when_it_is_given_up(tmp_path: Path, monkeypatch:
         may_go_on.wait(60)
         return False
 
-    monkeypatch.setattr(directory_copy, "_try_reflink", hang)
+    monkeypatch.setattr(directory_copy, "try_reflink", hang)
     work = asyncio.create_task(copy_tree(source, target))
     assert await asyncio.to_thread(begun.wait, 60)
     work.cancel()

@@ -50,17 +50,17 @@ def test_json_lines_keep_numbers_as_they_stand(tmp_path: Path) -> None:
     ("name", "content", "words"),
     [
         ("l.csv", b"", ("line 1", "must name the columns")),
-        ("l.csv", b"number,amount\n7,1\n", ("line 1", "no column 'id'", "'number', 'amount'")),
-        ("l.csv", b"id;amount\n7;1\n", ("no column 'id'", "delimiter ','")),
-        ("l.csv", b"id,id,amount\n", ("more than one column is named 'id'",)),
-        ("l.csv", b"id,amount\n7,1\n8\n", ("line 3", "1 fields", "names 2")),
-        ("l.csv", b'id,amount\n7,1\n8,"2\n9,3\n', ("line 3", "no CSV", "up to line 4")),
+        ("l.csv", b"number,amount\n7,1\n", ("line 1", "missing column 'id'", "'number', 'amount'")),
+        ("l.csv", b"id;amount\n7;1\n", ("missing column 'id'", "delimiter ','")),
+        ("l.csv", b"id,id,amount\n", ("duplicate column 'id'",)),
+        ("l.csv", b"id,amount\n7,1\n8\n", ("line 3", "1 fields", "header has 2")),
+        ("l.csv", b'id,amount\n7,1\n8,"2\n9,3\n', ("line 3", "invalid CSV", "continues to line 4")),
         ("l.csv", b"id,amount\n7,1\n8,\xe9\n", ("line 3", "0xe9", "UTF-8")),
         ("l.csv", "id,amount\n".encode("utf-16"), ("line 1", "UTF-16")),
-        ("l.jsonl", b'{"id": 7}\n{"id": \n', ("line 2", "no JSON")),
-        ("l.jsonl", b'[\n{"id": 7}]\n', ("line 1", "one JSON text")),
-        ("l.jsonl", b'{"id": 7}\n[8]\n', ("line 2", "no JSON object")),
-        ("l.jsonl", b'{"id": 7}\n{"number": 8, "b": 1}\n', ("line 2", "no 'id'", "'number', 'b'")),
+        ("l.jsonl", b'{"id": 7}\n{"id": \n', ("line 2", "invalid JSON")),
+        ("l.jsonl", b'[\n{"id": 7}]\n', ("line 1", "complete JSON object")),
+        ("l.jsonl", b'{"id": 7}\n[8]\n', ("line 2", "not a JSON object")),
+        ("l.jsonl", b'{"id": 7}\n{"number": 8, "b": 1}\n', ("line 2", "missing column 'id'", "'number', 'b'")),
         ("l.txt", b"id\n", ("--format csv or --format jsonl",)),
     ],
 )
@@ -76,7 +76,7 @@ def test_what_cannot_be_read_is_told_with_its_line(
 
 
 def test_a_file_that_is_not_there(tmp_path: Path) -> None:
-    with pytest.raises(ConfigurationError, match=r"none\.csv: it cannot be read: No such file"):
+    with pytest.raises(ConfigurationError, match=r"none\.csv: could not read file: No such file"):
         read(tmp_path / "none.csv")
     with pytest.raises(ConfigurationError, match="--delimiter"):
         FileLedger("l.csv", None, ";;", "")
@@ -98,7 +98,7 @@ def test_a_password_on_the_command_line_is_refused_and_not_repeated(dsn: str) ->
     with pytest.raises(ConfigurationError, match="PGPASSFILE") as error:
         QueryLedger(dsn, "SELECT 1")
     assert "hidden" not in str(error.value)
-    with pytest.raises(ConfigurationError, match="neither a file") as error:
+    with pytest.raises(ConfigurationError, match="not an existing file") as error:
         QueryLedger("hidden=1", "SELECT 1")
     assert "hidden" not in str(error.value)
 

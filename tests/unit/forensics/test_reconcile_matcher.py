@@ -38,7 +38,7 @@ def row(number: object, amount: object = "10.00", note: str = "") -> Row:
 
 
 def entry(number: object, charged: object = "10", at: str = "") -> LedgerEntry:
-    return LedgerEntry(at, {"critical_statement": None if number is None else str(number), "charged": str(charged)})
+    return LedgerEntry(at, {"payment": None if number is None else str(number), "charged": str(charged)})
 
 
 class Change:

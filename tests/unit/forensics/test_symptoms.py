@@ -40,8 +40,8 @@ def test_a_queue_of_locks_names_who_is_at_its_head() -> None:
     (found,) = seen(activity=[holder, session(2), session(3), session(4)], locks=queue)
     assert found == Symptom(
         SymptomKind.LOCKS,
-        "3 sessions waited behind session 1 of app (web) in shop, idle in transaction, in a transaction of "
-        "5 min 12 s; its last statement was: update t set a = ?",
+        "3 sessions blocked by session 1 of app (web) in shop, idle in transaction, in a transaction open for "
+        "5 min 12 s; last statement: update t set a = ?",
     )
 
 
@@ -49,7 +49,7 @@ def test_queues_that_nobody_can_be_named_for() -> None:
     assert seen(activity=[], locks=[waits(1, 2), waits(2, 1)]) == [], "a circle: the deadlock detector's"
     assert seen(activity=[session(1)], locks=[waits(2, 1)]) == [], "one alone is no queue"
     (found,) = seen(activity=[], locks=[waits(2, 0), waits(3, 0)])
-    assert "of a prepared transaction or of a session that had ended" in found.message
+    assert "a prepared transaction, or a session that had ended" in found.message
 
 
 def test_statements_that_run_for_long_are_named_without_their_values() -> None:
@@ -59,7 +59,7 @@ def test_statements_that_run_for_long_are_named_without_their_values() -> None:
     (found,) = seen(activity=[long, behind, agents, session(4, query_s=4.9)])
     assert found.kind is SymptomKind.LONG_QUERY
     assert found.message == (
-        "a statement of app (web) in shop had run for 1 min 33 s, and waited for DataFileRead: "
+        "a statement of app (web) in shop had run for 1 min 33 s, waiting for DataFileRead: "
         "select * from orders where name = ?"
     )
 
@@ -68,7 +68,7 @@ def test_a_crowd_of_one_statement() -> None:
     crowd = [session(n, f"select * from t where id = {n}") for n in range(8)]
     others = [session(100 + n, f"select {'a' * (n + 1)} from u") for n in range(8)]
     (found,) = seen(activity=[*crowd, *others])
-    assert found.message == "8 of the 16 statements under way were alike: select * from t where id = ?"
+    assert found.message == "8 of 16 active statements were identical: select * from t where id = ?"
     assert seen(activity=[*crowd, *others, session(200, "select from v")]) == []
     assert seen(activity=crowd[1:]) == []
 
@@ -84,7 +84,7 @@ def test_large_tables_that_are_read_whole(scans: int, rows_read: int, live: int,
     assert [f.kind for f in found] == [SymptomKind.FULL_SCAN] * is_told
     assert seen(activity=[session(1, "select from orders", datname="other")], tables=tables) == []
     if is_told:
-        says = "shop.public.orders (100,000 rows) was read from end to end 10 times, by index 0 times"
+        says = "shop.public.orders (100,000 rows) had 10 sequential scans and 0 index scans"
         assert found[0].message == says
 
 
@@ -92,9 +92,7 @@ def test_a_checkpoint_that_keeps_the_disk_busy() -> None:
     at_work = {"backend_type": "checkpointer", "wait_event_type": "IO", "wait_event": "DataFileSync"}
     waiting = [session(n, f"select from t{n}", wait_event_type="IO", wait_event="WALSync") for n in range(3)]
     (found,) = seen(activity=[at_work, *waiting, session(9, "select from u")])
-    assert found.message == (
-        "a checkpoint waited for the disk (DataFileSync), and 3 of the 4 statements under way did so, too"
-    )
+    assert found.message == ("the checkpointer was waiting for I/O (DataFileSync), as were 3 of 4 active statements")
     resting = {**at_work, "wait_event_type": "Timeout", "wait_event": "CheckpointWriteDelay"}
     assert seen(activity=[resting, *waiting]) == []
     assert seen(activity=[at_work, *waiting[1:]]) == []
@@ -107,12 +105,12 @@ def test_memory_that_ran_out_and_settings_that_wait() -> None:
     }
     found = detect_symptoms({"kernel": kernel})
     assert [f.message for f in found] == [
-        "128 MiB of the 8192 MiB of memory were left",
-        "for want of memory the kernel had ended 2 of the processes in its group",
+        "128 MiB of 8192 MiB of memory were available",
+        "the OOM killer had killed 2 of the processes in the cgroup",
     ]
     rows = [{"name": "max_connections", "pending_restart": True}, {"name": "work_mem", "pending_restart": False}]
     (found_one,) = seen(settings=rows)
-    assert found_one.message == "these settings had been changed, and wait for a restart: max_connections"
+    assert found_one.message == "changed settings were pending a restart: max_connections"
 
 
 def test_the_report_takes_the_symptoms_of_the_old_primary_as_candidates() -> None:
@@ -128,7 +126,7 @@ def test_the_report_takes_the_symptoms_of_the_old_primary_as_candidates() -> Non
         *failover(0, "n1", "n2", 2),
     ]
     (incident,) = build_incidents(history)
-    (found,) = [c for c in incident.causes if c.description == "statements ran for long"]
+    (found,) = [c for c in incident.causes if c.description == "long-running statements"]
     assert found.evidence == ("n1, 20.00 s before: a statement had run for 9 s",)
     assert "on n2" in found.hint
     assert "holdfast policy set adaptive_concurrency=true" in [g.command for g in incident.recommendations]

@@ -82,19 +82,19 @@ def test_what_clients_met_is_what_all_proxies_say() -> None:
     assert incident.impact.proxies == ("p1", "p2")
     assert incident.summary[2] == (
         "10 statements had to wait, the longest for 900 ms; "
-        "1 with an unknown outcome, 2 in transactions that were undone."
+        "1 with an unknown outcome, 2 in transactions that were rolled back."
     )
-    assert "is not known" in only(PLAIN).summary[2]
+    assert "is unknown" in only(PLAIN).summary[2]
 
 
 def test_five_lines_say_it() -> None:
     incident = only([*PLAIN, held(250, "p1", 2, held=1, longest_ms=240)])
     assert incident.summary == (
-        "n1 was lost, and n2 took over.",
-        "From its first sign to an epoch that serves it took 190 ms; the longest part was promote, 60 ms.",
+        "n1 failed, and n2 took over.",
+        "Writes resumed 190 ms after the incident began; the longest phase was promote, 60 ms.",
         "1 statement had to wait, the longest for 240 ms; none failed.",
-        "Nothing that was acknowledged is lost: proved from the WAL of the former primary.",
-        "n1 was back as a standby after 900 ms.",
+        "No acknowledged commit was lost: proved from the WAL of the former primary.",
+        "n1 rejoined as a standby after 900 ms.",
     )
 
 
@@ -116,7 +116,7 @@ def test_without_a_list_nothing_is_proved() -> None:
 def test_the_likeliest_cause_comes_first_with_who_saw_it_and_where_to_look() -> None:
     incident = only(PLAIN)
     first = incident.causes[0]
-    assert first.description.startswith("its host, its network or its power failed")
+    assert first.description.startswith("host, network or power failure")
     assert first.evidence == ("n2: as the test says", "n3: as the test says")
     assert "n1" in first.hint
     assert incident.recommendations[-1].command == "holdfast drill run power-loss"
@@ -135,7 +135,7 @@ def test_what_was_short_before_is_named_with_its_figures() -> None:
         dataclasses.replace(busy, at_ms=busy.at_ms, rule="health.slow", detail={**busy.detail, "readings": [reading]})
     ]
     names = [c.description for c in only([*BEFORE, *signs, *failover(0, "n1", "n2", 2)]).causes]
-    assert names[1:] == ["the processor was short", "it was not well before it was lost"]
+    assert names[1:] == ["CPU pressure was high", "the primary was degraded before it failed"]
 
 
 def test_a_change_of_policy_shortly_before_is_a_candidate_and_one_of_yesterday_is_none() -> None:
@@ -152,17 +152,17 @@ def test_a_switchover_was_asked_for() -> None:
     begun = event(0, "n1", "switchover.started", 1, None, target="n2")
     rest = [e for e in failover(500, "n1", "n2", 2) if e.kind != "health_status.changed"]
     incident = only([*BEFORE, begun, *rest])
-    assert [c.description for c in incident.causes] == ["it was asked for"]
+    assert [c.description for c in incident.causes] == ["a switchover was requested"]
     assert incident.recommendations == ()
-    assert incident.summary[0] == "Somebody asked n1 to hand over; n2 leads since."
+    assert incident.summary[0] == "Switchover from n1 to n2."
 
 
 def test_one_that_goes_on_says_so() -> None:
     incident = only(PLAIN[:5])
     assert incident.stall_ms is None
     assert incident.summary[:2] == (
-        "n1 was lost, and nobody has taken over yet.",
-        "It has not ended: no epoch has served since.",
+        "n1 failed, and no standby has been promoted yet.",
+        "The incident is ongoing: no primary accepts writes yet.",
     )
     assert describe_against_objectives(ServiceObjectives(1000, 99.9), incident) == ()
 
@@ -170,8 +170,8 @@ def test_one_that_goes_on_says_so() -> None:
 def test_a_stall_is_held_against_what_was_promised() -> None:
     incident = only([*PLAIN, held(250, "p1", 2, held=1, longest_ms=2592)])
     assert describe_against_objectives(ServiceObjectives(2000, 99.9), incident) == (
-        "A stall of 2.59 s against at most 2.00 s: missed.",
-        "99.9 % of 30 days leave 43 min 12 s a month; this took 0.1 % of it.",
+        "RTO missed: the stall was 2.59 s, the objective is 2.00 s.",
+        "The 30-day error budget at 99.9 % is 43 min 12 s; the stall used 0.1 %.",
     )
     assert describe_against_objectives(ServiceObjectives(), incident) == ()
 

@@ -20,9 +20,9 @@ def test_a_failover_from_its_first_sign_to_the_return_of_the_old_primary() -> No
     assert (story.old_primary, story.new_primary, story.epoch, story.switchover) == ("n1", "n2", 2, False)
     assert (story.opened_ms, story.chosen_ms, story.promoted_ms, story.serving_ms) == (50, 90, 150, 190)
     assert story.rejoined_ms == 900
-    assert story.headline == "The last failover: n2 took over from n1 in epoch 2, 190 ms after its first sign."
+    assert story.headline == "Last failover: n2 took over from n1 in epoch 2, after 190 ms."
     first = story.entries[0]
-    assert (first.offset_ms, first.source, first.message) == (0, "n2", "holds n1 for unreachable: as the test says")
+    assert (first.offset_ms, first.source, first.message) == (0, "n2", "considers n1 unreachable: as the test says")
     assert first.evidence == ("fresh session: answered in 3 ms (1600 ms before)",)
     assert first.rule_description == "nothing heard on any path"
     assert [line.source for line in story.entries if line.kind == "election.joined"] == ["n2"]
@@ -46,7 +46,7 @@ def test_one_that_has_not_ended_says_so() -> None:
     story = find_last_failover([CREATED, SERVING, *failover(0, "n1", "n2", 2)[:4]])
     assert story is not None
     assert (story.new_primary, story.serving_ms) == (None, None)
-    assert story.headline == "A failover away from n1 has not ended yet (epoch 2)."
+    assert story.headline == "A failover from n1 is in progress (epoch 2)."
 
 
 def test_an_epoch_that_had_to_be_replaced_is_part_of_the_same_story() -> None:
@@ -64,7 +64,7 @@ def test_a_switchover_begins_with_the_wish() -> None:
     story = find_last_failover([CREATED, SERVING, begun, *rest])
     assert story is not None
     assert (story.switchover, story.serving_ms) == (True, 690)
-    assert story.entries[0].message == "was asked to hand over to n2"
+    assert story.entries[0].message == "was asked to switch over to n2"
 
 
 def test_a_failover_that_waited_for_a_person_says_who_approved() -> None:
@@ -75,7 +75,7 @@ def test_a_failover_that_waited_for_a_person_says_who_approved() -> None:
     assert story is not None
     assert (story.began_at_ms, story.opened_ms) == (T0, 3_600_050)
     says = [(line.offset_ms, line.message) for line in story.entries]
-    assert (3_599_900, "has a person's approval for the failover by alice as root on db1 (10.0.0.7)") in says
+    assert (3_599_900, "received approval for the failover by alice as root on db1 (10.0.0.7)") in says
 
 
 def test_orders_are_told_with_who_gave_them() -> None:
@@ -85,15 +85,15 @@ def test_orders_are_told_with_who_gave_them() -> None:
         event(10, "n1", "switchover.started", 1, None, target="n2", **asked),
         *(e for e in failover(500, "n1", "n2", 2) if e.kind != "health_status.changed"),
         event(9000, "n2", "policy.changed", 2, None, changes=changes, **asked),
-        event(9100, "n2", "ramp.requested", 2, None, sort_key="hold"),
+        event(9100, "n2", "ramp.requested", 2, None, order="hold"),
     ]
     story = find_last_failover([CREATED, SERVING, *told])
     assert story is not None
     says = [line.message for line in story.entries]
-    assert says[0] == "was asked to hand over to n2 by alice as root on db1 (10.0.0.7)"
+    assert says[0] == "was asked to switch over to n2 by alice as root on db1 (10.0.0.7)"
     changed = "durability = degrading, nodes.n2.priority = 10"
-    assert says[-2] == f"was given another policy by alice as root on db1 (10.0.0.7): {changed}"
-    assert says[-1] == "passes an order for the ramp on: hold"
+    assert says[-2] == f"received a policy change by alice as root on db1 (10.0.0.7): {changed}"
+    assert says[-1] == "received a ramp request: hold"
 
 
 def test_every_one_is_told_each_with_what_came_after_it() -> None:
@@ -112,17 +112,17 @@ def test_every_one_is_told_each_with_what_came_after_it() -> None:
         ("candidate.chosen", {"candidate": "n3", "reason": "most log"}, "chose n3: most log"),
         ("epoch.opened", {"reason": "its PostgreSQL is gone"}, "opened epoch 2: its PostgreSQL is gone"),
         ("epoch.opened", {}, "opened epoch 2: ?"),
-        ("quorum.dcs", {"quorum": "ANY 1 (n2)"}, "put into the register that commits need ANY 1 (n2)"),
+        ("quorum.dcs", {"quorum": "ANY 1 (n2)"}, "recorded in the cluster state that commits need ANY 1 (n2)"),
         ("session.ended", {"user": "bi", "database": "shop", "elapsed_ms": 7, "statement": "select ?", "waiting": 0},
-         "ended a session of bi in shop, after 7 ms; its last statement: select ?"),
+         "terminated a session of bi in shop after 7 ms; last statement: select ?"),
         ("session.cancelled", {"user": "bi", "database": "shop", "elapsed_ms": 7, "statement": "select ?", "waiting": 2,
                                "longest_blocked": "app in shop (web): update a set b = ?"},
-         "cancelled a statement of bi in shop, after 7 ms: select ?; 2 waited for its locks, first "
+         "cancelled a statement of bi in shop after 7 ms: select ?; 2 waited for its locks, first "
          "app in shop (web): update a set b = ?"),
         ("never.heard.of", {"a": "b"}, "never.heard.of: a b"),
         ("never.heard.of", {}, "never.heard.of"),
         ("health_status.changed", {"about": "n1", "state": "dead", "evidence": "it refuses", "readings": [{"age_ms": 3}]},
-         "holds n1 for dead: it refuses"),
+         "considers n1 dead: it refuses"),
     ],
 )  # fmt: skip
 def test_the_journal_in_words(kind: str, detail: dict[str, JsonValue], said: str) -> None:

@@ -96,9 +96,9 @@ def test_isolation_says_what_was_done_what_failed_and_when_it_ended() -> None:
     events = [
         *WHOLE,
         event(200, "n1", "isolation.started", 2, None, measures="pg_hba", blocked="clients", resumed=False),
-        event(210, "n1", "isolation.failed", 2, None, measure="nftables", sort_key="begin", reason="nft exit status 1"),
-        event(220, "n2", "isolation.command", 2, None, node="n1", sort_key="begin", ok=True, outcome="exit status 0"),
-        event(230, "n2", "isolation.command", 2, None, node="n3", sort_key="begin", ok=True, outcome="about another"),
+        event(210, "n1", "isolation.failed", 2, None, measure="nftables", order="begin", reason="nft exit status 1"),
+        event(220, "n2", "isolation.command", 2, None, node="n1", order="begin", ok=True, outcome="exit status 0"),
+        event(230, "n2", "isolation.command", 2, None, node="n3", order="begin", ok=True, outcome="about another"),
         event(240, "n1", "isolation.started", 2, None, measures="nftables", blocked="clients and peers", resumed=False),
     ]
     begun = steps(events)["I"]
@@ -107,12 +107,12 @@ def test_isolation_says_what_was_done_what_failed_and_when_it_ended() -> None:
     assert begun.evidence == IsolationEvidence(("n2",), True, False, None, kept_out, "exit status 0", failed, None)
     events += [
         event(890, "n1", "isolation.lifted", 2, None, measures=measures, reason="it streams from n2", duration_ms=690),
-        event(910, "n2", "isolation.command", 2, None, node="n1", sort_key="lift", ok=True, outcome="exit status 0"),
+        event(910, "n2", "isolation.command", 2, None, node="n1", order="lift", ok=True, outcome="exit status 0"),
     ]
     assert steps(events)["I"].message == (
-        "n2 listen to it no more; it was stopped; kept out: clients and peers (by pg_hba, nftables); cut off "
-        "from outside: exit status 0; failed: nftables (nft exit status 1); lifted: it streams from n2, from outside, "
-        "exit status 0"
+        "n2 stopped streaming from it; it was stopped; blocked: clients and peers (by pg_hba, nftables); network "
+        "isolation: exit status 0; failed: nftables (nft exit status 1); lifted: it streams from n2, "
+        "network isolation, exit status 0"
     )
 
 
@@ -147,7 +147,7 @@ def test_a_failover_that_is_stuck_says_on_what() -> None:
     ("events", "letter", "why", "words"),
     [
         ([event(700, "n1", "capture.failed", 2, None, reason="no space")], "O", SkipReason.FAILED, "failed: no space"),
-        ([], "O", SkipReason.REJOINED_WITHOUT_CAPTURE, "brought back without it"),
+        ([], "O", SkipReason.REJOINED_WITHOUT_CAPTURE, "rejoined without a capture"),
         (
             [event(800, "n1", "wal.analysis_failed", 2, None, reason="no waldump")],
             "V",
@@ -189,7 +189,7 @@ def test_a_node_that_leads_again_has_nothing_to_compare() -> None:
 def test_a_node_that_does_not_come_back_is_waited_for() -> None:
     found = steps(failover(0, "n1", "n2", 2)[:-1], 3_600_000)
     assert (found["O"].state, found["V"].state) == (StepState.WAITING, StepState.WAITING)
-    assert found["O"].message == "n1's agent has noted nothing since"
+    assert found["O"].message == "no events from n1 since the failure"
 
 
 def test_a_report_belongs_to_its_incident_also_if_another_has_begun() -> None:
@@ -212,7 +212,7 @@ def test_the_table_can_be_walked() -> None:
 def test_the_page_has_the_table() -> None:
     page = (Path(__file__).parents[3] / "docs" / "incidents.md").read_text()
     for step in STEPS:
-        needs, others = (", ".join(letters) or "–" for letters in (step.needs, find_concurrent_steps(step.letter)))
+        needs, others = (", ".join(letters) or "–" for letters in (step.depends_on, find_concurrent_steps(step.letter)))
         assert f"| {step.letter} {step.name} | {step.description} | {needs} | {others} | {step.proves} |" in page
 
 
@@ -220,7 +220,7 @@ def test_the_timeline_fills() -> None:
     (incident,) = build_incidents([*BEFORE, *ORDERED[:4]], now_ms=T0 + 75)
     early = list(render_steps(incident.steps, 75))
     assert early[0].startswith("▸ F failover          " + "▒" * WIDTH)
-    assert early[5].startswith("· V verify parity     " + " " * WIDTH)
+    assert early[5].startswith("· V verify data        " + " " * WIDTH)
     assert early[5].endswith("waiting: waits for F and O")
     (incident,) = build_incidents([*BEFORE, *WHOLE])
     late = list(render_steps(incident.steps, 1_000_000))

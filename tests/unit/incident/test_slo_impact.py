@@ -29,9 +29,9 @@ def test_a_stall_and_a_loss_take_their_parts_of_the_budget() -> None:
     assert found.budget_ms == pytest.approx(BUDGET_MS)
     assert (found.stall_percent, found.loss_percent) == (0.1, 1.0)
     assert describe_slo_impact(ALL, found) == (
-        "A stall of 2.59 s against at most 2.00 s: missed.",
-        "What is lost reaches 25.92 s back, against at most 500 ms: missed.",
-        "99.9 % of 30 days leave 43 min 12 s a month; this took 0.1 % of it, and the time whose writes are lost 1.0 %.",
+        "RTO missed: the stall was 2.59 s, the objective is 2.00 s.",
+        "RPO missed: the loss window was 25.92 s, the objective is 500 ms.",
+        "The 30-day error budget at 99.9 % is 43 min 12 s; the stall used 0.1 %, and the loss window 1.0 %.",
     )
 
 
@@ -39,7 +39,7 @@ def test_what_was_kept_is_called_so() -> None:
     found = compute_slo_impact(ServiceObjectives(2000, None, 0), 1999, NOTHING)
     assert (found.rto_met, found.rpo_met, found.budget_ms, found.stall_percent) == (True, True, None, None)
     words = describe_slo_impact(ServiceObjectives(2000, None, 0), found)
-    assert words[1] == "Nothing that was acknowledged is lost, against nothing: kept."
+    assert words[1] == "RPO met: no acknowledged commit was lost, the objective is no loss."
 
 
 def test_what_is_not_known_is_neither_kept_nor_missed() -> None:
@@ -47,7 +47,7 @@ def test_what_is_not_known_is_neither_kept_nor_missed() -> None:
     assert (found.rto_met, found.rpo_met, found.stall_percent, found.loss_percent) == (None,) * 4
     assert describe_slo_impact(ALL, found) == ()
     told = describe_slo_impact(ALL, compute_slo_impact(ALL, 5, DataLoss(False, 0, ("a doubt",))))
-    assert told[1] == "How far back what is lost reaches is not known; promised was at most 500 ms."
+    assert told[1] == "RPO unknown: the loss window could not be determined, the objective is 500 ms."
     assert describe_slo_impact(ServiceObjectives(), compute_slo_impact(ServiceObjectives(), 5, NOTHING)) == ()
 
 

@@ -92,7 +92,7 @@ def test_what_was_tried_again_counts_and_what_ended_twice_is_not_told() -> None:
 
 
 def absent(question: AppTokenQuery, found: dict[int, AppTokenScan] = READ, **changes: object) -> OutcomeResult:
-    evidence = replace(FORKED, **{"accounts": (), **changes})  # type: ignore[arg-type]
+    evidence = replace(FORKED, **{"lost_reports": (), **changes})  # type: ignore[arg-type]
     answer = decide_absent(question, found, evidence, END)
     assert (answer.outcome, answer.reason) == APP_TOKEN_RULES[answer.rule]
     assert (answer.xid, answer.token) == (None, "a")
@@ -104,10 +104,10 @@ def test_absence_tells_only_of_an_epoch_that_is_over_and_wholly_read() -> None:
     assert absent(of_1, events=(*SERVED, opened(2, QUORUM))).rule == "aborted.token-absent"
     weakened = replace(opened(1, QUORUM), kind="durability.weakened")
     assert absent(of_1, events=(*SERVED, weakened, opened(2, QUORUM))).rule == "unknown.token-may-be-lost"
-    assert absent(of_1, accounts=(account(lost(1005)),)).rule == "aborted.token-absent"
+    assert absent(of_1, lost_reports=(account(lost(1005)),)).rule == "aborted.token-absent"
     assert absent(of_1, events=(*SERVED, joined(2, "n1", 1, "0/F0"))).rule == "aborted.token-absent"
     assert absent(of_1, events=(*SERVED, opened(2, LOCAL))).rule == "unknown.token-may-be-lost"
-    assert absent(of_1, accounts=(account(unread="torn"),)).rule == "unknown.token-may-be-lost"
+    assert absent(of_1, lost_reports=(account(unread="torn"),)).rule == "unknown.token-may-be-lost"
     assert absent(of_1, {1: AppTokenScan(Lsn(0x40))}).rule == "unknown.token-wal-unavailable"
     assert absent(of_1, {}).rule == "unknown.token-wal-unavailable"
     beyond = AppTokenQuery("a", 1, Lsn(0x100 + SLACK_BYTES))  # nothing of it can be in the present line
@@ -134,7 +134,7 @@ def test_of_an_epoch_that_is_not_in_the_present_line_a_whole_list_decides() -> N
     assert absent(AppTokenQuery("a", 2), {}, **off).rule == "unknown.token-may-be-lost"
     led = (replace(SERVED[0], source="n2", epoch=2, detail={"leader": "n2"}),)
     listed = replace(account(lost(1005), node="n2", timeline=2), epoch=3)
-    assert absent(AppTokenQuery("a", 2), {}, **off, events=led, accounts=(listed,)).rule == "aborted.token-absent"
+    assert absent(AppTokenQuery("a", 2), {}, **off, events=led, lost_reports=(listed,)).rule == "aborted.token-absent"
 
 
 @pytest.mark.parametrize("token", ["order-4711", "4711", "3f2a 0b:?", "x" * 200])

@@ -182,11 +182,11 @@ def test_an_id_that_was_given_away_twice_wants_its_epoch() -> None:
 def test_what_is_surely_not_there_is_said_to_be_so() -> None:
     answers = [decide_outcome(1000, 1, NOT_LISTED), decide_outcome(999, 1, said(ABORTED, NOT_LISTED))]
     assert [(a.outcome, a.is_present) for a in answers] == [(TransactionOutcome.UNKNOWN, False)] * 2
-    assert "the list of the log of n1, which led epoch 1, is not there" in answers[0].evidence
+    assert "the lost transaction report of n1, the primary of epoch 1, is missing" in answers[0].evidence
 
 
 def test_an_epoch_to_come_is_refused() -> None:
-    with pytest.raises(ConfigurationError, match="epoch 3 has not begun: the present one is 2"):
+    with pytest.raises(ConfigurationError, match="epoch 3 has not begun: the current epoch is 2"):
         decide_outcome(1005, 3, FORKED)
 
 

@@ -182,7 +182,7 @@ def test_a_build_that_would_leave_a_disk_low_is_refused_also_a_standbys() -> Non
         return check_free_space(100 * megabyte, reports, "n1", limits)
 
     assert missing(301, 201) is None
-    assert "n1 has 300 MB free, and the build takes up to 300 MB there" in str(missing(300, 201))
+    assert "n1 has 300 MB free, and the build needs up to 300 MB there" in str(missing(300, 201))
     assert "n2 has 200 MB free" in str(missing(301, 200))
     assert missing(501, 501, standby_disk="a") is None
     assert "n1 has 500 MB" in str(missing(500, 500, standby_disk="a"))
