@@ -33,7 +33,7 @@ async def place(ordered: LocalCluster, tmp_path: Path) -> AsyncIterator[FakeStor
         key_file = tmp_path / "key"
         key_file.write_text(f"{KEY.access_key_id} {KEY.secret}")
         capture = f'upload_url = "{SENT_TO}"\ns3_endpoint = "{found.endpoint}"\ns3_key_file = "{key_file}"\n'
-        async with reconfigured(ordered, f"[capture]\n{capture}\n[timeouts]\ncapture_send_ms = 500"):
+        async with reconfigured(ordered, f"[capture]\n{capture}\n[timeouts]\ncapture_upload_interval_ms = 500"):
             await until_whole(ordered)
             yield found
             await send_request(ordered, "/policy", {"durability": "strict"})  # then a primary can be without its agent

@@ -42,7 +42,7 @@ LEASE_MS = 12_000
 
 @pytest.fixture
 async def long_lease(cluster: LocalCluster) -> AsyncIterator[None]:
-    async with reconfigured(cluster, f"[timeouts]\nlease_ms = {LEASE_MS}"):
+    async with reconfigured(cluster, f"[timeouts]\nleader_lease_ms = {LEASE_MS}"):
         await until_whole(cluster)
         yield
 

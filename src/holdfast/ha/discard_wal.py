@@ -10,55 +10,53 @@ from holdfast.model.node_report import NodeReport
 from holdfast.model.server_view import ServerStatus
 
 
-def is_candidate_sufficient(cluster_state: ClusterState) -> bool:
+def is_candidate_sufficient(state: ClusterState) -> bool:
     """Return whether the candidate is the former primary.
 
     It then has every acknowledged commit and can win a later election alone, so the discarded WAL is never needed.
     """
-    return cluster_state.candidate is not None and cluster_state.candidate == cluster_state.committed.leader
+    return state.candidate is not None and state.candidate == state.committed.leader
 
 
-def are_others_sufficient(o: Observation, cluster_state: ClusterState) -> bool:
+def are_others_sufficient(o: Observation, state: ClusterState) -> bool:
     """Return whether the candidate and the other participants could hold a later election without this node.
 
     Several nodes may decide this concurrently. Each counts only participants whose names sort after its own, so the set
     that the last one relies on is kept by all. Each participant must have recently reported the same data directory.
     """
     local_node = o.member.node if o.member is not None else o.node
-    joined = [r.member for r in o.participants if r.epoch == cluster_state.epoch]
+    joined = [r.member for r in o.participants if r.epoch == state.epoch]
     later = {member for member in joined if member.node > local_node and _get_fresh_report(o, member) is not None}
-    return cluster_state.candidate is not None and has_enough_participants(
-        cluster_state.committed, later | {cluster_state.candidate}
-    )
+    return state.candidate is not None and has_enough_participants(state.committed, later | {state.candidate})
 
 
-def should_discard_wal(o: Observation, cluster_state: ClusterState) -> bool:
+def should_discard_wal(o: Observation, state: ClusterState) -> bool:
     """Return whether this diverged node should be rewound now instead of after the barrier is confirmed.
 
     Otherwise a candidate that no node can follow would wait forever. The candidate must already be promoted, to be the
     source of the rewind, and ``discard_wal_grace_ms`` must have passed.
     """
-    candidate = cluster_state.candidate
-    if candidate is None or not (is_candidate_sufficient(cluster_state) or are_others_sufficient(o, cluster_state)):
+    candidate = state.candidate
+    if candidate is None or not (is_candidate_sufficient(state) or are_others_sufficient(o, state)):
         return False
     if o.now_ms - o.progress_ms < o.timeouts.discard_wal_grace_ms:
         return False
-    report = get_promoted_report(o, cluster_state, candidate)
+    report = get_promoted_report(o, state, candidate)
     if report is None:
         return False
     streaming = frozenset(r.member for r in report.replicas if r.state == "streaming")
-    quorum = planned_quorum(o, cluster_state, candidate, streaming)
+    quorum = planned_quorum(o, state, candidate, streaming)
     if quorum is None:
         return True  # too few nodes can follow without a rewind
-    return is_candidate_sufficient(cluster_state) and len(quorum.members & streaming) < quorum.num_sync
+    return is_candidate_sufficient(state) and len(quorum.members & streaming) < quorum.num_sync
 
 
-def get_promoted_report(o: Observation, cluster_state: ClusterState, candidate: Member) -> NodeReport | None:
+def get_promoted_report(o: Observation, state: ClusterState, candidate: Member) -> NodeReport | None:
     """Return the candidate's recent report if it shows that the candidate has been promoted."""
     report = _get_fresh_report(o, candidate)
     if report is None:
         return None
-    promoted = report.position is not None and report.position.timeline == cluster_state.epoch
+    promoted = report.position is not None and report.position.timeline == state.epoch
     return report if report.status is ServerStatus.PRIMARY and promoted else None
 
 

@@ -61,14 +61,10 @@ def may_grant_lease(o: Observation, leader: Member, epoch: int) -> bool:
 
     Without a valid cluster state, only the promised epoch can refuse the grant.
     """
-    cluster_state = o.cluster_state
+    state = o.cluster_state
     if o.promised_epoch > epoch:
         return False
-    return (
-        cluster_state is None
-        or o.state_problem is not None
-        or (cluster_state.leader, cluster_state.epoch) == (leader, epoch)
-    )
+    return state is None or o.state_problem is not None or (state.leader, state.epoch) == (leader, epoch)
 
 
 def lease_duration_ms(record: LeaseRecord | None, timeouts: Timeouts) -> int:
@@ -76,34 +72,34 @@ def lease_duration_ms(record: LeaseRecord | None, timeouts: Timeouts) -> int:
     return max(timeouts.leader_lease_ms, record.duration_ms if record is not None else 0)
 
 
-def may_have_granted_lease(node: str, cluster_state: ClusterState | None, lease: LeaseRecord | None) -> bool:
+def may_have_granted_lease(node: str, state: ClusterState | None, lease: LeaseRecord | None) -> bool:
     """Return whether this node's agent may have granted a lease before it was restarted.
 
     Grants exist only under asynchronous replication, and a primary grants none to itself. Only a renewed lease proves
     that the node was the primary, because a rebuilt cluster state may name a standby.
     """
-    if cluster_state is None or not is_async(cluster_state.committed.quorum):
+    if state is None or not is_async(state.committed.quorum):
         return False
     has_renewed = lease is not None and lease.holder.node == node and lease.lsn is not None
-    return not (has_renewed and cluster_state.committed.leader.node == node)
+    return not (has_renewed and state.committed.leader.node == node)
 
 
-def is_lease_revoked(o: Observation, cluster_state: ClusterState) -> bool:
-    return o.lease is not None and o.lease.revoked and o.lease.epoch > cluster_state.committed.epoch
+def is_lease_revoked(o: Observation, state: ClusterState) -> bool:
+    return o.lease is not None and o.lease.revoked and o.lease.epoch > state.committed.epoch
 
 
-def is_lease_expired(o: Observation, cluster_state: ClusterState) -> bool:
+def is_lease_expired(o: Observation, state: ClusterState) -> bool:
     """Return whether the failed primary's lease has expired on every clock."""
-    if not is_lease_revoked(o, cluster_state) or o.lease_renewed_ms is None:
+    if not is_lease_revoked(o, state) or o.lease_renewed_ms is None:
         return False
     leader_lease_ms = lease_duration_ms(o.lease, o.timeouts) * (100 + CLOCK_DRIFT_PERCENT) // 100
     return o.now_ms - o.lease_renewed_ms >= leader_lease_ms
 
 
-def get_loss_limit(o: Observation, cluster_state: ClusterState) -> WalLossLimit | None:
+def get_loss_limit(o: Observation, state: ClusterState) -> WalLossLimit | None:
     """Return the WAL that a promotion without the former primary may lose; None if it may lose none yet."""
-    if not is_async(cluster_state.committed.quorum) or not is_lease_expired(o, cluster_state):
+    if not is_async(state.committed.quorum) or not is_lease_expired(o, state):
         return None
     if o.lease is None or o.lease.lsn is None:
         return None
-    return WalLossLimit(cluster_state.committed.epoch, o.lease.lsn, o.policy.max_failover_lag_bytes)
+    return WalLossLimit(state.committed.epoch, o.lease.lsn, o.policy.max_failover_lag_bytes)

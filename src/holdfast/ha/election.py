@@ -71,7 +71,7 @@ _INELIGIBLE_STATES = (
 )
 
 
-def find_available_members(o: Observation, cluster_state: ClusterState, since_ms: int) -> frozenset[Member]:
+def find_available_members(o: Observation, state: ClusterState, since_ms: int) -> frozenset[Member]:
     """Return the members, including this one, that would join an election according to reports since ``since_ms``."""
     available = {
         p.report.member
@@ -80,152 +80,143 @@ def find_available_members(o: Observation, cluster_state: ClusterState, since_ms
         and p.report.member is not None
         and p.responded_ms is not None
         and p.responded_ms >= since_ms
-        and would_join(p.report, cluster_state)
+        and would_join(p.report, state)
     }
     is_ineligible = o.rebuilding or o.has_foreign_wal or o.server.status is ServerStatus.UNRESPONSIVE
     if o.member is not None and not is_ineligible:
         available.add(o.member)
-    committed_members = cluster_state.committed.quorum.members | {cluster_state.committed.leader}
-    return frozenset(m for m in available if m in committed_members or _has_wal_of_epoch(o, cluster_state, m))
+    committed_members = state.committed.quorum.members | {state.committed.leader}
+    return frozenset(m for m in available if m in committed_members or _has_wal_of_epoch(o, state, m))
 
 
-def _has_wal_of_epoch(o: Observation, cluster_state: ClusterState, member: Member) -> bool:
+def _has_wal_of_epoch(o: Observation, state: ClusterState, member: Member) -> bool:
     """Return whether a member outside the quorum has followed this primary or candidate, and so can follow the next."""
     peer = o.peers.get(member.node)
     position = o.get_end_of_wal() if member == o.member else peer.report.position if peer and peer.report else None
-    return position is not None and position.timeline in (cluster_state.committed.epoch, cluster_state.epoch)
+    return position is not None and position.timeline in (state.committed.epoch, state.epoch)
 
 
-def would_join(report: NodeReport, cluster_state: ClusterState) -> bool:
+def would_join(report: NodeReport, state: ClusterState) -> bool:
     """Return whether the node would join the next election, of which it learns only through the DCS."""
-    return report.dcs_connected and _is_eligible(report, cluster_state)
+    return report.dcs_connected and _is_eligible(report, state)
 
 
-def _is_eligible(report: NodeReport, cluster_state: ClusterState) -> bool:
+def _is_eligible(report: NodeReport, state: ClusterState) -> bool:
     return (
-        report.promised_epoch <= cluster_state.epoch
+        report.promised_epoch <= state.epoch
         and report.observed_state not in _INELIGIBLE_STATES
         and report.alarm is None
     )
 
 
-def prevote_passes(o: Observation, cluster_state: ClusterState, available: frozenset[Member]) -> bool:
+def prevote_passes(o: Observation, state: ClusterState, available: frozenset[Member]) -> bool:
     """Return whether an election now would have enough participants to choose a candidate and confirm its barrier."""
     promotable = [m for m in available if o.policy.is_promotable(m.node)]
-    enough = has_enough_participants(cluster_state.committed, available) or any(
-        _is_within_lag(o, cluster_state, m) for m in promotable
-    )
+    enough = has_enough_participants(state.committed, available) or any(_is_within_lag(o, state, m) for m in promotable)
     barrier_nodes = 1 if o.policy.allows_async_commit else 1 + (o.policy.synchronous_node_count or 1)
     return enough and bool(promotable) and len(available) >= barrier_nodes
 
 
-def _is_within_lag(o: Observation, cluster_state: ClusterState, member: Member) -> bool:
+def _is_within_lag(o: Observation, state: ClusterState, member: Member) -> bool:
     """Return whether replication is asynchronous and the member's known lag is within the policy's limit."""
-    if not is_async(cluster_state.committed.quorum) or o.lease is None or o.lease.lsn is None:
+    if not is_async(state.committed.quorum) or o.lease is None or o.lease.lsn is None:
         return False
     peer = o.peers.get(member.node)
     position = o.get_end_of_wal() if member == o.member else peer.report.position if peer and peer.report else None
-    loss_limit = WalLossLimit(cluster_state.committed.epoch, o.lease.lsn, o.policy.max_failover_lag_bytes)
+    loss_limit = WalLossLimit(state.committed.epoch, o.lease.lsn, o.policy.max_failover_lag_bytes)
     return position is not None and is_within_loss_limit(position, loss_limit)
 
 
-def _try_open_epoch(o: Observation, cluster_state: ClusterState, reason: str, summary: str) -> tuple[Action, ...]:
+def _try_open_epoch(o: Observation, state: ClusterState, reason: str, summary: str) -> tuple[Action, ...]:
     """Start an election if the pre-vote passes.
 
     ``summary`` is shown while it does not, and must be stable over time.
     """
     since_ms = o.suspected_since_ms if o.suspected_since_ms is not None else o.now_ms
-    if prevote_passes(o, cluster_state, find_available_members(o, cluster_state, since_ms)):
+    if prevote_passes(o, state, find_available_members(o, state, since_ms)):
         return (OpenEpoch(reason),)
     polled_ms = [p.polled_ms or 0 for p in o.peers.values()]
     if any(ms < since_ms for ms in polled_ms):
         return (PollPeers(),)
     if o.now_ms - since_ms < o.timeouts.dcs_watch_timeout_ms and any(
-        _is_reconnecting(p, cluster_state) for p in o.peers.values()
+        _is_reconnecting(p, state) for p in o.peers.values()
     ):
         # A peer whose etcd endpoint failed with the primary reconnects quickly, so poll without delay.
         return (PollPeers(),) if o.now_ms - max(polled_ms) >= o.timeouts.busy_loop_interval_ms else ()
-    return (ReportWait(f"{summary}: no node can be promoted safely: {_find_blocker(o, cluster_state, since_ms)}"),)
+    return (ReportWait(f"{summary}: no node can be promoted safely: {_find_blocker(o, state, since_ms)}"),)
 
 
-def _find_blocker(o: Observation, cluster_state: ClusterState, since_ms: int) -> FailoverBlocker:
+def _find_blocker(o: Observation, state: ClusterState, since_ms: int) -> FailoverBlocker:
     responding: dict[str, Member | None] = {
         name: p.report.member
         for name, p in o.peers.items()
         if p.report is not None and p.responded_ms is not None and p.responded_ms >= since_ms
-        and name in cluster_state.data_nodes
+        and name in state.data_nodes
     }  # fmt: skip
-    if o.node in cluster_state.data_nodes:
+    if o.node in state.data_nodes:
         responding[o.node] = o.member
-    return explain_prevote_failure(
-        cluster_state.committed, find_available_members(o, cluster_state, since_ms), responding, o.policy
-    )
+    return explain_prevote_failure(state.committed, find_available_members(o, state, since_ms), responding, o.policy)
 
 
-def _is_reconnecting(peer: PeerState, cluster_state: ClusterState) -> bool:
+def _is_reconnecting(peer: PeerState, state: ClusterState) -> bool:
     """Return whether only the DCS connection keeps the peer from joining an election."""
     report = peer.report
-    return (
-        report is not None
-        and report.member is not None
-        and not report.dcs_connected
-        and _is_eligible(report, cluster_state)
-    )
+    return report is not None and report.member is not None and not report.dcs_connected and _is_eligible(report, state)
 
 
-def _describe_failure(o: Observation, cluster_state: ClusterState) -> tuple[str, str]:
+def _describe_failure(o: Observation, state: ClusterState) -> tuple[str, str]:
     """Return the reason for the event log, and a summary that is stable over time."""
-    subject = cluster_state.candidate or cluster_state.committed.leader
+    subject = state.candidate or state.committed.leader
     if o.health_status is None:
         return "suspected by the voters", f"{subject.node} is suspected"
     return o.health_status.reason, f"{subject.node} is {o.health_status.state.value}"
 
 
-def _on_leader_failed(o: Observation, cluster_state: ClusterState) -> tuple[Action, ...]:
-    reason, summary = _describe_failure(o, cluster_state)
-    if o.policy.promotion is PromotionMode.APPROVED and o.approved_epoch != cluster_state.epoch:
+def _on_leader_failed(o: Observation, state: ClusterState) -> tuple[Action, ...]:
+    reason, summary = _describe_failure(o, state)
+    if o.policy.promotion is PromotionMode.APPROVED and o.approved_epoch != state.epoch:
         text = f"{summary}: a failover waits for `holdfast approve`, as the policy asks"
         return (ReportWait(text, WaitCondition.APPROVAL),)
-    return _try_open_epoch(o, cluster_state, reason, summary)
+    return _try_open_epoch(o, state, reason, summary)
 
 
-def _on_candidate_failed(o: Observation, cluster_state: ClusterState) -> tuple[Action, ...]:
-    return _try_open_epoch(o, cluster_state, *_describe_failure(o, cluster_state))
+def _on_candidate_failed(o: Observation, state: ClusterState) -> tuple[Action, ...]:
+    return _try_open_epoch(o, state, *_describe_failure(o, state))
 
 
-def _on_stalled(o: Observation, cluster_state: ClusterState) -> tuple[Action, ...]:
-    text = f"{cluster_state.phase.value} timed out"
-    return _try_open_epoch(o, cluster_state, text, text)
+def _on_stalled(o: Observation, state: ClusterState) -> tuple[Action, ...]:
+    text = f"{state.phase.value} timed out"
+    return _try_open_epoch(o, state, text, text)
 
 
-def find_best_candidate(o: Observation, cluster_state: ClusterState) -> CandidateChoice | None:
-    participants = [r for r in o.participants if r.epoch == cluster_state.epoch]
+def find_best_candidate(o: Observation, state: ClusterState) -> CandidateChoice | None:
+    participants = [r for r in o.participants if r.epoch == state.epoch]
     criteria = SelectionCriteria(
-        preferred=cluster_state.switchover_target,
+        preferred=state.switchover_target,
         allow_former_leader=o.now_ms - o.phase_since_ms >= o.timeouts.leader_restart_grace_ms,
-        leader_failed=cluster_state.epoch - cluster_state.committed.epoch > 2,
+        leader_failed=state.epoch - state.committed.epoch > 2,
         policy=o.policy,
-        loss_limit=get_loss_limit(o, cluster_state),
-        failed_candidates=cluster_state.failed_candidates,
+        loss_limit=get_loss_limit(o, state),
+        failed_candidates=state.failed_candidates,
     )
-    return choose_candidate(cluster_state.committed, participants, criteria)
+    return choose_candidate(state.committed, participants, criteria)
 
 
-def _choose(o: Observation, cluster_state: ClusterState) -> tuple[Action, ...]:
+def _choose(o: Observation, state: ClusterState) -> tuple[Action, ...]:
     """Name the candidate. Other voters wait longer than the candidate itself.
 
     If all tried at once, the candidate would usually lose the compare-and-swap and need two more DCS round trips.
     """
-    choice = find_best_candidate(o, cluster_state)
+    choice = find_best_candidate(o, state)
     if choice is None:
         return ()
     recent_ms = o.now_ms - 2 * o.timeouts.heartbeat_interval_ms
-    leader, failed = cluster_state.committed.leader, cluster_state.failed_candidates
-    missing = find_available_members(o, cluster_state, recent_ms) - {r.member for r in o.participants}
+    leader, failed = state.committed.leader, state.failed_candidates
+    missing = find_available_members(o, state, recent_ms) - {r.member for r in o.participants}
     waited_ms = o.now_ms - (o.candidate_ready_since_ms if o.candidate_ready_since_ms is not None else o.now_ms)
     grace_ms = o.timeouts.election_grace_ms if missing - {leader} else 0
     # Peers are unknown after the agent has restarted.
-    unpolled = set(cluster_state.data_nodes) - {o.node, *o.peers, *(r.member.node for r in o.participants)}
+    unpolled = set(state.data_nodes) - {o.node, *o.peers, *(r.member.node for r in o.participants)}
     if failed and choice.candidate in (*failed, leader) and (unpolled or missing.difference(failed)):
         grace_ms = o.timeouts.leader_restart_grace_ms  # a node that is about to join may allow a better choice
     if choice.candidate != o.member:
@@ -235,15 +226,15 @@ def _choose(o: Observation, cluster_state: ClusterState) -> tuple[Action, ...]:
     return (ChooseCandidate(choice.candidate, choice.reason),)
 
 
-def _no_action(o: Observation, cluster_state: ClusterState) -> tuple[Action, ...]:
+def _no_action(o: Observation, state: ClusterState) -> tuple[Action, ...]:
     return ()
 
 
-def _revoke_lease(o: Observation, cluster_state: ClusterState) -> tuple[Action, ...]:
+def _revoke_lease(o: Observation, state: ClusterState) -> tuple[Action, ...]:
     return (RevokeLease(),)
 
 
-def _cancel_switchover(o: Observation, cluster_state: ClusterState) -> tuple[Action, ...]:
+def _cancel_switchover(o: Observation, state: ClusterState) -> tuple[Action, ...]:
     return (CancelSwitchover(),)
 
 
@@ -283,12 +274,12 @@ COORDINATION_TABLE: dict[tuple[EpochPhase, CoordinationTrigger], CoordinationRul
 }
 
 
-def phase_timeout_ms(o: Observation, cluster_state: ClusterState) -> int:
+def phase_timeout_ms(o: Observation, state: ClusterState) -> int:
     """Return the phase's timeout, doubled for each failed epoch and staggered by voter to avoid races."""
-    is_electing = cluster_state.phase is EpochPhase.ELECTING
+    is_electing = state.phase is EpochPhase.ELECTING
     base_ms = o.timeouts.election_timeout_ms if is_electing else o.timeouts.promotion_timeout_ms
-    replaced = min(cluster_state.epoch - cluster_state.committed.epoch - 1, 16)
-    rank = cluster_state.voters.index(o.node) if o.node in cluster_state.voters else len(cluster_state.voters)
+    replaced = min(state.epoch - state.committed.epoch - 1, 16)
+    rank = state.voters.index(o.node) if o.node in state.voters else len(state.voters)
     return min(base_ms << max(replaced, 0), o.timeouts.max_phase_backoff_ms) + rank * base_ms // 8
 
 
@@ -299,7 +290,7 @@ def switchover_timeout_ms(o: Observation) -> int:
     )
 
 
-def is_leader_suspected(o: Observation, cluster_state: ClusterState) -> bool:
+def is_leader_suspected(o: Observation, state: ClusterState) -> bool:
     """Return whether enough voters report that the primary or candidate has failed."""
     subject = o.leader_or_candidate
     health_status = o.health_status
@@ -311,62 +302,62 @@ def is_leader_suspected(o: Observation, cluster_state: ClusterState) -> bool:
         return False
     oldest_ms = o.now_ms - 2 * o.timeouts.heartbeat_interval_ms - o.timeouts.peer_timeout_ms
     votes = 0
-    for name in cluster_state.voters:
+    for name in state.voters:
         if name == o.node:
-            votes += _votes_for_failover(health_status, subject, cluster_state)
+            votes += _votes_for_failover(health_status, subject, state)
             continue
         peer = o.peers.get(name)
         if peer is not None and peer.report is not None and (peer.responded_ms or 0) >= oldest_ms:
-            votes += _votes_for_failover(peer.report.health_status, subject, cluster_state)
-    return votes > len(cluster_state.voters) // 2
+            votes += _votes_for_failover(peer.report.health_status, subject, state)
+    return votes > len(state.voters) // 2
 
 
-def _votes_for_failover(health_status: HealthStatus | None, subject: Member, cluster_state: ClusterState) -> bool:
+def _votes_for_failover(health_status: HealthStatus | None, subject: Member, state: ClusterState) -> bool:
     if health_status is None or not health_status.requires_failover:
         return False
-    return health_status.member == subject and health_status.epoch == cluster_state.epoch
+    return health_status.member == subject and health_status.epoch == state.epoch
 
 
-def detect_trigger(o: Observation, cluster_state: ClusterState) -> CoordinationTrigger:
-    match cluster_state.phase:
+def detect_trigger(o: Observation, state: ClusterState) -> CoordinationTrigger:
+    match state.phase:
         case EpochPhase.SERVING:
-            if is_leader_suspected(o, cluster_state):
+            if is_leader_suspected(o, state):
                 return CoordinationTrigger.LEADER_FAILED
             expired = o.now_ms - o.progress_ms >= switchover_timeout_ms(o)
             return (
                 CoordinationTrigger.STALLED
-                if cluster_state.switchover_target is not None and expired
+                if state.switchover_target is not None and expired
                 else CoordinationTrigger.IDLE
             )
         case EpochPhase.ELECTING:
-            if find_best_candidate(o, cluster_state) is not None:
+            if find_best_candidate(o, state) is not None:
                 return CoordinationTrigger.CANDIDATE_READY
-            if is_async(cluster_state.committed.quorum) and not is_lease_revoked(o, cluster_state):
+            if is_async(state.committed.quorum) and not is_lease_revoked(o, state):
                 return CoordinationTrigger.LEASE_ACTIVE
-            return _check_phase_timeout(o, cluster_state)
+            return _check_phase_timeout(o, state)
         case EpochPhase.PROMOTING:
-            if cluster_state.epoch == 1:
+            if state.epoch == 1:
                 return CoordinationTrigger.IDLE  # a new cluster has no other node to promote
-            if o.leader_or_candidate != o.member and is_leader_suspected(o, cluster_state):
+            if o.leader_or_candidate != o.member and is_leader_suspected(o, state):
                 return CoordinationTrigger.LEADER_FAILED
-            return _check_phase_timeout(o, cluster_state)
+            return _check_phase_timeout(o, state)
 
 
-def _check_phase_timeout(o: Observation, cluster_state: ClusterState) -> CoordinationTrigger:
+def _check_phase_timeout(o: Observation, state: ClusterState) -> CoordinationTrigger:
     return (
         CoordinationTrigger.STALLED
-        if o.now_ms - o.progress_ms >= phase_timeout_ms(o, cluster_state)
+        if o.now_ms - o.progress_ms >= phase_timeout_ms(o, state)
         else CoordinationTrigger.IDLE
     )
 
 
 def coordinate(o: Observation) -> CoordinationDecision | None:
     """Return this voter's decision; None if it is not a voter, is paused or has no valid cluster state."""
-    cluster_state = o.cluster_state
-    if cluster_state is None or o.state_problem is not None or o.node not in cluster_state.voters or o.policy.paused:
+    state = o.cluster_state
+    if state is None or o.state_problem is not None or o.node not in state.voters or o.policy.paused:
         return None
-    trigger = detect_trigger(o, cluster_state)
-    rule = COORDINATION_TABLE.get((cluster_state.phase, trigger))
+    trigger = detect_trigger(o, state)
+    rule = COORDINATION_TABLE.get((state.phase, trigger))
     if rule is None:
-        raise ProtocolViolationError(f"no rule for phase {cluster_state.phase.value} when {trigger.value}")
-    return CoordinationDecision(cluster_state.phase, trigger, rule, rule.build_actions(o, cluster_state))
+        raise ProtocolViolationError(f"no rule for phase {state.phase.value} when {trigger.value}")
+    return CoordinationDecision(state.phase, trigger, rule, rule.build_actions(o, state))

@@ -85,17 +85,17 @@ class ClusterSnapshot:
 
 
 def build_forecast(snapshot: ClusterSnapshot) -> ClusterForecast:
-    cluster_state = snapshot.cluster_state
-    if cluster_state.phase is not EpochPhase.SERVING:
+    state = snapshot.cluster_state
+    if state.phase is not EpochPhase.SERVING:
         no_failover = FailoverForecast(
-            None, "there is no primary", None, None, (f"epoch {cluster_state.epoch} is {cluster_state.phase}",)
+            None, "there is no primary", None, None, (f"epoch {state.epoch} is {state.phase}",)
         )
         return ClusterForecast(None, no_failover, ())
-    leader = cluster_state.committed.leader
+    leader = state.committed.leader
     lost = _find_majority_failure(snapshot)
     if lost is not None:
         return ClusterForecast(leader.node, _forecast_primary_loss(snapshot, frozenset({leader.node})), (), lost)
-    lost_standbys = [_forecast_standby_loss(snapshot, name) for name in cluster_state.data_nodes if name != leader.node]
+    lost_standbys = [_forecast_standby_loss(snapshot, name) for name in state.data_nodes if name != leader.node]
     return ClusterForecast(
         leader.node, _forecast_primary_loss(snapshot, frozenset({leader.node})), tuple(lost_standbys)
     )
@@ -128,11 +128,9 @@ def _forecast_standby_loss(snapshot: ClusterSnapshot, lost: str) -> StandbyLossF
 
 
 def _forecast_primary_loss(snapshot: ClusterSnapshot, lost_nodes: frozenset[str]) -> FailoverForecast:
-    cluster_state, committed = snapshot.cluster_state, snapshot.cluster_state.committed
+    state, committed = snapshot.cluster_state, snapshot.cluster_state.committed
     survivors = {
-        name: report
-        for name, report in snapshot.reports.items()
-        if name not in lost_nodes and name in cluster_state.voters
+        name: report for name, report in snapshot.reports.items() if name not in lost_nodes and name in state.voters
     }
     problems = [text for name, report in survivors.items() for text in _find_node_problems(name, report, snapshot)]
     blockers = _find_failover_blockers(snapshot, survivors)
@@ -152,7 +150,7 @@ def _forecast_primary_loss(snapshot: ClusterSnapshot, lost_nodes: frozenset[str]
         else None
     )
     choice = choose_candidate(committed, participants, SelectionCriteria(policy=snapshot.policy, loss_limit=loss_limit))
-    if choice is None or not prevote_passes(_build_external_observation(snapshot, survivors), cluster_state, available):
+    if choice is None or not prevote_passes(_build_external_observation(snapshot, survivors), state, available):
         causes = (f"{name}: {finding.message}" for name, finding in impaired.items())
         return FailoverForecast(
             None, "; ".join((*causes, _explain_no_candidate(snapshot, available))), None, None, (*problems, *blockers)
@@ -235,15 +233,15 @@ def _find_failover_delays(snapshot: ClusterSnapshot) -> list[str]:
     return messages
 
 
-def _to_participant(report: NodeReport | None, cluster_state: ClusterState) -> ElectionParticipant | None:
-    if report is None or report.member is None or report.position is None or not would_join(report, cluster_state):
+def _to_participant(report: NodeReport | None, state: ClusterState) -> ElectionParticipant | None:
+    if report is None or report.member is None or report.position is None or not would_join(report, state):
         return None
     # It would stop and then join.
-    promoted = report.status is ServerStatus.PRIMARY and report.member == cluster_state.candidate
+    promoted = report.status is ServerStatus.PRIMARY and report.member == state.candidate
     if report.status not in (ServerStatus.STANDBY, ServerStatus.STOPPED) and not promoted:
         return None
     replayed = report.replay_lsn or report.position.lsn
-    return ElectionParticipant(report.member, cluster_state.epoch + 1, report.position, report.history, replayed)
+    return ElectionParticipant(report.member, state.epoch + 1, report.position, report.history, replayed)
 
 
 def _explain_no_candidate(snapshot: ClusterSnapshot, available: frozenset[Member]) -> str:

@@ -37,13 +37,13 @@ class LeadershipHistory:
 
 def update_leadership_history(history: LeadershipHistory, o: Observation) -> LeadershipHistory:
     """Apply an observation. A switchover is not a loss, and a loss ends when the node streams or is promoted."""
-    cluster_state = o.cluster_state
-    if cluster_state is None or o.state_problem is not None:
+    state = o.cluster_state
+    if state is None or o.state_problem is not None:
         return history
-    if cluster_state.switchover_target is not None:
+    if state.switchover_target is not None:
         return replace(history, was_leader=False)
     was_leader = history.was_leader or o.server.status is ServerStatus.PRIMARY
-    leader = cluster_state.leader
+    leader = state.leader
     if leader is None:
         return replace(history, was_leader=was_leader)
     if leader.node == o.node:
@@ -51,7 +51,7 @@ def update_leadership_history(history: LeadershipHistory, o: Observation) -> Lea
     if has_rejoined(o):
         return LeadershipHistory()
     if history.lost_epoch is None and (was_leader or o.needs_reinit or o.is_on_leader_history() is False):
-        return LeadershipHistory(lost_epoch=cluster_state.epoch)
+        return LeadershipHistory(lost_epoch=state.epoch)
     return replace(history, was_leader=was_leader)
 
 
@@ -62,23 +62,23 @@ def has_rejoined(o: Observation) -> bool:
 
 def decide_access_level(history: LeadershipHistory, o: Observation) -> AccessLevel | None:
     """Return the required access level; None to leave it unchanged (no valid cluster state, or paused)."""
-    cluster_state = o.cluster_state
-    if cluster_state is None or o.state_problem is not None:
+    state = o.cluster_state
+    if state is None or o.state_problem is not None:
         return None
-    if history.lost_epoch is None or cluster_state.leader is None or cluster_state.leader.node == o.node:
+    if history.lost_epoch is None or state.leader is None or state.leader.node == o.node:
         return AccessLevel.UNRESTRICTED
     if o.policy.paused:
         return None
-    return AccessLevel.PEERS if o.member in cluster_state.committed.quorum.members else AccessLevel.INVESTIGATOR
+    return AccessLevel.PEERS if o.member in state.committed.quorum.members else AccessLevel.INVESTIGATOR
 
 
 def explain_isolation_end(o: Observation) -> str:
-    cluster_state = o.cluster_state
-    if cluster_state is None or cluster_state.leader is None:
+    state = o.cluster_state
+    if state is None or state.leader is None:
         return "a failover is in progress and may need every node"
-    if cluster_state.leader.node == o.node:
+    if state.leader.node == o.node:
         return "it is the primary again"
-    return f"it streams from {cluster_state.leader.node}" if has_rejoined(o) else "isolation.enabled is false"
+    return f"it streams from {state.leader.node}" if has_rejoined(o) else "isolation.enabled is false"
 
 
 def find_deposed_leader(before: ClusterState, current: ClusterState) -> str | None:
@@ -100,18 +100,13 @@ class NetworkFenceRequest:
 
 def next_fence_request(fenced: Mapping[str, NetworkFenceRecord], o: Observation) -> NetworkFenceRequest | None:
     """Return the next command for the primary to run. Lifting an isolation comes first."""
-    cluster_state = o.cluster_state
-    if (
-        cluster_state is None
-        or cluster_state.phase is not EpochPhase.SERVING
-        or o.member is None
-        or cluster_state.leader != o.member
-    ):
+    state = o.cluster_state
+    if state is None or state.phase is not EpochPhase.SERVING or o.member is None or state.leader != o.member:
         return None
     rejoined = {r.member.node for r in o.server.replicas if r.state == "streaming" and o.has_wal_of_epoch(r.member)}
     allowed = {o.node, *rejoined}
     for node in sorted(fenced):
-        if node in allowed or node not in cluster_state.voters:
+        if node in allowed or node not in state.voters:
             return NetworkFenceRequest(node, lift=True)
     return next(
         (NetworkFenceRequest(node, lift=False) for node in sorted(fenced) if not fenced[node].command_ran), None

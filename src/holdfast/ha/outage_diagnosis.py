@@ -20,8 +20,8 @@ from holdfast.model.server_view import ServerStatus
 
 def find_cluster_blocker(snapshot: ClusterSnapshot) -> FailoverBlocker | None:
     """Return the reason for an outage that will not end without intervention, if one is known."""
-    cluster_state = snapshot.cluster_state
-    leader = cluster_state.leader
+    state = snapshot.cluster_state
+    leader = state.leader
     if leader is not None:
         leader_report = snapshot.reports.get(leader.node)
         if (
@@ -32,7 +32,7 @@ def find_cluster_blocker(snapshot: ClusterSnapshot) -> FailoverBlocker | None:
             return _find_sync_commit_blocker(snapshot, leader_report)
         if not _is_reported_failed(leader, snapshot):
             return None
-    subject = leader or cluster_state.candidate or cluster_state.committed.leader
+    subject = leader or state.candidate or state.committed.leader
     if snapshot.policy.paused:
         return FailoverBlocker(
             f"{subject.node} has failed, and the cluster is paused by policy", (), "`holdfast resume`"
@@ -49,11 +49,7 @@ def find_cluster_blocker(snapshot: ClusterSnapshot) -> FailoverBlocker | None:
                 if prevote_blocker is None
                 else _merge_blockers(snapshot, majority_blocker, prevote_blocker)
             )
-    if (
-        cluster_state.phase is EpochPhase.PROMOTING
-        and cluster_state.epoch == 1
-        and snapshot.reports.get(subject.node) is None
-    ):
+    if state.phase is EpochPhase.PROMOTING and state.epoch == 1 and snapshot.reports.get(subject.node) is None:
         message = f"{subject.node}, which is to be the first primary, does not answer"
         return FailoverBlocker(message, (subject.node,), format_restore_hint([subject.node]))
     return _find_prevote_blocker(snapshot)

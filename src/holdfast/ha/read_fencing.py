@@ -12,20 +12,20 @@ from holdfast.model.server_view import ServerStatus
 _NO_PRIMARY = (ServerStatus.STOPPED, ServerStatus.ABSENT, ServerStatus.STARTING, ServerStatus.STANDBY)
 
 
-def have_old_read_leases_expired(o: Observation, cluster_state: ClusterState) -> bool:
+def have_old_read_leases_expired(o: Observation, state: ClusterState) -> bool:
     """Return whether no proxy can still return results of the former primary.
 
     This holds if that primary is fenced, or if every live proxy has applied this epoch and the read leases of proxies
     without DCS access have expired. Those leases began before the participants stopped receiving WAL.
     """
-    if cluster_state.committed.epoch == 0 or is_fenced(o, cluster_state):
+    if state.committed.epoch == 0 or is_fenced(o, state):
         return True
-    if any(epoch < cluster_state.epoch for epoch in o.proxy_epochs.values()):
+    if any(epoch < state.epoch for epoch in o.proxy_epochs.values()):
         return False
-    if is_async(cluster_state.committed.quorum):
+    if is_async(state.committed.quorum):
         return True  # the candidate was chosen after the leader lease expired
-    members = cluster_state.committed.quorum.members
-    idle_ms = [r.receive_idle_ms for r in o.participants if r.epoch == cluster_state.epoch and r.member in members]
+    members = state.committed.quorum.members
+    idle_ms = [r.receive_idle_ms for r in o.participants if r.epoch == state.epoch and r.member in members]
     read_lease_ms = o.timeouts.read_lease_ms * (100 + CLOCK_DRIFT_PERCENT) // 100
     return o.now_ms - o.phase_since_ms + min(idle_ms, default=0) >= read_lease_ms
 
@@ -42,17 +42,17 @@ def compute_read_lease_ms(o: Observation, lease_left_ms: int, quorum_heartbeat: 
     return max(0, o.timeouts.read_lease_ms - quorum_heartbeat.age_ms - quorum_heartbeat.latency_ms)
 
 
-def is_fenced(o: Observation, cluster_state: ClusterState) -> bool:
+def is_fenced(o: Observation, state: ClusterState) -> bool:
     """Return whether the former primary's agent has promised this epoch, which it does only after stopping it.
 
     The server then restarts as a standby, which a proxy that expects a primary rejects.
     """
-    leader = cluster_state.committed.leader
+    leader = state.committed.leader
     participant = o.find_participant(leader)
-    if leader == o.member or (participant is not None and participant.epoch == cluster_state.epoch):
+    if leader == o.member or (participant is not None and participant.epoch == state.epoch):
         return True
     peer = o.peers.get(leader.node)
     report = peer.report if peer is not None else None
-    if report is None or report.promised_epoch < cluster_state.epoch:
+    if report is None or report.promised_epoch < state.epoch:
         return False
     return report.member == leader and report.status in _NO_PRIMARY

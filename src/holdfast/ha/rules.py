@@ -75,17 +75,9 @@ def _is_leader_change_recent(o: Observation) -> bool:
 
 def _persist_state_version(o: Observation) -> tuple[Action, ...]:
     """Defer this write until the cluster is stable; the running agent keeps the version in memory."""
-    cluster_state = _require_cluster_state(o)
-    is_quiet = (
-        cluster_state.phase is EpochPhase.SERVING
-        and cluster_state.switchover_target is None
-        and not _is_leader_change_recent(o)
-    )
-    return (
-        (PersistStateVersion(cluster_state.version),)
-        if o.persisted_version < cluster_state.version and is_quiet
-        else ()
-    )
+    state = _require_cluster_state(o)
+    is_quiet = state.phase is EpochPhase.SERVING and state.switchover_target is None and not _is_leader_change_recent(o)
+    return (PersistStateVersion(state.version),) if o.persisted_version < state.version and is_quiet else ()
 
 
 def expected_quorum(o: Observation) -> Quorum | None:
@@ -95,7 +87,7 @@ def expected_quorum(o: Observation) -> Quorum | None:
 
 
 def planned_quorum(
-    o: Observation, cluster_state: ClusterState, candidate: Member, streaming: frozenset[Member]
+    o: Observation, state: ClusterState, candidate: Member, streaming: frozenset[Member]
 ) -> Quorum | None:
     """Return the quorum for a candidate to commit, or None if too few standbys could confirm a commit.
 
@@ -107,7 +99,7 @@ def planned_quorum(
         for r in o.participants
         if leader_history is not None and r.member != candidate and is_on_history(r.position, *leader_history)
     }
-    followers = {m for m in streaming if m.node in cluster_state.voters and o.has_wal_of_epoch(m)}
+    followers = {m for m in streaming if m.node in state.voters and o.has_wal_of_epoch(m)}
     # A new data directory replaces the one with which its node joined.
     by_node = {m.node: m for m in (*sorted(joined), *sorted(followers))}
     members = frozenset(m for m in by_node.values() if m.node != candidate.node and o.policy.is_promotable(m.node))
@@ -123,11 +115,9 @@ def _poll_again(o: Observation) -> tuple[Action, ...]:
 
 def _wait_for_quorum(o: Observation) -> tuple[Action, ...]:
     """Poll streaming standbys that did not join; they count only after reporting WAL of this epoch."""
-    cluster_state = _require_cluster_state(o)
+    state = _require_cluster_state(o)
     joined = {r.member for r in o.participants}
-    streaming = {
-        r.member for r in o.server.replicas if r.state == "streaming" and r.member.node in cluster_state.voters
-    }
+    streaming = {r.member for r in o.server.replicas if r.state == "streaming" and r.member.node in state.voters}
     return _poll_again(o) if any(not o.has_wal_of_epoch(m) for m in streaming - joined) else ()
 
 
@@ -154,11 +144,11 @@ def _start_candidate(o: Observation) -> tuple[Action, ...]:
 
 
 def _promote(o: Observation) -> tuple[Action, ...]:
-    cluster_state, position = _require_cluster_state(o), o.server.position
-    if position is not None and position.timeline >= cluster_state.epoch:
+    state, position = _require_cluster_state(o), o.server.position
+    if position is not None and position.timeline >= state.epoch:
         # It was promoted earlier but restarted as a standby; restart it as a primary.
         return (StopPostgres(immediate=False),)
-    return (*_promise_epoch(o), Promote(cluster_state.epoch))
+    return (*_promise_epoch(o), Promote(state.epoch))
 
 
 def _promote_switchover_target(o: Observation) -> tuple[Action, ...]:
@@ -168,22 +158,22 @@ def _promote_switchover_target(o: Observation) -> tuple[Action, ...]:
 
 def _is_old_leader_deposed(o: Observation) -> bool:
     """Return whether the former primary, or enough of its quorum, has promised the epoch. An election implies this."""
-    cluster_state = _require_cluster_state(o)
+    state = _require_cluster_state(o)
     promised = {
         p.report.member
         for p in o.peers.values()
-        if p.report is not None and p.report.member is not None and p.report.promised_epoch >= cluster_state.epoch
+        if p.report is not None and p.report.member is not None and p.report.promised_epoch >= state.epoch
     }
     own = {o.member} if o.member is not None else set()
-    return not cluster_state.is_switchover_promotion or has_enough_participants(cluster_state.committed, promised | own)
+    return not state.is_switchover_promotion or has_enough_participants(state.committed, promised | own)
 
 
 def _write_barrier(o: Observation) -> tuple[Action, ...]:
-    cluster_state, position = _require_cluster_state(o), o.server.position
-    if position is not None and position.timeline != cluster_state.epoch:
+    state, position = _require_cluster_state(o), o.server.position
+    if position is not None and position.timeline != state.epoch:
         # It was promoted for an epoch that has been replaced, and must restart as a standby.
         return (StopPostgres(immediate=True),)
-    return (WriteBarrier(cluster_state.epoch), PollPeers())
+    return (WriteBarrier(state.epoch), PollPeers())
 
 
 def has_all_wal(o: Observation, successor: NodeReport) -> bool:
@@ -206,13 +196,9 @@ def _complete_switchover(o: Observation) -> tuple[Action, ...]:
 
 
 def _clone(o: Observation) -> tuple[Action, ...]:
-    cluster_state = _require_cluster_state(o)
-    promoting_ms = o.now_ms - o.phase_since_ms if cluster_state.phase is EpochPhase.PROMOTING else None
-    if (
-        promoting_ms is not None
-        and cluster_state.committed.quorum.members
-        and promoting_ms < o.timeouts.election_timeout_ms
-    ):
+    state = _require_cluster_state(o)
+    promoting_ms = o.now_ms - o.phase_since_ms if state.phase is EpochPhase.PROMOTING else None
+    if promoting_ms is not None and state.committed.quorum.members and promoting_ms < o.timeouts.election_timeout_ms:
         return ()  # delay the clone during a failover, unless the failover needs it
     source = o.peers.get(_require_leader(o).node)
     if source is None or source.report is None or source.report.status is not ServerStatus.PRIMARY:
@@ -234,13 +220,13 @@ def _kill_after_timeout(o: Observation) -> tuple[Action, ...]:
 
 def _start_following(o: Observation) -> tuple[Action, ...]:
     """Start as a standby, after a short delay if the start would slow a switchover or the clients' resumption."""
-    cluster_state = _require_cluster_state(o)
-    if cluster_state.phase is EpochPhase.SERVING and _is_leader_change_recent(o):
+    state = _require_cluster_state(o)
+    if state.phase is EpochPhase.SERVING and _is_leader_change_recent(o):
         return _promise_epoch(o)
-    if cluster_state.is_switchover_promotion and o.member == cluster_state.committed.leader:
-        others = cluster_state.committed.quorum.members - {cluster_state.candidate}
+    if state.is_switchover_promotion and o.member == state.committed.leader:
+        others = state.committed.quorum.members - {state.candidate}
         grace_ms = 2 * o.timeouts.election_grace_ms
-        if len(others) >= max(1, cluster_state.committed.quorum.num_sync) and o.now_ms - o.phase_since_ms < grace_ms:
+        if len(others) >= max(1, state.committed.quorum.num_sync) and o.now_ms - o.phase_since_ms < grace_ms:
             return _promise_epoch(o)
     return (*_promise_epoch(o), StartPostgres(standby=True))
 

@@ -235,12 +235,12 @@ def _get_primary_state(o: Observation) -> ObservedState:
 def get_goal_state(o: Observation, observed_state: ObservedState) -> GoalState:
     if o.state_problem is not None:
         return GoalState.ALARM
-    cluster_state = o.cluster_state
-    if cluster_state is None:
+    state = o.cluster_state
+    if state is None:
         return GoalState.BOOTSTRAP if o.bootstrap_requested else GoalState.AWAIT_CLUSTER
     local_member = o.member
     is_leader = local_member is not None and o.leader_or_candidate == local_member
-    serving = cluster_state.phase is EpochPhase.SERVING
+    serving = state.phase is EpochPhase.SERVING
     if (
         is_leader
         and serving
@@ -251,28 +251,24 @@ def get_goal_state(o: Observation, observed_state: ObservedState) -> GoalState:
         return GoalState.LEASE_EXPIRED
     if o.policy.paused:
         return GoalState.PAUSED
-    if cluster_state.phase is EpochPhase.ELECTING:
-        return _get_election_goal(o, cluster_state)
+    if state.phase is EpochPhase.ELECTING:
+        return _get_election_goal(o, state)
     if is_leader:
-        if cluster_state.phase is EpochPhase.PROMOTING:
+        if state.phase is EpochPhase.PROMOTING:
             return GoalState.PROMOTE
-        return GoalState.LEAD if cluster_state.switchover_target is None else GoalState.SWITCHOVER
-    return _get_follower_goal(o, cluster_state, observed_state)
+        return GoalState.LEAD if state.switchover_target is None else GoalState.SWITCHOVER
+    return _get_follower_goal(o, state, observed_state)
 
 
-def _get_election_goal(o: Observation, cluster_state: ClusterState) -> GoalState:
-    if o.find_participant(o.member) is not None and o.promised_epoch >= cluster_state.epoch:
+def _get_election_goal(o: Observation, state: ClusterState) -> GoalState:
+    if o.find_participant(o.member) is not None and o.promised_epoch >= state.epoch:
         return GoalState.AWAIT_ELECTION
     has_granted_lease = o.lease_granted_until_ms is not None and o.now_ms < o.lease_granted_until_ms
-    return (
-        GoalState.LEASE_GRANTED
-        if has_granted_lease and o.promised_epoch < cluster_state.epoch
-        else GoalState.JOIN_ELECTION
-    )
+    return GoalState.LEASE_GRANTED if has_granted_lease and o.promised_epoch < state.epoch else GoalState.JOIN_ELECTION
 
 
-def _get_follower_goal(o: Observation, cluster_state: ClusterState, observed_state: ObservedState) -> GoalState:
-    follow = GoalState.FOLLOW_CANDIDATE if cluster_state.phase is EpochPhase.PROMOTING else GoalState.FOLLOW
+def _get_follower_goal(o: Observation, state: ClusterState, observed_state: ObservedState) -> GoalState:
+    follow = GoalState.FOLLOW_CANDIDATE if state.phase is EpochPhase.PROMOTING else GoalState.FOLLOW
     if o.leader_or_candidate is not None and o.leader_or_candidate.node == o.node:
         return GoalState.CHECK_DIVERGENCE  # the primary's data directory was lost; the others must fail over
     if observed_state in (ObservedState.ABSENT, ObservedState.REBUILDING):
@@ -288,12 +284,8 @@ def _get_follower_goal(o: Observation, cluster_state: ClusterState, observed_sta
     if on_leader_history and not (o.needs_reinit or is_stuck):
         return follow
     if follow is GoalState.FOLLOW_CANDIDATE:
-        return (
-            GoalState.REJOIN
-            if not on_leader_history and should_discard_wal(o, cluster_state)
-            else GoalState.AWAIT_REMOVAL
-        )
-    return GoalState.AWAIT_REMOVAL if o.member in cluster_state.committed.quorum.members else GoalState.REJOIN
+        return GoalState.REJOIN if not on_leader_history and should_discard_wal(o, state) else GoalState.AWAIT_REMOVAL
+    return GoalState.AWAIT_REMOVAL if o.member in state.committed.quorum.members else GoalState.REJOIN
 
 
 def get_rule(observed_state: ObservedState, goal_state: GoalState) -> NodeRule:

@@ -10,24 +10,22 @@ from holdfast.model.cluster_state import EpochPhase
 
 def select_switchover_target(o: Observation, requested: str | None) -> tuple[str | None, str]:
     """Return the target, or None if the switchover is refused, with the reason for the operator."""
-    cluster_state = o.cluster_state
-    if cluster_state is None or cluster_state.phase is not EpochPhase.SERVING:
+    state = o.cluster_state
+    if state is None or state.phase is not EpochPhase.SERVING:
         return None, "there is no primary: wait until `holdfast status` shows one"
-    if cluster_state.leader != o.member:
+    if state.leader != o.member:
         return None, "this node is not the primary: send the request to the primary's agent"
     if o.policy.paused:
         return None, "the cluster is paused: `holdfast resume` first"
-    if cluster_state.switchover_target is not None:
-        return None, f"a switchover to {cluster_state.switchover_target} is already in progress"
+    if state.switchover_target is not None:
+        return None, f"a switchover to {state.switchover_target} is already in progress"
     if requested == o.node:
         return None, f"{requested} is the primary already"
-    if requested is not None and requested not in cluster_state.data_nodes:
-        return None, f"there is no node {requested}; the nodes are {', '.join(cluster_state.data_nodes)}"
+    if requested is not None and requested not in state.data_nodes:
+        return None, f"there is no node {requested}; the nodes are {', '.join(state.data_nodes)}"
     if requested is not None and not o.policy.is_promotable(requested):
         return None, f"{requested} is not promotable: run `holdfast policy set {requested}.promotable=true` first"
-    ineligible = {
-        name: text for name in cluster_state.data_nodes if (text := find_ineligibility_reason(o, name)) is not None
-    }
+    ineligible = {name: text for name in state.data_nodes if (text := find_ineligibility_reason(o, name)) is not None}
     if requested is not None and requested in ineligible:
         return None, f"{requested} {ineligible[requested]}"
     local_position = o.server.position
@@ -36,7 +34,7 @@ def select_switchover_target(o: Observation, requested: str | None) -> tuple[str
         for r in o.server.replicas
         if local_position is not None and o.policy.is_promotable(r.member.node)
         and r.state == "streaming" and r.flush_lsn is not None
-        and r.member in cluster_state.committed.quorum.members and r.member.node not in ineligible
+        and r.member in state.committed.quorum.members and r.member.node not in ineligible
     }  # fmt: skip
     if requested is not None and requested not in lag_bytes:
         return None, f"{requested} is not a streaming member of the quorum (see `holdfast status`)"
@@ -45,7 +43,7 @@ def select_switchover_target(o: Observation, requested: str | None) -> tuple[str
     target = requested or min(lag_bytes, key=lambda node: (lag_bytes[node], node))
     if lag_bytes[target] > CATCH_UP_BYTES:
         return None, f"{target} is {lag_bytes[target]} bytes behind: wait until it is within {CATCH_UP_BYTES}"
-    if len(lag_bytes) < 2 and not o.policy.allows_async_commit and len(cluster_state.data_nodes) > 2:
+    if len(lag_bytes) < 2 and not o.policy.allows_async_commit and len(state.data_nodes) > 2:
         return None, "only one standby streams: after the switchover no standby could confirm a commit"
     return target, f"{target} streams {lag_bytes[target]} bytes behind"
 

@@ -42,20 +42,18 @@ class MembershipChange:
     actions: tuple[Action, ...]
 
 
-def plan_membership_change(o: Observation, cluster_state: ClusterState) -> MembershipChange | None:
-    in_dcs = cluster_state.committed.quorum
+def plan_membership_change(o: Observation, state: ClusterState) -> MembershipChange | None:
+    in_dcs = state.committed.quorum
     if BARRIER_NAME in (o.server.synchronous_standby_names or ""):
         # The barrier implies every quorum, so the one in the DCS may be relaxed. That may be what lets the barrier be
         # confirmed.
-        target = _compute_target_quorum(o, cluster_state)
+        target = _compute_target_quorum(o, state)
         loosens = target != in_dcs and implies(in_dcs, target)
         return _build_change(o, DcsQuorumStep(target), MembershipRule.DCS) if loosens else None
     in_postgres = parse_effective_quorum(o.server.synchronous_standby_names)
     if in_postgres is None:
         return _build_change(o, PostgresQuorumStep(in_dcs), MembershipRule.RESTORE)
-    step = next_quorum_step(
-        in_dcs, in_postgres, _compute_target_quorum(o, cluster_state), o.flush_lsns, o.quorum_applied_lsn
-    )
+    step = next_quorum_step(in_dcs, in_postgres, _compute_target_quorum(o, state), o.flush_lsns, o.quorum_applied_lsn)
     return None if step is None else _build_change(o, step, _RULES[type(step)])
 
 
@@ -76,10 +74,10 @@ class LeaseAction(Enum):
 
 def decide_lease_action(o: Observation, *, is_leader: bool, in_doubt: bool) -> LeaseAction:
     """Decide on the lease. ``in_doubt`` means that a write of an asynchronous quorum to the DCS may have succeeded."""
-    cluster_state, status = o.cluster_state, o.server.status
-    if cluster_state is None or o.state_problem is not None:
+    state, status = o.cluster_state, o.server.status
+    if state is None or o.state_problem is not None:
         return LeaseAction.RENEW_BY_GRANTS
-    if not is_leader or cluster_state.phase is not EpochPhase.SERVING:
+    if not is_leader or state.phase is not EpochPhase.SERVING:
         return LeaseAction.LET_EXPIRE
     if status is ServerStatus.UNRESPONSIVE:
         return LeaseAction.UNCHANGED
@@ -87,18 +85,16 @@ def decide_lease_action(o: Observation, *, is_leader: bool, in_doubt: bool) -> L
         return LeaseAction.RENEW  # started by the operator, so no barrier holds its commits back
     if status is not ServerStatus.PRIMARY:
         return LeaseAction.LET_EXPIRE
-    needs_lease = in_doubt or commits_asynchronously(o) or is_async(_compute_target_quorum(o, cluster_state))
+    needs_lease = in_doubt or commits_asynchronously(o) or is_async(_compute_target_quorum(o, state))
     return LeaseAction.RENEW if needs_lease else LeaseAction.RELEASE
 
 
-def _compute_target_quorum(o: Observation, cluster_state: ClusterState) -> Quorum:
-    members = cluster_state.committed.quorum.members
-    leaving = frozenset(m for m in members | find_caught_up_members(o, cluster_state) if _is_leaving(o, m))
+def _compute_target_quorum(o: Observation, state: ClusterState) -> Quorum:
+    members = state.committed.quorum.members
+    leaving = frozenset(m for m in members | find_caught_up_members(o, state) if _is_leaving(o, m))
     may_degrade = o.policy.durability is Durability.DEGRADING
     count = partial(compute_num_sync, o.policy)
-    return compute_target_quorum(
-        cluster_state.committed.quorum, find_caught_up_members(o, cluster_state), leaving, count, may_degrade
-    )
+    return compute_target_quorum(state.committed.quorum, find_caught_up_members(o, state), leaving, count, may_degrade)
 
 
 def _is_leaving(o: Observation, member: Member) -> bool:
@@ -124,7 +120,7 @@ def parse_effective_quorum(standby_names: str | None) -> Quorum | None:
     return Quorum.parse(standby_names or "")
 
 
-def find_caught_up_members(o: Observation, cluster_state: ClusterState) -> frozenset[Member]:
+def find_caught_up_members(o: Observation, state: ClusterState) -> frozenset[Member]:
     """Return the caught-up standbys that are in the quorum, or have promised this epoch and have WAL of it."""
     local_position = o.server.position
     near = {
@@ -133,19 +129,17 @@ def find_caught_up_members(o: Observation, cluster_state: ClusterState) -> froze
         if r.state == "streaming" and r.flush_lsn is not None and local_position is not None
         and local_position.lsn - r.flush_lsn <= CATCH_UP_BYTES
     }  # fmt: skip
-    return frozenset(
-        m for m in near if m in cluster_state.committed.quorum.members or _has_promised_epoch(o, m, cluster_state)
-    )
+    return frozenset(m for m in near if m in state.committed.quorum.members or _has_promised_epoch(o, m, state))
 
 
-def _has_promised_epoch(o: Observation, member: Member, cluster_state: ClusterState) -> bool:
+def _has_promised_epoch(o: Observation, member: Member, state: ClusterState) -> bool:
     peer = o.peers.get(member.node)
     report = peer.report if peer is not None else None
     return (
-        member.node in cluster_state.voters
+        member.node in state.voters
         and report is not None
         and report.member == member
-        and report.promised_epoch == cluster_state.epoch
+        and report.promised_epoch == state.epoch
         and o.has_wal_of_epoch(member)
     )
 

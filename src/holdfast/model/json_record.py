@@ -2,6 +2,7 @@
 
 import json
 import re
+from collections.abc import Callable
 from functools import cache
 from typing import Any, Self
 
@@ -9,11 +10,8 @@ from pydantic import TypeAdapter, ValidationError
 
 from holdfast.model.errors import StoredStateError
 
-
-@cache
-def get_adapter(record_type: type) -> TypeAdapter[Any]:
-    """Return the cached pydantic adapter of a dataclass."""
-    return TypeAdapter(record_type)
+get_adapter: Callable[[type], TypeAdapter[Any]] = cache(TypeAdapter)
+"""Cached pydantic adapter of a dataclass."""
 
 
 class JsonRecord:

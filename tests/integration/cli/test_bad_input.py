@@ -143,9 +143,9 @@ def test_words_that_are_no_command() -> None:
         (b"[storage]\n", ("unknown setting storage", "the closest setting is ")),
         (b"[store]\nendpoints = 3\n", ("setting dcs.endpoints",)),
         (b"[store]\nendpoints = ['localhost:2379']\n", ("dcs.endpoints", "http://host:2379")),
-        (b"[timeouts]\nsilence_ms = 'long'\n", ("timeouts.unreachable_timeout_ms", "whole number")),
+        (b"[timeouts]\nunreachable_timeout_ms = 'long'\n", ("timeouts.unreachable_timeout_ms", "whole number")),
         (
-            b"[timeouts]\nsilence_ms = 900\n",
+            b"[timeouts]\nunreachable_timeout_ms = 900\n",
             ("timeouts.unreachable_timeout_ms = 900", "2 times timeouts.heartbeat_interval_ms"),
         ),
         (b"[timeouts]\npeer_timeout_ms = 600\n", ("timeouts.heartbeat_interval_ms = 500", "timeouts.peer_timeout_ms")),

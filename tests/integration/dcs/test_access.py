@@ -117,21 +117,21 @@ async def test_tls_with_a_client_certificate(
     def changed(**differences: Path | None) -> EtcdDcs:
         return etcd_store(settings.model_copy(update=differences))
 
-    with pytest.raises(ConfigurationError, match=r"set store\.ca_file"):
+    with pytest.raises(ConfigurationError, match=r"set dcs\.ca_file"):
         await changed(ca_file=None).get(keys.cluster_state)
-    with pytest.raises(ConfigurationError, match=r"set store\.cert_file and store\.key_file"):
+    with pytest.raises(ConfigurationError, match=r"set dcs\.cert_file and dcs\.key_file"):
         await changed(cert_file=None, key_file=None).get(keys.cluster_state)
-    with pytest.raises(ConfigurationError, match=r"set store\.cert_file and store\.key_file"):
+    with pytest.raises(ConfigurationError, match=r"set dcs\.cert_file and dcs\.key_file"):
         await changed(cert_file=certificates.stranger, key_file=certificates.stranger_key).get(keys.cluster_state)
     plain = etcd_store(DcsSettings(endpoints=(secure_etcd.url.replace("https", "http"),)))
-    with pytest.raises(DcsUnavailableError, match=r"store\.endpoints.*is it http:// or https://"):
+    with pytest.raises(DcsUnavailableError, match=r"dcs\.endpoints.*is it http:// or https://"):
         await plain.get(keys.cluster_state)
 
 
 @pytest.mark.live
 async def test_https_to_an_etcd_without_tls(shared_etcd: EtcdProcess, keys: DcsKeys, etcd_store: MakeStore) -> None:
     store = etcd_store(DcsSettings(endpoints=(shared_etcd.url.replace("http", "https"),)))
-    with pytest.raises(DcsUnavailableError, match=r"store\.endpoints.*is it http:// or https://"):
+    with pytest.raises(DcsUnavailableError, match=r"dcs\.endpoints.*is it http:// or https://"):
         await store.get(keys.cluster_state)
 
 
@@ -219,7 +219,7 @@ async def test_a_changed_password_is_read_anew(
     await protected.process.post(
         "/v3/auth/user/changepw", {"name": "agent", "password": "changed"}, protected.root_token
     )
-    with pytest.raises(DcsUnavailableError, match=r"store\.password_file|invalid user ID or password"):
+    with pytest.raises(DcsUnavailableError, match=r"dcs\.password_file|invalid user ID or password"):
         await store.put(keys.cluster_state, b"2")  # it has worked: the world has changed, not the setting
     watcher = watching(store.watch(keys.prefix))
     await watcher.until(lambda w: bool(w.seen))
@@ -259,17 +259,17 @@ async def test_an_expired_token_is_renewed(
 async def test_wrong_access_is_named(
     protected: Protected, keys: DcsKeys, etcd_store: MakeStore, tmp_path: Path
 ) -> None:
-    with pytest.raises(ConfigurationError, match=r"set store\.user and store\.password_file"):
+    with pytest.raises(ConfigurationError, match=r"set dcs\.user and dcs\.password_file"):
         await etcd_store(protected.settings(None)).get(keys.cluster_state)
-    with pytest.raises(ConfigurationError, match=r"'nobody' \(store\.user\).*/holdfast/"):
+    with pytest.raises(ConfigurationError, match=r"'nobody' \(dcs\.user\).*/holdfast/"):
         await etcd_store(protected.settings("nobody")).get(keys.cluster_state)
     protected.password_file.write_text("wrong")
     for user in ("agent", "unknown"):
         store = etcd_store(protected.settings(user))
-        with pytest.raises(ConfigurationError, match=r"store\.password_file") as caught:
+        with pytest.raises(ConfigurationError, match=r"dcs\.password_file") as caught:
             await store.get(keys.cluster_state)
         assert str(protected.password_file) in str(caught.value)
-        with pytest.raises(ConfigurationError, match=r"store\.password_file"):
+        with pytest.raises(ConfigurationError, match=r"dcs\.password_file"):
             await anext(store.watch(keys.prefix))
 
 
@@ -280,7 +280,7 @@ async def test_a_user_for_an_etcd_without_users(
     password_file = tmp_path / "password"
     password_file.write_text("right")
     settings = DcsSettings(endpoints=(shared_etcd.url,), user="agent", password_file=password_file)
-    with pytest.raises(ConfigurationError, match=r"remove store\.user"):
+    with pytest.raises(ConfigurationError, match=r"remove dcs\.user"):
         await etcd_store(settings).get(keys.cluster_state)
 
 
@@ -294,21 +294,21 @@ def test_wrong_files_are_named_before_anything_is_sent(tmp_path: Path, certifica
     garbage.write_bytes(b"\xff\xfe no certificate")
     pair = {"cert_file": certificates.client, "key_file": certificates.client_key}
     cases = [
-        (settings_of(NOWHERE, user="u"), r"store\.user is set but store\.password_file is not"),
-        (settings_of(NOWHERE, password_file=empty), r"store\.password_file is set but store\.user is not"),
-        (settings_of(NOWHERE, user="u", password_file=absent), r"store\.password_file cannot be read.*absent"),
-        (settings_of(NOWHERE, user="u", password_file=tmp_path), r"store\.password_file cannot be read"),
-        (settings_of(NOWHERE, user="u", password_file=garbage), r"store\.password_file cannot be read"),
-        (settings_of(NOWHERE, user="u", password_file=empty), r"store\.password_file .*empty.* is empty"),
-        (settings_of(NOWHERE, ca_file=certificates.ca), r"store\.ca_file is set but no URL .* https"),
-        (settings_of(NOWHERE, **pair), r"store\.cert_file is set but no URL .* https"),
-        (settings_of(SECURE_NOWHERE, ca_file=absent), r"store\.ca_file .*absent.* cannot be used"),
-        (settings_of(SECURE_NOWHERE, ca_file=garbage), r"store\.ca_file .*garbage.* cannot be used"),
-        (settings_of(SECURE_NOWHERE, cert_file=certificates.client), r"store\.key_file is missing"),
-        (settings_of(SECURE_NOWHERE, key_file=certificates.client_key), r"store\.cert_file is missing"),
+        (settings_of(NOWHERE, user="u"), r"dcs\.user is set but dcs\.password_file is not"),
+        (settings_of(NOWHERE, password_file=empty), r"dcs\.password_file is set but dcs\.user is not"),
+        (settings_of(NOWHERE, user="u", password_file=absent), r"dcs\.password_file cannot be read.*absent"),
+        (settings_of(NOWHERE, user="u", password_file=tmp_path), r"dcs\.password_file cannot be read"),
+        (settings_of(NOWHERE, user="u", password_file=garbage), r"dcs\.password_file cannot be read"),
+        (settings_of(NOWHERE, user="u", password_file=empty), r"dcs\.password_file .*empty.* is empty"),
+        (settings_of(NOWHERE, ca_file=certificates.ca), r"dcs\.ca_file is set but no URL .* https"),
+        (settings_of(NOWHERE, **pair), r"dcs\.cert_file is set but no URL .* https"),
+        (settings_of(SECURE_NOWHERE, ca_file=absent), r"dcs\.ca_file .*absent.* cannot be used"),
+        (settings_of(SECURE_NOWHERE, ca_file=garbage), r"dcs\.ca_file .*garbage.* cannot be used"),
+        (settings_of(SECURE_NOWHERE, cert_file=certificates.client), r"dcs\.key_file is missing"),
+        (settings_of(SECURE_NOWHERE, key_file=certificates.client_key), r"dcs\.cert_file is missing"),
         (
             settings_of(SECURE_NOWHERE, cert_file=certificates.client, key_file=certificates.stranger_key),
-            r"store\.cert_file .*client\.pem.* with store\.key_file .*stranger\.key.* cannot be used",
+            r"dcs\.cert_file .*client\.pem.* with dcs\.key_file .*stranger\.key.* cannot be used",
         ),
     ]
     for settings, message in cases:
@@ -318,5 +318,5 @@ def test_wrong_files_are_named_before_anything_is_sent(tmp_path: Path, certifica
 
 async def test_nobody_there(etcd_store: MakeStore) -> None:
     store = etcd_store(DcsSettings(endpoints=("http://127.0.0.1:1", "http://no-such-host.invalid:2379")))
-    with pytest.raises(DcsUnavailableError, match=r"store\.endpoints.*127\.0\.0\.1:1.*no-such-host\.invalid"):
+    with pytest.raises(DcsUnavailableError, match=r"dcs\.endpoints.*127\.0\.0\.1:1.*no-such-host\.invalid"):
         await store.get("/holdfast/x")

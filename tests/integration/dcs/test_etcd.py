@@ -326,9 +326,9 @@ async def test_an_old_etcd_is_warned_about_once(
 @pytest.mark.parametrize(
     ("answer", "fault", "message"),
     [
-        (b"SSH-2.0-OpenSSH_9.2\r\n", ConfigurationError, r"is not etcd: correct store\.endpoints"),
-        (http("<html>hello</html>"), ConfigurationError, r"is not etcd: correct store\.endpoints"),
-        (http("{}"), ConfigurationError, r"is not etcd: correct store\.endpoints"),
+        (b"SSH-2.0-OpenSSH_9.2\r\n", ConfigurationError, r"is not etcd: correct dcs\.endpoints"),
+        (http("<html>hello</html>"), ConfigurationError, r"is not etcd: correct dcs\.endpoints"),
+        (http("{}"), ConfigurationError, r"is not etcd: correct dcs\.endpoints"),
         (http('{"etcdserver":"3.3.27"}'), HostEnvironmentError, r"is 3\.3\.27: Holdfast needs 3\.4 or newer"),
     ],
 )
