@@ -44,7 +44,7 @@ def played(seed: int, before: tuple[str, ...], what: str) -> SimulationResult:
 def harm(result: SimulationResult) -> list[str]:
     """Each epoch that was opened, and each server that had to be started again."""
     assert (result.violation, result.recovered) == (None, True)
-    return [line for line in format_trace(result) if "recruiting" in line or "postgres.started" in line]
+    return [line for line in format_trace(result) if "electing" in line or "postgres.started" in line]
 
 
 @pytest.mark.parametrize("what", HARMLESS)
