@@ -11,7 +11,8 @@ from holdfast.tuning.workload.rules import RULES as LIMIT_RULES
 
 ALL_OUTCOME_RULES = {**OUTCOME_RULES, **APP_TOKEN_RULES, **TOKEN_RULES}
 _DESCRIPTIONS = {
-    **{rule.id: rule.description for rule in (*COORDINATION_TABLE.values(), *list_detection_rules())},
+    **{rule.id: rule.description for rule in COORDINATION_TABLE.values()},
+    **{rule.id: rule.description for rule in list_detection_rules()},
     **{rule_id: description for rule_id, (_, description) in ALL_OUTCOME_RULES.items()},
     **RAMP_RULES,
     **LIMIT_RULES,
