@@ -65,8 +65,8 @@ def test_the_result_is_a_configuration_and_every_setting_has_its_word(ini: Path)
         *("transaction", "session", "session")
     ]
     assert settings.dcs.endpoints == ("http://10.0.0.9:2379",)
-    different = {remark["setting"]: remark["words"] for remark in told["different"]}
-    assert different["query_timeout"] == "`holdfast policy set classes.normal.statement_timeout_ms=30000`"
+    different = {remark["setting"]: remark["message"] for remark in told["needs_review"]}
+    assert different["query_timeout"] == "run `holdfast policy set classes.normal.statement_timeout_ms=30000`"
     assert "cannot be disabled" in different["query_wait_timeout"]
     assert different["default_pool_size"] == "left at its default: expected a number, not 'many'"
     assert "one cluster" in different["[databases]"]
@@ -74,7 +74,7 @@ def test_the_result_is_a_configuration_and_every_setting_has_its_word(ini: Path)
         f"[databases] legacy: {key}" for key in ("dbname", "password", "connect_query")
     }
     assert "it's" not in told["configuration"]
-    named = {remark["setting"] for kind in ("taken", "different", "needless") for remark in told[kind]}
+    named = {remark["setting"] for kind in ("imported", "needs_review", "ignored") for remark in told[kind]}
     assert set(PgBouncerIni.parse(INI.replace("%include more.ini", "")).settings) <= named
 
 
