@@ -35,7 +35,7 @@ def list_rules() -> tuple[RuleRow, ...]:
         for (phase, trigger), rule in COORDINATION_TABLE.items()
     ]
     detection_rows = [
-        RuleRow("verdict", str(n), rule.state.value, rule.id, rule.description)
+        RuleRow("health", str(n), rule.state.value, rule.id, rule.description)
         for n, rule in enumerate(list_detection_rules(), 1)
     ]
     outcomes = [
