@@ -203,10 +203,7 @@ class ActionExecutor(Coordinator):
         if self._capture.delays_clients(o):
             await self.cancel_job()
         self._start_job(
-            action,
-            self._capture.capture(trigger, o, rule, self._report_progress),
-            rebuilding=False,
-            completes=False,
+            action, self._capture.capture(trigger, o, rule, self._report_progress), rebuilding=False, completes=False
         )
         return False
 

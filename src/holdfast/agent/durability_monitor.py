@@ -23,7 +23,7 @@ _CHECKS_AFTER_PROMOTION = 30
 
 
 class DurabilityMonitor:
-    """Runs a `DurabilityCheck` periodically. Each weakening is recorded once per epoch, for reports on lost commits."""
+    """A periodic `DurabilityCheck`. Each weakening is recorded once per epoch, for reports on lost commits."""
 
     def __init__(self, check: DurabilityCheck, agent: Agent, event_log: EventLog, timeouts: Timeouts) -> None:
         self._check = check

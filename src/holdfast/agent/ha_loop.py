@@ -17,7 +17,7 @@ from holdfast.agent.fencing.watchdog import Watchdog
 from holdfast.agent.findings import HealthFindings
 from holdfast.agent.health_monitor import HealthMonitor
 from holdfast.agent.hooks import RoleChangeHooks
-from holdfast.agent.observer import Observer, PollResult
+from holdfast.agent.observer import Observer, PollResult, find_leader_or_candidate
 from holdfast.agent.operator_requests import ClusterControl
 from holdfast.agent.peers import PeerMonitor, PrimaryProbe
 from holdfast.agent.poll_interval import needs_fast_polling
@@ -65,63 +65,52 @@ class Agent:
 
     def __init__(self, settings: NodeSettings, dependencies: AgentDependencies, *, bootstrap: bool) -> None:
         name, timeouts = settings.node.name, settings.timeouts
+        server, dcs, event_log = dependencies.server, dependencies.dcs, dependencies.event_log
         self.settings = settings
         self._timeouts = timeouts
-        self._server = dependencies.server
-        self.dcs = dependencies.dcs
+        self._server = server
+        self.dcs = dcs
         self._wake = asyncio.Event()
         self._stopping = False
         keys = DcsKeys(settings.cluster.name)
         self._state_store = dependencies.state_store
         self._id_generator = dependencies.id_generator
         self._observer = Observer(name, timeouts, settings.thresholds)
-        self._dcs_cache = DcsCache(dependencies.dcs, keys, self._wake.set, lambda: self._probe.probe_now())
+        self._dcs_cache = DcsCache(dcs, keys, self._wake.set, lambda: self._probe.probe_now())
         self._peers = PeerMonitor(
             name, timeouts, dependencies.peer_client, lambda: self._dcs_cache.nodes, self._wake.set
         )
         self._probe = PrimaryProbe(dependencies.sql_probe, timeouts)
-        self._health_monitor = HealthMonitor(dependencies.server, timeouts, self.serves_writes, lambda: self.epoch)
-        self.event_log = dependencies.event_log
-        self.findings = HealthFindings(dependencies.event_log, lambda: self.epoch)
+        self._health_monitor = HealthMonitor(server, timeouts, self.serves_writes, lambda: self.epoch)
+        self.event_log = event_log
+        self.findings = HealthFindings(event_log, lambda: self.epoch)
         self.services = OptionalServices(timeouts, lambda failed: self.findings.replace("services", failed))
-        self._publisher = NodePublisher(dependencies.dcs, keys, timeouts)
+        self._publisher = NodePublisher(dcs, keys, timeouts)
         self._capture = dependencies.create_capture_hooks(self)
         self._executor = ActionExecutor(
-            settings, dependencies.server, dependencies.dcs, self._dcs_cache, self._peers, self._state_store,
+            settings, server, dcs, self._dcs_cache, self._peers, self._state_store,
             self._id_generator, self._observer, self.event_log, self._wake.set, self._capture,
         )  # fmt: skip
         self._executor.bootstrapping = bootstrap
-        self._lease_keeper = LeaseKeeper(
-            dependencies.server, dependencies.dcs, self._dcs_cache, keys, timeouts, self._peers, self._wake.set
-        )
+        self._lease_keeper = LeaseKeeper(server, dcs, self._dcs_cache, keys, timeouts, self._peers, self._wake.set)
         self.control = ClusterControl(
-            dependencies.server,
-            dependencies.dcs,
-            self._dcs_cache,
-            keys,
-            dependencies.event_log,
-            timeouts,
-            lambda: self._last_observation,
+            server, dcs, self._dcs_cache, keys, event_log, timeouts, lambda: self._last_observation
         )
         self._switchover_scheduler = SwitchoverScheduler(
-            dependencies.dcs, self._dcs_cache, keys, timeouts, self.control, dependencies.event_log, self.serves_writes
+            dcs, self._dcs_cache, keys, timeouts, self.control, event_log, self.serves_writes
         )
-        self._hooks = RoleChangeHooks(
-            settings.hooks, settings.cluster.name, name, dependencies.event_log, timeouts.kill_timeout_ms
-        )
+        self._hooks = RoleChangeHooks(settings.hooks, settings.cluster.name, name, event_log, timeouts.kill_timeout_ms)
         self._fencing = FencingCommand(
-            settings.fencing, settings.cluster.name, name, dependencies.event_log, timeouts.kill_timeout_ms
+            settings.fencing, settings.cluster.name, name, event_log, timeouts.kill_timeout_ms
         )
-        self._isolation = NodeIsolation(
-            settings, dependencies.access_control, dependencies.dcs, dependencies.event_log, self._wake.set
-        )
+        self._isolation = NodeIsolation(settings, dependencies.access_control, dcs, event_log, self._wake.set)
         self._watchdog = Watchdog(settings.fencing, settings.node.state_dir, lambda: self._runs_primary)
         self._runs_primary = False
         self._lease_grant = LeaseGrant(name, self._dcs_cache, timeouts)
         self._last_observation: Observation | None = None
         self._decision: NodeDecision | None = None
         self._last_logged_rule: str | None = None
-        self._health_recorder = HealthStatusRecorder(dependencies.event_log)
+        self._health_recorder = HealthStatusRecorder(event_log)
         self._backoff = ActionBackoff(timeouts)
         self._reported_alarm: object = None
         self._directory_unverified = False
@@ -130,9 +119,7 @@ class Agent:
         self._streaming_from: Member | None = None
         self._exit_watch: asyncio.Task[None] | None = None
         self.cache_report: Callable[[], CacheReport | None] = lambda: None  # replaced by the prewarm service
-        self._slot_manager = SlotManager(
-            dependencies.server, timeouts, self._peers, dependencies.event_log, lambda: self._last_observation
-        )
+        self._slot_manager = SlotManager(server, timeouts, self._peers, event_log, lambda: self._last_observation)
 
     async def prepare(self) -> None:
         """Load saved state and adopt a running server. Raises ConfigurationError or HostEnvironmentError."""
@@ -234,10 +221,8 @@ class Agent:
             self._log_coordination(coordination, o)
             if opened and any(isinstance(action, a.OpenEpoch) for action in coordination.actions):
                 self._fencing.on_epoch_opened(o)
-        is_leader = decision.goal_state is GoalState.LEAD and decision.observed_state in (
-            ObservedState.WRITABLE,
-            ObservedState.BARRIER_WRITTEN,
-        )
+        has_barrier = decision.observed_state in (ObservedState.WRITABLE, ObservedState.BARRIER_WRITTEN)
+        is_leader = decision.goal_state is GoalState.LEAD and has_barrier
         if is_leader and o.cluster_state is not None:
             change = plan_membership_change(o, o.cluster_state)
             if change is not None:
@@ -281,12 +266,7 @@ class Agent:
         delay_ms = self._backoff.record_failure(kind, monotonic_ms(), cause)
         if not is_reported:
             self.event_log.record(
-                "action.failed",
-                self.epoch,
-                rule,
-                action=kind.__name__,
-                error=str(error),
-                retry_in_ms=delay_ms,
+                "action.failed", self.epoch, rule, action=kind.__name__, error=str(error), retry_in_ms=delay_ms
             )
 
     def _collect_job_results(self) -> None:
@@ -433,10 +413,7 @@ class Agent:
         return True
 
     def _find_probe_target(self) -> NodeRecord | None:
-        cluster_state = self._dcs_cache.cluster_state
-        if cluster_state is None:
-            return None
-        leader = cluster_state.candidate if cluster_state.phase is EpochPhase.PROMOTING else cluster_state.leader
+        leader = find_leader_or_candidate(self._dcs_cache.cluster_state)
         if leader is None or leader.node == self.settings.node.name:
             return None
         return self._dcs_cache.nodes.get(leader.node)
@@ -445,10 +422,8 @@ class Agent:
         """Wait for a wake-up, the postmaster's exit or the loop interval."""
         busy = not self._executor.busy and needs_fast_polling(self._last_observation, self._decision)
         tick_ms = self._timeouts.busy_loop_interval_ms if busy else self._timeouts.loop_interval_ms
-        running = self._last_observation is not None and self._last_observation.server.status not in (
-            ServerStatus.STOPPED,
-            ServerStatus.ABSENT,
-        )
+        o = self._last_observation
+        running = o is not None and o.server.status not in (ServerStatus.STOPPED, ServerStatus.ABSENT)
         if running and (self._exit_watch is None or self._exit_watch.done()):
             self._exit_watch = asyncio.create_task(self._wake_at_exit())
         timer = asyncio.get_running_loop().call_later(tick_ms / 1000, self._wake.set)
@@ -564,11 +539,9 @@ class Agent:
             and (o.leader_or_candidate == o.member) is is_leader
         )
 
-    def _is_in_state(self, observed_state: ObservedState, goal_state: GoalState) -> bool:
-        return self._decision is not None and (self._decision.observed_state, self._decision.goal_state) == (
-            observed_state,
-            goal_state,
-        )
+    def _is_in_state(self, observed: ObservedState, goal: GoalState) -> bool:
+        decision = self._decision
+        return decision is not None and decision.observed_state is observed and decision.goal_state is goal
 
     def build_report(self) -> NodeReport:
         health, identifier = self._health_monitor.get_health(), self._server.get_system_identifier()

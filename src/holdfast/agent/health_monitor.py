@@ -202,10 +202,13 @@ class HealthMonitor:
         now_ms, activity, resources = monotonic_ms(), self._activity, self._resources
         standby = self._view is not None and self._view.status is ServerStatus.STANDBY
         ages = [now_ms - at_ms if text is not None and standby else None for text, at_ms in self._heartbeats_seen]
-        upstream_age_ms = activity.last_receive_age_ms if activity is not None and standby else None
+        receive_age_ms = activity.last_receive_age_ms if activity is not None and standby else None
+        if receive_age_ms is not None:
+            receive_age_ms += now_ms - self._activity_sampled_ms
+        local, quorum = self._local_commit.get_timing(), self._quorum_commit.get_timing()
         return NodeHealth(
-            local_heartbeat=self._local_commit.get_timing(),
-            quorum_heartbeat=self._quorum_commit.get_timing(),
+            local_heartbeat=local,
+            quorum_heartbeat=quorum,
             wal_advance_age_ms=None if self._wal_advanced_ms is None else now_ms - self._wal_advanced_ms,
             wal_waiters=activity.wal_waiters if activity is not None else None,
             sessions=activity.sessions if activity is not None else None,
@@ -219,14 +222,10 @@ class HealthMonitor:
             processes_stalled_ms=self._process_stall.stalled_ms,
             postmaster_busy_age_ms=self._postmaster_cpu.age_ms(now_ms),
             pressure=resources.pressure,
-            last_receive_age_ms=None
-            if upstream_age_ms is None
-            else upstream_age_ms + now_ms - self._activity_sampled_ms,
+            last_receive_age_ms=receive_age_ms,
             local_heartbeat_age_ms=ages[0],
             quorum_heartbeat_age_ms=ages[1],
-            load=self._load.compute_load(self._local_commit.get_timing(), self._quorum_commit.get_timing())
-            if self._serves_writes()
-            else None,
+            load=self._load.compute_load(local, quorum) if self._serves_writes() else None,
         )
 
     async def _write_heartbeats(self) -> None:

@@ -130,17 +130,15 @@ class Observer:
         self._track_phase(poll)
         self._track_streaming(poll)
         streaming_overdue = self._is_rejoin_overdue(self._not_streaming_since_ms, poll.now_ms)
-        member = self._local_member(poll)
+        member, saved = self._local_member(poll), poll.persistent_state
         o = Observation(
             now_ms=poll.now_ms,
             node=self.node,
             timeouts=self.timeouts,
             member=member,
-            promised_epoch=poll.persistent_state.epoch if poll.persistent_state else 0,
-            cluster_id=poll.persistent_state.cluster_id if poll.persistent_state else None,
-            persisted_version=(poll.persistent_state.epoch, poll.persistent_state.generation)
-            if poll.persistent_state
-            else (0, 0),
+            promised_epoch=saved.epoch if saved else 0,
+            cluster_id=saved.cluster_id if saved else None,
+            persisted_version=(saved.epoch, saved.generation) if saved else (0, 0),
             server=poll.server,
             rebuilding=poll.rebuilding,
             stopped_end_of_wal=self.local_wal_end,
@@ -187,13 +185,10 @@ class Observer:
         self._last_poll_ms = now_ms
 
     def _local_member(self, poll: PollResult) -> Member | None:
-        if (
-            poll.persistent_state is None
-            or poll.persistent_state.incarnation is None
-            or poll.server.status is ServerStatus.ABSENT
-        ):
+        saved = poll.persistent_state
+        if saved is None or saved.incarnation is None or poll.server.status is ServerStatus.ABSENT:
             return None
-        return Member(self.node, poll.persistent_state.incarnation)
+        return Member(self.node, saved.incarnation)
 
     @property
     def _unresponsive_timeout_ms(self) -> int:
@@ -203,16 +198,11 @@ class Observer:
     def _track_responsiveness(self, status: ServerStatus, now_ms: int) -> None:
         if status is ServerStatus.STOPPED and self._unresponsive_since_ms is not None:
             self._unresponsive_stops += 1
-        unresponsive, responsive = (
-            status is ServerStatus.UNRESPONSIVE,
-            status in (ServerStatus.PRIMARY, ServerStatus.STANDBY),
-        )
+        unresponsive = status is ServerStatus.UNRESPONSIVE
+        responsive = status in (ServerStatus.PRIMARY, ServerStatus.STANDBY)
         self._unresponsive_since_ms = (self._unresponsive_since_ms or now_ms) if unresponsive else None
-        self._responsive_since_ms = (self._responsive_since_ms or now_ms) if responsive else None
-        if (
-            self._responsive_since_ms is not None
-            and now_ms - self._responsive_since_ms >= self._unresponsive_timeout_ms
-        ):
+        self._responsive_since_ms = since_ms = (self._responsive_since_ms or now_ms) if responsive else None
+        if since_ms is not None and now_ms - since_ms >= self._unresponsive_timeout_ms:
             self._unresponsive_stops = 0
 
     def _track_server(self, poll: PollResult) -> None:
@@ -271,7 +261,7 @@ class Observer:
         if poll.server.streaming:
             self._reset_rejoin_tracking()
         elif poll.server.status is ServerStatus.STANDBY:
-            leader = _find_leader_or_candidate(poll.cluster_state)
+            leader = find_leader_or_candidate(poll.cluster_state)
             peer = poll.peers.get(leader.node) if leader is not None else None
             is_primary = (
                 peer is not None and peer.seen_primary_ms is not None and peer.seen_primary_ms == peer.responded_ms
@@ -305,7 +295,7 @@ class Observer:
         return since_ms is not None and now_ms - since_ms >= self.timeouts.rejoin_timeout_ms
 
     def _assess_leader_health(self, poll: PollResult, member: Member | None) -> HealthStatus | None:
-        leader = _find_leader_or_candidate(poll.cluster_state)
+        leader = find_leader_or_candidate(poll.cluster_state)
         if leader is None or poll.cluster_state is None:
             return None
         epoch = poll.cluster_state.epoch
@@ -358,26 +348,23 @@ class Observer:
         return o.now_ms - o.progress_ms >= min(o.timeouts.election_timeout_ms, o.timeouts.promotion_timeout_ms)
 
 
-def _find_leader_or_candidate(cluster_state: ClusterState | None) -> Member | None:
+def find_leader_or_candidate(cluster_state: ClusterState | None) -> Member | None:
     if cluster_state is None:
         return None
     return cluster_state.candidate if cluster_state.phase is EpochPhase.PROMOTING else cluster_state.leader
 
 
 def _find_leader_address(poll: PollResult) -> str | None:
-    leader = _find_leader_or_candidate(poll.cluster_state)
+    leader = find_leader_or_candidate(poll.cluster_state)
     record = poll.nodes.get(leader.node) if leader is not None else None
     return None if record is None else f"{record.postgres_host}:{record.postgres_port}"
 
 
 def _candidate_progress(poll: PollResult) -> tuple[str, Lsn | None] | None:
-    if (
-        poll.cluster_state is None
-        or poll.cluster_state.phase is not EpochPhase.PROMOTING
-        or poll.cluster_state.candidate is None
-    ):
+    state = poll.cluster_state
+    if state is None or state.phase is not EpochPhase.PROMOTING or state.candidate is None:
         return None
-    peer = poll.peers.get(poll.cluster_state.candidate.node)
+    peer = poll.peers.get(state.candidate.node)
     if peer is None or peer.report is None:
         return (poll.server.status, poll.server.replay_lsn)
     return (peer.report.observed_state, peer.report.replay_lsn)

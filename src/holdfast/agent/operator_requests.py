@@ -12,6 +12,7 @@ from pydantic import JsonValue
 
 from holdfast.admission.quarantine import apply_operator_decision
 from holdfast.agent.dcs_cache import DcsCache
+from holdfast.agent.observer import find_leader_or_candidate
 from holdfast.config.policy import DEFAULT_POLICY, Durability, Policy, PromotionMode
 from holdfast.config.timeouts import Timeouts
 from holdfast.dcs.event_log import EventLog
@@ -79,10 +80,7 @@ class ClusterControl:
         o = self._last_observation()
         if o is None or o.cluster_state is None or o.server.status is not ServerStatus.PRIMARY or self.policy().paused:
             return False
-        cluster_state = o.cluster_state
-        return o.member == (
-            cluster_state.candidate if cluster_state.phase is EpochPhase.PROMOTING else cluster_state.leader
-        )
+        return o.member == find_leader_or_candidate(o.cluster_state)
 
     @property
     def epoch(self) -> int:
@@ -161,8 +159,7 @@ class ClusterControl:
             return False, str(error)
         if self._dcs_cache.scheduled_switchover is plan:  # do not wait for the watch
             self._dcs_cache.scheduled_switchover = None
-        cluster_state = self._dcs_cache.cluster_state
-        self._record("switchover.unscheduled", cluster_state.epoch if cluster_state else 0, timestamp)
+        self._record("switchover.unscheduled", self.epoch, timestamp)
         return True, "scheduled switchover cancelled"
 
     def policy(self) -> Policy:

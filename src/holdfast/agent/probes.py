@@ -209,8 +209,5 @@ class SqlProbe:
 
 
 def _is_same_server(first: NodeRecord, second: NodeRecord) -> bool:
-    return (first.member, first.postgres_host, first.postgres_port) == (
-        second.member,
-        second.postgres_host,
-        second.postgres_port,
-    )
+    address = first.postgres_host, first.postgres_port
+    return first.member == second.member and address == (second.postgres_host, second.postgres_port)

@@ -21,34 +21,32 @@ class HealthStatusRecorder:
         self._last: HealthStatus | None = None
         self._recorded_ms: int | None = None
 
-    def record(self, health_status: HealthStatus | None) -> None:
+    def record(self, status: HealthStatus | None) -> None:
         """Record a change of state. A new primary's first status is recorded only if it is not healthy."""
         previous = self._last
-        if health_status is None or health_status.state is HealthState.UNKNOWN:
+        if status is None or status.state is HealthState.UNKNOWN:
             return
-        same = previous is not None and (previous.member, previous.state) == (health_status.member, health_status.state)
+        same = previous is not None and (previous.member, previous.state) == (status.member, status.state)
         now_ms = monotonic_ms()
         benign = (
             previous is not None
-            and previous.member == health_status.member
-            and {previous.state, health_status.state} <= _BENIGN_KINDS
+            and previous.member == status.member
+            and {previous.state, status.state} <= _BENIGN_KINDS
         )
         if benign and self._recorded_ms is not None and now_ms - self._recorded_ms < MIN_RECORD_INTERVAL_MS:
             return
-        self._last = health_status
-        if same or (
-            health_status.state is HealthState.HEALTHY and (previous is None or previous.member != health_status.member)
-        ):
+        self._last = status
+        if same or (status.state is HealthState.HEALTHY and (previous is None or previous.member != status.member)):
             return
         self._recorded_ms = now_ms
         self._event_log.record(
             "health_status.changed",
-            health_status.epoch,
-            health_status.rule,
-            about=health_status.member.node,
-            state=health_status.state.value,
-            evidence=health_status.reason,
-            readings=[_reading_to_detail(reading) for reading in health_status.evidence_items],
+            status.epoch,
+            status.rule,
+            about=status.member.node,
+            state=status.state.value,
+            evidence=status.reason,
+            readings=[_reading_to_detail(reading) for reading in status.evidence_items],
         )
 
 

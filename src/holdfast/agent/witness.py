@@ -11,7 +11,7 @@ from holdfast.agent.coordinator import Coordinator
 from holdfast.agent.dcs_cache import DcsCache
 from holdfast.agent.fencing.command import FencingCommand
 from holdfast.agent.findings import HealthFindings
-from holdfast.agent.observer import Observer, PollResult
+from holdfast.agent.observer import Observer, PollResult, find_leader_or_candidate
 from holdfast.agent.operator_requests import ClusterControl
 from holdfast.agent.peers import PeerMonitor, PrimaryProbe
 from holdfast.agent.probes import PeerClient, SessionProbe
@@ -159,23 +159,12 @@ class Witness:
         self._wake.clear()
 
     def _find_leader_record(self) -> NodeRecord | None:
-        cluster_state = self._dcs_cache.cluster_state
-        if cluster_state is None:
-            return None
-        leader = cluster_state.candidate if cluster_state.phase is EpochPhase.PROMOTING else cluster_state.leader
+        leader = find_leader_or_candidate(self._dcs_cache.cluster_state)
         return self._dcs_cache.nodes.get(leader.node) if leader is not None else None
 
     def build_report(self) -> NodeReport:
-        return build_node_report(
-            self._name,
-            self._last_observation,
-            None,
-            self._dcs_cache,
-            self._coordinator,
-            None,
-            None,
-            findings=self.findings.current,
-        )
+        o, findings = self._last_observation, self.findings.current
+        return build_node_report(self._name, o, None, self._dcs_cache, self._coordinator, None, None, findings=findings)
 
     def recent_events(self) -> tuple[Event, ...]:
         return tuple(self._event_log.recent)

@@ -165,12 +165,6 @@ class Server:
                 )
         return None
 
-    async def allow_peers(self, addresses: Collection[str]) -> None:
-        """Allow replication connections from ``addresses`` in pg_hba.conf, in addition to the server's subnets."""
-        self.instance.configuration.peer_addresses = tuple(addresses)
-        if self.instance.running:
-            await self.instance.update_config()
-
     def set_isolation(self, hba_rules: Collection[str] | None) -> None:
         """Use ``hba_rules`` instead of ``postgres.hba``, or end the isolation if None.
 

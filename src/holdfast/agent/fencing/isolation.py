@@ -120,22 +120,17 @@ class NodeIsolation:
     @property
     def blocks_clients(self) -> bool:
         """True if clients are blocked or may still be."""
-        return self._target_level > AccessLevel.UNRESTRICTED or (
-            bool(self._methods) and self._methods[0].active is True
-        )
+        is_active = bool(self._methods) and self._methods[0].active is True
+        return is_active or self._target_level > AccessLevel.UNRESTRICTED
 
     @property
     def description(self) -> str | None:
         """Status text that names the blocked connections, the active methods and any failures."""
-        active = [method_state for method_state in self._methods if method_state.active]
-        failed = [
-            f"{method_state.method.name} failed: {method_state.error}"
-            for method_state in self._methods
-            if method_state.error is not None
-        ]
+        active = [entry for entry in self._methods if entry.active]
+        failed = [f"{entry.method.name} failed: {entry.error}" for entry in self._methods if entry.error is not None]
         if not active and not failed:
             return None
-        method_names = ", ".join(method_state.method.name for method_state in active) or "no method yet"
+        method_names = ", ".join(entry.method.name for entry in active) or "no method yet"
         return "; ".join((f"{self._describe_blocked()} are blocked (by {method_names}) {self._reason}", *failed))
 
     async def prepare(self) -> None:
@@ -179,9 +174,7 @@ class NodeIsolation:
         # During a failover, pg_hba.conf is rewritten with the next configuration change; avoid a separate reload.
         serving = o.cluster_state.phase is EpochPhase.SERVING
         due = [
-            method_state
-            for method_state in self._methods
-            if self._needs_update(method_state) and (serving or method_state is not self._methods[0])
+            entry for entry in self._methods if self._needs_update(entry) and (serving or entry is not self._methods[0])
         ]
         if (due or self._is_finished() or self._has_unsaved_state()) and o.now_ms >= self._retry_at_ms:
             self._task = asyncio.create_task(self._reconcile(due, o.cluster_state.epoch, explain_isolation_end(o)))
@@ -192,36 +185,30 @@ class NodeIsolation:
             self._task.cancel()
             await asyncio.gather(self._task, return_exceptions=True)
         await self._network_fencing.close()
-        for method_state in self._methods[1:]:
-            if method_state.active is not False:
+        for entry in self._methods[1:]:
+            if entry.active is not False:
                 try:
-                    await method_state.method.disable()
+                    await entry.method.disable()
                 except HostEnvironmentError as error:
-                    log.error("isolation.cleanup_failed", result=method_state.method.name, error=str(error))
+                    log.error("isolation.cleanup_failed", method=entry.method.name, error=str(error))
 
     def _describe_blocked(self) -> str:
-        return _BLOCKED_BY_LEVEL[
-            max(
-                (method_state.min_level for method_state in self._methods if method_state.active),
-                default=AccessLevel.PEERS,
-            )
-        ]
+        levels = (entry.min_level for entry in self._methods if entry.active)
+        return _BLOCKED_BY_LEVEL[max(levels, default=AccessLevel.PEERS)]
 
-    def _needs_update(self, method_state: IsolationMethodState) -> bool:
-        required = self._target_level >= method_state.min_level
-        return method_state.active is None or method_state.active is not required or (required and self._resumed)
+    def _needs_update(self, entry: IsolationMethodState) -> bool:
+        required = self._target_level >= entry.min_level
+        return entry.active is None or entry.active is not required or (required and self._resumed)
 
     def _has_unsaved_state(self) -> bool:
         return self._target_level > AccessLevel.UNRESTRICTED and self._saved_state != self._build_state()
 
     def _build_state(self) -> IsolationRecord:
-        return IsolationRecord(
-            self._loss.lost_epoch or 0, tuple(method_state.method.name for method_state in self._methods)
-        )
+        return IsolationRecord(self._loss.lost_epoch or 0, tuple(entry.method.name for entry in self._methods))
 
     def _is_finished(self) -> bool:
         """Return whether the node has rejoined and only the state file remains to be removed."""
-        all_disabled = all(method_state.active is False for method_state in self._methods)
+        all_disabled = all(entry.active is False for entry in self._methods)
         return self._saved_state is not None and self._loss.lost_epoch is None and all_disabled
 
     async def _reconcile(self, due: list[IsolationMethodState], epoch: int, lift_reason: str) -> None:
@@ -231,14 +218,14 @@ class NodeIsolation:
         failed = False
         if target_level > AccessLevel.UNRESTRICTED:
             failed = not await self._save_state()
-        for method_state in due:
-            enable, was_active = target_level >= method_state.min_level, method_state.active
-            if not await self._apply_method(method_state, epoch, enable=enable):
+        for entry in due:
+            enable, was_active = target_level >= entry.min_level, entry.active
+            if not await self._apply_method(entry, epoch, enable=enable):
                 failed = True
             elif enable:
-                enabled.append(method_state.method.name)
+                enabled.append(entry.method.name)
             elif was_active:
-                disabled.append(method_state.method.name)
+                disabled.append(entry.method.name)
         if enabled:
             self._since_ms = self._since_ms or monotonic_ms()
             self._event_log.record(
@@ -271,25 +258,20 @@ class NodeIsolation:
             self._retry_at_ms = monotonic_ms() + self._retry_delay_ms
         self._on_change()
 
-    async def _apply_method(self, method_state: IsolationMethodState, epoch: int, *, enable: bool) -> bool:
+    async def _apply_method(self, entry: IsolationMethodState, epoch: int, *, enable: bool) -> bool:
         try:
-            await (method_state.method.enable() if enable else method_state.method.disable())
+            await (entry.method.enable() if enable else entry.method.disable())
         except (HostEnvironmentError, PostgresError, OSError) as error:
-            method_state.active = None  # possibly applied in part, so it must be applied again
+            entry.active = None  # possibly applied in part, so it must be applied again
             # A server that is starting or stopping refuses connections briefly, so the first failure is not recorded.
-            if self._retry_delay_ms and method_state.error != str(error):
-                method_state.error = str(error)
+            if self._retry_delay_ms and entry.error != str(error):
+                entry.error = str(error)
                 operation = "begin" if enable else "lift"
                 self._event_log.record(
-                    "isolation.failed",
-                    epoch,
-                    None,
-                    measure=method_state.method.name,
-                    operation=operation,
-                    reason=method_state.error,
+                    "isolation.failed", epoch, None, measure=entry.method.name, operation=operation, reason=entry.error
                 )
             return False
-        method_state.active, method_state.error = enable, None
+        entry.active, entry.error = enable, None
         return True
 
     async def _save_state(self) -> bool:
