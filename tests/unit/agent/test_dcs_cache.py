@@ -9,6 +9,7 @@ from collections.abc import AsyncGenerator, AsyncIterator
 from dataclasses import replace
 from pathlib import Path
 from typing import cast
+from unittest.mock import Mock
 
 import pytest
 from aiohttp import web
@@ -43,7 +44,6 @@ from holdfast.model.event import HlcTimestamp
 from holdfast.model.requester import CLOCK_HEADER
 from holdfast.postgres.server import Server
 from holdfast.system.disk import DiskExecutor
-from holdfast.system.services import OptionalServices
 from tests.support.ha.builders import BOTH, N2, N3, TIMEOUTS, observation, recruit, register
 
 KEYS = DcsKeys("main")
@@ -161,7 +161,7 @@ async def test_a_swap_is_of_the_register_that_was_decided_on(
         settings(tmp_path), cast(Server, None), store, registry,
         PeerMonitor("n2", TIMEOUTS, HttpPeerClient(TIMEOUTS, "token"), dict, changes),
         PersistentStateFile(tmp_path, DiskExecutor(), 1000), IdGenerator(), Observer("n2", TIMEOUTS), EventLog(store, "n2", TIMEOUTS), changes,
-        OptionalServices(Timeouts()),
+        Mock(),
     )  # fmt: skip
     revision = await put_register(store, register())
     decided_on = observation(cluster_state=register(), cluster_state_revision=revision)
@@ -190,7 +190,7 @@ async def test_a_lost_answer_is_learnt_before_postgresql_is_told_anything(
         settings(tmp_path), cast(Server, None), store, registry,
         PeerMonitor("n2", TIMEOUTS, HttpPeerClient(TIMEOUTS, "token"), dict, changes),
         PersistentStateFile(tmp_path, DiskExecutor(), 1000), IdGenerator(), Observer("n2", TIMEOUTS), EventLog(store, "n2", TIMEOUTS), changes,
-        OptionalServices(Timeouts()),
+        Mock(),
     )  # fmt: skip
     revision = await put_register(store, register())
     while registry.cluster_state != register():
@@ -220,7 +220,7 @@ async def test_what_a_register_leads_to_is_noted_after_it_whatever_the_clocks_sa
         settings(tmp_path), cast(Server, None), store, registry,
         PeerMonitor("n2", TIMEOUTS, HttpPeerClient(TIMEOUTS, "token"), dict, changes),
         PersistentStateFile(tmp_path, DiskExecutor(), 1000), IdGenerator(), Observer("n2", TIMEOUTS), journal, changes,
-        OptionalServices(Timeouts()),
+        Mock(),
     )  # fmt: skip
     other, theirs = EventLog(behind, "n3", TIMEOUTS), DcsCache(behind, KEYS, changes)
     watching = [asyncio.create_task(registry.run()), asyncio.create_task(theirs.run())]
