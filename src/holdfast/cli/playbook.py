@@ -12,7 +12,7 @@ if TYPE_CHECKING:
 
 WIDTH = 32
 """Of the timeline, in characters."""
-_STATE_SYMBOLS = {"waiting": "·", "running": "▸", "completed": "✓", "not done": "✗"}
+_STATE_SYMBOLS = {"waiting": "·", "running": "▸", "done": "✓", "not done": "✗"}
 
 
 def render_steps(steps: Sequence[StepStatus], now_ms: float) -> Iterator[str]:

@@ -265,7 +265,7 @@ _FAILOVER_TEMPLATES = {
     "clients.held": "held {held} statements for up to {longest_ms} ms; {refused} were refused, {unknown} have an "
     "unknown outcome, and {rolled_back} transactions were rolled back",
     "crash.attributed": "attributed the crash to a backend: {evidence}",
-    "quarantine.added": "quarantined query {query} ({standing}), which was running in {sessions} sessions for up to "
+    "quarantine.added": "quarantined query {query} ({state}), which was running in {sessions} sessions for up to "
     "{runtime_ms} ms at the crash: {statement}",
     "quarantine.released": "released query {query} from quarantine: {statement}",
     "quarantine.reviewed": "received a review of quarantined query {query}{requested_by}: {decision}",
@@ -290,7 +290,7 @@ _FAILOVER_TEMPLATES = {
     "other statements: {others}",
     "ramp.started": "started the ramp at {limit} concurrent statements, {percent} % of the baseline of {baseline}",
     "ramp.step": "set the limit to {limit} concurrent statements, {percent} % of the baseline of {baseline}; "
-    "{waited} were queued in the previous step",
+    "{queued} were queued in the previous step",
     "ramp.ended": "ended the ramp after {duration_ms} ms",
     "cache.warmed": "had {warm_blocks} of {hot_blocks} hot blocks in its cache and prewarmed {read_blocks} more in "
     "{duration_ms} ms",

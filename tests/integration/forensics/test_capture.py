@@ -487,3 +487,17 @@ async def test_a_directory_inside_of_what_is_captured_is_refused(lab: Lab) -> No
 def test_the_capture_of_an_unreadable_manifest_is_told(tmp_path: Path) -> None:
     with pytest.raises(HostEnvironmentError, match=r"manifest\.json cannot be read"):
         read_capture(tmp_path)
+
+
+async def test_capture_in_previous_format_is_not_overwritten(lab: Lab) -> None:
+    old, new = await diverged_pair(lab)
+    request = await order_of(old, new)
+    first = await captures(old).take_capture(request, nothing)
+    assert first is not None
+    manifest = Path(first.directory) / "manifest.json"
+    manifest.write_text(json.dumps({**json.loads(manifest.read_text()), "format": 1}))
+    before = {path: digest(path) for path in files_in(manifest.parent)}
+    second = await captures(old, retention_count=1).take_capture(request, nothing)
+    assert second is not None
+    assert second.directory != first.directory
+    assert {path: digest(path) for path in files_in(manifest.parent)} == before

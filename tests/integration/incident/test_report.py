@@ -37,7 +37,7 @@ def an_account(transactions: int) -> LostTransactionReport:
 
 
 HELD = event(
-    230, "proxy 127.0.0.1:6432", "clients.held", 2, None, held=12, longest_ms=870, refused=1, unknown=0, undone=0
+    230, "proxy 127.0.0.1:6432", "clients.held", 2, None, held=12, longest_ms=870, refused=1, unknown=0, rolled_back=0
 )
 
 
@@ -93,7 +93,7 @@ def test_how_it_went_for_clients_is_drawn_and_told_to_who_cannot_see_it() -> Non
         in page
     )
     assert 'aria-label="held statements: at most 36 at once; zero in 30 of 40 intervals"' in page
-    assert "at most 1 in 100 ms; 1 statement in all" in page
+    assert "at most 1 in 100 ms; 1 statement in total" in page
     assert "from 2.00 s before to 2.00 s after the start of the incident" in page
     assert page.count("<polygon") == 3
     assert page.count('class="moment"') == 3 * 4
@@ -113,7 +113,7 @@ def test_what_was_lost_is_listed_up_to_a_bound() -> None:
     incident = build_incidents([CREATED, SERVING, *failover(0, "n1", "n2", 2, quorum=LOCAL)], [account])[-1]
     page = render_incident_html(incident, "shop", [account])
     assert page.count("app.public.pay: 2 inserted 1 deleted") == MAX_LISTED
-    assert "And 3 more" in page
+    assert "3 more are not shown" in page
     assert "up to 203" in page
 
 
@@ -155,7 +155,7 @@ def test_one_that_goes_on_can_be_told_too() -> None:
 
 def test_a_page_that_cannot_be_written_leaves_nothing(tmp_path: Path) -> None:
     (tmp_path / "taken").mkdir()
-    with pytest.raises(HostEnvironmentError, match="cannot be written"):
+    with pytest.raises(HostEnvironmentError, match="could not write report"):
         write_report_file(tmp_path / "taken", "text")
     assert [p.name for p in tmp_path.iterdir()] == ["taken"]
 
@@ -180,13 +180,15 @@ def test_the_clients_whose_transactions_were_cut_off_are_named() -> None:
         "at_ms": 1_700_000_000_000,
         "outcome": "unknown",
     }
-    told = event(240, "proxy p", "outcomes.unknown", 2, None, unknown=4, undone=0, omitted_count=3, clients=[client])
+    told = event(
+        240, "proxy p", "outcomes.unknown", 2, None, unknown=4, rolled_back=0, omitted_count=3, clients=[client]
+    )
     incident = an_incident(told)
     for text in (render_incident_html(incident, "shop"), render_incident_markdown(incident, "shop")):
         assert "Interrupted transactions" in text
         assert "10.0.0.7:51234" in text
         assert "outcome unknown" in text
-        assert "And 3 more" in text
+        assert "3 more are not shown" in text
     assert "<script" not in render_incident_html(incident, "shop")
-    assert "Whose transactions" not in render_incident_html(an_incident(), "shop")
-    assert "Whose transactions" not in render_incident_markdown(an_incident(), "shop")
+    assert "Interrupted transactions" not in render_incident_html(an_incident(), "shop")
+    assert "Interrupted transactions" not in render_incident_markdown(an_incident(), "shop")

@@ -51,7 +51,7 @@ def test_json_lines_keep_numbers_as_they_stand(tmp_path: Path) -> None:
     [
         ("l.csv", b"", ("line 1", "must name the columns")),
         ("l.csv", b"number,amount\n7,1\n", ("line 1", "missing column 'id'", "'number', 'amount'")),
-        ("l.csv", b"id;amount\n7;1\n", ("missing column 'id'", "delimiter ','")),
+        ("l.csv", b"id;amount\n7;1\n", ("missing column 'id'", "delimiter, currently ','")),
         ("l.csv", b"id,id,amount\n", ("duplicate column 'id'",)),
         ("l.csv", b"id,amount\n7,1\n8\n", ("line 3", "1 fields", "header has 2")),
         ("l.csv", b'id,amount\n7,1\n8,"2\n9,3\n', ("line 3", "invalid CSV", "continues to line 4")),

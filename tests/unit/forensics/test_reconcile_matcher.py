@@ -216,7 +216,7 @@ def test_what_is_in_the_ledger_and_gone_is_never_passed_over(
     for judged in match(KEY_ONLY, entries, changes, database):
         verdict, _ = RULES[judged.rule]
         if judged.entry is not None and judged.key not in there:
-            assert verdict in ("re-apply", "refund", "look")
+            assert verdict in ("re-apply", "refund", "review")
         if judged.lost_index is not None and judged.key is not None and judged.key not in known:
             assert verdict in ("ignore", "nothing to do")
 

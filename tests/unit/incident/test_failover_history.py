@@ -24,7 +24,7 @@ def test_a_failover_from_its_first_sign_to_the_return_of_the_old_primary() -> No
     first = story.entries[0]
     assert (first.offset_ms, first.source, first.message) == (0, "n2", "considers n1 unreachable: as the test says")
     assert first.evidence == ("fresh session: answered in 3 ms (1600 ms before)",)
-    assert first.rule_description == "nothing heard on any path"
+    assert first.rule_description == "no response on any path"
     assert [line.source for line in story.entries if line.kind == "election.joined"] == ["n2"]
 
 
@@ -85,7 +85,7 @@ def test_orders_are_told_with_who_gave_them() -> None:
         event(10, "n1", "switchover.started", 1, None, target="n2", **asked),
         *(e for e in failover(500, "n1", "n2", 2) if e.kind != "health_status.changed"),
         event(9000, "n2", "policy.changed", 2, None, changes=changes, **asked),
-        event(9100, "n2", "ramp.requested", 2, None, order="hold"),
+        event(9100, "n2", "ramp.requested", 2, None, action="hold"),
     ]
     story = find_last_failover([CREATED, SERVING, *told])
     assert story is not None
@@ -117,7 +117,7 @@ def test_every_one_is_told_each_with_what_came_after_it() -> None:
          "terminated a session of bi in shop after 7 ms; last statement: select ?"),
         ("session.cancelled", {"user": "bi", "database": "shop", "elapsed_ms": 7, "statement": "select ?", "waiting": 2,
                                "longest_blocked": "app in shop (web): update a set b = ?"},
-         "cancelled a statement of bi in shop after 7 ms: select ?; 2 waited for its locks, first "
+         "cancelled a statement of bi in shop after 7 ms: select ?; 2 waited for its locks, longest: "
          "app in shop (web): update a set b = ?"),
         ("never.heard.of", {"a": "b"}, "never.heard.of: a b"),
         ("never.heard.of", {}, "never.heard.of"),

@@ -96,9 +96,11 @@ def test_isolation_says_what_was_done_what_failed_and_when_it_ended() -> None:
     events = [
         *WHOLE,
         event(200, "n1", "isolation.started", 2, None, measures="pg_hba", blocked="clients", resumed=False),
-        event(210, "n1", "isolation.failed", 2, None, measure="nftables", order="begin", reason="nft exit status 1"),
-        event(220, "n2", "isolation.command", 2, None, node="n1", order="begin", ok=True, outcome="exit status 0"),
-        event(230, "n2", "isolation.command", 2, None, node="n3", order="begin", ok=True, outcome="about another"),
+        event(
+            210, "n1", "isolation.failed", 2, None, measure="nftables", operation="begin", reason="nft exit status 1"
+        ),
+        event(220, "n2", "isolation.command", 2, None, node="n1", operation="begin", ok=True, outcome="exit status 0"),
+        event(230, "n2", "isolation.command", 2, None, node="n3", operation="begin", ok=True, outcome="about another"),
         event(240, "n1", "isolation.started", 2, None, measures="nftables", blocked="clients and peers", resumed=False),
     ]
     begun = steps(events)["I"]
@@ -107,7 +109,7 @@ def test_isolation_says_what_was_done_what_failed_and_when_it_ended() -> None:
     assert begun.evidence == IsolationEvidence(("n2",), True, False, None, kept_out, "exit status 0", failed, None)
     events += [
         event(890, "n1", "isolation.lifted", 2, None, measures=measures, reason="it streams from n2", duration_ms=690),
-        event(910, "n2", "isolation.command", 2, None, node="n1", order="lift", ok=True, outcome="exit status 0"),
+        event(910, "n2", "isolation.command", 2, None, node="n1", operation="lift", ok=True, outcome="exit status 0"),
     ]
     assert steps(events)["I"].message == (
         "n2 stopped streaming from it; it was stopped; blocked: clients and peers (by pg_hba, nftables); network "
