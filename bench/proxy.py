@@ -7,7 +7,7 @@ compiled), PgBouncer, and HAProxy as what a relay costs that pools nothing. In e
 mode, clients, TLS) goes through all of them: one that only reads by turns of a quarter of a second, one that writes
 through one after the other, since who is stopped in a transaction keeps its locks. It prints
 throughput, latency and the pooler's own CPU time for a transaction, and what an idle connection takes of its memory;
-each as a ratio to PgBouncer in the same round: median, lowest and highest. See docs/performance.md.
+each as a ratio to PgBouncer in the same round: median, lowest and highest. See docs/internals/benchmarks.md.
 
 Prepared statements are measured with session pooling, since PgBouncer before 1.21 has them with no other; all else
 with transaction pooling unless --pooling says otherwise. Loads with session pooling, and HAProxy, which pools nothing,

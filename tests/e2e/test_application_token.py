@@ -35,7 +35,7 @@ MARK = (
     "SELECT pg_logical_emit_message(true, 'holdfast', %s)::text, "
     "('x' || left(pg_walfile_name(pg_current_wal_lsn()), 8))::bit(32)::int"
 )
-"""As docs/outcomes.md gives it to applications."""
+"""As docs/client/outcomes.md gives it to applications."""
 CRASHES, WRITERS, ROWS_BEFORE = 2, 6, 60
 
 Connection = psycopg.AsyncConnection[tuple[object, ...]]

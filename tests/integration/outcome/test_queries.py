@@ -18,7 +18,7 @@ from tests.support.postgres.lab import PARAMETERS, Lab, nothing
 pytestmark = pytest.mark.live
 
 EPOCH = "SELECT ('x' || left(pg_walfile_name(pg_current_wal_lsn()), 8))::bit(32)::int"
-"""As docs/outcomes.md gives it to clients."""
+"""As docs/client/outcomes.md gives it to clients."""
 TWO_PHASES = {**PARAMETERS, "max_prepared_transactions": "5"}
 
 

@@ -27,7 +27,7 @@ from tests.integration.proxy.test_online_restart import predecessor_of
 from tests.support.proxy.cluster import Cluster, Pair, fetch, until
 from tests.support.proxy.servers import PASSWORD, USER, Server
 
-DOCS = Path(__file__).parents[3] / "docs/proxy.md"
+DOCS = Path(__file__).parents[3] / "docs/admin/pooling.md"
 ASKER = "trusted"
 """A superuser who needs no password."""
 COUNTED = "select rolname, rolpassword from pg_authid, nextval('asked') where rolname = $1"

@@ -1,7 +1,7 @@
 """Preamble of a recovery script, which connects to a database and runs each statement as the table's owner.
 
 Triggers, checks and index expressions are the owner's code, and the script is usually run by a superuser
-(docs/decisions/2026-12-25-user-code-runs-as-its-owner.md).
+(docs/internals/decisions/2026-12-25-user-code-runs-as-its-owner.md).
 """
 
 from __future__ import annotations
