@@ -1,4 +1,4 @@
-"""Scenarios as text, one or more for each paragraph of docs/protocol.md; HOLDFAST_REWRITE=1 writes what happens now."""
+"""Scenarios as text, one or more for each paragraph of docs/internals/protocol.md; HOLDFAST_REWRITE=1 writes what happens now."""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
 """What goes wrong on a real PostgreSQL where a rule of the protocol is left out, and that it does not where it is kept.
 
 Each test first does by hand what the rule forbids and sees the harm, then does the same through Holdfast. ``WHERE``
-says where every counterexample of docs/protocol.md is replayed; those that need the store, agents or a proxy are
+says where every counterexample of docs/internals/protocol.md is replayed; those that need the store, agents or a proxy are
 elsewhere.
 """
 

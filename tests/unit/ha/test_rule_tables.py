@@ -9,7 +9,7 @@ from holdfast.ha.rules import NODE_RULES
 from holdfast.incident.rule_descriptions import describe_rule
 from holdfast.ops.rule_tables import list_rules, render_state_diagram
 
-PAGE = Path(__file__).parents[3] / "docs" / "protocol.md"
+PAGE = Path(__file__).parents[3] / "docs" / "internals" / "protocol.md"
 BEGIN, END = "<!-- diagram -->\n", "<!-- /diagram -->"
 
 
