@@ -48,7 +48,6 @@ PARAMETER_DESCRIPTION: Final = ord("t")
 PORTAL_SUSPENDED: Final = ord("s")
 COPY_IN: Final = ord("G")
 COPY_OUT: Final = ord("H")
-COPY_BOTH: Final = ord("W")
 FUNCTION_RESULT: Final = ord("V")
 NEGOTIATE_VERSION: Final = ord("v")
 
