@@ -164,10 +164,10 @@ def a_kill_loses_the_last_record(patch: Patch) -> None:
 def _lose_at_end(patch: Patch, *, clean_too: bool) -> None:
     right = SimulatedPostgres.terminate
 
-    def end(self: SimulatedPostgres, *, power: bool = False, clean: bool = False) -> None:
+    def end(self: SimulatedPostgres, *, power_loss: bool = False, clean: bool = False) -> None:
         if self.directory is not None and (clean_too or not clean):
             self.directory.truncate(len(self.directory.wal) - 1)
-        right(self, power=power, clean=clean)
+        right(self, power_loss=power_loss, clean=clean)
 
     patch.setattr(SimulatedPostgres, "terminate", end)
 
