@@ -20,7 +20,7 @@ ROOT = Path(__file__).parents[3]
 @pytest.mark.live
 def test_hosts_and_cables() -> None:
     environment = {**os.environ, "PYTHONPATH": f"{ROOT}"}
-    trial = [sys.executable, str(Path(__file__).with_name("network_probe.py"))]
+    trial = [sys.executable, str(Path(__file__).parents[2] / "support" / "drill" / "network_probe.py")]
     done = subprocess.run(trial, env=environment, capture_output=True, text=True, timeout=150, check=False)
     assert done.returncode == 0, done.stderr
     found = json.loads(done.stdout)
@@ -46,7 +46,7 @@ def test_hosts_and_cables() -> None:
 
 def test_a_network_is_never_laid_among_others() -> None:
     assert not namespaces.is_in_namespace()
-    with pytest.raises(HostEnvironmentError, match="namespace of its own"):
+    with pytest.raises(HostEnvironmentError, match="private network namespace"):
         namespaces.create_network()
 
 

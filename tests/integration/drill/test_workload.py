@@ -104,7 +104,7 @@ async def test_what_errors_prove_and_clear_messages(open_path: Path, bin_dir: Pa
         assert check_history(workload.history, rows, fault_at_ms=0, stopped_at_ms=1).is_clean
 
         again = workload_on(server.dsn)
-        with pytest.raises(HoldfastError, match=r"could not make its table drill_t1\.writes"):
+        with pytest.raises(HoldfastError, match=r"could not create table drill_t1\.writes"):
             await again.setup()
         nowhere = Workload(
             server.dsn,
