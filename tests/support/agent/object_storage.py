@@ -34,12 +34,13 @@ def build_authorization_header(
     for part in (day, region, "s3", "aws4_request", f"AWS4-HMAC-SHA256\n{timestamp}\n{scope}\n{digest}"):
         key = hmac.digest(key, part.encode(), "sha256")
     signed = ";".join(names)
-    return f"AWS4-HMAC-SHA256 Credential={credentials.access_key_id}/{scope}, SignedHeaders={signed}, Signature={key.hex()}"
+    credential = f"{credentials.access_key_id}/{scope}"
+    return f"AWS4-HMAC-SHA256 Credential={credential}, SignedHeaders={signed}, Signature={key.hex()}"
 
 
 @dataclass
 class FakeStorage:
-    """What arrived, by path, in order. ``refuses_after``: so many more are taken, then none; None: all."""
+    """S3 server that stores objects by path and fails after ``refuses_after`` further requests."""
 
     endpoint: str = ""
     objects: dict[str, bytes] = field(default_factory=dict)
@@ -80,7 +81,7 @@ class FakeStorage:
 
 @asynccontextmanager
 async def storage() -> AsyncIterator[FakeStorage]:
-    """It listens on a port of its own meanwhile."""
+    """Run a `FakeStorage` on a free port."""
     found = FakeStorage()
     app = web.Application(client_max_size=1 << 30)
     app.router.add_route("*", "/{path:.*}", found.put)

@@ -17,7 +17,6 @@ class SeenKeys:
     def __init__(self) -> None:
         self._db = sqlite3.connect("", isolation_level=None)
         self._db.execute(f"PRAGMA cache_size = -{_CACHE_SIZE_KIB}")
-        self._db.execute("PRAGMA journal_mode = OFF")
         self._db.execute("CREATE TABLE seen (digest BLOB PRIMARY KEY) WITHOUT ROWID")
         self._db.execute("BEGIN")
 
