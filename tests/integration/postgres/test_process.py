@@ -58,7 +58,7 @@ async def test_kill_leaves_nothing(lab: Lab) -> None:
     assert find_server_processes(lab.data_dir("a")) == []
     assert primary.exited.is_set()
     assert primary.pid is None
-    assert (await primary.view()).status is ServerStatus.STOPPED
+    assert (await primary.poll()).status is ServerStatus.STOPPED
     assert find_server_processes(lab.data_dir("b")) != []
     results = await asyncio.gather(*writers, return_exceptions=True)
     assert all(isinstance(r, psycopg.OperationalError) for r in results)
@@ -235,7 +235,7 @@ async def test_a_new_cluster_has_small_files_of_log_and_as_much_of_it_as_ever(la
 
 
 def test_the_size_of_a_file_of_log_is_a_power_of_two(lab: Lab) -> None:
-    with pytest.raises(ValidationError, match=r"3 is no power of two: write 1, 2, 4, 8, 16"):
+    with pytest.raises(ValidationError, match=r"3 is not a power of two: use 1, 2, 4, 8, 16"):
         PostgresSettings.model_validate({**lab.settings_of("a").model_dump(), "wal_segment_mib": 3})
 
 
@@ -262,7 +262,7 @@ async def test_a_checkpoint_that_does_not_end_says_what_to_look_at(lab: Lab) -> 
     ((checkpointer,),) = await lab.execute("a", "SELECT pid FROM pg_stat_activity WHERE backend_type = 'checkpointer'")
     os.kill(checkpointer, signal.SIGSTOP)
     try:
-        with pytest.raises(PostgresError, match=r"did not end: .* within 1000 ms: look at the disk"):
+        with pytest.raises(PostgresError, match=r"did not complete: .* within 1000 ms; check the disk"):
             await primary.checkpoint()
     finally:
         os.kill(checkpointer, signal.SIGCONT)

@@ -214,6 +214,6 @@ async def test_one_that_stands_still_is_killed_only_while_every_commit_waits_for
     waiting = HealthStatus(
         Member("a", "00000001"), 1, HealthState.REPLICATION_STALLED, "none confirms", "health.replication-stall"
     )
-    async with kept(broken, verdict=waiting) as journal:
+    async with kept(broken, health_status=waiting) as journal:
         await broken.primary.exited.wait()
     assert journal.recent[-1].kind == "walsender.killed"
